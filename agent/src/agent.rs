@@ -52,7 +52,7 @@ pub struct AgentConfig {
     pub data_dir: PathBuf,
     /// This node.
     pub node_id: NodeId,
-    /// Managers (host:port) to try before a session has supplied the current list.
+    /// Manager addresses (host:port) to try until a manager has sent the current list.
     pub remotes: Vec<String>,
     /// Address that VXLAN packets leave from.
     pub data_path_addr: IpAddr,
@@ -123,8 +123,8 @@ pub enum AgentError {
     Stopped,
 }
 
-/// Records the owners of the adopted tasks' volumes. Also notes each image `VOLUME` without a
-/// mount, which must happen before any status is reported.
+/// Records the owners of the adopted tasks' volumes, and registers a warning for each task whose
+/// image has a `VOLUME` without a mount. Must run before any task status is reported.
 async fn adopt_volumes(
     config: &AgentConfig,
     adopted: &[Adopted],
@@ -159,7 +159,8 @@ pub struct Agent {
     programmed: watch::Receiver<Programmed>,
     goal: watch::Receiver<Goal>,
     requests: mpsc::Sender<Request>,
-    /// Cancelled first, so that managers get no reports from a half-stopped node.
+    /// Ends the session. Cancelled before the other loops, so that managers get no reports from a
+    /// half-stopped node.
     session_cancel: CancellationToken,
     session_leave: CancellationToken,
     cancel: CancellationToken,
@@ -172,14 +173,14 @@ impl Agent {
     ///
     /// # Errors
     /// Fails if the local store is corrupt (the error names the file), or if the runtime or the
-    /// kernel cannot be queried. A failed start loses nothing that a later start needs.
+    /// kernel cannot be queried. A failed start loses no state, so it can be retried.
     pub async fn start(config: AgentConfig) -> Result<Self, AgentError> {
         let (disk, threads) = (config.disk.clone(), config.threads);
         let data_dir = config.data_dir.clone();
         let opening = async move { LocalStore::open(&*disk, threads, &data_dir).await };
         let opened = threads.blocking().run(opening).await;
         let (local, stored) = opened.map_err(|_| AgentError::Stopped)??;
-        // Persist the start count before reporting any status that is ordered by it.
+        // Task statuses are ordered by the agent's start count, so persist it before reporting any.
         let starts = stored.starts + 1;
         let mut begun = WriteBatch::default();
         begun.starts(starts);
@@ -188,7 +189,7 @@ impl Agent {
         let adopted = adopt(&stored, containers.clone());
         let reporter = Arc::new(Reporter::new(starts));
         adopt_volumes(&config, &adopted, &containers, &reporter).await;
-        // Reconciling removes every task sandbox that is not in this list.
+        // `reconcile` removes every task sandbox that is not in `sandboxes`.
         let tasks = adopted.iter().filter(|task| task.machine.has_sandbox());
         let sandboxes = tasks
             .filter_map(|task| sandbox_spec(&task.task).ok())
@@ -209,7 +210,7 @@ impl Agent {
             .await
         {
             Ok(()) => {}
-            // Only tasks on overlay networks need this address; they fail with the reason.
+            // Only tasks on overlay networks need the data path address; they fail with this error.
             Err(NetworkError::Invalid(reason)) => {
                 tracing::warn!(%reason, "no overlay networks on this node");
             }
@@ -331,14 +332,14 @@ impl Agent {
     }
 
     /// Watches the session state, which includes the node's role and the list of managers. The
-    /// daemon renews the certificate when that role differs from the certificate's.
+    /// daemon renews the node's certificate when it names a different role.
     #[must_use]
     pub fn session(&self) -> watch::Receiver<SessionState> {
         self.session.clone()
     }
 
-    /// Watches for a fatal failure of the local store. After one, the agent accepts no assignments
-    /// and the process must exit. Running tasks continue.
+    /// Watches for a fatal failure of the local store. After such a failure, the agent accepts no
+    /// assignments and the process must exit. Running tasks continue.
     #[must_use]
     pub fn broken(&self) -> watch::Receiver<Option<LocalError>> {
         self.broken.clone()
@@ -440,7 +441,7 @@ impl Agent {
     /// Returns all tasks of this node, plus removed tasks that have a retained log.
     fn known_tasks(&self) -> Vec<TaskView> {
         let mut tasks = self.tasks();
-        // A task whose container is being removed appears in both lists.
+        // A task whose container is being removed also has a retained log; list it only once.
         let known: BTreeSet<String> = tasks.iter().map(|view| view.task.id.clone()).collect();
         let kept = self.runtime.retained_logs().into_iter();
         tasks.extend(
@@ -509,7 +510,7 @@ fn joined(name: &str, result: Result<(), tokio::task::JoinError>) {
     }
 }
 
-/// Returns the status's error or else its message, as `service ps` shows them.
+/// Returns the status's error, or its message if there is no error, as `service ps` does.
 fn why_not_running(status: &TaskStatus) -> String {
     match status.err.as_str() {
         "" => status.message.clone(),
@@ -526,8 +527,8 @@ fn find(tasks: Vec<TaskView>, reference: &str) -> Result<TaskView, AgentError> {
     if let Some(view) = tasks.iter().find(exact) {
         return Ok(view.clone());
     }
-    // All tasks of a slot share a short name. Prefer the running task, then the newest that has
-    // run: a replacement that is waiting to start has no logs yet.
+    // All tasks of a slot share a short name. Prefer the running task, then the newest task that
+    // has run, because a replacement that is waiting to start has no logs yet.
     let rank = |view: &&TaskView| {
         let index = |task: &Task| {
             let version = task.meta.as_ref().and_then(|meta| meta.version);
@@ -592,8 +593,8 @@ async fn drop_forgotten_logs(deps: &Deps) -> Result<(), String> {
     dropped.map_err(|error| error.to_string())
 }
 
-/// Deletes obsolete task logs and unused images, after tasks are removed and when an unused image
-/// expires. Never removes an image during a pull.
+/// Deletes obsolete task logs and unused images. Runs after tasks are removed, and when an unused
+/// image's retention period ends. Never removes an image during a pull.
 async fn collect_garbage(deps: Arc<Deps>, wanted: Arc<Notify>, cancel: CancellationToken) {
     let collect = async {
         // The first pass collects what a previous run left behind.

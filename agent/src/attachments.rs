@@ -1,9 +1,9 @@
 //! Attachments of standalone containers to cluster networks.
 //!
-//! Containers register the attachments that they hold, and the assignments list those that the
-//! managers know. One loop ([`release_unused`]) releases each attachment that no container holds,
-//! whatever happened to the container. Attachments that the managers have lost, for example in a
-//! restore, are requested again ([`Attachments::lost`]).
+//! Containers register the attachments that they use ("hold"), and the node's assignments list the
+//! attachments that the managers have granted. One loop ([`release_unused`]) releases each granted
+//! attachment that no container holds. Attachments that the managers have lost, for example in a
+//! restore from backup, are requested again ([`Attachments::lost`]).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -35,7 +35,7 @@ pub struct Attachments(Arc<Inner>);
 struct Inner {
     /// Each container's attachments, and whether the managers have granted each.
     held: watch::Sender<BTreeMap<ContainerId, BTreeMap<TaskId, bool>>>,
-    /// `None` while the node is not in a swarm.
+    /// The link to the managers; `None` while the node is not in a swarm.
     agent: watch::Sender<Option<ManagerLink>>,
 }
 
@@ -86,7 +86,7 @@ impl ManagerLink {
         .await
     }
 
-    /// Returns those of `task_ids` that are no longer in the cluster state.
+    /// Asks a manager which of `task_ids` are no longer in the cluster state, and returns them.
     ///
     /// # Errors
     /// Fails if no manager responds in time.
@@ -157,7 +157,8 @@ impl Attachments {
         Ok(attached)
     }
 
-    /// Requests an attachment; idempotent. It is released again unless a container holds it.
+    /// Requests an attachment from a manager; idempotent. The attachment is released again unless
+    /// a container has registered it.
     ///
     /// # Errors
     /// Fails if the manager rejects the request or none responds in time.
@@ -194,7 +195,7 @@ impl Attachments {
         .await
     }
 
-    /// Records that the container also holds these granted attachments.
+    /// Adds these granted attachments to the ones that the container uses.
     pub fn hold(&self, container: &ContainerId, ids: impl IntoIterator<Item = TaskId>) {
         let granted = ids.into_iter().map(|id| (id, true));
         self.0.held.send_modify(|held| {
@@ -218,7 +219,7 @@ impl Attachments {
             });
     }
 
-    /// Reports the container's attachments as running, which adds its names to DNS.
+    /// Reports the container's attachments as running, so that DNS resolves the container's names.
     pub fn report_running(&self, container: &ContainerId, pid: i32) {
         let Ok(link) = self.link() else { return };
         let held = self.0.held.borrow().get(container).cloned();
@@ -247,7 +248,7 @@ impl Attachments {
         self.0.agent.send_replace(None);
     }
 
-    /// Waits until containers hold attachments that the managers no longer have, and returns them.
+    /// Waits until the managers have lost attachments that containers still use, and returns them.
     pub(crate) async fn lost(&self) -> BTreeMap<ContainerId, Vec<TaskId>> {
         let mut agent = self.0.agent.subscribe();
         loop {
@@ -272,8 +273,8 @@ impl Attachments {
     /// Returns the granted attachments that are missing from the assignments.
     fn missing(&self, goal: &Goal) -> BTreeMap<ContainerId, Vec<TaskId>> {
         let mut missing: BTreeMap<_, Vec<_>> = BTreeMap::new();
-        // Before the first assignments and while leaving, the goal is empty regardless of the
-        // managers.
+        // Before the first assignments arrive and while the node is leaving, `goal` is empty even
+        // if the managers still have the attachments.
         if goal.held.revision == 0 || goal.is_leaving {
             return missing;
         }
@@ -296,7 +297,7 @@ impl Attachments {
             .is_ok_and(|link| !self.surplus(&link.goal.borrow()).is_empty())
     }
 
-    /// Returns the assigned attachments that no container holds.
+    /// Returns the assigned attachments that no container uses.
     fn surplus(&self, goal: &Goal) -> Vec<String> {
         let held = self.0.held.borrow();
         let tasks = goal
@@ -311,7 +312,7 @@ impl Attachments {
     }
 }
 
-/// Releases attachments that no container holds, until the agent stops.
+/// Releases attachments that no container uses, until the agent stops.
 pub(crate) async fn release_unused(
     attachments: Attachments,
     link: ManagerLink,

@@ -2,8 +2,8 @@
 //!
 //! [`Containers`] is the entry point. It is opened at process start, whether or not the node is in
 //! a swarm, and its state survives restarts as well as joining and leaving a swarm. Each container
-//! has one loop: `machine` decides the next step and `driver` performs it. A change is on disk
-//! before its request gets a response.
+//! has one loop: `machine` decides the next step and `driver` performs it. Each change is written
+//! to disk before the client gets a response.
 
 mod adopt;
 mod change;

@@ -1,7 +1,7 @@
 //! The node's description for the managers: hostname, platform, resources, routes and used ports.
 //!
 //! Reads `/proc` once. Reads routes and addresses over netlink, and again on each netlink
-//! notification. One loop, owned by [`HostDescription`]. Read-only.
+//! notification, in a loop that [`HostDescription`] owns. Changes nothing on the host.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -24,7 +24,8 @@ use super::network::host::ports::Taken;
 use crate::network::{Dataplane, OWN_LINKS};
 use crate::timing::PORTS_INTERVAL;
 
-/// Maximum tasks per node. A bridge has 1023 ports: one per task, and some for a network's subnets.
+/// Maximum tasks per node. A Linux bridge has 1023 ports; each task needs one, and a network's
+/// subnets need a few more.
 const TASKS_MAX: u32 = 1000;
 /// Maximum number of routes reported.
 const ROUTES_MAX: usize = 1024;
@@ -264,7 +265,7 @@ async fn routes(socket: &Arc<Socket>, own: Vec<String>) -> Result<Vec<String>, D
         let mut request = Request::default();
         // Dump all address families.
         request.message(libc::RTM_GETROUTE, DUMP, &[0; 12]);
-        // Exclude our own links by name: after a restart, their subnets are not known yet.
+        // Exclude swarm's own interfaces by name: after a restart, their subnets are not known yet.
         let ours = OWN_LINKS.map(|name| if_nametoindex(name).ok());
         let is_foreign = |link: Option<&[u8]>| {
             link.and_then(as_u32)

@@ -14,7 +14,7 @@ pub(crate) struct HostFiles {
     resolver: ResolvConf,
 }
 
-/// The versions of those files for one container.
+/// The hostname, `/etc/hosts` and `/etc/resolv.conf` of one container.
 pub(crate) struct OfContainer {
     pub hostname: String,
     pub etc_hosts: String,

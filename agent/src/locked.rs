@@ -1,4 +1,4 @@
-//! Enforces `--on-silence stop` on a locked manager, which runs no agent.
+//! Enforces `--on-silence stop` on a manager that is locked (autolock) and so runs no agent.
 
 use std::path::PathBuf;
 use std::sync::Arc;

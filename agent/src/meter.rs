@@ -21,7 +21,7 @@ struct Reading {
 pub struct Meter(BTreeMap<String, Reading>);
 
 impl Meter {
-    /// Returns the usage since the last call by service ID, with "" for standalone containers.
+    /// Returns the usage since the last call, keyed by service ID ("" for standalone containers).
     ///
     /// A container is included from its second reading on. Requests are counted only for the
     /// services in `count_requests`.

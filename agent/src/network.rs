@@ -104,7 +104,7 @@ fn failed_to<E: std::fmt::Display>(step: impl Into<String>) -> impl FnOnce(E) ->
 pub struct NetworkView {
     /// The network itself.
     pub network: Network,
-    /// The endpoint table.
+    /// The endpoint table: the address, node and readiness of each endpoint on the network.
     pub endpoints: imbl::OrdMap<TaskId, Arc<EndpointEntry>>,
     /// The services that have an endpoint on the network.
     pub services: imbl::OrdMap<ServiceId, Arc<ServiceEntry>>,
@@ -131,8 +131,8 @@ impl NetworkView {
 ///
 /// A task that lists no network still gets egress through the gateway bridge. A standalone
 /// container gets only the listed attachments; with none, it has only loopback (`--network none`).
-/// Containers that share the namespace of the host or of another container have no sandbox; the
-/// latter use the other container's [`Sandbox::netns`].
+/// A container that uses the host's network namespace has no sandbox. Neither has one that shares
+/// another container's namespace: it uses that container's [`Sandbox::netns`].
 #[derive(Clone, Debug, PartialEq)]
 pub struct SandboxSpec {
     /// The task, standalone container or node that the sandbox belongs to.
@@ -142,14 +142,14 @@ pub struct SandboxSpec {
     /// Attachments in interface order: the first becomes eth0. Each network must have been
     /// registered with `set_network` or `ensure_bridge`.
     pub attachments: Vec<SandboxAttachment>,
-    /// The attachment to the ingress network, if ports are published there. The node's own
-    /// sandbox has no other attachment.
+    /// The attachment to the ingress network, if ports are published there. For the sandbox of the
+    /// node itself, this is the only attachment.
     pub ingress: Option<SandboxAttachment>,
     /// Ports published on this host (mode=host), on one host address or on all.
     pub host_ports: Vec<PortConfig>,
-    /// Upstream DNS servers for external names; empty = the host's.
+    /// Upstream DNS servers for external names. If empty, the host's servers are used.
     pub nameservers: Vec<IpAddr>,
-    /// DNS search domains; empty = the host's.
+    /// DNS search domains. If empty, the host's domains are used.
     pub search: Vec<String>,
 }
 
@@ -163,14 +163,14 @@ pub struct SandboxAttachment {
     pub addr: String,
     /// The IPv6 address of a dual-stack endpoint, with prefix length; empty = none.
     pub addr6: String,
-    /// Bridges only: the MAC address, "02:42:ac:11:00:02"; empty = derived from the IP address.
+    /// The MAC address on a bridge network; derived from the IP address if empty.
     pub mac: String,
-    /// Bridges only: extra DNS names of the container. Overlay aliases come from the managers.
+    /// Extra DNS names of the container on a bridge network. On overlays, managers set the aliases.
     pub aliases: Vec<String>,
-    /// Docker links: pairs of an alias that only this sandbox resolves and the target's DNS name.
+    /// Docker links, as (alias, DNS name of the target). Only this sandbox can resolve the aliases.
     pub links: Vec<(String, String)>,
-    /// Bridges only: the attachment with the highest priority gets the default route. Ties go to
-    /// the first network by name.
+    /// The default route uses the bridge network with the highest priority; in a tie, the one whose
+    /// name sorts first. Ignored for other networks.
     pub gateway_priority: i32,
 }
 
@@ -265,7 +265,7 @@ pub enum NetworkError {
 /// Programs the kernel to match the desired state of networks and sandboxes.
 #[async_trait::async_trait]
 pub trait Dataplane: Send + Sync + 'static {
-    /// Adopts the listed sandboxes of tasks and of the node from a previous process, without
+    /// Takes over the listed task and node sandboxes, which a previous process created, without
     /// interrupting their traffic. Removes all other kernel state of the data plane, except that of
     /// standalone containers. Called whenever the node becomes a cluster member, before any other
     /// call that concerns tasks.
@@ -297,8 +297,8 @@ pub trait Dataplane: Send + Sync + 'static {
         port: u16,
     ) -> Result<(), NetworkError>;
 
-    /// Applies the latest tables of a network to every affected namespace. Returns how long
-    /// clients may still have withdrawn addresses in their DNS caches.
+    /// Applies a network's latest endpoints and services to every affected namespace. Returns how
+    /// long clients may still have removed addresses in their DNS caches.
     async fn set_network(&self, view: NetworkView) -> Result<Duration, NetworkError>;
 
     /// Forgets a network that is no longer assigned. Its last sandbox is gone or being removed.
@@ -309,13 +309,13 @@ pub trait Dataplane: Send + Sync + 'static {
     /// are not interrupted.
     async fn ensure_sandbox(&self, spec: &SandboxSpec) -> Result<Sandbox, NetworkError>;
 
-    /// Waits until no inbound connection of a sandbox is in use. After `limit` it briefly holds
-    /// back responses and returns, so the container must be signalled at once. If the wait is long,
-    /// calls `on_wait` with the number of connections.
+    /// Waits until no inbound connection of a sandbox is in use. If `limit` expires first, it
+    /// briefly delays outgoing responses and returns; the caller must then send the stop signal at
+    /// once. If the wait is long, calls `on_wait` with the number of connections in use.
     async fn drain_sandbox(&self, owner: &Owner, limit: Duration, on_wait: &(dyn Fn(usize) + Sync));
 
-    /// Removes a sandbox and every network that it was the last user of. A drained sandbox first
-    /// delivers its last responses.
+    /// Removes a sandbox, and each of its networks that no other sandbox uses. If the sandbox was
+    /// drained, waits for its last responses to be delivered before removing it.
     async fn remove_sandbox(&self, owner: &Owner) -> Result<(), NetworkError>;
 
     /// Removes all tasks' sandboxes and networks when the node leaves the swarm. Standalone

@@ -7,7 +7,7 @@ use swarm_proto::{ContainerId, TaskId};
 
 /// The owner of a container and its sandbox, which determines their lifetime:
 ///
-/// - a task's are removed when the managers unassign the task;
+/// - a task's container and sandbox are removed when the managers unassign the task;
 /// - a standalone container stays until a user removes it, regardless of the managers and of swarm
 ///   membership;
 /// - the node's own sandbox stays as long as anything on the node needs it.

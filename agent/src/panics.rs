@@ -14,7 +14,7 @@ use crate::timing::KILL_TIMEOUT;
 /// Maximum number of characters reported from a panic message.
 const MESSAGE_MAX: usize = 500;
 
-/// Runs `work` and turns a panic into a reason for the user.
+/// Runs `work` and turns a panic into an error message for the user.
 ///
 /// State that `work` shares with other loops must never be left half-updated.
 pub(crate) async fn caught<T>(work: impl Future<Output = T>) -> Result<T, String> {
@@ -64,7 +64,7 @@ pub(crate) async fn stop_container(
             None | Some(ContainerState::Created) => Ok(None),
             Some(ContainerState::Exited(exit)) => Ok(Some(exit)),
             Some(ContainerState::Running { .. }) => {
-                // The graceful stop may be what panics.
+                // Retries skip the grace period: the graceful stop may have caused the panic.
                 let grace = if attempt == 0 { grace } else { Duration::ZERO };
                 let limit = grace.saturating_add(KILL_TIMEOUT);
                 let stopped = tokio::time::timeout(limit, runtime.stop(owner, grace)).await;

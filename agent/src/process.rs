@@ -63,7 +63,7 @@ impl Stat {
     }
 
     fn parse(pid: i32, stat: &str) -> Option<Self> {
-        // The name in parentheses may hold anything; fields are counted after it.
+        // The command name in parentheses may contain any character, so count fields after it.
         let (_, rest) = stat.rsplit_once(") ")?;
         let fields: Vec<&str> = rest.split(' ').collect();
         let number = |index: usize| fields.get(index)?.parse::<u64>().ok();
@@ -81,8 +81,8 @@ impl Stat {
     }
 }
 
-/// Sends SIGKILL to a process, the members of its session and all their descendants, as far as they
-/// are in `candidates`. Repeats until no new process appears.
+/// Sends SIGKILL to `leader`, the members of its session and all their descendants, considering
+/// only the PIDs in `candidates`. Repeats until no new process appears.
 pub(crate) fn kill_family(
     leader: Process,
     candidates: impl Fn() -> io::Result<BTreeSet<i32>>,
@@ -154,8 +154,8 @@ impl Handle {
     /// Sends a signal. Does nothing if the process has exited.
     pub fn signal(&self, signal: i32) -> io::Result<()> {
         let signal = NonZeroI32::new(signal).ok_or(io::ErrorKind::InvalidInput)?;
-        // SAFETY: it is sent only to other processes, so signals that our libc reserves do not
-        // matter.
+        // SAFETY: the signal is sent only to other processes, so it does not matter whether our
+        // libc reserves its number.
         let signal = unsafe { Signal::from_raw_nonzero_unchecked(signal) };
         match pidfd_send_signal(&self.0, signal) {
             Ok(()) | Err(Errno::SRCH) => Ok(()),
@@ -164,7 +164,7 @@ impl Handle {
     }
 }
 
-/// Readable once the process has ended.
+/// The descriptor becomes readable when the process exits.
 impl AsFd for Handle {
     fn as_fd(&self) -> BorrowedFd<'_> {
         self.0.as_fd()

@@ -53,8 +53,8 @@ pub(crate) fn collect(
     holdings
 }
 
-/// Adds the task's secrets and configs whose IDs are not in `found`. A file whose name has the
-/// prefix of the service's stack gets that stack's label.
+/// Adds the task's secrets and configs to `holdings`, skipping IDs that are already in `found`. A
+/// file whose name starts with the name of the service's stack gets that stack's label.
 fn add_files(holdings: &mut Holdings, task: &Task, pid: i32, found: &mut BTreeSet<String>) {
     let Some(container) = task.spec.as_ref().and_then(|spec| spec.container.as_ref()) else {
         return;
@@ -113,7 +113,7 @@ fn read(pid: i32, path: &str) -> io::Result<Vec<u8>> {
     let how = OpenHow::new()
         .flags(OFlag::O_PATH | OFlag::O_CLOEXEC)
         .resolve(ResolveFlag::RESOLVE_IN_ROOT | ResolveFlag::RESOLVE_NO_MAGICLINKS);
-    // Not opened for reading yet: it could be a device.
+    // Open with `O_PATH` first: the path could be a device, which must not be opened for reading.
     let place = File::from(openat2(&root, path, how)?);
     let mount = fstatfs(&place)?;
     if !place.metadata()?.is_file()

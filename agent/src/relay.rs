@@ -1,8 +1,8 @@
 //! Reverse connections through which managers reach this node's Docker API. The agent opens them on
 //! request, because nodes listen on no port.
 //!
-//! Each is a gRPC stream on its own connection. It outlives the session that requested it and ends
-//! with the agent. The session owns the loop that opens it.
+//! Each relay connection is a gRPC stream on its own TCP connection. The session starts the task
+//! that opens it; once open, it outlives the session and ends with the agent.
 
 use std::sync::Arc;
 
@@ -22,7 +22,8 @@ pub const CONNECTIONS_MAX: usize = 256;
 /// Maximum message size: a 64 KiB chunk plus framing.
 const MESSAGE: usize = 80 << 10;
 
-/// Hands relay connections to the API server. Clones share state. The default rejects all.
+/// Hands relay connections to the API server. Clones share state. `Relay::default()` rejects every
+/// connection.
 #[derive(Clone)]
 pub struct Relay {
     served: mpsc::Sender<Tunnel>,
@@ -45,7 +46,7 @@ impl Relay {
     }
 
     /// Opens the connection that the manager on `channel` has requested. Returns once it is handed
-    /// to the API server or has failed. A rejection's reason is sent to the manager.
+    /// to the API server or has failed. If this node rejects it, the manager is sent the reason.
     pub(crate) async fn open(self, channel: Channel, connection: u64, end: CancellationToken) {
         let opening = async {
             let (served, refusal) = match self.reserve() {

@@ -1,7 +1,7 @@
 //! The container runtime: the [`Runtime`] trait and its implementations.
 //!
-//! Operations are small and idempotent: "already done" is success. Containers outlive the agent;
-//! [`Runtime::list`] finds them again after a restart.
+//! Operations are small and idempotent: they succeed if their effect is already in place.
+//! Containers outlive the agent; [`Runtime::list`] finds them again after the agent restarts.
 
 mod attach;
 mod cgroup;
@@ -46,7 +46,8 @@ use swarm_proto::v1::{
 
 use crate::owner::Owner;
 
-/// The configuration of one container. The container's ID is the ID of its owner.
+/// The configuration of one container. The container has the same ID as the task or standalone
+/// container that it belongs to.
 #[derive(Clone, Debug)]
 pub struct ContainerConfig {
     /// The task or standalone container that this container belongs to.
@@ -55,7 +56,7 @@ pub struct ContainerConfig {
     pub name: String,
     /// The container spec supplied by the user.
     pub spec: ContainerSpec,
-    /// Limits (reservations only matter to the scheduler).
+    /// The resource limits. Reservations are ignored, because only the scheduler uses them.
     pub resources: ResourceRequirements,
     /// Host-level options, such as privileges, devices and shared namespaces.
     pub host: HostOptions,
@@ -114,8 +115,8 @@ pub struct Container {
     pub owner: Owner,
     /// The current lifecycle state.
     pub state: ContainerState,
-    /// The stop grace period that the container was created with, or the default if its record has
-    /// none.
+    /// The stop grace period that the container was created with, or the default if none was saved
+    /// on disk.
     pub stop_grace: Duration,
 }
 
@@ -183,7 +184,7 @@ pub enum RuntimeError {
 }
 
 impl RuntimeError {
-    /// Whether the task must be rejected: no attempt on this node can succeed.
+    /// Returns whether the error is permanent on this node, so that the task must be rejected.
     #[must_use]
     pub fn is_fatal(&self) -> bool {
         matches!(self, Self::NoSuchImage { .. } | Self::InvalidConfig(_))
@@ -299,7 +300,8 @@ pub trait Runtime: Send + Sync + 'static {
     /// Stops the container and waits for it to exit.
     ///
     /// Sends the stop signal (from the spec, else from the image, else SIGTERM) once the container
-    /// is ready to handle it, and SIGKILL when `grace` has passed since the call.
+    /// is ready to handle it. Sends SIGKILL if the container is still running `grace` after the
+    /// call.
     async fn stop(&self, owner: &Owner, grace: Duration) -> Result<Exit, RuntimeError>;
 
     /// Removes the container with its files and cgroup. Kills it first if it is running.
@@ -315,8 +317,8 @@ pub trait Runtime: Send + Sync + 'static {
     /// was retained.
     async fn logs(&self, owner: &Owner, options: LogOptions) -> Result<LogStream, RuntimeError>;
 
-    /// Retains the log of a task's exited container after the container is removed, subject to
-    /// count and size limits.
+    /// Keeps the log of a task's exited container available after the container is removed. The
+    /// number and total size of retained logs are limited.
     async fn retain_log(&self, task: &Task) -> Result<(), RuntimeError> {
         let _ = task;
         Ok(())
@@ -333,7 +335,8 @@ pub trait Runtime: Send + Sync + 'static {
         Ok(())
     }
 
-    /// Deletes unfinished downloads, and images that no container uses, that are not in `keep` and
-    /// whose retention period has expired. Returns the time until the next unused image expires.
+    /// Deletes unfinished downloads and expired images. An image expires when its retention period
+    /// has passed, unless a container uses it or it is in `keep`. Returns the time until the next
+    /// unused image expires.
     async fn collect_garbage(&self, keep: &[String]) -> Result<Option<Duration>, RuntimeError>;
 }

@@ -1,10 +1,10 @@
 //! The session with a manager: connects, registers, sends heartbeats and statuses, and receives
 //! assignments.
 //!
-//! One loop. Losing the session changes nothing on the node: the loop tries another manager
+//! Losing the session changes nothing on the node: the session loop tries another manager
 //! immediately, and backs off with jitter once all have failed. If the manager reports that it
 //! cannot reach a leader, the session is kept until another manager is found that can. Heartbeats
-//! have their own timer, and the loop does nothing slow. The [`Connector`] must enable TCP
+//! have their own timer, and the loop does no slow work. The [`Connector`] must enable TCP
 //! timeouts, which detect a dead host, and HTTP/2 keep-alive, which detects a hung process.
 
 pub(crate) mod manager_selector;
@@ -52,10 +52,10 @@ use crate::timing::{
 
 /// Capacity of the outgoing message queue.
 const OUTBOX: usize = 16;
-/// Number of consecutive heartbeats that may find the queue full before the session is dropped.
+/// Number of consecutive heartbeats that may fail on a full outgoing queue before the session ends.
 const STUCK_MAX: u32 = 3;
-/// Heartbeat interval as a fraction of the period, so that three heartbeats, even late ones, arrive
-/// within the manager's three periods. A smaller value adds load on managers with many agents.
+/// Heartbeats are sent at this fraction of the heartbeat period, so that even late ones give the
+/// manager three within its timeout of three periods. A smaller value adds load on the managers.
 const HEARTBEAT_FRACTION: f64 = 0.9;
 /// Maximum number of managers remembered.
 const MANAGERS_MAX: usize = 64;
@@ -68,10 +68,11 @@ pub trait Connector: Send + Sync + 'static {
     /// Fails if `addr` is invalid.
     fn channel(&self, addr: &str) -> Result<Channel, String>;
 
-    /// Records the current managers, against which later connections are checked.
+    /// Records the current list of managers, which is used to verify later connections.
     fn learn(&self, _info: &SessionInfo) {}
 
-    /// Checks that this node may trust the manager at `addr`, and the `epoch` that it reported.
+    /// Checks that this node may trust the manager at `addr`, and that the recovery epoch it
+    /// reported (the log index of the cluster's last recovery or restore) is valid.
     fn verify<'a>(
         &'a self,
         _addr: &'a str,
@@ -113,7 +114,7 @@ pub struct SessionState {
     pub session_id: Option<SessionId>,
     /// The latest information from a manager: this node, all managers and the root certificate.
     pub info: Option<SessionInfo>,
-    /// Why the last attempt or session ended.
+    /// Why the last connection attempt failed or the last session ended.
     pub last_error: Option<String>,
 }
 
@@ -194,8 +195,8 @@ enum End {
 }
 
 impl SessionLoop {
-    /// Passes the stored managers to the connector at once, before any other loop of the node
-    /// connects.
+    /// Returns the session loop. Passes the stored manager list to the connector immediately, so
+    /// that it is set before any other loop of the node connects.
     pub fn run(self) -> impl Future<Output = ()> {
         if let Some(info) = &self.state.borrow().info {
             self.connector.learn(info);
@@ -215,8 +216,8 @@ impl SessionLoop {
                 let result = self
                     .session(addr.as_deref(), selector.register_timeout())
                     .await;
-                // A removal stops all tasks and the error carries no epoch, so verify the manager
-                // first.
+                // A "node removed" error stops all tasks, and has no recovery epoch that would show
+                // whether its sender is outdated. So verify the manager before acting on it.
                 if let Err(SessionError::Removed { addr, .. }) = &result {
                     self.connector.verify(addr, None).await?;
                 }
@@ -258,7 +259,7 @@ impl SessionLoop {
 
     /// Makes the worker stop all tasks permanently. Idempotent.
     fn end_tasks(&self) {
-        // If the queue is full, the next rejected session retries.
+        // If the queue is full, the request is sent again when the next session is rejected.
         let _ = self.worker.try_send(Request::End);
     }
 
@@ -312,7 +313,8 @@ impl SessionLoop {
         }
         let period = heartbeat_period(&registered);
         let mut verified = self.connector.verify(addr, Some(epoch(&registered.info)));
-        // This may wait for unreachable managers, and the node must not be marked down meanwhile.
+        // Verification may wait for unreachable managers, so keep sending heartbeats meanwhile to
+        // avoid being marked down.
         loop {
             match tokio::time::timeout(period.mul_f64(HEARTBEAT_FRACTION), &mut verified).await {
                 Ok(result) => break result?,
@@ -371,12 +373,13 @@ struct Live {
     outbox: mpsc::Sender<AgentMessage>,
     inbox: Streaming<ManagerMessage>,
     assembler: Assembler,
-    /// Result of the set that the worker is applying. No message is read until it arrives.
+    /// Receives the result of the assignment set that the worker is applying. No message from the
+    /// manager is read until then.
     applying: Option<oneshot::Receiver<Result<(), ApplyError>>>,
-    /// Whether a set from this session has been applied.
+    /// Whether an assignment set from this session has been applied.
     applied: bool,
     acked: Option<u64>,
-    /// The search for a manager that can reach the leader, while this manager cannot.
+    /// The search for another manager, which runs while the current one cannot reach the leader.
     leader_search: Option<BoxFuture<'static, String>>,
     /// Relay connections that are being opened.
     opening: JoinSet<()>,
@@ -395,7 +398,7 @@ impl Live {
                 // Wake up when the queue has room again.
                 () = has_room(&self.outbox), if !room => {}
                 _ = beat.tick() => {
-                    // Any queued message counts as a heartbeat; a full outbox is a stuck session.
+                    // Any message counts as a heartbeat. A full outbox means the session is stuck.
                     if self.outbox.try_send(message(ToManager::Heartbeat(Heartbeat {}))).is_ok() {
                         stuck = 0;
                     } else {
@@ -423,7 +426,7 @@ impl Live {
                 () = at.reporter.changed(), if room => {
                     if let Some(report) = at.reporter.next_report() {
                         self.send(ToManager::Status(report));
-                        // There may be more than one message can carry.
+                        // Check again: more statuses may be pending than fit into one report.
                         at.reporter.wake();
                     }
                 }
@@ -468,7 +471,7 @@ impl Live {
                     return Ok(());
                 };
                 let (done, result) = oneshot::channel();
-                // Only one set is in flight, so the queue has room unless the worker has ended.
+                // Only one assignment set is in flight, so this fails only if the worker has ended.
                 at.worker
                     .try_send(Request::Apply(set, done))
                     .map_err(|_| SessionError::Stopping)?;
@@ -480,7 +483,7 @@ impl Live {
 
     fn open(&mut self, connection: u64, at: &SessionLoop) {
         if self.opening.len() >= CONNECTIONS_MAX {
-            // No rejection is sent: the manager's request times out as soon as the pending ones do.
+            // Send no rejection: the manager's request will time out along with the pending ones.
             tracing::warn!("too many concurrent relay requests from the manager; dropping one");
             return;
         }
@@ -490,7 +493,7 @@ impl Live {
         }
     }
 
-    /// Starts or stops the search for another manager, depending on whether this one is leaderless.
+    /// Searches for another manager while the current one has no leader; otherwise ends the search.
     fn update_leader_search(&mut self, at: &SessionLoop) {
         let state = at.state.borrow();
         let info = state.info.as_ref().filter(|info| info.leaderless);
@@ -506,7 +509,8 @@ impl Live {
         }
     }
 
-    /// Acknowledges the programmed revision, once a set from this session has been applied.
+    /// Acknowledges the revision that is programmed into the kernel, but only after an assignment
+    /// set from this session has been applied.
     fn acknowledge(&mut self, at: &mut SessionLoop) {
         let revision = at.programmed.borrow_and_update().revision;
         if self.applied
@@ -521,8 +525,8 @@ impl Live {
 
     fn send(&self, body: ToManager) {
         if self.outbox.try_send(message(body)).is_err() {
-            // The caller checked for room, so the session has ended. The next session resends
-            // everything.
+            // The caller checked that the queue had room, so it must be closed. The next session
+            // resends everything.
             tracing::debug!("message not sent: the session is closing");
         }
     }
@@ -567,7 +571,7 @@ impl Live {
 
 async fn has_room(outbox: &mpsc::Sender<AgentMessage>) {
     if outbox.reserve().await.is_err() {
-        // Closed: the receiving half of the stream reports the error.
+        // The outbox is closed. Never resolve, because reading the stream will report the error.
         std::future::pending::<()>().await;
     }
 }
@@ -622,7 +626,7 @@ fn message(body: ToManager) -> AgentMessage {
     }
 }
 
-/// Formats a status with its sources, the only place where tonic reports why a connection failed.
+/// Formats a gRPC status with its source errors, which is where tonic puts connection failures.
 fn describe(status: &tonic::Status) -> String {
     with_causes(format!("{:?}: {}", status.code(), status.message()), status)
 }

@@ -29,7 +29,7 @@ use crate::session::{Connector, SessionLoop, SessionState};
 pub trait Observer: Send + Sync + 'static {
     /// The agent was given a task.
     fn assigned(&self, task: &Task);
-    /// The agent has applied a set.
+    /// The agent has applied an assignment set.
     fn applied(&self, set: &AssignmentSet);
     /// The agent has a session.
     fn registered(&self);
@@ -96,13 +96,13 @@ impl SimulatedAgent {
         self.reporter.unacknowledged()
     }
 
-    /// The newest revision that it has applied.
+    /// Returns the newest assignment revision that the agent has applied.
     #[must_use]
     pub fn revision(&self) -> u64 {
         self.programmed.borrow().revision
     }
 
-    /// The tasks it runs.
+    /// Returns the tasks that the agent runs.
     #[must_use]
     pub fn tasks(&self) -> Vec<TaskId> {
         self.tasks.lock().keys().cloned().collect()

@@ -13,47 +13,48 @@ use swarm_proto::defaults::SESSION_BACKOFF_MAX;
 pub(crate) const RETRY: Duration = Duration::from_millis(500);
 /// Maximum delay between attempts of a step that is retried forever, such as removing a container.
 pub(crate) const RETRY_MAX: Duration = Duration::from_secs(30);
-/// How long tasks with secrets, configs or a large environment wait for another task to create its
-/// container. If longer, a hung mount delays them; if shorter, on a slow node they all hold their
-/// data in memory at once.
+/// How long a task with secrets, configs or a large environment waits for another such task to
+/// create its container. With a longer timeout, one hung mount delays these tasks more. With a
+/// shorter one, they all keep their data in memory at once on a slow node.
 pub(crate) const FILES_LOCK_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long a process may take to exit after SIGKILL. One blocked on a dead disk takes longer.
+/// How long to wait for a process to exit after SIGKILL. A process that is blocked on a failed disk
+/// can exceed this limit.
 pub(crate) const KILL_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long to wait for the managers to withdraw a task from load balancing. Longer than the leader
-/// waits for other nodes, so that it expires only when there is no leader.
+/// How long to wait for the managers to remove a task from load balancing. It exceeds the leader's
+/// own timeout for other nodes, so that it expires only when there is no leader.
 pub(crate) const WITHDRAWAL_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a client may keep using an address from a DNS response: the TTL plus a margin.
 pub(crate) const DNS_CACHE_TIME: Duration = Duration::from_millis(1200);
-/// Drain time after which a task reports that it is waiting for connections.
+/// How long a drain runs before the task reports that it is waiting for connections to close.
 pub(crate) const DRAIN_REPORT_AFTER: Duration = Duration::from_millis(500);
-/// Idle time after which a connection with no pending response no longer delays a drain, since
-/// clients pool such connections. If longer, every update waits for them; if shorter, sessions with
-/// pauses are cut off.
+/// Idle time after which a connection with no pending response no longer delays a drain, because
+/// clients keep such connections in pools. A longer timeout slows every update. A shorter one cuts
+/// off sessions that pause between requests.
 pub(crate) const CONNECTION_IDLE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Minimum interval between polls of mostly idle connections.
+/// Minimum interval between checks of whether a draining task's connections have become idle.
 pub(crate) const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// How long to wait after the grace period until every active client has a held response. If
-/// longer, one slow request delays the held responses of the other clients.
+/// After the grace period, a drain holds back responses and waits this long for every active client
+/// to be waiting for one. With a longer timeout, one slow request delays the other clients more.
 pub(crate) const QUIESCE_TIMEOUT: Duration = Duration::from_secs(1);
-/// Idle time after which a client is not expected to send a request while its container stops. If
-/// longer, the held responses of faster clients wait for it.
+/// Idle time after which a drain assumes that a client will send no further request. A longer time
+/// delays the responses that are being held back for faster clients.
 pub(crate) const CLIENT_PAUSE: Duration = Duration::from_millis(500);
-/// How long responses are held while the application gets its stop signal and closes their
-/// connections. Longer than [`QUIESCE_TIMEOUT`]. TCP retransmits a held segment after 0.2, 0.6, 1.4
-/// and 3 s, so a larger value doubles the delay if the application keeps its connections open.
+/// How long a drain holds back responses while the application gets its stop signal and closes its
+/// connections. It exceeds [`QUIESCE_TIMEOUT`]. TCP retransmits a blocked segment after 0.2, 0.6,
+/// 1.4 and 3 s, so a value above 1.4 s doubles the delay if the application closes no connection.
 pub(crate) const RESPONSE_HOLD: Duration = Duration::from_millis(1200);
 /// How long clients get to receive the data left in an exited container's sockets. If longer, a
 /// client that does not read delays the replacement task.
 pub(crate) const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
-/// Interval between listings of a sandbox's sockets during these waits.
+/// Interval at which a drain polls the state of a sandbox's sockets.
 pub(crate) const SOCKET_POLL: Duration = Duration::from_millis(10);
-/// How long steps that touch the kernel may run when the agent stops. The next start finishes them.
+/// How long a stopping agent waits for kernel operations. The next start completes the rest.
 pub(crate) const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
-/// Health check interval until the first success, as in Docker, unless the regular one is shorter.
-/// If longer, containers get traffic later; if shorter, probes keep some programs from starting.
+/// Health check interval until the first success, as in Docker. The regular interval applies if it
+/// is shorter. A longer value delays traffic; a shorter one keeps some programs from starting.
 pub(crate) const HEALTH_START_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Timeout for opening a relay connection. The manager waits no longer.
+/// Timeout for opening a relay connection. The manager stops waiting after the same time.
 pub(crate) const RELAY_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout of manager requests such as attaching a standalone container to a network, as in Docker.
 pub(crate) const ATTACH_TIMEOUT: Duration = Duration::from_secs(20);
@@ -64,7 +65,7 @@ pub(crate) const ATTACH_TIMEOUT: Duration = Duration::from_secs(20);
 pub(crate) const SHIM_TIMEOUT: Duration = Duration::from_secs(30);
 /// Initial interval for polling whether a process handles its stop signal yet; doubles each time.
 pub(crate) const SIGNAL_READY_POLL: Duration = Duration::from_millis(5);
-/// Maximum of that interval. If longer, a container that is stopped during startup exits later.
+/// Upper limit of [`SIGNAL_READY_POLL`]. A higher limit slows the stop of a starting container.
 pub(crate) const SIGNAL_READY_POLL_MAX: Duration = Duration::from_millis(100);
 /// CPU time after which a program counts as started, whether or not it handles its stop signal.
 pub(crate) const STARTUP_CPU_TIME: Duration = Duration::from_secs(1);
@@ -84,17 +85,17 @@ pub(crate) const GARBAGE_RETRY: Duration = Duration::from_secs(600);
 
 /// Initial delay between rounds of connection attempts to all managers; doubles each round.
 pub(crate) const SESSION_RETRY: Duration = Duration::from_millis(100);
-/// Maximum of that delay. After a leaderless period, a new leader waits this long before it marks
-/// nodes as down.
+/// Maximum delay between rounds of connection attempts. After a period without a leader, the new
+/// leader waits this long before it marks nodes as down.
 pub(crate) const SESSION_RETRY_MAX: Duration = SESSION_BACKOFF_MAX;
 /// Registration timeout in the first round; short, because another manager may be faster.
 pub(crate) const REGISTER_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum registration timeout, which doubles each round. Otherwise busy managers would spend all
-/// their time on nodes that time out and retry.
+/// Upper limit of the registration timeout, which doubles each round. Without the doubling, busy
+/// managers would spend all their time on nodes that time out and retry.
 pub(crate) const REGISTER_TIMEOUT_MAX: Duration = Duration::from_secs(40);
 /// Maximum delay between rounds of probing whether other managers can reach the leader.
 pub(crate) const LEADER_PROBE_RETRY_MAX: Duration = Duration::from_secs(1);
-/// Timeout of one such probe.
+/// Timeout of one probe of whether another manager can reach the leader.
 pub(crate) const LEADER_PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Timeout for the final statuses and the `Goodbye` of a leaving node.
 pub(crate) const GOODBYE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -104,7 +105,8 @@ pub(crate) const GOODBYE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Debounce time for changes to the host's links, addresses and rules, which come in bursts. If
 /// longer, an outage caused by a firewall reload lasts longer.
 pub(crate) const CHANGES_DEBOUNCE: Duration = Duration::from_millis(100);
-/// Maximum pause after a reconcile pass. The pause is four times the duration of the pass.
+/// Maximum pause after a repair of the host's network. Below this limit, the pause is four times as
+/// long as the repair took.
 pub(crate) const CHANGES_PAUSE_MAX: Duration = Duration::from_secs(1);
 /// Maximum backoff after passes that failed to repair the host's network.
 pub(crate) const REPAIR_RETRY_MAX: Duration = Duration::from_secs(5);
@@ -122,19 +124,19 @@ pub(crate) const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 pub(crate) const PROBE_TIMEOUT: Duration = Duration::from_millis(800);
 /// Connect timeout of `swarm net check`. Allows for one SYN retransmission, after a second.
 pub(crate) const TRIAL_TIMEOUT: Duration = Duration::from_millis(1500);
-/// Minimum interval between audits of the kernel against the tables. If longer, faults are reported
-/// later.
+/// Minimum interval between comparisons of the kernel state with the endpoint tables. With a longer
+/// interval, faults are reported later.
 pub(crate) const AUDIT_INTERVAL: Duration = Duration::from_secs(3);
 /// How long a repaired fault is still reported, so that an operator can see what happened.
 pub(crate) const REPAIR_REPORT_TIME: Duration = Duration::from_secs(600);
 /// Time without a handshake, plus up to 50 % jitter, before a tunnel tries its peer's next address.
 pub(crate) const HANDSHAKE_RETRY: Duration = Duration::from_secs(1);
-/// The same for a tunnel that has completed its handshake but carries no probes.
+/// Time before a tunnel is reconnected if its handshake has completed but its probes get no reply.
 pub(crate) const STALLED_TUNNEL_RETRY: Duration = Duration::from_secs(5);
-/// How long a new container waits for the first handshakes. If longer, an unreachable node delays
-/// container starts on the other nodes.
+/// How long a new container waits for WireGuard handshakes with new peers. With a longer timeout,
+/// an unreachable node delays container starts on the other nodes more.
 pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(4);
-/// Poll interval during that wait. WireGuard sends no notification of a handshake.
+/// Interval for polling the handshake state, because WireGuard sends no notification.
 pub(crate) const HANDSHAKE_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Keep-alive interval that preserves NAT mappings, as the WireGuard authors recommend.
 pub(crate) const TUNNEL_KEEPALIVE: Duration = Duration::from_secs(25);
@@ -151,16 +153,16 @@ pub(crate) const DNS_PROCESS_TIMEOUT: Duration = Duration::from_secs(5);
 pub(crate) const DNS_ADOPT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Initial delay before restarting the DNS server process; doubles each time.
 pub(crate) const DNS_RESTART_DELAY: Duration = Duration::from_millis(20);
-/// Maximum of that delay.
+/// Maximum delay before restarting the DNS server process.
 pub(crate) const DNS_RESTART_DELAY_MAX: Duration = Duration::from_secs(2);
 /// Time after which a TCP connection without a query is closed.
 pub(crate) const DNS_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Delay before a query is also sent to the next upstream server. If shorter, every query to a slow
 /// server is sent twice.
 pub(crate) const DNS_NEXT_SERVER: Duration = Duration::from_millis(800);
-/// Timeout for an upstream server's response; the resolvers in containers wait as long.
+/// Timeout for an upstream DNS server's response. Resolvers in containers use the same timeout.
 pub(crate) const DNS_UPSTREAM_TIMEOUT: Duration = Duration::from_secs(5);
-/// Delay before a query is retransmitted; the second retransmission follows after twice this.
+/// Delay before an upstream DNS query is retransmitted; doubles for the second retransmission.
 pub(crate) const DNS_RESEND: Duration = Duration::from_millis(1200);
 /// Interval for probing whether an unresponsive upstream server has recovered.
 pub(crate) const DNS_PROBE_INTERVAL: Duration = Duration::from_secs(5);
@@ -173,10 +175,10 @@ pub(crate) const DNS_SOCKET_RETRY: Duration = Duration::from_millis(20);
 pub(crate) const LOG_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Timeout for sending a batch of lines to a log collector. If longer, a hang is noticed later.
 pub(crate) const LOG_SEND_TIMEOUT: Duration = Duration::from_secs(15);
-/// How long a removed container's lines wait for an unreachable log collector. Until then they use
-/// disk space that no listing shows.
+/// How long a removed container's unsent log lines are kept while the log collector is unreachable.
+/// During that time they use disk space that no command shows.
 pub(crate) const LOG_FLUSH_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How long removing a volume or container waits for its files to be deleted. Deletion then
-/// continues in the background.
+/// How long the removal of a volume or container waits for its files to be deleted. After this
+/// time, deletion continues in the background.
 pub(crate) const DELETION_WAIT: Duration = Duration::from_secs(1);

@@ -24,7 +24,7 @@ pub trait TaskVolumes: Send + Sync + 'static {
     /// Releases the volumes of a removed task container and deletes its anonymous volumes.
     async fn release(&self, task: &Task);
 
-    /// Records the owners of the volumes of the expanded tasks that the agent adopted at startup.
+    /// Records the volume owners for the tasks adopted at startup, whose templates are expanded.
     async fn adopt(&self, _tasks: &[Arc<Task>]) {}
 
     /// Returns the paths that the image of this container declares with `VOLUME`.
@@ -76,7 +76,7 @@ pub(crate) fn name(task: &Task, mount: &Mount) -> String {
     }
 }
 
-/// Returns the reason to report while the task runs, if its image has a `VOLUME` without a mount.
+/// Returns a warning for the task's status if its image has a `VOLUME` without a mount.
 pub(crate) async fn unmounted(volumes: &dyn TaskVolumes, task: &Task) -> Option<Reason> {
     let container = Owner::Task(TaskId::from(&task.id));
     let message = match volumes.image_volumes(&container).await {
@@ -97,7 +97,7 @@ pub(crate) async fn unmounted(volumes: &dyn TaskVolumes, task: &Task) -> Option<
     })
 }
 
-/// Whether a mount is at or above `path`.
+/// Whether `path` or one of its parent directories is a mount target.
 fn is_mounted(path: &str, mounts: &[&Mount]) -> bool {
     let path = Path::new("/").join(path);
     mounts.iter().any(|mount| path.starts_with(&mount.target))

@@ -1,4 +1,4 @@
-//! Parses the command line as the `docker` CLI does, which is more lenient than `clap`. Pure.
+//! Parses the command line as the `docker` CLI does, which is more lenient than `clap`. No I/O.
 
 use std::ffi::OsString;
 
@@ -25,7 +25,7 @@ const SERVICE_EQUIVALENTS: [(&str, &str); 9] = [
     ("--stop-timeout", "--stop-grace-period"),
 ];
 
-/// Docker commands that have other names here, each with a hint.
+/// Docker commands that `swarm` lacks, each with a hint on what to use instead.
 const COMMANDS: [(&str, &str); 2] = [
     (
         "swarm container",
@@ -48,7 +48,8 @@ pub fn parse(words: impl IntoIterator<Item = OsString>) -> Result<Cli, clap::Err
         if error.kind() != ErrorKind::TooManyValues {
             return Err(error);
         }
-        // Only as a fallback: otherwise the help would show a value for every boolean flag.
+        // Accept `--flag=value` only in this second attempt: otherwise the help would show a value
+        // for every boolean flag.
         let adapt = |arg| allow_explicit_bool(next_word_is_the_value(arg));
         adapted(Cli::command(), &adapt).try_get_matches_from(&words)
     })?;
@@ -96,7 +97,7 @@ pub fn usage(error: &clap::Error) -> String {
     let what = parts.next().unwrap_or_default();
     let what = what.strip_prefix("error: ").unwrap_or(what);
     let usage = parts.find_map(|part| part.strip_prefix("Usage: "));
-    // "swarm service update"
+    // The command path at the start of the usage line, e.g. "swarm service update".
     let path: Vec<&str> = usage
         .unwrap_or("swarm")
         .split_whitespace()

@@ -176,7 +176,7 @@ async fn create(flags: Create, daemon: &Daemon) -> Result {
     ])
 }
 
-/// Writes a file that has `mode` from its creation on, so a key is never world-readable.
+/// Writes a file, setting `mode` when it is created, so that a key is never world-readable.
 fn write(path: &Path, text: &[u8], mode: u32) -> io::Result<()> {
     let mut file = OpenOptions::new()
         .write(true)
@@ -216,7 +216,7 @@ fn row(one: &ClientCertificate, no_trunc: bool) -> Row {
         fingerprint.truncate(FINGERPRINT_SHOWN);
     }
     Row::new([
-        // Printed by `--quiet`.
+        // `--quiet` prints the ID field, so it holds the name.
         ("ID", one.name.clone()),
         ("Name", one.name.clone()),
         ("Role", one.rights.clone().unwrap_or_default().to_string()),

@@ -72,7 +72,8 @@ enum NameKind {
     Any,
 }
 
-/// Maps a clap argument ID to the kind of object that it names, in any command.
+/// Returns the kind of object that an argument names, given its clap ID. IDs mean the same in all
+/// commands.
 fn name_kind(argument: &str) -> Option<NameKind> {
     Some(match argument {
         "service" | "services" => NameKind::Service,
@@ -106,7 +107,8 @@ fn completed(argument: Arg) -> Arg {
 fn candidates(kind: NameKind, prefix: &OsStr) -> Vec<CompletionCandidate> {
     let prefix = prefix.to_string_lossy();
     let names = fetch_names(kind).unwrap_or_default().into_iter();
-    // The shell would print such a name unescaped, and an escaped one would name nothing.
+    // Skip names with control characters: the shell would print them raw, and an escaped name
+    // would match no object.
     let names = names.filter(|name| !name.contains(swarm_text::is_control));
     let matching = names.filter(|name| name.starts_with(&*prefix));
     matching.map(CompletionCandidate::new).collect()

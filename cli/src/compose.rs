@@ -1,5 +1,5 @@
 //! Converts Compose files into the specs of a stack, for `swarm stack deploy -c compose.yaml`.
-//! Pure: the caller supplies the functions that read files and environment variables.
+//! Does no I/O: the caller supplies the functions that read files and environment variables.
 //!
 //! `project` reads, interpolates and merges the files; `service` and its sibling modules convert
 //! each key. An unsupported key is never ignored: it is reported with its file and line.
@@ -43,18 +43,19 @@ pub struct Input<'a> {
     pub files: &'a [PathBuf],
     /// The absolute directory against which `files` and `env_files` are resolved.
     pub current_dir: &'a Path,
-    /// Looks up a shell variable. These take precedence over variables from files.
+    /// Looks up a shell variable. Shell variables take precedence over variables from files.
     pub env: &'a dyn Fn(&str) -> Option<String>,
     /// The `--env-file` files. If empty, `.env` next to the first Compose file is used if it
     /// exists.
     pub env_files: &'a [PathBuf],
     /// Profiles to enable in addition to those in COMPOSE_PROFILES; "*" enables all.
     pub profiles: &'a [String],
-    /// Reads an absolute path or "-". Must bound the size, since a file may be endless.
+    /// Reads the file at an absolute path, or standard input for "-". The function must limit how
+    /// much it reads, since a pipe or device may never end.
     pub read: &'a dyn Fn(&Path) -> io::Result<Vec<u8>>,
 }
 
-/// All objects of a stack, by their full names.
+/// The specs of all objects of a stack, with their cluster-wide names (e.g. "shop_web").
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Stack {
     pub networks: Vec<NetworkSpec>,
@@ -183,7 +184,7 @@ fn is_enabled(service: &Fields<'_>) -> bool {
             .any(|chosen| chosen.trim() == "*" || profiles.iter().any(|one| one == chosen.trim()))
 }
 
-/// Full names of the secrets and configs of a service.
+/// Returns the cluster-wide names of the secrets and configs that a service uses.
 fn files_of(service: &ServiceSpec) -> impl Iterator<Item = &str> {
     let task = service.task.as_ref();
     let containers = task.into_iter().flat_map(|task| &task.container);

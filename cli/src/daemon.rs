@@ -23,7 +23,8 @@ use crate::engine::{Engine, Target};
 use crate::failure::{Failure, Result};
 use crate::output;
 
-/// Maximum number of objects per page of a list. A page is shorter if it fills a gRPC message.
+/// Maximum number of objects per page of a list. A page holds fewer if it would exceed the gRPC
+/// message size limit.
 pub const PAGE_SIZE: u32 = 5_000;
 
 /// HTTP/2 flow-control window in bytes; large enough that output rarely waits for a window update.
@@ -102,8 +103,8 @@ impl Daemon {
             .into_inner())
     }
 
-    /// Calls `check` now and after each change to objects of these kinds, until it returns no
-    /// lines. Unless `quiet`, prints the lines that are new since the previous call.
+    /// Calls `check` now and after each change to an object of one of `kinds`, until `check`
+    /// returns no progress lines. Unless `quiet` is set, prints the lines that are new each time.
     pub async fn follow(
         &self,
         kinds: &[ObjectKind],
@@ -128,7 +129,8 @@ impl Daemon {
                     .filter(|line| !quiet && !before.contains(*line)),
             )?;
             before = lines;
-            // Coalesce pending events into one check. Reopen a watch that fell behind.
+            // Handle all pending events with one check. Reopen the watch if it has ended or failed,
+            // e.g. because this client fell behind.
             let batch = (&mut changes).ready_chunks(PAGE_SIZE as usize).next().await;
             if batch.is_none_or(|batch| batch.iter().any(std::result::Result::is_err)) {
                 changes = self.control().watch(request.clone()).await?.into_inner();

@@ -26,15 +26,15 @@ const SHORT_ID: usize = 12;
 
 /// The result of resolving a container or task reference.
 pub enum Resolved {
-    /// A standalone container, as `inspect` returns it.
+    /// A standalone container, with its `inspect` JSON.
     Standalone(Value),
-    /// Possibly a task: the reference to look up.
+    /// A reference that may name a task; the caller must look it up.
     Task(String),
 }
 
 /// Maximum size of a response that is buffered in memory, in bytes.
 const RESPONSE_MAX: usize = 256 << 20;
-/// Characters to percent-encode in a path. Slashes and colons stay: image names contain them.
+/// Characters to percent-encode in a path. Excludes "/" and ":", which image names contain.
 const PATH: &AsciiSet = &CONTROLS.add(b' ').add(b'?').add(b'#').add(b'%').add(b'"');
 
 /// A request body.
@@ -151,7 +151,7 @@ impl Engine {
     pub async fn resolve(&self, reference: &str) -> Result<Resolved> {
         let as_given = Resolved::Task(reference.to_owned());
         if self.target.remote().is_none() && !self.target.docker_socket().exists() {
-            // An older swarmd, without the Docker API.
+            // There is no Docker API socket (an older swarmd), so assume that this names a task.
             return Ok(as_given);
         }
         let inspect = ApiRequest::get(&["containers", reference, "json"]);
@@ -163,7 +163,8 @@ impl Engine {
         let task = found["Config"]["Labels"]["com.docker.swarm.task.id"].as_str();
         Ok(match task {
             None => Resolved::Standalone(found),
-            // A shorter prefix of a container's ID may also be the prefix of another task's ID.
+            // Map a container to its task only if the reference is at least as long as a short ID.
+            // A shorter one could also be the ID prefix of a different task.
             Some(task) if reference.len() >= SHORT_ID => Resolved::Task(task.to_owned()),
             Some(_) => as_given,
         })

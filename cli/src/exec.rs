@@ -198,7 +198,7 @@ async fn in_task(
     } else {
         let _ = input.try_send(message(exec_request::Message::StdinClosed(true)));
     }
-    // Input is sent from the start, since the daemon may wait for some before it responds.
+    // Start sending input before awaiting the response: the daemon may wait for input first.
     let response = daemon.local().exec(ReceiverStream::new(requests)).await;
     let mut output = match response {
         Ok(response) => response.into_inner(),
@@ -217,7 +217,7 @@ async fn in_task(
     };
     // Enter raw mode only now, so that Ctrl-C can interrupt the wait for the response.
     let raw = in_raw_mode.then(Raw::enter).flatten();
-    // A slow reader of our output must not block input.
+    // Write output on another thread, so that a slow reader of stdout does not block input.
     let mut writer = Writer::start();
     let code = loop {
         let chunk = tokio::select! {

@@ -23,7 +23,7 @@ pub enum Failure {
     },
     /// An error detected by the CLI itself, printed without a prefix.
     Plain(String),
-    /// Several problems, or a problem and its remedy: one line each.
+    /// An error of several lines: either several problems, or a problem and its remedy.
     Lines(Vec<String>),
     /// Only an exit status; any message has already been printed.
     Exit(u8),

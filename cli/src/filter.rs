@@ -1,4 +1,4 @@
-//! Parses `--filter key=value`, and rejects keys that the list command does not support. Pure.
+//! Parses `--filter key=value`, and rejects keys that the list command does not support. No I/O.
 
 use std::collections::BTreeMap;
 
@@ -41,7 +41,7 @@ impl ParsedFilters {
         }
     }
 
-    /// Maps the values of a key through `allowed`. Fails on a value that is not listed there.
+    /// Looks up each value given for `key` in the table `allowed`. Fails if a value is not in it.
     pub fn choices<T: Copy>(&self, key: &str, allowed: &[(&str, T)]) -> Result<Vec<T>, String> {
         self.values(key)
             .iter()

@@ -315,7 +315,7 @@ fn publish_short(text: &str) -> Result<Vec<PortConfig>, String> {
 fn range(text: &str, whole: &str) -> Result<std::vec::IntoIter<u32>, String> {
     let (first, last) = text.split_once('-').unwrap_or((text, text));
     let (first, last) = (port(first, whole)?, port(last, whole)?);
-    // 0 alone stands for any port.
+    // Port 0 means "any port", so it is valid alone but cannot start a range.
     if first > last || last - first >= RANGE_MAX || (first == 0 && last > 0) {
         return Err(format!("invalid range {text} in {whole:?}"));
     }

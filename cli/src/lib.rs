@@ -1,9 +1,9 @@
-//! The `swarm` command-line client. It connects only to swarmd, locally or on a remote node.
+//! The `swarm` command-line client. Its only server is swarmd, on the local or a remote node.
 //!
 //! Each command has its own file. Flags parse into plain data, from which pure functions build
 //! specs. A failure prints one sentence to standard error and exits with status 1.
 
-// `println!` and `eprintln!` would bypass the escaping in `output`.
+// Forbid `println!` and `eprintln!`: they would bypass the control character escaping in `output`.
 #![warn(clippy::print_stdout, clippy::print_stderr)]
 
 mod arguments;

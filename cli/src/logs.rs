@@ -173,7 +173,7 @@ impl Log {
         })
     }
 
-    /// Returns the next chunk of a line; `None` at the end of the log.
+    /// Returns the next chunk of output, which may be a partial line; `None` at the end of the log.
     pub async fn next(&mut self) -> Result<Option<Chunk>> {
         loop {
             if let Some(chunk) = self.frames.next() {
@@ -230,7 +230,7 @@ impl Printer {
             if self.timestamps && !*mid_line {
                 let at = line.timestamp.unwrap_or_default();
                 let at = Timestamp::new(at.seconds, at.nanos).unwrap_or_default();
-                // Fixed width, so that lines align. Writing to a vector cannot fail.
+                // Use a fixed-width timestamp, so that lines align. Writing to a `Vec` cannot fail.
                 let _ = write!(text, "{at:.9} ");
             }
             text.extend_from_slice(&line.data);

@@ -1,7 +1,7 @@
 //! Output formatting: tables, Go templates and Docker-compatible JSON.
 //!
-//! Everything except containers' streams and archives is printed through this module, which escapes
-//! control characters. Output of several lines is a [`Text`], built line by line.
+//! All output except container streams and archives goes through this module, which escapes control
+//! characters. Multi-line output is built line by line as a [`Text`].
 
 pub mod difference;
 pub mod human;
@@ -49,7 +49,7 @@ pub fn value(text: &str) -> Result {
     }
 }
 
-/// Writes to standard error. A failure to do so cannot be reported.
+/// Writes to standard error. Ignores write errors, since there is nowhere to report them.
 pub fn eprint(text: &Text) {
     let _ = std::io::stderr().lock().write_all(text.as_bytes());
 }

@@ -1,4 +1,4 @@
-//! Formats the output of `inspect --pretty` as tab-separated labels and values. Pure.
+//! Formats the output of `inspect --pretty` as tab-separated labels and values. No I/O.
 
 use std::collections::BTreeMap;
 

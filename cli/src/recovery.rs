@@ -22,7 +22,7 @@ struct Passphrase {
 }
 
 impl Passphrase {
-    /// Obtains the passphrase. If `is_new`, a terminal prompts twice for confirmation.
+    /// Reads the passphrase. If `is_new` is set and it is typed at a terminal, asks for it twice.
     fn get(&self, is_new: bool) -> Result<String> {
         let passphrase = match (&self.passphrase_file, std::env::var("SWARM_PASSPHRASE")) {
             (Some(path), _) => {

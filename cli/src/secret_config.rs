@@ -26,8 +26,8 @@ const COLUMNS: Columns = &[
     ("UpdatedAt", "UPDATED"),
 ];
 
-/// Maximum number of bytes read from a file. It exceeds the managers' limit, so they reject a
-/// truncated file.
+/// Maximum number of bytes read from a file. This is above the managers' size limit, so a file that
+/// is truncated here is rejected rather than stored.
 const SIZE_MAX: u64 = 1 << 20;
 
 /// The subcommands of `secret` and `config`.

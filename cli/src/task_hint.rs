@@ -11,7 +11,7 @@ use crate::failure::Failure;
 /// Maximum number of tasks fetched to build the hint.
 const TASKS_MAX: u32 = 100;
 
-/// Appends a hint about the task's node to an error from the daemon.
+/// Appends a hint about where the task runs to an error from the daemon.
 pub async fn add_to_error(status: Status, reference: &str, daemon: &Daemon) -> Failure {
     if status.code() == Code::FailedPrecondition {
         // The task may have run here before it was replaced on another node.
@@ -39,7 +39,8 @@ pub async fn add_to_error(status: Status, reference: &str, daemon: &Daemon) -> F
     Status::new(status.code(), format!("{message} ({hint})")).into()
 }
 
-/// Returns the hint if the task runs on another node and the cluster state is available.
+/// Returns the "run this on node …" hint if the task runs on another node. Returns `None`
+/// otherwise, or if the cluster state is unavailable.
 pub async fn if_remote(reference: &str, daemon: &Daemon) -> Option<String> {
     let own = daemon.info().await.ok()?.node_id;
     let mut tasks = find(reference, daemon).await.ok()?;

@@ -72,7 +72,8 @@ pub fn request(given: &ParsedFilters) -> std::result::Result<ListTasksRequest, S
             ("ready", TaskState::Ready),
         ],
     )?;
-    // The desired states Pending and Ready are both shown as "Ready": the task starts later.
+    // Tasks whose desired state is Pending are displayed as "Ready", so that filter must match
+    // them too.
     let waiting = states.contains(&TaskState::Ready);
     let states = states
         .into_iter()
@@ -137,7 +138,8 @@ pub async fn show(
     Ok(())
 }
 
-/// Returns a warning for each published port of a service that is not open where it should be.
+/// Returns a warning for each published port that a node cannot listen on: another program uses it,
+/// or no node has the label that supplies its address.
 pub async fn closed_ports(service: &Service, daemon: &Daemon) -> Result<Vec<String>> {
     let nodes = daemon.nodes(ListNodesRequest::default()).await?;
     let mut found: Vec<String> = (nodes.iter())

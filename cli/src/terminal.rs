@@ -56,7 +56,8 @@ pub fn check(tty: bool, interactive: bool) -> Result {
 )]
 pub fn input() -> mpsc::Receiver<Bytes> {
     let (chunks, queue) = mpsc::channel(QUEUE);
-    // A dedicated thread, because a terminal read cannot be cancelled. It ends with the process.
+    // Use a dedicated thread, because a terminal read cannot be cancelled. The thread ends when the
+    // process exits.
     std::thread::spawn(move || {
         let mut stdin = std::io::stdin().lock();
         let mut buffer = vec![0; CHUNK_MAX];
@@ -84,7 +85,8 @@ pub struct Chunk {
     pub data: Bytes,
 }
 
-/// Writes process output on a dedicated thread, so that a slow reader blocks nothing else.
+/// Writes a process's output on a dedicated thread, so that a slow reader of stdout does not block
+/// the async runtime.
 pub struct Writer {
     chunks: mpsc::Sender<Chunk>,
     ended: oneshot::Receiver<Result>,

@@ -149,7 +149,7 @@ async fn ls(flags: Ls, engine: &Engine) -> Result {
             .map(|(key, value)| (key.clone(), value.as_str().unwrap_or_default().to_owned()))
             .collect();
         let row = Row::new([
-            // Printed by `--quiet`.
+            // `--quiet` prints the ID field, so it holds the name.
             ("ID", text("Name")),
             ("Driver", text("Driver")),
             ("Name", text("Name")),

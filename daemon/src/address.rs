@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use swarm_agent::network::bridges::DEFAULT_LINK;
 use swarm_proto::defaults::{API_PORT, GATEWAY_BRIDGE, INGRESS_LINK};
 
-/// How an address was selected, which determines how to rediscover it after a change.
+/// How an address was selected. This determines how to find a replacement if the host loses it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Origin {
@@ -140,7 +140,7 @@ pub fn advertise(text: &str, local: &[LocalAddress]) -> Result<SocketAddr, Addre
     if candidates.is_empty() && !name.is_empty() {
         return Err(invalid(text));
     }
-    // A single IPv4 address wins over any number of IPv6 addresses.
+    // Prefer the IPv4 address if there is exactly one, however many IPv6 addresses there are.
     let v4: Vec<_> = candidates.iter().filter(|a| a.addr.is_ipv4()).collect();
     let chosen = match (v4.as_slice(), candidates.as_slice()) {
         ([one], _) => one.addr,
@@ -201,8 +201,8 @@ pub fn rediscover(
     };
     let found = match origin {
         Origin::Given => None,
-        // Never switch interfaces: while a cable is unplugged, a VM bridge may have the only
-        // address.
+        // Never switch to another interface: while a cable is unplugged, the host's only address
+        // may be that of a VM bridge.
         Origin::Interface(name) | Origin::Found(name) => only(name),
     };
     found.ok_or_else(|| {

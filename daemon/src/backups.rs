@@ -22,15 +22,16 @@ use tokio::sync::watch;
 
 use crate::timing::BACKUP_RETRY;
 
-/// Format of the file name prefix. The node ID follows, because managers may share a directory.
+/// Format of the prefix of a backup's file name. The node ID follows the prefix, because several
+/// managers may write to the same directory.
 const NAME: &str = "swarm-%Y%m%dT%H%M%SZ";
 
 fn schedule_of(state: &State) -> Option<&BackupSchedule> {
     state.cluster()?.backup_schedule.as_ref()
 }
 
-/// Writes backups on the cluster's schedule and publishes the last error, or an empty string, to
-/// `errors`. Runs until it is dropped.
+/// Writes backups on the cluster's schedule. Publishes the last attempt's error to `errors`, or an
+/// empty string on success. Runs until the future is dropped.
 pub(crate) async fn run_schedule(
     consensus: Arc<dyn Consensus>,
     node: NodeId,

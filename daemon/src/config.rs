@@ -132,7 +132,7 @@ impl File {
     }
 
     /// Like [`File::load`], but also checks that the dashboard's certificate and key are readable.
-    /// `swarmd` starts without them.
+    /// Startup skips that check, because `swarmd` can run without those files.
     ///
     /// # Errors
     /// Fails like [`File::load`], or if one of those files is unreadable.
@@ -154,7 +154,8 @@ impl File {
         }
     }
 
-    /// Checks that the OCI runtime is executable; otherwise every task would fail separately.
+    /// Returns an error message if the configured OCI runtime is not executable. Without this
+    /// check, the problem would only show up as a failure of every task.
     fn missing_runtime(&self) -> Option<String> {
         let path = self.oci_runtime.as_deref().map(Path::new);
         missing(

@@ -58,7 +58,8 @@ pub fn about(data_dir: &Path) -> EngineInfo {
     }
 }
 
-/// Wraps the local socket's gRPC services for in-process callers, with the same authorization.
+/// Wraps the local socket's gRPC services for in-process callers, applying the same authorization
+/// as on the socket.
 #[must_use]
 pub fn services(router: LocalRouter) -> Services {
     let authorized = AuthorizeLayer::new().layer(router);
@@ -76,7 +77,8 @@ pub struct NodeConnector {
 }
 
 impl NodeConnector {
-    /// Creates the connector, and the receiver of its connections to this node for [`incoming`].
+    /// Creates the connector. Also returns a receiver for the connections that it opens to this
+    /// node itself; pass that receiver to [`incoming`].
     #[must_use]
     pub fn new(node: &Arc<Node>, slot: ManagerSlot) -> (Arc<Self>, mpsc::Receiver<DuplexStream>) {
         let (own, connections) = mpsc::channel(BACKLOG);
@@ -125,7 +127,8 @@ pub fn local(socket: LocalListener) -> impl Stream<Item = io::Result<Client>> {
         .map(move |connection| connection.map(client))
 }
 
-/// Merges the clients of this node's Docker API: unix socket, manager tunnels and this process.
+/// Merges the connections to this node's Docker API from the unix socket, from tunnels opened by
+/// managers, and from this process.
 pub fn incoming(
     socket: LocalListener,
     managers: mpsc::Receiver<Tunnel>,

@@ -34,21 +34,23 @@ use tokio_util::task::AbortOnDropHandle;
 use crate::host::Host;
 use crate::timing::{KEEP_ALIVE, START_RETRY, START_RETRY_MAX};
 
-/// Limit of authenticated connections per listener. Half of the API's total, so that the unix
-/// socket stays usable.
+/// Limit of authenticated connections per listener. It is half of the Docker API's total connection
+/// limit, so that the unix socket stays usable.
 const CONNECTIONS_MAX: usize = 2048;
 /// Limit of connections per user and listener.
 const USER_CONNECTIONS_MAX: usize = 512;
 /// Fraction of a certificate's lifetime after which it is renewed.
 const RENEW_AT: f64 = 0.5;
-/// Minimum interval between renewals for the same names, even for short-lived certificates.
+/// Minimum interval between renewals of the server certificate while its host names are unchanged.
+/// Applies even to short-lived certificates.
 const RENEW_INTERVAL_MIN: Duration = Duration::from_secs(60);
 /// Loopback names, included in every server certificate.
 const LOOPBACK_NAMES: [&str; 2] = ["localhost", "127.0.0.1"];
-/// Limit of names that a manager accepts in a certificate request.
+/// Maximum number of host names and addresses that a manager accepts in a certificate request.
 const NAMES_MAX: usize = 64;
 
-/// TLS state of the Docker API, shared by the listeners and the node's membership.
+/// TLS state of the Docker API. The listeners read it; [`DockerTls::maintain`] updates it while the
+/// node is in a swarm.
 #[derive(Clone, Debug, Default)]
 pub struct DockerTls {
     /// Extra names for the server certificate; `None` if the API is not served over TCP.
@@ -151,7 +153,7 @@ impl DockerTls {
         loop {
             moved.borrow_and_update();
             let addrs = managers.borrow_and_update().clone();
-            // A change of names or of the root CA requires a new certificate.
+            // A new certificate is needed when the host names, addresses or root CA change.
             let wanted = (names(), identity.root_digest());
             let wait = match &known {
                 Some((names, validity)) if *names == wanted => {
@@ -291,8 +293,9 @@ impl Acceptor {
     }
 }
 
-/// Authenticates a client, and moves its connection from the pool to its user's quota. Returns
-/// `None` if the connection is evicted first.
+/// Authenticates a client. Its connection then counts against the user's quota instead of the pool
+/// of unauthenticated connections. Returns `None` if the pool evicts the connection during the
+/// handshake.
 async fn admit(
     stream: TcpStream,
     ticket: Ticket,
@@ -304,8 +307,8 @@ async fn admit(
     let (server, cluster) = server.ok_or(
         "this node has no server certificate: it is not in a swarm or cannot reach a manager",
     )?;
-    // Set no timeout for unread data, since users suspend their terminals. TCP keepalives detect
-    // dead peers.
+    // Do not time out a client that stops reading, since users may suspend their terminals. TCP
+    // keepalives detect dead peers.
     stream.set_nodelay(true).map_err(text)?;
     setsockopt(&stream, sockopt::KeepAlive, &true)
         .and_then(|()| setsockopt(&stream, sockopt::TcpKeepIdle, &KEEP_ALIVE))

@@ -44,7 +44,7 @@ pub struct Environment {
     pub threads: Threads,
     /// Overrides for the default Raft configuration.
     pub tune: Tune,
-    /// Size limit of a manager's journal in bytes; 0 disables the journal.
+    /// Size limit of a manager's journal of cluster changes, in bytes; 0 disables the journal.
     pub journal_max: u64,
     /// The container runtime.
     pub runtime: Arc<dyn Runtime>,

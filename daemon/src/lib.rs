@@ -60,8 +60,8 @@ const OWN_SERVICES: &[&str] = &[
     "/grpc.reflection.v1alpha.ServerReflection/",
 ];
 
-/// Builds the gRPC services of the local socket: the node's own, plus the manager's while one runs.
-/// `nodes` connects to the other nodes.
+/// Builds the gRPC services of the local socket: those that every node has, plus the manager's
+/// services while this node runs a manager. `nodes` connects to the other nodes.
 ///
 /// # Errors
 /// Fails if the embedded protobuf descriptors cannot be decoded.
@@ -82,7 +82,7 @@ pub fn local_services(
     Ok(LocalRouter::new(routes, OWN_SERVICES, slot))
 }
 
-/// Adds the health service, and reflection so that clients need no .proto files.
+/// Adds the gRPC health and reflection services. With reflection, clients need no .proto files.
 pub(crate) fn with_reflection(routes: Routes, health: HealthReporter) -> Result<Routes> {
     let reflection = || {
         tonic_reflection::server::Builder::configure()

@@ -23,7 +23,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use crate::node::{Node, runtime_status};
 
-/// Exec output chunks (up to 256 KiB each) that are buffered for a slow client.
+/// Number of exec output chunks (up to 256 KiB each) that are buffered for a slow client.
 const EXEC_QUEUE: usize = 4;
 
 /// Limit of log lines (up to 16 KiB each) per response message.
@@ -119,7 +119,7 @@ impl NodeLocal for LocalService {
     ) -> Result<Response<ListLocalNetworksResponse>, Status> {
         let rights = &principal_of(&request).rights;
         let mut networks = self.node.local_networks().await;
-        // The gateway bridge has no `network`, so every user sees it.
+        // The gateway bridge has no `network` field set, so it passes this filter for every user.
         networks.retain(|local| {
             local
                 .network

@@ -118,8 +118,8 @@ fn configure_static_nss() {
 
 /// Makes the allocator return large buffers to the kernel when they are freed.
 ///
-/// By default glibc raises its threshold to the largest buffer freed so far, and each thread's
-/// arena then retains such buffers.
+/// By default glibc raises its mmap threshold to the size of the largest buffer freed so far, and
+/// each thread's arena then retains buffers up to that size.
 #[cfg(target_env = "gnu")]
 fn release_large_buffers() {
     const LARGE: c_int = 1 << 20;
@@ -146,8 +146,8 @@ fn start_log(args: &Args) {
 }
 
 fn run(args: Args) -> Result<()> {
-    // Do this before reading the configuration, which may have keys that only the active build
-    // knows.
+    // If an uploaded build overrides the installed binary, this execs that build. Do so before
+    // reading the configuration, which may have keys that only that build knows.
     let process = Handover::take(Builds::new(&args.data_dir, current_binary()))?;
     let file = File::load(&args.config)?;
     if !nix::unistd::geteuid().is_root() {
@@ -173,7 +173,8 @@ fn run(args: Args) -> Result<()> {
 async fn serve(args: Args, file: File, mut process: Handover) -> Result<()> {
     tokio::spawn(reap_inherited());
     for dir in [&args.data_dir, &args.run_dir] {
-        // Keep other users out. An existing directory keeps its mode, as it may hold other files.
+        // Create with mode 0700 to exclude other users. An existing directory keeps its mode, since
+        // it may contain unrelated files.
         let made = DirBuilder::new().recursive(true).mode(0o700).create(dir);
         made.with_context(|| format!("creating {}", dir.display()))?;
     }
@@ -205,8 +206,8 @@ async fn serve(args: Args, file: File, mut process: Handover) -> Result<()> {
         current_binary(),
     ))?);
     let attachments = Attachments::default();
-    // Standalone containers do not depend on swarm membership, so open them before the node
-    // resumes.
+    // Standalone containers do not depend on swarm membership, so restore them before the node
+    // restores its membership.
     let containers = Containers::open(ContainersConfig {
         data_dir: args.data_dir.clone(),
         runtime: runtime.clone(),
@@ -345,7 +346,7 @@ async fn serve(args: Args, file: File, mut process: Handover) -> Result<()> {
         docker_server.abort();
         metrics.abort();
         cluster_server.abort();
-        // Do not wait for open client streams; they close when the process exits.
+        // Do not wait for clients' streaming calls to end; they are closed when the process exits.
         drop(server);
     };
     tokio::select! {
@@ -362,7 +363,7 @@ async fn serve(args: Args, file: File, mut process: Handover) -> Result<()> {
     Err(process.exec())
 }
 
-/// Binds a TCP listener if `addr` is configured. `setting` names it in errors.
+/// Binds a TCP listener if `addr` is set. `setting` is the configuration key to name in errors.
 async fn listen(setting: &str, addr: Option<std::net::SocketAddr>) -> Result<Option<TcpListener>> {
     let Some(addr) = addr else { return Ok(None) };
     let listener = TcpListener::bind(addr).await;

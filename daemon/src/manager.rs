@@ -63,7 +63,7 @@ pub struct ManagerContext {
     pub advertise_addr: SocketAddr,
     /// Address that the API binds to.
     pub listen_addr: SocketAddr,
-    /// Size limit of the journal in bytes; 0 disables the journal.
+    /// Size limit of the journal of cluster changes, in bytes; 0 disables the journal.
     pub journal_max: u64,
     /// Exposes the manager's services on the local socket.
     pub slot: ManagerSlot,
@@ -87,7 +87,8 @@ impl ManagerContext {
         config
     }
 
-    /// Returns the store for inventories that nodes upload during `recover --from-agents`.
+    /// Returns the store for the inventories (tasks, networks, secrets and configs) that nodes
+    /// upload during `recover --from-agents`.
     pub(crate) fn inventories(&self) -> InventoryStore {
         InventoryStore::new(
             Arc::clone(&self.disk),
@@ -100,12 +101,14 @@ impl ManagerContext {
         self.data_key.lock().clone()
     }
 
-    /// Retires the log of a manager that was expelled or demoted. The manager must not be running.
+    /// Deletes or archives the Raft log after this manager was demoted or removed from the Raft
+    /// group. The manager must not be running.
     pub(crate) async fn retire_log(&self) -> Result<()> {
         self.raft_dir.retire(self.retirement_reason().await).await
     }
 
-    /// Derives the reason from the log and the certificate, so that it is the same after a restart.
+    /// Determines why the Raft log is no longer used. The result is derived from the log and the
+    /// certificate, so that it is the same after a restart.
     async fn retirement_reason(&self) -> Reason {
         let (as_of, approved) = (self.identity.peer().as_of, self.identity.trust().approved());
         let is_superseded = |epoch, index| approved > epoch || may_be_later_epoch(index, as_of);
@@ -125,8 +128,8 @@ impl ManagerContext {
         }
     }
 
-    /// Rotates the data key if it could decrypt a retained log. Call this before the key file is
-    /// unlocked or used for a new log.
+    /// Rotates the data key if it could decrypt a former Raft log under `kept-logs`. Call this
+    /// before the key file is stored unencrypted or used for a new log.
     pub(crate) fn rotate_data_key(&self) -> Result<()> {
         if self.raft_dir.rotate_data_key()?
             && let Some(stored) = self.key_store.load()?
@@ -145,13 +148,14 @@ pub enum StartMode {
     Join(Vec<String>),
     /// Resumes from the existing log.
     Resume,
-    /// Starts a new epoch from this state, as the only manager.
+    /// Starts a recovered cluster (a new epoch) from this state, with this node as its only
+    /// manager.
     Epoch(Box<State>),
 }
 
 impl StartMode {
-    /// Resumes from the log if there is one. Otherwise joins: the node was just promoted, or a
-    /// crash interrupted its first start.
+    /// Returns `Resume` if a Raft log exists. Otherwise returns `Join`: the node was just promoted,
+    /// or a crash interrupted its first start as a manager.
     pub(crate) fn resume(raft_dir: &RaftDir, remotes: Vec<String>) -> Self {
         if raft_dir.has_log() {
             Self::Resume
@@ -167,20 +171,21 @@ pub struct RunningManager {
     manager: Manager,
     cancel: CancellationToken,
     server: JoinHandle<()>,
-    /// Serves the priority connections of other managers.
+    /// Serves the priority connections (Raft and liveness traffic) of other managers.
     urgent_server: JoinHandle<()>,
     fatal_task: JoinHandle<()>,
     health_task: JoinHandle<()>,
     identity: Arc<Identity>,
     journal: Option<Journal>,
     journal_task: JoinHandle<()>,
-    /// Autolock, scheduled backups, and polling for a later epoch.
+    /// Tasks for autolock, for scheduled backups, and for detecting that the cluster was recovered
+    /// without this manager.
     background: JoinSet<()>,
     backup_error: watch::Receiver<String>,
 }
 
 impl RunningManager {
-    /// Starts the Raft member, then the API, then the loops.
+    /// Starts the Raft member, then the gRPC server, then the background tasks.
     ///
     /// # Errors
     /// Fails if the port is in use, the log is damaged, the join is rejected, or `stop` is
@@ -237,7 +242,7 @@ impl RunningManager {
             listener.incoming_with_urgent(urgent).boxed(),
         ));
         // Serve Raft messages on Raft's own runtime, so they never queue behind agent sessions.
-        // Liveness reports go there too: a busy manager must not cause nodes to be marked down.
+        // Serve liveness reports there too, so that a busy manager does not mark nodes as down.
         let urgent_server = raft.runtime().spawn(serve(
             Routes::new(raft.service()).add_service(manager.liveness_service()),
             ReceiverStream::new(urgent_connections)
@@ -343,7 +348,7 @@ impl RunningManager {
         self.raft.expelled()
     }
 
-    /// Returns the cluster's feature level, which is that of its oldest manager.
+    /// Returns the cluster's feature level: that of the manager with the oldest swarmd version.
     #[must_use]
     pub fn feature_level(&self) -> u32 {
         self.raft.store().state().feature_level()
@@ -375,7 +380,7 @@ impl RunningManager {
         )
     }
 
-    /// Removes this manager from the Raft group. Only logs a warning if that fails or times out.
+    /// Removes this manager from the Raft group. A failure or timeout is logged, not returned.
     pub async fn leave(&self) {
         if self.voters() <= 1 {
             return;
@@ -471,7 +476,8 @@ async fn serve(
     }
 }
 
-/// Reports a fatal log or disk failure to `main`. No write may be acknowledged after one.
+/// Reports a fatal Raft log or disk failure to `main`, which exits so that no further write is
+/// acknowledged.
 async fn watch_fatal(
     mut failed: watch::Receiver<Option<swarm_raft::RaftFatal>>,
     fatal: mpsc::Sender<String>,

@@ -3,7 +3,7 @@
 //!
 //! Starts six loops, which:
 //!
-//! - report the certificate's root digests to the managers;
+//! - report to the managers which root CAs this node trusts and was certified by;
 //! - pass the role and the manager addresses from the session to certificate renewal;
 //! - renew the node certificate;
 //! - maintain the certificate and client list of the Docker API over TLS;
@@ -225,7 +225,8 @@ impl Membership {
                  next start"
             ),
         }
-        // Skip a manager that is still starting: it is not a member yet, or the others drop it.
+        // Skip a manager that is still starting: either it has not joined the Raft group yet, or
+        // the other managers will remove it.
         if let Ok(manager) = self.manager.try_lock()
             && let Some(manager) = &*manager
         {
@@ -302,7 +303,8 @@ async fn start_agent(
     }
 }
 
-/// Adds the digests of the trusted root and the certificate's issuer to the host's description.
+/// Returns the host's description with two digests added: that of the trusted root CA, and that of
+/// the root CA that issued the node's certificate.
 fn with_roots(host: &NodeDescription, identity: &Identity) -> NodeDescription {
     let (issuer, trusted) = (identity.issuer_digest(), identity.root_digest());
     NodeDescription {
@@ -316,8 +318,8 @@ fn with_roots(host: &NodeDescription, identity: &Identity) -> NodeDescription {
     }
 }
 
-/// Republishes the description when the host or the certificate changes. Root rotation tracks its
-/// progress by the digests in it.
+/// Republishes the node description when the host or the certificate changes. Managers use the root
+/// CA digests in the description to track the progress of a CA rotation.
 async fn publish_description(
     mut host: watch::Receiver<NodeDescription>,
     identity: Arc<Identity>,
@@ -366,7 +368,8 @@ async fn publish_session(
         let state = session.borrow_and_update().clone();
         if let Some(info) = state.info {
             if let Some(node) = &info.node {
-                // Roots reported by a closed session may be older than the certificate.
+                // Ignore the root CAs of a disconnected session: the node's certificate may be
+                // newer.
                 let trusted = RootDigest::of_pem(&info.root_ca_pem)
                     .ok()
                     .filter(|_| state.manager.is_some());
@@ -392,7 +395,8 @@ async fn publish_session(
         tokio::select! {
             () = cancel.cancelled() => return,
             changed = session.changed() => if changed.is_err() {
-                // The agent has left. Renewal keeps the last values until it is cancelled.
+                // The agent has left the swarm. Certificate renewal keeps using the last published
+                // values until it is cancelled.
                 cancel.cancelled().await;
                 return;
             }
@@ -461,7 +465,7 @@ async fn match_role(
     let expelled = |manager: &mut RunningManager| manager.expelled().borrow().is_some();
     if let Some(former) = manager.take_if(expelled) {
         former.stop(context).await;
-        // The log is useless, because the group has retired its Raft ID.
+        // The log cannot be reused, because the group never readmits a removed Raft ID.
         context.retire_log().await?;
     }
     match (context.identity.role(), manager.is_some()) {

@@ -84,7 +84,7 @@ fn add(counters: &Counters, labels: &Labels, value: u64) {
     counters.get_or_create(labels).inc_by(value as f64);
 }
 
-/// The text of a scrape, which counts against [`SCRAPES_MAX`] until it is sent.
+/// The response body of a scrape. The scrape counts against [`SCRAPES_MAX`] until the body is sent.
 struct Exposition {
     text: String,
     _permit: Option<OwnedSemaphorePermit>,
@@ -119,7 +119,8 @@ impl MetricsServer {
         let Some(listener) = listener else {
             return std::future::pending().await;
         };
-        // No client authenticates here, so all connections stay in the pool.
+        // Metrics clients never authenticate, so every connection stays in the bounded pool of
+        // unauthenticated connections.
         let (server, pool) = (Arc::new(self), Pool::default());
         loop {
             let (stream, _, ticket) = pool.accept(|| listener.accept()).await;
@@ -128,7 +129,7 @@ impl MetricsServer {
     }
 
     async fn connected(self: Arc<Self>, stream: TcpStream, ticket: Ticket) {
-        // Disconnects a client that stops reading.
+        // Set `TCP_USER_TIMEOUT`, which disconnects a client that stops reading.
         if let Err(error) = swarm_identity::net::prepare(&stream) {
             return tracing::debug!(%error, "a metrics client has disconnected");
         }
@@ -337,8 +338,8 @@ impl MetricsServer {
                 set(&restarts, &labels, task.restarts.into());
             }
             for (link, numbers) in &stats.links {
-                // ethN is the task's Nth network; the gateway bridge comes last and keeps its link
-                // name.
+                // Label ethN with the name of the task's Nth network. The last interface leads to
+                // the gateway bridge, and is labelled with its interface name.
                 let at = link
                     .strip_prefix("eth")
                     .and_then(|at| at.parse::<usize>().ok());

@@ -48,7 +48,8 @@ pub struct Node {
     env: Environment,
     keys: KeyStore,
     raft_dir: RaftDir,
-    /// The findings of `recover --from-agents` that the operator has already been shown.
+    /// The warnings about privileged services and conflicting state that `recover --from-agents`
+    /// has already shown to the operator.
     reviewed: Mutex<BTreeSet<String>>,
     slot: ManagerSlot,
     /// Reports a fatal error to `main`, which then exits.
@@ -59,7 +60,8 @@ pub struct Node {
 }
 
 impl Node {
-    /// Creates a node without a membership. [`Node::resume`] restores a stored one.
+    /// Creates a node that is not in a swarm. [`Node::resume`] restores a membership stored on
+    /// disk.
     #[must_use]
     pub fn new(
         environment: Environment,
@@ -126,8 +128,8 @@ impl Node {
         };
         let settings = Settings::load(&self.env.data_dir)?;
         let (Some(stored), Some(settings)) = (stored, settings) else {
-            // A crash during a join can leave only one of the two files. That join was never
-            // acknowledged, so discard it.
+            // A crash during a join can leave the key file without `node.json`, or the reverse.
+            // That join was never acknowledged, so discard it.
             let reason = match Settings::needs_cleanup(&self.env.data_dir) {
                 true => Reason::Left,
                 false => Reason::Unexplained,
@@ -139,8 +141,8 @@ impl Node {
             return Ok(());
         };
         let identity = Identity::on(stored.material, Arc::clone(&self.env.net))?;
-        // A manager without a log (its join was interrupted, or it was expelled) joins later, in
-        // the background, because it may have been demoted meanwhile.
+        // A manager without a Raft log (its join was interrupted, or the group removed it) may have
+        // been demoted meanwhile. So do not start it here; a background loop joins the group later.
         let resumes = identity.role() == NodeRole::Manager && self.raft_dir.has_log();
         let start_mode = resumes.then_some(StartMode::Resume);
         *member = Some(
@@ -199,8 +201,8 @@ impl Node {
         let listens = listens.is_unspecified()
             || listens.is_loopback()
             || local.iter().any(|address| address.addr == listens);
-        // If the listen address is missing, the manager starts once it returns; the agent starts
-        // now.
+        // If the host currently lacks the listen address, start only the agent. The manager starts
+        // when the address is back.
         let start_mode = start_mode.filter(|how| listens || !matches!(how, StartMode::Resume));
         if let Some(error) = &location.address_error {
             tracing::warn!("{error}");
@@ -253,9 +255,9 @@ impl Node {
         self.member.try_read().ok()?.as_ref().map(f)
     }
 
-    /// Calls `f` on this node's manager. Returns `None` if there is none, or the node is joining
-    /// or leaving. Waits briefly for the lock, because address changes take it and every container
-    /// start causes one.
+    /// Calls `f` on this node's manager. Returns `None` if there is none, or the node is joining or
+    /// leaving. Waits briefly for the membership lock, because handling a host address change takes
+    /// that lock, and every container start causes such a change.
     pub async fn query_manager<T>(&self, f: impl FnOnce(&RunningManager) -> T) -> Option<T> {
         let query = async { self.member.read().await.as_ref()?.query_manager(f).await };
         tokio::time::timeout(LOCK_TIMEOUT, query).await.ok()?

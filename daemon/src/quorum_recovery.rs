@@ -1,5 +1,6 @@
-//! Manager functions that work without a quorum: reporting replica status, detecting a later epoch,
-//! and storing the inventories that nodes upload. Implements the `Survivor` gRPC service.
+//! Manager functions that work without a quorum: reporting replica status, detecting that the
+//! cluster was recovered without this manager, and storing the inventories that nodes upload during
+//! `recover --from-agents`. Implements the `Survivor` gRPC service.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -25,7 +26,8 @@ use tonic::{Request, Response, Status};
 
 use crate::timing::{EPOCH_POLL_INTERVAL, PROBE_TIMEOUT, QUORUM_TIMEOUT};
 
-/// Size limit of one node's inventory in bytes; enough for 1000 tasks with networks and secrets.
+/// Size limit in bytes of the inventory that a node uploads during `recover --from-agents`; enough
+/// for 1000 tasks with networks and secrets.
 const HOLDINGS_MAX: usize = 64 << 20;
 
 /// Counts services, networks, secrets, configs and live tasks, for display to the operator.
@@ -41,7 +43,8 @@ pub(crate) fn counts(state: &State) -> BTreeMap<String, u64> {
         .collect()
 }
 
-/// Returns the epoch and the Raft members, according to this manager's latest log entry.
+/// Returns the cluster's recovery epoch and Raft members, according to this manager's latest log
+/// entry.
 pub(crate) fn known(raft: &RaftNode) -> Known {
     let managers = raft.members().into_iter().map(|member| ManagerPeer {
         node_id: member.node_id.to_string(),
@@ -80,7 +83,8 @@ pub(crate) async fn query_replica(identity: &Arc<Identity>, addr: String) -> Rep
     }
 }
 
-/// Returns the reason, if any, why recovery should not run on the first of `replicas`.
+/// Returns why `swarm recover` should not run on this manager, if there is a reason. This manager's
+/// entry must be first in `replicas`.
 pub(crate) fn objection(replicas: &[Replica]) -> Option<String> {
     let position = |replica: &Replica| (replica.epoch, replica.term, replica.index);
     if let Some(healthy) = replicas.iter().find(|replica| replica.has_quorum) {
@@ -98,8 +102,9 @@ pub(crate) fn objection(replicas: &[Replica]) -> Option<String> {
     })
 }
 
-/// Polls unreachable managers and the join addresses for a later epoch. If [`trust::verify`]
-/// accepts that epoch, expels this manager; in the new epoch the node is a worker or was removed.
+/// Detects that the cluster was recovered without this manager, by polling unreachable managers and
+/// the `swarm join` addresses for a higher recovery epoch. If [`trust::verify`] accepts that epoch,
+/// this node stops being a manager: the recovered cluster has demoted or removed it.
 pub(crate) async fn follow_epoch(
     raft: Arc<RaftNode>,
     identity: Arc<Identity>,
@@ -108,7 +113,8 @@ pub(crate) async fn follow_epoch(
 ) {
     let mut reported = BTreeSet::new();
     loop {
-        // A member that has just joined has no state yet, but its Raft ID identifies its epoch.
+        // A member that has just joined has no state yet, so derive its recovery epoch from its
+        // Raft ID.
         let own_epoch = || raft.store().state().epoch().max(raft.raft_id());
         // Only a leader knows which members are unreachable.
         let has_leader = raft.has_leader();
@@ -128,7 +134,8 @@ pub(crate) async fn follow_epoch(
             .map(|addr| query_replica(&identity, addr))
             .collect();
         while let Some(other) = responses.next().await {
-            // Without a list of managers, any server would pass.
+            // Skip if this node knows no managers yet: the trust check would then accept any
+            // server.
             if other.epoch <= own_epoch() || identity.trust().known().managers.is_empty() {
                 continue;
             }
@@ -151,8 +158,8 @@ pub(crate) async fn follow_epoch(
     }
 }
 
-/// Verifies the manager at `addr` and obtains a certificate for its epoch. Also succeeds if that
-/// epoch has removed this node.
+/// Verifies the manager of the recovered cluster at `addr` and renews this node's certificate from
+/// it. Also succeeds if the recovered cluster has removed this node.
 async fn enter_epoch(
     identity: &Arc<Identity>,
     keys: &KeyStore,
@@ -267,7 +274,8 @@ impl Survivor for Service {
         Ok(Response::new(
             match caller.peer().and_then(|peer| state.node(&peer.node_id)) {
                 Some(_) => replica,
-                // A removed node must learn that its epoch is over, and that this manager is current.
+                // Tell a removed node only the recovery epoch and the quorum status. It needs them
+                // to learn that the cluster was recovered and that this manager is current.
                 None => Replica {
                     epoch: replica.epoch,
                     has_quorum: replica.has_quorum,

@@ -1,8 +1,8 @@
 //! The manager's directory (Raft log, snapshots, journal), and the only code that removes it.
 //!
-//! [`RaftDir::retire`] deletes the directory only if a quorum or the local root user decided so.
-//! Otherwise it moves the directory to `kept-logs/NAME/raft`, next to a copy of the key file, where
-//! it remains until the operator deletes it.
+//! [`RaftDir::retire`] deletes the directory only if a quorum or the local root user ended this
+//! node's role as a manager. Otherwise it moves the directory to `kept-logs/NAME/raft`, next to a
+//! copy of the key file, where it remains until the operator deletes it.
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -21,15 +21,15 @@ const KEPT: &str = "kept-logs";
 pub(crate) enum Reason {
     /// The operator ran `swarm leave`.
     Left,
-    /// The `init`, `join` or `restore` that created it failed.
+    /// The `init`, `join` or `restore` that created the directory failed.
     FailedStart,
-    /// It belongs to a `recover --from-agents` that was never finished.
+    /// The directory belongs to a `recover --from-agents` that was never finished.
     AbandonedRecovery,
-    /// A quorum of the log's own epoch removed this member.
+    /// A quorum of the managers that share this log removed this member.
     Demoted,
-    /// The cluster continued in a later epoch, which may lack changes that this log has.
+    /// The cluster was recovered without this manager, and may lack changes that this log has.
     LaterEpoch,
-    /// The operator is restoring a retained log.
+    /// The operator is replacing the log with one from `kept-logs`.
     Replaced,
     /// A membership file is missing or the log is unreadable, so the log may still be needed.
     Unexplained,
@@ -44,7 +44,7 @@ impl Reason {
     }
 }
 
-/// The Raft directory of a node, and the logs kept from earlier ones.
+/// A node's Raft directory, and the former ones that are preserved under `kept-logs`.
 #[derive(Clone)]
 pub(crate) struct RaftDir {
     disk: Arc<dyn Disk>,
@@ -56,7 +56,8 @@ pub(crate) struct RaftDir {
 pub(crate) struct KeptLog {
     /// The former Raft directory.
     pub(crate) dir: PathBuf,
-    /// A copy of the key file from that time, locked if the original was.
+    /// A copy of the key file, made when the log was moved. It is encrypted with the unlock key if
+    /// the original was.
     pub(crate) keys: KeyStore,
 }
 
@@ -83,7 +84,8 @@ impl RaftDir {
         RaftNode::exists(&*self.disk, dir) || self.disk.exists(&dir.join("log"))
     }
 
-    /// Keeps a log whose member file is missing, which joining would otherwise clear.
+    /// Moves a log whose `member` file is missing to `kept-logs`, because joining the Raft group
+    /// would otherwise erase it.
     pub(crate) async fn keep_orphan(&self) -> Result<()> {
         match !self.has_log() && self.has_data(&self.path()) {
             true => self.retire(Reason::Unexplained).await,
@@ -91,7 +93,8 @@ impl RaftDir {
         }
     }
 
-    /// Deletes or keeps the directory, as `reason` requires. The manager must not be running.
+    /// Deletes the directory or moves it to `kept-logs`, depending on `reason`. The manager must
+    /// not be running.
     pub(crate) async fn retire(&self, reason: Reason) -> Result<()> {
         if !(reason.keeps_log() && self.has_data(&self.path())) {
             return remove_dir(&*self.disk, &self.path());
@@ -113,7 +116,7 @@ impl RaftDir {
         Ok(())
     }
 
-    /// Returns the names of the retained logs, oldest first.
+    /// Returns the names of the logs under `kept-logs`, oldest first.
     pub(crate) fn kept_names(&self) -> Vec<String> {
         let dirs = self.disk.list(&self.data_dir.join(KEPT));
         let mut names: Vec<String> = (dirs.unwrap_or_default().iter())
@@ -143,14 +146,15 @@ impl RaftDir {
         })
     }
 
-    /// Makes a retained log the Raft directory, which must not exist. The node's key file must have the log's data key.
+    /// Moves a log from `kept-logs` back to the Raft directory, which must not exist. The node's
+    /// key file must already contain the log's data key.
     pub(crate) async fn reinstate(&self, kept: &KeptLog) -> Result<()> {
         self.move_dir(&kept.dir, &self.path()).await?;
         self.remove_stray_keys()
     }
 
-    /// Deletes key copies that an interrupted move left without a log. They would bypass autolock
-    /// if it were enabled later.
+    /// Deletes key file copies under `kept-logs` that have no log because a move was interrupted.
+    /// If autolock were enabled later, these copies would stay unencrypted.
     pub(crate) fn remove_stray_keys(&self) -> Result<()> {
         for dir in self
             .disk
@@ -165,8 +169,8 @@ impl RaftDir {
         Ok(())
     }
 
-    /// Rotates the data key if the current one could decrypt a retained log, and returns whether it
-    /// did. This is needed because a worker's key file is never locked.
+    /// Rotates the data key if the current one could decrypt a log under `kept-logs`, and returns
+    /// whether it did. This is needed because a worker's key file is never encrypted.
     pub(crate) fn rotate_data_key(&self) -> Result<bool, KeyStoreError> {
         if self.has_log() || self.kept_names().is_empty() {
             return Ok(false);

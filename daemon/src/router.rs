@@ -32,7 +32,7 @@ pub struct ManagerSlot {
 }
 
 impl ManagerSlot {
-    /// Withdraws the services. Requests then fail with `reason`.
+    /// Makes the manager's services unavailable. Requests for them then fail with `reason`.
     pub fn close(&self, reason: &'static str) {
         self.reason.store(Arc::new(reason));
         self.routes.store(None);
@@ -65,7 +65,7 @@ pub struct LocalRouter {
 }
 
 impl LocalRouter {
-    /// Adds services to the node's own.
+    /// Adds services to those that the node serves without a manager.
     #[must_use]
     pub fn with(self, add: impl FnOnce(Routes) -> Routes) -> Self {
         Self {
@@ -105,7 +105,7 @@ impl Service<Request<Body>> for LocalRouter {
             let reason = self.manager.unavailable_reason();
             return Box::pin(async move { Ok(Status::unavailable(reason).into_http()) });
         };
-        // Routes are always ready.
+        // `Routes` is always ready, so `poll_ready` can be skipped.
         Box::pin(async move { Service::call(&mut routes, request).await })
     }
 }

@@ -29,7 +29,8 @@ pub struct Settings {
     /// How `data_path_addr` was selected.
     #[serde(default)]
     pub data_path_from: Option<Origin>,
-    /// Epoch of the manager that the operator last named in `swarm join` on this member; 0 if none.
+    /// The cluster's recovery epoch that the operator approved by running `swarm join` again on
+    /// this node; 0 if none.
     #[serde(default)]
     pub approved_epoch: u64,
 }
@@ -37,7 +38,7 @@ pub struct Settings {
 /// A node's settings, resolved against the host's current addresses.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Location {
-    /// The settings with changed addresses replaced.
+    /// The settings, in which addresses that the host has lost are replaced by their successors.
     pub settings: Settings,
     /// The interface that has the data path address.
     pub interface: Option<String>,
@@ -50,7 +51,8 @@ pub struct Location {
 }
 
 impl Location {
-    /// Returns whether a node started with `self` must restart its components to use `now`.
+    /// Returns whether the node must restart its components when its resolved addresses change from
+    /// `self` to `now`.
     #[must_use]
     pub fn requires_restart(&self, now: &Self) -> bool {
         match now.address_error {

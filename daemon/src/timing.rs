@@ -4,11 +4,13 @@ use std::time::Duration;
 
 /// Initial backoff between attempts to start the manager; doubles after each failure.
 pub(crate) const START_RETRY: Duration = Duration::from_millis(200);
-/// Maximum of that backoff. A higher value delays the manager's return after a network outage.
+/// Maximum backoff between attempts to start the manager. A higher value delays the manager's
+/// return after a network outage.
 pub(crate) const START_RETRY_MAX: Duration = Duration::from_secs(10);
 /// Idle time in seconds before TCP keepalives probe a Docker API client.
 pub(crate) const KEEP_ALIVE: u32 = 30;
-/// Grace period for in-flight requests when the manager stops. Adds to `systemctl restart`.
+/// Grace period for in-flight requests when the manager stops. It can lengthen `systemctl restart`
+/// by this much.
 pub(crate) const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for leaving the Raft group, whose other members may be gone permanently.
 pub(crate) const LEAVE_GROUP_TIMEOUT: Duration = Duration::from_secs(10);
@@ -18,10 +20,10 @@ pub(crate) const LEAVE_TIMEOUT: Duration = Duration::from_secs(120);
 /// Timeout for each cleanup step after leaving a swarm. Other operations block during cleanup.
 pub(crate) const CLEANUP_TIMEOUT: Duration = Duration::from_secs(20);
 /// Timeout for an in-process connection to this node's Docker API. Bounds how long an overloaded
-/// node delays a cluster-wide list.
+/// node delays a request that lists objects from all nodes.
 pub(crate) const LOCAL_CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// Timeout for the membership lock, which is held during address and role changes. Bounds how long
-/// a leaving node delays the dashboard.
+/// Timeout for acquiring the membership lock, which is held during address and role changes. Bounds
+/// how long a dashboard request waits while the node is leaving the swarm.
 pub(crate) const LOCK_TIMEOUT: Duration = Duration::from_secs(1);
 /// Timeout for a graceful shutdown, after which the process exits anyway.
 pub const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(20);
@@ -30,12 +32,13 @@ pub const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(20);
 pub(crate) const PROBE_TIMEOUT: Duration = Duration::from_secs(4);
 /// Timeout for the linearizable read that tests for a quorum; longer than an election.
 pub(crate) const QUORUM_TIMEOUT: Duration = Duration::from_secs(2);
-/// Interval for polling unreachable managers for a later epoch. A higher value lets former managers
-/// act on stale state for longer.
+/// Interval at which a manager polls unreachable managers to detect that the cluster was recovered
+/// without it. A higher value lets former managers act on stale state for longer.
 pub(crate) const EPOCH_POLL_INTERVAL: Duration = Duration::from_secs(2);
-/// Maximum delay before retrying a failed backup, and between checks of the clock, which may jump.
+/// Maximum sleep of the backup loop: before retrying a failed backup, and before rereading the wall
+/// clock, which may jump.
 pub(crate) const BACKUP_RETRY: Duration = Duration::from_secs(60);
 /// Timeout for each self-check (`--feature-level`, `--check-config`) of an uploaded build.
 pub(crate) const CHECK_TIMEOUT: Duration = Duration::from_secs(30);
-/// Maximum duration of a build's trial.
+/// Maximum time that a new build may run on trial during an upgrade before it is rolled back.
 pub(crate) const TRIAL_MAX: Duration = Duration::from_secs(3600);

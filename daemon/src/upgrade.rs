@@ -1,9 +1,9 @@
 //! Upgrades swarmd in place, with automatic rollback.
 //!
 //! The installed binary is never modified; uploaded builds are stored in the data directory
-//! ([`builds`]). During a trial, the old build supervises the new one as its parent. When the trial
-//! ends, for any reason, the parent execs the active build ([`process`]). Its PID never changes, so
-//! systemd sees no restart.
+//! ([`builds`]). A new build first runs on trial, as a child process of the old build. When the
+//! trial ends, the parent execs the new build if it was confirmed, and the old one otherwise
+//! ([`process`]). The parent's PID never changes, so systemd sees no restart.
 
 pub mod builds;
 pub mod process;

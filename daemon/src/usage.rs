@@ -1,4 +1,5 @@
-//! Reports the resource usage of this node's containers, and its restricted volumes, to a manager.
+//! Reports to a manager the resource usage of this node's containers, and the volumes that are
+//! reserved for admins or were assigned by one.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,7 +13,8 @@ use tokio::time::Instant;
 
 use crate::node::Node;
 
-/// Sends reports until it is dropped. A failed report is not retried; the next one supersedes it.
+/// Sends usage reports until the future is dropped. A failed report is not retried; the next one
+/// supersedes it.
 pub async fn report(node: Arc<Node>, containers: Containers) {
     let mut meter = Meter::default();
     let mut count_requests = Vec::new();
@@ -21,7 +23,7 @@ pub async fn report(node: Arc<Node>, containers: Containers) {
     let mut usage = BTreeMap::new();
     let mut next_reading = Instant::now() + USAGE_INTERVAL;
     loop {
-        // A change of volumes is reported at once, with the last reading.
+        // Report a change of volumes immediately, reusing the last usage measurement.
         let is_due = tokio::select! {
             biased;
             () = tokio::time::sleep_until(next_reading) => true,

@@ -12,11 +12,11 @@ use sha2::{Digest as _, Sha256};
 const LINK_LIFE: Duration = Duration::from_secs(10 * 60);
 /// How long a session lasts (a working day) before a new login link is needed.
 const SESSION_LIFE: Duration = Duration::from_secs(12 * 3600);
-/// Maximum number of links, and of sessions. The oldest is evicted.
+/// Maximum number of login links, and separately of sessions. At the limit, the oldest is evicted.
 const SECRETS_MAX: usize = 1000;
 
-/// Creation times by the SHA-256 digest of each secret. Storing only digests keeps secrets out of
-/// this process's memory and prevents timing attacks on the comparison.
+/// Maps the SHA-256 digest of each secret to its creation time. Storing only digests keeps secrets
+/// out of this process's memory and prevents timing attacks on the comparison.
 type Secrets = HashMap<[u8; 32], Instant>;
 
 /// The valid login links and sessions.

@@ -1,4 +1,4 @@
-//! Counts connections between services from each node's report of its tasks' connections.
+//! Counts the connections between services. Each node reports its own tasks' outbound connections.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;

@@ -1,8 +1,8 @@
 //! The cluster's web dashboard, served on its own port. Off until `swarm dashboard` enables it.
 //!
-//! Makes no decisions: it shows the results of [`swarm_insight`] and sends changes to the managers
-//! as the CLI does. Runs an accept loop while enabled, and a loop that watches the cluster while a
-//! browser is connected.
+//! The dashboard has no cluster logic: it shows the results of [`swarm_insight`] and sends changes
+//! to the managers as the CLI does. It runs an accept loop while enabled, and a loop that watches
+//! the cluster while a browser is connected.
 
 mod actions;
 mod auth;
@@ -44,8 +44,8 @@ const SESSION_CONNECTIONS_MAX: usize = 128;
 /// Timeout for reading request headers and for logging in. Also the HTTP/2 keep-alive interval and
 /// timeout.
 const TIMEOUT: Duration = Duration::from_secs(10);
-/// Maximum size of a request's headers in bytes. Browsers also send the cookies of other ports of
-/// the host.
+/// Maximum size of a request's headers in bytes. It is large because browsers also send cookies
+/// that were set by services on the host's other ports.
 const HEADERS_MAX: usize = 64 << 10;
 
 /// The dashboard's dependencies and settings.
@@ -75,8 +75,8 @@ pub struct Dashboard {
     open: tokio::sync::Mutex<Option<Open>>,
 }
 
-/// One browser connection. It counts against the listener's pool until a request presents a
-/// session, then against that session's quota.
+/// Connection-limit accounting for one browser connection. The connection counts against the
+/// listener's limit until a request carries a valid session, then against that session's limit.
 struct Admission {
     ticket: Ticket,
     session: OnceLock<QuotaPermit>,
@@ -91,7 +91,7 @@ struct Open {
 /// A login link.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Link {
-    /// URL that logs in once.
+    /// Single-use login URL.
     pub url: String,
     /// SHA-256 fingerprint of the certificate, formatted as browsers show it.
     pub fingerprint: String,
@@ -127,8 +127,8 @@ impl Dashboard {
         }
     }
 
-    /// Serves the dashboard at `listen`, also after restarts, and returns a login link. `host` is
-    /// the name or address at which users reach this node.
+    /// Serves the dashboard at `listen`, saves that address for restarts, and returns a login link.
+    /// `host` is the name or address at which users reach this node.
     ///
     /// # Errors
     /// Fails if the port is in use, the certificate is invalid or the address cannot be saved.
@@ -202,7 +202,7 @@ impl Dashboard {
 
     async fn accept(self: Arc<Self>, listener: TcpListener, config: Arc<ServerConfig>) {
         let pool = Pool::default();
-        // Dropping the set closes all connections along with the listener.
+        // When this accept loop is aborted, the set is dropped, which closes all connections.
         let mut served = tokio::task::JoinSet::new();
         loop {
             let (stream, _, ticket) = tokio::select! {

@@ -18,9 +18,11 @@ use crate::model::{Model, difference, model, whole};
 /// Changes within this window are sent together. A longer window adds lag; a shorter one costs more
 /// CPU during bursts.
 const BATCH_DELAY: Duration = Duration::from_millis(200);
-/// Ratio of idle time to compute time, so that a large cluster is refreshed less often.
+/// Each refresh is followed by a pause this many times its duration, so that a large cluster is
+/// refreshed less often.
 const IDLE_RATIO: u32 = 9;
-/// Refresh interval without changes: time passes, and losing the leader produces no event.
+/// Refresh interval when the store does not change. It is needed because the model depends on the
+/// current time, and because losing the leader produces no store event.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(5);
 /// Maximum number of messages queued for a slow browser before it must resubscribe.
 const QUEUE_MAX: usize = 64;
@@ -29,7 +31,7 @@ const QUEUE_MAX: usize = 64;
 pub struct Live {
     access: Arc<dyn ClusterAccess>,
     running: Mutex<Option<Running>>,
-    /// The latest facts reported by the nodes.
+    /// The latest host information (clock skew, disk usage and so on) reported by each node.
     hosts: Mutex<Hosts>,
 }
 
@@ -45,7 +47,7 @@ fn event(message: &str) -> Bytes {
 }
 
 impl Live {
-    /// Creates a view of the manager behind `access`.
+    /// Creates a live view of the cluster state, which it reads through `access`.
     pub fn new(access: Arc<dyn ClusterAccess>) -> Arc<Self> {
         Arc::new(Self {
             access,
@@ -56,7 +58,7 @@ impl Live {
 
     /// Returns the full model and a receiver for later changes.
     pub async fn subscribe(self: &Arc<Self>) -> (Bytes, broadcast::Receiver<Bytes>) {
-        // Computed before taking the lock; only the first subscriber uses it.
+        // Build the initial model before taking the lock. Only the first subscriber uses it.
         let first = self.build_model().await.unwrap_or_default();
         let mut running = self.running.lock();
         let running = running.get_or_insert_with(|| {

@@ -14,7 +14,8 @@ use swarm_proto::v1::{
 };
 use swarm_store::State;
 
-/// Serialised objects by section and ID. Comparing the text shows which ones must be resent.
+/// JSON text of each object, keyed by section (such as "nodes") and ID. An object is resent to
+/// browsers when its text changes.
 pub type Model = BTreeMap<(&'static str, String), String>;
 
 /// Builds the full model. `facts` holds information from outside the replicated state.
@@ -74,7 +75,7 @@ pub fn model(state: &State, now: Duration, facts: &Facts) -> Model {
             }),
         );
         for replica in &health.replicas {
-            // Show the newest task that should run, or else the last task.
+            // Show the replica's newest task that should be running, or else its most recent task.
             let current = replica.tasks.iter().rev().find(|task| is_wanted(task));
             if let Some(task) = current.or(replica.tasks.last()) {
                 put(
@@ -107,7 +108,8 @@ pub fn model(state: &State, now: Duration, facts: &Facts) -> Model {
             json!({"name": network.name(), "subnets": subnets}),
         );
     }
-    // Findings about services contain durations, so the dashboard shows the cause instead.
+    // Omit the text of findings about services, because it contains durations. The cause is
+    // already in the service's "trouble" field.
     let findings = report(&view, facts).findings.into_iter();
     let findings: Vec<Value> = findings
         .filter(|finding| finding.severity() != Severity::Note)

@@ -18,8 +18,8 @@ use swarm_proto::v1::{EventsRequest, ExecResize, ExplainRequest, ObjectKind};
 
 use crate::{Admission, Dashboard, actions, auth, terminal};
 
-/// Header that carries the session secret. Not a cookie: browsers send cookies to every port of a
-/// host, and a service may listen on one of them.
+/// Header that carries the session secret. A cookie would leak it: browsers send cookies to every
+/// port of a host, including ports that services listen on.
 const SESSION: HeaderName = HeaderName::from_static("x-swarm");
 /// Maximum bytes of terminal input per request.
 const INPUT_MAX: usize = 1 << 20;
@@ -71,7 +71,7 @@ fn done() -> ApiResult {
 }
 
 impl Dashboard {
-    /// Responds to one request. The first one with a valid session authenticates the connection.
+    /// Responds to a request. A connection is authenticated by its first request with a session.
     pub(crate) async fn respond(
         &self,
         request: Request<Incoming>,
@@ -128,7 +128,7 @@ impl Dashboard {
                 let message = format!("too many connections: {exceeded}; close some tabs");
                 ApiError::new(StatusCode::TOO_MANY_REQUESTS, message)
             })?;
-            // Another request of this connection may have been faster.
+            // `set` fails harmlessly if another request on this connection already set a permit.
             let _ = admission.session.set(permit);
             admission.ticket.authenticated();
         }
@@ -145,7 +145,8 @@ impl Dashboard {
             let message = "this link has been used, or is older than ten minutes: `swarm dashboard` prints another one";
             ApiError::new(StatusCode::UNAUTHORIZED, message)
         })?;
-        // Browsers never send the URL fragment; the page's script stores it.
+        // Pass the session secret in the URL fragment, which browsers never send to a server. The
+        // page's script reads and stores it.
         let page = HeaderValue::from_str(&format!("/#{session}"));
         let page = page.map_err(|error| ApiError::internal(error.to_string()))?;
         let mut response = response::empty(StatusCode::SEE_OTHER);

@@ -28,7 +28,7 @@ const SHELL: [&str; 3] = [
     "command -v bash >/dev/null && exec bash || exec sh",
 ];
 
-/// Open terminals, by the name that the browser chose.
+/// The input channel of each open terminal, keyed by the name that the browser chose for it.
 #[derive(Default)]
 pub struct Terminals(Arc<Mutex<HashMap<String, mpsc::Sender<ExecRequest>>>>);
 

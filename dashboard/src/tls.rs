@@ -41,7 +41,7 @@ pub fn config(
         .with_no_client_auth()
         .with_single_cert(chain, key);
     let mut config = config.map_err(|error| unusable(certificate, error))?;
-    // HTTP/2 multiplexes streams; browsers open at most six HTTP/1.1 connections.
+    // Prefer HTTP/2: browsers open at most six HTTP/1.1 connections, and each stream would use one.
     config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
     Ok((Arc::new(config), fingerprint.join(":")))
 }

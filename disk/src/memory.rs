@@ -1,9 +1,9 @@
 //! An in-memory disk that tracks what was synced, for tests and simulations.
 //!
-//! [`MemoryDisk::crash`] simulates a power cut. It keeps all synced data and a random prefix of the
-//! unsynced writes (per database, and of the directory changes), and tears files at sector
-//! boundaries. Database batches are atomic, as in sled. Creating and removing a directory is
-//! durable at once.
+//! [`MemoryDisk::crash`] simulates a power cut. It keeps all synced data, plus a random prefix of
+//! each database's unsynced writes and of the unsynced directory changes. Unsynced file writes are
+//! torn at sector boundaries. Database batches are atomic, as in sled. Creating or removing a
+//! directory is durable at once.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt;
@@ -178,8 +178,8 @@ impl MemoryDisk {
         *self.state.lock() = State::default();
     }
 
-    /// Simulates a power cut. `choose(n)` picks a number in `0..=n`: always 0 keeps only synced
-    /// data, always `n` loses nothing. All users of the disk must have stopped.
+    /// Simulates a power cut. `choose(n)` returns how many of `n` unsynced writes survive: 0 keeps
+    /// only synced data, and `n` loses nothing. All users of the disk must have stopped.
     pub fn crash(&self, choose: &mut dyn FnMut(usize) -> usize) {
         let mut state = self.state.lock();
         let state = &mut *state;

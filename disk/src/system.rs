@@ -138,9 +138,9 @@ fn sync_dir(dir: &Path) -> io::Result<()> {
 /// Number of calls to the overrides of `sync_file_range` and `rename`.
 static OVERRIDE_CALLS: AtomicU64 = AtomicU64::new(0);
 
-/// Overrides libc's `sync_file_range`, which sled mistakes for a durable sync, with an fdatasync of
-/// the whole file. Nothing else in a node calls it. The linker prefers a program's own symbols to
-/// libc's; static builds wrap the symbol instead (`daemon/build.rs`).
+/// Replaces libc's `sync_file_range`, which sled mistakes for a durable sync, with an fdatasync of
+/// the whole file. Only sled uses this function. The override works because the linker prefers a
+/// program's own symbols to libc's; static builds wrap the symbol instead (`daemon/build.rs`).
 // SAFETY: the signature is libc's, and libc's guarantee holds: writeback of the data has started,
 // or an error is returned.
 #[cfg_attr(not(target_feature = "crt-static"), unsafe(no_mangle))]
@@ -164,7 +164,7 @@ pub extern "C" fn sync_file_range(
 
 /// Overrides libc's `rename` to sync the directory after sled renames its index file (`snap.*`).
 /// The new name must be durable before sled erases the segments that the new index no longer needs.
-/// Otherwise, after a crash, the old index finds a hole in the log and sled drops all later data.
+/// Otherwise, after a crash, sled loads the old index, finds a gap in its log and drops later data.
 /// Other files are renamed as usual.
 ///
 /// # Safety
@@ -331,7 +331,7 @@ fn remove_unfinished(dir: &Path) -> io::Result<()> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         Err(error) => return Err(error),
     };
-    // sled uses the same lock, so it is released again before sled opens the database.
+    // sled takes the same lock, so this function releases it before returning.
     if lock.try_lock().is_err() {
         return Ok(());
     }

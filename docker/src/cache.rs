@@ -1,7 +1,8 @@
 //! A response cache for frequently polled routes. Each client that waits for a service polls five
 //! times a second.
 //!
-//! A response is reused while the managers' state mark is the same as before it was computed.
+//! A state mark identifies a version of the cluster state: the Raft index plus a digest of the
+//! leader and the managers' reachability. A cached response is reused until the mark changes.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -24,26 +25,27 @@ use crate::router::Route;
 /// Maximum cache size in bytes. The whole cache is cleared when it would be exceeded.
 const BYTES_MAX: usize = 16 << 20;
 
-/// Minimum interval between state mark queries under concurrent load. Each query costs a round trip
-/// to all managers.
+/// Minimum interval between queries for the state mark (the cluster state's version) when requests
+/// are concurrent. Each query costs a round trip to all managers.
 const QUERY_INTERVAL: Duration = Duration::from_millis(25);
 
-/// Cached responses and the query that validates them.
+/// Cached responses, and the query that checks whether the cluster state has changed since.
 #[derive(Default)]
 pub(crate) struct ResponseCache {
-    /// Response bodies with the mark read before them, by API version, path and query.
+    /// Response bodies, keyed by API version, path and query. Each is stored with the version of
+    /// the cluster state that was read just before the body was computed.
     entries: Mutex<HashMap<String, (StateMark, Bytes)>>,
     mark_query: Arc<MarkQuery>,
 }
 
-/// Batches state mark queries. Callers share a query only if they join before it is sent, so the
-/// mark covers every write that they have seen.
+/// Batches queries for the state mark (the cluster state's version). A caller shares only a query
+/// that has not been sent yet, so the result reflects every write that the caller has seen.
 #[derive(Default)]
 struct MarkQuery {
     next: Mutex<Option<PendingMark>>,
     /// Number of callers that have joined the next query.
     joined: AtomicUsize,
-    /// When the previous query was sent, if it had several callers.
+    /// When the previous query was sent; `None` if that query had only one caller.
     last_sent: tokio::sync::Mutex<Option<Instant>>,
 }
 
@@ -70,7 +72,7 @@ impl MarkQuery {
                     next.take();
                     mark_query.joined.swap(0, Ordering::Relaxed)
                 };
-                // A single sequential caller is never delayed.
+                // Throttle only after a shared query, so that a lone caller is never delayed.
                 *last_sent = (joined > 1).then(Instant::now);
                 fetch.await
             };
@@ -111,12 +113,13 @@ pub(crate) async fn respond(route: &Route, req: ApiRequest) -> ApiResult {
     let mut control = api.control();
     let mark_query = &api.cache().mark_query;
     let pending = mark_query.join(async move {
-        // Only node responses depend on manager reachability, but all entries use the same mark.
+        // Only `/nodes` responses depend on manager reachability, but the cache uses one state
+        // version for all routes, so that version always includes reachability.
         let with_members = true;
         let pending = control.get_state_mark(GetStateMarkRequest { with_members });
         pending.await.ok().map(tonic::Response::into_inner)
     });
-    // Without a mark, let the route produce its own response or error.
+    // If the state version cannot be read, bypass the cache and return the handler's own result.
     let Some(mark) = pending.await else {
         return route.call(req).await;
     };

@@ -1,8 +1,8 @@
 //! The API on `cluster.sock`, which presents the whole cluster as one Docker engine.
 //!
-//! A manager serves it by querying each node's API ([`crate::nodes`]). Its only state is one entry
-//! per cluster container (a container created through this API) in the replicated store. Requests
-//! about a single container are forwarded to its node.
+//! A manager serves this API by querying each node's Docker API ([`crate::nodes`]). The only stored
+//! state is one entry in the replicated store per cluster container (a container created through
+//! this API). Requests about a single container are forwarded to that container's node.
 
 pub mod container_config;
 pub mod containers;

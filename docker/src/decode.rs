@@ -1,7 +1,7 @@
 //! Deserialises JSON as dockerd does: keys are case-insensitive, and `null` means absent or empty.
 //!
-//! Pure. Only struct fields are case-insensitive; map keys, such as labels, belong to the user. A
-//! type error names the path of the offending value.
+//! Pure. Struct field names are case-insensitive; map keys, such as labels, are user data and keep
+//! their case. A type error names the path of the offending value.
 
 use std::cell::RefCell;
 use std::fmt;
@@ -11,7 +11,7 @@ use serde::de::{self, DeserializeOwned, DeserializeSeed, IntoDeserializer as _, 
 use serde::forward_to_deserialize_any;
 use serde_json::{Map, Value};
 
-/// A decoded value and the keys that its type does not have.
+/// A decoded value, and the JSON keys that matched no field of its type.
 #[derive(Debug)]
 pub struct Decoded<T> {
     /// The decoded value.

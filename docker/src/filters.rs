@@ -33,10 +33,10 @@ impl PartialEq for Filters {
 
 impl Eq for Filters {}
 
-/// A value of the filter `name`, prepared once for all objects of a list.
+/// One value of the `name` filter, compiled once and reused for every object in the list.
 #[derive(Clone, Debug)]
 enum Pattern {
-    /// Has no special character but the dot, and needs no compiling.
+    /// A pattern whose only regex metacharacter is `.`. It is matched without compiling a regex.
     Plain(String),
     Regex(Regex),
 }

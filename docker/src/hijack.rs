@@ -38,14 +38,14 @@ pub enum Channel {
 pub fn frame(channel: Channel, data: &[u8]) -> Bytes {
     let mut framed = BytesMut::with_capacity(data.len() + 8);
     framed.put_u32((channel as u32) << 24);
-    // Chunks are far smaller than 4 GiB.
+    // The length always fits in 32 bits, because chunks are far smaller than 4 GiB.
     framed.put_u32(u32::try_from(data.len()).unwrap_or(u32::MAX));
     framed.put_slice(data);
     framed.freeze()
 }
 
-/// Responds with a bidirectional stream. `session` receives it once the headers are sent, and the
-/// stream closes when `session` ends.
+/// Responds with a bidirectional stream. The `session` callback receives the stream once the
+/// response headers are sent, and the stream closes when `session` ends.
 ///
 /// A client that requested an upgrade gets the raw connection (status 101). For other clients, the
 /// session's output is the response body (status 200) and the request body is its input.

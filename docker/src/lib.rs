@@ -1,9 +1,9 @@
 //! The Docker Engine API, for one node or for the whole cluster.
 //!
 //! Translates between Docker's JSON and protobuf messages. Swarm requests go to the node's gRPC
-//! services in-process, so the same checks and limits apply as for any client. Requests about local
-//! containers go to the agent's `Containers` handle. Starts one loop per connection and one that
-//! records recent cluster events.
+//! services in-process, so the same validation and authorization apply as for any gRPC client.
+//! Requests about local containers go to the agent's `Containers` handle. The server runs one loop
+//! per connection, and one loop that records recent cluster events.
 
 #![recursion_limit = "256"] // for the large `json!` object of `docker info`
 
@@ -58,7 +58,8 @@ pub type Services = BoxCloneSyncService<
     Infallible,
 >;
 
-/// Wraps `services` to attribute each request to `principal`, unless it already has a caller.
+/// Wraps `services` so that each request runs as `principal`, unless the request already carries a
+/// caller identity.
 #[must_use]
 pub fn on_behalf_of(principal: Arc<Principal>, services: Services) -> Services {
     BoxCloneSyncService::new(services.map_request(
@@ -110,15 +111,15 @@ impl Api {
         }
     }
 
-    /// Adds connections to the other nodes' APIs, which work while this node is a manager.
+    /// Enables connections to the other nodes' APIs. They work only while this node is a manager.
     #[must_use]
     pub fn with_nodes(self, nodes: Arc<dyn Nodes>) -> Self {
         let nodes = Some(nodes);
         Self { nodes, ..self }
     }
 
-    /// Returns a copy that acts as `principal`. If `containers` is false, the node's local objects
-    /// can be neither read nor changed.
+    /// Returns a copy of the API that acts as `principal`. If `containers` is false, the copy has
+    /// no access to this node's containers, images, volumes and bridges.
     pub(crate) fn for_principal(&self, principal: &Arc<Principal>, containers: bool) -> Self {
         let api = self.clone();
         Self {
@@ -170,8 +171,8 @@ impl Api {
         &self.info.data_dir
     }
 
-    /// Returns a client of the Control API. Its calls fail with the reason if this node is not a
-    /// manager.
+    /// Returns a client of the Control API. If this node is not a manager, requests fail with an
+    /// error that says so.
     #[must_use]
     pub fn control(&self) -> ControlClient<Services> {
         ControlClient::new(self.services.clone()).max_decoding_message_size(MESSAGE_MAX)

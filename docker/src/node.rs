@@ -68,7 +68,7 @@ fn with_tag(image: &str) -> String {
 /// Returns the handle for the node's containers.
 ///
 /// # Errors
-/// Fails with 403 if the API has none, which is the case for callers without the required role.
+/// Fails with 403 if `api` has no container handle, because the caller lacks the required role.
 pub fn containers(api: &Api) -> Result<&Containers, ApiError> {
     api.containers().ok_or_else(|| {
         ApiError::new(http::StatusCode::FORBIDDEN,

@@ -1,6 +1,7 @@
 //! A manager's connections and requests to the APIs of the cluster's nodes.
 //!
-//! Starts one loop per request, which ends with the response or with the upgraded connection.
+//! Each request spawns a task that drives its connection. The task ends when the response is
+//! complete or the connection is upgraded.
 
 use std::io;
 
@@ -33,7 +34,7 @@ pub trait Nodes: Send + Sync + 'static {
     fn connect(&self, node_id: &str) -> BoxFuture<'_, Result<Box<dyn Io>, ApiError>>;
 }
 
-/// Sends one request to a node on a new connection. The request's URI must begin with the path.
+/// Sends one request to a node on a new connection. The URI must have no scheme or host.
 ///
 /// Returns the node's response unchanged, including error statuses. After status 101, use
 /// [`hyper::upgrade::on`] to get the connection. Dropping the response closes the connection.
@@ -57,7 +58,7 @@ where
     let (mut requests, connection) = http1::handshake(connection).await.map_err(lost)?;
     tokio::spawn(async move {
         if let Err(error) = connection.with_upgrades().await {
-            // The reader of the response also gets the error.
+            // Only log the error: the code that reads the response body receives it too.
             tracing::debug!(%error, "a connection to a node's API has ended");
         }
     });
@@ -84,7 +85,8 @@ pub async fn local(nodes: &dyn Nodes, node_id: &str) -> Result<NodeLocalClient<C
     Ok(NodeLocalClient::new(channel(nodes, node_id).await?).max_decoding_message_size(MESSAGE_MAX))
 }
 
-/// Opens the gRPC channel that [`local`] uses, for the node's other services.
+/// Opens a gRPC channel to a node. [`local`] uses it for `NodeLocal`; callers can use it for the
+/// node's other gRPC services.
 ///
 /// # Errors
 /// Fails like [`send_request`].

@@ -263,7 +263,7 @@ impl Query {
         }
     }
 
-    /// Reads the expected version of the object being updated.
+    /// Reads the `version` parameter: the object version that the client's update is based on.
     ///
     /// # Errors
     /// Fails if the parameter is missing or not a number.

@@ -21,7 +21,8 @@ pub type ApiResponse = Response<Body>;
 /// The return type of handlers.
 pub type ApiResult = Result<ApiResponse, ApiError>;
 
-/// Must match exactly: the docker CLI prints errors of any other content type unparsed.
+/// The JSON content type. It must be exactly this value, or the docker CLI prints error bodies as
+/// raw JSON.
 const JSON: HeaderValue = HeaderValue::from_static("application/json");
 
 /// An error response.
@@ -62,8 +63,8 @@ impl ApiError {
         Self::new(StatusCode::INTERNAL_SERVER_ERROR, message)
     }
 
-    /// Converts a manager's rejection of a write. Like dockerd, prefixes the message with the gRPC
-    /// code.
+    /// Converts the gRPC error with which a manager rejected a write. Like dockerd, prefixes the
+    /// message with the gRPC code.
     #[must_use]
     pub fn from_write_status(status: Status) -> Self {
         let code = match status.code() {
@@ -113,7 +114,7 @@ fn with_docker_commands(message: &str) -> String {
 
 impl From<ApiError> for ApiResponse {
     fn from(error: ApiError) -> Self {
-        // Clients print error messages as they are.
+        // Escape control characters, because clients print error messages verbatim.
         let message = swarm_text::escape(&error.message);
         json(error.status, &json!({"message": message}))
     }

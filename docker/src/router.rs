@@ -20,8 +20,8 @@ pub struct Route {
     handler: Handler,
     /// Whether responses depend only on the managers' state and may be cached.
     pub(crate) is_cached: bool,
-    /// The required permission. By default, safe methods need a role without limits and all others
-    /// need the admin role.
+    /// The required permission. By default, read-only HTTP methods need a user whose access scope
+    /// is the whole cluster, and all other methods need the admin role.
     pub(crate) need: Permission,
 }
 
@@ -74,7 +74,8 @@ impl Route {
         }
     }
 
-    /// Leaves authorization to the gRPC services, for handlers that call nothing else.
+    /// Admits users of any role and leaves authorization to the gRPC services. Use it for handlers
+    /// that act only through those services.
     #[must_use]
     pub fn authorized_by_grpc(self) -> Self {
         Self {

@@ -45,7 +45,7 @@ pub fn of_node() -> Vec<Route> {
         head("/containers/{id}/archive", archive::stat).for_admins(),
         get("/containers/{id}/archive", archive::read).for_admins(),
         put("/containers/{id}/archive", archive::write),
-        // "box/database" is a link.
+        // The ID may contain a slash: "box/database" names a link, for `docker rm --link`.
         delete("/containers/{id*}", containers::remove),
         post("/containers/{id}/exec", attach::exec_create),
         post("/exec/{id}/start", attach::exec_start),

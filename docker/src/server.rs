@@ -41,7 +41,8 @@ const HEADERS_MAX: usize = 1 << 20;
 pub struct Client {
     stream: Box<dyn Io>,
     gone: Option<BoxFuture<'static, ()>>,
-    /// The authenticated user. `None` for a manager, which has already authorized its caller.
+    /// The authenticated user. `None` if the peer is a manager that forwards a request it has
+    /// already authorized.
     principal: Option<Arc<Principal>>,
 }
 
@@ -156,7 +157,7 @@ async fn serve_client(client: Client, api: Arc<Api>, routes: Arc<[Route]>) {
         () = gone => return,
     };
     if let Err(error) = ended {
-        // Routine: clients disconnect once they have read enough.
+        // These errors are normal: clients disconnect once they have read enough.
         tracing::debug!(%error, "a connection to Docker's API has ended");
     }
 }

@@ -45,7 +45,8 @@ pub async fn ping(req: ApiRequest) -> ApiResult {
         HeaderName::from_static("swarm"),
         HeaderValue::from_static(swarm),
     );
-    // Version 1 selects the classic builder, which fails at once with a clear error.
+    // Version 1 selects the classic builder rather than BuildKit, so that `docker build` fails
+    // immediately with a clear "not supported" error.
     headers.insert(
         HeaderName::from_static("builder-version"),
         HeaderValue::from_static("1"),
@@ -57,7 +58,7 @@ async fn info_of(api: &Api) -> Result<InfoResponse, ApiError> {
     Ok(api.local().info(InfoRequest {}).await?.into_inner())
 }
 
-/// Returns the architecture under Go's name for it.
+/// Returns the CPU architecture in Go's naming (`GOARCH`), such as "amd64".
 fn go_architecture() -> &'static str {
     match std::env::consts::ARCH {
         "x86_64" => "amd64",
@@ -108,7 +109,8 @@ fn os_release(key: &str) -> String {
     found.map_or_else(String::new, |(_, value)| value.trim_matches('"').to_owned())
 }
 
-/// Returns a stable engine ID: a hash of the machine ID, which must stay confidential.
+/// Returns a stable engine ID. It is a hash of `/etc/machine-id`, because the machine ID itself
+/// must stay confidential.
 fn engine_id() -> String {
     docker_id(&std::fs::read_to_string("/etc/machine-id").unwrap_or_default())
 }
@@ -194,7 +196,7 @@ pub async fn described(api: &Api) -> Result<Value, ApiError> {
         "ExperimentalBuild": false,
         "ServerVersion": api.version(),
         "Runtimes": {"runc": {"path": "runc"}},
-        // The name that every client knows, whichever runtime is actually used.
+        // Always report "runc", which every client knows, whichever runtime is actually used.
         "DefaultRuntime": "runc",
         "Swarm": swarm,
         "LiveRestoreEnabled": true,
@@ -208,7 +210,7 @@ pub async fn described(api: &Api) -> Result<Value, ApiError> {
     }))
 }
 
-/// Builds the `Swarm` section of `docker info`. Omits fields that the manager cannot supply now.
+/// Builds the `Swarm` section of `docker info`. Omits the fields whose query to the manager fails.
 async fn swarm_info(api: &Api, info: &InfoResponse) -> Value {
     let state = match info.state() {
         LocalState::Inactive => "inactive",

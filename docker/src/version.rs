@@ -10,8 +10,8 @@ pub struct ApiVersion(pub u32, pub u32);
 
 /// The newest supported version.
 pub const NEWEST: ApiVersion = ApiVersion(1, 50);
-/// The oldest supported version, as in Docker 28; some tools always request it. Versions below 1.40
-/// get the responses of 1.40.
+/// The oldest supported API version, as in Docker 28. Some tools always request this version.
+/// Clients older than 1.40 get responses in the 1.40 format.
 pub const OLDEST: ApiVersion = ApiVersion(1, 24);
 
 impl fmt::Display for ApiVersion {

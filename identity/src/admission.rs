@@ -25,26 +25,26 @@ use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum unauthenticated connections per listener.
 const POOL_MAX: usize = 256;
-/// Maximum requests on one unauthenticated connection. Joining takes one, loading the dashboard
-/// fewer than ten.
+/// Maximum requests on one unauthenticated connection. Joining a swarm takes one request, and
+/// loading the dashboard takes fewer than ten.
 const REQUESTS_MAX: u32 = 32;
-/// Time during which a new connection is not evicted. The client sends first, so this need not
-/// cover a round trip.
+/// Time during which a new connection cannot be evicted. It need not cover a round trip, because
+/// the client sends the first message.
 const FIRST_MESSAGE_GRACE: Duration = Duration::from_millis(50);
 /// Time during which a connection is not evicted after a response. A longer time would make a full
 /// pool accept fewer connections per second.
 const ROUND_TRIP_GRACE: Duration = Duration::from_millis(200);
-/// Maximum number of [`ROUND_TRIP_GRACE`] periods per connection. Without a bound, a stream of
-/// requests would keep a connection open.
+/// Maximum number of [`ROUND_TRIP_GRACE`] periods per connection. Without a bound, a client could
+/// avoid eviction indefinitely by sending requests.
 const ROUND_TRIPS_MAX: u32 = 2;
-/// Delay of all evictions per successful authentication, so that a burst of legitimate clients on a
-/// busy host queues instead of evicting each other.
+/// Time by which each successful authentication postpones all evictions, so that in a burst on a
+/// busy host legitimate clients wait instead of evicting each other.
 const PROGRESS_CREDIT: Duration = Duration::from_millis(20);
 /// Upper bound of the accumulated [`PROGRESS_CREDIT`].
 const PROGRESS_CREDIT_MAX: Duration = Duration::from_secs(1);
 /// Minimum time between two warnings about evictions.
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);
-/// Delay after a failed accept (out of file descriptors), which would fail again at once.
+/// Delay after a failed accept (out of file descriptors), since an immediate retry would fail too.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
 /// The unauthenticated connections of one listener.
@@ -77,7 +77,8 @@ struct Entry {
     evicted: CancellationToken,
 }
 
-/// Maps an address to its accounting key. IPv6 is grouped by /64, which one host usually controls.
+/// Returns the key under which connections from `addr` are counted. IPv6 addresses are grouped by
+/// /64, because one host usually controls a whole /64.
 fn source_of(addr: IpAddr) -> IpAddr {
     match addr.to_canonical() {
         IpAddr::V6(addr) => Ipv6Addr::from_bits(addr.to_bits() >> 64 << 64).into(),
@@ -97,7 +98,8 @@ impl State {
         Some((entry, at.max(self.no_eviction_before.unwrap_or(at))))
     }
 
-    /// Evicts the next victim if its grace period is over; otherwise returns when that period ends.
+    /// Evicts the next candidate connection if its grace period is over; otherwise returns when
+    /// that period ends.
     fn evict(&mut self, now: Instant) -> Option<Instant> {
         let (entry, at) = self.victim()?;
         if at > now {
@@ -152,7 +154,8 @@ impl Pool {
         }))
     }
 
-    /// Makes room, then takes the next connection from `accept`. Cancel safe if `accept` is.
+    /// Evicts connections if the pool is over capacity, then takes the next connection from
+    /// `accept`. Cancel safe if `accept` is.
     pub async fn accept<S, F>(&self, accept: impl Fn() -> F) -> (S, SocketAddr, Ticket)
     where
         F: Future<Output = io::Result<(S, SocketAddr)>>,
@@ -208,8 +211,8 @@ impl Pool {
     }
 }
 
-/// One connection's slot in a [`Pool`]. Its holder must close the connection and drop the ticket
-/// when it is evicted.
+/// One connection's slot in a [`Pool`]. When the pool evicts the connection, the ticket's owner
+/// must close the connection and drop the ticket.
 #[derive(Debug)]
 pub struct Ticket {
     pool: Arc<Shared>,
@@ -251,7 +254,8 @@ impl Ticket {
         }
     }
 
-    /// Takes the connection out of the pool: from here on a [`Quota`] bounds it.
+    /// Removes the now authenticated connection from the pool. From then on it counts against a
+    /// [`Quota`] instead.
     pub fn authenticated(&self) {
         let mut state = self.pool.state.lock();
         if state.remove(self.id) {
@@ -272,8 +276,8 @@ impl Ticket {
         });
     }
 
-    /// Runs `work` with the connection exempt from eviction. The peer must have no influence on how
-    /// long it takes.
+    /// Runs `work` with the connection exempt from eviction. The peer must not be able to prolong
+    /// `work`.
     pub async fn protect<T>(&self, work: impl Future<Output = T>) -> T {
         struct Renew<'a>(&'a Ticket);
         impl Drop for Renew<'_> {
@@ -286,7 +290,7 @@ impl Ticket {
         work.await
     }
 
-    /// Gives the peer one round trip to react to a response.
+    /// Postpones eviction by one round trip, so that the peer can react to a response.
     fn renew(&self) {
         self.update(|entry| {
             entry.round_trips = entry.round_trips.saturating_add(1);

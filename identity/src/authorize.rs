@@ -24,13 +24,13 @@ pub enum Allowed {
     Anyone,
     /// Any node.
     Node,
-    /// Any node certificate, including those of removed nodes. The method must limit what it
+    /// Any holder of a node certificate, including removed nodes. The method must limit what it
     /// reveals to removed nodes.
     Certified,
     /// Managers.
     Manager,
-    /// Any manager certificate, including those of former managers. They call the method to check
-    /// their membership, and the method decides from the latest state.
+    /// Any holder of a manager certificate, including former managers. They call the method to
+    /// learn whether they are still Raft members, which the method decides from the latest state.
     Former,
     /// Managers, and users with the given permission.
     ManagerOrLocal(Permission),

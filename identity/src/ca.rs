@@ -1,5 +1,5 @@
-//! The root CA, which issues certificates. Only the public key is taken from a request; the cluster
-//! sets every other field.
+//! The root CA, which issues certificates. It takes only the public key from a certificate signing
+//! request, and sets every other field itself.
 //!
 //! Touches neither disk nor network; the caller supplies the time.
 
@@ -299,7 +299,8 @@ fn name_part(attribute: &AttributeTypeAndValue<'_>) -> Option<(DnType, DnValue)>
     Some((DnType::from_oid(&oid), value))
 }
 
-/// Returns the name of a role in certificates: the subject's OU and the DNS name clients verify.
+/// Returns the string that represents a role in certificates. It is used both as the subject's OU
+/// and as the DNS name that clients verify.
 #[must_use]
 pub fn role_name(role: NodeRole) -> &'static str {
     match role {

@@ -90,16 +90,17 @@ pub struct ConnectionInfo {
     pub remote_addr: Option<SocketAddr>,
     /// The user, if the caller is [`Caller::Local`].
     pub principal: Option<Arc<Principal>>,
-    // Holds the connection's admission slot until its last request is dropped.
+    // Keeps the connection counted against the listener's limits until its last request is dropped.
     pub(crate) _slot: Option<Slot>,
 }
 
-/// The admission slot that a TLS connection holds in its listener.
+/// What a TLS connection occupies of its listener's connection limits.
 #[derive(Clone, Debug)]
 pub(crate) enum Slot {
-    /// A unit of the node's connection quota.
+    /// One connection of the quota that each peer node has.
     Node { _permit: Arc<QuotaPermit> },
-    /// A slot in the listener's pool, for a connection without a client certificate.
+    /// A slot in the listener's pool of unauthenticated connections, for a client without a
+    /// certificate.
     Anonymous(Weak<Ticket>, Arc<crate::read_budget::OpenBodies>),
 }
 
@@ -122,7 +123,8 @@ pub fn remote_addr<T>(request: &tonic::Request<T>) -> Option<SocketAddr> {
     request.extensions().get::<ConnectionInfo>()?.remote_addr
 }
 
-/// Returns the pool ticket of the request's connection, if that has no client certificate.
+/// Returns the ticket of the request's connection in the pool of unauthenticated connections. The
+/// result is empty if the client is authenticated.
 #[must_use]
 pub fn ticket_of<T>(request: &tonic::Request<T>) -> Weak<Ticket> {
     let info = request.extensions().get::<ConnectionInfo>();

@@ -250,7 +250,8 @@ pub(crate) fn verify(chain_pem: &[u8], root_pem: &str) -> Result<(), CertError> 
     let chain = chain_from_pem(chain_pem)?;
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(chain_from_pem(root_pem.as_bytes())?);
-    // Verify at the latest notBefore of the chain: its issuers may have had different clocks.
+    // Verify as of the latest notBefore in the chain, because the clocks of its issuers may have
+    // differed.
     let own = validity(&chain[0])?;
     let begins = chain
         .iter()

@@ -2,8 +2,8 @@
 //! for nodes.
 //!
 //! The cluster's root CA issues both, but neither is valid between nodes, because their OUs are not
-//! node roles. Each is also restricted to its own side of TLS. The listener decides on each
-//! connection which users are allowed.
+//! node roles. Extended key usage restricts each to either client or server authentication. The
+//! listener checks on each connection whether the user is still allowed.
 
 use std::fmt;
 use std::net::IpAddr;

@@ -9,7 +9,8 @@ use crate::ca::CaError;
 use crate::cert::{self, CertError, Leaf};
 use crate::identity::KeyMaterial;
 
-/// Adds the expired chain and a signature over `csr_pem`, which must be set, to the request.
+/// Adds the expired certificate chain to the request, and signs the request's `csr_pem` with the
+/// old key. `csr_pem` must already be set.
 pub(crate) fn prove(
     request: &mut IssueCertificateRequest,
     old: &KeyMaterial,
@@ -20,7 +21,8 @@ pub(crate) fn prove(
     Ok(())
 }
 
-/// Verifies the proof in a request and returns the sender's expired certificate.
+/// Verifies that a renewal request is signed with the key of the expired certificate that it
+/// contains, and returns that certificate.
 ///
 /// # Errors
 /// Fails if this root did not issue the certificate, or the request is not signed with its key.

@@ -33,10 +33,11 @@ use crate::cert::{self, CertError, Leaf, Renewal, Validity};
 use crate::net::{Net, Tcp};
 use crate::verify::{self, provider};
 
-/// Timeout of the TCP connect. On request channels it also covers the TLS handshake.
+/// Timeout of the TCP connect. On channels other than an agent's session, it also covers the TLS
+/// handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// Upper bound for the TCP connect and TLS handshake of a session channel. The agent applies its
-/// own timeout; waiting longer than this is useless.
+/// Upper bound for the TCP connect and TLS handshake of an agent's session with a manager. The
+/// agent applies its own timeout, which never needs to be longer.
 pub const SESSION_CONNECT_MAX: Duration = Duration::from_secs(60);
 /// The connect timeout and HTTP/2 keep-alive settings of a channel.
 #[derive(Clone, Copy)]
@@ -49,7 +50,8 @@ pub(crate) struct ChannelTimeouts {
     connect: Duration,
 }
 
-/// Settings for request channels: short timeouts, because a client is waiting for the response.
+/// Timeouts for ordinary gRPC requests. They are short because a client is waiting for the
+/// response.
 pub(crate) const CALLS: ChannelTimeouts = ChannelTimeouts {
     interval: Duration::from_secs(2),
     timeout: Duration::from_secs(2),
@@ -114,7 +116,8 @@ struct Live {
     renew_at: f64,
     server: Arc<ServerConfig>,
     client: Arc<ClientConfig>,
-    /// Like `client`, but also offers the ALPN protocol of urgent connections.
+    /// Like `client`, but also offers the ALPN protocol that marks priority connections (Raft and
+    /// liveness traffic).
     urgent: Arc<ClientConfig>,
 }
 
@@ -166,7 +169,8 @@ impl Identity {
         }))
     }
 
-    /// Returns the known managers and epoch, which servers are checked against.
+    /// Returns the managers and the recovery epoch that this node knows. Each server that the node
+    /// connects to is checked against them.
     #[must_use]
     pub fn trust(&self) -> &Trust {
         &self.trust
@@ -304,8 +308,9 @@ impl Identity {
     }
 
     /// Like [`Identity::channel`], but for requests that must not queue behind the server's other
-    /// work: see [`crate::Listener::incoming_with_urgent`]. Accepts any manager certificate, since
-    /// Raft messages name their receiver and epoch, and an election must not depend on a quorum.
+    /// work: see [`crate::Listener::incoming_with_urgent`]. Accepts any manager certificate without
+    /// checking that the server is a current manager: that check may need a quorum, which an
+    /// election cannot wait for, and Raft messages name their receiver and recovery epoch anyway.
     ///
     /// # Errors
     /// Fails if `addr` is not host:port.
@@ -438,7 +443,8 @@ pub(crate) fn check(material: &KeyMaterial) -> Result<Leaf, IdentityError> {
 }
 
 const ALPN: &[u8] = b"h2";
-/// ALPN protocol name that marks an urgent connection. The protocol is still HTTP/2.
+/// ALPN protocol name that marks a priority connection (Raft and liveness traffic). The connection
+/// still uses HTTP/2.
 pub(crate) const URGENT: &[u8] = b"swarm-urgent";
 
 fn server_config(material: &KeyMaterial) -> Result<ServerConfig, IdentityError> {

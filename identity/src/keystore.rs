@@ -169,7 +169,7 @@ impl KeyStore {
         Ok(())
     }
 
-    /// Replaces key, certificate and root; the data key stays.
+    /// Replaces the private key, certificate and root CA in the file, and keeps the data key.
     ///
     /// # Errors
     /// Fails, leaving the file unchanged, if it cannot be read or written.

@@ -18,9 +18,9 @@ use tokio::net::{TcpListener, TcpStream};
 
 /// `TCP_USER_TIMEOUT`: how long sent data may stay unacknowledged before the connection is closed.
 ///
-/// It detects a dead or unreachable host, but not a slow process, whose kernel still acknowledges.
-/// With one heartbeat per second, the agents of a dead manager can reconnect to another manager
-/// within the three seconds after which a node is marked Down.
+/// The timeout detects a dead or unreachable host, but not a slow process, whose kernel still
+/// acknowledges data. Agents send one heartbeat per second, so when their manager dies they can
+/// reconnect to another one before they are marked Down after three seconds.
 pub const UNACKNOWLEDGED_MAX: Duration = Duration::from_secs(2);
 
 /// Either end of a connection.

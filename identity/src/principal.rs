@@ -9,20 +9,21 @@ use tokio::net::UnixStream;
 pub struct Principal {
     /// The user's name and source address. `from` is empty on a unix socket.
     pub author: Author,
-    /// The user's role and limits. Users on a unix socket have full rights.
+    /// The user's role and access scope. Users on a unix socket have full rights.
     pub rights: Rights,
 }
 
 /// The permission that a request requires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Permission {
-    /// Any role. The handler omits objects outside the user's limits.
+    /// Every role has this permission. The handler omits objects outside the user's access scope.
     Read,
-    /// Any role without limits, because the response covers the whole cluster.
+    /// Every role has this permission unless the user has an access scope, because the response
+    /// covers the whole cluster.
     ReadAll,
-    /// The deploy role. The handler checks each change against the user's limits.
+    /// Requires the deploy role. The handler checks each change against the user's access scope.
     Deploy,
-    /// The admin role.
+    /// Requires the admin role.
     Admin,
 }
 

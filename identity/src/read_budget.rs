@@ -1,8 +1,8 @@
 //! Bounds the data that is buffered for a client without a certificate.
 //!
-//! Reading pauses when the budget is used up while a request body is open, and resumes when all
-//! bodies are dropped. A request that is too large is thus answered with its error and then
-//! discarded, and the connection stays usable.
+//! Reading from the connection pauses once `BYTES_MAX` bytes have been read while a handler holds a
+//! request body, and resumes when all bodies are dropped. An oversized request thus gets its error
+//! response, the rest of it is discarded, and the connection stays usable.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -10,7 +10,8 @@ use std::task::{Context, Poll};
 
 use futures::task::AtomicWaker;
 
-/// Maximum bytes read while a request body is open: twice the largest request to the CA.
+/// Maximum bytes read from a connection while a handler holds one of its request bodies. This is
+/// twice the size of the largest request to the CA.
 const BYTES_MAX: usize = 128 << 10;
 
 /// The request bodies of one connection that a handler still holds.
@@ -21,7 +22,7 @@ pub(crate) struct OpenBodies {
 }
 
 impl OpenBodies {
-    /// Counts a body until the returned guard is dropped.
+    /// Counts a request body as held by a handler until the returned guard is dropped.
     pub fn open(self: &Arc<Self>) -> OpenBody {
         self.count.fetch_add(1, Ordering::SeqCst);
         OpenBody(Arc::clone(self))
@@ -38,7 +39,7 @@ impl Drop for OpenBody {
     }
 }
 
-/// The read budget of one connection.
+/// Tracks the bytes read from one connection, to pause reading at `BYTES_MAX`.
 #[derive(Debug, Default)]
 pub(crate) struct ReadBudget {
     pub bodies: Arc<OpenBodies>,
@@ -57,8 +58,8 @@ impl ReadBudget {
         if self.received <= BYTES_MAX {
             return Poll::Ready(());
         }
-        // The server opens the bodies of the requests that it has just read only when reading
-        // yields.
+        // Yield once before checking the count: the server dispatches the requests that it has just
+        // read, and so registers their bodies, only after a read returns `Pending`.
         if !std::mem::replace(&mut self.has_yielded, true) {
             cx.waker().wake_by_ref();
             return Poll::Pending;

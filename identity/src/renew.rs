@@ -20,7 +20,8 @@ const RETRY_MAX: Duration = Duration::from_secs(60);
 /// from the cluster until it renews.
 const RETRY_EXPIRED_MAX: Duration = Duration::from_secs(5);
 
-/// The role and roots that the cluster assigns to this node, as sent to its agent.
+/// The role and root CAs that this node's certificate should have, as sent by a manager to the
+/// agent.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Granted {
     /// The role.

@@ -38,7 +38,7 @@ use crate::principal::Principal;
 use crate::read_budget::ReadBudget;
 use crate::until_sent::{Response, guard_body};
 
-/// Delay after a failed accept (out of file descriptors), which would fail again at once.
+/// Delay after a failed accept (out of file descriptors), since an immediate retry would fail too.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
 /// The limits of a TLS listener.
@@ -66,16 +66,17 @@ impl Default for Limits {
 
 /// Idle time before the server sends an HTTP/2 keep-alive ping.
 const PROBE_INTERVAL: Duration = Duration::from_secs(10);
-/// Time to wait for the reply to a ping before closing the connection. This only frees resources:
-/// heartbeats track liveness, and the kernel detects dead hosts. It is long because a server that
-/// is busy for seconds sees replies late.
+/// Time to wait for the reply to a ping before closing the connection. Closing serves only to free
+/// resources: heartbeats track liveness, and the kernel detects dead hosts. The timeout is long
+/// because a server that is busy for seconds sees replies late.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(20);
 
 type Request = http::Request<tonic::body::Body>;
 type CountRequests = MapRequestLayer<fn(Request) -> Request>;
 type GuardBodies = MapResponseLayer<fn(Response) -> Response>;
 
-/// Counts the requests of clients without a certificate: each one holds memory until it ends.
+/// Counts the requests of clients without a certificate, because each request occupies memory until
+/// it ends.
 fn count_request(request: Request) -> Request {
     let info = request.extensions().get::<ConnectionInfo>();
     let Some(Slot::Anonymous(ticket, bodies)) = info.and_then(|info| info._slot.as_ref()) else {
@@ -152,8 +153,8 @@ impl Listener {
         self.accepting(None)
     }
 
-    /// Like [`Listener::incoming`], but sends the managers' urgent connections to `urgent`, so that
-    /// another runtime can serve them without queueing behind other work.
+    /// Like [`Listener::incoming`], but sends the managers' priority connections (Raft and liveness
+    /// traffic) to `urgent`, so that another runtime can serve them without queueing.
     pub fn incoming_with_urgent(
         self,
         urgent: mpsc::Sender<Connection>,
@@ -230,8 +231,8 @@ impl Accepting {
     }
 }
 
-/// Identifies the peer of a finished handshake, and moves a node's connection from the pool to its
-/// quota.
+/// Identifies the peer of a finished handshake. A node's connection then counts against that node's
+/// quota instead of the pool of unauthenticated connections.
 fn admit(
     stream: TlsStream<BoxStream>,
     peer: SocketAddr,
@@ -369,7 +370,7 @@ impl LocalListener {
     }
 }
 
-/// A connection with its caller.
+/// An accepted connection and the identity of its client.
 #[derive(Debug)]
 pub struct Connection {
     stream: Either,
@@ -398,7 +399,8 @@ impl Connection {
         &self.info
     }
 
-    /// Fails once a connection without a certificate is evicted, and wakes `cx` at its eviction.
+    /// Fails if this unauthenticated connection has been evicted from the listener's pool.
+    /// Otherwise registers `cx` to be woken on eviction.
     fn check_bounds(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
         let Some(anonymous) = &mut self.anonymous else {
             return Ok(());
@@ -409,7 +411,7 @@ impl Connection {
         }
     }
 
-    /// Returns whether a manager opened this connection as urgent.
+    /// Returns whether a manager opened this connection and marked it as priority traffic via ALPN.
     fn is_urgent(&self) -> bool {
         let Either::Tls(stream) = &self.stream else {
             return false;
@@ -428,7 +430,8 @@ impl Connection {
         };
         let same = stream.as_fd().try_clone_to_owned().ok()?;
         // Ordinary reads and writes do not wake a waiter with `PRIORITY` interest.
-        // SAFETY: the `AsyncFd` owns this descriptor, and nothing changes or closes it before.
+        // SAFETY: the `AsyncFd` owns this descriptor, so nothing replaces or closes it while the
+        // `AsyncFd` exists.
         let same = unsafe { AsyncFd::register_with_interest(same, Interest::PRIORITY) }.ok()?;
         Some(async move {
             let _ = same.ready(Interest::PRIORITY).await;

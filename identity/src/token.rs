@@ -1,6 +1,6 @@
-//! Join tokens: `SWMTKN-1-<digest of the root, base 36, 50>-<secret, base 36, 25>`.
+//! Join tokens: `SWMTKN-1-<root CA digest>-<secret>`, with 50 and 25 base-36 characters.
 //!
-//! The first part lets a node check the cluster's root before it sends the second.
+//! The digest lets a joining node verify the cluster's root CA before it sends the secret.
 
 use std::fmt;
 use std::str::FromStr;

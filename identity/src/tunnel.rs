@@ -23,7 +23,8 @@ const CHUNK_MAX: usize = 64 << 10;
 /// Capacity of the outbound queue in chunks.
 pub const CHUNKS: usize = 4;
 
-/// Maximum bytes discarded after this end is dropped, before the connection is aborted.
+/// Maximum inbound bytes that are read and discarded after this end of the tunnel is dropped.
+/// Beyond that, the connection is aborted.
 const UNREAD_MAX: usize = 4 << 20;
 
 /// One end of a tunnel. If it is dropped without a shutdown, the peer sees a broken connection.

@@ -1,8 +1,8 @@
 //! Keeps a guard, such as a semaphore permit, until a gRPC response has left the server's memory.
 //!
 //! The HTTP/2 connection queues a whole message and drops the response's body long before a slow
-//! client has read it. So the guard goes with the message's bytes, which are dropped when they are
-//! written or their stream ends.
+//! client has read it. The guard is therefore attached to the message's buffer, which is dropped
+//! when it has been written or its stream ends.
 
 use std::sync::Arc;
 
@@ -12,8 +12,8 @@ use tonic::body::Body;
 
 pub(crate) type Response = http::Response<Body>;
 
-/// A response extension whose guard [`crate::grpc_server`] drops once the response has been sent or
-/// discarded.
+/// A response extension that holds a guard. [`crate::grpc_server`] drops the guard once the
+/// response has been sent or discarded.
 #[derive(Clone)]
 pub struct UntilSent {
     _guard: Arc<dyn Send + Sync>,

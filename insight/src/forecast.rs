@@ -18,11 +18,12 @@ use crate::display;
 
 /// Maximum number of tasks simulated, which bounds the load on the manager.
 const TASKS_MAX: u64 = 20_000;
-/// Simulated time. It must cover an update, which monitors each task for some seconds.
+/// How much time is simulated. It must be long enough for a rolling update, which monitors each
+/// task for some seconds.
 const SPAN: Duration = Duration::from_secs(15 * 60);
-/// Maximum product of nodes and tasks for which the loss of each node is simulated.
+/// Size limit, as nodes × tasks, for the check that simulates the loss of each node in turn.
 const SURVIVAL_CHECK_MAX: usize = 100_000;
-/// Maximum number of nodes, and of tasks per node, named as single points of failure.
+/// Maximum number of nodes, and of tasks per node, listed in a single-point-of-failure message.
 const NAMES_SHOWN: usize = 3;
 
 /// A hypothetical change to the cluster.
@@ -43,7 +44,7 @@ pub enum Change {
     },
 }
 
-/// The node of a slot's task, or the reason why the task has none.
+/// The placement of one replica's task: its node, or the reason why it is unscheduled.
 #[derive(Clone, Debug, Default, PartialEq)]
 struct SlotState {
     task: String,
@@ -124,7 +125,8 @@ pub fn forecast(
         ));
     }
     let mut rehearsal = DryRun::new(state.clone(), now);
-    // Finish work that is already in progress, so that it does not count as an effect.
+    // Let pending scheduling and updates finish first, so that they are not reported as effects of
+    // the simulated changes.
     rehearsal.settle_for(SPAN, &healthy_agent)?;
     let before = slots(rehearsal.state());
     let lost = changes.iter().filter_map(|change| match change {
@@ -269,8 +271,8 @@ fn action(state: &State, change: &Change, at: usize) -> Result<StoreAction, Stri
     })
 }
 
-/// Checks that quorum holds and all running tasks recover after the loss of any one node. The error
-/// gives the reason why not.
+/// Checks that the cluster keeps quorum and that all running tasks recover after the loss of any
+/// one node. Returns the reason as an error if the check fails.
 pub fn survives_any_node(state: &State, now: Duration) -> Result<(), String> {
     let ready: Vec<_> = state.nodes().filter(|node| !is_lost(node)).collect();
     if ready.len() < 2 {
@@ -322,7 +324,8 @@ pub fn survives_any_node(state: &State, now: Duration) -> Result<(), String> {
 /// Describes why the `stuck` tasks would not recover from the loss of `host`. Returns `None` if
 /// there are none.
 fn single_point_of_failure(host: &str, stuck: &[&TaskForecast]) -> Option<String> {
-    // The scheduler's message for these suggests removing the node, which is still healthy here.
+    // Describe tasks pinned by volumes separately. The scheduler's message for them suggests
+    // removing the node, which is wrong here because the node's failure is only simulated.
     let (pinned, others): (Vec<&TaskForecast>, Vec<&TaskForecast>) = stuck
         .iter()
         .copied()

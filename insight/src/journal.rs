@@ -1,8 +1,9 @@
 //! The journal: about a week of changes to all objects, stored on this manager's disk.
 //!
 //! [`entry`] describes each change for users, and [`file`] stores it, encrypted like the Raft log.
-//! One loop ([`Journal::follow`]) watches the store; if it falls behind during a burst, it records
-//! only the net difference. Nothing depends on the journal, so a disk error only leaves a gap.
+//! One loop ([`Journal::follow`]) watches the store. If it falls behind a burst of changes, it
+//! records only their net result. Cluster operation does not depend on the journal, so a disk error
+//! only leaves a gap in the history.
 
 pub mod entry;
 mod file;
@@ -27,12 +28,13 @@ use self::file::Files;
 
 /// Maximum total size of the journal files in bytes.
 pub const BYTES_MAX: u64 = 200 << 20;
-/// How long entries are batched before a write. A longer delay loses more in a crash; a shorter one
-/// takes more disk space.
+/// How long entries are batched before a write. A longer delay loses more entries in a crash; a
+/// shorter one compresses worse and takes more disk space.
 const BATCH_DELAY: Duration = Duration::from_secs(2);
 /// Number of pending entries that triggers an immediate write.
 const ENTRIES_MAX: usize = 4096;
-/// Ratio of idle time to work time, so that the manager has priority during a burst of changes.
+/// After processing a batch, the journal loop sleeps this many times as long as the batch took.
+/// The sleep leaves CPU time for the rest of the manager during a burst of changes.
 const IDLE_RATIO: u32 = 3;
 
 /// The journal of one manager.
@@ -68,8 +70,8 @@ impl Journal {
         })
     }
 
-    /// Passes each page that may hold entries from `since` onwards to `take`, oldest first, until
-    /// `take` returns false. Returns the last Raft index that the journal covers.
+    /// Calls `take` with each page (a batch of entries) that may hold entries from `since` onwards,
+    /// oldest first, until `take` returns false. Returns the journal's last Raft index.
     ///
     /// # Errors
     /// Fails on a disk error. Damaged pages are skipped.
@@ -182,8 +184,8 @@ impl Journal {
         }
     }
 
-    /// Writes the pending entries. On a disk error they are dropped, and the next page is marked as
-    /// following a gap.
+    /// Writes the pending entries to disk. On a disk error they are dropped, and the next page gets
+    /// its `after_gap` flag set.
     async fn write(&self) {
         let page = self.pending.lock().clone();
         if page.entries.is_empty() {

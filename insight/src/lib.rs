@@ -1,8 +1,8 @@
 //! Cluster diagnosis: the logic behind `swarm why`, `status`, `whatif`, `events` and `net check`.
 //!
-//! Makes no decisions and writes only its [`journal`]. The functions in [`why`], [`report`] and
-//! [`forecast`] are pure. [`InsightService`] implements the `Insight` API, and queries managers and
-//! nodes through [`ClusterAccess`].
+//! This crate never changes the cluster, and writes only its [`journal`]. The functions in [`why`],
+//! [`report`] and [`forecast`] are pure. [`InsightService`] implements the `Insight` API, and
+//! queries managers and nodes through [`ClusterAccess`].
 
 mod display;
 pub mod forecast;
@@ -22,7 +22,7 @@ use tonic::Status;
 use crate::journal::Journal;
 pub use crate::service::{InsightService, query_hosts};
 
-/// The parts of the local manager that a query reads.
+/// Handles to the local manager's Raft state and event journal, for serving one request.
 pub struct QueryContext {
     /// The manager's Raft group.
     pub consensus: Arc<dyn Consensus>,

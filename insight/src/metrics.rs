@@ -12,11 +12,11 @@ use crate::why::{View, service_health};
 /// Cluster-wide counts, which are the same on every manager.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Cluster {
-    /// Nodes by state: "ready".
+    /// Number of nodes in each state, such as "ready".
     pub nodes: BTreeMap<&'static str, u64>,
-    /// Tasks by state: "running".
+    /// Number of tasks in each state, such as "running".
     pub tasks: BTreeMap<&'static str, u64>,
-    /// Objects by kind: "service".
+    /// Number of objects of each kind, such as "service".
     pub objects: BTreeMap<&'static str, u64>,
     /// Number of tasks for which no node is suitable.
     pub waiting: u64,

@@ -21,18 +21,18 @@ struct Pair<'a> {
     from: &'a Task,
     to: &'a Task,
     network: &'a Network,
-    /// The verdict of the network's policy, if it has one.
+    /// Whether the network's policy allows the connection; `None` if no policy applies.
     policy: Option<Hop>,
-    /// Index of this pair's trial in the source node's list of trials.
+    /// Index of this connection in the list of test connections sent to the source node.
     trial: usize,
 }
 
 /// The nodes and connections to check.
 #[derive(Default)]
 pub struct Plan<'a> {
-    /// The trials to run, by node ID.
+    /// The test connections that each node must attempt, by node ID.
     pub nodes: BTreeMap<String, Vec<Trial>>,
-    /// Empty if whole nodes are checked.
+    /// The task pairs to test. Empty if the request names no tasks and checks all nodes instead.
     pairs: Vec<Pair<'a>>,
     untried: usize,
 }
@@ -40,7 +40,8 @@ pub struct Plan<'a> {
 /// Each node's response or error, by node ID.
 pub type NodeResults = BTreeMap<String, Result<CheckNodeResponse, String>>;
 
-/// Returns whether a hop should be reported. Hops to nodes that are down are expected to fail.
+/// Returns whether a hop (one step of a network check) should be reported. Hops to nodes that are
+/// down are omitted, because they are expected to fail.
 pub fn matters(state: &State, hop: &Hop) -> bool {
     hop.peer_id.is_empty() || state.node(&hop.peer_id).is_some_and(|node| !is_lost(node))
 }
@@ -74,7 +75,7 @@ fn running_tasks<'a>(state: &'a State, name: &str) -> Result<Vec<&'a Task>, Stat
     }
 }
 
-/// Returns the first network on which `from` can reach `to`, in the order that DNS uses.
+/// Returns the first network on which `from` can reach `to`, in the order that DNS searches them.
 fn shared_network<'a>(state: &'a State, from: &Task, to: &Task) -> Option<&'a Network> {
     let attachments = from.networks.iter().filter(|attachment| {
         !attachment.ingress
@@ -254,7 +255,7 @@ impl<'a> Plan<'a> {
     }
 }
 
-/// Returns a node's host problems, such as another program's firewall, as broken hops.
+/// Converts a node's host problems, such as another program's firewall, to failed check steps.
 fn problems(state: &State, node: &str) -> Vec<Hop> {
     let host = display::host(state, node);
     let known = state.node(node).and_then(|node| node.description.as_ref());
@@ -266,7 +267,8 @@ fn problems(state: &State, node: &str) -> Vec<Hop> {
     .collect()
 }
 
-/// Returns the hops that a node reported for itself and, optionally, for one of its trials.
+/// Returns the results of a node's own network checks, plus those of its test connection with index
+/// `trial`, if given.
 fn reported_hops(
     state: &State,
     results: &NodeResults,
@@ -309,7 +311,7 @@ impl Pair<'_> {
         let mut hops = reported_hops(state, results, &from.node_id, Some(self.trial));
         let crosses = from.node_id != to.node_id;
         if crosses {
-            // DNS on the destination node is irrelevant.
+            // Add the destination node's results, except for DNS: only the source resolves names.
             hops.extend(
                 reported_hops(state, results, &to.node_id, None)
                     .into_iter()
@@ -321,7 +323,8 @@ impl Pair<'_> {
                 && ["", &from.id, &to.id].contains(&hop.task_id.as_str())
                 && ["", &from.node_id, &to.node_id].contains(&hop.peer_id.as_str())
         });
-        // Nodes report these hops only when they are faulty, so add the healthy ones here.
+        // Nodes report the forwarding and encryption checks below only when they fail, so add the
+        // passing results here.
         if hops.iter().all(|hop| hop.kind() != HopKind::Table) {
             let is_plain = crosses && !network.is(NetworkSpec::is_encrypted);
             let is_sound = hops.iter().all(|hop| {

@@ -22,14 +22,14 @@ const WARNING_PERCENT: u128 = 80;
 const ERROR_PERCENT: u128 = 95;
 /// Largest clock skew that is not reported.
 const CLOCK_SKEW_MAX: Duration = Duration::from_secs(2);
-/// Fraction of a node certificate's lifetime remaining at which renewal is overdue.
+/// A node certificate's renewal is overdue when less than this fraction of its lifetime remains.
 const OVERDUE: f64 = 0.15;
 /// How long before expiry a client certificate is reported.
 const CLIENT_CERT_NOTICE: Duration = Duration::from_secs(14 * 24 * 3600);
 /// How long before expiry the root certificate is reported.
 const ROOT_CERT_NOTICE: Duration = Duration::from_secs(90 * 24 * 3600);
 
-/// Each node's facts, or the error from querying it, by node ID.
+/// The information that each node reported, or the error from querying it, by node ID.
 pub type Hosts = BTreeMap<String, Result<HostFacts, String>>;
 
 /// Information from outside the replicated state.
@@ -48,11 +48,11 @@ pub struct Facts {
 /// Information that a node reports about itself.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct HostFacts {
-    /// Absolute skew between the node's clock and the local one, less the request's duration.
+    /// Absolute skew between the node's clock and the local one, excluding request latency.
     pub clock_skew: Duration,
     /// Whether the node's clock is ahead of the local one.
     pub clock_ahead: bool,
-    /// Expiry of the node's certificate, since the Unix epoch.
+    /// Expiry time of the node's certificate, as a duration since the Unix epoch.
     pub certificate_expiry: Option<Duration>,
     /// Usage of the disks that the node writes to.
     pub disks: Vec<DiskUse>,
@@ -63,8 +63,8 @@ pub struct HostFacts {
 }
 
 impl HostFacts {
-    /// Builds the facts from a response, given the local times at which the request was sent and
-    /// the response was received.
+    /// Extracts the host information from a node's `Info` response. `sent` and `received` are the
+    /// local times at which the request was sent and the response arrived.
     #[must_use]
     pub fn of(info: InfoResponse, sent: Duration, received: Duration) -> Self {
         let theirs = info.now.as_ref().map(since_epoch);
@@ -120,7 +120,8 @@ pub fn report(view: &View<'_>, facts: &Facts) -> Report {
     }
     managers(view, facts, &mut found);
     let running = services(view, &mut found);
-    // No node has a session before the recovery is finished.
+    // Skip the node checks while `swarm recover` is in progress, because no agent can have a
+    // session with the managers until it finishes.
     if !state.is_gathering() {
         nodes(view, facts, &mut found);
         shared_hostnames(view, &mut found);
@@ -310,7 +311,7 @@ fn nodes(view: &View<'_>, facts: &Facts, found: &mut Findings) {
     }
 }
 
-/// Reports nodes that joined with the same hostname. Constraints ignore case.
+/// Reports nodes that share a hostname. The comparison ignores case, as placement constraints do.
 fn shared_hostnames(view: &View<'_>, found: &mut Findings) {
     let mut by_name: BTreeMap<String, Vec<&str>> = BTreeMap::new();
     for node in view.state.nodes() {

@@ -1,5 +1,5 @@
-//! The `Insight` gRPC service: gathers input from managers and nodes, with timeouts, and runs the
-//! pure functions on it.
+//! The `Insight` gRPC service. It gathers input from managers and nodes, with timeouts, and passes
+//! that input to this crate's pure analysis functions.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -25,11 +25,12 @@ use crate::report::{Facts, HostFacts, Hosts, report};
 use crate::why::{self, Explained, View};
 use crate::{ClusterAccess, QueryContext, display};
 
-/// Timeout for reaching the leader. After it, responses use this manager's local state.
+/// Timeout for reaching the leader. On timeout, the response uses this manager's local state.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for querying one node.
 const NODE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Timeout for a node's network checks, which wait for every lost probe.
+/// Timeout for a node's network checks. It is long because the checks wait for each lost probe to
+/// time out.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(20);
 /// Maximum number of nodes queried concurrently.
 const CONCURRENCY_MAX: usize = 64;
@@ -108,7 +109,7 @@ impl<P: ClusterAccess> InsightService<P> {
             .last_lines(&log_source.node_id, &log_source.task_id, LINES);
         let lines = match timeout(NODE_TIMEOUT, queries).await {
             Ok(Ok(lines)) => lines,
-            // The log may be unavailable if its node is down; the rest is still useful.
+            // The log is unavailable if the task's node is down. Return the explanation without it.
             Ok(Err(_)) | Err(_) => return,
         };
         if let Some(part) = explained.explanation.parts.get_mut(log_source.part) {
@@ -131,7 +132,7 @@ impl<P: ClusterAccess> InsightService<P> {
     }
 }
 
-/// Queries every node that is not down, for [`Facts::hosts`].
+/// Fetches host information ([`Facts::hosts`]) from every node that is not down.
 pub async fn query_hosts(access: &dyn ClusterAccess, state: &State, clock: &Clock) -> Hosts {
     let ready = state
         .nodes()
@@ -173,8 +174,8 @@ fn without_leader(state: &State, members: &[Member]) -> String {
     }
 }
 
-/// Checks that quorum would survive the loss of one more manager. The error gives the reason why
-/// not.
+/// Checks that quorum would survive the loss of one more manager. Returns the reason as an error if
+/// the check fails.
 fn check_spare_manager(state: &State, facts: &Facts) -> Result<(), String> {
     if !facts.outdated.is_empty() {
         return Err(facts.outdated.clone());
@@ -341,7 +342,7 @@ impl<P: ClusterAccess> Insight for InsightService<P> {
         self.add_lines(&mut explained).await;
         let explanation = &mut explained.explanation;
         if !snapshot.outdated.is_empty() {
-            // No other problem can be fixed until the managers have a leader.
+            // Report the missing leader first, because no other problem can be fixed without one.
             explanation.well = false;
             explanation.code = why::QUORUM_LOST.to_owned();
             explanation.summary = format!(

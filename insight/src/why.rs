@@ -1,7 +1,7 @@
 //! `swarm why`: explains an object's state, from its spec to its current status.
 //!
-//! Pure functions of the state and the current time. The caller adds information that only a node
-//! has, such as the last lines of a log ([`LogSource`]).
+//! Explanations are pure functions of the cluster state and the current time. The caller adds
+//! information that only a node has, such as the last lines of a log ([`LogSource`]).
 
 mod advice;
 mod network;
@@ -28,7 +28,7 @@ pub(crate) use self::slot::ending;
 /// Reason code for a cluster whose managers cannot commit changes.
 pub const QUORUM_LOST: &str = "quorum-lost";
 
-/// Kinds that can be explained, in the order in which a bare name is looked up.
+/// Object kinds that can be explained, in the order in which a name without a kind is looked up.
 const KINDS: [ObjectKind; 4] = [
     ObjectKind::Service,
     ObjectKind::Task,
@@ -40,7 +40,7 @@ const KINDS: [ObjectKind; 4] = [
 pub struct View<'a> {
     /// The replicated state.
     pub state: &'a State,
-    /// The current time since the Unix epoch.
+    /// The current time, as a duration since the Unix epoch.
     pub now: Duration,
     scheduler: OnceCell<Scheduler>,
 }
@@ -69,11 +69,11 @@ pub struct LogSource {
     pub node_id: String,
     /// ID of the task.
     pub task_id: String,
-    /// Index of the explanation part that receives the lines.
+    /// Index of the section in the explanation's `parts` to which the log lines are appended.
     pub part: usize,
 }
 
-/// An explanation and the log that completes it.
+/// An explanation, and the task whose log lines the caller should add to it.
 #[derive(Clone, Debug, Default)]
 pub struct Explained {
     /// The explanation to return to the client.
@@ -125,7 +125,7 @@ pub fn explain(view: &View<'_>, kind: ObjectKind, id: &str) -> Option<Explained>
     Some(explained)
 }
 
-/// Builds a part that reports a healthy aspect.
+/// Builds a section of an explanation that reports `subject` as healthy.
 fn good(subject: impl Into<String>, text: impl Into<String>) -> ExplanationPart {
     ExplanationPart {
         subject: subject.into(),
@@ -135,7 +135,7 @@ fn good(subject: impl Into<String>, text: impl Into<String>) -> ExplanationPart 
     }
 }
 
-/// Builds a part that reports a problem, with supporting detail lines.
+/// Builds a section of an explanation that reports a problem, with supporting detail lines.
 fn bad(subject: impl Into<String>, text: impl Into<String>, lines: Vec<String>) -> ExplanationPart {
     ExplanationPart {
         subject: subject.into(),

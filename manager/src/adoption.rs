@@ -1,9 +1,10 @@
 //! Rebuilds the cluster state from the agents' inventories after all managers and backups are lost.
 //!
-//! Pure. An agent has complete copies of its own tasks and the endpoint tables of their networks.
-//! No agent is trusted more than another: its objects must pass the API's validation, and where
-//! agents disagree, the majority's version is used. Revisions, which an agent could forge, only
-//! break ties. Privileged services and disagreements are reported by node.
+//! Performs no I/O. An agent's inventory has complete copies of its own tasks and the endpoint
+//! tables of their networks. No agent is trusted more than another: submitted objects must pass the
+//! API's validation, and where agents disagree, the majority's version is used. An agent could
+//! forge its state revision, so revisions serve only to break ties. The report lists privileged
+//! services and disagreements with the nodes that submitted them.
 
 mod vote;
 
@@ -32,7 +33,7 @@ use crate::scheduler::constraint::same;
 /// The recovered state, with a report for the operator to review.
 #[derive(Debug, Default)]
 pub struct Adoption {
-    /// The initial state of the new epoch.
+    /// The initial state of the recovered cluster.
     pub state: State,
     /// Objects that are known to have existed but could not be recovered, one line each.
     pub lost: BTreeSet<String>,
@@ -59,20 +60,20 @@ pub struct Exclusions {
 struct Source<'a> {
     /// The node's name in reports: its hostname, plus its ID if the hostname is ambiguous.
     name: String,
-    /// The node as the new manager admitted it.
+    /// The node object that the new manager created when the node joined the recovery.
     admitted: &'a Node,
     /// The node as its agent describes it.
     claimed: &'a Node,
     held: &'a Holdings,
 }
 
-/// The chosen table of each network.
+/// The endpoint table that was chosen for each network, by network ID.
 type Tables<'a> = BTreeMap<&'a str, &'a HeldNetwork>;
 
 /// Builds the cluster state from the nodes' inventories.
 ///
-/// `gathering` is the new manager's state: its cluster object and a node for each of the
-/// `holdings`.
+/// `gathering` is the new manager's state during the recovery. It contains the cluster object and
+/// one node for each inventory in `holdings`.
 ///
 /// # Errors
 /// Fails if an exclusion matches no service or node.
@@ -249,8 +250,8 @@ fn image_of(task: &Task) -> &str {
 }
 
 impl Adoption {
-    /// Adds an object that the nodes `holders` submitted to the state. Returns whether it was
-    /// accepted.
+    /// Adds a submitted object to the state, and returns whether it was accepted. `holders` names
+    /// the nodes that submitted it.
     fn take(&mut self, name: &str, holders: &str, object: Kind) -> bool {
         let object = Object {
             object: Some(object),
@@ -279,8 +280,8 @@ impl Adoption {
         checked.is_ok()
     }
 
-    /// Chooses a variant of each network, with its newest table first. Sorts the networks by the
-    /// number of nodes that submitted them, highest first.
+    /// Chooses one of the submitted versions of each network, and lists its endpoint tables newest
+    /// first. Sorts the networks by the number of nodes that submitted them, highest first.
     fn choose_networks<'a>(
         &mut self,
         sources: &'a [Source<'a>],
@@ -337,7 +338,8 @@ impl Adoption {
         if let Some(chosen) = ports.first() {
             cluster.data_path_port = chosen.items[0];
         }
-        // Replace the join tokens: during the recovery, their holders could submit services.
+        // Replace the join tokens, because anyone who had one could submit services during the
+        // recovery.
         if let Some(root) = &mut cluster.root_ca {
             root.join_tokens = RootDigest::of_pem(&root.cert_pem)
                 .ok()
@@ -362,7 +364,7 @@ impl Adoption {
         }
         for source in sources {
             let mut node = source.claimed.clone();
-            // The node's own claim comes last, so it loses a tie.
+            // The hostname that the node itself reports is counted last, so it loses a tie.
             let own =
                 [source.claimed, source.admitted].map(|own| (source.name.as_str(), own.hostname()));
             let others = called
@@ -550,8 +552,8 @@ impl Adoption {
         }
     }
 
-    /// Groups the tasks of one service by spec, the chosen one first. Invalid specs are left out
-    /// with their tasks.
+    /// Groups the tasks of one service by spec, and puts the group with the chosen spec first.
+    /// Omits the groups whose spec is invalid.
     fn choose_spec<'a>(
         &mut self,
         mut tasks: Vec<(&'a str, &'a Task)>,
@@ -610,7 +612,8 @@ impl Adoption {
             .any(|network| network.kind() == Driver::Macvlan || network.is(NetworkSpec::is_routed));
         let mut logs = spec.log_driver.iter().flat_map(LogDriver::destination);
         let is_logged_remotely = logs.any(|destination| destination.is_on_the_network());
-        // A mount without a claim opens any volume of that name, on every node.
+        // A mount with no ownership record (volume claim) can access any volume of that name, on
+        // every node.
         let is_unclaimed = |source: &str| {
             !task
                 .volume_claims

@@ -41,7 +41,7 @@ pub const GATHERING: &str = "the swarm is being recovered from its agents: run `
 /// Maximum length of an applicant's hostname.
 const HOSTNAME_MAX: usize = 253;
 
-/// Length in bytes of the claim to a former node ID: a SHA-256 digest.
+/// Length in bytes of the SHA-256 digest with which a node claims its former ID during a recovery.
 const CLAIM_LEN: usize = 32;
 
 /// Maximum number of names and addresses in a node's server certificate.
@@ -52,7 +52,7 @@ pub struct CaService {
     consensus: Arc<dyn Consensus>,
     node_id: NodeId,
     clock: Clock,
-    /// The deadline until which expired certificates are renewed.
+    /// The time until which this manager accepts requests to renew expired certificates.
     renews_expired: Mutex<Option<Instant>>,
 }
 
@@ -106,7 +106,8 @@ impl CaService {
                 "{subject} is not in the cluster"
             )));
         };
-        // The next renewal would turn an old worker key into a manager key.
+        // Otherwise the next renewal would give a manager certificate to a key that was last
+        // certified for a worker.
         if node.role() == NodeRole::Manager && subject.as_of < node.role_since {
             return Err(Status::permission_denied(format!(
                 "{subject} was promoted after this certificate was made: demote it first"
@@ -139,8 +140,8 @@ impl CaService {
             tracing::warn!(from, hostname = %request.hostname, "join refused: invalid join token");
             return Err(Status::permission_denied("invalid join token"));
         };
-        // Evicting the connection from here on would leave a node without a certificate in the
-        // state.
+        // Exempt the connection from eviction. Closing it from here on would leave a node in the
+        // state that never received its certificate.
         if let Some(ticket) = ticket.upgrade() {
             ticket.authenticated();
         }
@@ -214,7 +215,7 @@ impl CaService {
 /// Returns the check that [`swarm_identity::AuthorizeLayer`] runs on each request of a peer.
 ///
 /// Removed nodes are rejected. A demoted manager has a worker's rights as soon as the demotion is
-/// applied, regardless of its certificate. See [`swarm_store::State::standing`].
+/// applied, regardless of its certificate. See [`swarm_store::State::effective_role`].
 #[must_use]
 pub fn admission(store: Arc<Store>) -> Check {
     Arc::new(move |peer: &PeerIdentity| {
@@ -361,7 +362,8 @@ impl Ca for CaService {
     }
 }
 
-/// Whether `name` belongs to another node, which a certificate for it could impersonate.
+/// Whether `name` is another node's hostname or address. A certificate for such a name could be
+/// used to impersonate that node.
 fn belongs_to_other_node(name: &str, node_id: &str, state: &State) -> bool {
     // An IP address has several textual forms.
     let same = |known: &str| match (known.parse::<IpAddr>(), name.parse::<IpAddr>()) {

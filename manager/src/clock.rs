@@ -8,8 +8,8 @@ use std::time::{Duration, SystemTime};
 
 use prost_types::Timestamp;
 
-/// Maximum clock skew between managers. A stored time further in the future was written by a wrong
-/// clock, and is not waited for.
+/// Maximum clock skew between managers. A stored timestamp further in the future than this is
+/// attributed to a wrong clock, so the manager does not wait until that time.
 pub const CLOCK_SKEW_MAX: Duration = Duration::from_secs(10);
 
 /// A source of the time since the Unix epoch.

@@ -1,11 +1,11 @@
 //! The Control API: the gRPC interface through which users and programs manage the cluster.
 //!
-//! One file per kind of object. Reads wait until this replica has everything that was committed
-//! before the request. Writes are validated ([`validate`]), then become one transaction, which
-//! apply accepts or rejects as a whole. Never returns registry credentials, and returns keys and
-//! tokens only from the methods meant for them. Starts no loops: a watch is driven by its
-//! connection. Access to methods is checked earlier, by the connection's certificate; access to
-//! objects is checked in [`rights`].
+//! Each kind of object has its own file. Reads wait until this replica has applied everything that
+//! was committed before the request. A write is validated ([`validate`]) and becomes one
+//! transaction, which the state machine accepts or rejects as a whole. The API never returns
+//! registry credentials; only dedicated methods return keys and tokens. It starts no background
+//! tasks: a watch is driven by its connection. Access to methods is checked before this module, by
+//! the connection's certificate; access to objects is checked in [`rights`].
 
 mod agent_api;
 mod attachment;
@@ -93,7 +93,7 @@ pub struct Control {
     transfers: Arc<Transfers>,
     /// The calling user; `None` for an agent.
     principal: Option<Arc<Principal>>,
-    /// Whether reads omit objects outside the user's limits.
+    /// Whether reads omit objects outside the user's access scope.
     hides: bool,
 }
 
@@ -106,8 +106,8 @@ impl std::fmt::Debug for Control {
 }
 
 impl Control {
-    /// Creates the API of the manager `node_id`. `stopping` ends the watches; `threads` expand
-    /// templates.
+    /// Creates the API of the manager `node_id`. Cancelling `stopping` ends the watches. Templates
+    /// are expanded on `threads`.
     #[must_use]
     pub fn new(
         consensus: Arc<dyn Consensus>,
@@ -156,7 +156,8 @@ impl Control {
         }
     }
 
-    /// Binds the API to the caller of a read request, hiding objects outside the caller's limits.
+    /// Binds the API to the caller of a read request, hiding objects outside the caller's access
+    /// scope.
     fn seen_by<T>(&self, request: &Request<T>) -> Self {
         Self {
             hides: true,
@@ -173,9 +174,10 @@ impl Control {
         })
     }
 
-    /// Returns a state with the version that an update expects. Skips the linearizable read if the
-    /// local replica satisfies `has`. That is safe because apply compares the version again, and
-    /// the update depends only on the data that `has` checks.
+    /// Returns a state on which to base a conditional update. Skips the linearizable read if the
+    /// local replica satisfies the predicate `has`. Skipping is safe because the state machine
+    /// checks the object's version again, and the update depends only on the data that `has`
+    /// checks.
     async fn state_with(&self, has: impl Fn(&State) -> bool) -> Result<Arc<State>, Status> {
         let here = self.consensus.store().state();
         if has(&here) {
@@ -184,8 +186,8 @@ impl Control {
         self.state().await
     }
 
-    /// Returns the caller's name and origin. For a Unix socket, the origin is this manager's
-    /// hostname.
+    /// Returns the caller's name and the host that it connects from. For a caller on the Unix
+    /// socket, the host is this manager's hostname.
     fn author(&self, state: &State) -> Option<Author> {
         let mut author = self.principal.as_ref()?.author.clone();
         if author.from.is_empty()
@@ -213,7 +215,8 @@ impl Control {
         self.commit(actions).await
     }
 
-    /// Like [`Self::write`], for actions whose volume claims are recorded.
+    /// Like [`Self::write`], but expects that volume ownership (the volume claims) is already
+    /// recorded in the actions.
     async fn commit(&self, actions: Vec<StoreAction>) -> Result<Arc<State>, Status> {
         let here = self.consensus.store().state();
         if here.is_gathering() {

@@ -1,9 +1,10 @@
 //! The manager's agent-facing side: sessions, assignments, task statuses and liveness.
 //!
 //! Runs on every manager and reads the local replica, so an agent may connect to any manager.
-//! Starts three loops. The hub follows the store, computes once how a batch of changes affects
-//! assignments, and sends each session its part. The intake batches agents' reports into
-//! transactions. The reporter sends heartbeats on to the leader. Never decides where tasks run.
+//! Starts three loops. The `hub` loop watches the store, computes once how a batch of changes
+//! affects assignments, and sends each session the changes for its node. The `intake` loop batches
+//! agents' reports into transactions. The reporter loop forwards heartbeats to the leader. The
+//! dispatcher never decides where tasks run.
 
 mod assignments;
 mod hub;
@@ -36,8 +37,8 @@ pub use liveness::{Connect, LeaderContact, Liveness, Tracker, Verdict, heartbeat
 pub use relay::Relay;
 pub use session::Sessions;
 
-/// Pause between passes of a leader loop over all nodes or all tasks of a network, as a multiple of
-/// the last pass's duration. Applies to passes triggered by agents' reports.
+/// Length of the pause after a leader loop has scanned all nodes, or all tasks of a network, as a
+/// multiple of the scan's duration. Applies to scans triggered by agents' reports.
 const PAUSE_FACTOR: u32 = 9;
 
 /// Owns the dispatcher's loops and sessions.
@@ -132,8 +133,8 @@ impl Dispatcher {
         &self.liveness
     }
 
-    /// Returns the leader-only loops: one marks nodes ready or down, one releases tasks for
-    /// stopping.
+    /// Returns the loops that run only on the leader. One marks nodes ready or down; the other
+    /// allows tasks to stop once they are out of load balancing.
     #[must_use]
     pub fn leader_loops(&self) -> Vec<LeaderLoop> {
         vec![

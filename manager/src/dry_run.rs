@@ -18,10 +18,11 @@ use crate::leader::ActionGroup;
 use crate::orchestrator;
 use crate::scheduler::Scheduler;
 
-/// Maximum number of rounds until the managers are idle. Thousands of tasks take several passes.
+/// Maximum number of orchestrator and scheduler rounds before the simulation gives up. Thousands of
+/// tasks take several rounds.
 const ROUNDS_MAX: usize = 1000;
 
-/// A simulated agent: returns a task's next state, or `None` if it stays.
+/// A simulated agent: returns a task's next state, or `None` if the state does not change.
 pub type SimulatedAgent<'a> = &'a dyn Fn(&Task) -> Option<TaskState>;
 
 /// A simulated cluster.
@@ -57,7 +58,7 @@ impl DryRun {
     /// Applies the actions as one transaction.
     ///
     /// # Errors
-    /// Fails, changing nothing, if apply rejects the actions.
+    /// Fails, changing nothing, if the state machine rejects the actions.
     pub fn write(&mut self, actions: impl IntoIterator<Item = StoreAction>) -> Result<(), String> {
         let transaction = Transaction {
             actions: actions.into_iter().collect(),
@@ -88,7 +89,7 @@ impl DryRun {
                 loop {
                     *ids += 1;
                     let id = format!("t{ids:05}");
-                    // The state may come from another dry run.
+                    // Skip IDs that are in use: the state may come from another dry run.
                     if state.task(&id).is_none() {
                         return TaskId::from(id);
                     }
@@ -104,7 +105,8 @@ impl DryRun {
     /// Runs the orchestrator and scheduler until they are idle.
     ///
     /// # Errors
-    /// Fails if apply rejects a decision, or if they never become idle.
+    /// Fails if the state machine rejects a decision, or if the orchestrator and scheduler never
+    /// become idle.
     pub fn run_managers(&mut self) -> Result<(), String> {
         for _ in 0..ROUNDS_MAX {
             let mut quiet = true;
@@ -127,7 +129,7 @@ impl DryRun {
     /// Advances the tasks of every ready node by one step. Returns whether any task advanced.
     ///
     /// # Errors
-    /// Fails if apply rejects a report.
+    /// Fails if the state machine rejects a status report.
     pub fn step_agents(&mut self, next: SimulatedAgent<'_>) -> Result<bool, String> {
         let ready = |task: &Task| {
             let node = self.state.node(&task.node_id);
@@ -146,7 +148,7 @@ impl DryRun {
     /// Reports a task's state as its agent would.
     ///
     /// # Errors
-    /// Fails if apply rejects the report.
+    /// Fails if the state machine rejects the report.
     pub fn report(&mut self, task_id: &str, state: TaskState) -> Result<(), String> {
         let exited = state == TaskState::Failed;
         let status = TaskStatus {
@@ -183,7 +185,8 @@ impl DryRun {
         Ok(())
     }
 
-    /// Advances the time by `span`, settling at each timer.
+    /// Advances the simulated time by `span`. At each timer, runs managers and agents until nothing
+    /// changes.
     ///
     /// # Errors
     /// Fails if [`Self::settle`] does.

@@ -2,8 +2,8 @@
 //!
 //! [`Leader`] watches leadership. For each term in which this manager leads, [`start_term`] starts
 //! every loop, and [`Term::stop`] cancels and joins them. Loops write only through their
-//! [`LoopContext`], which puts the term into every transaction, so apply rejects the writes of a
-//! loop that outlives its term.
+//! [`LoopContext`], which puts the term into every transaction, so the state machine rejects the
+//! writes of a loop that outlives its term.
 
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
@@ -26,7 +26,8 @@ use tracing::Instrument;
 use crate::clock::{Clock, timestamp};
 use crate::timing::{RESPAWN, RETRY};
 
-/// Maximum number of objects that one transaction of a loop changes. Applying it blocks all others.
+/// Maximum number of objects that one transaction of a loop changes. While a transaction is being
+/// applied, all other transactions wait.
 pub const ACTIONS_MAX: usize = 2000;
 /// Maximum number of concurrent proposals per pass.
 const IN_FLIGHT: usize = 8;
@@ -80,7 +81,8 @@ pub struct LoopContext {
 /// The outcome of proposing several groups.
 #[derive(Debug, Default)]
 pub struct Proposed {
-    /// Groups that apply rejected because of a concurrent change; decide again from a newer state.
+    /// Groups that the state machine rejected because of a concurrent change. The caller should
+    /// decide again from a newer state.
     pub refused: Vec<ActionGroup>,
     /// Set when the outcome of some groups is not known, or there is no leader.
     pub failed: Option<ProposeError>,
@@ -124,7 +126,8 @@ impl LoopContext {
     /// Commits groups in transactions that are as large as allowed. A group is split only if it is
     /// too large for one transaction, and a rejected group does not block the others.
     pub async fn propose_groups(&self, mut groups: Vec<ActionGroup>) -> Proposed {
-        // Do this before packing, because it makes actions larger.
+        // Complete the task updates before packing them into transactions, because completing makes
+        // them larger.
         let store = self.consensus.store();
         store
             .state()
@@ -150,7 +153,8 @@ impl LoopContext {
                 {
                     rejection
                 }
-                // Unexpected: a group has at most one large spec, and the largest valid spec fits.
+                // This should not happen: a group has at most one large spec, and the largest valid
+                // spec fits into a transaction.
                 Err(error @ (ProposeError::TooLarge { .. } | ProposeError::TooNew(_))) => {
                     tracing::error!(%error, "a decision cannot be written");
                     outcome.refused.append(&mut batch);
@@ -175,8 +179,8 @@ impl LoopContext {
         outcome
     }
 
-    /// After a write with an unknown outcome, waits until the local state has everything that can
-    /// still be committed. Returns `false` when the term is over.
+    /// After a write with an unknown outcome, waits until the local state shows whether the write
+    /// was committed. Returns `false` when the Raft term is over.
     pub async fn settle(&self, error: &ProposeError) -> bool {
         tracing::warn!(%error, "a decision could not be written; deciding again");
         if matches!(error, ProposeError::Rejected(_) | ProposeError::Stopping) {
@@ -205,9 +209,9 @@ pub(crate) async fn sleep_until(at: Option<Instant>) {
     }
 }
 
-/// The stream of store changes for a loop that starts with a full pass. A loop that falls behind
-/// the store's history gets the difference between its last state and the newest one, because under
-/// such load it could least afford another full pass.
+/// The stream of store changes for a loop that starts by scanning the whole state. If the loop
+/// falls behind the store's change history, it receives the difference between its last state and
+/// the newest one, because another full scan would be too expensive under such load.
 #[derive(Debug)]
 pub struct Feed {
     watch: Watch,
@@ -215,7 +219,7 @@ pub struct Feed {
     state: Arc<State>,
 }
 
-/// Number of events after which a batch of changes is closed.
+/// Maximum number of events collected into one batch of changes.
 const DRAIN: usize = 4096;
 
 /// Units of work (events, tasks or actions, a few microseconds each) after which a loop yields.
@@ -227,7 +231,8 @@ const YIELD_AFTER: usize = 1024;
 pub(crate) struct YieldBudget(usize);
 
 impl YieldBudget {
-    /// Records `work` units, and yields if the budget is used up.
+    /// Records `work` units of work, and yields to the runtime once `YIELD_AFTER` units have
+    /// accumulated.
     pub(crate) async fn spent(&mut self, work: usize) {
         self.0 += work;
         if self.0 >= YIELD_AFTER {

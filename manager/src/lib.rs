@@ -157,7 +157,8 @@ impl Manager {
         self.routes.clone()
     }
 
-    /// Returns the service that receives liveness reports, to be served also on a low-latency path.
+    /// Returns the gRPC service that receives liveness reports. The caller should also serve it on
+    /// the low-latency connections.
     #[must_use]
     pub fn liveness_service(&self) -> LivenessServer<Liveness> {
         self.dispatcher.liveness_service()
@@ -175,7 +176,8 @@ impl Manager {
         self.dispatcher.relay()
     }
 
-    /// Subscribes to this manager's contact with the leader. Without it, agents should use another.
+    /// Returns a receiver that tracks this manager's contact with the leader. While contact is
+    /// lost, agents should use another manager.
     #[must_use]
     pub fn leader_contact(&self) -> tokio::sync::watch::Receiver<LeaderContact> {
         self.dispatcher.liveness().leader_contact()

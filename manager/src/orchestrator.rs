@@ -1,10 +1,10 @@
 //! Decides which tasks should exist.
 //!
-//! Pure: maps a [`State`], a time and a source of IDs to groups of actions. [`decide`] is the only
-//! entry point and handles one service. Start-up, failover, restarts, updates and scaling all use
-//! it, because it compares the observed with the desired state and remembers nothing. Touches
-//! neither clock, network nor store; never chooses nodes (the scheduler does), and never advances a
-//! state that an agent reports.
+//! Maps a [`State`], a time and a source of IDs to groups of actions, without accessing the clock,
+//! network or store. [`decide`] is the only entry point and handles one service. Start-up,
+//! failover, restarts, updates and scaling all use it, because it compares the observed with the
+//! desired state and remembers nothing. The orchestrator never chooses nodes (the scheduler does),
+//! and never sets the task states that agents report.
 //!
 //! A slot is the position of one replica: a number in a replicated service, a node in a global one.
 //! [`slot`] decides for one slot, and [`update`] across all slots of a service.
@@ -94,7 +94,7 @@ pub fn decide(state: &State, service_id: &str, now: Duration, ids: Ids<'_>) -> D
                 }
             };
             pass.create_new();
-            // A job has a new run instead of an update.
+            // Jobs get no rolling update; a change starts a new run instead.
             if let Some(slots) = slots {
                 update::decide(&mut pass, &slots);
                 moves::decide(&mut pass, &slots);

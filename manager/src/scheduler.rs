@@ -1,9 +1,9 @@
 //! Chooses a node for each pending task.
 //!
-//! [`Scheduler`] keeps a mirror of the state that placement needs. It is built once per term and
-//! then updated from events, so the cost of a wake-up depends only on what changed.
-//! [`Scheduler::decide`] returns the actions; the loop in [`run`] proposes them. Touches neither
-//! network nor clock. Never moves an assigned task.
+//! [`Scheduler`] keeps an in-memory mirror of the state that placement needs. The mirror is built
+//! once per Raft term and then updated from events, so the cost of a wake-up depends only on what
+//! changed. [`Scheduler::decide`] returns the actions; the loop in [`run`] proposes them. The
+//! scheduler accesses neither the network nor the clock, and never moves an assigned task.
 
 pub mod constraint;
 mod explain;

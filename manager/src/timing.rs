@@ -1,60 +1,68 @@
-//! The managers' timeouts and delays, with the cost of longer and shorter values.
+//! The managers' timeouts and delays, with the drawbacks of longer and shorter values.
 //!
 //! User-configurable defaults are in `swarm_proto::defaults`; Raft's timing is in `swarm-raft`.
 
 use std::time::Duration;
 
-/// Delay before a failed or rejected write is retried. Shorter: more load on an overloaded leader.
-/// Longer: tasks start later after a leader change.
+/// Delay before a failed or rejected write is retried. A shorter delay adds load to an overloaded
+/// leader; a longer one makes tasks start later after a leader change.
 pub(crate) const RETRY: Duration = Duration::from_millis(100);
 /// Delay before a failed Raft membership change is retried. Attempts are expensive, and the cause
 /// is usually an unreachable manager. A change of a role or member triggers an attempt at once.
 pub(crate) const MEMBERS_RETRY: Duration = Duration::from_secs(5);
-/// Delay before a panicked loop restarts. Shorter: the same panic floods the log.
+/// Delay before a panicked loop restarts. With a shorter delay, a recurring panic would flood the
+/// log.
 pub(crate) const RESPAWN: Duration = Duration::from_secs(1);
-/// Time for which small messages are batched. Longer: traffic leaves an ending task later. Shorter:
-/// one round for each of ten thousand agents.
+/// Time for which small messages are batched. A longer delay keeps traffic going to a stopping task
+/// for longer; a shorter one means separate processing for each of up to ten thousand agents.
 pub(crate) const BATCH_DELAY: Duration = Duration::from_millis(5);
 
 /// Timeout for a committed write to reach this manager's replica, from which the response is read.
 pub(crate) const APPLY_MAX: Duration = Duration::from_secs(10);
-/// Timeout for a queued `GetFile` request. Half of an agent's timeout, so that the agent gets an
-/// error that it retries.
+/// Timeout for a queued `GetFile` request. It is half the agent's own timeout, so that the agent
+/// receives a retryable error before it times out.
 pub(crate) const TRANSFER_WAIT_MAX: Duration = Duration::from_secs(10);
-/// Time after which an unread large `GetFile` response stops counting against the manager's limit.
-/// Longer: stalled nodes delay the others. Shorter: more responses in memory when links are slow.
+/// Time after which an unread large `GetFile` response stops counting against the manager's
+/// concurrency limit. A longer time lets stalled nodes delay the others; a shorter one keeps more
+/// responses in memory when links are slow.
 pub(crate) const TRANSFER_SEND_MAX: Duration = Duration::from_secs(3);
-/// Maximum length of a timer, since the wall clock may be adjusted meanwhile.
+/// Maximum duration of a wake-up timer. It is capped because the wall clock may be adjusted while
+/// the timer runs.
 pub(crate) const TIMER_MAX: Duration = Duration::from_secs(60);
 
-/// Uptime after which a task counts as stable and its restart backoff resets, unless its policy has
-/// a window.
+/// Uptime after which a task counts as stable and its restart backoff resets. A window in the
+/// restart policy overrides this value.
 pub(crate) const STABLE_AFTER: Duration = Duration::from_secs(60);
 /// Base of the minimum delay between consecutive restarts, regardless of policy. Doubles each time.
 pub(crate) const RESTART_MIN: Duration = Duration::from_millis(100);
-/// Cap of that minimum: with `--restart-delay 0s`, a crashing program is retried once a second.
+/// Upper bound of the minimum restart delay: with `--restart-delay 0s`, a crashing program is
+/// retried once a second.
 pub(crate) const RESTART_MIN_CAP: Duration = Duration::from_secs(1);
-/// Time for which a service avoids a node on which its tasks failed. Longer: a recovered node stays
-/// empty. Shorter: tasks return to a faulty node.
+/// Time for which a service avoids a node on which its tasks failed. A longer time leaves a
+/// recovered node empty; a shorter one sends tasks back to a faulty node.
 pub(crate) const FAILURE_WINDOW: Duration = Duration::from_secs(5 * 60);
 
-/// Maximum wait for all nodes to take an ending task out of load balancing. Longer: one hung node
-/// delays every update. Shorter: requests from busy nodes reach a stopped task.
+/// Maximum wait for all nodes to take a stopping task out of load balancing. With a longer wait,
+/// one hung node delays every update; with a shorter one, busy nodes send requests to a stopped
+/// task.
 pub(crate) const WITHDRAWAL_MAX: Duration = Duration::from_secs(2);
-/// Time after which a task's status shows that it waits for those acknowledgements.
+/// Time after which a stopping task's status shows that it is waiting for nodes to take it out of
+/// load balancing.
 pub(crate) const WITHDRAWAL_EXPLAINED: Duration = Duration::from_millis(500);
-/// Time after which an unacknowledged update stops blocking other agents. Much shorter: ten
-/// thousand sessions are flooded when everything is slow (seen with 100 ms).
+/// Time after which an agent's unacknowledged assignment update stops blocking updates to other
+/// agents. A much shorter time floods ten thousand sessions when the cluster is overloaded
+/// (observed with 100 ms).
 pub(crate) const UPDATE_MAX: Duration = Duration::from_secs(1);
 /// Minimum interval between batches of store changes while sessions are queued for updates.
 pub(crate) const CHANGES_PAUSE: Duration = Duration::from_millis(100);
 
-/// Timeout for a node to open a connection to its API. Longer: one hung node delays cluster-wide
-/// container lists. Shorter: a busy node appears unreachable.
+/// Timeout for a node to open a relayed connection to its API. With a longer timeout, one hung node
+/// delays cluster-wide container lists; with a shorter one, a busy node appears unreachable.
 pub(crate) const RELAY_MAX: Duration = Duration::from_secs(5);
 
-/// Time for which the leader must reject this manager's reports before it accepts its demotion. A
-/// newly elected leader may not have applied this node's promotion yet.
+/// Time for which the leader must keep rejecting this manager's liveness reports before this
+/// manager concludes that it was demoted. A newly elected leader may not have applied this node's
+/// promotion yet.
 pub(crate) const DEMOTION_DELAY: Duration = Duration::from_secs(2);
 /// Time for an agent to register with another manager, and for that manager to report it.
 pub(crate) const REGISTRATION_TIME: Duration = Duration::from_millis(250);
@@ -62,13 +70,15 @@ pub(crate) const REGISTRATION_TIME: Duration = Duration::from_millis(250);
 /// The longest time that agents get to register again when the heartbeat period is shortened.
 pub(crate) const PERIOD_CHANGE_MAX: Duration = Duration::from_secs(15);
 
-/// Time for nodes to find the manager after a recovery; each lost manager may first cost them five
-/// seconds. Longer: the tasks of dead nodes are rescheduled later.
+/// Time that nodes get to find the new manager after a disaster recovery. A node may first spend
+/// five seconds trying each lost manager. A longer time delays rescheduling the tasks of dead
+/// nodes.
 pub(crate) const AWAITED_MAX: Duration = Duration::from_secs(30);
 /// Time for which expired certificates are renewed after an operator allows it.
 pub(crate) const EXPIRED_RENEWAL_WINDOW: Duration = Duration::from_secs(3600);
-/// Margin beyond the grace period of a task that its unreachable node stops; the node notices the
-/// disconnect some seconds after the leader. Shorter: two tasks of a slot may run at once.
+/// Extra wait, after the stop grace period, before replacing a task that its unreachable node stops
+/// by itself. The node notices the disconnect some seconds later than the leader does. With a
+/// shorter margin, two tasks of a slot may run at once.
 pub(crate) const STOP_MARGIN: Duration = Duration::from_secs(10);
 /// Default time for which fewer tasks must have been enough before the autoscaler scales down.
 pub(crate) const SCALE_DOWN_DELAY: Duration = Duration::from_secs(60);

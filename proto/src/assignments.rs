@@ -6,14 +6,14 @@ use prost::{DecodeError, Message as _};
 use crate::defaults::MESSAGE_MAX;
 use crate::v1::{AssignmentChange, AssignmentChanges, Assignments};
 
-/// Minimum encoded size worth compressing, in bytes. A table row has about 150 bytes, mostly
-/// 25-character IDs of 16 bytes each, several of which repeat in every row of a service. Measured:
-/// 100 rows compress to 25 %, and four rows to 42 %.
+/// Minimum encoded size worth compressing, in bytes. A table row has about 150 bytes, mostly IDs
+/// (25 characters that encode 16 bytes), several of which repeat in every row of a service. In
+/// measurements, 100 rows compress to 25 % of their size, and four rows to 42 %.
 const PACKED_MIN: usize = 512;
 /// zstd's fastest compression level.
 const LEVEL: i32 = 1;
 /// Magic number of a zstd frame (RFC 8878, 3.1.1). No encoded [`AssignmentChanges`] starts with it,
-/// because it would be field 5.
+/// because its first byte is the tag of field 5, which that message does not have.
 const FRAME: [u8; 4] = [0x28, 0xb5, 0x2f, 0xfd];
 
 /// An error while decoding changes.
@@ -25,7 +25,7 @@ pub enum ChangesError {
     /// The protobuf message is invalid.
     #[error(transparent)]
     Message(#[from] DecodeError),
-    /// The changes exceed the caller's size budget.
+    /// The changes exceed the caller's size limit.
     #[error("the changes are too large")]
     TooLarge,
 }
@@ -52,10 +52,11 @@ fn unpack(part: Bytes) -> Result<Bytes, ChangesError> {
 }
 
 impl Assignments {
-    /// Returns all changes in order. Subtracts the size of the shared parts from the budget `room`.
+    /// Returns all changes in order. `room` is the number of bytes still allowed; the decompressed
+    /// size of the shared parts is subtracted from it.
     ///
     /// # Errors
-    /// Fails if a part cannot be decoded or the budget is exceeded.
+    /// Fails if a part cannot be decoded or the parts exceed `room`.
     pub fn into_changes(self, room: &mut usize) -> Result<Vec<AssignmentChange>, ChangesError> {
         let mut changes = Vec::new();
         for part in self.shared {

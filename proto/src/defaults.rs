@@ -14,23 +14,23 @@ pub const INGRESS_LINK: &str = "swarm_ingress";
 pub const API_PORT: u16 = 2377;
 /// Port of the dashboard, which managers serve once it is enabled.
 pub const DASHBOARD_PORT: u16 = 2378;
-/// UDP port of the VXLAN traffic (IANA's, and Swarm's).
+/// UDP port for VXLAN traffic, as assigned by IANA and used by Docker Swarm.
 pub const DATA_PATH_PORT: u16 = 4789;
-/// Agents send a heartbeat at least this often. Three missed ones make a node Down,
-/// so that a silent node is Down well within 5 s.
+/// Maximum interval between an agent's heartbeats. Three missed heartbeats mark a node Down, so an
+/// unreachable node is detected well within 5 s.
 pub const HEARTBEAT: Duration = Duration::from_secs(1);
-/// Minimum heartbeat period. With less, a busy host would appear to be down.
+/// Minimum heartbeat period. With a shorter one, a busy host would appear to be down.
 pub const HEARTBEAT_MIN: Duration = Duration::from_millis(100);
 /// Heartbeats that may be missed before a node is Down.
 pub const HEARTBEATS_MISSED: u32 = 3;
 /// Maximum unacknowledged status reports per agent; later changes are batched into the next report.
 /// A manager stops reading from an agent that exceeds this.
 pub const REPORTS_AHEAD: usize = 4;
-/// Idle time after which an agent pings the manager of its session.
+/// Idle time after which an agent pings the manager that it is connected to.
 pub const SESSION_PROBE_INTERVAL: Duration = Duration::from_secs(2);
-/// Timeout of that ping, after which the agent switches managers. Detects a hung process; the
-/// kernel detects a dead host sooner. The leader grants this extra time to an unresponsive
-/// manager's nodes.
+/// Timeout of an agent's ping, after which the agent switches managers. It detects a hung manager
+/// process; the kernel detects a dead host sooner. The leader waits this much longer before it
+/// marks the nodes of an unresponsive manager as down.
 pub const SESSION_PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum reconnect backoff of an agent. After a leaderless period, a new leader waits this long
 /// before it marks nodes as down.
@@ -40,7 +40,7 @@ pub const SESSION_BACKOFF_MAX: Duration = Duration::from_secs(8);
 pub const RESTART_DELAY: Duration = Duration::from_secs(5);
 /// The longest wait between restarts, as a multiple of [`RESTART_DELAY`].
 pub const RESTART_BACKOFF_MAX: u32 = 6;
-/// Reason code of a task that waits out its restart delay because its predecessor was rejected.
+/// Reason code of a task whose start is delayed because the task it replaces was rejected.
 pub const RESTART_DELAYED: &str = "restart-delayed";
 /// Reason code of a service's first tasks while they wait for a dependency.
 pub const WAITS_FOR_SERVICE: &str = "waits-for-service";
@@ -48,7 +48,7 @@ pub const WAITS_FOR_SERVICE: &str = "waits-for-service";
 pub const STOP_GRACE: Duration = Duration::from_secs(10);
 /// Number of earlier specs of a service that are retained for rollbacks.
 pub const REVISIONS: usize = 10;
-/// Maximum total encoded size of those specs: the size limit of one spec.
+/// Maximum total encoded size of a service's retained specs; equal to the size limit of one spec.
 pub const REVISIONS_BYTES: usize = 1 << 20;
 /// How long an updated task is monitored for failure.
 pub const UPDATE_MONITOR: Duration = Duration::from_secs(5);
@@ -64,7 +64,7 @@ pub const NODE_CERT_LIFE_MIN: Duration = Duration::from_secs(3600);
 pub const SNAPSHOT_INTERVAL: u64 = 10_000;
 /// Pool from which the subnets of overlay networks are allocated.
 pub const ADDRESS_POOL: &str = "10.0.0.0/8";
-/// Prefix length of such a subnet.
+/// Prefix length of a subnet allocated from [`ADDRESS_POOL`].
 pub const SUBNET_PREFIX: u8 = 24;
 /// Maximum number of subnets per network.
 pub const SUBNETS_MAX: usize = 64;
@@ -72,7 +72,7 @@ pub const SUBNETS_MAX: usize = 64;
 pub const INGRESS_NETWORK: &str = "ingress";
 /// First port of the range for automatically assigned published ports, as in Docker Swarm.
 pub const PUBLISHED_FIRST: u32 = 30_000;
-/// Last port of that range.
+/// Last port of the range for automatically assigned published ports.
 pub const PUBLISHED_LAST: u32 = 32_767;
 /// Lowest VNI that is allocated. Lower VNIs are left for manual use.
 pub const VNI_MIN: u32 = 4096;
@@ -84,9 +84,9 @@ pub const MESSAGE_MAX: usize = 4 << 20;
 pub const TRANSACTION_MAX: usize = 3 << 19;
 /// Downtime after which a node's tasks become ORPHANED and their addresses are released.
 pub const ORPHAN_AFTER: Duration = Duration::from_secs(24 * 3600);
-/// OU of a manager's certificate, and the name in its SAN.
+/// Organizational unit (OU) of a manager's certificate; also a subject alternative name in it.
 pub const ROLE_MANAGER: &str = "swarm-manager";
-/// OU of a worker's certificate, and the name in its SAN.
+/// Organizational unit (OU) of a worker's certificate; also a subject alternative name in it.
 pub const ROLE_WORKER: &str = "swarm-worker";
 /// OU of a user's certificate for the Docker API.
 pub const ROLE_CLIENT: &str = "swarm-client";

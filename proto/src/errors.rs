@@ -8,7 +8,7 @@ pub fn chain(error: &dyn Error) -> String {
     with_causes(error.to_string(), error)
 }
 
-/// Appends to `text` those of the error's sources that it does not contain yet.
+/// Appends each of the error's sources to `text`, unless `text` already contains it.
 #[must_use]
 pub fn with_causes(mut text: String, error: &dyn Error) -> String {
     let mut source = error.source();

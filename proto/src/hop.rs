@@ -58,7 +58,7 @@ impl Hop {
         }
     }
 
-    /// Whether it concerns this network.
+    /// Whether the finding applies to this network.
     #[must_use]
     pub fn is_on(&self, network: &str) -> bool {
         self.network_ids.is_empty() || self.network_ids.iter().any(|id| id == network)

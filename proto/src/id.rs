@@ -1,7 +1,7 @@
 //! IDs: random version 4 UUIDs, written as 25 base-36 characters as in Docker Swarm.
 //!
-//! Users type unique prefixes of IDs, so IDs are not ordered by time. Only those of a large batch
-//! share a prefix: see [`Siblings`].
+//! IDs are not ordered by time, because users type unique prefixes of them. The only IDs that share
+//! a prefix by design are those of a large batch: see [`Siblings`].
 
 use std::borrow::Borrow;
 use std::cmp::Ordering;
@@ -38,7 +38,7 @@ pub struct Siblings {
     family: u128,
 }
 
-/// Mask of the bits that differ between siblings: all but the first 16.
+/// Mask of the bits that differ between the IDs of one batch: all but the first 16.
 const OWN_BITS: u128 = (1 << 112) - 1;
 
 impl Siblings {
@@ -71,7 +71,7 @@ impl Default for Siblings {
 #[must_use]
 pub fn encode(mut number: u128) -> String {
     const DIGITS: &[u8; 36] = b"0123456789abcdefghijklmnopqrstuvwxyz";
-    // Twelve digits at a time: dividing 128 bits is slow.
+    // Convert twelve digits at a time in a `u64`, because 128-bit division is slow.
     const TWELVE: u128 = 36_u128.pow(12);
     let mut text = [b'0'; ID_LEN];
     for places in text.rchunks_mut(12) {
@@ -141,7 +141,7 @@ impl From<&str> for Text {
     }
 }
 
-// These must agree with the implementations for `str`, because maps are searched by `&str`.
+// `Eq`, `Ord` and `Hash` must agree with those of `str`, because maps are searched by `&str`.
 
 impl PartialEq for Text {
     #[inline]
@@ -190,7 +190,8 @@ macro_rules! id_type {
         pub struct $name(Text);
 
         impl $name {
-            /// Generates a random ID. Not for use in `apply`: proposers generate IDs.
+            /// Generates a random ID. Never call this while applying a Raft entry, which must be
+            /// deterministic; the proposer generates the IDs.
             #[must_use]
             pub fn random() -> Self {
                 Self(random_id().as_str().into())
@@ -268,7 +269,7 @@ id_type!(
     ClusterId
 );
 id_type!(
-    /// A member of the cluster. Given by the CA; never used again.
+    /// A member of the cluster. The CA assigns the ID and never reuses it.
     NodeId
 );
 id_type!(
@@ -276,7 +277,7 @@ id_type!(
     ServiceId
 );
 id_type!(
-    /// One attempt at filling a slot.
+    /// A task: one attempt to run a replica of a service.
     TaskId
 );
 id_type!(

@@ -1,6 +1,6 @@
 //! Image references: `nginx`, `host:5000/a/b:tag`, `…@sha256:…`.
 //!
-//! One grammar for the CLI, the managers' validation and the nodes' pulls. Pure.
+//! The CLI, the managers' validation and the nodes' pulls all use this parser. Pure.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -111,7 +111,7 @@ impl ImageRef {
         }
     }
 
-    /// `sha256:` and 64 hexadecimal digits, if it is pinned.
+    /// The digest (`sha256:` and 64 hexadecimal digits), if the reference has one.
     #[must_use]
     pub fn digest(&self) -> Option<&str> {
         self.digest.as_deref()
@@ -159,7 +159,7 @@ impl fmt::Display for ImageRef {
     }
 }
 
-/// Docker's rule for `first/…`: a registry, or the first part of a path on the default one.
+/// Whether the text before a reference's first slash is a registry host, by Docker's rule.
 fn names_a_registry(first: &str) -> bool {
     first.contains(['.', ':'])
         || first == "localhost"

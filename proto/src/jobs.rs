@@ -1,5 +1,5 @@
-//! Jobs: services whose tasks run to completion. Shared by apply, the orchestrator and the CLI.
-//! Pure.
+//! Jobs: services whose tasks run to completion. Pure functions shared by the Raft state machine,
+//! the orchestrator and the CLI.
 
 use prost_types::Timestamp;
 
@@ -93,7 +93,7 @@ impl Service {
 }
 
 impl Task {
-    /// The desired state for display. A job's task shows COMPLETE.
+    /// The desired state for display. For a job's task, COMPLETE is shown instead of RUNNING.
     #[must_use]
     pub fn shown_desired_state(&self) -> TaskState {
         let wanted = self.desired_state();

@@ -43,7 +43,7 @@ macro_rules! objects {
 
         $(
             impl $Kind {
-                /// Index of the log entry that wrote it last; 0 if it is not stored yet.
+                /// Index of the Raft entry that last wrote the object; 0 if it is not stored yet.
                 #[must_use]
                 pub fn version(&self) -> u64 {
                     version(self.meta.as_ref())
@@ -64,7 +64,7 @@ macro_rules! objects {
         )*
 
         impl Object {
-            /// Its kind; `Unspecified` if it is empty or of a kind that this build does not know.
+            /// The object's kind; `Unspecified` if it is empty or unknown to this build.
             #[must_use]
             pub fn kind(&self) -> ObjectKind {
                 match &self.object {
@@ -73,7 +73,7 @@ macro_rules! objects {
                 }
             }
 
-            /// Its identifier; empty if there is no object.
+            /// The object's ID; empty if there is no object.
             #[must_use]
             pub fn id(&self) -> &str {
                 match &self.object {
@@ -82,7 +82,7 @@ macro_rules! objects {
                 }
             }
 
-            /// Index of the log entry that wrote it last; 0 if it is not stored yet.
+            /// Index of the Raft entry that last wrote the object; 0 if it is not stored yet.
             #[must_use]
             pub fn version(&self) -> u64 {
                 match &self.object {
@@ -205,7 +205,7 @@ impl Node {
         known.filter(|name| !name.is_empty()).unwrap_or(&self.id)
     }
 
-    /// Digests of the root that has issued its certificate, and of the one that it trusts.
+    /// Digests of the root CA that issued the node's certificate, and of the root CA it trusts.
     #[must_use]
     pub fn roots(&self) -> [&str; 2] {
         match &self.description {

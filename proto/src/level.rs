@@ -14,7 +14,8 @@ use crate::v1::{
 };
 
 /// This build's feature level. Increment it for anything that an earlier build would reject, ignore
-/// or handle differently: an object kind, an action, or a field that apply or an agent acts on.
+/// or handle differently: an object kind, an action, or a field that the Raft state machine or an
+/// agent acts on.
 ///
 /// - 2: ingress ports; service revisions and rollbacks.
 /// - 3: extra Docker API fields of services; standalone containers on cluster networks; host-mode
@@ -23,28 +24,30 @@ use crate::v1::{
 /// - 4: secrets, configs and named volumes of services.
 /// - 5: jobs; host options of tasks; service dependencies; stacks; extra Docker API fields of the
 ///   cluster.
-/// - 6: encrypted, IPv6, growing and non-overlay networks; network policies; slot addresses.
-/// - 7: epochs, backups, root rotation, autolock, user roles; usage reports; rebalancing;
-///   `--on-silence`.
+/// - 6: encrypted, IPv6 and non-overlay networks; networks that gain subnets; network policies;
+///   static addresses per slot.
+/// - 7: recovery epochs, backups, root CA rotation, autolock, user roles; usage reports;
+///   rebalancing; `--on-silence`.
 /// - 8: volume claims and restricted volumes; agents report an image's unmounted `VOLUME`.
 pub const LEVEL: u32 = 8;
 
-/// Since this level agents check volume claims, and report an image's unmounted `VOLUME`.
+/// First feature level at which agents check volume claims and report an unmounted image `VOLUME`.
 pub const OWNERSHIP: u32 = 8;
 
-/// Since this level a cluster can be recovered, rotate its root and upgrade itself.
+/// First feature level at which a cluster can be recovered, rotate its root CA and upgrade itself.
 pub const OPERATIONS: u32 = 7;
 
-/// Since this level networks other than plain IPv4 overlays are supported.
+/// First feature level that supports networks other than plain IPv4 overlays.
 pub const NETWORKS: u32 = 6;
 
-/// Since this level agents open relay connections for managers.
+/// First feature level at which agents open relay connections for managers.
 pub const RELAY: u32 = 3;
 
 /// The level that a node must have to run this task.
 #[must_use]
 pub fn to_run(task: &Task) -> u32 {
-    // An older agent ignores claims. It may go on serving the volumes that a service already had.
+    // An older agent ignores volume claims, so it may only mount volumes that the service already
+    // had (inherited claims).
     if task.volume_claims.iter().any(|claim| !claim.inherited) {
         return OWNERSHIP;
     }
@@ -164,7 +167,7 @@ fn port_needs_level_3(port: &PortConfig) -> bool {
     port.publish_mode() == PublishMode::Host && !port.address.is_empty()
 }
 
-/// Whether it has a field that came with [`OPERATIONS`].
+/// Whether the object uses a field that was introduced at feature level [`OPERATIONS`].
 fn has_operations(object: &object::Object) -> bool {
     match object {
         object::Object::Cluster(cluster) => {
@@ -196,7 +199,7 @@ fn has_operations(object: &object::Object) -> bool {
     }
 }
 
-/// Whether it has a field that came with [`OWNERSHIP`].
+/// Whether the object uses a field that was introduced at feature level [`OWNERSHIP`].
 fn has_ownership(object: &object::Object) -> bool {
     match object {
         object::Object::Node(node) => !node.restricted_volumes.is_empty(),

@@ -49,8 +49,8 @@ pub use id::{
 pub use kinds::KINDS;
 pub use shared::Shared;
 
-// These contain no floats, so equality is reflexive. With `Eq`, comparing two `Arc`s of one object
-// takes only a pointer comparison, and two states share most of their objects.
+// These types contain no floats, so equality is reflexive. With `Eq`, `Arc` compares pointers
+// first, which is fast because successive cluster states share most of their objects.
 impl Eq for v1::Node {}
 impl Eq for v1::Task {}
 impl Eq for v1::Network {}

@@ -15,7 +15,7 @@ pub const DRIVERS: [&str; 6] = ["json-file", "local", "none", "journald", "syslo
 const FILE_OPTIONS: &[&str] = &["max-size", "max-file"];
 /// Docker options that tune a driver without changing its output. Accepted and ignored.
 const NO_EFFECT: &[&str] = &["compress", "max-buffer-size", "mode"];
-/// Docker options that add metadata to each line. Ignored for files, where the task is known.
+/// Docker options that add metadata to each line. Ignored for local files, which are kept per task.
 const METADATA_OPTIONS: &[&str] = &["env", "env-regex", "labels", "labels-regex", "tag"];
 /// Options for the local files of a forwarding driver.
 const CACHE_OPTIONS: &[&str] = &[
@@ -132,9 +132,9 @@ pub enum SyslogFormat {
 /// Settings of the OTLP driver.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Otlp {
-    /// "http://collector:4318", without "/v1/logs".
+    /// Base URL of the collector, such as "http://collector:4318", without "/v1/logs".
     pub endpoint: String,
-    /// Sent with each request.
+    /// HTTP headers sent with each request.
     pub headers: BTreeMap<String, String>,
 }
 
@@ -211,7 +211,8 @@ impl LogDriver {
             && (!is_metadata || is_sent && (self.driver() != "syslog" || option == "tag"))
     }
 
-    /// Returns the maximum bytes per file and number of files, if set. 0 files = no logs are kept.
+    /// Returns the maximum file size in bytes and the maximum number of files, where set. Zero
+    /// files means that no logs are kept.
     #[must_use]
     pub fn limits(&self) -> (Option<u64>, Option<u32>) {
         let option = |name: &str| {

@@ -4,7 +4,7 @@
 
 use crate::v1::{FileReference, ObjectKind, Task};
 
-/// Whether the task is only a standalone container's network attachment, so that nothing is run.
+/// Whether the task only represents a standalone container's network attachment, and runs nothing.
 #[must_use]
 pub fn is_attachment(task: &Task) -> bool {
     let container = task.spec.as_ref().and_then(|spec| spec.container.as_ref());

@@ -26,9 +26,9 @@ pub mod option {
     pub const MACVLAN_MODE: &str = "macvlan_mode";
 }
 
-/// Driver option of a service's network: space-separated static addresses for slots 1, 2, and so
-/// on, counted per IP family. It is a driver option so that Docker clients can set it and preserve
-/// it in updates.
+/// Driver option on a service's network attachment that lists static addresses, separated by
+/// spaces. The nth address of each IP family belongs to slot n. It is a driver option so that
+/// Docker clients can set it and preserve it in updates.
 pub const SLOT_ADDRESSES: &str = "swarm.addresses";
 /// Node label with the node's external WireGuard endpoint, "address" or "address:port", for nodes
 /// that cannot detect it.
@@ -38,7 +38,7 @@ pub const IPV6_MTU_MIN: u32 = 1280;
 /// Node-local IPv6 prefix of the gateway bridge. The last 32 bits are the IPv4 address.
 pub const GATEWAY_IPV6: Ipv6Net =
     Ipv6Net::new_assert(Ipv6Addr::new(0xfd73, 0x7761, 0x726d, 0, 0, 0, 0, 0), 96);
-/// The same on the ingress network.
+/// IPv6 prefix of the ingress network. The last 32 bits are the IPv4 address.
 pub const INGRESS_IPV6: Ipv6Net =
     Ipv6Net::new_assert(Ipv6Addr::new(0xfd73, 0x7761, 0x726d, 1, 0, 0, 0, 0), 96);
 
@@ -53,8 +53,8 @@ pub fn embed(prefix: Ipv6Net, addr: IpAddr) -> IpNet {
     Ipv6Net::new_assert(bits.into(), prefix.prefix_len()).into()
 }
 
-/// Derives a node's address inside tunnels from its ID, since nodes behind NAT may share all their
-/// other addresses. It is in 1.0.0.0 to 126.255.255.255 and is used only in isolated namespaces.
+/// Derives a node's address inside WireGuard tunnels from its ID, because nodes behind NAT may have
+/// identical addresses. It is in 1.0.0.0 to 126.255.255.255, and only isolated namespaces use it.
 #[must_use]
 pub fn mesh_addr(node_id: &str) -> Ipv4Addr {
     let digest = Sha256::digest(node_id);
@@ -105,7 +105,7 @@ impl Driver {
 }
 
 impl NetworkSpec {
-    /// Its driver.
+    /// The network's driver.
     #[must_use]
     pub fn kind(&self) -> Driver {
         Driver::named(&self.driver).unwrap_or_default()
@@ -126,8 +126,8 @@ impl NetworkSpec {
             .is_some_and(|mode| mode == "routed")
     }
 
-    /// Whether the subnet is part of the nodes' external network, so that they may have routes to
-    /// it.
+    /// Whether the subnet is also part of the hosts' physical network, in which case nodes may
+    /// already have routes to it.
     #[must_use]
     pub fn shares(&self, subnet: IpNet) -> bool {
         self.kind() == Driver::Macvlan || (self.is_routed() && subnet.addr().is_ipv6())
@@ -140,7 +140,7 @@ impl Network {
         self.spec.as_ref().is_some_and(fact)
     }
 
-    /// Its driver.
+    /// The network's driver.
     #[must_use]
     pub fn kind(&self) -> Driver {
         self.spec
@@ -155,7 +155,7 @@ impl Network {
         self.spec.as_ref()?.policy.as_ref()
     }
 
-    /// Its subnets, of both families.
+    /// The network's IPv4 and IPv6 subnets.
     pub fn cidrs(&self) -> impl Iterator<Item = IpNet> {
         self.subnets
             .iter()
@@ -199,7 +199,7 @@ impl NetworkAttachmentConfig {
 }
 
 impl EndpointEntry {
-    /// Its addresses, IPv4 first.
+    /// The endpoint's addresses, IPv4 first.
     pub fn addrs(&self) -> impl Iterator<Item = IpAddr> {
         [&self.addr, &self.addr6]
             .into_iter()
@@ -214,7 +214,7 @@ impl EndpointEntry {
 }
 
 impl ServiceEntry {
-    /// Its virtual addresses, IPv4 first.
+    /// The service's virtual IP addresses, IPv4 first.
     pub fn vips(&self) -> impl Iterator<Item = IpAddr> {
         [&self.vip, &self.vip6]
             .into_iter()

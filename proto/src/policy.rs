@@ -12,8 +12,8 @@ use crate::v1::{NetworkPolicy, PortProtocol};
 
 /// Wildcard that matches every service and container.
 const WILDCARD: &str = "*";
-/// Prefix for standalone containers. Any node can choose their names, so they must not match a
-/// service's name.
+/// Prefix for standalone container names in rules. Any node can choose a container's name, so the
+/// prefix keeps a container from matching the rules of a service with the same name.
 pub const CONTAINER: &str = "container/";
 
 /// One rule.
@@ -21,7 +21,7 @@ pub const CONTAINER: &str = "container/";
 pub struct Rule {
     from: String,
     to: String,
-    /// `None`: all ports of all protocols.
+    /// The allowed protocol and ports; `None` = all ports of all protocols.
     pub ports: Option<(PortProtocol, RangeInclusive<u16>)>,
 }
 
@@ -50,7 +50,7 @@ impl Rule {
             .is_none_or(|(protocol, ports)| *protocol == PortProtocol::Tcp && ports.contains(&port))
     }
 
-    /// The services that it names.
+    /// Returns the services that the rule names.
     pub fn services(&self) -> impl Iterator<Item = &str> {
         let names = [self.from.as_str(), self.to.as_str()].into_iter();
         names.filter(|name| *name != WILDCARD && !name.starts_with(CONTAINER))

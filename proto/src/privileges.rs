@@ -11,7 +11,7 @@ pub const NAMES: [&str; 5] = [
     "host-namespaces",
 ];
 
-/// Returns those of [`NAMES`] that these options need.
+/// Returns the privileges from [`NAMES`] that these options need.
 #[must_use]
 pub fn needed(options: &HostOptions) -> Vec<&'static str> {
     let mut devices = options.devices.iter();
@@ -19,7 +19,7 @@ pub fn needed(options: &HostOptions) -> Vec<&'static str> {
         options.privileged,
         !options.device_cgroup_rules.is_empty() || devices.clone().any(|device| !device.has_name()),
         devices.any(HostDevice::has_name),
-        // The listed options only drop privileges or change nothing.
+        // The options in `harmless` need no permission: they drop privileges or change nothing.
         (options.security_options.iter()).any(|option| {
             let option = option.replacen(':', "=", 1);
             let harmless = [
@@ -44,7 +44,7 @@ pub fn needed(options: &HostOptions) -> Vec<&'static str> {
         .collect()
 }
 
-/// Checks that the cluster allows all that `new` needs and `old` did not.
+/// Checks that the cluster allows every privilege that the `new` spec adds to the `old` one.
 ///
 /// # Errors
 /// Fails with a message that names the first privilege that is not allowed.
@@ -71,7 +71,7 @@ pub fn check_allowed(
     })
 }
 
-/// Returns the first setting by which the task's program could become root of its node.
+/// Returns the first setting that could let the task gain root access to its node.
 #[must_use]
 pub fn host_privilege(task: &TaskSpec) -> Option<&'static str> {
     if let Some(host) = &task.host {

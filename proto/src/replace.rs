@@ -1,8 +1,8 @@
 //! Decides which changes to a service's spec require new containers.
 //!
-//! These changes do not: restart policy, registry credentials, names, labels, ingress ports and
-//! constraints (the enforcer moves a task that violates them). Apply also uses these functions, so
-//! changing them needs a new feature level.
+//! Containers are kept across changes to the restart policy, registry credentials, names, labels,
+//! ingress ports and constraints (the constraint enforcer moves a task that violates them). The
+//! Raft state machine also uses these functions, so changing them needs a new feature level.
 
 use crate::v1::{ContainerSpec, PortConfig, PublishMode, TaskSpec};
 
@@ -32,7 +32,7 @@ pub fn same_container(old: &TaskSpec, new: &TaskSpec) -> bool {
         && container(old) == container(new)
 }
 
-/// Whether the host-mode ports are equal. They are fixed when a container starts.
+/// Whether the host-mode ports are equal. They cannot change once a container has started.
 #[must_use]
 pub fn same_host_ports(old: &[PortConfig], new: &[PortConfig]) -> bool {
     fn host(ports: &[PortConfig]) -> Vec<(i32, u32, u32, &str)> {

@@ -1,4 +1,4 @@
-//! User roles and label-based access limits.
+//! User roles and access scopes. A scope (`--limit`) restricts a user to objects with given labels.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -30,13 +30,13 @@ impl Rights {
         !self.labels.is_empty()
     }
 
-    /// Whether an object with these labels is within the limits.
+    /// Whether an object with these labels is within the user's access scope.
     #[must_use]
     pub fn cover(&self, labels: &BTreeMap<String, String>) -> bool {
         covers(&self.labels, labels)
     }
 
-    /// Whether the network is within the limits. The ingress network is visible to all users.
+    /// Whether the network is within the user's access scope. All users see the ingress network.
     #[must_use]
     pub fn see_network(&self, network: &Network) -> bool {
         !self.are_limited()
@@ -57,7 +57,7 @@ pub(crate) fn covers(limits: &BTreeMap<String, String>, labels: &BTreeMap<String
         .all(|(key, value)| labels.get(key) == Some(value))
 }
 
-/// "deploy, limited to team=shop"
+/// Formats the rights as in "deploy, limited to team=shop".
 impl fmt::Display for Rights {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.role().word())?;

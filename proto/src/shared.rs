@@ -59,7 +59,7 @@ impl<M: Clone> DerefMut for Shared<M> {
     }
 }
 
-// The pointer shortcut needs reflexive equality (see the test of `Eq` in lib.rs).
+// Comparing pointers first is valid only if equality is reflexive (see the `Eq` test in lib.rs).
 impl<M: PartialEq> PartialEq for Shared<M> {
     fn eq(&self, other: &Self) -> bool {
         self.is(other) || self.0 == other.0

@@ -1,7 +1,7 @@
 //! The order of task states, and the component that may set each.
 //!
-//! One table: a test checks that no transition goes backwards and that every
-//! state has exactly one owner.
+//! [`WRITERS`] lists both. A test checks that no transition goes backwards and that every state
+//! has exactly one owner.
 
 use crate::v1::TaskState;
 
@@ -10,17 +10,17 @@ use crate::v1::TaskState;
 pub enum Writer {
     /// Creates tasks.
     Orchestrator,
-    /// Allocation, inside the store's apply.
+    /// Allocates addresses and ports, as part of applying a Raft entry.
     Allocator,
     /// Chooses nodes.
     Scheduler,
     /// The agent of the task's node.
     Agent,
-    /// The manager's clean-up of nodes that are gone.
+    /// Marks the tasks of lost nodes as orphaned.
     Reaper,
 }
 
-/// Every observed state with its owner, in order.
+/// Every observed state, in order, with the component that may set it.
 pub const WRITERS: [(TaskState, Writer); 13] = [
     (TaskState::New, Writer::Orchestrator),
     (TaskState::Pending, Writer::Allocator),
@@ -43,7 +43,7 @@ pub fn may_advance(from: TaskState, to: TaskState) -> bool {
     (to as i32) > (from as i32) && !is_terminal(from) && to != TaskState::Remove
 }
 
-/// Whether the task has ended, so that nothing of it runs and its addresses are free.
+/// Whether the task has ended, so that none of its processes run and its addresses are free.
 #[must_use]
 pub fn is_terminal(state: TaskState) -> bool {
     (state as i32) > (TaskState::Running as i32)

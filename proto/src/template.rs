@@ -5,7 +5,7 @@
 //! each task; managers expand those in secrets and configs. The placeholders are Docker Swarm's, in
 //! Go template syntax: a field, a string literal, or `index .Service.Labels "key"`.
 //!
-//! Every expansion has a byte budget, and is measured before anything is allocated.
+//! Every expansion has a size limit, which is checked before any memory is allocated.
 
 use std::borrow::Cow;
 use std::str::Chars;
@@ -24,7 +24,7 @@ pub const TASK_TEMPLATES_MAX: usize = 8 << 20;
 pub const TASK_FILES_MAX: usize = 32 << 20;
 /// Maximum characters of the user's text that an error quotes.
 const EXCERPT_MAX: usize = 100;
-/// How errors name an entry of the environment.
+/// The term that error messages use for an environment entry.
 const VARIABLE: &str = "environment variable";
 
 /// The valid placeholders, for error messages.
@@ -73,7 +73,7 @@ impl Sample {
         }
     }
 
-    /// The values of its placeholders.
+    /// Returns the sample's placeholder values.
     #[must_use]
     pub fn placeholders(&self) -> Placeholders<'_> {
         Placeholders {
@@ -93,8 +93,8 @@ pub fn expand(spec: &mut ContainerSpec, from: Placeholders<'_>) -> Result<(), St
     expand_env(&mut spec.env, from)
 }
 
-/// Like [`expand`], but only measures the environment. Returns the expanded size of the variables
-/// with placeholders.
+/// Like [`expand`], but leaves the environment unexpanded. Returns the size that the variables with
+/// placeholders would expand to.
 ///
 /// # Errors
 /// Fails like [`expand`].
@@ -118,7 +118,7 @@ pub fn expand_except_env(
     Ok(env_size)
 }
 
-/// Fills in the placeholders that [`expand_except_env`] leaves.
+/// Fills in the placeholders of the environment, which [`expand_except_env`] leaves unexpanded.
 ///
 /// # Errors
 /// Fails like [`expand`].
@@ -133,14 +133,15 @@ pub fn expand_env(env: &mut [String], from: Placeholders<'_>) -> Result<(), Stri
     Ok(())
 }
 
-/// The budget that the texts of one spec share. Texts without placeholders do not count.
+/// Expands the strings of one spec under a shared size limit. Strings without placeholders do not
+/// count toward the limit.
 struct SpecTexts<'a> {
     from: Placeholders<'a>,
     left: usize,
 }
 
 impl SpecTexts<'_> {
-    /// Takes the expanded size of `text` from the budget, and returns it.
+    /// Returns the expanded size of `text` and subtracts it from the bytes left.
     fn measure(&mut self, what: &str, text: &str) -> Result<usize, String> {
         if !text.contains("{{") {
             return Ok(0);
@@ -170,8 +171,8 @@ impl SpecTexts<'_> {
     }
 }
 
-/// Fills in the placeholders of a secret or config. `find` gets "env", "secret" or "config", and a
-/// name.
+/// Fills in the placeholders of a secret or config. `find` looks up a value, given "env", "secret"
+/// or "config" and a name.
 ///
 /// # Errors
 /// Fails if a placeholder is unknown or has no value, or if the result exceeds [`FILE_MAX`].
@@ -205,7 +206,7 @@ type Sink<'a> = &'a mut dyn FnMut(&str) -> Result<(), String>;
 struct Template<'a, 'v> {
     text: &'a str,
     from: Placeholders<'a>,
-    /// `None` in a spec.
+    /// Looks up `env`, `secret` and `config` placeholders; `None` when expanding a spec.
     find: Option<Find<'a, 'v>>,
 }
 
@@ -319,7 +320,7 @@ impl Template<'_, '_> {
             }
             ".Node.ID" => out(node_id),
             ".Node.Hostname" => out(&node.hostname),
-            // As Go prints a struct.
+            // Format the platform as Go prints a struct: "{x86_64 linux}".
             ".Node.Platform" => {
                 for piece in ["{", architecture, " ", os] {
                     out(piece)?;

@@ -44,7 +44,7 @@ impl ServiceUsage {
 }
 
 impl ServiceSpec {
-    /// `None` for global services and jobs.
+    /// Returns the replicated mode settings; `None` for global services and jobs.
     #[must_use]
     pub fn replicated(&self) -> Option<ReplicatedMode> {
         match self.mode.and_then(|mode| mode.mode) {
@@ -72,7 +72,7 @@ impl ServiceSpec {
 }
 
 impl SilencePolicy {
-    /// Returns the delay before the action is taken.
+    /// Returns the delay before the `--on-silence` action is taken.
     #[must_use]
     pub fn delay(&self) -> Duration {
         self.after
@@ -82,7 +82,7 @@ impl SilencePolicy {
 }
 
 impl TaskSpec {
-    /// Returns the time without a manager after which the node stops the task, if it does.
+    /// Returns how long the node may be without a manager before it stops the task; `None` = never.
     #[must_use]
     pub fn stops_after(&self) -> Option<Duration> {
         self.silence

@@ -1,4 +1,4 @@
-//! Volume ownership, and which deployers may mount a volume. Pure.
+//! Volume ownership, and which users with the deploy role ("deployers") may mount a volume. Pure.
 //!
 //! A node records the owners with each volume. Managers attach a [`VolumeClaim`] to each volume
 //! that a deployer's service mounts, and the task's node checks the claim against the volume.
@@ -16,7 +16,7 @@ use crate::v1::{
 /// the task's status, where managers of every feature level store it.
 pub const UNMOUNTED_VOLUME: &str = "unmounted-volume";
 
-/// Returns the sources of the spec's named volumes, with their templates.
+/// Returns the names of the spec's named volumes, with templates unexpanded.
 pub fn sources(spec: &ServiceSpec) -> impl Iterator<Item = &str> {
     let containers = spec.task.iter().flat_map(|task| &task.container);
     containers
@@ -25,7 +25,7 @@ pub fn sources(spec: &ServiceSpec) -> impl Iterator<Item = &str> {
         .map(|mount| mount.source.as_str())
 }
 
-/// Returns the command with which an admin gives a volume to deployers with these limits.
+/// Returns the command with which an admin assigns a volume to deployers with this access scope.
 #[must_use]
 pub fn assign_command(volume: &str, limits: &BTreeMap<String, String>) -> String {
     let labels: Vec<String> = (limits.iter())
@@ -41,7 +41,7 @@ pub fn assign_command(volume: &str, limits: &BTreeMap<String, String>) -> String
 }
 
 impl Service {
-    /// Returns the claims that a task of the current spec carries.
+    /// Returns the volume claims for a new task: those whose volumes the current spec mounts.
     #[must_use]
     pub fn task_claims(&self) -> Vec<VolumeClaim> {
         let is_mounted = |claim: &&VolumeClaim| {
@@ -57,14 +57,15 @@ impl Service {
 }
 
 impl VolumeOwnership {
-    /// Whether an owner is within these limits.
+    /// Whether any owner of the volume is within the access scope `limits`.
     #[must_use]
     pub fn has_owner_within(&self, limits: &BTreeMap<String, String>) -> bool {
         let mut owners = self.owners.iter();
         owners.any(|owner| covers(limits, &owner.labels))
     }
 
-    /// Checks a deployer against a [`Volume::restriction`].
+    /// Checks whether a deployer with the access scope `limits` may mount a restricted volume (see
+    /// [`Volume::restriction`]).
     ///
     /// # Errors
     /// Returns the reason for the denial, worded to follow the volume's name.
@@ -80,7 +81,7 @@ impl VolumeOwnership {
 }
 
 impl Volume {
-    /// Returns the volume's access restriction, if it is reserved for admins or assigned by one.
+    /// Returns the volume's access restriction, if only admins may use it or an admin assigned it.
     #[must_use]
     pub fn restriction(&self) -> Option<VolumeOwnership> {
         match &self.ownership {
@@ -91,8 +92,8 @@ impl Volume {
         }
     }
 
-    /// Checks the claim of a task of this service. `standalone`: a standalone container mounts the
-    /// volume.
+    /// Checks whether the claim lets a task of this service mount the volume. `standalone` tells
+    /// whether a standalone container also mounts it.
     ///
     /// # Errors
     /// Returns the reason for the denial, worded to follow the volume's name.
@@ -122,11 +123,11 @@ impl Volume {
         }
     }
 
-    /// Returns its ownership once these tasks mount it.
+    /// Returns the ownership that the volume has after these tasks mount it.
     ///
     /// The first services to mount a volume own it. It is reserved for admins if they are all
-    /// privileged, or when an owner becomes privileged. Another privileged service, such as a
-    /// backup job, takes nothing from the owners.
+    /// privileged, or when an owner becomes privileged. A privileged service that is not an owner,
+    /// such as a backup job, does not change the ownership.
     #[must_use]
     pub fn ownership_with(&self, tasks: &[&Task]) -> Option<VolumeOwnership> {
         let (privileged, plain): (Vec<&Task>, Vec<&Task>) = (tasks.iter()).partition(|task| {

@@ -1,7 +1,8 @@
-//! Escapes control characters, so that user-supplied text cannot drive a terminal or forge a line.
+//! Escapes control characters, so that user-supplied text cannot inject terminal escape sequences
+//! or fake output lines.
 //!
-//! The escapes are JSON's (`\n`, `\u001b`) and backslashes stay as they are. So escaping twice
-//! changes nothing, and escaping a serialised JSON document does not change its values.
+//! Uses JSON escapes (`\n`, `\u001b`) and leaves backslashes unchanged. Escaping is therefore
+//! idempotent, and escaping a serialised JSON document does not change its values.
 
 use std::borrow::Cow;
 use std::io::{self, Write};

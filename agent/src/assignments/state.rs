@@ -26,14 +26,14 @@ pub const SET_MAX: usize = 512 << 20;
 /// Maximum length of an ID. IDs are used in store keys, file names and link names.
 const ID_MAX: usize = 64;
 
-/// Encoded bytes of the largest message with assignments that this process has received.
+/// Encoded size, in bytes, of the largest assignments message that this process has received.
 #[cfg(feature = "testing")]
 pub static LARGEST_MESSAGE: std::sync::atomic::AtomicUsize = std::sync::atomic::AtomicUsize::new(0);
 
 /// Everything that the managers have assigned to this node.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct AssignmentState {
-    /// Store index of these assignments; 0 if nothing was ever assigned.
+    /// Cluster store index that these assignments reflect; 0 if nothing was ever assigned.
     pub revision: u64,
     /// The node's tasks.
     pub tasks: OrdMap<TaskId, Arc<Task>>,
@@ -41,7 +41,8 @@ pub struct AssignmentState {
     pub networks: OrdMap<NetworkId, Arc<NetworkView>>,
 }
 
-/// The reason for rejecting a set. The session ends, and the next one gets a complete set.
+/// The reason for rejecting an assignment set. A rejection ends the session, and the next session
+/// starts with a complete set.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SetError {
     /// The incremental set does not start from the node's revision.
@@ -84,7 +85,7 @@ impl From<ChangesError> for SetError {
     }
 }
 
-/// A complete or incremental set, assembled from all of its messages.
+/// A complete or incremental assignment set, assembled from all of its messages.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct AssignmentSet {
     /// Whether the set replaces all current assignments.
@@ -93,8 +94,8 @@ pub struct AssignmentSet {
     pub applies_to: u64,
     /// Revision after applying the set.
     pub results_in: u64,
-    /// The messages, in order. Parts shared between nodes are still encoded: the worker decodes
-    /// them, so that tables with thousands of rows do not delay heartbeats.
+    /// The messages, in order. The parts that the manager encodes once for many nodes stay encoded
+    /// until the worker loop decodes them, so that thousands of table rows do not delay heartbeats.
     pub messages: Vec<Assignments>,
 }
 
@@ -113,7 +114,7 @@ impl AssignmentSet {
     }
 }
 
-/// Reassembles a set from its messages.
+/// Reassembles an assignment set from its messages.
 #[derive(Debug, Default)]
 pub struct Assembler {
     partial: Option<AssignmentSet>,
@@ -182,7 +183,7 @@ pub struct Plan {
 }
 
 impl Plan {
-    /// Computes the difference between two states. Cheap where they share memory.
+    /// Computes the difference between two states. Skips subtrees that they share in memory.
     #[must_use]
     pub fn between(old: &AssignmentState, new: &AssignmentState) -> Self {
         let mut plan = Self::default();
@@ -225,7 +226,7 @@ pub fn apply(
         held.clone()
     };
     next.revision = set.results_in;
-    // A row may arrive before its network; defer such rows to a second pass.
+    // An endpoint or service row may arrive before its network; defer such rows to a second pass.
     let mut early = Vec::new();
     let changes = set.changes()?;
     for change in &changes {
@@ -268,7 +269,7 @@ fn keep_equal(held: &AssignmentState, next: &mut AssignmentState) {
     }
 }
 
-/// Applies one change. Returns false if it is a row of a network that is not assigned (yet).
+/// Applies one change. Returns false for a table row whose network is not assigned (yet).
 fn apply_change(
     next: &mut AssignmentState,
     change: &Change,

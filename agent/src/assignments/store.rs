@@ -28,7 +28,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use super::state::AssignmentState;
 use crate::network::NetworkView;
 
-/// First byte of every value. A larger one was written by a newer version.
+/// Format version, the first byte of every value. A higher version comes from a newer swarmd.
 const FORMAT: u8 = 1;
 /// Maximum bytes of a value stored under one key.
 const PART: usize = 6 << 10;
@@ -79,7 +79,7 @@ pub struct TaskRecord {
     /// The newest status.
     #[prost(message, optional, tag = "1")]
     pub status: Option<TaskStatus>,
-    /// Whether the container may have been started. If so, it must never be created again.
+    /// Whether the container may have been started. If true, it must never be created again.
     #[prost(bool, tag = "2")]
     pub started: bool,
 }
@@ -123,7 +123,7 @@ struct Writer {
 
 impl Drop for Writer {
     fn drop(&mut self) {
-        // The writer drains its queue before it ends. Only a thread can be joined here, not a task.
+        // The writer drains its queue before it ends. `drop` can join a thread, not a Tokio task.
         drop(self.queue.take());
         if let Some(WorkerHandle::Thread(thread)) = self.worker.take()
             && thread.join().is_err()
@@ -178,8 +178,8 @@ impl WriteBatch {
         self.number("m/starts", starts);
     }
 
-    /// Stores the difference between two assignment states. Tasks that are no longer assigned still
-    /// have to be stopped, so they are only marked until [`Self::remove_task`].
+    /// Stores the difference between two assignment states. An unassigned task still has to be
+    /// stopped, so it is marked as removed and kept until [`Self::remove_task`].
     pub fn assignments(&mut self, old: &AssignmentState, new: &AssignmentState) {
         if old.revision != new.revision {
             self.number("m/revision", new.revision);
@@ -410,7 +410,7 @@ fn put_parts(batch: &mut Changes, key: &str, value: &[u8]) -> u16 {
     parts
 }
 
-/// The commit count and a checksum over all other records.
+/// The commit count, and a checksum over all records except the one that stores this value.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Checksum {
     commits: u64,
@@ -482,8 +482,8 @@ async fn open_mark(disk: &dyn Disk, dir: &Path, commits: u64) -> Result<Box<dyn 
             "the file is missing although the database exists".to_owned(),
         ));
     } else {
-        // Created atomically before the first commit; later overwritten in place, within one
-        // sector.
+        // The mark file is created atomically before the first commit. Later writes overwrite it in
+        // place and stay within one disk sector.
         let aside = dir.join("mark.new");
         swarm_disk::replace(disk, &path, &aside, &[&mark(0)])
             .await
@@ -542,7 +542,7 @@ impl StoreFiles {
             return Ok(());
         }
         self.db.sync().await?;
-        // Not synced: after a power cut the mark may be older than the database, but never newer.
+        // The mark is not synced: after a power cut it may lag the database, but is never ahead.
         Ok(self.mark.write_at(&mark(self.sum.commits), 0)?)
     }
 

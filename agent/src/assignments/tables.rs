@@ -1,10 +1,10 @@
 //! Programs the assigned network tables into the data plane.
 //!
-//! One loop, which always works on the newest assignments, so changes that arrive during
+//! A single loop always works on the newest assignments, so changes that arrive during
 //! programming are coalesced. A revision counts as programmed once the tables of all its networks
 //! are in the kernel and cached DNS responses with removed addresses have expired. A network that
-//! fails is retried; it delays the acknowledgement but not the other networks. A network is
-//! removed only when no local task is attached to it.
+//! fails is retried; this delays acknowledging the revision, but not programming other networks. A
+//! network is removed only when no local task is attached to it.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -27,7 +27,7 @@ pub(crate) struct Goal {
     pub held: AssignmentState,
     /// Networks of tasks that are still being removed.
     pub lingering: BTreeSet<NetworkId>,
-    /// Whether `held` is empty because the node is leaving, regardless of the managers' state.
+    /// Whether the node is leaving the swarm. If so, `held` is empty whatever the managers assign.
     pub is_leaving: bool,
 }
 

@@ -43,8 +43,8 @@ pub(crate) async fn adopt(
     reconciled.map_err(network_error)?;
     let known: BTreeSet<Owner> = containers.iter().map(owner).collect();
     for (left, state) in found.iter().filter(|(owner, _)| !known.contains(owner)) {
-        // Records are written before the first start, so this one was lost. The container may hold
-        // data.
+        // A container's record is written before its first start, so a started container without a
+        // record has lost it. Keep such a container, because it may hold data.
         if *state != ContainerState::Created {
             tracing::error!(container = %left, "a container has no record and is left untouched; see docs/reference/deletion.md");
             continue;

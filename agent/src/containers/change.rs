@@ -13,7 +13,7 @@ use super::sandbox::{
 use super::shared::Shared;
 use super::steps::{attach, linked, runtime_error};
 
-/// Applies a change to the container, if it is running, and returns the updated record.
+/// Applies a change to the record and, if it is running, to the container. Returns the new record.
 pub(crate) async fn change(
     shared: &Shared,
     mut container: Container,

@@ -176,7 +176,7 @@ fn take_from_image(spec: &mut ContainerSpec, image: &Image, health: Option<Healt
     }
 }
 
-/// Resolves the endpoint's network reference to a local bridge or else a cluster network.
+/// Resolves the endpoint's network reference to a local bridge or, failing that, a cluster network.
 pub(crate) async fn resolve_network(
     shared: &Shared,
     endpoint: &mut ContainerEndpoint,
@@ -226,7 +226,7 @@ pub(crate) fn not_attached(network: &str, reason: &str) -> ContainerError {
     ContainerError::forbidden(format!("Could not attach to network {network}: {reason}"))
 }
 
-/// Replaces names with IDs, and puts the endpoint of the network in `mode` first.
+/// Replaces names with IDs, and moves the endpoint of the primary network (`mode`) to the front.
 async fn resolve_networking(
     shared: &Shared,
     mut networking: ContainerNetworking,
@@ -243,7 +243,7 @@ async fn resolve_networking(
         });
     }
     if matches!(networking.mode.as_str(), "host" | "none") {
-        // Ports need no publishing with host networking, and cannot be published without a network.
+        // Drop the ports: host networking needs no publishing, and "none" cannot publish any.
         return Ok(ContainerNetworking {
             mode: networking.mode,
             ..ContainerNetworking::default()
@@ -289,7 +289,7 @@ pub(crate) fn check_endpoint(endpoint: &ContainerEndpoint) -> Result<(), Contain
 }
 
 /// Adds the `--volumes-from` mounts and an anonymous volume for each `VOLUME` of the image. Returns
-/// the volumes that are mounted by name, by this container or by one that it inherits from.
+/// the volumes that the user named, for this container or for a `--volumes-from` container.
 fn add_mounts(
     shared: &Shared,
     mounts: &mut Vec<Mount>,

@@ -1,8 +1,8 @@
 //! Performs the actions of [`super::machine`], in one loop per container.
 //!
-//! After each event the record is written first; then responses and events are sent and new steps
-//! start. When swarmd stops, waits are cancelled, steps that touch the kernel are finished, and the
-//! container keeps running.
+//! After each event the container's record is written first; then responses and events are sent and
+//! new steps start. When swarmd stops, steps that only wait are cancelled, steps that change kernel
+//! state run to completion, and the container keeps running.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -52,7 +52,7 @@ struct Driver {
     owner: Owner,
     machine: Machine,
     snapshot: watch::Sender<Snapshot>,
-    /// Requests that await a response, each with its change payload.
+    /// Requests that await a response. A [`Change`] request also has its payload here.
     waiting: BTreeMap<RequestId, (Option<Change>, oneshot::Sender<Response>)>,
     last_request_id: RequestId,
     steps: FuturesUnordered<BoxFuture<'static, Done>>,
@@ -98,8 +98,8 @@ pub(crate) fn begin(shared: &Arc<Shared>, machine: Machine, first: Vec<Action>) 
 }
 
 impl Driver {
-    /// Drives the container. A panic stops it and records the reason; the loop then continues, so
-    /// that the container can still be started or removed.
+    /// Runs the container's loop. After a panic, stops the container, records the reason and
+    /// resumes the loop, so that the container can still be started or removed.
     async fn run(mut self, mut inbox: mpsc::Receiver<PendingRequest>, mut first: Vec<Action>) {
         let mut panics = 0;
         while let Err(reason) = caught(self.drive(&mut inbox, first)).await {
@@ -350,8 +350,8 @@ impl Driver {
     }
 }
 
-/// Whether the change must be persisted. Health check results alone are not: they are frequent and
-/// meaningless after a restart.
+/// Whether the change must be persisted. A change to only the health check results need not be:
+/// they are frequent, and meaningless after a restart.
 fn needs_persisting(before: &Container, now: &Container) -> bool {
     let without_results = |container: &Container| {
         let mut container = container.clone();

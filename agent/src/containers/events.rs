@@ -9,7 +9,7 @@ use tokio::sync::broadcast;
 
 /// Number of past events retained, as in Docker.
 const HISTORY: usize = 256;
-/// Number of events that a subscriber may lag. Beyond that it misses events and gets a lag error.
+/// Number of events by which a subscriber may fall behind before it misses some and gets an error.
 const LAG_MAX: usize = 1024;
 
 /// The type of object that an event is about.
@@ -101,7 +101,7 @@ impl EventLog {
             past.pop_front();
         }
         past.push_back(event.clone());
-        // Fails if there are no subscribers.
+        // Sending fails only if there are no subscribers, which is harmless.
         let _ = self.sender.send(event);
     }
 

@@ -1,4 +1,4 @@
-//! Exec instances: processes that users start in containers. Ended ones can still be inspected.
+//! Exec instances: processes that users start in containers. They can be inspected after they exit.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use super::{ContainerError, ExecView};
 use crate::owner::Owner;
 use crate::runtime::{ExecInput, ExecOutput, ExecSession};
 
-/// Number of exec instances retained. Beyond that, the oldest that is not running is evicted.
+/// Number of exec instances retained. Beyond that, the oldest non-running instance is evicted.
 const RETAINED_MAX: usize = 2048;
 /// Capacity, in chunks, of the queues to and from a client.
 const QUEUE: usize = 4;
@@ -35,7 +35,7 @@ pub(crate) struct Exec {
 #[derive(Default)]
 struct Known {
     execs: BTreeMap<String, Exec>,
-    /// Oldest first.
+    /// The IDs of `execs`, oldest first.
     order: VecDeque<String>,
 }
 
@@ -134,8 +134,8 @@ impl Execs {
         }
     }
 
-    /// Resizes the process's terminal. Waits for the start, because clients resize immediately
-    /// after sending the start request.
+    /// Resizes the process's terminal. Waits for the process to start, because clients resize
+    /// immediately after sending the start request.
     pub async fn resize(&self, id: &str, rows: u16, columns: u16) -> Result<(), ContainerError> {
         let not_running = || ContainerError::conflict(format!("exec {id} is not running"));
         let exec = self.get(id)?;
@@ -169,7 +169,7 @@ impl Execs {
         let (client_input, commands) = mpsc::channel(QUEUE);
         let (answers, client_output) = mpsc::channel(QUEUE);
         let (execs, id) = (self.clone(), id.to_owned());
-        // Ends with the process.
+        // This Tokio task ends when the process exits.
         tokio::spawn(async move {
             let code = tokio::select! {
                 code = pass_output(output, answers, |code| execs.ended(&id, code)) => code,
@@ -211,7 +211,7 @@ async fn pass_output(
             _ => None,
         };
         exit.into_iter().for_each(&ended);
-        // Fails when the client has gone.
+        // Ignore the error: sending fails only if the client has disconnected.
         let _ = client.send(next).await;
         if let Some(code) = exit {
             return code;

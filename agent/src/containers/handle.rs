@@ -67,8 +67,8 @@ pub struct ContainersConfig {
 /// All containers of this node. Clones share state.
 ///
 /// A `reference` is a container's name (optionally with a leading slash), its `docker_id`, a unique
-/// prefix of that, or its internal ID. References also match task containers, but changes that are
-/// up to the managers are rejected for those.
+/// prefix of the `docker_id`, or its internal ID. References also match task containers, but
+/// operations that only the managers may perform on a task are rejected.
 #[derive(Clone)]
 pub struct Containers(Arc<Shared>);
 
@@ -314,7 +314,7 @@ impl Containers {
 
     /// Returns a future that resolves when the container meets the condition `until`.
     ///
-    /// No event after this call is missed, so the client may start the container once it returns.
+    /// The future sees every event after this call, so the client may then start the container.
     ///
     /// # Errors
     /// Fails if the container does not exist.
@@ -411,7 +411,7 @@ impl Containers {
                     pruned.removed.push(view.docker_id);
                     pruned.reclaimed += size;
                 }
-                // Another request has started or removed it meanwhile.
+                // Another request has started or removed the container meanwhile.
                 Err(error) if matches!(error.kind, ErrorKind::Conflict | ErrorKind::NotFound) => {}
                 Err(error) => return Err(error),
             }
@@ -438,7 +438,7 @@ impl Containers {
         self.0.events.emit(kind, action, actor, attributes);
     }
 
-    // The node.
+    // Integration with the daemon.
 
     /// Sets the source of tasks, so that listings and lookups include their containers.
     pub fn show_tasks(&self, tasks: impl Fn() -> Vec<TaskView> + Send + Sync + 'static) {
@@ -456,7 +456,7 @@ impl Containers {
         self.0.loops.wait().await;
     }
 
-    /// Finds a standalone container. Rejects the operation `verb` for a task's container.
+    /// Finds a standalone container. Fails for a task's container, naming `verb` in the error.
     fn standalone(&self, reference: &str, verb: &str) -> Result<ContainerView> {
         let view = self.find(reference)?;
         match view.task {

@@ -10,7 +10,8 @@ use crate::owner::Owner;
 use crate::runtime::Runtime;
 use crate::tasks::health::{health_check, probe};
 
-/// Sends each result as an event until cancelled. Returns immediately if there is no health check.
+/// Runs the health check until cancelled and sends each result as an event. Returns immediately if
+/// the container has no health check.
 pub(crate) async fn watch(
     runtime: &dyn Runtime,
     owner: &Owner,

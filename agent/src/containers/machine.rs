@@ -22,11 +22,11 @@ use super::request::Remove;
 use crate::runtime::{ContainerState, Exit, parse_signal};
 use crate::tasks::health::health_check;
 
-/// Initial delay before a restart by policy. Doubles with each restart, as in Docker.
+/// Initial delay of the restart policy. Doubles with each restart, as in Docker.
 const DELAY: Duration = Duration::from_millis(100);
 /// Maximum restart delay, as in Docker.
 const DELAY_MAX: Duration = Duration::from_secs(60);
-/// Run time after which the restart delay is reset, as in Docker.
+/// How long a container must run for its restart delay to be reset, as in Docker.
 const DELAY_RESET_AFTER: Duration = Duration::from_secs(10);
 /// Number of health check results retained.
 const HEALTH_RESULTS: usize = 5;
@@ -41,7 +41,7 @@ pub(crate) type RequestId = u64;
 /// The signal and grace period for stopping a container.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct StopParams {
-    /// `None` = the container's stop signal.
+    /// The signal to send; `None` = the container's stop signal.
     pub signal: Option<i32>,
     /// Time until SIGKILL; `None` = the container's grace period.
     pub grace: Option<Duration>,
@@ -93,15 +93,15 @@ pub(crate) enum Event {
     StopFailed(ContainerError),
     Signalled(RequestId, i32, Result<(), ContainerError>),
     Frozen(RequestId, bool, Result<(), ContainerError>),
-    /// Carries the updated record, whose `progress` is ignored.
+    /// A configuration change has finished. Carries the new record, whose `progress` is ignored.
     Changed(RequestId, Result<Box<Container>, ContainerError>),
     /// The sandbox and volumes have been released.
     Released,
-    /// The restart delay with this number has elapsed.
+    /// A restart delay has elapsed. The sequence number identifies it, so stale ones are ignored.
     Due(u32),
     Probed {
         result: HealthResult,
-        /// Whether a failure counts, which it does after the start period.
+        /// Whether a failure counts toward `retries`; true after the start period.
         counts: bool,
         retries: u32,
     },
@@ -121,7 +121,7 @@ pub(crate) enum Action {
     Watch,
     /// Run the health check, if any, until the container exits.
     CheckHealth,
-    /// Stop the container. If `paused`, unpause it after sending the signal.
+    /// Stop the container. If it is `paused`, unpause it after sending the signal.
     Stop {
         how: StopParams,
         paused: bool,
@@ -399,7 +399,7 @@ impl Machine {
                 actions.push(Action::Respond(request_id, result));
             }
             Event::Released => self.released(&mut actions),
-            // Only note it: another step may be in flight.
+            // Only record that the restart is due, because another step may be in flight.
             Event::Due(wait) => self.due |= wait == self.waits,
             Event::Probed {
                 result,
@@ -415,7 +415,7 @@ impl Machine {
                     actions.push(Action::Respond(request_id, Ok(true)));
                 }
                 for (request_id, request) in self.queue.drain(..) {
-                    // A queued removal request has succeeded.
+                    // The container is gone, so a queued request to remove it succeeds.
                     let response = match request {
                         Request::Remove(_) => Ok(true),
                         _ => Err(ContainerError::not_found(format!(
@@ -442,7 +442,7 @@ impl Machine {
         actions
     }
 
-    /// Handles a deferred exit, queued requests and a due restart, until a step is in flight.
+    /// Handles a deferred exit, queued requests and a due restart, until one of them starts a step.
     fn advance(&mut self, actions: &mut Vec<Action>) {
         while self.busy.is_none() && !self.gone {
             if let Some((exit, at, ran)) = self.ended.take() {

@@ -9,10 +9,11 @@ use swarm_proto::volumes::assign_command;
 use super::shared::{Shared, volumes_of};
 use super::{ContainerError, Containers};
 
-/// Checks the task's claims on a named volume, and records its service as an owner if applicable.
+/// Checks that the task may mount a named volume, and records its service as an owner if
+/// applicable.
 ///
 /// # Errors
-/// Fails if the task may not mount the volume. The message includes the command that allows it.
+/// Fails if the task may not mount the volume. The message includes the command that grants access.
 pub(super) async fn admit(shared: &Shared, task: &Task, volume: &Volume) -> Result<(), String> {
     let name = &volume.name;
     for claim in (task.volume_claims.iter()).filter(|claim| claim.source == *name) {
@@ -34,8 +35,8 @@ pub(super) async fn admit(shared: &Shared, task: &Task, volume: &Volume) -> Resu
 pub(super) async fn derive(shared: &Shared, tasks: &[Arc<Task>]) {
     let mut users: BTreeMap<&str, Vec<&Task>> = BTreeMap::new();
     for task in tasks {
-        // Skip new claims: they are checked, and may be rejected, when the task acquires the
-        // volume.
+        // Skip volumes with a claim that is not inherited: such a claim is checked, and may be
+        // rejected, when the task acquires the volume.
         let is_claimed = |name: &str| {
             let mut claims = task.volume_claims.iter();
             claims.any(|claim| claim.source == name && !claim.inherited)
@@ -57,7 +58,7 @@ pub(super) async fn derive(shared: &Shared, tasks: &[Arc<Task>]) {
 }
 
 impl Containers {
-    /// Replaces the ownership of a volume. Tasks that have mounted it keep it until they end.
+    /// Replaces the ownership of a volume. Running tasks keep their mounts until they end.
     ///
     /// # Errors
     /// Fails if the volume does not exist or its record cannot be written.
@@ -77,20 +78,20 @@ impl Containers {
         (assigned.await).map_err(|error| ContainerError::failed(error.to_string()))?
     }
 
-    /// Returns the volumes that are reserved for admins or were assigned by one, by name.
+    /// Returns the volumes that an admin has assigned or that only admins may use, keyed by name.
     #[must_use]
     pub fn restricted_volumes(&self) -> BTreeMap<String, VolumeOwnership> {
         let all = self.shared().volumes.all().into_iter();
         all.filter_map(|volume| {
             let restriction = volume.restriction()?;
-            // Anonymous volumes come and go with their containers.
+            // Skip unassigned anonymous volumes: they last only as long as their containers.
             (!volume.anonymous || restriction.access() == VolumeAccess::Assigned)
                 .then_some((volume.name, restriction))
         })
         .collect()
     }
 
-    /// Waits until the restriction of a volume changes. Supports one waiter.
+    /// Waits until the access restriction of any volume changes. Only one caller may wait at once.
     pub async fn restricted_volumes_changed(&self) {
         self.shared().volumes.restrictions_changed.notified().await;
     }

@@ -14,8 +14,8 @@ use super::sandbox::{attach_request, attachments_of};
 use super::shared::Shared;
 use crate::attachments::Attached;
 
-/// Requests the `lost` attachments again. With `may_move`, the container may get new addresses or
-/// leave networks; returns true if it did.
+/// Re-requests the `lost` attachments. With `may_move`, the container may get new addresses or
+/// leave networks. Returns true if its addresses or networks have changed.
 ///
 /// # Errors
 /// Fails if no manager responds, or if unused attachments of this node are not released yet.
@@ -26,7 +26,7 @@ pub(crate) async fn reattach(
     may_move: bool,
 ) -> Result<bool, ContainerError> {
     let id = ContainerId::from(&container.id);
-    // A failed change may have left an attachment that holds a needed address. Release it first.
+    // Release unused attachments first: one left by a failed change may hold an address we need.
     shared.attachments.keep(&id, &attachments_of(container));
     if shared.attachments.has_surplus() {
         return Err(ContainerError::unavailable(

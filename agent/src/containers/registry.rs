@@ -45,7 +45,7 @@ pub(crate) struct Registry {
 #[derive(Default)]
 struct Inner {
     entries: BTreeMap<ContainerId, Entry>,
-    /// Includes names reserved for a creation or rename in progress.
+    /// Containers by name, including names reserved for a creation or rename in progress.
     names: BTreeMap<String, ContainerId>,
 }
 
@@ -111,13 +111,13 @@ impl Registry {
         *self.tasks.lock() = Some(tasks);
     }
 
-    /// Returns this node's tasks, including those without a container. Empty without an agent.
+    /// Returns this node's tasks, including those without a container. Empty if no agent runs.
     pub fn tasks(&self) -> Vec<TaskView> {
         let tasks = self.tasks.lock().clone();
         tasks.map_or_else(Vec::new, |tasks| tasks())
     }
 
-    /// Returns all containers, both standalone and of tasks.
+    /// Returns all standalone containers and task containers.
     pub fn all(&self) -> Vec<ContainerView> {
         let tasks = self.tasks();
         let tasks = tasks.iter().filter_map(view_of_task);

@@ -11,17 +11,17 @@ use crate::runtime::ExecConfig;
 /// A container to create.
 #[derive(Clone, Debug, Default)]
 pub struct NewContainer {
-    /// The record. Creation fills in `id`, `created_at`, `image_id`, `progress` and an empty
-    /// `name`. Networks, volumes and other containers may be given by name.
+    /// The container's record. Creation fills in `id`, `created_at`, `image_id`, `progress` and,
+    /// if it is empty, `name`. Networks, volumes and other containers may be given by name.
     pub container: Container,
-    /// Containers whose mounts it inherits: "NAME", "NAME:ro" or "NAME:rw".
+    /// Containers whose mounts the new container inherits: "NAME", "NAME:ro" or "NAME:rw".
     pub volumes_from: Vec<String>,
 }
 
 /// How to stop a container.
 #[derive(Clone, Debug, Default)]
 pub struct StopOptions {
-    /// "SIGINT", "INT" or "2"; `None` = the container's stop signal.
+    /// The signal to send, such as "SIGINT", "INT" or "2"; `None` = the container's stop signal.
     pub signal: Option<String>,
     /// Time until SIGKILL; `None` = the container's grace period, [`Duration::MAX`] = never.
     pub grace: Option<Duration>,
@@ -36,7 +36,7 @@ pub struct Remove {
     pub volumes: bool,
 }
 
-/// Changes to a container. `None` and zero fields leave the current value.
+/// Changes to a container. A field that is `None` or zero keeps its current value.
 #[derive(Clone, Debug, Default)]
 pub struct UpdateContainer {
     /// Memory, CPU and PID limits.
@@ -45,7 +45,7 @@ pub struct UpdateContainer {
     pub limits: Option<CpuMemoryOptions>,
     /// The new restart policy.
     pub restart: Option<RestartRule>,
-    /// The new `docker_config`.
+    /// The new Docker API configuration, as JSON.
     pub docker_config: Option<String>,
 }
 
@@ -87,7 +87,7 @@ pub(crate) enum Change {
         lost: Vec<swarm_proto::TaskId>,
         may_move: bool,
     },
-    /// Leave all cluster networks in one step, since the node no longer has any of them.
+    /// Leave all cluster networks in one step, because the node has left the swarm.
     LeaveSwarm,
     /// Remove the link with this alias.
     Unlink(String),

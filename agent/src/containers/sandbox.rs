@@ -27,7 +27,7 @@ const SHORT_ID: usize = 12;
 /// A container's network mode.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Mode {
-    /// Its own sandbox, with or without networks.
+    /// The container has its own network namespace, which may have no networks.
     Own,
     /// The host's network namespace.
     Host,
@@ -87,7 +87,7 @@ pub(crate) fn sandbox_spec(container: &Container) -> Result<Option<SandboxSpec>,
             "" => endpoint.wanted_address,
             _ => endpoint.address,
         };
-        // The default bridge has no DNS for containers; its links go into `/etc/hosts`.
+        // The default bridge has no embedded DNS, so `--link` aliases go into `/etc/hosts` instead.
         let links = match endpoint.network_id == bridges::DEFAULT {
             true => Vec::new(),
             false => (endpoint.links.iter())
@@ -203,8 +203,8 @@ pub(crate) fn clear_sandbox(networking: &mut ContainerNetworking) {
 
 /// Builds the runtime's configuration for a container.
 ///
-/// `place` is `Ok` with the container that owns the sandbox and that sandbox, or `Err` with the
-/// host's files for host networking.
+/// `place` is `Ok((owner, sandbox))`, where `owner` is the container that owns the sandbox. With
+/// host networking it is `Err` with the host's hostname and resolver files.
 ///
 /// # Errors
 /// Fails if an entry for /etc/hosts is invalid.
@@ -303,8 +303,8 @@ fn only_on_default_bridge(container: &Container) -> bool {
             .all(|one| one.network_id == bridges::DEFAULT)
 }
 
-/// Returns the DNS servers that the container can query directly. Empty if a server is on loopback
-/// or link-local, in which case the embedded DNS server forwards queries.
+/// Returns the DNS servers that the container can query directly. Returns none if any of the host's
+/// servers has a loopback or link-local address; the embedded DNS server then forwards queries.
 fn direct_dns_servers(spec: &ContainerSpec, host: &ResolvConf) -> Vec<String> {
     if !spec.dns_nameservers.is_empty() {
         return spec.dns_nameservers.clone();

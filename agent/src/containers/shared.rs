@@ -1,4 +1,4 @@
-//! State shared between the handle and all container loops.
+//! State shared between the `Containers` API and all container loops.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

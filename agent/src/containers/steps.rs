@@ -45,7 +45,7 @@ pub(crate) fn runtime_error(error: RuntimeError) -> ContainerError {
 /// Prepares and starts a container. Returns its networking state and PID.
 ///
 /// # Errors
-/// Returns the error with Docker's exit code for it, or 0, after releasing all resources.
+/// Releases all resources and returns Docker's exit code for the failure (0 if none) and the error.
 pub(crate) async fn launch(
     shared: &Shared,
     container: &Container,
@@ -241,8 +241,8 @@ async fn sandbox_of(shared: &Shared, container: &Container) -> Result<Sandbox, C
         })
 }
 
-/// Returns Docker's error, because clients match "port is already allocated". Appends the program
-/// that holds the port, if known.
+/// Returns the port conflict error in Docker's wording, because clients look for "port is already
+/// allocated". Appends the program that holds the port, if known.
 fn port_taken(container: &Container, port: u32, program: &str) -> ContainerError {
     let ports = container
         .networking
@@ -263,8 +263,8 @@ fn port_taken(container: &Container, port: u32, program: &str) -> ContainerError
     ))
 }
 
-/// Returns the container whose network namespace is shared, and its sandbox unless it uses host
-/// networking.
+/// Looks up the container `other`, whose network namespace is to be joined. Returns it with its
+/// sandbox, which is `None` if it uses host networking.
 async fn sandbox_of_other(
     shared: &Shared,
     other: &ContainerId,
@@ -331,7 +331,7 @@ fn start_error(error: RuntimeError) -> (i32, ContainerError) {
     (code, error)
 }
 
-/// Stops a container. Returns only if it fails to exit; otherwise the driver cancels this step.
+/// Stops a container. Returns only if it does not exit; on its exit the driver cancels this step.
 pub(crate) async fn stop(
     shared: &Shared,
     container: &Container,

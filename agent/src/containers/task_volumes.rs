@@ -55,7 +55,7 @@ impl TaskVolumes for Containers {
     }
 
     fn task_changed(&self, before: Option<&TaskView>, now: Option<&TaskView>) {
-        // After an agent restart, the status is RUNNING before the process has been found.
+        // After an agent restart, a task's status is RUNNING before its process is found again.
         let known = |view: &TaskView| match view.status.state() {
             TaskState::Running => Some(ContainerPhase::Running),
             _ => phase(view),

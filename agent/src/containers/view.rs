@@ -20,12 +20,12 @@ pub struct ContainerView {
     pub container: Arc<Container>,
     /// The container's task; `None` for a standalone container.
     pub task: Option<Arc<Task>>,
-    /// The task's environment, if the one in the spec has placeholders: see [`Self::env`].
+    /// The task's environment template, if its variables have placeholders: see [`Self::env`].
     pub env_template: Option<Arc<EnvTemplate>>,
 }
 
 impl ContainerView {
-    /// Returns the environment variables. Expands a task's templates, to at most 2 MiB.
+    /// Returns the environment variables, with a task's templates expanded (2 MiB at most).
     #[must_use]
     pub fn env(&self) -> Vec<String> {
         let expanded = self.env_template.as_ref().and_then(|env| env.expand().ok());

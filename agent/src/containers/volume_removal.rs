@@ -16,7 +16,7 @@ use super::volumes::{Users, in_use};
 use crate::runtime::deletion;
 use crate::tasks::status_cache::TaskView;
 
-/// Returns the users of every volume that has any.
+/// Returns, for each volume in use, the containers that use it.
 pub(crate) fn users(shared: &Shared) -> Users {
     let mut users = shared.volumes.taken();
     let mut add = |name: &str, id: &str| {
@@ -61,8 +61,8 @@ pub(crate) async fn refresh_users(shared: &Shared) -> Result<(), ContainerError>
     Ok(())
 }
 
-/// Records that the runtime has removed a container, and unmounts the volumes that it was the last
-/// to use.
+/// Records that the runtime has removed a container, and unmounts those of its volumes that no
+/// other container uses.
 pub(crate) async fn release(shared: &Shared, id: &ContainerId) {
     shared.mounted_by_runtime.lock().retain(|_, users| {
         users.remove(id);
@@ -74,7 +74,7 @@ pub(crate) async fn release(shared: &Shared, id: &ContainerId) {
 /// Removes a volume with its data. `leaving` is a container that is being removed, and whose record
 /// does not count as a use.
 ///
-/// The name is free on return. A long deletion finishes in the background.
+/// The volume's name can be reused on return. A slow file deletion finishes in the background.
 ///
 /// # Errors
 /// Fails if the volume does not exist, is in use (`Conflict`), or its files cannot be deleted.
@@ -101,7 +101,7 @@ pub(crate) async fn remove(
     })
 }
 
-/// Removes those of a removed container's anonymous volumes that nothing else uses.
+/// Removes a removed container's anonymous volumes, except those that are still in use.
 pub(crate) async fn remove_anonymous(shared: &Shared, names: &[String], container: &ContainerId) {
     for name in names {
         if !shared
@@ -117,10 +117,10 @@ pub(crate) async fn remove_anonymous(shared: &Shared, names: &[String], containe
     }
 }
 
-/// Returns the volumes that a container mounts without having named them.
+/// Returns the container's volumes that the user did not specify by name.
 pub(crate) fn unnamed_volumes(container: &Container) -> Vec<String> {
     let named: BTreeSet<&str> = container.named_volumes.iter().map(String::as_str).collect();
-    // Records from feature level 7 have no such list, but their stored request contains the names.
+    // Records written at feature level 7 lack `named_volumes`, so also search the create request.
     let is_named = |name: &str| named.contains(name) || container.docker_config.contains(name);
     let unnamed = volumes_of(container).filter(|name| !is_named(name));
     unnamed.map(str::to_owned).collect()

@@ -30,8 +30,8 @@ pub(crate) const LOCAL: &str = "local";
 const ANONYMOUS: &str = "com.docker.volume.anonymous";
 /// Maximum length of a volume name, which is also a directory name.
 const NAME_MAX: usize = 255;
-/// Prefix of the directory of a removed volume until its files are deleted. No volume name starts
-/// with a dot.
+/// Prefix to which a removed volume's directory is renamed until its files are deleted. It cannot
+/// clash with a volume, because no volume name starts with a dot.
 const REMOVED: &str = ".removed-";
 
 /// The containers that use each volume, by volume name.
@@ -46,7 +46,7 @@ pub(crate) struct Volumes {
     taken: Mutex<Users>,
     /// Serialises mounting, unmounting and removal.
     mounting: tokio::sync::Mutex<()>,
-    /// Serialises writes of records, so that a volume has one creator.
+    /// Serialises record writes, so that concurrent requests create a volume only once.
     recording: tokio::sync::Mutex<()>,
     /// Notified when the [`Volume::restriction`] of a volume changes.
     pub restrictions_changed: Notify,
@@ -81,8 +81,8 @@ impl Volumes {
         found.ok_or_else(|| ContainerError::not_found(format!("get {name}: no such volume")))
     }
 
-    /// Creates the volume unless it exists, and returns it with true if it is new. Generates a name
-    /// if it has none.
+    /// Creates the volume unless it exists, generating a name if it has none. Returns the volume
+    /// and whether it was created.
     pub async fn ensure(&self, mut volume: Volume) -> Result<(Volume, bool), ContainerError> {
         if volume.driver.is_empty() {
             LOCAL.clone_into(&mut volume.driver);
@@ -122,8 +122,8 @@ impl Volumes {
         Ok((volume, true))
     }
 
-    /// Replaces the ownership of a volume by what `decide` returns. The caller keeps the volume
-    /// from being removed.
+    /// Replaces the ownership of a volume with the result of `decide`. The caller must prevent the
+    /// volume's removal meanwhile.
     pub async fn set_ownership(
         &self,
         name: &str,
@@ -161,8 +161,8 @@ impl Volumes {
         self.taken.lock().clone()
     }
 
-    /// Forgets a volume and renames its directory, which the caller deletes. A crash never leaves a
-    /// volume with half of its files.
+    /// Deletes a volume's record and renames its directory, which the caller must then delete. The
+    /// rename ensures that a crash never leaves a partly deleted volume.
     ///
     /// # Errors
     /// Fails if a container has acquired the volume or another file system is mounted inside it.
@@ -243,7 +243,7 @@ impl Volumes {
     }
 
     /// Releases a container's volumes and unmounts those that are now unused. A failed unmount is
-    /// retried when the volume's next user stops.
+    /// retried when the next container that uses the volume stops.
     pub async fn release(&self, container: &ContainerId) {
         let _mounting = self.mounting.lock().await;
         let mut unused = Vec::new();
@@ -384,7 +384,7 @@ impl Options {
             self.flags,
             Some(data.as_str()),
         )?;
-        // The kernel applies further flags to a bind mount only on a remount.
+        // The kernel ignores flags such as `ro` on a new bind mount; they need a remount.
         let rest = self.flags - MsFlags::MS_REC;
         if bind && rest != MsFlags::MS_BIND {
             mount(
@@ -455,7 +455,7 @@ pub fn unmount_all(dir: &Path) -> io::Result<()> {
 }
 
 fn unmount(path: &Path) -> io::Result<()> {
-    // A mount that remained would lose its files when the directory is deleted.
+    // Unmount every stacked mount, or deleting the directory would delete the mounted files.
     while is_mounted(path)? {
         umount2(path, MntFlags::MNT_DETACH)?;
     }

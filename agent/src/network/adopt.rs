@@ -1,7 +1,7 @@
 //! Adopts the kernel state of a previous process at startup, and removes what is no longer needed.
 //!
-//! Tasks and standalone containers are reconciled by different components at different times, so
-//! neither pass touches the other's sandboxes.
+//! Tasks and standalone containers are reconciled in separate passes, by different components. So
+//! the task pass never touches standalone sandboxes, and vice versa.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -33,7 +33,7 @@ impl Inner {
         let mut result = self.adopt_ingress(ingress.map(|(network, _)| network));
         let listed: BTreeSet<Owner> = plans.iter().map(|p| p.spec.owner.clone()).collect();
         let is_wanted = |owner: &Owner| is_standalone(owner) || listed.contains(owner);
-        // Remove unlisted sandboxes of this process first, since their attachments are known.
+        // Start with the unlisted sandboxes that this process tracks: their attachments are known.
         let orphans: Vec<Slot<LiveSandbox>> = self
             .sandboxes
             .lock()
@@ -111,8 +111,8 @@ impl Inner {
         (adopted, result)
     }
 
-    /// Adopts the overlays of the adopted sandboxes. With `all`, every sandbox is known, so unknown
-    /// ports are removed.
+    /// Adopts the overlays of the adopted sandboxes. `all` means that every sandbox is now known,
+    /// so bridge ports that belong to none of them are removed.
     fn adopt_networks(&self, adopted: &[LiveSandbox], all: bool) -> Result<(), NetworkError> {
         let mut wanted: BTreeMap<NetworkId, BTreeMap<Owner, Vec<IpAddr>>> = BTreeMap::new();
         if all {
@@ -185,7 +185,7 @@ impl Inner {
         }
     }
 
-    /// Returns the addresses in task sandboxes, which have not been adopted yet.
+    /// Returns the IP addresses that task sandboxes use. Runs before those sandboxes are adopted.
     fn addresses_of_tasks(&self) -> Result<Vec<IpAddr>, NetworkError> {
         let mut found = Vec::new();
         for path in self.files()? {

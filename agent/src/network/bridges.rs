@@ -16,7 +16,7 @@ use super::{BRIDGE as GATEWAY, NetworkError};
 
 /// ID and name of the default network of standalone containers.
 pub const DEFAULT: &str = "bridge";
-/// Interface of the default bridge. `docker0` is left to a Docker Engine on the same host.
+/// Interface name of the default bridge. It is not `docker0`, which Docker Engine may be using.
 pub const DEFAULT_LINK: &str = "swarm0";
 
 /// The address family of all bridges.
@@ -36,7 +36,7 @@ pub mod option {
     pub const HOST_ADDRESS: &str = "com.docker.network.bridge.host_binding_ipv4";
     /// The MTU, in bytes.
     pub const MTU: &str = "com.docker.network.driver.mtu";
-    /// "true" for [`super::DEFAULT`].
+    /// "true" marks the default bridge network, [`super::DEFAULT`].
     pub const IS_DEFAULT: &str = "com.docker.network.bridge.default_bridge";
 }
 

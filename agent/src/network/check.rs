@@ -1,8 +1,8 @@
 //! Network diagnostics of this node, run in the background and for `swarm net check`.
 //!
 //! Probes measure the paths to other nodes ([`super::mesh`]). The [`audit`] compares kernel state
-//! with the endpoint tables. A [`trial`] tests one connection between two tasks. Each result is a
-//! [`swarm_proto::v1::Hop`].
+//! with the endpoint tables. A [`trial`] tests one connection between two tasks. Each check reports
+//! a [`swarm_proto::v1::Hop`], the state of one step on a packet's path.
 
 mod audit;
 pub(super) mod findings;
@@ -45,8 +45,8 @@ pub(super) async fn run(inner: Arc<Inner>, cancel: CancellationToken) {
     );
 }
 
-/// Runs `step` repeatedly; it returns the interval until its next run. Cancellation never
-/// interrupts a running step.
+/// Runs `step` repeatedly, waiting between runs for the interval that `step` returns. Cancellation
+/// never interrupts a running step.
 async fn repeat<F: Future<Output = Result<Duration, NetworkError>>>(
     inner: &Inner,
     cancel: &CancellationToken,
@@ -109,7 +109,7 @@ async fn probe(inner: &Arc<Inner>, probe_now: bool) -> Result<bool, NetworkError
         Ok(meshes.is_undecided())
     });
     let undecided = undecided.await?;
-    // The loop that runs `Inner::await_handshakes` retries and logs a failure.
+    // Ignore errors: the loop that runs `Inner::await_handshakes` retries and logs them.
     let _ = inner.apply_stale().await;
     Ok(undecided)
 }
@@ -178,7 +178,7 @@ pub(super) async fn now(
     })
 }
 
-/// See [`super::Dataplane::denials`]. Sorted by descending count.
+/// Implements [`super::Dataplane::denials`]. The result is sorted by descending count.
 pub(super) fn denials(inner: &Inner) -> Result<Vec<Denial>, NetworkError> {
     /// Limits the report, because a port scan causes thousands of denials.
     const REPORTED_MAX: usize = 256;

@@ -10,13 +10,13 @@ pub struct DataplaneConfig {
     /// Directory for namespace files and the DNS server's socket; not preserved across a reboot.
     pub run_dir: PathBuf,
     /// Candidate subnets for the gateway bridge; the first that overlaps no host route is used.
-    /// IPv4 only, like the host's forwarding settings and port reservations.
+    /// They are IPv4 subnets, because the host's forwarding settings and port reservations are too.
     pub gateway_pools: Vec<Ipv4Net>,
     /// The executable of the DNS and WireGuard helpers. It must call [`super::reexec`].
     pub helper_exe: PathBuf,
     /// Path of the host's resolv.conf.
     pub resolv_conf: PathBuf,
-    /// The network namespace to treat as the host's; `None` = that of this process.
+    /// The network namespace to treat as the host's. `None` means this process's namespace.
     pub host_netns: Option<PathBuf>,
 }
 

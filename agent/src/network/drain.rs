@@ -2,10 +2,10 @@
 //!
 //! 1. Before the stop signal, wait until no connection is in use, for at most the grace period.
 //! 2. A keep-alive client never closes its connection, and the application cannot close it safely
-//!    either: a request that crosses the FIN is lost. So after the grace period, hold back
-//!    responses. Each active client then waits for a response and sends nothing. When the
-//!    application closes the connection, the kernel adds the FIN to the held segment, and the
-//!    client receives its response and the end of the connection together.
+//!    either: a request sent while the FIN is in flight is lost. So after the grace period, hold
+//!    back responses in the kernel. Each active client then waits for a response and sends nothing.
+//!    When the application closes the connection, the kernel adds the FIN to the delayed segment,
+//!    and the client receives its response and the end of the connection together.
 //! 3. After the container has exited, keep the sandbox until the kernel has flushed its sockets.
 
 use std::collections::{BTreeSet, HashMap};
@@ -35,13 +35,13 @@ const TABLE: &str = "swarm-drain";
 /// Name of the chain and of the port set in [`TABLE`].
 const HELD: &str = "held";
 
-/// The listening ports of the sandboxes that are being drained. The kernel forgets them when the
-/// container exits.
+/// The listening ports of the sandboxes that are being drained. They are saved here because the
+/// listening sockets disappear when the container exits.
 #[derive(Debug, Default)]
 pub(super) struct Drains(Mutex<HashMap<Owner, BTreeSet<u16>>>);
 
 impl Drains {
-    /// Performs steps 1 and 2 in the sandbox at `netns`; see [`super::Dataplane::drain_sandbox`].
+    /// Waits for the connections in `netns` to go idle; after `grace`, holds back their responses.
     pub(super) async fn drain(
         &self,
         owner: &Owner,
@@ -65,7 +65,8 @@ impl Drains {
         }
     }
 
-    /// Performs step 3, for at most [`FLUSH_TIMEOUT`]. Returns at once if the sandbox was not drained.
+    /// Waits at most [`FLUSH_TIMEOUT`] for a drained sandbox's sockets to deliver their last data.
+    /// Returns at once if the sandbox was not drained.
     pub(super) async fn flush(&self, owner: &Owner, netns: &Path) -> io::Result<()> {
         let Some(ports) = self.0.lock().remove(owner) else {
             return Ok(());
@@ -92,8 +93,8 @@ impl Namespace {
         done.await.map_err(io::Error::other)?
     }
 
-    /// Polls the sockets while `pending` holds, for at most `limit`. The kernel has no event for
-    /// their queues.
+    /// Polls the sockets while `pending` returns true, for at most `limit`. Polling is needed
+    /// because the kernel sends no event when a socket's queues change.
     async fn wait(&self, limit: Duration, pending: impl Fn(Connections) -> bool) -> io::Result<()> {
         let poll = async {
             while pending(self.run(Connections::list).await?) {
@@ -116,7 +117,7 @@ async fn until_unused(
     let begin = Instant::now();
     let mut reported = false;
     loop {
-        // List after subscribing, so that no close event is missed.
+        // List the connections only after subscribing to close events, so that no event is missed.
         let connections = netns.run(Connections::list).await?;
         let in_use = connections.in_use(ports, CONNECTION_IDLE_TIMEOUT);
         let Some(&until) = in_use.iter().min() else {
@@ -139,8 +140,8 @@ async fn until_unused(
     }
 }
 
-/// Returns when every active client waits for a held response, or after [`QUIESCE_TIMEOUT`]. The
-/// responses stay held for [`RESPONSE_HOLD`] from then on.
+/// Holds back the responses from `ports`. Returns once every active client is waiting for one, or
+/// after [`QUIESCE_TIMEOUT`]. The responses are then delayed for another [`RESPONSE_HOLD`].
 async fn hold_responses(netns: &Namespace, ports: &BTreeSet<u16>) -> io::Result<()> {
     let hold = || {
         let [v4, v6] = Family::BOTH.map(|family| hold_rules(family, ports));
@@ -157,9 +158,9 @@ async fn hold_responses(netns: &Namespace, ports: &BTreeSet<u16>) -> io::Result<
     hold().await
 }
 
-/// Drops the last segment of each write from `ports`, unless it carries a FIN. TCP keeps a segment
-/// that is dropped locally in its send queue and retries. The ports expire in the kernel, so a
-/// crash of the agent holds nothing for long.
+/// Returns rules that drop the last segment of each write from `ports`, unless it carries a FIN.
+/// TCP keeps a locally dropped segment in its send queue and retries. The entries of the port set
+/// expire in the kernel, so responses resume soon even if the agent crashes.
 fn hold_rules(family: Family, ports: &BTreeSet<u16>) -> Batch {
     let mut batch = Batch::of(family, TABLE);
     batch.replace_table();

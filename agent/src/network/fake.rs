@@ -38,7 +38,7 @@ pub struct FakeDataplaneState {
     pub broken_teardown: bool,
     /// Makes `ensure_sandbox` fail because this port is in use.
     pub port_taken: Option<u32>,
-    /// Every address that two sandboxes held at once.
+    /// Addresses that were assigned to two sandboxes at the same time.
     pub conflicts: Vec<String>,
     /// Connections that network policies have denied.
     pub denials: Vec<Denial>,
@@ -52,7 +52,7 @@ pub struct FakeDataplane {
 }
 
 impl FakeDataplane {
-    /// Creates a fake that shares its crash injection with other fakes.
+    /// Creates a fake data plane. `fuse` injects crashes, and can be shared with other fakes.
     #[must_use]
     pub fn new(fuse: Arc<Fuse>) -> Arc<Self> {
         Arc::new(Self {

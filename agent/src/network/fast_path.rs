@@ -3,8 +3,9 @@
 //! They redirect each frame straight to its destination port. On a network with a policy, they also
 //! drop container frames with a spoofed source address.
 //!
-//! Their map mirrors the bridge's FDB. Frames for unknown destinations fall back to the bridge, so
-//! a missing entry only costs speed. So does a kernel without eBPF, unless there is a policy.
+//! Their eBPF map mirrors the bridge's FDB. Frames for unknown destinations fall back to the
+//! bridge, so a missing entry only costs speed. On a kernel without eBPF, all frames use the
+//! bridge, but network policies cannot be enabled.
 
 use std::collections::HashMap;
 use std::io;
@@ -76,7 +77,7 @@ impl FastPath {
     }
 
     /// Attaches a program to `port`, which is a local container's veth (`is_local`) or a VXLAN
-    /// device. If `only` is set, frames with any other source address are dropped.
+    /// device. If `only` is set, frames whose source IP address is not in that list are dropped.
     ///
     /// # Errors
     /// Fails if `only` is set and the kernel cannot load or attach the program.
@@ -189,7 +190,7 @@ fn redirect(map: &Map, is_local: bool) -> Vec<u64> {
             instruction(SKIP_UNLESS_IS, 0, 0, to_remote.len() as i16, 0),
         ],
         &to_remote,
-        // This port marked the frame `PACKET_OTHERHOST`, which the container would drop.
+        // Reset the packet type: it arrived as `PACKET_OTHERHOST`, which the container would drop.
         &[
             instruction(COPY, 1, FRAME, 0, 0),
             instruction(SET, 2, 0, 0, libc::PACKET_HOST.into()),
@@ -246,8 +247,8 @@ fn allowed_frames(addr: IpAddr) -> Vec<Pattern> {
 /// Returns code that drops the frame unless it matches a pattern. The code is generated backwards,
 /// so that each jump distance is known.
 ///
-/// A read past the end of the frame passes it to the bridge. Such a frame is too short for its
-/// protocol, so the receiver drops it.
+/// If the code reads past the end of a frame, the kernel passes that frame on to the bridge. Such a
+/// frame is too short for its protocol, so the receiver drops it.
 fn drop_unless(patterns: &[Pattern]) -> Vec<u64> {
     patterns.iter().rfold(end(DROP).to_vec(), |rest, pattern| {
         let mut test = vec![instruction(SKIP, 0, 0, rest.len() as i16, 0)];

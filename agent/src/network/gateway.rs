@@ -57,7 +57,7 @@ pub(super) struct Bridge {
     /// The interface index; 0 while the interface is missing.
     pub(super) index: u32,
     pub(super) leases: BTreeMap<Owner, Lease>,
-    /// Addresses that tasks of a previous process use, held until `reconcile` adopts those tasks.
+    /// Addresses of tasks from a previous process, reserved until `reconcile` adopts those tasks.
     reserved: BTreeSet<Ipv4Addr>,
     /// Offset in the range at which the search for a free address starts.
     next: u32,
@@ -110,7 +110,7 @@ impl Bridge {
         Ok(lease)
     }
 
-    /// Whether the owner of every address in use is known.
+    /// Whether no address is still reserved for a task that has not been adopted yet.
     pub(super) fn is_claimed(&self) -> bool {
         self.reserved.is_empty()
     }
@@ -146,7 +146,7 @@ impl Bridge {
 pub struct Gateway {
     pub(super) bridges: BTreeMap<NetworkId, Bridge>,
     pub(super) bindings: BTreeMap<Owner, Vec<Binding>>,
-    /// Port map elements of a previous process's tasks, kept until `reconcile` adopts those tasks.
+    /// Published ports (nftables map elements) of tasks that `reconcile` has not adopted yet.
     pub(super) unclaimed: Vec<(&'static str, (Vec<u8>, Value))>,
     pub(super) settings: HostSettings,
     /// UDP port of the overlays, once it is known.
@@ -404,7 +404,7 @@ impl Gateway {
         route().map_err(failed_to("set the sandbox's default route"))
     }
 
-    /// Returns the DNAT target for a sandbox's published ports when this is its egress bridge.
+    /// Returns the DNAT target of a sandbox's published ports. `bridge` must be its egress bridge.
     pub(super) fn target(&self, bridge: &NetworkId, owner: &Owner) -> Option<Target> {
         let bridge = self.bridges.get(bridge)?;
         Some(Target {
@@ -482,13 +482,13 @@ pub(super) fn create_bridge(host: &Host, plan: &BridgePlan) -> io::Result<u32> {
     made
 }
 
-/// Returns the (isolated, hairpin) flags of a bridge port. Containers with `icc_disabled` must
-/// still reach each other's published ports, and their own.
+/// Returns the (isolated, hairpin) flags of a bridge port. Even with `icc_disabled`, containers
+/// must reach their own and each other's published ports.
 ///
 /// With br_netfilter on, a packet to a published port is DNATed inside the bridge and goes from
 /// port to port (possibly the same one). The bridge must allow that, and nftables rules block other
-/// traffic. With br_netfilter off, such a packet is routed through the host, so ports can be
-/// isolated. The setting is left unchanged because other programs rely on it.
+/// traffic. With br_netfilter off, such a packet is routed through the host, so bridge ports can be
+/// isolated. The br_netfilter setting is left unchanged because other programs rely on it.
 pub(super) fn port_settings(host: &Host, icc_disabled: bool) -> io::Result<(bool, bool)> {
     let filtered = host.run(|| {
         let setting = netns::read_sysctl("bridge/bridge-nf-call-iptables");

@@ -18,7 +18,7 @@ pub(super) const PORTS_AT: &str = "ports-at";
 #[derive(Debug)]
 pub(super) struct Binding {
     pub(super) protocol: u8,
-    /// `None`: all addresses of the host.
+    /// The host address that the port is published on; `None` means all addresses.
     pub(super) at: Option<IpAddr>,
     pub(super) host_port: u16,
     pub(super) target: (IpAddr, u16),

@@ -67,7 +67,8 @@ fn protocol(port: &PortConfig) -> Option<u8> {
     }
 }
 
-/// Plans ingress for the node whose VTEP is `here`; `None` until that node has an ingress endpoint.
+/// Computes the ingress configuration of the node whose VXLAN tunnel address is `here`. Returns
+/// `None` until that node has an ingress endpoint.
 #[must_use]
 pub fn plan(view: &NetworkView, here: IpAddr) -> Option<Plan> {
     let here = here.to_string();
@@ -96,7 +97,8 @@ pub fn plan(view: &NetworkView, here: IpAddr) -> Option<Plan> {
         let mut tasks: Vec<_> = tasks
             .flat_map(|task| task.addrs().map(move |addr| (addr, task)))
             .collect();
-        // Each node uses a different order, so that one request per node also spreads evenly.
+        // Each node orders the tasks differently, so that load is spread evenly even if each node
+        // gets only one request.
         tasks.sort_by_cached_key(|(addr, _)| {
             let mut hasher = DefaultHasher::new();
             own.node_id.hash(&mut hasher);
@@ -140,7 +142,7 @@ fn is_same(one: &PortConfig, other: &PortConfig) -> bool {
         == (other.protocol, other.published_port, &other.address)
 }
 
-/// Returns a task's published (protocol, target port) pairs, the only ones open to ingress traffic.
+/// Returns a task's published (protocol, target port) pairs. Ingress traffic reaches no other port.
 #[must_use]
 pub fn targets(view: &NetworkView, task: &str) -> BTreeSet<(u8, u16)> {
     let row = view.endpoints.get(task);

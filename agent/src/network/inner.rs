@@ -41,11 +41,11 @@ pub(super) type Slot<T> = Arc<Mutex<Option<T>>>;
 /// Reachability and path MTU of other nodes, as they affect this node's networks.
 #[derive(Debug, Default)]
 pub(super) struct Reachability {
-    /// See [`Meshes::without_handshake`].
+    /// The mesh (in-tunnel) addresses of the nodes with no WireGuard handshake yet.
     pub(super) without_handshake: BTreeSet<String>,
-    /// See [`Meshes::mtus`].
+    /// The lowest path MTU of each network; see [`Meshes::mtus`].
     pub(super) mtus: HashMap<NetworkId, u32>,
-    /// Networks whose tables must be applied again, after a change here or a failure.
+    /// Networks to reprogram, because reachability or a path MTU changed or an update failed.
     pub(super) stale: BTreeSet<NetworkId>,
 }
 
@@ -53,7 +53,7 @@ pub(super) struct Reachability {
 pub(super) struct Inner {
     pub(super) config: DataplaneConfig,
     pub(super) host: Mutex<Host>,
-    /// The configured node ID, data-path address and VXLAN port. The host may lack the address.
+    /// The configured node ID, data-path address and VXLAN port. The host may lack that address.
     pub(super) data_path: Mutex<Option<(NodeId, IpAddr, u16)>>,
     pub(super) underlay: Mutex<Option<Underlay>>,
     /// Set while some network has not been updated for the last change of `underlay`.
@@ -72,7 +72,7 @@ pub(super) struct Inner {
     pub(super) ipv6: Mutex<Ipv6Gateway>,
     pub(super) meshes: Mutex<Meshes>,
     pub(super) reach: Mutex<Reachability>,
-    /// Read-locked to apply one network's table; write-locked to reapply stale tables.
+    /// Read-locked while one network is updated; write-locked while stale networks are reapplied.
     pub(super) applying: tokio::sync::RwLock<()>,
     /// Serialises WireGuard handshake polling.
     pub(super) handshake_lock: tokio::sync::Mutex<()>,
@@ -95,8 +95,8 @@ impl Inner {
         self.netns_dir().join(label(owner))
     }
 
-    /// Returns a network's latest table. On an encrypted network, a task counts as ready only after
-    /// a WireGuard handshake with its node.
+    /// Returns a network's latest desired state. On an encrypted network, a task counts as ready
+    /// only after a WireGuard handshake with its node.
     pub(super) fn view(&self, network: &NetworkId) -> Option<Arc<NetworkView>> {
         let table = self.views.lock().get(network).cloned()?;
         let without_handshake = self.reach.lock().without_handshake.clone();
@@ -114,8 +114,8 @@ impl Inner {
         Some(Arc::new(view))
     }
 
-    /// Returns the tables of a sandbox's networks in order; `None` if some have not arrived since
-    /// the sandbox was adopted.
+    /// Returns the desired state of a sandbox's networks, in attachment order. Returns `None` if
+    /// the state of any of them has not been received since the sandbox was adopted.
     pub(super) fn views_of(&self, plan: &SandboxPlan) -> Option<Vec<Arc<NetworkView>>> {
         plan.attachments
             .iter()
@@ -133,7 +133,8 @@ impl Inner {
         self.reach.lock().mtus.get(network).copied()
     }
 
-    /// Records the peers without a handshake, and marks encrypted networks stale if they changed.
+    /// Records which peers lack a WireGuard handshake. If that set has changed, marks the encrypted
+    /// networks for reprogramming.
     pub(super) fn update_reachability(&self, meshes: &Meshes) {
         let (without_handshake, mut reach) = (meshes.without_handshake(), self.reach.lock());
         if reach.without_handshake != without_handshake {
@@ -173,8 +174,8 @@ impl Inner {
         Arc::clone(self.sandboxes.lock().entry(owner.clone()).or_default())
     }
 
-    /// Updates a sandbox's load balancer. An adopted sandbox keeps its rules until the tables of
-    /// all its networks have arrived.
+    /// Updates a sandbox's load balancer. An adopted sandbox keeps its old rules until the endpoint
+    /// tables of all its networks have been received.
     pub(super) fn sync_load_balancer(
         &self,
         live: &mut LiveSandbox,
@@ -190,13 +191,13 @@ impl Inner {
         )))
     }
 
-    /// Syncs an existing overlay with its latest table.
+    /// Syncs an existing overlay with its latest endpoint table.
     pub(super) fn sync_network(
         &self,
         overlay: &mut Overlay,
         network: &NetworkId,
     ) -> Result<(), NetworkError> {
-        // Use the unmodified table: ready tasks are probed even without a handshake.
+        // Do not use `Self::view`: nodes with ready tasks must be probed even without a handshake.
         let view = self.views.lock().get(network).cloned();
         let (Some(view), Some(underlay)) = (view, *self.underlay.lock()) else {
             return Ok(());
@@ -247,14 +248,15 @@ impl Inner {
         })
     }
 
-    /// Creates an overlay if needed, syncs it with its table, and runs `work` on it.
+    /// Creates an overlay if needed, syncs it with its endpoint table, and runs `work` on it.
     pub(super) fn with_overlay<T>(
         &self,
         network: &NetworkId,
         work: impl FnOnce(&mut Overlay) -> Result<T, NetworkError>,
     ) -> Result<T, NetworkError> {
         let slot = self.network_slot(network);
-        // Read the table under the lock, so that a concurrent update waits and finds the overlay.
+        // Lock before reading the endpoint table, so that a concurrent update of the table waits
+        // and is then applied to the new overlay.
         let mut slot = slot.lock();
         self.known(network)?;
         let overlay = match slot.take() {
@@ -295,8 +297,8 @@ impl Inner {
         }
     }
 
-    /// Whether the sandbox needs the gateway bridge but is not attached to it; `None` until the
-    /// tables of its networks have arrived.
+    /// Whether the sandbox needs the gateway bridge but is not attached to it. Returns `None` until
+    /// the endpoint tables of its networks have been received.
     pub(super) fn lacks_gateway(&self, live: &LiveSandbox) -> Option<bool> {
         if live.gateway_addr.is_some() {
             return Some(false);
@@ -323,8 +325,8 @@ impl Inner {
             })
     }
 
-    /// Returns the macvlan network whose router is the sandbox's default gateway. A sandbox with
-    /// published ports has none, because it must respond through its node.
+    /// Returns the macvlan network whose router is the sandbox's default gateway. Returns `None`
+    /// for a sandbox with published ports, because its responses must leave through this host.
     pub(super) fn router_of<'a>(&self, plan: &'a SandboxPlan) -> Option<&'a NetworkId> {
         let is_egress = |view: Arc<NetworkView>| {
             view.network
@@ -525,7 +527,7 @@ impl Inner {
             .collect()
     }
 
-    /// Records or (`None`) forgets a sandbox's IPv6 addresses behind the gateway bridge.
+    /// Records the IPv6 addresses of a sandbox on the gateway bridge; `None` removes them.
     pub(super) fn set_ipv6_user(
         &self,
         host: &Host,
@@ -613,7 +615,8 @@ impl Inner {
     pub(super) fn destroy_sandbox(&self, live: LiveSandbox) -> Result<(), NetworkError> {
         let owner = live.plan.spec.owner.clone();
         let owner_name = owner.describe();
-        // Remove the interfaces from inside, without a shared lock: it takes tens of milliseconds.
+        // Deleting interfaces takes tens of milliseconds, so do it through the sandbox's own
+        // netlink socket, which needs no shared lock.
         let mut result = live
             .netns
             .route

@@ -1,9 +1,9 @@
 //! IPv6 on the gateway bridge: egress and published ports for containers with IPv6.
 //!
-//! It is set up for the first such container. Addresses are derived from the IPv4 leases
+//! IPv6 is set up when the first such container starts. Addresses are derived from the IPv4 leases
 //! ([`GATEWAY_IPV6`]), so they need no allocation. Linux enables IPv6 forwarding only host-wide.
-//! If it is off, this module enables it, keeps accepting router advertisements, and drops forwarded
-//! packets that are neither from nor for a container.
+//! If forwarding is off, this module enables it, keeps accepting router advertisements, and drops
+//! forwarded packets that are neither from nor for a container.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -34,9 +34,10 @@ const FORWARDING: &str = "ipv6/conf/all/forwarding";
 struct Wanted {
     /// Elements of the map of published ports.
     ports: Vec<(Vec<u8>, Value)>,
-    /// Published ports at routed addresses: address, protocol, port.
+    /// The published ports of routed (not NATed) container addresses: (address, protocol, port).
     direct: Vec<(IpAddr, u8, u16)>,
-    /// Set if we enabled forwarding: the host's bridges, whose bridged traffic must still pass.
+    /// `Some` if we enabled IPv6 forwarding, which is then limited to containers. Lists the host's
+    /// bridges, whose bridged traffic must still pass.
     only_for_us: Option<Vec<String>>,
     vxlan_port: Option<u16>,
 }
@@ -44,9 +45,9 @@ struct Wanted {
 /// The host's IPv6 state for containers.
 #[derive(Debug)]
 pub(super) struct Ipv6Gateway {
-    /// The containers with IPv6: their addresses, and whether each is routed.
+    /// The containers with IPv6: their addresses, and whether each is routed rather than NATed.
     pub users: BTreeMap<Owner, BTreeMap<IpAddr, bool>>,
-    /// Stores the original values of the sysctls we changed. Exists while IPv6 is enabled.
+    /// The file with the original values of the sysctls we changed. It exists while IPv6 is on.
     file: PathBuf,
     written: Option<(Wanted, Vec<Rule>)>,
 }
@@ -71,8 +72,8 @@ impl Ipv6Gateway {
         serde_json::from_slice(&text).unwrap_or_default()
     }
 
-    /// Enables IPv6 and syncs the host with `users`. `uplink` is the interface on which routers
-    /// send neighbour solicitations for routed addresses.
+    /// Enables IPv6 and configures the host for the containers in `users`. `uplink` is the
+    /// interface on which routers send neighbour solicitations for routed container addresses.
     pub fn sync(&mut self, host: &Host, gateway: &Gateway, uplink: Option<u32>) -> io::Result<()> {
         let Some(bridge) = gateway
             .bridges

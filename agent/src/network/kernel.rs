@@ -3,9 +3,10 @@
 //! It tracks the objects it has created and turns each call into a comparison of desired and actual
 //! state. Kernel calls run on blocking threads.
 //!
-//! Lock order: `ingress_lock` or a sandbox, a network, `meshes` or `host`, `gateway`, `ingress` or
-//! `ipv6`. All other locks are held only briefly and may be taken under any of these. Only
-//! `probing`, `handshake_lock` and then `applying` are held across an await.
+//! Take locks in this order: (1) `ingress_lock` or a sandbox, (2) a network, (3) `meshes` or
+//! `host`, (4) `gateway`, (5) `ingress` or `ipv6`. All other locks are held only briefly and may be
+//! taken under any of these. The only locks held across an await are `probing`, `handshake_lock`
+//! and `applying`, which is taken after the other two.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -146,7 +147,7 @@ impl KernelDataplane {
 impl Dataplane for KernelDataplane {
     // Runs every step and returns the first error.
     async fn teardown(&self) -> Result<(), NetworkError> {
-        // Clear the tables first, or the repair loop would restore their networks.
+        // Clear the desired state first, or the repair loop would recreate the networks.
         self.inner.views.lock().clear();
         let reconciled = self.reconcile(Vec::new()).await;
         self.inner.dns.end().await;
@@ -277,7 +278,7 @@ impl Dataplane for KernelDataplane {
         let _guard = self.inner.applying.read().await;
         self.inner.views.lock().remove(network);
         self.inner.reach.lock().mtus.remove(network);
-        // It may have been the ingress network, and an earlier attempt may have failed.
+        // If this was the ingress network, detach the node. An earlier attempt may have failed.
         let left = network.clone();
         self.inner
             .blocking(move |inner| inner.sync_ingress(&left))
@@ -318,8 +319,8 @@ impl Dataplane for KernelDataplane {
             }
             return Err(error);
         }
-        // Wait for handshakes: the container may connect at once, and DNS and load balancing omit
-        // tasks on nodes without one.
+        // Wait for WireGuard handshakes, because the container may connect at once, and DNS and
+        // load balancing omit the tasks on nodes that have not completed a handshake.
         let mut views = spec
             .attachments
             .iter()
@@ -449,8 +450,8 @@ impl KernelDataplane {
         specs.iter().map(|spec| self.plan(spec)).collect()
     }
 
-    /// Adopts task or standalone sandboxes with `reconcile`, and repairs changes made while no
-    /// agent ran. Then registers those sandboxes and `bridges` with the DNS server, old or new.
+    /// Adopts task or standalone sandboxes with `reconcile`, and reverts external changes made
+    /// while no agent was running. Then registers the sandboxes and `bridges` with the DNS server.
     async fn adopt(
         &self,
         standalone: bool,
@@ -495,7 +496,7 @@ impl KernelDataplane {
         Ok(())
     }
 
-    /// Removes a sandbox's slot, unless a concurrent call is recreating the sandbox.
+    /// Removes a sandbox's entry from the map, unless a concurrent call is recreating the sandbox.
     fn forget_sandbox(&self, owner: &Owner) {
         let mut sandboxes = self.inner.sandboxes.lock();
         if sandboxes.get(owner).is_some_and(unused) {
@@ -555,7 +556,7 @@ fn ensure(inner: &Inner, plan: SandboxPlan) -> Result<Ensured, NetworkError> {
             *slot = Some(live);
             Ok(ensured)
         }
-        // Keep the sandbox: a container may be running in it, and partial networking beats none.
+        // Keep the sandbox despite the error: a running container may need what still works.
         (Err(error), Some(old)) => {
             if changed
                 && let Err(undo) = inner

@@ -37,8 +37,8 @@ pub enum BalanceChange {
     Remove(IpAddr),
 }
 
-/// Computes the backends for one sandbox. Each sandbox gets a different order, so that many clients
-/// with one request each also spread evenly.
+/// Computes the backends for one sandbox. Each sandbox gets them in a different order, so that load
+/// is spread evenly even if each client sends only one request.
 #[must_use]
 pub fn plan<'a>(owner: &Owner, views: impl IntoIterator<Item = &'a NetworkView>) -> Balance {
     let mut balance = Balance::new();

@@ -18,7 +18,7 @@ use super::sandbox::{LiveSandbox, Routed};
 use super::{NetworkError, NetworkView, failed_to};
 
 /// The packet size that every IPv4 host accepts (RFC 791). Route MTUs never go below it, so that
-/// one bad path cannot cripple a whole network.
+/// one faulty path cannot force tiny packets on a whole network.
 const IPV4_MTU_MIN: u32 = 576;
 
 impl Inner {
@@ -117,7 +117,7 @@ impl Inner {
                     master: None,
                     group: SANDBOX_LINKS,
                 };
-                // Use a temporary name: older kernels check it against the host's interfaces.
+                // Use a temporary name: older kernels reject a name that a host interface has.
                 let passing = VethEnd {
                     name: "swarm-new",
                     ..end
@@ -179,8 +179,8 @@ impl Inner {
             },
         );
         if view.network.is(NetworkSpec::is_encrypted) {
-            // Otherwise, if the interface disappears, packets would take the default route
-            // unencrypted.
+            // Add `unreachable` routes. Without them, packets would take the default route
+            // unencrypted if the interface disappeared.
             wanted
                 .subnets
                 .iter()
@@ -243,13 +243,14 @@ impl Inner {
         network: &NetworkId,
     ) -> Result<(), NetworkError> {
         let owner = live.plan.spec.owner.clone();
-        // The container may have changed its own interface. Carry on; the audit reports the fault.
+        // This can fail if the container changed its interface. Continue; the audit reports that.
         if let Err(error) = self.route(live, network) {
             tracing::warn!(%owner, %network, %error, "cannot write the routes of a sandbox");
         }
         self.filter(live)?;
         let ipv6 = self.ipv6_of(&live.plan);
-        // At adoption the table was missing, so it was unknown which addresses are routed.
+        // The set of routed addresses may be wrong if the sandbox was adopted before its networks'
+        // state was received.
         if self
             .ipv6
             .lock()
@@ -290,7 +291,7 @@ impl Inner {
         self.open_ports(live)
     }
 
-    /// Opens exactly the currently published ports of a task to ingress traffic.
+    /// Allows ingress traffic to a task's currently published ports, and blocks its other ports.
     pub(super) fn open_ports(&self, live: &mut LiveSandbox) -> Result<(), NetworkError> {
         let Some((network, addr)) = &live.plan.ingress else {
             return Ok(());
@@ -315,7 +316,7 @@ impl Inner {
     }
 }
 
-/// Returns a task's (ingress address, gateway bridge address) for each family it is published in.
+/// Returns a task's (ingress address, gateway bridge address) for each IP family that it serves.
 fn published_at(
     live: &LiveSandbox,
     view: &NetworkView,

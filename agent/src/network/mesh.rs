@@ -1,9 +1,10 @@
 //! Probes the paths to other nodes, with one mesh for unencrypted networks and one for encrypted.
 //!
 //! A mesh is a namespace in which each node has a [mesh address](swarm_proto::network::mesh_addr)
-//! and replies to pings. The encrypted mesh also carries its networks' traffic
-//! ([`super::tunnel`]). The plain mesh is a VXLAN device for probes only; they take the same path
-//! as container traffic without touching a container. A mesh exists only while a network needs it.
+//! and replies to pings. The encrypted mesh also carries the traffic of encrypted networks
+//! ([`super::tunnel`]). The plain mesh has a VXLAN device that carries only probes, which take the
+//! same path as container traffic but involve no container. A mesh exists only while a network
+//! needs it.
 
 mod path;
 mod peers;
@@ -84,14 +85,15 @@ impl Mesh {
 /// The plain and the encrypted mesh.
 #[derive(Debug)]
 pub(super) struct Meshes {
-    /// Separate sockets in the host's namespace, so that mesh work does not block other users.
+    /// Dedicated netlink sockets in the host's namespace, so that mesh updates block no other work.
     host: Host,
     plain: Mesh,
     encrypted: Mesh,
     pub tunnel: Tunnel,
-    /// The highest `key_generation` of the networks.
+    /// The highest `key_generation` of any encrypted network. An increase triggers a key rotation.
     generation: u64,
-    /// Adopted networks whose tables have not arrived yet. No peer is removed while there are any.
+    /// Networks from a previous process whose endpoint tables have not been received yet. No peer
+    /// is removed until this set is empty.
     pub adopted: BTreeSet<NetworkId>,
     /// Whether `adopted` is complete, because `reconcile` has run.
     pub reconciled: bool,
@@ -154,8 +156,8 @@ impl Meshes {
         )
     }
 
-    /// Registers the table of a network that exists on this node. For an encrypted network, syncs
-    /// the tunnel with the table's keys. Returns the namespace that its VXLAN packets must leave.
+    /// Registers the peers of a network on this node. For an encrypted network, also updates the
+    /// tunnel's keys. Returns an rtnetlink socket in the namespace that sends its VXLAN packets.
     pub fn join(&mut self, view: &NetworkView, underlay: Underlay) -> io::Result<&Route> {
         self.adopted.remove(view.network.id.as_str());
         if !view.network.is(NetworkSpec::is_encrypted) {
@@ -213,7 +215,7 @@ impl Meshes {
         self.encrypted_networks().next().is_some()
     }
 
-    /// Syncs the WireGuard device with the tables, and reads back the handshake state.
+    /// Syncs the WireGuard device with the known peers, and reads back the handshake state.
     pub fn sync_tunnel(&mut self, underlay: Underlay) -> io::Result<()> {
         if !self.has_tunnel() {
             return Ok(());
@@ -239,7 +241,7 @@ impl Meshes {
         })
     }
 
-    /// Syncs the VXLAN probe device with the tables.
+    /// Syncs the VXLAN probe device with the known peers.
     fn sync_plain(&mut self, underlay: Underlay) -> io::Result<()> {
         if self.plain.peers.all.is_empty() {
             return Ok(());
@@ -311,7 +313,7 @@ impl Meshes {
     /// Plans one probe round per mesh. With `probe_now`, probes every node even if it is not due.
     pub fn begin_round(&mut self, underlay: Underlay, probe_now: bool) -> io::Result<Vec<Round>> {
         self.tidy()?;
-        // `hops` reports a failure.
+        // Ignore errors here: `hops` reports them.
         let _ = self.sync_plain(underlay);
         let mut rounds = Vec::new();
         for (encrypted, mesh) in [(false, &mut self.plain), (true, &mut self.encrypted)] {

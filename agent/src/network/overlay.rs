@@ -39,7 +39,8 @@ const WIREGUARD_OVERHEAD: u32 = 80;
 /// Derives an endpoint's MAC address from its IP address.
 ///
 /// For IPv4 it is `02:42:` and the four address bytes. For IPv6 it is `06:` and the last five bytes
-/// XORed with a hash of the others, because a network's subnets use the same host numbers.
+/// XORed with a hash of the first eleven. The hash distinguishes addresses that have the same host
+/// part in different subnets.
 #[must_use]
 pub fn mac_of(addr: IpAddr) -> Mac {
     match addr {
@@ -196,7 +197,8 @@ pub struct Overlay {
     devices: BTreeMap<u32, (u32, Vxlan)>,
     forwarding: Forwarding,
     fast_path: FastPath,
-    /// Ports with an eBPF program from this process, by name: (index, anti-spoofing enabled).
+    /// The ports to which this process has attached an eBPF program, by interface name. Each value
+    /// is (interface index, whether anti-spoofing is on).
     programs: BTreeMap<String, (u32, bool)>,
     /// Whether container ports must drop frames with a spoofed source address.
     anti_spoofing: bool,
@@ -332,8 +334,8 @@ impl Overlay {
         Ok(())
     }
 
-    /// Syncs the VXLAN devices with the config and the underlay. Their UDP sockets are in the
-    /// namespace of `host`.
+    /// Syncs the VXLAN devices with the config and the underlay. The devices' UDP sockets are in
+    /// the namespace of `host`.
     pub fn ensure_devices(
         &mut self,
         host: &Route,
@@ -421,7 +423,8 @@ impl Overlay {
                 Step::Remove { vni, addr } => {
                     if let Some((link, _)) = self.devices.get(&vni) {
                         route.remove_neighbour(*link, addr)?;
-                        // FDB entries match only when the endpoint's primary address is removed.
+                        // The FDB is keyed by the primary address's MAC, so these calls do nothing
+                        // for a secondary address.
                         self.fast_path.remove(mac_of(addr), *link);
                         route.remove_bridge_fdb(*link, mac_of(addr))?;
                         route.remove_forwarding(*link, mac_of(addr))?;
@@ -434,7 +437,7 @@ impl Overlay {
     }
 
     /// Connects `owner` to this network with a veth pair whose far end is `name` in the namespace
-    /// `of`. Keeps a correct existing pair. A new interface is down and has no address.
+    /// `of`. An existing pair is kept if it is correct. A new far end is down and has no address.
     pub fn plug(
         &mut self,
         owner: &Owner,
@@ -544,13 +547,13 @@ fn vni_in_use_error(host: &Route, wanted: Vxlan) -> io::Error {
 fn disable_ip_stack() {
     netns::forbid_ipv6();
     for (path, value) in [
-        // Frames between containers must not be taken for routed packets where br_netfilter is
-        // loaded.
+        // With br_netfilter loaded, frames between containers would otherwise be filtered like
+        // routed packets.
         ("bridge/bridge-nf-call-iptables", "0"),
         ("bridge/bridge-nf-call-ip6tables", "0"),
         ("bridge/bridge-nf-call-arptables", "0"),
     ] {
-        // Absent where the kernel has no br_netfilter: then there is nothing to turn off.
+        // These sysctls are missing without br_netfilter, and then there is nothing to turn off.
         if let Err(error) = netns::sysctl(path, value) {
             tracing::debug!(path, %error, "sysctl not available");
         }

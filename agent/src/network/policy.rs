@@ -1,5 +1,5 @@
-//! Enforces network policies with nftables rules in the server's namespace, out of a client's
-//! reach.
+//! Enforces network policies with nftables rules in the namespace of the receiving container, where
+//! a client cannot change them.
 //!
 //! The rules match the client's source address, which [`super::fast_path`] protects from spoofing.
 //! They check every client packet, so revoking a rule also ends the connections it allowed.
@@ -53,8 +53,8 @@ pub struct Filter {
     outbound: Vec<Allowance>,
     /// The container's addresses on this network.
     own: BTreeSet<IpAddr>,
-    /// All addresses in the table. Denied TCP clients among them get a reset. Other packets are
-    /// dropped, so that a new client whose row has not arrived yet retransmits.
+    /// All endpoint addresses on the network. A denied TCP client with one of them gets a reset.
+    /// Other denied packets are dropped, so that a new client retransmits until it is known here.
     known: BTreeSet<IpAddr>,
 }
 
@@ -212,8 +212,8 @@ fn limit_udp_responses(batch: &mut Batch, filters: &Filters) {
         rule.is_original_direction(true).accept();
     });
     for filter in filters.values() {
-        // If the peer sent first on the same port pair, conntrack sees an allowed request as a
-        // reply.
+        // Also accept the container's own allowed requests. Conntrack classifies them as replies if
+        // the peer sent the first packet between the same two ports.
         for (inbound, is_call) in [(&filter.inbound, false), (&filter.outbound, true)] {
             for allowance in inbound {
                 let Some(ports) = allowance.udp_ports() else {
@@ -232,8 +232,8 @@ fn limit_udp_responses(batch: &mut Batch, filters: &Filters) {
         }
     }
     for (link, filter) in filters {
-        // Match only `own` sources, because responses on published ports have another source. Match
-        // only `known` clients, so that a late response to a removed one causes no send error.
+        // Match only the `own` source addresses, to exempt responses from published ports. Match
+        // only `known` clients, so that a late response to a removed client causes no send error.
         let (own, known) = (
             batch.add_addresses(&filter.own),
             batch.add_addresses(&filter.known),

@@ -20,7 +20,7 @@ use crate::timing::{CHANGES_DEBOUNCE, CHANGES_PAUSE_MAX, RECONCILE_INTERVAL, REP
 
 impl Inner {
     /// Restores host networking that other programs removed or changed. Returns the problems that
-    /// need an operator, and whether a sandbox was deferred until its networks' tables arrive.
+    /// need an operator, and whether any sandbox still waits for its networks' endpoint tables.
     pub(super) fn repair(&self) -> Result<(Vec<String>, bool), NetworkError> {
         let mut report = {
             let host = self.host.lock();
@@ -51,7 +51,7 @@ impl Inner {
         };
         let (mut result, mut deferred) = (Ok(()), false);
         for slot in self.all_sandboxes() {
-            // Skip a locked sandbox: the current operation rebuilds or removes it.
+            // Skip a locked sandbox: the holder of the lock is rebuilding or removing it.
             let Some(mut slot) = slot.try_lock() else {
                 continue;
             };

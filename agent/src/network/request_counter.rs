@@ -55,8 +55,8 @@ fn rules(family: Family) -> Batch {
     batch
 }
 
-/// Returns the number of requests to the network namespace of `pid` since the first call. Blocks.
-/// The counters are removed with the namespace.
+/// Returns the number of requests to the network namespace of `pid` since the first call. This
+/// function blocks. The counters are removed with the namespace.
 pub(crate) fn count(pid: i32) -> io::Result<u64> {
     let netns = File::open(format!("/proc/{pid}/ns/net"))?;
     if netns.metadata()?.ino() == fs::metadata("/proc/self/ns/net")?.ino() {

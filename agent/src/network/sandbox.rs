@@ -233,7 +233,7 @@ impl SandboxPlan {
 /// The published ports of a task (protocol and number), and its address on the gateway bridge.
 pub type Opened = (BTreeSet<(u8, u16)>, Option<IpAddr>);
 
-/// The inputs of a sandbox's interface MTU and routes for one network.
+/// The values from which a sandbox's interface MTU and routes on one network are computed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Routed {
     /// All subnets of the network.
@@ -243,7 +243,7 @@ pub struct Routed {
     /// The lowest path MTU to the network's nodes; `u32::MAX` if unrestricted, `None` if
     /// unmeasured.
     pub path_mtu: Option<u32>,
-    /// Whether all of it was written to the kernel.
+    /// Whether the MTU and all routes were written to the kernel.
     pub written: bool,
 }
 
@@ -262,7 +262,7 @@ pub struct LiveSandbox {
     pub bound: Vec<u16>,
     /// The installed load balancer state; `None` until this process has written it.
     pub balance: Option<Balance>,
-    /// The inputs of the installed ingress rules; `None` until this process has written them.
+    /// The ports and address in the installed ingress rules; `None` until this process writes them.
     pub open: Option<Opened>,
     /// The routes that this process has written, by network.
     pub routed: BTreeMap<NetworkId, Routed>,
@@ -366,8 +366,8 @@ impl LiveSandbox {
         Ok(rules)
     }
 
-    /// Syncs the load balancer with the networks' tables. Deletes the conntrack entries for the
-    /// removed task addresses in `gone`, so that their next packet is rejected rather than lost.
+    /// Syncs the load balancer with the endpoint tables. `gone` lists addresses of removed tasks;
+    /// their conntrack entries are deleted, so that the next packet is rejected rather than lost.
     pub fn set_balance(&mut self, views: &[&NetworkView], gone: &[IpAddr]) -> io::Result<()> {
         let owner = &self.plan.spec.owner;
         let wanted = lb::plan(owner, views.iter().copied());
@@ -395,7 +395,7 @@ impl LiveSandbox {
                 Default::default()
             }
         };
-        // The next owner of an IPv6 address may have a different MAC address.
+        // Delete neighbour entries: a reused IPv6 address may get a different MAC address.
         for addr in gone.iter().filter(|addr| addr.is_ipv6()) {
             if let Some((link, _)) = self.netns.route.lookup_route(*addr) {
                 self.netns.route.remove_neighbour(link, *addr)?;
@@ -408,7 +408,8 @@ impl LiveSandbox {
                         .get(&vip)
                         .is_some_and(|backends| !backends.contains(&backend))
             };
-            // TCP connections continue while their task drains; other flows would never move.
+            // Keep TCP connections to a draining task. Delete other flows, which would otherwise
+            // never switch to another backend.
             nft.delete_connections(|protocol, to, reply_source| {
                 gone.contains(&reply_source)
                     || (i32::from(protocol) != libc::IPPROTO_TCP && is_withdrawn(to, reply_source))
@@ -419,10 +420,11 @@ impl LiveSandbox {
     }
 }
 
-/// Sets a new sandbox's sysctls as Docker does: IPv6 off, unprivileged low ports and ping allowed.
+/// Sets a new sandbox's sysctls as Docker does: disables IPv6, and lets unprivileged processes bind
+/// low ports and send pings.
 fn prepare(plan: &SandboxPlan) -> io::Result<()> {
-    // Let a half-closed connection through a VIP idle for an hour instead of a minute. Skip this
-    // with published ports, where external clients could fill the conntrack table.
+    // Let a half-closed connection through a VIP stay idle for an hour instead of a minute. Skip
+    // this if ports are published, because external clients could then fill the conntrack table.
     if plan.ingress.is_none() && plan.host_ports.is_empty() {
         for state in ["close_wait", "fin_wait"] {
             let _ = netns::sysctl(

@@ -41,7 +41,7 @@ impl Inner {
             || old.as_ref().is_none_or(|old| old.network != view.network);
         let gone = old.map_or_else(Vec::new, |old| gone_addresses(&old, &view));
         let applied = self.apply(network.clone(), follow, gone).await;
-        // Mark a failed network stale: resending the same table would look like no change.
+        // Mark a failed network for a retry: the same table, if sent again, would look unchanged.
         self.reach
             .lock()
             .stale
@@ -49,8 +49,8 @@ impl Inner {
         applied
     }
 
-    /// Applies a network's current table. `follow` also updates the sandboxes' routes and policies;
-    /// `gone` lists the addresses that were removed.
+    /// Applies a network's current endpoint table. If `follow` is true, also updates the sandboxes'
+    /// routes and policies. `gone` lists the addresses that were removed.
     async fn apply(
         self: &Arc<Self>,
         network: NetworkId,
@@ -85,7 +85,7 @@ impl Inner {
         followed.and(synced).and(balanced).and(named)
     }
 
-    /// Updates the node's published ports, and the open ports of its published tasks.
+    /// Updates the node's published ports, and the ports that each task opens to ingress traffic.
     fn apply_ingress(&self, network: &NetworkId) -> Result<(), NetworkError> {
         self.sync_ingress(network)?;
         for slot in self.all_sandboxes() {
@@ -118,8 +118,8 @@ impl Inner {
         try_join_all(each).await.map(drop)
     }
 
-    /// Waits at most [`HANDSHAKE_TIMEOUT`] for first WireGuard handshakes that are in progress.
-    /// Meanwhile, reapplies the networks whose peers' reachability changes.
+    /// Waits at most [`HANDSHAKE_TIMEOUT`] for pending WireGuard handshakes with new peers.
+    /// Meanwhile, reprograms each network in which a peer's reachability changes.
     pub(super) async fn await_handshakes(self: &Arc<Self>) -> Result<(), NetworkError> {
         let begin = tokio::time::Instant::now();
         let _guard = self.handshake_lock.lock().await;
@@ -127,7 +127,7 @@ impl Inner {
             let awaits = self.blocking(|inner| {
                 let underlay = *inner.underlay.lock();
                 let mut meshes = inner.meshes.lock();
-                // `Meshes::hops` reports a failure.
+                // Ignore errors here: `Meshes::hops` reports them.
                 let synced = underlay.is_some_and(|underlay| meshes.sync_tunnel(underlay).is_ok());
                 inner.update_reachability(&meshes);
                 Ok(synced && meshes.awaits_handshake())

@@ -39,7 +39,7 @@ pub(super) struct Tunnel {
 }
 
 impl Tunnel {
-    /// Loads the keys from `dir`, which must be accessible only to root. `exe` runs the helper.
+    /// Loads the keys from `dir`, which only root may access. `exe` is the helper's executable.
     pub fn open(dir: &Path, exe: PathBuf) -> io::Result<Self> {
         let keys = Keys::open(dir.join("keys"))?;
         Ok(Self {
@@ -74,7 +74,8 @@ impl Tunnel {
             false => userspace::exchange(&self.socket, change),
         };
         let state = exchange(&Change::default()).inspect_err(|error| {
-            // If the helper's socket is gone, remove its interface: it exits, and a new one starts.
+            // If the helper's socket is gone, remove the TUN interface. The helper then exits, and
+            // the next sync starts a new one.
             if !self.in_kernel && error.kind() == io::ErrorKind::NotFound {
                 let _ = netns.route.remove_link(LINK);
             }

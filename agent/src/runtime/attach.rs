@@ -74,7 +74,7 @@ impl Attachment {
         if &response != b"ok \n" {
             return Err(io::Error::other("the shim rejected the attach request"));
         }
-        // Ends when the container exits or the client disconnects.
+        // The spawned task ends when the container exits or the client disconnects.
         tokio::spawn(async move {
             if let Err(err) = self.relay(stream, Backlog::new(scratch)).await {
                 tracing::warn!(%err, "attach session failed");
@@ -112,7 +112,8 @@ impl Attachment {
                     match stream.try_write(&sending) {
                         Ok(n) => drop(sending.drain(..n)),
                         Err(err) if err.kind() == io::ErrorKind::WouldBlock => {}
-                        // Input has failed, but output may still be in transit.
+                        // Writing the input failed. Keep reading, because output may still be in
+                        // transit.
                         Err(_) => (more_input, sending) = (false, Vec::new()),
                     }
                 }

@@ -1,7 +1,7 @@
 //! Operations on a container's cgroup, for both cgroup v1 and v2.
 //!
 //! The OCI runtime creates the cgroups. This module detects OOM kills, limits swap, freezes and
-//! kills processes, and removes the cgroups. Blocking.
+//! kills processes, and removes the cgroups. All functions block.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -128,14 +128,14 @@ pub(super) fn freeze(group: &str, frozen: bool) -> io::Result<()> {
             "the cgroup freezer is not available on this host",
         ));
     }
-    // Polls because only cgroup v2 sends a notification.
+    // Poll, because cgroup v1 does not notify when the freezer state changes.
     for _ in 0..FREEZE_POLLS_MAX {
         if is_frozen(group) == frozen {
             return Ok(());
         }
         std::thread::sleep(FREEZE_POLL_INTERVAL);
         if frozen {
-            // A process that was forked meanwhile may have been missed.
+            // Request the freeze again, because the kernel may have missed a newly forked process.
             write(group, "freezer.state", state)?;
         }
     }

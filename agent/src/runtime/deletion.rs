@@ -1,8 +1,8 @@
 //! Deletes unreferenced directory trees in the background.
 //!
-//! A container can leave millions of files, and on some disks each takes milliseconds to delete.
-//! The caller first renames the tree into a directory that it cleans at start-up, so a deletion may
-//! be interrupted at any point.
+//! A container can leave millions of files, and on some disks each takes milliseconds to delete. A
+//! deletion may safely be interrupted at any point, because the caller first moves the tree into a
+//! directory that is emptied at start-up.
 
 use std::io;
 use std::path::PathBuf;
@@ -36,7 +36,7 @@ pub(crate) fn start(paths: Vec<PathBuf>) -> oneshot::Receiver<io::Result<()>> {
     result
 }
 
-/// Deletes `path`. Returns after [`DELETION_WAIT`] at the latest; the rest is then deleted in the
+/// Deletes `path`, waiting at most [`DELETION_WAIT`]. Any remaining files are then deleted in the
 /// background.
 ///
 /// # Errors

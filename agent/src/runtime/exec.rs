@@ -29,8 +29,8 @@ const QUEUE: usize = 4;
 const PIECE: usize = 256 << 10;
 /// The read buffer is reused while it has at least this many bytes of spare capacity.
 const PIECE_MIN: usize = 8 << 10;
-/// Maximum bytes drained from a pipe after the process exits. The pipe holds no more than this, and
-/// leftover child processes could otherwise keep writing forever.
+/// Maximum bytes drained from a pipe after the process exits. A pipe cannot hold more. Without the
+/// limit, surviving child processes could keep the session open forever by writing.
 const DRAIN_MAX: usize = 1 << 20;
 
 fn failed(reason: impl std::fmt::Display) -> RuntimeError {
@@ -95,7 +95,7 @@ pub(super) async fn start(
     let (input, input_receiver) = mpsc::channel(QUEUE);
     let (output_sender, output) = mpsc::channel(QUEUE);
     let (begun, begins) = oneshot::channel();
-    // Ends when the session's receiver is dropped or the process exits.
+    // The spawned task ends when the session's receiver is dropped or the process exits.
     tokio::spawn(async move {
         let mut entered = None;
         let gone = async {
@@ -106,7 +106,7 @@ pub(super) async fn start(
         };
         let begin = |process: Option<Process>| {
             entered = process;
-            // The caller may have been cancelled.
+            // Ignore a send error, because the caller may have been cancelled.
             let _ = begun.send(process.map_or(0, |process| process.pid));
         };
         let code = tokio::select! {
@@ -119,7 +119,8 @@ pub(super) async fn start(
         match tokio::time::timeout(SHIM_TIMEOUT, shim.wait()).await {
             Ok(Ok(_)) => {}
             Ok(Err(err)) => tracing::warn!(%err, "cannot wait for exec shim"),
-            // The container can stop a process (SIGSTOP) while that process is entering it.
+            // The shim is stuck: the container can suspend (SIGSTOP) an exec process while that
+            // process is joining the container.
             Err(_) => {
                 let kill = move || pid.map_or(Ok(()), |pid| kill_family(pid, all_pids));
                 let killed = tokio::task::spawn_blocking(kill).await;
@@ -141,7 +142,7 @@ pub(super) async fn start(
         }
     });
     Ok(ExecSession {
-        // If the process cannot start, the session reports the reason.
+        // The PID is 0 if the process cannot start; the session's output then gives the reason.
         pid: begins.await.unwrap_or(0),
         input,
         output,
@@ -258,8 +259,8 @@ struct Streams {
 }
 
 impl Streams {
-    /// Wraps the descriptors sent by the shim; `None` if it sent none. Tokio can treat a terminal
-    /// as a pipe.
+    /// Wraps the descriptors sent by the shim, or returns `None` if it sent none. A terminal is
+    /// wrapped in tokio's pipe types too.
     fn new(streams: Vec<OwnedFd>) -> io::Result<Option<Self>> {
         let mut streams = streams.into_iter();
         let streams = match (streams.next(), streams.next(), streams.next()) {
@@ -319,10 +320,10 @@ impl Streams {
 async fn pass_input(mut stdin: pipe::Sender, terminal: bool, mut input: mpsc::Receiver<ExecInput>) {
     while let Some(next) = input.recv().await {
         match next {
-            // Fails if the process has closed its input; the remaining input is discarded.
+            // The write fails if the process has closed its input. Discard the remaining input.
             ExecInput::Stdin(data) if stdin.write_all(&data).await.is_err() => break,
             ExecInput::Stdin(_) => {}
-            // A terminal is never closed: EOF is sent to it as a character.
+            // Never close a terminal, because the client signals EOF with a character (Ctrl-D).
             ExecInput::Close if terminal => {}
             ExecInput::Close => break,
             ExecInput::Resize(rows, columns) => stdio::resize(&stdin.as_fd(), rows, columns),

@@ -1,7 +1,7 @@
 //! A fake runtime for tests that records calls and tracks container state in memory.
 //!
-//! It outlives the agent that uses it, as real containers do. [`Fuse`] halts all calls at a chosen
-//! point to simulate `kill -9`.
+//! The fake outlives the agent that uses it, as real containers do. [`Fuse`] halts all calls at a
+//! chosen point to simulate `kill -9` of the agent.
 
 mod standalone;
 
@@ -20,8 +20,8 @@ use super::{
 };
 use crate::owner::Owner;
 
-/// A crash simulator that counts the crash points passed by the fakes. Once the count reaches zero,
-/// every call hangs forever.
+/// A crash simulator. It counts down each time a fake passes a crash point (see [`Fuse::point`]).
+/// Once the count reaches zero, every call to a fake hangs forever.
 #[derive(Debug)]
 pub struct Fuse {
     left: watch::Sender<Option<u32>>,
@@ -41,19 +41,20 @@ impl Fuse {
         self.left.send_replace(Some(points));
     }
 
-    /// Disables the fuse. Calls that already hang stay hung.
+    /// Cancels the simulated crash. Calls that already hang stay hung.
     pub fn disarm(&self) {
         self.left.send_replace(None);
     }
 
-    /// Waits until the count reaches zero.
+    /// Waits for the simulated crash, which happens when the countdown reaches zero.
     pub async fn burnt(&self) {
         let mut left = self.left.subscribe();
         // Cannot fail: `self` owns the sender.
         let _ = left.wait_for(|left| *left == Some(0)).await;
     }
 
-    /// Marks a crash point, before or after the effect of a call.
+    /// Marks a point where the agent can crash, before or after a call takes effect. Hangs forever
+    /// if the countdown has reached zero.
     pub async fn point(&self) {
         let mut burnt = false;
         self.left.send_if_modified(|left| match left {
@@ -125,7 +126,7 @@ pub struct FakeRuntime {
 }
 
 impl FakeRuntime {
-    /// Creates a fake runtime that shares `fuse` with other fakes.
+    /// Creates a fake runtime that shares the crash simulator `fuse` with other fakes.
     #[must_use]
     pub fn new(fuse: Arc<Fuse>) -> Arc<Self> {
         Arc::new(Self {
@@ -331,7 +332,7 @@ impl Runtime for FakeRuntime {
         let (answers, output) = mpsc::channel(4);
         let code = self.look(|state| state.exec_exit);
         let echo = Bytes::from(config.command.join(" "));
-        // Ends at the latest when the session is dropped.
+        // The spawned task ends at the latest when the session is dropped.
         tokio::spawn(async move {
             let _ = answers.send(ExecOutput::Stdout(echo)).await;
             let _ = answers.send(ExecOutput::Exit(code)).await;

@@ -57,7 +57,8 @@ impl HttpClient {
         Ok(client)
     }
 
-    /// Adds the remedy to `reason` if the request may have failed for lack of root certificates.
+    /// Appends advice to install root certificates to `reason`, if their absence may have caused
+    /// the error.
     pub fn explain(&self, error: &reqwest::Error, reason: String) -> String {
         let is_tls = error.url().is_none_or(|url| url.scheme() == "https");
         let lacks_roots = (self.built.lock().as_ref()).is_some_and(|built| !built.has_roots);

@@ -1,4 +1,5 @@
-//! Updates the resource limits of a running container, for both cgroup v1 and v2. Blocking.
+//! Updates the resource limits of a running container, for both cgroup v1 and v2. All functions
+//! block.
 
 use std::io;
 
@@ -37,7 +38,8 @@ fn set(
     swap: Option<i64>,
 ) -> io::Result<bool> {
     match cgroup::write(group, file, value) {
-        // The memory+swap limit must not be below the memory limit, so raise it first.
+        // The memory+swap limit must not be below the memory limit, so raise the memory+swap limit
+        // and retry.
         Err(_) if file == "memory.limit_in_bytes" => {
             let memory = resources["memory"]["limit"].as_i64().unwrap_or(0);
             let both = swap.map_or(-1, |swap| memory.saturating_add(swap));

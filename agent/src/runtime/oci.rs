@@ -130,8 +130,8 @@ pub struct OciRuntime {
     config: RuntimeConfig,
     store: ImageStore,
     puller: Arc<Puller>,
-    /// Held for writing to delete images, and for reading to pull them or create containers from
-    /// them.
+    /// The image store lock. Deleting images takes the write lock. Pulling images and creating
+    /// containers take the read lock.
     images: Arc<tokio::sync::RwLock<()>>,
     /// Mutexes that serialise the operations on each container, by container ID.
     steps: Mutex<HashMap<String, Weak<tokio::sync::Mutex<()>>>>,
@@ -266,7 +266,8 @@ impl OciRuntime {
         match self.init(owner) {
             Some(init) if started => ContainerState::Running { pid: init.pid },
             _ if never_started(dir) => ContainerState::Created,
-            // A container without a shim can never start. The shim may also have exited just now.
+            // Without a shim, the container can never start, so report it as exited. Read the exit
+            // status again, because the shim may have just written it.
             _ => ContainerState::Exited(read_exit(dir).unwrap_or(UNKNOWN_EXIT)),
         }
     }
@@ -340,7 +341,8 @@ impl Runtime for OciRuntime {
         let _step = lock.lock().await;
         let dir = self.existing(owner)?;
         let started = self.command(owner, "start").await;
-        // Only after the start: the previous run's exit status would end the forwarding loop.
+        // Forward logs only after the start, because the exit status of the previous run would end
+        // the forwarding loop.
         self.send_log(owner, &dir);
         match started? {
             Some(pid) => pid.parse().map_err(|_| RuntimeError::Failed {
@@ -377,9 +379,10 @@ impl Runtime for OciRuntime {
             let deadline = tokio::time::Instant::now() + grace;
             let signal = record::load(&dir).map_or(libc::SIGTERM, |shim| shim.stop_signal);
             self.thaw(owner).await?;
-            // Send the signal only once, because a second one makes some programs abort. Readiness
-            // is judged by CPU time, which accrues slowly on a busy host, so wait at most half the
-            // grace period for a starting process and leave it the rest to shut down.
+            // Send the signal only once, because a second one makes some programs abort. A process
+            // that is still starting can miss it, so wait until the process is ready. Readiness is
+            // estimated from CPU time, which accrues slowly on a busy host, so limit that wait to
+            // half the grace period and leave the other half for shutdown.
             let ready = self.wait_until_signal_ready(owner, signal, grace / 2);
             let _ = tokio::time::timeout_at(deadline, ready).await;
             if let Err(err) = self.signal(owner, signal).await {
@@ -410,7 +413,8 @@ impl Runtime for OciRuntime {
             for entry in fs::read_dir(dir)?.chain(fs::read_dir(run)?) {
                 let name = entry?.file_name();
                 let id = name.to_str().filter(|id| swarm_proto::id::is_id(id));
-                // It may be a standalone container; only a complete record can tell.
+                // Assume a task for now. The shim configuration, read below, shows whether it is a
+                // standalone container.
                 found.extend(id.map(|id| Owner::Task(id.into())));
             }
             Ok(found)
@@ -424,8 +428,8 @@ impl Runtime for OciRuntime {
                 let stop_grace = shim.as_ref().ok().and_then(|shim| shim.stop_grace);
                 let owner = match shim {
                     Ok(shim) => shim.owner(),
-                    // Do not report it as a task's container: the agent removes those of unknown
-                    // tasks.
+                    // Report it as a standalone container despite the unreadable configuration,
+                    // because the agent removes the containers of unknown tasks.
                     Err(_) if standalone::has_rootfs(&dir) => {
                         Owner::Container(owner.as_str().into())
                     }
@@ -438,8 +442,8 @@ impl Runtime for OciRuntime {
                 });
                 continue;
             }
-            // Left incomplete by a killed agent or a wiped disk. Remove it, unless another call is
-            // creating it right now.
+            // The container is incomplete, because the agent was killed or the disk was wiped.
+            // Remove it, unless another call is creating it right now.
             let lock = self.step_lock(&owner);
             if let Ok(_step) = lock.try_lock()
                 && self.existing(&owner).is_err()
@@ -469,7 +473,7 @@ impl Runtime for OciRuntime {
         {
             return Ok(log);
         }
-        // The log may be retained, possibly moved there a moment ago.
+        // Look for a retained log, because the container's log may have just been moved.
         let retained = match owner {
             Owner::Task(task) => self.logs.find(task),
             _ => None,
@@ -505,8 +509,8 @@ impl Runtime for OciRuntime {
         for image in keep {
             references.insert(parse(image)?.whole());
         }
-        // Do not wait: a queued writer blocks all new readers, and a client may take hours to read
-        // a saved archive.
+        // Do not wait for the write lock: a queued writer blocks all new readers, and a
+        // `docker save` client may hold a read lock for hours.
         let Ok(images) = self.images.try_write() else {
             return Ok(Some(GC_RETRY));
         };

@@ -1,7 +1,7 @@
 //! Checks whether a container's init process is ready to handle a signal.
 //!
-//! Reads only `/proc`. The stop signal is sent only once, and a process that is still starting can
-//! miss it in two ways:
+//! This module reads only `/proc`. The stop signal is sent only once, and a process that is still
+//! starting can miss it in two ways:
 //!
 //! - The kernel drops a signal to PID 1 of a namespace if the signal is neither caught nor blocked.
 //! - A handler often only sets a flag that the main loop checks, so a signal that arrives before
@@ -25,7 +25,8 @@ pub(super) enum SignalEffect {
     Handled,
 }
 
-/// Inspects the process. SIGKILL and SIGSTOP always take effect.
+/// Returns the effect that `signal` would have on the process now. SIGKILL and SIGSTOP always take
+/// effect.
 pub(super) fn signal_effect(pid: i32, signal: i32) -> SignalEffect {
     let read = |file: &str| fs::read_to_string(format!("/proc/{pid}/{file}")).unwrap_or_default();
     match signal {
@@ -34,8 +35,8 @@ pub(super) fn signal_effect(pid: i32, signal: i32) -> SignalEffect {
     }
 }
 
-/// Decides from the contents of the `/proc/PID` files. An unreadable file is passed as an empty
-/// string.
+/// Determines the signal's effect from the contents of the `/proc/PID` files. An unreadable file is
+/// passed as an empty string.
 fn effect_from_proc(status: &str, syscall: &str, stat: &str, signal: i32) -> SignalEffect {
     let Some(bit) = u32::try_from(signal - 1).ok().filter(|&bit| bit < 64) else {
         return SignalEffect::Handled;
@@ -61,7 +62,8 @@ fn effect_from_proc(status: &str, syscall: &str, stat: &str, signal: i32) -> Sig
 /// Returns whether the process is in `sigwait` or a similar call. During that call, the kernel
 /// shows the awaited signals as neither caught nor blocked.
 fn waits_for_signals(syscall: &str) -> bool {
-    // 177 and 421 are the 32-bit syscall numbers; no other blocking call uses them on 64-bit.
+    // 177 and 421 are the `rt_sigtimedwait` numbers of 32-bit programs. No blocking 64-bit syscall
+    // has these numbers.
     let waiting = [libc::SYS_rt_sigtimedwait, 177, 421];
     let number = syscall.split(' ').next().and_then(|n| n.parse().ok());
     number.is_some_and(|number: i64| waiting.contains(&number))

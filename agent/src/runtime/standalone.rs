@@ -172,14 +172,14 @@ pub trait StandaloneRuntime: Runtime {
     /// Starts no process, and ignores `netns`, `etc_hosts` and `resolv_conf`. Idempotent.
     async fn create_rootfs(&self, config: &ContainerConfig) -> Result<(), RuntimeError>;
 
-    /// Prepares a stopped container for its first or next start with this configuration, whose
-    /// image is ignored. Requires an earlier [`Self::create_rootfs`]. Safe to repeat after an
+    /// Prepares a stopped container for its first or next start with `config`. The image in
+    /// `config` is ignored. Requires an earlier [`Self::create_rootfs`]. Safe to repeat after an
     /// interruption.
     async fn prepare_start(&self, config: &ContainerConfig) -> Result<(), RuntimeError>;
 
     /// Attaches to the streams of the init process until it exits. All attached clients can send
-    /// input, and all receive the output. A session opened before the start waits for the start and
-    /// misses no output. Dropping the session does not affect the container.
+    /// input, and all receive the output. A session opened before the container starts waits for it
+    /// and misses no output. Dropping the session does not affect the container.
     ///
     /// With `stdin`, EOF from the client closes the container's input if the container has
     /// `stdin_once` and no terminal.
@@ -201,8 +201,8 @@ pub trait StandaloneRuntime: Runtime {
     /// Returns whether the container is paused.
     async fn is_paused(&self, owner: &Owner) -> Result<bool, RuntimeError>;
 
-    /// Updates the limits of a running container; limits of 0 stay unchanged. Does nothing for a
-    /// stopped container, which gets its limits from [`Self::prepare_start`].
+    /// Updates the limits of a running container. A value of 0 leaves that limit unchanged. Does
+    /// nothing for a stopped container, which gets its limits from [`Self::prepare_start`].
     async fn update(
         &self,
         owner: &Owner,
@@ -231,11 +231,12 @@ pub trait StandaloneRuntime: Runtime {
     /// Returns the size in bytes of the container's writable layer and of its whole file system.
     async fn sizes(&self, owner: &Owner) -> Result<(u64, u64), RuntimeError>;
 
-    /// Returns the host paths that each container on this node mounts, those of tasks included.
+    /// Returns the host paths that each container on this node mounts, including task containers.
     async fn bind_sources(&self) -> Result<BTreeMap<Owner, Vec<PathBuf>>, RuntimeError>;
 
-    /// Returns the metadata of a path in the container. This method and the three archive methods
-    /// also work on stopped containers, and never leave the container's root.
+    /// Returns the metadata of a path in the container. Like `read_archive`, `write_archive` and
+    /// `export`, it also works on stopped containers and never accesses files outside the
+    /// container's root.
     async fn stat(&self, owner: &Owner, path: &str) -> Result<PathStat, RuntimeError>;
 
     /// Returns the file or directory at `path` as a tar archive.

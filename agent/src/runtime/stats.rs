@@ -1,5 +1,5 @@
 //! Reads a container's resource usage from its cgroup (v1 or v2) and network namespace, and lists
-//! its processes. Blocking; read-only.
+//! its processes. All functions block, and none modifies the container.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -24,7 +24,7 @@ pub(super) fn read(group: &str, pid: i32) -> io::Result<ContainerStats> {
         cpu: cpu(of, &fs::read_to_string("/proc/stat")?),
         memory: memory(of, &fs::read_to_string("/proc/meminfo")?),
         pids: number(of("pids.current")),
-        // "max" parses as 0, which means unlimited.
+        // The value "max" is not a number and becomes 0, which means unlimited.
         pids_limit: number(of("pids.max")),
         disks: disks(of),
         connections: established(&read_of(pid, "snmp")),
@@ -159,7 +159,7 @@ fn disks(of: impl Fn(&str) -> Option<String>) -> Vec<DiskStats> {
             _ => {}
         }
     };
-    // "8:0 rbytes=1 wbytes=2 rios=3 wios=4 …"
+    // In cgroup v2, lines have the form "8:0 rbytes=1 wbytes=2 rios=3 wios=4 …".
     for line in of("io.stat").unwrap_or_default().lines() {
         let mut words = line.split(' ');
         let device = words.next().unwrap_or_default();
@@ -167,7 +167,7 @@ fn disks(of: impl Fn(&str) -> Option<String>) -> Vec<DiskStats> {
             add(device, name, value);
         }
     }
-    // "8:0 Read 1"
+    // In cgroup v1, lines have the form "8:0 Read 1".
     for (file, read, write) in [
         (
             "blkio.throttle.io_service_bytes_recursive",

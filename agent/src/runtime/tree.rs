@@ -1,7 +1,7 @@
 //! Safe operations on an untrusted directory tree, such as a layer or a container's root.
 //!
 //! Symlinks resolve as if the tree were the root directory, so none can escape it. Errors include
-//! the path inside the tree. Blocking; touches only the tree.
+//! the path inside the tree. All functions block, and access only the tree.
 
 use std::collections::{HashSet, VecDeque};
 use std::ffi::{OsStr, OsString};
@@ -30,7 +30,7 @@ pub(super) fn is_whiteout(stat: &FileStat) -> bool {
 /// Maximum number of symlinks followed for one path, as in the kernel.
 const MAX_LINKS: usize = 40;
 
-/// The deepest level that is measured, archived or compared. Removal has no limit.
+/// Maximum directory depth for measuring, archiving or comparing a tree. Removal has no limit.
 pub(super) const DEPTH_MAX: usize = 1000;
 
 /// Maximum number of directory levels that [`remove`] keeps open.
@@ -41,8 +41,8 @@ const SIZE_MAX: u64 = 1 << 50;
 
 /// Opens `path`, following symlinks within the root.
 pub(super) fn open(root: impl AsFd, path: &Path, flags: OFlag) -> nix::Result<OwnedFd> {
-    // `O_NOCTTY` keeps a terminal from becoming the controlling terminal. `openat2` rejects it
-    // together with `O_PATH`.
+    // `O_NOCTTY` keeps a terminal from becoming the controlling terminal. Omit the flag with
+    // `O_PATH`, because `openat2` rejects the combination.
     let terminal = match flags.contains(OFlag::O_PATH) {
         true => OFlag::empty(),
         false => OFlag::O_NOCTTY,
@@ -176,9 +176,9 @@ pub(crate) fn remove_tree(path: &Path) -> io::Result<()> {
 
 /// Removes a directory tree of any depth, in linear time and with a bounded number of descriptors.
 ///
-/// A subtree below [`OPEN_LEVELS`] is first renamed to the top. The walk never opens `..`, which a
-/// running container can redirect and which costs the kernel one step per level inside a bind
-/// mount.
+/// A subtree deeper than [`OPEN_LEVELS`] is moved to the top directory before it is removed. The
+/// walk never opens `..`, for two reasons: a running container can change where it leads, and
+/// inside a bind mount the lookup takes time proportional to the depth.
 ///
 /// # Errors
 /// Fails with `EXDEV` at a mount point: the files of another mount are never removed.
@@ -196,7 +196,8 @@ pub(crate) fn remove(path: &Path) -> io::Result<()> {
         let parent = &levels[levels.len() - 1].dir;
         if levels.len() >= OPEN_LEVELS {
             let moved = PathBuf::from(swarm_proto::id::random_id());
-            // Fails across a quota project or a subvolume; such a subtree is removed in place.
+            // The rename fails across quota projects or subvolumes; the subtree is then removed in
+            // place.
             if renameat(parent, &name, &levels[0].dir, &moved).is_ok() {
                 levels[0].subdirectories.push(moved);
                 continue;
@@ -211,7 +212,7 @@ pub(crate) fn remove(path: &Path) -> io::Result<()> {
 /// An open directory that [`remove`] is working in.
 struct Level {
     dir: OwnedFd,
-    /// Its name in its parent.
+    /// The directory's name in its parent directory.
     name: PathBuf,
     subdirectories: Vec<PathBuf>,
 }
@@ -259,15 +260,16 @@ pub(super) fn list(dir: impl AsFd) -> io::Result<Vec<PathBuf>> {
     Ok(names)
 }
 
-/// Returns the bytes in a directory tree, counting hard links once. Skips other mounts and anything
-/// below [`DEPTH_MAX`].
+/// Returns the total file size of a directory tree in bytes, counting hard links once. Skips other
+/// mounts and anything deeper than [`DEPTH_MAX`].
 pub(crate) fn size(dir: &Path) -> io::Result<u64> {
     let (mut bytes, mut linked) = (0_u64, HashSet::new());
     let root = Rc::new(OwnedFd::from(File::open(dir)?));
     let mut todo = vec![(root, PathBuf::from("."), 0)];
     while let Some((parent, name, depth)) = todo.pop() {
         let dir = match open_child(&*parent, &name) {
-            // A mount point, or a running container has removed or replaced it.
+            // Skip the directory if it is a mount point, or if a running container has removed or
+            // replaced it.
             Err(Errno::EXDEV | Errno::ENOENT | Errno::ENOTDIR | Errno::ELOOP) => continue,
             other => Rc::new(other?),
         };
@@ -285,7 +287,7 @@ pub(crate) fn size(dir: &Path) -> io::Result<u64> {
                 libc::S_IFREG | libc::S_IFLNK
                     if stat.st_nlink < 2 || linked.insert(stat.st_ino) =>
                 {
-                    // A few sparse files can exceed the range.
+                    // Saturate, because a few huge sparse files can overflow a `u64`.
                     bytes = bytes.saturating_add(stat.st_size.unsigned_abs());
                 }
                 _ => {}

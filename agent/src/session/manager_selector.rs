@@ -10,9 +10,10 @@ use crate::timing::{REGISTER_TIMEOUT, REGISTER_TIMEOUT_MAX, SESSION_RETRY, SESSI
 /// The failure history of the known managers.
 #[derive(Debug, Default)]
 pub(crate) struct ManagerSelector {
-    /// For each address: consecutive failures, and the sequence number of the last (0 if none).
+    /// For each manager address: the number of consecutive failures, and the sequence number of the
+    /// latest failure (0 if none).
     failures: BTreeMap<String, (u32, u64)>,
-    /// Total number of failures, the source of those sequence numbers.
+    /// Total number of failures, used to give each failure a sequence number.
     failed: u64,
     last: Option<String>,
     /// The manager to try next, set by [`Self::prefer`].
@@ -35,9 +36,9 @@ impl ManagerSelector {
         }
     }
 
-    /// Picks a manager with the fewest failures, avoiding the last one tried if possible. Ties go
-    /// to the oldest failure, so that a hung manager that was just lost, which costs seconds to
-    /// try, comes after the others.
+    /// Picks a manager with the fewest failures, avoiding the last one tried if possible. On a tie,
+    /// picks the one that failed longest ago: a manager that just failed may be hung, and trying a
+    /// hung manager takes seconds.
     pub(crate) fn next(&mut self, rng: &mut impl rand::Rng) -> Option<String> {
         let preferred = self.preferred.take();
         if let Some(addr) = preferred.filter(|addr| self.failures.contains_key(addr)) {
@@ -49,7 +50,7 @@ impl ManagerSelector {
         let others = others.filter(|(addr, _)| only || self.last.as_ref() != Some(*addr));
         let others: Vec<_> = others.collect();
         let first = others.iter().map(|(_, record)| *record).min()?;
-        // Pick at random among those that have not failed.
+        // Several managers can tie only if they have not failed; pick one at random.
         let best = others.iter().filter(|(_, record)| *record == first);
         let best: Vec<&String> = best.map(|(addr, _)| *addr).collect();
         let chosen = best[rng.random_range(0..best.len())].clone();
@@ -76,7 +77,7 @@ impl ManagerSelector {
         }
     }
 
-    /// Returns the registration timeout, which doubles with each round of failures.
+    /// Returns the registration timeout, which doubles each time all managers have failed.
     pub(crate) fn register_timeout(&self) -> Duration {
         let rounds = self.failures.values().map(|(count, _)| *count).min();
         let factor = 1 << rounds.unwrap_or(0).min(10);

@@ -4,8 +4,8 @@
 //! the number of tasks. States only advance: a newer status replaces an unsent one. After a
 //! reconnect, all unacknowledged statuses are resent; merging them is idempotent.
 //!
-//! Mere progress updates wait while a report is in flight, and a later status usually replaces
-//! them. Each would otherwise cost a Raft write.
+//! Informational statuses, such as PREPARING, are held back while a report is in flight, and a
+//! later status usually replaces them. Each would otherwise cost a Raft write.
 
 use std::collections::BTreeMap;
 
@@ -19,10 +19,11 @@ use tokio::sync::Notify;
 /// Maximum encoded bytes of updates in one report; far below the message limit.
 const REPORT_MAX: usize = 256 << 10;
 
-/// Reports that may be unacknowledged in one session.
+/// Maximum number of unacknowledged reports in one session.
 const AHEAD: u64 = REPORTS_AHEAD as u64;
 
-/// Range of order numbers reserved for each start of the agent; more than it can use.
+/// Size of the range of `TaskStatus::order` values reserved for each run of the agent. No run can
+/// exhaust it.
 const PER_START: u64 = 1 << 40;
 
 /// The queue, shared by the tasks that fill it and the session that empties it.
@@ -33,8 +34,8 @@ pub struct Reporter {
 }
 
 impl Reporter {
-    /// Creates the queue for the agent's start number `starts`. Its statuses are ordered after
-    /// those of earlier starts.
+    /// Creates the queue. `starts` is the agent's start count, which orders this run's statuses
+    /// after those of earlier runs.
     #[must_use]
     pub fn new(starts: u64) -> Self {
         let queue = Queue {
@@ -53,7 +54,7 @@ impl Reporter {
         self.changed.notify_one();
     }
 
-    /// Adds `reason` to the task's later RUNNING statuses that have no reason of their own.
+    /// Attaches `reason` to each later RUNNING status of the task that has no other reason.
     pub fn note(&self, task: &TaskId, reason: Reason) {
         self.queue.lock().notes.insert(task.clone(), reason);
     }
@@ -68,7 +69,7 @@ impl Reporter {
         self.changed.notified().await;
     }
 
-    /// Wakes the waiter.
+    /// Wakes the caller that is waiting in [`Self::changed`].
     pub fn wake(&self) {
         self.changed.notify_one();
     }
@@ -78,7 +79,7 @@ impl Reporter {
         self.queue.lock().next_report()
     }
 
-    /// Whether a status has not been sent in this session yet.
+    /// Whether any queued status is still unsent in this session.
     pub fn has_unsent(&self) -> bool {
         !self.queue.lock().unsent.is_empty()
     }
@@ -106,9 +107,9 @@ impl Reporter {
 #[derive(Debug)]
 struct Entry {
     status: TaskStatus,
-    /// Position in the order of changes.
+    /// Sequence number of the status among all status changes on this node.
     order: u64,
-    /// Sequence number of the report that carried it in this session.
+    /// Sequence number of the report that carried the status in this session, if any.
     sent_in: Option<u64>,
 }
 

@@ -14,7 +14,7 @@ pub(crate) enum Request {
     End,
 }
 
-/// The reason why the worker did not apply a set.
+/// The reason why the worker did not apply an assignment set.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ApplyError {
     #[error(transparent)]

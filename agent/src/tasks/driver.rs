@@ -1,8 +1,7 @@
 //! Performs the actions of [`super::machine`], in one loop per task.
 //!
-//! Holds no state of its own but the steps in flight. When the agent stops,
-//! waits and pulls are dropped, steps that touch the kernel are finished, and
-//! the container is left running.
+//! The driver's only state is the steps in flight. When the agent stops, waits and image pulls are
+//! cancelled, steps that change kernel state run to completion, and the container keeps running.
 
 mod prepare;
 
@@ -39,8 +38,8 @@ use crate::volumes::TaskVolumes;
 
 /// Mutual exclusion between pulls and image garbage collection.
 ///
-/// Only pulls need the lock: a pulled image is kept as long as a task in the status cache uses it,
-/// however long that task waits for something else.
+/// Only pulls need the lock: once pulled, an image is never collected while a task in the status
+/// cache refers to it, even if that task is slow to start.
 #[derive(Debug, Default)]
 pub(crate) struct Images {
     /// Read-locked during a pull, write-locked during garbage collection.
@@ -49,7 +48,7 @@ pub(crate) struct Images {
     pub released: Notify,
 }
 
-/// Held while an image is pulled.
+/// A guard that blocks image garbage collection during a pull.
 struct Pulling {
     images: Arc<Images>,
     guard: Option<OwnedRwLockReadGuard<()>>,
@@ -71,8 +70,8 @@ impl Drop for Pulling {
 
 /// Dependencies shared by all task loops.
 pub(crate) struct Deps {
-    /// Held while a task fetches its secrets and configs. If they and its expanded environment are
-    /// large, held until its container is created.
+    /// Bounds memory use. A task holds this lock while it fetches its secrets and configs. If those
+    /// and its expanded environment are large, it keeps the lock until its container is created.
     pub files_lock: FairLock,
     pub node: NodeId,
     /// The node's description, for templates.
@@ -98,12 +97,12 @@ pub(crate) struct Assignment {
 /// The result of a step.
 enum Done {
     Event(Event),
-    /// The result of saving the record, and the follow-ups that waited for it.
+    /// The result of saving the task's record, and the actions that were waiting for the save.
     Saved(Result<(), StepFailure>, Vec<AfterSave>),
     Nothing,
 }
 
-/// A follow-up that needs the record to be on disk.
+/// An action that must wait until the task's record is on disk.
 enum AfterSave {
     Start,
     Finish(Box<TaskStatus>),
@@ -114,14 +113,14 @@ struct Driver {
     deps: Arc<Deps>,
     machine: Machine,
     wanted: watch::Receiver<Assignment>,
-    /// The task with its templates expanded, the only form that steps and the status cache get.
+    /// The task with its templates expanded. Steps and the status cache use this form.
     expanded: Result<Expanded, String>,
     steps: FuturesUnordered<BoxFuture<'static, Done>>,
     /// Intermediate events from steps in flight.
     notes: (mpsc::UnboundedSender<Event>, mpsc::UnboundedReceiver<Event>),
     /// Cancels the interruptible waits when the agent stops.
     stop: CancellationToken,
-    /// Ends a pull and the wait for networks.
+    /// Cancels an image pull and the wait for networks to be programmed.
     prepare: CancellationToken,
     /// Ends health checks.
     running: CancellationToken,

@@ -14,14 +14,14 @@ use super::spec::container_spec;
 /// The result of expanding a task's templates.
 #[derive(Clone, Debug)]
 pub(crate) struct Expanded {
-    /// The task with its hostname, mounts and volume claims expanded. Its environment is as
-    /// assigned.
+    /// The task with its hostname, mounts and volume claims expanded. Its environment is left
+    /// unexpanded.
     pub task: Arc<Task>,
-    /// `None` if the environment has no placeholders.
+    /// The environment template; `None` if the environment has no placeholders.
     pub env: Option<Arc<EnvTemplate>>,
 }
 
-/// A task's environment with placeholders, and their values.
+/// A task's unexpanded environment, and the values for its placeholders.
 #[derive(Debug)]
 pub struct EnvTemplate {
     task: Arc<Task>,
@@ -31,7 +31,7 @@ pub struct EnvTemplate {
 }
 
 impl EnvTemplate {
-    /// Returns the bytes that the variables with placeholders expand to.
+    /// Returns the expanded size, in bytes, of the variables that have placeholders.
     pub(crate) fn size(&self) -> usize {
         self.size
     }
@@ -78,7 +78,7 @@ pub(crate) fn expand(
         return Ok(Expanded { task, env });
     }
     let mut filled = Task::clone(task);
-    // A claim goes with the volume that its source expands to.
+    // Expand each volume claim's source too, so that it still matches its mount.
     let mounts = assigned.mounts.iter().zip(&container.mounts);
     for claim in &mut filled.volume_claims {
         if let Some((_, mount)) = mounts.clone().find(|(raw, _)| raw.source == claim.source) {

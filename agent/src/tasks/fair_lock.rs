@@ -19,7 +19,7 @@ impl FairLock {
     /// Acquires the lock. Returns `None` after waiting [`FILES_LOCK_TIMEOUT`] without a change of
     /// holder.
     pub async fn take(&self) -> Option<MutexGuard<'_, ()>> {
-        // One future for all rounds keeps the place in the queue.
+        // Reuse one lock future across timeouts, so that this waiter keeps its place in the queue.
         let mut lock = pin!(self.lock.lock());
         let mut since = Instant::now();
         loop {

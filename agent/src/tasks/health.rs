@@ -16,8 +16,9 @@ const RESULTS: usize = 5;
 /// Maximum bytes of output retained per result, as in Docker.
 const OUTPUT_MAX: usize = 4096;
 
-/// Checks until the task is healthy or has failed too often; if it has already `passed`, until it
-/// is unhealthy. Calls `notify` for the first failure before any success.
+/// Runs the health check until the task becomes healthy or has failed too often. If the task has
+/// already `passed`, runs it until the task is unhealthy. Calls `notify` once, if a check fails
+/// before the first success.
 pub(crate) async fn watch(
     runtime: &dyn Runtime,
     task: &Task,
@@ -51,8 +52,8 @@ pub(crate) async fn watch(
     }
 }
 
-/// Checks at the shorter start interval, so that the container gets traffic soon. Counts at most
-/// one failure per regular interval, so that it still has the configured time to become healthy.
+/// Probes at the shorter start interval, so that the container gets traffic soon. Counts at most
+/// one failure per regular interval, so that frequent probes do not use up the retries early.
 async fn become_healthy(
     runtime: &dyn Runtime,
     owner: &Owner,
@@ -146,7 +147,7 @@ pub(crate) async fn probe(
         }
         NO_EXIT_CODE
     };
-    // Dropping the session kills a check that takes too long.
+    // On timeout the exec session is dropped, which kills the check's process.
     let exit_code = tokio::time::timeout(check.timeout, run).await;
     HealthResult {
         start: Some(start.into()),
@@ -163,11 +164,11 @@ pub struct HealthCheck {
     pub command: Vec<String>,
     /// Time between checks.
     pub interval: Duration,
-    /// A check that takes longer has failed.
+    /// Time after which a check counts as failed.
     pub timeout: Duration,
     /// Number of consecutive failures that make the container unhealthy.
     pub retries: u32,
-    /// Failures before this age of the container do not count.
+    /// Time after the container's start during which failures do not count.
     pub start_period: Duration,
     /// Time between checks until the first success.
     pub start_interval: Duration,

@@ -7,10 +7,10 @@
 //! RUNNING, start. Shutdown, for any reason: stop the container, remove the sandbox, then save and
 //! report the terminal status. This order keeps an address from being reassigned while in use.
 //!
-//! Before a container that serves a network is stopped, the machine waits for the managers to
-//! withdraw it from load balancing (or a timeout), then for its connections to drain (or the grace
-//! period). An exited container is kept for its logs until the task is unassigned. A task is never
-//! started twice.
+//! Before a container that receives network traffic is stopped, the machine waits until the
+//! managers withdraw it from load balancing (or a timeout expires), then until its connections
+//! close (or the grace period ends). An exited container is kept for its logs until the task is
+//! unassigned. A task is never started twice.
 
 use swarm_proto::TaskId;
 use swarm_proto::bug_injection::Bug;
@@ -25,7 +25,7 @@ use crate::runtime::{ContainerState, Exit};
 /// The permanent failure of a step.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StepFailure {
-    /// Machine-readable: "image-not-found".
+    /// Machine-readable error code, such as "image-not-found".
     pub code: &'static str,
     /// Message for the user.
     pub text: String,
@@ -62,11 +62,11 @@ impl DesiredState {
 pub enum Event {
     /// The desired state has changed.
     Desired(DesiredState),
-    /// The wait for the withdrawal has timed out.
+    /// The wait for the managers to withdraw the task from load balancing has timed out.
     WithdrawalTimedOut,
-    /// The tables no longer route requests to the task, or the wait for that has timed out.
+    /// The load balancer no longer routes requests to the task, or waiting for that has timed out.
     OutOfRotation,
-    /// This many open connections are delaying the shutdown.
+    /// The number of connections that are still open and delay the shutdown.
     StillServing(usize),
     /// All connections have closed, or the grace period is over.
     Drained,
@@ -92,7 +92,7 @@ pub enum Event {
     Healthy,
     /// The first health check during startup has failed, which is not fatal.
     NotHealthyYet(Vec<HealthResult>),
-    /// The health check failed too often: the last results.
+    /// The health check has failed too often. Carries the latest results.
     Unhealthy(Vec<HealthResult>),
     /// The container has ended.
     Exited(Exit),
@@ -106,7 +106,7 @@ pub enum Event {
     Finished,
     /// The container and its files are gone.
     ContainerRemoved,
-    /// The last record of the task is gone.
+    /// The task has been deleted from the local store.
     Forgotten,
 }
 
@@ -133,11 +133,11 @@ pub enum Action {
         /// Retry forever, because a running container depends on the sandbox.
         retry_forever: bool,
     },
-    /// Cancel a pull or the wait for networks.
+    /// Cancel an image pull or the wait for networks to be programmed.
     CancelPrepare,
     /// Create the container.
     Create,
-    /// Persist that the container may have been started.
+    /// Persist the `started` flag, so that the container is never started twice.
     SaveStart,
     /// Start the container.
     Start,
@@ -150,13 +150,13 @@ pub enum Action {
     },
     /// Yield [`Event::WithdrawalTimedOut`] after the withdrawal timeout.
     AwaitWithdrawal,
-    /// Yield [`Event::OutOfRotation`] once the tables no longer route requests to the task.
+    /// Yield [`Event::OutOfRotation`] once the load balancer no longer routes to the task.
     AwaitOutOfRotation,
     /// Yield [`Event::Drained`] once all connections have closed or the grace period is over.
     Drain,
     /// Stop the container.
     Stop {
-        /// Number of earlier attempts that got stuck.
+        /// Number of earlier attempts after which the container did not exit.
         attempt: u32,
     },
     /// Remove the sandbox.
@@ -165,7 +165,7 @@ pub enum Action {
     Finish(TaskStatus),
     /// Remove the container and its files.
     RemoveContainer,
-    /// Drop the last record of the task.
+    /// Delete the task from the local store.
     Forget,
 }
 
@@ -196,7 +196,7 @@ enum ContainerStep {
     Running,
     Stopping,
     Exited,
-    /// A step failed halfway: remove it before anything else.
+    /// Creating or starting the container failed halfway, so it must be removed first.
     Broken,
     Removing,
 }
@@ -216,7 +216,7 @@ pub struct Machine {
     ports: Vec<PortConfig>,
     /// Number of networks of the sandbox that is being created.
     sandbox_networks: usize,
-    /// The status to end with, once decided.
+    /// The terminal status to report, once it is decided.
     ending: Option<TaskStatus>,
     /// Whether the preparation steps have been cancelled.
     cancelled: bool,
@@ -227,7 +227,7 @@ pub struct Machine {
     awaiting_withdrawal: bool,
     draining: bool,
     drained: bool,
-    /// Set once the task turns unhealthy: whether it is out of load balancing yet.
+    /// Whether the unhealthy task has left load balancing; `None` until the task turns unhealthy.
     out_of_rotation: Option<bool>,
     stop_attempts: u32,
     finishing: bool,
@@ -256,7 +256,7 @@ impl Machine {
             target,
             started: record.started,
             image: Image::Absent,
-            // Reconciling has removed the sandboxes of ended tasks.
+            // At agent startup, reconciliation has already removed the sandboxes of ended tasks.
             net: if fresh || ended {
                 SandboxStep::Absent
             } else {
@@ -386,8 +386,7 @@ impl Machine {
             Event::PrepareFailed(step, failure) => {
                 match step {
                     Prepare::Image => self.image = Image::Absent,
-                    // The data plane has rolled back, but cannot remove sandbox, trying again is
-                    // harmless.
+                    // The data plane has rolled back, but removing the sandbox again is harmless.
                     Prepare::Sandbox => self.net = SandboxStep::Unknown,
                     Prepare::Container => self.container = ContainerStep::Broken,
                 }
@@ -439,7 +438,7 @@ impl Machine {
                 // Do not drain the connections of an unhealthy container.
                 self.drained = true;
                 if was_fine {
-                    // Other nodes still route requests to it.
+                    // Other nodes still route requests to the task, so report it before stopping.
                     self.status.healthy = false;
                     self.out_of_rotation = Some(false);
                     let mut actions = vec![Action::Report(self.status.clone())];
@@ -645,8 +644,8 @@ impl Machine {
         }
     }
 
-    /// Whether the task is drained before it is stopped. It is not if it has failed, is no longer
-    /// assigned, or has neither a cluster network nor a host port.
+    /// Whether the task is drained before it is stopped. Draining is skipped if the task has
+    /// failed, is no longer assigned, or has neither a cluster network nor a host port.
     fn ends_gracefully(&self) -> bool {
         (self.target.networks > 0 || !self.ports.is_empty())
             && !self.target.removed

@@ -1,7 +1,7 @@
 //! Fails a task whose loop has panicked.
 //!
-//! Uses neither the machine nor the driver, since either may panic again, but follows their order:
-//! stop the container, remove the sandbox, then save and report the terminal status.
+//! Uses neither the state machine nor the driver, since either may panic again, but keeps their
+//! shutdown order: stop the container, remove the sandbox, then save and report the final status.
 
 use std::sync::Arc;
 use std::time::SystemTime;
@@ -21,7 +21,7 @@ use crate::panics::{caught, retried, stop_container};
 use crate::runtime::ContainerState;
 
 /// Drives a task until it is gone (true) or the agent stops (false). After a panic the task is
-/// failed, and a new loop only removes what is left of it.
+/// marked as failed, and a new loop cleans up its remaining resources.
 pub(super) async fn drive_or_fail(
     deps: &Arc<Deps>,
     id: &TaskId,
@@ -57,7 +57,8 @@ pub(super) async fn drive_or_fail(
             status: Some(status),
             started: true,
         };
-        // A partly created container is not listed, but must still be removed with the task.
+        // Assume that a container exists: the runtime does not list a partly created one, which
+        // must still be removed with the task.
         let container = Some(ContainerState::Created);
         machine = Machine::new(
             id.clone(),
@@ -85,7 +86,7 @@ async fn fail(
         message: status.err.clone(),
         since: None,
     });
-    // Reported at once: it takes the task out of load balancing, and the cleanup may take long.
+    // Report now, to take the task out of load balancing before the cleanup, which may be slow.
     status.timestamp = Some(SystemTime::now().into());
     deps.reporter.push(&id, status.clone());
 

@@ -22,7 +22,8 @@ use crate::runtime::ContainerConfig;
 const HOST_GATEWAY: &str = "host-gateway";
 /// Address of the embedded DNS server in each sandbox.
 const DNS_SERVER: &str = "127.0.0.11";
-/// Resolver option that tries a name as given first, so that services precede search domains.
+/// Resolver option that looks up a name as given before appending any search domain, so that
+/// service names take precedence.
 const NDOTS_ZERO: &str = "ndots:0";
 
 /// The part of the spec that describes the container.
@@ -123,7 +124,7 @@ fn host_ports(task: &Task) -> Vec<PortConfig> {
 /// Fails if the task has no container spec or an invalid host entry.
 pub fn container_config(task: &Task, sandbox: &Sandbox) -> Result<ContainerConfig, String> {
     let mut spec = container_spec(task)?.clone();
-    // Docker's variable names.
+    // Expose generic resources in the same environment variables as Docker.
     for (kind, what) in &task.generic_resources {
         let kind = kind.to_ascii_uppercase();
         spec.env.push(format!("DOCKER_RESOURCE_{kind}={what}"));

@@ -14,7 +14,7 @@ use super::expanded::EnvTemplate;
 pub struct TaskView {
     /// The task as last assigned, with its hostname, mounts and volume claims expanded.
     pub task: Arc<Task>,
-    /// Its environment, if that has placeholders.
+    /// The task's environment template, if its variables have placeholders.
     pub env_template: Option<Arc<EnvTemplate>>,
     /// The newest status.
     pub status: TaskStatus,

@@ -1,5 +1,5 @@
-//! The worker loop: applies and persists assignments, passes the tables to the programmer, and owns
-//! one loop per task.
+//! The worker loop: applies and persists assignments, passes the network tables to the loop that
+//! programs the data plane, and owns one loop per task.
 //!
 //! Assignments are on disk before they take effect, so a crash at any point is safe. The decisions
 //! are made in [`crate::assignments::state`] and [`super::machine`].
@@ -153,8 +153,8 @@ impl Runner {
         }
     }
 
-    /// Stops the `--on-silence stop` tasks whose timeout without leader contact has expired.
-    /// Returns the next deadline.
+    /// Stops each `--on-silence stop` task once the leader has been unreachable for the task's
+    /// timeout. Returns the next such deadline.
     fn stop_tasks_without_leader(&mut self) -> Option<Instant> {
         if self.session.borrow().has_leader() {
             self.leaderless_since = None;
@@ -219,7 +219,7 @@ impl Runner {
     fn start(&mut self, task: Arc<Task>) {
         let id = TaskId::from(&task.id);
         if self.actors.contains_key(&id) {
-            // Reassigned during its removal: the shutdown continues, and its status is reported.
+            // The task was assigned again during its removal. It still shuts down and reports that.
             self.update_task(&id, Some(task), false);
             return;
         }
@@ -261,7 +261,7 @@ impl Runner {
             self.deps.reporter.forget(id);
         }
         if let Some(task) = self.held.tasks.get(id).cloned() {
-            // Reassigned just as it was removed. It counts as started, so it never runs again.
+            // The task was assigned again during its removal. Mark it started, so it never reruns.
             let mut record = known_record(&task);
             record.started = true;
             let mut batch = WriteBatch::default();
@@ -304,15 +304,15 @@ impl Runner {
             if let Err(error) = self.deps.runtime.drop_logs(&kept).await {
                 tracing::error!(%error, "cannot delete the retained task logs");
             }
-            // The caller may have stopped waiting. `leaving` stays set, so further sets are
-            // rejected.
+            // The caller may have stopped waiting. `leaving` is set again below, so that further
+            // assignment sets are rejected.
             let _ = done.send(());
             let (never, _) = oneshot::channel();
             self.leaving = Some(never);
         }
     }
 
-    /// Publishes the data plane's desired state to the programmer.
+    /// Publishes the desired network state to the loop that programs the data plane.
     fn set_goal(&self) {
         let lingering = self
             .actors

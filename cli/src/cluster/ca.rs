@@ -68,7 +68,7 @@ pub async fn run(flags: Ca, daemon: &Daemon) -> Result {
     output::lines(String::from_utf8_lossy(&root.cert_pem).trim().lines())
 }
 
-/// Returns the progress lines of a rotation; none once all nodes trust the newest root.
+/// Returns the progress lines of a root CA rotation, or no lines once all nodes trust the new CA.
 async fn progress(daemon: &Daemon) -> Result<Vec<String>> {
     let root = daemon.cluster().await?.root_ca.unwrap_or_default();
     let digest = root.next.map_or(root.digest, |next| next.digest);

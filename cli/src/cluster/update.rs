@@ -49,7 +49,7 @@ pub async fn run(flags: Update, daemon: &Daemon) -> Result {
     Ok(())
 }
 
-/// Turns autolock on, and prints the key.
+/// Turns autolock on, and prints the unlock key.
 pub(super) async fn lock(daemon: &Daemon) -> Result {
     let flags = Update {
         autolock: Some(true),
@@ -72,7 +72,7 @@ pub(super) async fn set_cert_expiry(expiry: Duration, daemon: &Daemon) -> Result
     .map(drop)
 }
 
-/// Applies the flags to the cluster spec. Returns whether this turned autolock on.
+/// Applies the flags to the cluster spec. Returns whether autolock changed from off to on.
 async fn write(flags: Update, daemon: &Daemon) -> Result<bool> {
     let cluster = daemon.cluster().await?;
     let version = cluster.version();

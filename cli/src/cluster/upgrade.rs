@@ -1,7 +1,8 @@
 //! `swarm upgrade`: replaces swarmd node by node, and rolls back if a node fails its health check.
 //!
-//! Each node first runs the new build on trial, and reverts by itself if the trial is not
-//! confirmed in time. This command can therefore be interrupted at any point and run again.
+//! Each node first runs the new build (swarmd binary) for a trial period, and reverts to the old
+//! one unless the CLI confirms the new one in time. This command can therefore be interrupted at
+//! any point and run again.
 
 use std::cell::RefCell;
 use std::path::PathBuf;
@@ -22,7 +23,7 @@ use crate::failure::{Failure, Result};
 use crate::output::human::parse_duration;
 use crate::{node, output};
 
-/// Interval between two probes. Polling is needed because a restarting node cannot be watched.
+/// Interval between status requests to a node. A restarting node cannot serve a watch stream.
 const PROBE_INTERVAL: Duration = Duration::from_millis(200);
 /// Timeout of one request to a node, since a faulty build may hang.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
@@ -78,8 +79,8 @@ fn in_order(mut nodes: Vec<Node>) -> Vec<Node> {
     nodes
 }
 
-/// Returns the nodes to upgrade, in order. They must be ready. So must all managers, because each
-/// manager's restart takes one vote from the quorum.
+/// Returns the nodes to upgrade, in upgrade order. Fails unless these nodes and all managers are
+/// ready, because restarting a manager temporarily removes one Raft voter.
 async fn select_nodes(daemon: &Daemon, named: &[String]) -> Result<Vec<Node>> {
     let mut ids = Vec::new();
     for reference in named {
@@ -170,7 +171,7 @@ pub async fn run(flags: Upgrade, daemon: &Daemon) -> Result {
     ))
 }
 
-/// Runs `swarm network check` on all nodes and returns the broken hops.
+/// Runs `swarm network check` on all nodes and returns the hops (network path segments) that fail.
 async fn broken_hops(daemon: &Daemon) -> Result<Vec<Hop>> {
     let checked = daemon
         .insight()
@@ -228,8 +229,8 @@ struct Rollout<'a> {
 }
 
 impl Rollout<'_> {
-    /// Returns the `node_id` for a request. It is empty for the connected node, which then handles
-    /// the request locally, even while its manager is not running.
+    /// Returns the `node_id` to put in a request for `node`. It is empty for the node that the CLI
+    /// is connected to, so that node handles the request itself even while its manager is down.
     fn address(&self, node: &Node) -> String {
         if node.id == self.local_node_id {
             String::new()
@@ -253,8 +254,8 @@ impl Rollout<'_> {
             .into_inner())
     }
 
-    /// Waits until the node responds and runs no trial. It need not be healthy: the new build may
-    /// be the fix.
+    /// Waits until the node responds and has no upgrade trial in progress. The node need not be
+    /// healthy, because the new build may fix it.
     async fn wait_until_idle(&self, node: &Node, within: Duration) -> Result<BuildStatus> {
         retry_within(within, async || {
             Some(self.probe(node).await?)
@@ -272,7 +273,7 @@ impl Rollout<'_> {
         }
     }
 
-    /// Uploads the build to the node. Returns the build that the node currently runs.
+    /// Uploads the new swarmd binary to the node. Returns the digest of the binary it runs now.
     async fn stage(&self, node: &Node, build: &str, file: &Bytes) -> Result<String> {
         let before = self.wait_until_idle(node, RESTART_TIMEOUT).await?.build;
         if before != build {
@@ -311,13 +312,14 @@ impl Rollout<'_> {
         .await
     }
 
-    /// Runs a trial of `build` on a node. On failure, the node returns to its previous build.
+    /// Restarts a node with the swarmd binary `build`, and keeps that binary if the node stays
+    /// healthy. Otherwise the node returns to its previous binary.
     async fn replace(&self, node: &Node, build: &str) -> Result {
         let before = self.wait_until_idle(node, RESTART_TIMEOUT).await?;
         if before.build == build {
             return Ok(());
         }
-        // Hops that are already broken do not count against the new build.
+        // Record the network faults that exist already, so that they do not fail the health check.
         let broken = retry_within(REQUEST_TIMEOUT, async || broken_hops(self.daemon).await).await?;
         let within = self.trial_time().saturating_add(REQUEST_TIMEOUT);
         self.set_grace_period(node, Some(within.saturating_add(RESTART_TIMEOUT)))
@@ -357,7 +359,7 @@ impl Rollout<'_> {
         }
     }
 
-    /// Checks that the node becomes healthy with the trial build and stays healthy for `--monitor`.
+    /// Checks that the node becomes healthy with the new binary and stays healthy for `--monitor`.
     async fn monitor_trial(&self, node: &Node, before: &BuildStatus, broken: &[Hop]) -> Result {
         let healthy_since = RefCell::new(None);
         let last = retry_within(self.trial_time(), async || {
@@ -428,7 +430,8 @@ impl Rollout<'_> {
         }
     }
 
-    /// Restores the previous builds in reverse order. Always fails, with a summary of the outcome.
+    /// Restores each node's previous binary, in reverse upgrade order. Always returns an error,
+    /// which summarises the outcome.
     async fn roll_back(&self, done: &[(&Node, String)]) -> Result {
         let mut left = Vec::new();
         for (at, (node, before)) in done.iter().enumerate().rev() {

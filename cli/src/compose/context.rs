@@ -10,7 +10,7 @@ use super::Input;
 
 /// Maximum number of problems reported.
 const PROBLEMS_MAX: usize = 20;
-/// Maximum number of problems, and of warnings, collected before sorting.
+/// Maximum number of problems collected before they are sorted. Warnings have the same limit.
 const COLLECTED_MAX: usize = 1000;
 /// Maximum size of one file, in bytes.
 pub const FILE_MAX: usize = 8 << 20;
@@ -30,7 +30,7 @@ pub struct Problem {
     pub line: usize,
     /// The key path, e.g. "services.web.image".
     pub key: String,
-    /// One short sentence: the value, the rule, an example.
+    /// One short sentence that gives the invalid value, the rule it breaks and a valid example.
     pub message: String,
 }
 
@@ -57,7 +57,7 @@ pub struct Location {
     pub line: u32,
 }
 
-/// A file that values come from.
+/// A loaded file, which a [`Location`] refers to by index.
 struct Source {
     shown: String,
     /// The base directory for relative paths in the file.
@@ -65,14 +65,15 @@ struct Source {
     scope: usize,
 }
 
-/// The variables of one project. Variables of an including project take precedence.
+/// The interpolation variables of one Compose project. If `parent` includes this project, the
+/// parent's variables take precedence.
 #[derive(Default)]
 struct Scope {
     parent: Option<usize>,
     variables: BTreeMap<String, String>,
 }
 
-/// A problem or a warning, with its file still identified by index.
+/// A problem or a warning whose file is identified by index rather than by path.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct Finding {
     location: Location,
@@ -88,7 +89,7 @@ pub struct Context<'a> {
     scopes: RefCell<Vec<Scope>>,
     problems: RefCell<Vec<Finding>>,
     warnings: RefCell<Vec<Finding>>,
-    /// Number of problems dropped because of the limit.
+    /// Number of problems dropped after `COLLECTED_MAX` was reached.
     more: Cell<usize>,
     files: Cell<usize>,
     values_left: Cell<usize>,
@@ -109,7 +110,7 @@ impl<'a> Context<'a> {
         }
     }
 
-    /// Charges `values` against the stack's budget. Returns false if the budget is exceeded.
+    /// Counts `values` more YAML values. Returns false if the total exceeds [`VALUES_MAX`].
     pub fn take(&self, values: usize) -> bool {
         let left = self.values_left.get().checked_sub(values);
         self.values_left.set(left.unwrap_or(0));
@@ -124,7 +125,7 @@ impl<'a> Context<'a> {
             dir: dir.to_owned(),
             scope,
         });
-        // There are at most `FILES_MAX`.
+        // The index fits into a `u32`: a stack has at most `FILES_MAX` files.
         u32::try_from(sources.len() - 1).unwrap_or(u32::MAX)
     }
 
@@ -146,14 +147,15 @@ impl<'a> Context<'a> {
         format!("{}:{}", file.map_or("", String::as_str), location.line)
     }
 
-    /// Returns the variable scope of the project that contains the value.
+    /// Returns the variable scope of the Compose project whose file contains `location`.
     pub fn scope_of(&self, location: Location) -> usize {
         let sources = self.sources.borrow();
         let source = sources.get(location.source as usize);
         source.map_or(0, |source| source.scope)
     }
 
-    /// Resolves a path in a value. It is relative to the project directory; "~" is the user's home.
+    /// Resolves a path written at `location`. A relative path starts at the project directory, and
+    /// "~" is the user's home directory.
     pub fn path(&self, location: Location, text: &str) -> Result<PathBuf, String> {
         if let Some(below) = text.strip_prefix('~') {
             let home = self.variable(0, "HOME").unwrap_or_default();

@@ -10,12 +10,13 @@ use super::deploy::job;
 use super::fields::{Field, Fields};
 use super::yaml::Value;
 
-/// A converted service whose dependencies can only be resolved once all services are known.
+/// A converted service with unresolved dependencies. Resolving them requires all other services.
 pub struct PendingService<'a> {
     pub spec: ServiceSpec,
     pub field: Field<'a>,
     pub dependencies: Vec<DependsOn<'a>>,
-    /// `deploy.mode` is not set, so the service becomes a job if another waits for its completion.
+    /// Whether `deploy.mode` is unset. If so, the service becomes a job when another service waits
+    /// for it to complete.
     pub has_default_mode: bool,
 }
 
@@ -147,7 +148,7 @@ fn exists(
     exists
 }
 
-/// Turns a service into a job because another waits for its completion; only jobs complete.
+/// Turns a service into a job, because another service waits for it to complete and only jobs do.
 fn as_job(name: &str, pending: &mut PendingService<'_>, waiting: &Field<'_>) {
     let mode = pending.spec.mode.and_then(|mode| mode.mode);
     let replicas = match mode {
@@ -200,7 +201,8 @@ fn report_cycle(services: &BTreeMap<String, PendingService<'_>>) {
             }
         }
     }
-    // Each remaining service depends on another remaining one, so following them finds a cycle.
+    // Each remaining service depends on another remaining one, so following dependencies must
+    // lead into a cycle.
     let mut path: Vec<&str> = missing.keys().next().copied().into_iter().collect();
     while let Some(name) = path.last() {
         let next = services[*name]

@@ -15,7 +15,7 @@ use super::fields::{Field, Fields};
 use crate::service::autoscale::silence;
 use crate::service::host::gpus;
 
-/// The keys of `deploy`. `autoscale`, `on_silence` and `schedule` are extensions of Compose.
+/// The keys of `deploy`. `autoscale`, `on_silence` and `schedule` are not in the Compose spec.
 pub const KEYS: [&str; 12] = [
     "autoscale",
     "endpoint_mode",
@@ -205,7 +205,7 @@ impl<'a> Deploy<'a> {
 
     /// Returns the CDI devices from `gpus` and `deploy.resources.reservations.devices`.
     pub fn devices(&self) -> Vec<HostDevice> {
-        // `resources` has already checked for unknown keys.
+        // `Self::resources` reports unknown keys, so they are not checked again here.
         let resources = self.deploy.get("resources");
         let reserved = resources.and_then(|field| field.unchecked().get("reservations"));
         let reserved = reserved.map(|field| field.unchecked().items("devices"));
@@ -219,7 +219,7 @@ impl<'a> Deploy<'a> {
     }
 
     pub fn generic_resources(&self) -> BTreeMap<String, u64> {
-        // `resources` has already checked for unknown keys.
+        // `Self::resources` reports unknown keys, so they are not checked again here.
         let resources = self.deploy.get("resources");
         let reserved = resources.and_then(|field| field.unchecked().get("reservations"));
         let items = reserved.map(|field| field.unchecked().items("generic_resources"));
@@ -369,7 +369,8 @@ impl<'a> Deploy<'a> {
                 ratio.filter(|ratio| (0.0..=1.0).contains(ratio)).ok_or(())
             })
         });
-        // As in Docker, zero selects the default: without monitoring, no failure would be detected.
+        // As in Docker, a zero `monitor` period selects the default period. A period of zero could
+        // never detect a failure.
         let monitor = fields.get("monitor").and_then(|field| field.duration());
         let monitor = monitor.filter(|span| span.seconds != 0 || span.nanos != 0);
         Some(UpdateConfig {

@@ -1,4 +1,4 @@
-//! Parses environment files: `.env` and the files named by `env_file`. Pure.
+//! Parses environment files: `.env` and the files named by `env_file`. No I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -133,7 +133,7 @@ fn unescaped(text: &str) -> String {
             Some('n') => plain.push('\n'),
             Some('r') => plain.push('\r'),
             Some('t') => plain.push('\t'),
-            // Keep the interpolator from treating this as a variable.
+            // Write `\$` as `$$`, so that the interpolator treats it as a literal dollar sign.
             Some('$') => plain.push_str("$$"),
             Some(other @ ('"' | '\\')) => plain.push(other),
             Some(other) => plain.extend(['\\', other]),

@@ -131,7 +131,8 @@ impl<'a> Field<'a> {
         self.read("must be a number of CPUs, e.g. 0.5", human::parse_cpus)
     }
 
-    /// Parses an octal file mode. Unquoted, it needs a leading zero, or YAML would make it decimal.
+    /// Parses an octal file mode. An unquoted mode needs a leading zero, because YAML reads other
+    /// numbers as decimal.
     pub fn mode(&self) -> Option<u32> {
         let is_quoted = matches!(
             &self.node.value,

@@ -220,7 +220,7 @@ pub fn log_driver(service: &Fields<'_>) -> Option<LogDriver> {
             break;
         };
         let Some((_, field)) = pairs.iter().find(|(name, _)| name == option) else {
-            // The option is missing, but another option requires it.
+            // The error names an option that the file omits but that another option requires.
             (options.iter()).for_each(|options| options.problem(error.to_string()));
             break;
         };

@@ -1,4 +1,4 @@
-//! Variable interpolation in Compose values: `$X`, `${X:-default}` and similar forms. Pure.
+//! Variable interpolation in Compose values: `$X`, `${X:-default}` and similar forms. No I/O.
 
 use std::collections::BTreeSet;
 

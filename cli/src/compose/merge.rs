@@ -1,4 +1,4 @@
-//! Merges several Compose files, or a service with the service that it extends. Pure.
+//! Merges several Compose files, or a service with the service that it extends. No I/O.
 //!
 //! Maps are merged key by key, lists are concatenated, and other values are replaced. Some keys
 //! have special rules.
@@ -13,7 +13,7 @@ pub enum Kind {
     File,
     Services,
     Service,
-    /// Networks, volumes, secrets, configs.
+    /// A top-level `networks`, `volumes`, `secrets` or `configs` section.
     Objects,
     Object,
     Ipam,
@@ -25,7 +25,7 @@ pub enum Kind {
     Whole,
     /// A list of "KEY=value", or a map.
     Pairs,
-    /// A list of names, or a map of them.
+    /// A list of names, or a map keyed by name.
     Names,
     /// A list in which an item replaces an earlier item with the same identity.
     Set(Identity),
@@ -34,13 +34,13 @@ pub enum Kind {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Identity {
     Text,
-    /// "name:address"
+    /// Items have the form "name:address" and are identified by the name.
     Host,
-    /// "source:target"
+    /// Items have the form "source:target" and are identified by the target.
     Target,
-    /// "target", or a map that may have one.
+    /// Items are secret or config references, identified by their target, or else their source.
     File,
-    /// A map with a subnet.
+    /// Items are IPAM pools, identified by their `subnet` key.
     Subnet,
 }
 
@@ -85,7 +85,8 @@ pub fn merged(base: Node, over: Node, kind: Kind) -> Option<Node> {
         Mark::Override => return apply_marks(over),
         Mark::None => {}
     }
-    // A null command resets it to the image's default.
+    // A null override keeps the base value. The exception is a command, where null restores the
+    // image's default.
     if over.is_null() && kind != Kind::Whole {
         return Some(base);
     }
@@ -146,7 +147,8 @@ fn apply_value_marks(value: Value) -> Value {
     }
 }
 
-/// Normalises a value that has several equivalent forms, so that both sides can be merged.
+/// Converts a value that Compose allows in several forms (list, map or string) into one form, so
+/// that a base value and its override can be merged.
 fn converted(mut node: Node, kind: Kind) -> Node {
     let location = node.location;
     node.value = match (kind, node.value) {

@@ -59,7 +59,7 @@ fn short(field: &Field<'_>, volumes: &Volumes) -> Option<Mount> {
         match option {
             "ro" => mount.read_only = true,
             "nocopy" => mount.no_copy = true,
-            // No effect: SELinux relabelling and Docker Desktop's consistency modes do not apply.
+            // Ignore the default "rw", SELinux relabelling and Docker Desktop's consistency modes.
             "rw" | "z" | "Z" | "consistent" | "cached" | "delegated" => {}
             option if PROPAGATIONS.contains(&option) => {
                 option.clone_into(&mut mount.bind_propagation)
@@ -210,7 +210,7 @@ fn tmpfs(field: &Field<'_>) -> Option<Mount> {
                 _ => field.invalid("must have an octal mode like mode=1777"),
             },
             ("ro", "") => mount.read_only = true,
-            // These are the defaults of every container tmpfs.
+            // Ignore these options: every container tmpfs has them by default.
             ("rw" | "nosuid" | "nodev" | "noexec", "") => {}
             _ => field.invalid(
                 "has an unknown option: valid options are size, mode and ro, e.g. /run:size=64m",

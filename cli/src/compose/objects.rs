@@ -236,7 +236,7 @@ fn ipam(field: &Field<'_>) -> IpamOptions {
 fn volume(short: &str, field: &Field<'_>) -> Volume {
     let fields = field.map(&["driver", "driver_opts", "external", "labels", "name"]);
     let (name, is_external) = naming(short, &fields);
-    // A name with a template is expanded per task, so it cannot be checked here.
+    // A name that contains a Go template is expanded per task, so it cannot be validated here.
     let plain = name.contains("{{") || is_container_name(&name);
     check_name(field, &name, plain, "letters, digits, -, _ and . only");
     if let Some(driver) = fields.get("driver")

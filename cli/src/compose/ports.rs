@@ -97,7 +97,7 @@ fn long(field: &Field<'_>) -> Option<Vec<PortConfig>> {
     )
 }
 
-/// Reads a string that can be embedded in a `key=value,…` list.
+/// Reads a non-empty string without "," or "=", so that it is safe in a `key=value,…` list.
 fn plain<'a>(field: &Field<'a>) -> Option<&'a str> {
     let text = field.text()?.trim();
     if text.is_empty() || text.contains([',', '=']) {
@@ -177,7 +177,7 @@ fn by_networks(
             continue;
         };
         let mut attachment = attached(network.name.clone(), name, Vec::new());
-        // The list form has only names, without options.
+        // Only the map form of `networks` has options; in the list form, the value is the name.
         if field.node.text() != Some(short) {
             let fields = options(&field);
             attachment = attached(network.name.clone(), name, fields.texts("aliases"));
@@ -215,7 +215,7 @@ fn options<'a>(field: &Field<'a>) -> Fields<'a> {
     fields
 }
 
-/// Builds an attachment whose aliases are the service's short name and `others`.
+/// Builds a network attachment. Its aliases are the service's Compose name and `others`.
 fn attached(target: String, name: &str, others: Vec<String>) -> NetworkAttachmentConfig {
     let mut aliases = vec![name.to_owned()];
     for other in others {

@@ -105,9 +105,9 @@ struct Reader<'a> {
     extended: RefCell<BTreeMap<PathBuf, Rc<Map>>>,
     /// The stack of files being included, outermost first.
     including: RefCell<Vec<PathBuf>>,
-    /// False once a file could not be read.
+    /// Whether every file so far could be read and parsed.
     is_whole: Cell<bool>,
-    /// Unset variables that were already warned about.
+    /// The unset variables that a warning has already reported.
     unset: RefCell<BTreeSet<String>>,
 }
 
@@ -215,7 +215,7 @@ impl Reader<'_> {
         }
     }
 
-    /// Resolves `extends` in all services of a document. `base` is the merge of the earlier files.
+    /// Resolves `extends` in all services of a document. `base` holds the earlier files, merged.
     fn with_extended(&self, mut document: Node, base: Option<&Node>) -> Node {
         let services = |node| Node::map(node)?.get("services")?.map();
         let Some(own) = services(&document) else {
@@ -244,8 +244,8 @@ impl Reader<'_> {
         document
     }
 
-    /// Merges a service over its base service. `chain` lists the services visited, to detect
-    /// cycles.
+    /// Merges a service into the service that it extends. `chain` lists the services visited so
+    /// far, to detect cycles.
     fn extended(
         &self,
         name: &str,
@@ -296,7 +296,7 @@ impl Reader<'_> {
         }
     }
 
-    /// Returns the services of another file, reading it only once.
+    /// Returns the services of the file that an `extends` names. The result is cached per file.
     fn services_of(&self, file: &Field<'_>) -> Option<Rc<Map>> {
         let location = file.node.location;
         let path = local(file)?;

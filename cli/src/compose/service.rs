@@ -19,7 +19,7 @@ use crate::service::spec;
 /// The label that records the image reference as written in the file, without a resolved digest.
 const IMAGE_LABEL: &str = "com.docker.stack.image";
 
-/// Converts a service. Also returns its networks, by their names in the Compose file.
+/// Converts a service. Also returns the names of its networks, as written in the Compose file.
 pub fn service<'a>(
     name: &str,
     fields: &Fields<'a>,
@@ -109,7 +109,8 @@ fn image(fields: &Fields<'_>) -> String {
         ));
     }
     let policy = fields.get("pull_policy");
-    // Only validated: images are resolved at each deployment and pulled by nodes that lack them.
+    // `pull_policy` is validated but not used: each deployment resolves the image, and a node pulls
+    // it if it is missing.
     policy.and_then(|policy| {
         policy.keyword(&[("always", ()), ("missing", ()), ("if_not_present", ())])
     });
@@ -170,7 +171,7 @@ fn container(fields: &Fields<'_>, image: String, objects: &Objects<'_>) -> Conta
 fn program(fields: &Fields<'_>) -> (Vec<String>, Vec<String>) {
     let words = |key: &str| Some(words(&fields.get(key)?));
     match (words("entrypoint"), words("command")) {
-        // An empty entrypoint clears the image's, so the command becomes the whole command line.
+        // An empty entrypoint clears the image's entrypoint, so `command` is the full command line.
         (Some(entrypoint), Some(command)) if entrypoint.is_empty() => (command, Vec::new()),
         (entrypoint, command) => {
             let empty = [("entrypoint", &entrypoint), ("command", &command)];
@@ -270,7 +271,7 @@ fn environment(fields: &Fields<'_>) -> Vec<String> {
     }
     let line = |(name, value)| match value {
         Some(value) => format!("{name}={value}"),
-        // A name without a value unsets the image's variable.
+        // A name without a value unsets the variable if the image defines it.
         None => name,
     };
     all.into_iter().map(line).collect()

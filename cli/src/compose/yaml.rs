@@ -10,7 +10,7 @@ use saphyr_parser::{Event, Parser, ScalarStyle, ScanError, Tag};
 
 use super::context::{Context, Location, TEXT_UNIT, VALUES_MAX};
 
-/// Maximum nesting depth. No Compose file needs more, and it bounds every recursion over the tree.
+/// Maximum nesting depth. It is ample for Compose files, and bounds all recursion over the tree.
 const DEPTH_MAX: usize = 50;
 
 /// Maximum number of documents in one file.
@@ -86,7 +86,7 @@ impl Node {
         matches!(self.value, Value::Null)
     }
 
-    /// Returns the cost of copying this node, counted against [`VALUES_MAX`].
+    /// Returns the number of values that a copy of this node counts towards [`VALUES_MAX`].
     pub fn weight(&self) -> usize {
         1 + match &self.value {
             Value::Null | Value::Invalid => 0,
@@ -151,7 +151,7 @@ struct Frame {
     location: Location,
     mark: Mark,
     anchor: usize,
-    /// Nesting depth of its contents.
+    /// Nesting depth of the items parsed so far.
     height: usize,
     open: Open,
 }
@@ -161,7 +161,7 @@ enum Open {
     Map {
         entries: Map,
         key: Option<(String, Location, IsMerge)>,
-        /// Values of `<<`.
+        /// The values given for the merge key `<<`.
         merged: Vec<Node>,
     },
 }
@@ -385,7 +385,8 @@ fn no_key() -> String {
         .to_owned()
 }
 
-/// Interprets a tag. Returns its merge mark, and whether it forces the value to be a string.
+/// Interprets a YAML tag. Returns its [`Mark`] (`!reset` or `!override`), and whether the tag makes
+/// the value a string.
 fn marked(tag: Option<&Tag>) -> Result<(Mark, bool), String> {
     let Some(tag) = tag else {
         return Ok((Mark::None, false));

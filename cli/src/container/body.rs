@@ -1,6 +1,6 @@
 //! Builds the Docker API's container create request from the flags of `run` and `create`.
 //!
-//! Pure, except for reading the files and environment variables that flags name.
+//! The only I/O is reading the files and environment variables that the flags name.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;

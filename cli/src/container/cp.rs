@@ -148,7 +148,7 @@ async fn stat(container: &str, path: &str, engine: &Engine) -> Result<Option<Val
     let response = match engine.stream(call).await {
         Ok(response) => response,
         Err(failure) if failure.is_missing() => {
-            // A missing container also gives 404, but must be an error.
+            // The 404 may mean that the container is missing, which is an error. Check for that.
             engine
                 .call(ApiRequest::get(&["containers", container, "json"]))
                 .await?;
@@ -229,11 +229,11 @@ fn target(
     }
 }
 
-/// Extracts an archive of one file or directory to `destination`, or to `name` inside `destination`
-/// if that is a directory. Without a name, the contents of the archived directory go into
-/// `destination`.
+/// Extracts an archive of one file or directory. The copy is created as `destination`, unless
+/// `destination` is an existing directory. In that case the copy is `destination/name` or, if
+/// `name` is `None`, the archived directory's contents go directly into `destination`.
 ///
-/// `destination` may be a link to a directory. No other link is followed.
+/// `destination` may be a symbolic link to a directory. No other symbolic link is followed.
 fn unpack(
     archive: impl io::Read,
     name: Option<&OsStr>,

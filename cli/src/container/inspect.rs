@@ -63,7 +63,8 @@ impl Inspect {
                 .await
             {
                 Ok(found) => return Ok(found),
-                // On a worker or outside a swarm, swarm objects are unavailable (503).
+                // Try the next object type. A worker or a node outside a swarm returns 503 for
+                // swarm objects.
                 Err(Failure::Engine { status, .. })
                     if [404, 501, 503].contains(&status.as_u16()) => {}
                 Err(failure) => return Err(failure),

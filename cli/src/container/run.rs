@@ -161,7 +161,7 @@ pub async fn attach(flags: Attach, engine: &Engine) -> Result {
     };
     terminal::check(attachment.tty, attachment.input)?;
     let connection = attachment.connect(engine).await?;
-    // The container may have exited in the meantime.
+    // Wait for "not-running", not "next-exit": the container may have exited since the check above.
     let ended = attachment.ended("not-running", engine).await?;
     attachment.relay(engine, connection, ended).await
 }
@@ -193,15 +193,16 @@ impl Attachment<'_> {
         engine.hijack(attach, &Value::Null).await
     }
 
-    /// Starts waiting for `condition`. The daemon sends the response headers at once, and the
-    /// exit status later.
+    /// Sends a wait request for `condition` and returns its response stream. The daemon sends the
+    /// headers at once, and the exit status when the condition is met.
     async fn ended(&self, condition: &str, engine: &Engine) -> Result<JsonLines> {
         let wait = ApiRequest::post(&["containers", self.id, "wait"]).with("condition", condition);
         Ok(JsonLines::of(engine.stream(wait).await?))
     }
 
     async fn start(&self, engine: &Engine) -> Result {
-        // Attach and wait before starting, so that neither output nor the exit is missed.
+        // Attach and send the wait request before starting the container, so that neither its
+        // output nor its exit is missed.
         let connection = self.connect(engine).await?;
         let condition = if self.removed { "removed" } else { "next-exit" };
         let ended = self.ended(condition, engine).await?;

@@ -174,7 +174,7 @@ fn memory(stats: &Value) -> (f64, f64) {
     (used.max(0.0), number(&stats["limit"]))
 }
 
-/// Returns the CPU usage between the two samples, as a percentage of one CPU.
+/// Returns the CPU usage between the previous and the current sample, as a percentage of one CPU.
 fn cpu_percent(one: &Value) -> f64 {
     let (now, before) = (&one["cpu_stats"], &one["precpu_stats"]);
     let grown = |read: fn(&Value) -> &Value| {

@@ -19,7 +19,7 @@ use crate::terminal::{self, Chunk, Raw, Writer};
 pub struct SessionOptions {
     /// The process has a TTY, so its output is a single unframed stream.
     pub tty: bool,
-    /// Forward standard input to the process.
+    /// Whether to forward standard input to the process.
     pub input: bool,
     /// The detach key sequence; empty for Ctrl-P, Ctrl-Q.
     pub detach_keys: String,
@@ -89,7 +89,7 @@ async fn resize(engine: &Engine, options: &SessionOptions) {
         let call = ApiRequest::post(&path)
             .with("h", &rows.to_string())
             .with("w", &columns.to_string());
-        // Fails if the process has just exited.
+        // Ignore errors: the resize fails if the process has just exited.
         let _ = engine.call(call).await;
     }
 }
@@ -159,7 +159,7 @@ impl Frames {
         }
     }
 
-    /// Returns whether the last chunk completed its frame. Always true without framing.
+    /// Returns whether the last chunk ended a frame. Always true for an unframed (TTY) stream.
     pub fn at_frame_boundary(&self) -> bool {
         self.left == 0
     }
@@ -211,7 +211,7 @@ impl DetachKeys {
             (_, Some(letter)) => Some(letter.as_bytes().first()?.to_ascii_uppercase() & 0x1f),
             _ => None,
         };
-        // The daemon rejects an invalid sequence.
+        // An invalid sequence needs no error here, because the daemon rejects it.
         let keys: Option<Vec<u8>> = text.split(',').map(key).collect();
         Self {
             keys: keys.unwrap_or_default(),

@@ -74,7 +74,7 @@ fn full(image: &str) -> String {
 pub struct Fetch<'a> {
     /// The image reference as the user gave it.
     pub image: &'a str,
-    /// The platform; empty for the node's own.
+    /// The platform to pull for; empty for the node's platform.
     pub platform: &'a str,
     /// Suppress progress output.
     pub quiet: bool,
@@ -163,7 +163,7 @@ impl Progress {
         }
         let status = step["status"].as_str().unwrap_or_default();
         let Some(id) = step["id"].as_str() else {
-            // Later layer lines start below this line.
+            // Forget the layer lines above, so that later progress is printed below this line.
             self.lines.clear();
             return Some(one_line(status));
         };

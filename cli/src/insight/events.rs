@@ -37,7 +37,8 @@ const FILTERS: &[&str] = &[
     "type", "event", "service", "node", "network", "task", "name",
 ];
 
-/// Prints one line per event. With `by_users`, prints only changes made by users, with their names.
+/// Prints one line per event. If `by_users` is set, prints only the changes that users made, each
+/// with the user's name.
 pub async fn run(flags: Events, by_users: bool, daemon: &Daemon) -> Result {
     let is_json = match flags.format.as_deref() {
         None => false,

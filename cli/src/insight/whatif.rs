@@ -9,7 +9,8 @@ use crate::failure::Result;
 use crate::output::human::{parse_cpus, parse_size};
 use crate::output::{self, Text};
 
-/// Nano-CPUs of a simulated node if `--add` gives none; large enough never to limit scheduling.
+/// CPU capacity of a simulated node, in nano-CPUs, if `--add` specifies none. It is large enough
+/// that it never limits scheduling.
 const MANY_CPUS: i64 = 1_000_000_000_000;
 /// Maximum number of tasks listed per service.
 const TASKS_SHOWN: usize = 20;

@@ -54,7 +54,7 @@ fn as_json(explanation: &Explanation) -> serde_json::Value {
     })
 }
 
-/// Formats the summary, then each part (marked "!" if unhealthy), then the advice.
+/// Formats an explanation: its summary, its details (marked "!" if unhealthy), then its advice.
 fn text(explanation: &Explanation) -> Text {
     let width = explanation
         .parts

@@ -7,7 +7,8 @@ use crate::daemon::Daemon;
 use crate::failure::{Failure, Result};
 use crate::output;
 
-/// Without `--verbose`: the number of paths shown with all hops, and of policy denials shown.
+/// Without `--verbose`, this many paths are shown with all their hops, and `DENIALS_SHOWN`
+/// connections denied by network policy are listed.
 const PATHS_SHOWN: usize = 3;
 const DENIALS_SHOWN: usize = 10;
 
@@ -53,7 +54,7 @@ fn request(ends: &[String]) -> Result<CheckNetworksRequest> {
     }
 }
 
-/// Prints the verdict, then the paths.
+/// Runs the connectivity check, and prints the overall result followed by each checked path.
 pub async fn run(flags: Check, daemon: &Daemon) -> Result {
     let mut report = daemon
         .insight()
@@ -73,7 +74,7 @@ pub async fn run(flags: Check, daemon: &Daemon) -> Result {
     }
 }
 
-/// Returns the state of the path's worst hop.
+/// Returns the worst state among the hops of a network path.
 fn state(path: &CheckedPath) -> HopState {
     path.hops.iter().map(Hop::state).max().unwrap_or_default()
 }
@@ -86,7 +87,7 @@ fn word(state: HopState) -> &'static str {
     }
 }
 
-/// Returns the name of a state for the text output. JSON keeps the names of [`word`].
+/// Returns the name of a hop state for text output. JSON output uses [`word`] instead.
 fn label(state: HopState) -> &'static str {
     match state {
         HopState::Mended => "repaired",
@@ -94,7 +95,7 @@ fn label(state: HopState) -> &'static str {
     }
 }
 
-/// Formats the result. The paths must be sorted worst first.
+/// Formats the check's report as text. Its paths must be sorted by state, worst first.
 fn text(report: &CheckNetworksResponse, verbose: bool) -> output::Text {
     let worst = report.paths.first().map(state).unwrap_or_default();
     let hops = report.paths.iter().flat_map(|path| &path.hops);

@@ -22,8 +22,8 @@ pub struct Inspect {
     networks: Vec<String>,
 }
 
-/// Prints the networks found, then an error for each missing one. Falls back to this node's
-/// networks on a worker, or if the cluster has no such network.
+/// Prints the networks found, then an error for each missing one. Searches this node's local
+/// networks if the node is a worker, or if the cluster has no matching network.
 pub async fn run(flags: Inspect, daemon: &Daemon) -> Result {
     let mut found: Vec<Value> = Vec::new();
     let mut missing = Vec::new();

@@ -42,7 +42,7 @@ struct Line {
     v4: bool,
     v6: bool,
     labels: BTreeMap<String, String>,
-    /// Percentage of its addresses in use; available only on managers.
+    /// Percentage of the network's IP addresses that are in use; known only on managers.
     used: Option<u32>,
 }
 
@@ -85,8 +85,8 @@ impl From<&LocalNetwork> for Line {
     }
 }
 
-/// Prints the node's local networks, plus all swarm networks on a manager, or the swarm networks
-/// present on the node on a worker.
+/// Prints the node's local networks and the swarm networks. A manager lists all swarm networks; a
+/// worker lists only those that exist on it.
 pub async fn run(flags: Ls, daemon: &Daemon) -> Result {
     let known = ["driver", "id", "label", "name", "scope", "type", "dangling"];
     let given = ParsedFilters::parse(&flags.filter, &known)?;

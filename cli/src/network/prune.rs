@@ -44,7 +44,7 @@ pub async fn run(flags: Prune, daemon: &Daemon) -> Result {
                 let annotations = network.spec.unwrap_or_default().annotations;
                 removed.push(annotations.unwrap_or_default().name);
             }
-            // In use, or already removed.
+            // Skip a network that is in use or was already removed.
             Err(status) if matches!(status.code(), Code::FailedPrecondition | Code::NotFound) => {}
             Err(status) => return Err(status.into()),
         }

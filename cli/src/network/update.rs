@@ -65,7 +65,7 @@ pub async fn run(flags: Update, daemon: &Daemon) -> Result {
             "No rules are left, so all connections are denied. Use --allow-all to allow them.",
         );
     }
-    // A rule may name a service that does not exist yet, but a typo is more likely.
+    // Warn about rules that name an unknown service. Such rules are valid, but probably typos.
     let mut unknown: BTreeSet<&str> = rules.iter().flat_map(Rule::services).collect();
     if !unknown.is_empty() {
         let detail = daemon

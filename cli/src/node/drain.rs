@@ -69,8 +69,8 @@ pub async fn run(flags: Drain, daemon: &Daemon) -> Result {
     output::line(&flags.node)
 }
 
-/// Waits until the tasks selected by `leaves` have stopped and their replacements are running.
-/// Prints the progress of each task.
+/// Waits until the tasks for which `leaves` returns true have stopped and their replacements are
+/// running. Prints the progress of each task.
 pub async fn wait_until_gone(daemon: &Daemon, leaves: impl Fn(&Task) -> bool) -> Result {
     let check = async || {
         let (tasks, nodes) = (

@@ -37,7 +37,7 @@ pub async fn run(flags: Ls, daemon: &Daemon) -> Result {
         "role",
         &[("worker", NodeRole::Worker), ("manager", NodeRole::Manager)],
     )?;
-    // Every node with a certificate is accepted, so no node is ever pending.
+    // Every node with a certificate is a member, so the filter "membership=pending" matches none.
     let members = given.choices("membership", &[("accepted", true), ("pending", false)])?;
     let own = daemon.info().await?.node_id;
     let request = ListNodesRequest {

@@ -1,4 +1,4 @@
-//! Describes the differences between two objects in Docker's JSON, in readable form. Pure.
+//! Describes the differences between two objects in Docker's JSON, in readable form. No I/O.
 
 use std::time::Duration;
 
@@ -7,7 +7,8 @@ use serde_json::Value;
 use super::human::show_duration;
 use crate::tasks::shown_image;
 
-/// Maximum length of a change shown with its values, in characters. Longer ones show only the name.
+/// Maximum length of an "old → new" text, in characters. For a longer one, only the name of the
+/// changed field is shown.
 const CHANGE_MAX: usize = 80;
 /// Fields that hold durations in nanoseconds.
 const TIMES: [&str; 8] = [
@@ -71,7 +72,8 @@ fn change(name: &str, old: &Value, new: &Value) -> Option<String> {
         _ => None,
     };
     if let (Some(old), Some(new)) = (text(old), text(new)) {
-        // The texts are equal if only the image's digest differs.
+        // Images are shown without their digest, so the texts can be equal although the values
+        // differ.
         return (old != new).then(|| format!("{old} → {new}"));
     }
     let (old, new): (Vec<String>, Vec<String>) = (list(old)?, list(new)?);

@@ -24,7 +24,7 @@ pub fn duration(span: Duration) -> String {
     }
 }
 
-/// Formats the time elapsed until `now` (since the Unix epoch), e.g. "12 seconds ago".
+/// Formats the time from `at` to `now`, e.g. "12 seconds ago". `now` counts from the Unix epoch.
 pub fn ago(at: Option<&Timestamp>, now: Duration) -> String {
     let at = at.map_or(Duration::ZERO, since_epoch);
     format!("{} ago", duration(now.saturating_sub(at)).to_lowercase())
@@ -127,7 +127,7 @@ pub fn parse_duration(text: &str) -> Result<Duration, String> {
             };
         rest = &rest[unit..];
     }
-    // About 31 years: longer than any cluster lives, and within the range of a protobuf duration.
+    // Limit durations to about 31 years, which is ample and fits into a protobuf duration.
     if total > 1e9 {
         return Err(invalid());
     }

@@ -1,4 +1,4 @@
-//! Converts objects into the Docker Engine API's JSON, as `inspect` prints them. Pure.
+//! Converts objects into the Docker Engine API's JSON, as `inspect` prints them. No I/O.
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use prost_types::Timestamp;
@@ -70,7 +70,7 @@ fn nanos(span: Option<&prost_types::Duration>) -> Value {
     })
 }
 
-/// Converts a secret or a config. The data is included, in base64, if the manager returned it.
+/// Converts a secret or a config to JSON. Includes its data, in base64, if the manager returned it.
 pub fn file(id: &str, meta: Option<&Meta>, spec: &FileSpec) -> Value {
     let annotations = spec.annotations.clone().unwrap_or_default();
     let mut fields = Fields::new()
@@ -102,7 +102,7 @@ fn file_references(files: &[FileReference], kind: &str) -> Vec<Value> {
     shown.collect()
 }
 
-/// Converts a node.
+/// Converts a node to Docker's JSON.
 pub fn node(node: &Node) -> Value {
     let spec = node.spec.clone().unwrap_or_default();
     let annotations = spec.annotations.clone().unwrap_or_default();
@@ -223,7 +223,7 @@ fn resources(resources: Option<&Resources>) -> Value {
         .done()
 }
 
-/// Converts a service.
+/// Converts a service to Docker's JSON.
 pub fn service(service: &Service) -> Value {
     let mut fields = head(&service.id, service.meta.as_ref()).put(
         "Spec",
@@ -498,7 +498,7 @@ pub fn mount_type(kind: MountType) -> &'static str {
     }
 }
 
-/// Converts a mount.
+/// Converts a mount to Docker's JSON.
 pub fn mount(mount: &Mount) -> Value {
     let recursive = mount.bind_recursive.as_str();
     let bind = Fields::new()
@@ -657,7 +657,7 @@ fn endpoint(endpoint: &Endpoint) -> Value {
         .done()
 }
 
-/// Converts a swarm network with its peers and, if `verbose`, its services.
+/// Converts a swarm network to JSON, with its peer nodes and, if `verbose` is set, its services.
 pub fn network(detail: &NetworkDetail, verbose: bool) -> Value {
     let network = detail.network.clone().unwrap_or_default();
     let mut fields = network_fields(&network);
@@ -745,7 +745,7 @@ fn network_fields(network: &Network) -> Fields {
         .put("Labels", json!(annotations.labels))
 }
 
-/// Converts a network as reported by one node.
+/// Converts a network from a node's local network list to Docker's JSON.
 pub fn local_network(local: &LocalNetwork) -> Value {
     if let Some(network) = &local.network {
         return network_fields(network).done();

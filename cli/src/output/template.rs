@@ -1,4 +1,4 @@
-//! An interpreter for the subset of Go templates used with `--format`. Pure.
+//! An interpreter for the subset of Go templates used with `--format`. No I/O.
 //!
 //! The gtmpl crate is not used because it iterates over maps in random order and always runs the
 //! `else` branch of a `range`.
@@ -36,19 +36,20 @@ type Pipeline = Vec<Vec<Part>>;
 #[derive(Debug)]
 enum Part {
     Is(Value),
-    /// `.A.B`
+    /// A field path, such as `.A.B`.
     Field(Vec<String>),
-    /// `$a.B`; `$` has no name.
+    /// A variable and a field path, such as `$a.B`. The root variable `$` has an empty name.
     Variable(String, Vec<String>),
-    /// `(…).B`
+    /// A pipeline in parentheses and a field path, such as `(…).B`.
     Group(Pipeline, Vec<String>),
     Function(String),
 }
 
-/// Maximum number of nodes executed for one object, since nested ranges multiply.
+/// Maximum number of template nodes executed for one object. Without a limit, nested `range`
+/// blocks could take exponential time.
 const STEPS_MAX: usize = 100_000;
-/// Maximum size of one object's output and of a variable, in bytes. Appending a variable to itself
-/// grows it exponentially.
+/// Maximum size of one object's output and of each variable, in bytes. Without a limit, repeatedly
+/// appending a variable to itself would use exponential memory.
 const TEXT_MAX: usize = 16 << 20;
 
 /// The state of one rendering: variables, step count and output.
@@ -59,8 +60,9 @@ struct Scope {
 }
 
 impl Template {
-    /// Parses a template. With `for_list`, a missing field is an error and printed fields are
-    /// escaped. Otherwise, as in `inspect`, it prints as `<no value>` and fields are unchanged.
+    /// Parses a template. If `for_list` is set (`ls` commands), a missing field is an error and
+    /// printed fields are escaped. Otherwise (`inspect`), a missing field prints as `<no value>`
+    /// and fields are not escaped.
     pub fn parse(text: &str, for_list: bool) -> Result<Self, String> {
         Ok(Self {
             nodes: parse::template(text)?,
@@ -178,8 +180,8 @@ impl Template {
         self.evaluate(pipeline, dot, scope, false)
     }
 
-    /// Evaluates a pipeline. With `escaping`, data is escaped as it is read, so the template's own
-    /// tabs and line feeds are preserved.
+    /// Evaluates a pipeline. If `escaping` is set, control characters are escaped in each field as
+    /// it is read, not in the result, so tabs and line feeds written in the template are preserved.
     fn evaluate(
         &self,
         pipeline: &Pipeline,

@@ -1,11 +1,12 @@
-//! Text that is safe to print. Pure.
+//! Text that is safe to print to a terminal. No I/O.
 
 use std::fmt;
 use std::ops::Deref;
 
 use swarm_text::{escape, escape_keeping_layout};
 
-/// Output whose control characters all come from the CLI. [`super::print`] accepts nothing else.
+/// Output in which control characters from untrusted data are escaped. [`super::print`] accepts
+/// only this type.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Text(String);
 

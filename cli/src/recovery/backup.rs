@@ -105,7 +105,7 @@ async fn write(path: &Path, passphrase: String, daemon: &Daemon) -> Result {
 
 /// Writes the backup atomically. Refuses to overwrite a regular file that is not a backup.
 fn replace(path: &Path, content: &[u8]) -> io::Result<()> {
-    // A device, a pipe or a link is written through, not replaced.
+    // Write directly to a device, a pipe or a symbolic link, instead of replacing it.
     if path.symlink_metadata().is_ok_and(|there| !there.is_file()) {
         return std::fs::write(path, content);
     }

@@ -109,7 +109,7 @@ pub async fn run(flags: Recover, daemon: &Daemon) -> Result {
         .await
     {
         Ok(found) => show_adopted(found.get_ref(), dry_run),
-        // The findings to review, one per line.
+        // The error message lists problems that the user must review, one per line.
         Err(status) if flags.finish && status.code() == tonic::Code::FailedPrecondition => {
             let text = Failure::from(status).text().unwrap_or_default();
             Err(Failure::Lines(text.lines().map(str::to_owned).collect()))
@@ -151,7 +151,8 @@ fn show_adopted(found: &Adopted, dry_run: bool) -> Result {
     output::lines(NOT_RECOVERED_NOTE.lines())
 }
 
-/// Shows the contents of the retained log `name`, prompts, and starts a new epoch from it.
+/// Restores the swarm from `name`, a Raft log that this node retained when a recovery expelled it.
+/// Shows the log's contents and asks for confirmation first.
 async fn restore_retained_log(name: String, flags: Recover, daemon: &Daemon) -> Result {
     let restore = async |request: RestoreRequest| {
         let response = daemon.recovery().restore(tokio_stream::once(request)).await;
@@ -260,7 +261,8 @@ async fn recover_quorum(flags: Recover, daemon: &Daemon) -> Result {
     begin_epoch(flags.addresses.into(), flags.force, daemon).await
 }
 
-/// Makes this node the only manager, in a new epoch, without prompting.
+/// Makes this node the only manager and starts a new recovery epoch (generation of the cluster).
+/// Does not ask for confirmation.
 pub async fn begin_epoch(addresses: NodeAddresses, force: bool, daemon: &Daemon) -> Result {
     let request = RecoverRequest {
         addresses: Some(addresses),

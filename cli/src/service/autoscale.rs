@@ -1,4 +1,5 @@
-//! The service flags for autoscaling, and for the policy when a node is unreachable.
+//! The service flags for autoscaling, and `--on-silence`, which sets what happens to a task when
+//! its node is unreachable.
 
 use std::str::FromStr;
 use std::time::Duration;

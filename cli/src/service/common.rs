@@ -1,4 +1,4 @@
-//! Applies the flags shared by `service create` and `service update` to a spec. Pure.
+//! Applies the flags shared by `service create` and `service update` to a spec. No I/O.
 
 use std::time::Duration;
 
@@ -172,7 +172,7 @@ fn restart(task: &mut TaskSpec, flags: &Common) -> Result<(), String> {
     Ok(())
 }
 
-/// A common view of the `--update-*` and `--rollback-*` flags.
+/// The values of either the `--update-*` or the `--rollback-*` flags, which have the same form.
 struct Rolling<'a> {
     what: &'static str,
     parallelism: Option<u64>,
@@ -252,7 +252,8 @@ impl<'a> Rolling<'a> {
             };
             config.get_or_insert_with(default).failure_action = action.into();
         }
-        // As in Docker, zero selects the default: without monitoring, no failure would be detected.
+        // As in Docker, a zero `monitor` period selects the default period. A period of zero could
+        // never detect a failure.
         if let Some(monitor) = self.monitor {
             config.get_or_insert_with(default).monitor =
                 (!monitor.is_zero()).then(|| span(monitor));

@@ -1,4 +1,4 @@
-//! Parses the `--secret` and `--config` flags of services. Pure.
+//! Parses the `--secret` and `--config` flags of services. No I/O.
 
 use std::collections::HashSet;
 
@@ -49,8 +49,8 @@ pub fn reference(text: &str) -> Result<FileReference, String> {
     }
 }
 
-/// Parses the references of a new service and rejects duplicate targets. `kind` is "secret" or
-/// "config".
+/// Parses the `--secret` or `--config` values of a new service, and rejects duplicate target paths.
+/// `kind` is "secret" or "config".
 pub fn references(texts: &[String], kind: &str) -> Result<Vec<FileReference>, String> {
     let files: Result<Vec<_>, _> = texts.iter().map(|text| reference(text)).collect();
     let files = files?;

@@ -45,7 +45,7 @@ pub async fn run(flags: History, daemon: &Daemon) -> Result {
 fn rows(revisions: &[ServiceRevision]) -> Vec<Row> {
     let shown = |revision: &ServiceRevision| {
         let mut spec = json::service_spec(&revision.spec.clone().unwrap_or_default());
-        // The replica count is not versioned.
+        // Leave the mode out of the comparison: the replica count is not part of a version.
         spec["Mode"] = Value::Null;
         spec
     };

@@ -1,4 +1,4 @@
-//! Applies the flags for host options (devices, ulimits, logging …) and for jobs to a spec. Pure.
+//! Applies the flags for host options (devices, ulimits, logging …) and for jobs to a spec. No I/O.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -74,8 +74,8 @@ pub(super) fn set(
     })
 }
 
-/// Edits the host options. Default options are stored as `None`, so the service also runs on
-/// nodes of older releases.
+/// Edits the task's host options. If all have their defaults, stores `None`, so that the service
+/// can also run on nodes with an older swarmd release.
 fn change(
     task: &mut TaskSpec,
     write: impl FnOnce(&mut HostOptions) -> Result<(), String>,
@@ -100,7 +100,7 @@ fn concurrency(spec: &mut ServiceSpec, flags: &Host, replicas: Option<u64>) -> R
     let before = (job.max_concurrent, job.total_completions);
     let most = match (flags.max_concurrent, replicas, before) {
         (Some(most), ..) => Some(most),
-        // If the concurrency equalled the total, it follows the new total.
+        // If all of the job's tasks ran concurrently before, they still do with the new total.
         (None, Some(total), (Some(most), Some(all))) if most == all => Some(total),
         (None, Some(total), (None, _)) => Some(total),
         (None, _, (most, _)) => most,

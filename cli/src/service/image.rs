@@ -11,7 +11,7 @@ use crate::auth;
 use crate::daemon::Daemon;
 use crate::failure::Result;
 
-/// Timeout for the registry query. After it, each node resolves the tag when it pulls.
+/// Timeout for resolving a tag to a digest. If it expires, each node resolves the tag on its own.
 const REGISTRY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Queries the registry for the image's digest and platforms, and writes them into the spec.
@@ -72,7 +72,8 @@ fn with_tag(image: &str) -> String {
     }
 }
 
-/// Copies the image, credentials and platforms from a pinned spec.
+/// Copies the image, registry credentials and platforms into `spec` from `pinned`, a spec whose
+/// image is already resolved.
 pub fn take(spec: &mut ServiceSpec, pinned: &ServiceSpec) {
     let Some(from) = &pinned.task else { return };
     let task = spec.task.get_or_insert_default();

@@ -113,7 +113,8 @@ impl<'a> Names<'a> {
         }
     }
 
-    /// Formats a line for display. The daemon sends it prefixed with its timestamp and details.
+    /// Formats a log line for display. In `line`, the daemon has put the timestamp (if requested)
+    /// and the task details before the message.
     async fn shown(&mut self, line: &[u8], tty: bool) -> Vec<u8> {
         if tty {
             return line.to_vec();

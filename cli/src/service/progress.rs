@@ -44,7 +44,7 @@ pub async fn wait(daemon: &Daemon, service: &Service, shown: &str, quiet: bool) 
     }
 }
 
-/// Returns a running task's warning about an image `VOLUME` that has no mount.
+/// Returns the warning, if a task reports one, that a `VOLUME` of the image has no mount.
 async fn unmounted_volume(service: &Service, daemon: &Daemon) -> Option<String> {
     let request = swarm_proto::v1::ListTasksRequest {
         services: vec![service.id.clone()],
@@ -129,7 +129,7 @@ async fn follow(daemon: &Daemon, service: &Service, shown: &str, mut screen: Scr
                     complete |= snapshot_done;
                     events.into_iter().for_each(|event| progress.take(event));
                 }
-                // The manager went away or the watch fell behind: start over.
+                // The manager disconnected or this client fell behind, so open a new watch.
                 Ok(None) => break,
                 Err(status) if retryable(&status) => break,
                 Err(status) => return Err(status.into()),
@@ -165,7 +165,8 @@ fn retryable(status: &Status) -> bool {
     )
 }
 
-// Retrying must outlast the heartbeat timeout, after which a lost manager is detected.
+// The retry period must exceed the heartbeat timeout, which is how long it takes to detect a lost
+// manager.
 const _: () = assert!(
     RETRY_FOR.as_secs() > defaults::HEARTBEAT.as_secs() * defaults::HEARTBEATS_MISSED as u64
 );

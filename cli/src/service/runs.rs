@@ -76,7 +76,7 @@ pub(super) fn state(state: RunState) -> &'static str {
     }
 }
 
-/// Builds the row of one run. `tasks` holds the job's retained tasks.
+/// Builds the table row for one run of a job. `tasks` holds the job's tasks that still exist.
 fn row(run: &JobRun, schedule: &str, tasks: &[Task]) -> Row {
     let since_epoch = |at: &Timestamp| {
         let seconds = u64::try_from(at.seconds).unwrap_or(0);

@@ -87,7 +87,7 @@ pub fn create(flags: &Create) -> Result<ServiceSpec, String> {
     Ok(spec)
 }
 
-/// Applies the update flags to a spec. Networks to add or remove must already be IDs.
+/// Applies the update flags to a spec. The flags must refer to networks by ID, not by name.
 pub fn update(old: &ServiceSpec, flags: &Update) -> Result<ServiceSpec, String> {
     let mut spec = old.clone();
     let annotations = spec.annotations.get_or_insert_default();
@@ -326,7 +326,8 @@ fn unique_env(env: Vec<String>) -> Vec<String> {
     unique
 }
 
-/// Normalises capability names ("net_admin" to "CAP_NET_ADMIN"). Adding wins over dropping.
+/// Normalises capability names ("net_admin" to "CAP_NET_ADMIN"). A capability that is in both lists
+/// is added, not dropped.
 pub(crate) fn capabilities(add: &[String], drop: &[String]) -> (Vec<String>, Vec<String>) {
     let normal = |caps: &[String]| -> BTreeSet<String> {
         caps.iter()

@@ -26,7 +26,7 @@ pub struct Assign {
     volumes: Vec<String>,
 }
 
-/// Replaces the owners of each volume.
+/// Replaces each volume's owners: the access scopes of the users who may mount it.
 pub async fn assign(flags: Assign, engine: &Engine) -> Result {
     let labels = |owner: &String| -> Result<Map<String, Value>> {
         let label = |text: &str| match text.split_once('=') {

@@ -9,8 +9,8 @@ use crate::member::Membership;
 use crate::settings::Settings;
 
 impl Node {
-    /// Resolves the user's address flags into settings. Advertises `source` if it is a local
-    /// address.
+    /// Resolves the user's address flags into settings. `source`, the source address of the route
+    /// to a manager, becomes the advertise address if it belongs to this host.
     pub(super) fn settings(
         &self,
         advertise: &str,
@@ -67,8 +67,8 @@ impl Node {
         )
     }
 
-    /// Applies new addresses, if any, to a member's settings. A listen address or port that
-    /// matched the old advertise address follows it.
+    /// Returns `stored` with the new addresses in `at`, if any. If the listen IP or port was the
+    /// same as in the old advertise address, it changes along with the advertise address.
     pub(super) async fn with_addresses(
         &self,
         stored: &Settings,
@@ -93,7 +93,8 @@ impl Node {
                 .listen_addr
                 .set_port(settings.advertise_addr.port());
         }
-        // Check the port now: if it is in use, swarmd could not start again.
+        // Check now that the new port is free: otherwise swarmd could not restart with these
+        // settings.
         let listen = settings.listen_addr;
         if listen.port() != stored.listen_addr.port()
             && let Err(error) = self.env.net.listen(&listen.to_string()).await
@@ -128,7 +129,7 @@ impl Node {
         let local = match self.env.host.addresses() {
             Ok(local) => local,
             Err(error) => {
-                // The next address change retries.
+                // This function runs again on the next address change.
                 tracing::warn!(%error, "cannot list the addresses of this machine");
                 return Ok(());
             }

@@ -1,7 +1,8 @@
 //! `swarm recover --from-agents`: rebuilds a cluster that has lost all managers.
 //!
-//! One node becomes a manager and gathers inventories (`gather`), the other nodes upload theirs
-//! (`accept`), and the manager then starts a new epoch from them (`adopt`).
+//! One node becomes a manager and collects each node's inventory of tasks, networks, secrets and
+//! configs (`gather`). The other nodes upload their inventories (`accept`), and the manager then
+//! builds the state of the recovered cluster from them (`adopt`).
 
 use std::sync::Arc;
 
@@ -27,7 +28,7 @@ use crate::member::Membership;
 use crate::quorum_recovery;
 use crate::quorum_recovery::counts;
 
-/// Size limit for the findings in one error message, in bytes.
+/// Size limit in bytes for the recovery warnings listed in one error message.
 const FINDINGS_SHOWN_MAX: usize = 2000;
 
 impl Node {
@@ -37,8 +38,9 @@ impl Node {
             .is_ok_and(|raft| raft.store().state().is_gathering())
     }
 
-    /// Returns the inventory of a node that has lost all managers. A manager that is still
-    /// gathering has committed to nothing, so it may hand over to another one.
+    /// Returns this node's tasks, networks, secrets and configs. Fails if it is connected to a
+    /// manager or has a Raft log. A recovery manager that is still collecting inventories has no
+    /// state to lose, so it may upload its inventory to another recovery manager.
     async fn holdings(&self, member: &Membership, is_gathering: bool) -> Result<Holdings, Status> {
         if self.raft_dir.has_log() && !is_gathering {
             return Err(Status::failed_precondition(
@@ -54,8 +56,8 @@ impl Node {
         member.agent.holdings().await.map_err(failed)
     }
 
-    /// Starts gathering inventories, and returns the address and token that nodes need to accept
-    /// this manager. Idempotent.
+    /// Makes this node the manager that collects the other nodes' inventories, and returns the
+    /// address and token that they need for `swarm recover --accept`. Idempotent.
     pub(crate) async fn gather(&self, at: NodeAddresses) -> Result<Recovered, Status> {
         if self.context().await.is_err() {
             let NodeAddresses {
@@ -80,7 +82,8 @@ impl Node {
         Ok(recovered(&state, &state))
     }
 
-    /// Turns this surviving worker into the gathering manager. It keeps its node ID and tasks.
+    /// Turns this worker into the manager that collects inventories. It keeps its node ID and
+    /// tasks.
     async fn gather_as_worker(&self, at: NodeAddresses) -> Result<(), Status> {
         let mut guard = self.lock().await;
         let member = guard.0.as_ref().ok_or_else(not_in_swarm)?;
@@ -123,7 +126,8 @@ impl Node {
                 .await?,
             );
             settings.save(&self.env.data_dir)?;
-            // Do this last: until the certificate is replaced, the node restarts as a worker.
+            // Replace the certificate last, so that after an earlier failure the node restarts as a
+            // worker.
             anyhow::Ok(self.keys.renew(new.material)?)
         };
         if let Err(error) = started.await {
@@ -158,7 +162,7 @@ impl Node {
             ..Default::default()
         };
         let material = match !is_gathering && token.matches_root(&member.identity.root_digest()) {
-            // The node already accepted this manager in an earlier attempt.
+            // The node already got a certificate from this manager in an earlier attempt.
             true => member.identity.material(),
             false => {
                 first_response(remotes, |remote| {
@@ -217,7 +221,8 @@ impl Node {
         }
         self.require_review(&response)?;
         let adopted = &mut response;
-        // Repeat the adoption after the manager has stopped: another node may have accepted since.
+        // Build the state again after the manager has stopped, since another node may have uploaded
+        // its inventory in the meantime.
         let source = |context: ManagerContext| async move {
             let state;
             (state, *adopted) = adoption_of(
@@ -237,7 +242,8 @@ impl Node {
         Ok(response)
     }
 
-    /// Fails with the findings, unless the operator has already been shown all of them.
+    /// Fails with a list of the warnings (privileged services, conflicting state) that the operator
+    /// has not seen yet. Succeeds if there are none.
     fn require_review(&self, adopted: &Adopted) -> Result<(), Status> {
         let mut reviewed = self.reviewed.lock();
         let unseen: Vec<String> = findings(adopted)
@@ -258,8 +264,8 @@ impl Node {
             if text.len() + finding.len() > FINDINGS_SHOWN_MAX {
                 break;
             }
-            // Escape it: the client prints each line of this error, and workers control parts of
-            // it.
+            // Escape the finding: workers control parts of its text, and the client prints each
+            // line of this error.
             text = format!("{text}\n{}", swarm_text::escape(finding));
             reviewed.insert(finding.clone());
             shown += 1;
@@ -272,7 +278,7 @@ impl Node {
     }
 }
 
-/// Lists the findings that the operator must review before `--finish`.
+/// Lists the privileged services and conflicts that the operator must review before `--finish`.
 fn findings(adopted: &Adopted) -> impl Iterator<Item = String> {
     let privileged = (adopted.privileged.iter()).map(|line| format!("Privileged: {line}"));
     privileged.chain((adopted.disagreements.iter()).map(|line| format!("Disagreement: {line}")))

@@ -11,9 +11,9 @@ use tonic::Status;
 use super::{NOT_A_MEMBER, Node};
 
 impl Node {
-    /// Registers the dashboard that this node serves on request.
+    /// Registers the dashboard that [`Node::open_dashboard`] starts.
     pub fn set_dashboard(&self, dashboard: &Arc<Dashboard>) {
-        // Set once, by `main`.
+        // `main` calls this only once, so `set` cannot fail.
         let _ = self.dashboard.set(Arc::downgrade(dashboard));
     }
 

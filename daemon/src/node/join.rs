@@ -34,7 +34,8 @@ impl Node {
         self.make_cluster(request, false).await
     }
 
-    /// Creates a cluster. With `gathering`, it waits for the inventories of a lost cluster's nodes.
+    /// Creates a cluster. If `gathering` is set, the new manager waits for the nodes of a cluster
+    /// that lost all its managers to upload their inventories.
     pub(super) async fn make_cluster(
         &self,
         request: InitRequest,
@@ -79,7 +80,8 @@ impl Node {
         Ok(response)
     }
 
-    /// Joins a swarm, or points a member that has lost its managers to their new addresses.
+    /// Joins a swarm. If this node is already in that swarm but has lost contact with its managers,
+    /// only updates the stored manager addresses.
     ///
     /// # Errors
     /// Fails without changes if the node is already in a swarm, a value is invalid, or the
@@ -121,11 +123,13 @@ impl Node {
             let is_expired = (current.identity.validity()).expired(std::time::SystemTime::now());
             match epoch_at(current, &remotes).await {
                 Ok(epoch) => settings.approved_epoch = epoch,
-                // The node cannot query the epoch until it has renewed its certificate.
+                // With an expired certificate, the node cannot ask a manager for the cluster's
+                // recovery epoch until it has renewed the certificate.
                 Err(_) if is_expired => {}
                 Err(status) => return Err(status),
             }
-            // Managers of an earlier epoch return as workers.
+            // If the cluster was recovered since this node's last session, the node rejoins as a
+            // worker, even if it was a manager.
             let own_epoch = (current.agent.session().borrow().info.as_ref()).map(|info| info.epoch);
             if own_epoch.is_some_and(|own| own < settings.approved_epoch) {
                 response.set_role(NodeRole::Worker);
@@ -251,7 +255,8 @@ fn unreachable_message(remote: &str, error: &JoinError) -> String {
     )
 }
 
-/// Returns the epoch of the first of `remotes` that responds.
+/// Returns the cluster's recovery epoch, as reported by the first manager in `remotes` that
+/// responds.
 async fn epoch_at(member: &Membership, remotes: &[String]) -> Result<u64, Status> {
     let mut errors = Vec::new();
     for remote in remotes {
@@ -267,7 +272,8 @@ async fn epoch_at(member: &Membership, remotes: &[String]) -> Result<u64, Status
     )))
 }
 
-/// Returns whether the first of `remotes` is in a later epoch than this node's current manager.
+/// Returns whether the first of `remotes` belongs to a more recent recovery (a higher epoch) than
+/// the manager that this node is connected to.
 async fn is_left_behind(member: &Membership, remotes: &[String]) -> bool {
     let present = member.agent.session().borrow().manager.clone();
     let (Some(present), Some(remote)) = (present, remotes.first()) else {

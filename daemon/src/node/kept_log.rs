@@ -1,4 +1,4 @@
-//! `swarm recover --from-log`: starts a new epoch from a Raft log that the node kept.
+//! `swarm recover --from-log`: recovers the cluster from a former Raft log under `kept-logs`.
 
 use std::sync::Arc;
 use std::time::SystemTime;
@@ -15,12 +15,13 @@ use crate::quorum_recovery::counts;
 use crate::raft_dir::{KeptLog, Reason};
 
 impl Node {
-    /// Returns the names of this node's retained logs, oldest first.
+    /// Returns the names of the former Raft logs under `kept-logs`, oldest first.
     pub(crate) fn kept_logs(&self) -> Vec<String> {
         self.raft_dir.kept_names()
     }
 
-    /// Makes this node the only manager of the state in a retained log, under its former node ID.
+    /// Recovers the cluster from a former Raft log under `kept-logs`. This node becomes the only
+    /// manager, with the node ID that it had in that log.
     ///
     /// The log is moved only in the last step, so the command can be repeated after a crash.
     pub(crate) async fn restore_kept(&self, request: RestoreRequest) -> Result<Recovered, Status> {
@@ -72,7 +73,8 @@ impl Node {
         };
         let location = settings.locate(&self.env.host.addresses()?);
         let addr = location.settings.advertise_addr.to_string();
-        // The new epoch must be later than the one that replaced this log, regardless of clocks.
+        // Start from the highest log index that this node has seen, so that the new recovery epoch
+        // is higher than the one that superseded this log, even if clocks are wrong.
         let state = begin_epoch(&before.at_index(newest), &founder, &addr, |_| false)?;
         let cluster = cluster_of(&state)?;
         let subject = PeerIdentity {

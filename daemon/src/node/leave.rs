@@ -37,14 +37,14 @@ impl Node {
             && let Some(member) = &*slot
             && member.identity.role() == NodeRole::Manager
         {
-            // A manager that is not running could also be the last one.
+            // If the manager is not running, the voter count is unknown: assume it is the last one.
             let others = member.with_manager(|manager| manager.voters() > 1);
             return Err(Status::failed_precondition(match others {
                 Some(true) => LEAVING_MANAGER,
                 Some(false) | None => LEAVING_LAST,
             }));
         }
-        // Persist this first, so that no later failure can restore the membership.
+        // Record the departure on disk first, so that no later failure can restore the membership.
         Settings::leave(&self.env.data_dir).map_err(failed)?;
         if let Some(mut member) = slot.take() {
             member.leave().await;
@@ -127,11 +127,12 @@ impl Node {
         })
     }
 
-    /// Deletes the node's membership state. Images and retained logs remain.
+    /// Deletes the node's membership state. Images and the Raft logs under `kept-logs` remain.
     pub(super) async fn forget(&self, reason: Reason) -> anyhow::Result<()> {
         // Remove the settings first: without them the node does not resume.
         Settings::remove(&self.env.data_dir)?;
-        // Retire the log before wiping the keys, because a retained log needs a copy of them.
+        // Delete or archive the Raft log before wiping the keys: an archived log needs a copy of
+        // them.
         self.raft_dir.retire(reason).await?;
         self.keys.wipe()?;
         let agent_dir = self.env.data_dir.join("agent");

@@ -187,7 +187,8 @@ impl Node {
 }
 
 /// Lists the gateway bridge, then the overlay networks present on this node. The bridge is always
-/// listed, but gets its subnet, which overlaps no network, only when the first task needs it.
+/// listed, but has no subnet until a task first needs it; the subnet is then chosen to overlap no
+/// other network.
 async fn local_networks(agent: &Agent, node: &NodeId) -> Vec<LocalNetwork> {
     let mut networks = vec![LocalNetwork {
         id: gateway_id(node),

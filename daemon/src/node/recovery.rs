@@ -1,8 +1,9 @@
 //! Recovery from quorum loss and expired certificates, and the steps that all recoveries share.
 //! `recovery.proto` documents each operation.
 //!
-//! Recovery from the log, from a backup and from the agents all end the same way: this node starts
-//! a new epoch from the recovered state.
+//! Recovery from the log, from a backup and from the agents all end the same way: this node becomes
+//! the only manager of the recovered state and starts a new epoch, a number that increases with
+//! each recovery.
 
 use std::sync::Arc;
 use std::time::SystemTime;
@@ -68,7 +69,8 @@ impl Node {
         allowed.ok_or_else(|| Status::unavailable(self.slot.unavailable_reason()))
     }
 
-    /// Queries the replica status of every manager. This manager is first in the result.
+    /// Queries every manager for its Raft log position and quorum status. This manager's entry is
+    /// first in the result.
     pub(crate) async fn survey(&self) -> Result<Vec<Replica>, Status> {
         let (raft, identity) = (self.raft().await?, self.context().await?.identity);
         let (state, mut members) = (raft.store().state(), raft.members());
@@ -111,8 +113,8 @@ impl Node {
             .await
     }
 
-    /// Stops this manager and starts a new epoch from the state that `source` returns. On failure
-    /// the node resumes from its existing log.
+    /// Stops this manager and restarts it as the only manager of the state that `source` returns,
+    /// in a new recovery epoch. On failure the node resumes from its existing log.
     pub(super) async fn restart_in_new_epoch<F>(
         &self,
         at: NodeAddresses,
@@ -158,7 +160,8 @@ impl Node {
     }
 }
 
-/// Returns warnings about credentials in `source` that become valid again, even if revoked since.
+/// Returns warnings about the credentials that the restore makes valid again, even if they were
+/// revoked later. `source` names the backup or log in the messages.
 pub(super) fn credential_warnings(cluster: &Cluster, source: &str) -> Vec<String> {
     let mut warnings = vec![format!(
         "The join tokens were restored from {source}; run `swarm join-token --rotate` to replace \
@@ -212,7 +215,8 @@ pub(super) fn begin_epoch(
     let state = before
         .begin_epoch(founder, addr, gone, system_clock()())
         .map_err(|refused| Status::failed_precondition(refused.message))?;
-    // Round-trip the state: one that cannot be decoded must never replace the log.
+    // Encode and decode the state as a check: a state that cannot be decoded must never replace the
+    // Raft log.
     State::decode(&state.encode()).map_err(failed)
 }
 

@@ -25,8 +25,9 @@ impl Node {
         self.check_not_in_swarm(member.as_ref())?;
         let settings = self.settings_for(&request.addresses.unwrap_or_default(), Vec::new())?;
         let params = self.founder_params(&settings)?;
-        // This host replaces the node with the same hostname, and inherits its labels and volumes.
-        // If several live nodes have that name, it replaces only one, preferably a manager.
+        // This host replaces the backup's node with the same hostname, and inherits its labels and
+        // volumes. If several nodes with that hostname are not down, only one of them is replaced,
+        // preferably a manager.
         let is_down = |node: &v1::Node| {
             (node.status.as_ref()).is_some_and(|status| status.state() == NodeState::Down)
         };

@@ -1,4 +1,5 @@
-//! Stores uploaded builds of swarmd and records which build is active.
+//! Stores uploaded builds of swarmd and records the active build, the one that swarmd runs at
+//! startup.
 
 use std::fs::{self, File};
 use std::io::{self, Write as _};
@@ -7,12 +8,15 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
-/// File that names the active build and identifies the installed binary that it overrides.
+/// File that names the uploaded build to run at startup, followed by the size and mtime of the
+/// installed binary that this build overrides.
 const RECORD: &str = "current";
-/// Inactive builds to retain. An upgrade in progress needs its target and its rollback build.
+/// Number of builds to keep besides the running one. An upgrade in progress needs two: its target
+/// and the build to roll back to.
 const OTHERS_KEPT: usize = 2;
 
-/// The builds of a node. A build's name is its SHA-256 in hex; "" is the installed binary.
+/// The swarmd executables available on a node. A build's name is its SHA-256 in hex; the empty name
+/// means the installed binary.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Builds {
     dir: PathBuf,
@@ -48,8 +52,8 @@ impl Builds {
         stamp(&self.installed) != self.stamp
     }
 
-    /// Returns the active build. Replacing the installed binary, as a package upgrade does, makes
-    /// that binary active again.
+    /// Returns the name of the build to run at startup. If the installed binary has been replaced,
+    /// as by a package upgrade, it takes precedence over any uploaded build.
     #[must_use]
     pub fn current(&self) -> String {
         let record = fs::read_to_string(self.dir.join(RECORD)).unwrap_or_default();
@@ -60,7 +64,7 @@ impl Builds {
             .to_owned()
     }
 
-    /// Persists `build` as the active build.
+    /// Records `build` as the build to run at startup.
     pub(super) fn record(&self, build: &str) -> io::Result<()> {
         let mut file = self.scratch()?;
         write!(file, "{build}{}", self.stamp)?;
@@ -75,7 +79,8 @@ impl Builds {
         tempfile::NamedTempFile::new_in(&self.dir)
     }
 
-    /// Removes incomplete uploads and all builds except the running one and the newest others.
+    /// Removes incomplete uploads and old builds. Keeps the running build and the newest
+    /// `OTHERS_KEPT` other builds.
     #[expect(clippy::disallowed_methods, reason = "only swarmd writes there")]
     pub(super) fn prune(&self, running: &str) -> io::Result<()> {
         fs::create_dir_all(&self.dir)?;

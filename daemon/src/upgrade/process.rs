@@ -1,4 +1,5 @@
-//! Execs another build of swarmd, or supervises one during its trial.
+//! Execs another build of swarmd, or supervises a new build while it runs on trial as a child
+//! process.
 
 use std::convert::Infallible;
 use std::ffi::CString;
@@ -26,12 +27,12 @@ use super::builds::Builds;
 /// Environment variable that is set when stdin holds a [`Handover`].
 const VARIABLE: &str = "SWARM_HANDOVER";
 
-/// A trial run of a new build.
+/// A trial run of a new build, which is rolled back unless it is confirmed in time.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Trial {
     /// The build's name.
     pub build: String,
-    /// Time after which the build is killed, unless the trial was ended.
+    /// Time after which the new build is killed, unless it was confirmed or rejected earlier.
     pub within: Duration,
 }
 
@@ -41,10 +42,11 @@ pub struct Trial {
 pub enum ProcessRole {
     /// Runs the node normally.
     Node,
-    /// Runs the node during a trial, as the child of a supervisor with this feature level.
+    /// Runs the node with the new build during a trial, as a child of the old build. The value is
+    /// the old build's feature level.
     #[serde(rename = "OnTrial")]
     Candidate(u32),
-    /// Starts the trial's build and waits for it to exit.
+    /// Starts the new build as a child process for a trial, and waits for it to exit.
     #[serde(rename = "Watch")]
     Supervisor(Trial),
 }
@@ -53,27 +55,28 @@ pub enum ProcessRole {
 /// so only add fields, and give them defaults.
 #[derive(Clone, Serialize, Deserialize)]
 pub struct Handover {
-    /// The node's build store.
+    /// The swarmd builds stored on this node.
     pub builds: Builds,
     /// Name of the build that receives this state.
     pub build: String,
-    /// The role of that build's process.
+    /// The role of the process that receives this state.
     #[serde(rename = "part")]
     pub role: ProcessRole,
-    /// Outcome of the last trial.
+    /// Outcome of the last trial run of a new build.
     pub last_trial: String,
     /// The unlock key, so that an unlocked manager stays unlocked.
     pub unlock_key: Option<String>,
-    /// The original soft and hard `RLIMIT_NOFILE`. Containers inherit these; swarmd raises its own.
+    /// The soft and hard `RLIMIT_NOFILE` that swarmd was started with. swarmd raises its own
+    /// limits, but containers get these original ones.
     open_files: (u64, u64),
 }
 
 impl Handover {
-    /// Reads the state passed by the previous build. On a fresh start, execs the active build
-    /// instead, unless that is the installed binary.
+    /// Reads the state passed by the previous build. On a fresh start there is no such state; if an
+    /// uploaded build overrides the installed binary, execs that build and does not return.
     ///
     /// # Errors
-    /// Fails if the state cannot be read or the active build cannot be started.
+    /// Fails if the state cannot be read or the uploaded build cannot be started.
     pub fn take(builds: Builds) -> Result<Self> {
         if std::env::var_os(VARIABLE).is_some() {
             let state = serde_json::from_reader(io::stdin())
@@ -97,8 +100,8 @@ impl Handover {
         }
     }
 
-    /// Returns the feature level to report to the managers. During a trial it is capped, so that
-    /// nothing is written that the previous build could not read.
+    /// Returns the feature level to report to the managers. During an upgrade trial it is capped at
+    /// the previous build's level, so that nothing is written that a rollback could not read.
     #[must_use]
     pub fn feature_level(&self) -> u32 {
         match self.role {
@@ -107,7 +110,8 @@ impl Handover {
         }
     }
 
-    /// Returns the executable of this build and its stdin. Restores the original `RLIMIT_NOFILE`.
+    /// Returns the path of `self.build` and a memfd with this state, for use as its stdin. Also
+    /// restores the original `RLIMIT_NOFILE`.
     fn prepare(&self) -> Result<(PathBuf, File)> {
         let mut state = File::from(memfd_create("handover", MFdFlags::MFD_CLOEXEC)?);
         serde_json::to_writer(&mut state, self)?;
@@ -131,8 +135,8 @@ impl Handover {
         Ok(command)
     }
 
-    /// Avoids `Command::exec`, which first makes SIGPIPE fatal while other threads still write to
-    /// closing connections.
+    /// Calls `execve` directly. `Command::exec` would first reset SIGPIPE to its fatal default,
+    /// while other threads may still be writing to closed connections.
     fn try_exec(&self) -> Result<Infallible> {
         let (program, state) = self.prepare()?;
         let mut args = Vec::new();
@@ -162,10 +166,11 @@ impl Handover {
         ))
     }
 
-    /// Runs a trial, then execs the active build. Returns only on SIGTERM or failure.
+    /// Runs the new build on trial, then execs it if it was confirmed, or the old build otherwise.
+    /// Returns only on SIGTERM or failure.
     ///
     /// # Errors
-    /// Fails if the active build cannot be started.
+    /// Fails if the exec fails.
     pub async fn supervise(self, trial: Trial) -> Result<()> {
         let last_trial = match self.run(trial).await {
             Ok(None) => return Ok(()),
@@ -186,7 +191,8 @@ impl Handover {
         Err(next.exec())
     }
 
-    /// Runs the trial and returns its outcome, or `None` if this process received SIGTERM.
+    /// Runs the new build as a child process and returns how it ended, or `None` if this process
+    /// received SIGTERM.
     async fn run(&self, trial: Trial) -> Result<Option<String>> {
         let mut terminate = signal(SignalKind::terminate())?;
         let mut command = Self {

@@ -45,8 +45,8 @@ pub struct Service {
 type StatusResult = Result<Response<BuildStatus>, Status>;
 
 impl Service {
-    /// Creates the server. `config` is the path of the configuration file. `stop` requests a
-    /// shutdown, optionally followed by a trial.
+    /// Creates the server. `config` is the path of the configuration file. The server sends on
+    /// `stop` to request a shutdown, optionally followed by a trial run of a new build.
     pub fn server(
         node: Arc<Node>,
         nodes: Arc<dyn Nodes>,
@@ -90,7 +90,7 @@ impl Service {
         }
     }
 
-    /// Checks that a build may be staged or tried now, and returns its path.
+    /// Checks that a build may be uploaded or started on trial now, and returns its path.
     fn path(&self, build: &str) -> Result<PathBuf, Status> {
         if self.status().on_trial {
             return Err(Status::failed_precondition(
@@ -181,8 +181,8 @@ impl Service {
     }
 }
 
-/// Checks that `program` is a swarmd that runs on this host, accepts the configuration and
-/// supports trials.
+/// Checks that `program` is a swarmd that runs on this host, accepts the configuration and supports
+/// in-place upgrades.
 async fn check(program: &Path, config: &Path) -> Result<(), String> {
     let printed = run(program, &["--feature-level".as_ref()]).await?;
     if !printed
@@ -235,7 +235,8 @@ impl Upgrade for Service {
         let mut chunks = request.into_inner();
         let mut first = chunks.message().await?.unwrap_or_default();
         if let Some(mut node) = self.forward_to(&mut first.node_id).await? {
-            // If the upload is cut short, the target rejects it by its digest.
+            // If the upload is cut short, the target node rejects it because the digest does not
+            // match.
             let rest = tokio_stream::StreamExt::map_while(chunks, Result::ok);
             return node.stage(stream::iter([first]).chain(rest)).await;
         }

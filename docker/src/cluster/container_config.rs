@@ -1,5 +1,5 @@
-//! Reads a container's configuration for placement: its references to containers, volumes and
-//! networks, and a summary. Pure.
+//! Reads what placement needs from a container's configuration: the containers, volumes and
+//! networks that it refers to, and its image, labels and host ports. Pure.
 
 use serde_json::{Map, Value};
 
@@ -25,7 +25,7 @@ fn is_builtin(network: &str) -> bool {
     matches!(network, "" | "default") || PREDEFINED.contains(&network)
 }
 
-/// Replaces each reference in `config` with the result of `change`.
+/// Replaces each container, volume or network name in `config` with the result of `change`.
 pub fn references(config: &mut Value, mut change: impl FnMut(ReferenceKind, &str) -> String) {
     if let Some(host) = part(config, "HostConfig") {
         for text in texts(host, "VolumesFrom") {

@@ -34,7 +34,8 @@ pub async fn list(req: ApiRequest) -> ApiResult {
         filters.any("node", wanted)
     };
     let everything = filters.is_empty() && limit.is_none();
-    // Names differ at cluster level, so nodes cannot apply `limit` together with such filters.
+    // Build the query for the nodes, without the filters that only the manager can evaluate. If
+    // there are such filters, omit `limit` too, because it must be applied after filtering.
     let theirs = req
         .query
         .clone()
@@ -212,7 +213,7 @@ pub async fn remove(req: ApiRequest) -> ApiResult {
     if let Some(entry) = found.entry.filter(|_| gone)
         && let Err(status) = entries::remove(&api, &entry).await
     {
-        // The next listing removes the stale entry.
+        // The failure is harmless: the next `docker ps` removes the stale store entry.
         tracing::debug!(
             name = entry.name,
             reason = status.message(),
@@ -270,7 +271,7 @@ pub async fn prune(req: ApiRequest) -> ApiResult {
         .unwrap_or_default();
     for entry in entries::all(&req.api).await? {
         if gone.iter().any(|id| *id == entry.docker_id.as_str()) {
-            // If this fails, the next listing removes the stale entry.
+            // If this removal fails, the next `docker ps` removes the stale store entry.
             let _ = entries::remove(&req.api, &entry).await;
         }
     }

@@ -77,8 +77,9 @@ pub async fn create(mut req: ApiRequest) -> ApiResult {
         .map_err(|error| ApiError::internal(error.to_string()))?
 }
 
-/// Resolves the configuration's references and rewrites them to node-local names. Returns the nodes
-/// that the references pin the container to, the volumes, and the node-local networks.
+/// Rewrites the container, volume and network names in `config` to their node-local form. Returns
+/// the nodes that those objects pin the container to, the volume names, and the names of the
+/// node-local networks.
 async fn resolve(
     api: &Api,
     members: &Members,
@@ -142,8 +143,8 @@ struct Creation<'a> {
 
 impl Creation<'_> {
     async fn run(&self, mut needs: Requirements, config: Value) -> ApiResult {
-        // Read the entries before querying the nodes: an entry whose container is then missing is
-        // stale, and its name can be freed.
+        // Read the store's container entries before querying the nodes. In this order, an entry
+        // whose container is missing from its node is known to be stale, so its name can be freed.
         let known = entries::all(self.api).await?;
         let queries = self.members.iter();
         let queries: Vec<_> = queries
@@ -164,7 +165,8 @@ impl Creation<'_> {
                 .find(|one| one.member.node.id == member.node.id);
             let elsewhere = candidates.iter().any(|candidate| candidate.has_image);
             if !here.is_some_and(|here| here.has_image) && elsewhere {
-                // Clients pull only on "No such image", so pull here if only other nodes have it.
+                // Only other nodes have the image, so pull it on the chosen node. The client would
+                // pull it only after a "No such image" error.
                 let fetched = fetch(self.api, member, &self.about.image, &self.auth).await;
                 if let Err(error) = fetched {
                     self.forget(&entry).await;
@@ -181,8 +183,8 @@ impl Creation<'_> {
         }
     }
 
-    /// Chooses a node and reserves the name. Calls are serialised, so that each sees the earlier
-    /// choices.
+    /// Chooses a node and reserves the container's name in the store. Calls are serialised, so that
+    /// each call sees the containers placed by earlier ones.
     async fn reserve<'b>(
         &'b self,
         needs: &Requirements,
@@ -228,7 +230,7 @@ impl Creation<'_> {
         }
     }
 
-    /// Creates the container on the node and records its ID in the entry.
+    /// Creates the container on the node and records the container's ID in its store entry.
     async fn make(&self, member: &Member, entry: ClusterContainer, mut config: Value) -> ApiResult {
         set_label(&mut config, ENTRY_LABEL, &entry.id);
         let mut request = NodeRequest::post("/containers/create", Some(config))
@@ -237,7 +239,8 @@ impl Creation<'_> {
         let made = match fetch_json(self.api, member, request, ACTION_TIMEOUT).await {
             Ok(made) => made,
             Err(error) => {
-                // A node that timed out may still create it; its next listing will show that.
+                // Keep the store entry after a timeout: the node may still create the container,
+                // and a later `docker ps` reconciles the entry either way.
                 if !error.status.is_server_error() || error.status == INTERNAL {
                     self.forget(&entry).await;
                 }
@@ -251,8 +254,8 @@ impl Creation<'_> {
         };
         let again = known.clone();
         match entries::update(self.api, known).await {
-            // A concurrent listing has updated the entry, or removed it as stale because creation
-            // was slow.
+            // A concurrent `docker ps` has either updated the store entry, or removed it as stale
+            // because creation was slow.
             Err(status) if matches!(status.code(), Code::NotFound | Code::Aborted) => {
                 let entries = entries::all(self.api).await?;
                 if entries.iter().any(|entry| entry.docker_id == docker_id) {
@@ -271,7 +274,8 @@ impl Creation<'_> {
                 }
             }
             Err(status) => {
-                // The container's label names its entry, so the next listing records the ID.
+                // The container has a label with its store entry's ID, so the next `docker ps` can
+                // match the two and record the container ID.
                 tracing::warn!(
                     reason = status.message(),
                     "cannot record the container ID in its cluster entry"
@@ -347,7 +351,8 @@ impl Creation<'_> {
                 .flat_map(|line| keys.iter().map(|key| &line[*key]));
             found.filter_map(Value::as_str).map(str::to_owned).collect()
         };
-        // Without these lists the node might hold a required volume or network unnoticed.
+        // Treat the node as unresponsive if a needed list is missing, because placement could
+        // otherwise overlook a required volume or network on it.
         candidate.responded = containers.is_some()
             && (needs.volumes.is_empty() || volumes.is_some())
             && (needs.networks.is_empty() || networks.is_some());

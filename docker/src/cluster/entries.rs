@@ -17,7 +17,7 @@ use crate::Api;
 use crate::request::Query;
 use crate::response::ApiError;
 
-/// Age up to which an entry's container may still be in the process of being created.
+/// How long a new entry is kept without a container, because creation may still be in progress.
 const CREATION_GRACE: Duration = Duration::from_secs(2 * ACTION_TIMEOUT.as_secs());
 
 /// Lists all entries.
@@ -36,7 +36,8 @@ fn is_young(entry: &ClusterContainer) -> bool {
     age < i64::try_from(CREATION_GRACE.as_secs()).unwrap_or(i64::MAX)
 }
 
-/// Reconciles a node's entries with its containers. Returns the remaining entries.
+/// Reconciles the store entries for one node with that node's containers. Returns the entries that
+/// remain.
 ///
 /// `containers` must be the node's full list. Failed writes are retried on the next call.
 pub async fn reconcile(

@@ -26,8 +26,8 @@ use crate::filters::Filters;
 use crate::request::{ApiRequest, Query};
 use crate::response::{self, ApiError, ApiResult};
 
-/// Events buffered for a slow client. Beyond that, backpressure reaches the nodes, which eventually
-/// close their streams.
+/// Number of events buffered for a slow client. When the buffer is full, backpressure reaches the
+/// nodes, which eventually close their event streams.
 const QUEUE_MAX: usize = 1024;
 /// Interval for refreshing the node list and reconnecting to nodes whose streams ended.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(5);
@@ -67,7 +67,8 @@ impl Subscription {
         if member.node.id != self.local_node_id {
             let local = |scope: &str| scope == "local";
             let none = !self.filters.any("scope", |scope| local(scope));
-            // Only the local manager supplies swarm-scoped events. "none" matches nothing.
+            // Request only local events from other nodes, because this manager supplies the
+            // swarm-scoped ones. If the client excluded local events, "none" matches nothing.
             filters = filters.with("scope", &[if none { "none" } else { "local" }]);
         }
         let query = Query::default()
@@ -151,16 +152,17 @@ async fn past(
     Ok(all)
 }
 
-/// Follows all nodes until the client disconnects.
+/// Forwards live events from all nodes until the client disconnects.
 async fn follow(api: Arc<Api>, wanted: Subscription, since: i128, events: mpsc::Sender<Value>) {
-    // By node ID: the time at which to resume, or `None` while the node is being followed.
+    // Maps each node ID to the time from which to resume its event stream, or to `None` while the
+    // stream is open.
     let mut resume_at: HashMap<String, Option<i128>> = HashMap::new();
     let mut followed = JoinSet::new();
     loop {
         if let Ok(members) = Members::of(&api).await {
             for member in members.ready() {
                 let from = match resume_at.insert(member.node.id.clone(), None) {
-                    // Already being followed.
+                    // This node's event stream is already open.
                     Some(None) => continue,
                     Some(Some(last)) => last,
                     None => since,

@@ -22,7 +22,7 @@ pub struct Found {
     pub member: Member,
     /// The container's ID, or its name on that node.
     pub reference: String,
-    /// The entry, if this is a cluster container.
+    /// The container's store entry, if it was created through the cluster API.
     pub entry: Option<ClusterContainer>,
 }
 

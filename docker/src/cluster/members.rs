@@ -19,7 +19,7 @@ use crate::response::ApiError;
 
 /// Timeout for listing a node's objects. A slower node is shown as unreachable.
 pub const LIST_TIMEOUT: Duration = Duration::from_secs(5);
-/// Timeout for an action that responds only when it is complete.
+/// Timeout for requests to which a node responds only after completing the action, such as prune.
 pub const ACTION_TIMEOUT: Duration = Duration::from_secs(120);
 /// Maximum number of nodes queried concurrently.
 pub(super) const CONCURRENCY_MAX: usize = 128;
@@ -82,7 +82,7 @@ impl Members {
         Ok(Self::new(api.nodes(ListNodesRequest::default()).await?))
     }
 
-    /// Names and sorts the given nodes.
+    /// Gives each node its display name and sorts the nodes by that name.
     #[must_use]
     pub fn new(nodes: Vec<Node>) -> Self {
         let hostname = |node: &Node| {

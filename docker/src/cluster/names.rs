@@ -1,7 +1,8 @@
 //! Cluster-wide container names and their resolution. Pure.
 //!
-//! A cluster container has a plain name: "web". A container created directly on a node is prefixed
-//! with the node's name: "h2/web". Task containers already have unique names.
+//! A container created through the cluster API has a plain name: "web". A container created
+//! directly on a node is prefixed with the node's name: "h2/web". Task containers already have
+//! unique names.
 
 use http::StatusCode;
 use serde_json::{Map, Value, json};
@@ -16,8 +17,8 @@ pub const ENTRY_LABEL: &str = "com.docker.swarm.id";
 /// The label that marks a task's container.
 pub const TASK_LABEL: &str = "com.docker.swarm.task.id";
 
-/// Finds the entry of a container that a node reported. `None` if it was created directly on the
-/// node.
+/// Finds the store entry of a container that a node reported. Returns `None` if the container was
+/// created directly on the node.
 #[must_use]
 pub fn entry_of<'a>(
     entries: &'a [ClusterContainer],
@@ -51,8 +52,8 @@ pub fn shown(
     }
 }
 
-/// Rewrites a node's list item for the cluster: sets the cluster-wide name, and replaces 0.0.0.0 in
-/// ports with the node's address.
+/// Rewrites one item of a node's `docker ps` response for the cluster API: sets the cluster-wide
+/// name, and replaces 0.0.0.0 in ports with the node's address.
 #[must_use]
 pub fn line(mut line: Value, entries: &[ClusterContainer], member: &Member) -> Value {
     let id = line["Id"].as_str().unwrap_or_default();
@@ -94,7 +95,7 @@ pub fn on_network(
     all
 }
 
-/// Builds a list item from the entry of a container whose node is unreachable.
+/// Builds a `docker ps` item from the store entry of a container whose node is unreachable.
 #[must_use]
 pub fn unreachable_line(entry: &ClusterContainer, node: &str) -> Value {
     let made = entry.meta.as_ref().and_then(|meta| meta.created_at);
@@ -107,7 +108,7 @@ pub fn unreachable_line(entry: &ClusterContainer, node: &str) -> Value {
         "Created": made.unwrap_or_default().seconds,
         "Ports": [],
         "Labels": entry.labels,
-        // The only Docker state that implies nothing about the process.
+        // "dead" is the only Docker state that does not say whether the process is running.
         "State": "dead",
         "Status": format!("Host Down ({node} is unreachable)"),
         "HostConfig": {"NetworkMode": ""},
@@ -116,7 +117,7 @@ pub fn unreachable_line(entry: &ClusterContainer, node: &str) -> Value {
     })
 }
 
-/// The result of comparing an entry with its node's full container list.
+/// What to do with a container's store entry after comparing it with the node's container list.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum EntryAction {
     /// The entry is up to date.
@@ -127,8 +128,8 @@ pub enum EntryAction {
     Remove,
 }
 
-/// Decides how to reconcile an entry. `containers` must include stopped containers. `young` means
-/// that creation may still be in progress.
+/// Decides how to reconcile a store entry with its node's `containers`, which must include stopped
+/// ones. `young` means that the entry's container may still be being created.
 #[must_use]
 pub fn entry_action(entry: &ClusterContainer, containers: &[Value], young: bool) -> EntryAction {
     let mut containers = containers.iter();

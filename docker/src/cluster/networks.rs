@@ -35,8 +35,8 @@ pub fn overlay<'a>(networks: &'a [Network], reference: &str) -> Option<&'a Netwo
     })
 }
 
-/// Merges the nodes' network lists. `containers` gives attached containers their cluster-wide
-/// names.
+/// Merges the nodes' network lists. The `containers` callback maps the names of attached containers
+/// to their cluster-wide names.
 fn merged(
     replies: Vec<(&Member, Vec<Value>)>,
     containers: impl Fn(&Member, &Value) -> Map<String, Value>,
@@ -97,7 +97,7 @@ pub async fn list(req: ApiRequest) -> ApiResult {
     overlays::list_filtered(&req.api, &filters, networks).await
 }
 
-/// `docker network inspect`, with the containers of all nodes
+/// `docker network inspect`. Lists the attached containers from all nodes.
 pub async fn inspect(req: ApiRequest) -> ApiResult {
     let (members, entries) = tokio::try_join!(Members::of(&req.api), entries::all(&req.api))?;
     let networks = list_all(&req.api, &members, &entries).await?;
@@ -107,7 +107,7 @@ pub async fn inspect(req: ApiRequest) -> ApiResult {
         let replies = fetch_all(&req.api, members.ready(), &request, LIST_TIMEOUT).await;
         let mut containers = Map::new();
         for (member, reply) in replies {
-            // A node without a container on the network may not have it.
+            // Ignore errors: an overlay may not exist on a node that has no container attached.
             let here = reply.unwrap_or_default();
             containers.extend(names::on_network(&here["Containers"], &entries, member));
         }
@@ -136,7 +136,7 @@ pub async fn create(mut req: ApiRequest) -> ApiResult {
         let made = fetch_json(&req.api, member, request, ACTION_TIMEOUT).await?;
         return Ok(json_response(StatusCode::CREATED, &made));
     }
-    // Clients send these values when the user gives no driver.
+    // Clients send "" or "bridge" when the user gives no driver, so both select the default here.
     if matches!(driver.as_str(), "" | "bridge") {
         put(&mut given, "Driver", "overlay");
     }
@@ -171,7 +171,8 @@ pub async fn remove(req: ApiRequest) -> ApiResult {
 /// `docker network prune`
 pub async fn prune(req: ApiRequest) -> ApiResult {
     let members = Members::of(&req.api).await?;
-    // Prune overlays first, so that the requests to managers below remove only local bridges.
+    // Prune overlays first. Otherwise the per-node prune below would remove them on manager nodes
+    // and report them as that node's local networks.
     let mut removed = overlays::remove::remove_unused(&req).await?;
     let request = NodeRequest::post("/networks/prune", None).with(req.query.clone());
     for (member, reply) in fetch_all(&req.api, members.ready(), &request, ACTION_TIMEOUT).await {

@@ -1,8 +1,8 @@
 //! Chooses the node for a cluster container. Pure.
 //!
-//! Applies the container's hard requirements, then hard rules, then soft rules, and picks the
-//! remaining node with the fewest containers. If none remains, the error gives the reason for each
-//! node.
+//! Filters nodes by the container's requirements (such as volumes and ports), then by mandatory
+//! constraints and affinities, then by preferred ones. Picks the remaining node with the fewest
+//! containers. If none remains, the error says why each node was excluded.
 
 use std::collections::BTreeMap;
 
@@ -88,7 +88,7 @@ pub fn choose<'a, 'b>(
             .map(|one| format!("{}/{volume}", one.member.name))
             .collect();
         let is_pinned = |name: &String| needs.pins.iter().any(|(_, what)| what.ends_with(name));
-        // The choice between these volumes would be arbitrary.
+        // Fail if several nodes have a volume of this name and nothing selects one of those nodes.
         if named.len() > 1
             && !named.iter().any(is_pinned)
             && needs.rules.iter().all(|rule| rule.soft)

@@ -1,4 +1,5 @@
-//! Merges the progress of an action on all nodes into one stream, with one status line per node.
+//! Merges the nodes' progress messages for an image pull or load into one stream, with one status
+//! line per node.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -26,7 +27,7 @@ use crate::response::{self, ApiError, ApiResult};
 const LINE_MAX: usize = 1 << 20;
 /// Number of archive chunks buffered per node.
 const CHUNKS_MAX: usize = 4;
-/// Timeout for a node to accept a chunk, after which the node is dropped.
+/// Timeout for a node to accept an archive chunk. After a timeout, the upload to that node stops.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(60);
 /// Timeout for uploading a whole archive.
 const ARCHIVE_TIMEOUT: Duration = Duration::from_secs(3600);
@@ -222,9 +223,9 @@ pub async fn to_all(
             )
         });
     }
-    // Spawned, because nodes respond while they are still reading.
+    // Upload in a separate task, because nodes start responding before they have read the body.
     tokio::spawn(async move {
-        // After a read error nothing more is sent, not even the end marker.
+        // After a read error, send no end marker (`None`), so that each node's upload fails.
         while let Ok(piece) = body.next().await.transpose() {
             let sent = senders.into_iter().map(|sender| {
                 let piece = piece.clone();

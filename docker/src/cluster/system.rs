@@ -63,7 +63,7 @@ fn aggregate(mut about: Value, members: &Members, engines: &[(&Member, Value)]) 
             number(engine, "ContainersRunning"),
             number(engine, "Containers"),
         );
-        // Tenths of GiB.
+        // Memory in tenths of a GiB.
         let memory = (number(engine, "MemTotal") * 10) >> 30;
         let line = format!(
             "{}, {running} of {all} containers running, {} CPUs, {}.{} GiB",

@@ -85,7 +85,8 @@ async fn holders<'a>(
             Err(_) => unresponsive.push(member.name.as_str()),
         }
     }
-    // For a node that is down, the entries record which volumes its containers use.
+    // A node that is down cannot be queried, so use the store's container entries to see whether
+    // its containers use the volume.
     let lost = |entry: &ClusterContainer| {
         let member = members
             .by_id(&entry.node_id)
@@ -101,7 +102,8 @@ async fn holders<'a>(
     );
     match unresponsive.is_empty() || !found.is_empty() {
         true => Ok(found),
-        // Reporting it as missing could create an empty duplicate on another node.
+        // Do not report the volume as missing: the client could then create an empty duplicate on
+        // another node.
         false => Err(ApiError::new(
             StatusCode::SERVICE_UNAVAILABLE,
             format!(

@@ -96,7 +96,7 @@ impl DetachDetector {
                 }
                 continue;
             }
-            // A false start: forward the keys that were held back.
+            // The detach sequence did not match, so forward the bytes buffered so far.
             passed.extend_from_slice(&self.keys[..self.seen]);
             self.seen = usize::from(byte == self.keys[0]);
             if self.seen == 0 {
@@ -166,7 +166,7 @@ async fn relay_input(
             Ok(length) => {
                 let (passed, left) = escape.pass(&piece[..length]);
                 if !passed.is_empty() && input.send(ExecInput::Stdin(passed)).await.is_err() {
-                    // The process has closed its input; the output side decides when to stop.
+                    // The process closed its stdin. The session continues until the output ends.
                     return false;
                 }
                 if left {
@@ -194,7 +194,8 @@ pub async fn attach(req: ApiRequest) -> ApiResult {
             false => Vec::new(),
         },
     };
-    // Attach before responding: the client then starts the container and misses no output.
+    // Attach before responding. The client starts the container only after the response, so it
+    // misses no output.
     let session = match query.flag("stream") {
         true => Some(handle.attach(&reference, streams.stdin).await?),
         false => None,
@@ -314,7 +315,8 @@ pub async fn exec_start(mut req: ApiRequest) -> ApiResult {
     let config: Value = serde_json::from_str(&exec.docker_config).unwrap_or_default();
     let config: Exec = read(config)?;
     let streams = Streams {
-        // This flag selects the framing; some clients expect frames even from a terminal.
+        // The start request's `Tty` selects the framing, rather than the exec's own setting,
+        // because some clients expect multiplexed frames even from a terminal.
         tty: given.tty,
         stdin: config.attach_stdin,
         stdout: config.attach_stdout,

@@ -73,7 +73,7 @@ pub async fn list(req: ApiRequest) -> ApiResult {
     let handle = handle(&req)?;
     let names = network_names(&req.api).await?;
     let chosen = ListFilter::new(&filters, handle, &names)?;
-    // A limit or a state filter implies `--all`.
+    // A `limit` parameter, or a `status` or `exited` filter, implies `--all`.
     let all = req.query.flag("all")
         || limit > 0
         || ["status", "exited"]
@@ -417,8 +417,8 @@ pub async fn remove(req: ApiRequest) -> ApiResult {
     done()
 }
 
-/// `docker wait`, also used by `docker run` for the exit code. Sends the headers at once, because
-/// clients wait for them before starting the container.
+/// `docker wait`, also used by `docker run` for the exit code. Sends the response headers
+/// immediately, because clients wait for them before starting the container.
 pub async fn wait(req: ApiRequest) -> ApiResult {
     let until = match req.query.get("condition") {
         "" | "not-running" => WaitUntil::NotRunning,

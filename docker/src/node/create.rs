@@ -232,7 +232,7 @@ fn with_image(create: &Create, given: &Value, image: &Value) -> Value {
         merged.retain(|name, _| !name.eq_ignore_ascii_case(key));
         merged.insert(key.to_owned(), value);
     };
-    // A new entrypoint makes the image's arguments meaningless.
+    // As in Docker, a request that sets an entrypoint does not inherit the image's `Cmd`.
     if create.entrypoint.0.is_none() {
         put("Entrypoint", image["Entrypoint"].clone());
         if create.cmd.0.as_ref().is_none_or(Vec::is_empty) {
@@ -272,7 +272,8 @@ fn with_image(create: &Create, given: &Value, image: &Value) -> Value {
     merged.into()
 }
 
-/// Returns the client's variables, followed by the image's variables that they do not override.
+/// Returns the request's environment variables, followed by those of the image that the request
+/// does not override.
 fn environment(given: &[String], image: &Value) -> Vec<String> {
     let name = |variable: &str| variable.split('=').next().unwrap_or_default().to_owned();
     let named: BTreeSet<String> = given.iter().map(|variable| name(variable)).collect();
@@ -312,7 +313,7 @@ fn mounts<'a>(
         all.push(tmpfs(target, options)?);
     }
     for text in anonymous {
-        // A path such as "/data", or a whole bind specification from an old client.
+        // Each item is a path such as "/data", or a whole bind specification from an old client.
         let target = text.trim_end_matches('/');
         if !all
             .iter()
@@ -367,7 +368,7 @@ fn bind(text: &str) -> Result<Mount, ApiError> {
         match option {
             "ro" => mount.read_only = true,
             "nocopy" => mount.no_copy = true,
-            // No effect here; SELinux relabelling is not implemented.
+            // These options have no effect. SELinux relabelling ("z", "Z") is not implemented.
             "rw" | "z" | "Z" | "consistent" | "cached" | "delegated" => {}
             "rprivate" | "private" | "rshared" | "shared" | "rslave" | "slave" => {
                 option.clone_into(&mut mount.bind_propagation);
@@ -548,7 +549,7 @@ fn networking(
         return Ok(ContainerNetworking {
             mode,
             endpoints: Vec::new(),
-            // In these modes the container has no address of its own to forward ports to.
+            // Publish no ports: in these network modes the container has no IP address of its own.
             ports: Vec::new(),
         });
     }
@@ -570,7 +571,7 @@ fn networking(
             },
         );
     }
-    // The first network is the one that the mode names.
+    // Put the network named by `NetworkMode` first.
     wanted.sort_by_key(|endpoint| endpoint.network_id != mode);
     if let Some(first) = wanted.first_mut() {
         first.links.extend(host.links.iter().cloned());

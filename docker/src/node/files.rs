@@ -13,8 +13,8 @@ use swarm_agent::runtime::standalone::{ByteStream, PathStat, UnpackOptions};
 use crate::request::ApiRequest;
 use crate::response::{self, ApiError, ApiResponse, ApiResult, empty};
 
-/// Streams an archive to the client. An error aborts the connection: many readers accept a tar file that ends early, so a
-/// response that ended normally would pass for a complete backup.
+/// Streams a tar archive to the client, and aborts the connection on an error. Many tar readers
+/// accept a truncated file, so after a normal end of response it would look like a complete backup.
 pub fn archive(bytes: ByteStream) -> ApiResponse {
     let pieces = bytes.map(|piece| {
         let piece = piece.inspect_err(|error| tracing::warn!(%error, "cannot complete an archive"));

@@ -44,7 +44,7 @@ pub async fn list(req: ApiRequest) -> ApiResult {
     let (dangling, until) = (filters.flag("dangling")?, filters.until()?);
     let containers = handle.list();
     let mut images = handle.images().list().await?;
-    // The newest first.
+    // Sort the newest images first.
     images.sort_by_key(|image| std::cmp::Reverse(seconds(&image.created)));
     let chosen = images.iter().filter(|image| {
         let created = seconds(&image.created);
@@ -132,7 +132,8 @@ pub async fn inspect(req: ApiRequest) -> ApiResult {
         .put("RootFS", json!({"Type": "layers", "Layers": image.layers}))
         .put("Metadata", json!({"LastTagTime": "0001-01-01T00:00:00Z"}));
     let mut shown = Value::from(shown);
-    // Removed in API 1.45, but docker-compose 1 reads it in any version to recreate a container.
+    // API 1.45 removed these two fields, but docker-compose 1 needs them at every API version to
+    // recreate a container.
     shown["Container"] = "".into();
     shown["ContainerConfig"] = with_defaults(json!({"Volumes": volumes}));
     if req.version < ApiVersion(1, 44) {
@@ -333,7 +334,7 @@ async fn pull(req: ApiRequest) -> ApiResult {
     let auth = registry_auth(&req.headers)?;
     let handle = handle(&req)?.clone();
     let platform = req.query.get("platform");
-    // Use Docker's message, which tools match on.
+    // Use Docker's exact error message, because tools match on its text.
     let unknown = |error: RuntimeError| match error {
         RuntimeError::NoSuchImage { .. } => ApiError::not_found(format!(
             "manifest for {name} not found: manifest unknown: manifest unknown"

@@ -14,8 +14,8 @@ use crate::fields::{Fields, time};
 use crate::request::{ApiRequest, read};
 use crate::response::{ApiError, ApiResult, empty};
 
-/// Returns the containers attached to a network, with their addresses. `network` lists the
-/// network's names and IDs.
+/// Returns the containers attached to a network, with their addresses. `network` holds every name
+/// and ID by which an endpoint may refer to that network.
 #[must_use]
 pub fn members(containers: &[ContainerView], network: &[&str]) -> Map<String, Value> {
     let shown = containers.iter().filter_map(|container| {
@@ -126,7 +126,7 @@ pub async fn connect(mut req: ApiRequest) -> ApiResult {
     if endpoint.wanted_mac.is_empty()
         && let Ok(view) = handle.find(&given.container)
     {
-        // The container-wide MAC address applies only to the network that it was created on.
+        // The container-wide MAC address applies only on the network given at container creation.
         let stored: Value = serde_json::from_str(&view.container.docker_config).unwrap_or_default();
         let networking = view.container.networking.as_ref();
         let mac = stored["Config"]["MacAddress"].as_str();

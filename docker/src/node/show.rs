@@ -17,7 +17,7 @@ use super::status;
 use crate::fields::{Fields, nanos, time};
 use crate::swarm::write;
 
-/// Networks by the ID that container endpoints use.
+/// Maps the network ID stored in a container's endpoint to the network's display details.
 pub type NetworkNames = BTreeMap<String, NetworkName>;
 
 /// A network's name, ID and gateway as shown to clients.
@@ -78,7 +78,8 @@ fn networks(view: &ContainerView, names: &NetworkNames) -> Map<String, Value> {
             let gateway = gateway.map_or("", |known| &known.gateway);
             let mut shown = endpoint_settings(view, endpoint, gateway);
             let Some(known) = names.get(&endpoint.network_id) else {
-                // No manager is reachable: use the name recorded when the container joined.
+                // The network is unknown because no manager is reachable. Use the network name that
+                // was recorded when the container was attached.
                 let name = Some(&endpoint.network_name).filter(|name| !name.is_empty());
                 return (name.unwrap_or(&endpoint.network_id).clone(), shown);
             };
@@ -93,7 +94,7 @@ fn networks(view: &ContainerView, names: &NetworkNames) -> Map<String, Value> {
     all
 }
 
-/// Derives an ID that is unique to a container and network.
+/// Derives an endpoint ID that is unique to the pair of container and network.
 #[must_use]
 pub fn endpoint_id(view: &ContainerView, network_id: &str) -> String {
     docker_id(&format!("{} on {network_id}", view.docker_id))
@@ -405,7 +406,7 @@ fn host_config(view: &ContainerView, names: &NetworkNames, given: &Value) -> Val
         "Devices": [],
         "Ulimits": null,
     });
-    // Current values override the request, since these can change after creation.
+    // Current values override those in the create request, since they can change after creation.
     let now = json!({
         "NetworkMode": mode,
         "RestartPolicy": {"Name": restart, "MaximumRetryCount": rule.max_retries},

@@ -1,4 +1,5 @@
-//! `swarm volume owners` and `swarm volume assign`: which deployers may mount this node's volumes. Not part of Docker's API.
+//! `swarm volume owners` and `swarm volume assign`, which show and set the users (by their access
+//! scope) who may mount this node's volumes. These endpoints are not part of Docker's API.
 
 use std::collections::BTreeMap;
 
@@ -10,15 +11,15 @@ use swarm_proto::v1::{Volume, VolumeAccess, VolumeOwner, VolumeOwnership};
 use crate::request::ApiRequest;
 use crate::response::{ApiError, ApiResult, empty, ok};
 
-/// Maximum number of owners per assignment, and of label bytes per owner. A certificate's limits
-/// are no larger.
+/// Maximum number of owners per volume, and maximum bytes of labels per owner. The access scope in
+/// a client certificate never exceeds these sizes.
 const OWNERS_MAX: usize = 32;
 const LABEL_BYTES_MAX: usize = 512;
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct Assignment {
-    /// The labels of each owner. An empty list reserves the volume for admins.
+    /// Each owner's access scope, as a set of labels. An empty list reserves the volume for admins.
     owners: Vec<BTreeMap<String, String>>,
 }
 

@@ -31,7 +31,8 @@ use crate::response::{ApiError, ApiResult, empty, ok};
 const READY_TIMEOUT: Duration = Duration::from_secs(20);
 /// Interval between readiness checks.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// First feature level at which managers store `docker_extra` in the cluster spec.
+/// Lowest cluster feature level (protocol version) at which managers store the cluster spec's
+/// `docker_extra` field, which holds Docker settings that have no protobuf field.
 const DOCKER_EXTRA_LEVEL: u32 = 5;
 const JOIN_TIMEOUT_MESSAGE: &str = "Timeout was reached before node joined. The attempt to join the swarm will continue in the background. Use the \"docker info\" command to see the current swarm status of your node.";
 
@@ -86,7 +87,8 @@ inputs! {
     Unlock { unlock_key: String, }
 }
 
-/// Converts a status. Like Docker, uses 503 if the node's membership forbids the operation.
+/// Converts a gRPC error. Like Docker, uses 503 if the node's swarm membership state forbids the
+/// operation.
 fn membership_error(status: Status) -> ApiError {
     let misplaced = status.code() == Code::FailedPrecondition;
     let error = ApiError::from(status);
@@ -184,7 +186,7 @@ pub async fn init(mut req: ApiRequest) -> ApiResult {
     let api = req.api.clone();
     let made = api.local().init(request).await.map_err(membership_error)?;
     let node_id = made.into_inner().node_id;
-    // Clients query the new cluster immediately.
+    // Wait until the manager is ready, because clients query the new cluster immediately.
     ready(&api, &node_id).await?;
     api.events().joined();
     let cluster = api.control().get_cluster(GetClusterRequest {}).await?;
@@ -240,8 +242,8 @@ async fn force_new_cluster(api: &Api, given: Init, node_id: String) -> ApiResult
     ok(&Value::from(node_id))
 }
 
-/// Waits until this node is a ready manager and has reported its description, because clients
-/// update the node immediately.
+/// Waits until this node is a ready manager and has reported its description. The wait is needed
+/// because clients send a node update right after `swarm init`.
 async fn ready(api: &Api, node_id: &str) -> Result<(), ApiError> {
     let deadline = Instant::now() + READY_TIMEOUT;
     loop {
@@ -278,7 +280,7 @@ pub async fn join(mut req: ApiRequest) -> ApiResult {
         .await
         .map_err(membership_error)?;
     let deadline = Instant::now() + READY_TIMEOUT;
-    // Clients immediately query which role the node has joined with.
+    // Wait until a new manager serves requests, because clients check the node's role immediately.
     while joined.get_ref().role() == NodeRole::Manager {
         let info = req.api.local().info(InfoRequest {}).await?.into_inner();
         if info.control_available {
@@ -355,8 +357,8 @@ fn full_spec(spec: &ClusterSpec) -> Value {
     full_spec
 }
 
-/// Builds `TLSInfo` from the digests of the issuing root and the trusted root. Clients use it to
-/// track a rotation.
+/// Builds `TLSInfo` from the digests of the issuing root CA and the trusted root CA. Clients use
+/// `TLSInfo` to track the progress of a CA rotation.
 pub(super) fn tls_info(root: &RootCa, [issuer, trusted]: [&str; 2]) -> Value {
     let find = |digest: &str| {
         let others = root
@@ -422,7 +424,7 @@ pub async fn update(mut req: ApiRequest) -> ApiResult {
     let (mut spec, root) = cluster_spec(req.value().await?)?;
     let version = req.query.object_version("swarm")?;
     let mut control = req.api.control();
-    // Preserve the settings that Docker clients do not know, such as allowed privileges.
+    // Preserve settings that Docker clients cannot express, such as the allowed privileges.
     let old = control
         .get_cluster(GetClusterRequest {})
         .await?
@@ -434,7 +436,8 @@ pub async fn update(mut req: ApiRequest) -> ApiResult {
     let rotates_key = spec.autolock && req.query.flag("rotateManagerUnlockKey");
     spec.rebalance_per_hour = old.rebalance_per_hour;
     spec.allowed = old.allowed;
-    // During a rolling upgrade of the managers, the other fields must remain updatable.
+    // Older managers cannot store `docker_extra`. Drop it until all are upgraded, so that the rest
+    // of the spec can still be updated.
     let info = req.api.local().info(InfoRequest {}).await?.into_inner();
     if info.feature_level < DOCKER_EXTRA_LEVEL {
         spec.docker_extra.clear();

@@ -208,7 +208,8 @@ impl EventLog {
         let _ = self.new.send(event);
     }
 
-    /// Retries the watch immediately, because this node may have become a manager.
+    /// Wakes the event loop to retry its store watch now. Call it after this node joins or creates
+    /// a swarm, because the node may have become a manager.
     pub fn joined(&self) {
         self.joined.notify_one();
     }
@@ -262,8 +263,8 @@ async fn follow_once(api: &Api) -> Result<(), Status> {
     Ok(())
 }
 
-/// Converts a store change to Docker's event. Returns `None` for snapshots and for node updates
-/// that change nothing that Docker reports.
+/// Converts a store change to a Docker event. Returns `None` for the watch's initial snapshot, and
+/// for node updates that change no field visible in Docker's API.
 fn docker_event(
     action: WatchAction,
     new: &object::Object,
@@ -440,7 +441,7 @@ pub async fn stream(req: ApiRequest) -> ApiResult {
             .boxed(),
         None => futures::stream::pending().boxed(),
     };
-    // End the stream after a gap, so that the client knows that it missed events.
+    // End the stream if a receiver lags and drops events, so that the client notices the loss.
     let live = futures::stream::select(
         until_lagged(new)
             .map(Some)
@@ -467,7 +468,8 @@ pub async fn stream(req: ApiRequest) -> ApiResult {
     Ok(response::stream("application/json", events))
 }
 
-/// Reads journal events from `since` up to `until`, excluding those at or after `known`.
+/// Reads events from the manager's on-disk journal between `since` and `until`. Events at or after
+/// the time `known` are excluded, because the caller gets them elsewhere.
 async fn before(
     api: &Api,
     kinds: &[ObjectKind],

@@ -15,11 +15,11 @@ pub fn is_unset(value: &Value) -> bool {
     }
 }
 
-/// Returns the fields of `given` that `written` lacks, as JSON with sorted keys. Returns an empty
-/// string if there are none.
+/// Returns the fields of the client's spec (`given`) that are missing after a round trip through
+/// protobuf (`written`), as JSON with sorted keys. Returns an empty string if there are none.
 ///
-/// Empty values are dropped: clients omit them, so an object would change with each round trip.
-/// `false` and `{}` are kept, because some clients distinguish them from an absent field.
+/// Empty values are dropped: clients omit them when they send a spec back, which would look like a
+/// change. `false` and `{}` are kept, because some clients distinguish them from an absent field.
 #[must_use]
 pub fn extract(given: &Value, written: &Value) -> String {
     match missing_from(given, Some(written)) {
@@ -44,7 +44,7 @@ fn missing_from(given: &Value, written: Option<&Value>) -> Option<Value> {
                 })
                 .collect();
             rest.sort_by(|(a, _), (b, _)| a.cmp(b));
-            // An empty object matters only if `written` lacks the key.
+            // Keep an empty object only if `written` does not have this key at all.
             let keep = written.is_none() || !rest.is_empty();
             keep.then(|| Value::Object(rest.into_iter().collect()))
         }
@@ -54,7 +54,7 @@ fn missing_from(given: &Value, written: Option<&Value>) -> Option<Value> {
     }
 }
 
-/// Adds the stored fields to `written` without overriding existing ones.
+/// Adds the fields of the JSON text `extra` to the spec `written`, without overriding any.
 pub fn restore(written: &mut Value, extra: &str) {
     // The JSON normally comes from `extract`. Ignore invalid JSON from any other writer.
     if let Ok(extra) = serde_json::from_str(extra) {

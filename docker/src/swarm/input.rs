@@ -1,5 +1,5 @@
-//! Request bodies of Docker's service endpoints. Keys are case-insensitive, so irregular ones
-//! (NanoCPUs, TTY) also match.
+//! Request bodies of Docker's service endpoints. Keys are case-insensitive, so keys with irregular
+//! capitalisation (NanoCPUs, TTY) also match.
 //!
 //! Fields of type [`Value`] belong to unsupported features, and are rejected unless empty.
 

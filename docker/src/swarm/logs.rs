@@ -38,7 +38,7 @@ pub struct LogQuery {
     stderr: bool,
     timestamps: bool,
     details: bool,
-    /// The request for each task, without the task ID.
+    /// Template for the per-task log requests. Its task ID is empty.
     pub request: LogsRequest,
 }
 
@@ -122,7 +122,7 @@ fn exact_time(line: &LogLine) -> String {
     format!("{}.{nanos:09}Z", time(whole.as_ref()).trim_end_matches('Z'))
 }
 
-/// Lines of one task, each with its details.
+/// One task's log lines, each paired with the `details` prefix that identifies the task.
 type Lines = BoxStream<'static, (String, LogLine)>;
 
 /// `service logs`
@@ -239,7 +239,7 @@ impl Readers {
         Ok(Some(lines.boxed()))
     }
 
-    /// Opens a task's log lazily, on first read. An error becomes a line that gives the reason.
+    /// Opens a task's log lazily, on first read. If that fails, yields one log line with the error.
     fn shown(self, task: Task, request: LogsRequest) -> Lines {
         let opening = async move {
             let lines = self.opened(&task, request).await;
@@ -253,7 +253,7 @@ impl Readers {
     }
 }
 
-/// Builds a stderr line with a message about the log itself.
+/// Builds a synthetic stderr line that tells the user about a missing or interrupted log.
 fn remark(text: &str) -> LogLine {
     let now = jiff::Timestamp::now();
     LogLine {
@@ -289,7 +289,7 @@ async fn followed(
             loop {
                 match watch.message().await {
                     Ok(message) => return Some((message?.events, watch)),
-                    // The client lagged. Restart the watch, which resends all tasks.
+                    // The watch fell behind a slow client. Restart it, which resends all tasks.
                     Err(status) if status.code() == Code::Aborted => {
                         watch = api
                             .control()
@@ -329,7 +329,8 @@ async fn followed(
     Ok(logs.flatten_unordered(None).boxed())
 }
 
-/// Formats the details that clients resolve to `web.1.<task>@<node>`.
+/// Formats a log line's `details` prefix: the node, service and task IDs. Clients display it as
+/// `web.1.<task>@<node>`.
 fn details(task: &Task) -> String {
     format!(
         "com.docker.swarm.node.id={},com.docker.swarm.service.id={},com.docker.swarm.task.id={}",

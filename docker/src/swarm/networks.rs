@@ -179,7 +179,7 @@ fn ambiguous(reference: &str, matches: usize, by: &str) -> ApiError {
 /// `network inspect`
 pub async fn inspect(req: ApiRequest) -> ApiResult {
     let mut found = inspected(&req, list_all(&req.api).await?).await?;
-    // As in Docker, list only this node's containers; the others appear under "Services".
+    // As in Docker, list only this node's containers. Tasks on other nodes appear under "Services".
     if let Some(handle) = req.api.containers()
         && text(&found, "Scope") == "swarm"
     {
@@ -202,7 +202,8 @@ pub async fn inspected(req: &ApiRequest, mut networks: Vec<Value>) -> Result<Val
     match req.query.get("scope") {
         "" => {}
         scope => {
-            // Services can use the host network, and clients look it up with swarm scope first.
+            // Report the host network as swarm-scoped on request: services can use it, and clients
+            // look up a service's networks with `scope=swarm` first.
             let host = networks.iter_mut().find(|network| is_host(network));
             if let (Some(host), "swarm") = (host, scope) {
                 host["Scope"] = scope.into();

@@ -149,7 +149,7 @@ pub async fn list(req: ApiRequest) -> ApiResult {
         ..ListNodesRequest::default()
     };
     let mut nodes = req.api.nodes(request).await?;
-    // Every node is accepted: a node that was not accepted has no certificate.
+    // No node matches `membership=pending`: a node gets its certificate only once it is accepted.
     if !filters.any("membership", |text| text == "accepted") {
         nodes.clear();
     }
@@ -201,7 +201,8 @@ pub async fn update(mut req: ApiRequest) -> ApiResult {
         node.spec.unwrap_or_default(),
         availability(&given.availability)?,
     );
-    // Repeating "drain" without a label change turns a rolling drain into an immediate one.
+    // A rolling drain (tasks move gradually) continues only if this update changes the labels.
+    // Otherwise the user has repeated `--availability drain`, which drains the node immediately.
     let is_about_labels = old.annotations.clone().unwrap_or_default().labels != given.labels;
     let request = UpdateNodeRequest {
         node_id: node.id,

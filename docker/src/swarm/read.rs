@@ -245,7 +245,7 @@ fn references(given: Vec<FileReference>) -> Result<Vec<v1::FileReference>, ApiEr
     let reference = |one: FileReference| {
         reject_if_set("a runtime config", &one.runtime)?;
         Ok(v1::FileReference {
-            // Only one of the secret and config fields is set.
+            // Concatenation picks the non-empty field: a reference is to a secret or to a config.
             id: one.secret_id + &one.config_id,
             name: one.secret_name + &one.config_name,
             target: one.file.name,
@@ -263,7 +263,7 @@ fn host(line: &str) -> Vec<String> {
     let address = words.next().unwrap_or_default();
     let names: Vec<String> = words.map(|name| format!("{name}:{address}")).collect();
     if names.is_empty() {
-        // Pass it on unchanged, so that the managers report the error.
+        // Pass a malformed entry on unchanged, so that the managers reject it.
         return vec![line.to_owned()];
     }
     names

@@ -13,7 +13,8 @@ use super::{read, registry_auth, write};
 use crate::request::ApiRequest;
 use crate::response::{ApiError, ApiResult, empty, json, ok};
 
-/// First feature level at which managers store `docker_extra` in a service spec.
+/// Lowest cluster feature level (protocol version) at which managers store a service spec's
+/// `docker_extra` field, which holds Docker settings that have no protobuf field.
 const DOCKER_EXTRA_LEVEL: u32 = 3;
 
 /// `service ls`
@@ -83,8 +84,8 @@ fn networks_of(spec: &ServiceSpec) -> Vec<String> {
     networks.map(|network| network.target.clone()).collect()
 }
 
-/// Converts the error of a failed spec write. A network that the managers cannot find may be a
-/// local bridge, which gets Docker's specific error.
+/// Converts the error of a failed service create or update. If a network that the managers cannot
+/// find is a local bridge, returns Docker's error that services need swarm-scoped networks.
 async fn write_error(req: &ApiRequest, networks: &[String], status: Status) -> ApiError {
     let is_missing = |network: &&String| {
         status.code() == Code::NotFound && status.message().contains(network.as_str())
@@ -165,7 +166,8 @@ pub async fn update(mut req: ApiRequest) -> ApiResult {
     }
 }
 
-/// Preserves the bind addresses of unchanged published ports, which Docker clients do not know.
+/// Copies the bind address of each unchanged published port from `old` to `new`. Docker's API has
+/// no field for that address, so an update would otherwise erase it.
 fn keep_addresses(old: &Service, new: &mut ServiceSpec) {
     let old = old.spec.as_ref().and_then(|spec| spec.endpoint.as_ref());
     let (Some(old), Some(new)) = (old, new.endpoint.as_mut()) else {
@@ -184,7 +186,8 @@ fn keep_addresses(old: &Service, new: &mut ServiceSpec) {
     }
 }
 
-/// Preserves the autoscaling range and the `--on-silence` policy, which Docker clients do not know.
+/// Copies the autoscaling range and the `--on-silence` (unreachable node) policy from `old` to
+/// `new`. Docker's API has no fields for them, so an update would otherwise erase them.
 fn keep_policies(old: &Service, new: &mut ServiceSpec) {
     let Some(old) = &old.spec else { return };
     if let (Some(range), Some(mode)) = (old.autoscale(), new.replicated()) {

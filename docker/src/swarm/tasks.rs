@@ -28,7 +28,7 @@ fn attachments(task: &Task, networks: &BTreeMap<String, Value>) -> Vec<Value> {
     shown.collect()
 }
 
-/// Returns the networks by ID, or nothing if none of the tasks is attached to one.
+/// Returns all swarm networks by ID, or an empty map if none of `tasks` is attached to a network.
 async fn networks_of(api: &Api, tasks: &[Task]) -> Result<BTreeMap<String, Value>, ApiError> {
     if tasks.iter().all(|task| task.networks.is_empty()) {
         return Ok(BTreeMap::new());
@@ -117,7 +117,8 @@ pub async fn list(req: ApiRequest) -> ApiResult {
         let mut ids: Vec<String> = tasks.iter().map(|task| task.service_id.clone()).collect();
         ids.sort();
         ids.dedup();
-        // Managers compare each ID with every service, so beyond 100 it is cheaper to list all.
+        // Managers compare each filter ID with every service, so with more than 100 IDs it is
+        // cheaper to list all services.
         if ids.len() > 100 {
             ids.clear();
         }

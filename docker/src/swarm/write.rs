@@ -473,7 +473,7 @@ fn endpoint(endpoint: &Endpoint) -> Value {
 pub fn task(task: &Task, networks: Vec<Value>) -> Value {
     let spec = task.spec.as_deref().cloned().unwrap_or_default();
     let status = task.status.clone().unwrap_or_default();
-    // Docker's clients count the tasks of a job from 0.
+    // Docker clients number a job's slots from 0, whereas the store numbers them from 1.
     let slot = task.slot.saturating_sub(u64::from(task.run > 0));
     head(&task.id, task.meta.as_ref())
         .put("Labels", json!({}))

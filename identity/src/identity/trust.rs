@@ -2,9 +2,9 @@
 //!
 //! A manager certificate does not prove that its holder is still a manager: a demoted or removed
 //! manager keeps the certificate and also has the root key. The server of each new connection is
-//! therefore checked against the managers known to this node, and a later epoch is accepted only if
-//! a current manager or the local root user approves it. [`judge`] and [`objects`] are pure; the
-//! rest queries managers. Starts no loops.
+//! therefore checked against the managers known to this node. Each recovery of the cluster starts a
+//! higher epoch, which is accepted only if a current manager or the local root user approves it.
+//! [`judge`] and [`objects`] are pure; the rest queries managers. Starts no loops.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,25 +22,26 @@ use tonic::Code;
 use super::{CALLS, Identity, connect_checked};
 use crate::ca::RootDigest;
 
-/// Timeout of a query. A manager needs two seconds to detect that it has no quorum.
+/// Timeout for querying a manager's status. A manager needs two seconds to detect that it has no
+/// quorum.
 const QUERY_MAX: Duration = Duration::from_secs(4);
-/// Timeout for the other managers to object to a later epoch. A manager with a quorum responds at
-/// once. Connection attempts are delayed by up to this time.
+/// Timeout for asking the known managers whether an unfamiliar server is legitimate. A manager with
+/// a quorum responds at once. The check delays a connection attempt by up to this time.
 const OBJECTION_MAX: Duration = Duration::from_secs(3);
-/// Half the smallest distance between the end of a log and the first index of a later epoch.
+/// Half of the minimum amount by which a recovery of the cluster advances the Raft log index.
 const EPOCH_GAP: u64 = 1 << 19;
 
-/// Returns whether log index `later` is far enough beyond `index` to belong to a later epoch. A
-/// long replication lag gives the same result.
+/// Returns whether log index `later` is so far beyond `index` that the cluster may have been
+/// recovered in between. A long replication lag also returns true.
 #[must_use]
 pub fn may_be_later_epoch(index: u64, later: u64) -> bool {
     later.saturating_sub(index) >= EPOCH_GAP
 }
 
-/// The cluster's epoch and managers, as far as this node knows them.
+/// The cluster's recovery epoch and managers, as far as this node knows them.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Known {
-    /// The current epoch; 0 if the cluster was never recovered.
+    /// A number that increases with each recovery of the cluster; 0 if it was never recovered.
     pub epoch: u64,
     /// The current managers; empty if none are known yet.
     pub managers: Vec<ManagerPeer>,
@@ -49,8 +50,9 @@ pub struct Known {
 /// Reads [`Known`] from a running manager's Raft membership.
 type ReplicaSource = Box<dyn Fn() -> Known + Send + Sync>;
 
-/// The state that servers are checked against. A node that knows no managers has just joined, and
-/// accepts any manager certificate issued by its root.
+/// The managers and recovery epoch against which this node checks a server that claims to be a
+/// manager. A node that knows no managers has just joined, and accepts any manager certificate
+/// issued by its root CA.
 #[derive(Default)]
 pub struct Trust {
     replica: Mutex<Option<ReplicaSource>>,
@@ -59,13 +61,13 @@ pub struct Trust {
 }
 
 impl Trust {
-    /// Sets the source that takes precedence over the agent's session while this node runs a
-    /// manager.
+    /// Sets the callback that reads the managers from the local Raft member. While it is set, it
+    /// takes precedence over the list from the agent's session.
     pub fn set_replica(&self, source: Option<ReplicaSource>) {
         *self.replica.lock() = source;
     }
 
-    /// Returns the epoch and managers known to this node.
+    /// Returns the recovery epoch and managers known to this node.
     #[must_use]
     pub fn known(&self) -> Known {
         let replica = self.replica.lock().as_ref().map(|source| source());
@@ -74,8 +76,8 @@ impl Trust {
             .unwrap_or_else(|| self.session.lock().clone())
     }
 
-    /// Records that the local root user or a current manager has approved `epoch`. Earlier epochs
-    /// are rejected from then on.
+    /// Records that the local root user or a current manager has approved the recovery that began
+    /// `epoch`. Servers with a lower epoch are rejected from then on.
     pub fn approve(&self, epoch: u64) {
         let mut approved = self.approved.lock();
         *approved = epoch.max(*approved);
@@ -99,13 +101,14 @@ pub enum Distrust {
         /// The cause.
         error: String,
     },
-    /// The server belongs to an earlier epoch.
+    /// The server's state predates the latest recovery of the cluster.
     #[error("manager {0} is from before the recovery of the cluster")]
     Outdated(String),
-    /// The server is in this node's epoch, but is neither a known manager nor in the quorum.
+    /// The server has the same recovery epoch as this node, but is neither a known manager nor part
+    /// of the current quorum.
     #[error("the server at {0} is not a current manager")]
     Former(String),
-    /// The server began a new epoch without being a current manager.
+    /// The server recovered or restored the cluster without being a current manager.
     #[error(
         "the server at {0} has recovered or restored the cluster, but is not a current manager; \
          to follow it anyway, run `swarm join` with its address on this node"
@@ -118,7 +121,7 @@ pub enum Distrust {
 pub struct Server {
     /// The node ID in the server's certificate.
     pub node_id: NodeId,
-    /// The server's report, with `addr` set to the address that was queried.
+    /// The server's replica status, with `addr` set to the address that was queried.
     pub replica: Replica,
 }
 
@@ -149,8 +152,8 @@ fn judge(known: &Known, approved: u64, server: &Server) -> Result<Verdict, Distr
     } else if epoch == known.epoch {
         match known.managers.iter().any(is_listed) {
             true => Ok(Verdict::Trusted),
-            // This node may have missed the server's promotion. But a disk image of a former single
-            // manager also has a quorum, so the other managers are queried.
+            // This node may have missed the server's promotion. But a former sole manager that was
+            // started from an old disk image also reports a quorum, so ask the known managers.
             false if server.replica.has_quorum => Ok(Verdict::CheckWithOthers),
             false => Err(Distrust::Former(addr)),
         }
@@ -168,13 +171,13 @@ fn judge(known: &Known, approved: u64, server: &Server) -> Result<Verdict, Distr
 fn objects(known: &Known, other: &Replica, server: &Server) -> bool {
     other.has_quorum
         && other.epoch >= known.epoch
-        // Older versions do not list their managers.
+        // Older swarmd versions do not list their managers.
         && !other.managers.is_empty()
         && !server.succeeds(&other.managers)
 }
 
-/// Queries the epoch and quorum of the server at `addr`. Verifies its certificate, but not that it
-/// is a current manager.
+/// Asks the server at `addr` for its recovery epoch and whether it has a quorum. Verifies the
+/// server's certificate, but not that it is a current manager.
 ///
 /// # Errors
 /// Fails with the cause if the server does not respond.
@@ -194,7 +197,7 @@ pub async fn query(identity: &Arc<Identity>, addr: &str) -> Result<Server, Strin
     let mut client = SurvivorClient::new(channel.map_err(|error| error.to_string())?);
     let replica = match timeout(QUERY_MAX, client.get_replica(Nothing {})).await {
         Ok(Ok(response)) => response.into_inner(),
-        // A version without this method has no epochs.
+        // A swarmd version without this method predates recovery, so its epoch is 0.
         Ok(Err(status))
             if matches!(status.code(), Code::PermissionDenied | Code::Unimplemented) =>
         {
@@ -216,8 +219,8 @@ pub async fn query(identity: &Arc<Identity>, addr: &str) -> Result<Server, Strin
     })
 }
 
-/// Checks that the server at `addr` can be trusted, and returns its node ID. If the server is in a
-/// later epoch, that epoch is approved.
+/// Checks that the server at `addr` can be trusted as a manager, and returns its node ID. If a
+/// trusted server reports a higher recovery epoch, records that epoch as approved.
 ///
 /// # Errors
 /// Fails if the server is not trusted or does not respond.
@@ -255,7 +258,8 @@ pub fn verify<'a>(
     })
 }
 
-/// Checks the server of a new connection. Sends a query only if it is not a known manager.
+/// Checks that the server of a new connection is a current manager. Queries the server only if it
+/// is not already known as one.
 pub(super) async fn admit(
     identity: Arc<Identity>,
     addr: Arc<str>,
@@ -264,15 +268,16 @@ pub(super) async fn admit(
     let (known, approved) = (identity.trust().known(), identity.trust().approved());
     let is_listed = (known.managers.iter()).any(|manager| manager.node_id == *node_id);
     let is_current = approved <= known.epoch && (is_listed || known.managers.is_empty());
-    // One address may lead to several servers.
+    // Compare node IDs, because `verify` opens a new connection, which may reach another server
+    // behind the same address.
     if is_current || node_id == identity.node_id() || verify(&identity, &addr).await? == node_id {
         return Ok(());
     }
     Err(Distrust::Former(addr.to_string()))
 }
 
-/// Checks the epoch that the manager at `addr` reports in a session. Sends a query only if the
-/// epoch has advanced.
+/// Checks the recovery epoch that the manager at `addr` reports in the agent's session. Queries the
+/// manager only if that epoch is higher than the one known to this node.
 ///
 /// # Errors
 /// Fails if the epoch is outdated or not approved.
@@ -290,9 +295,11 @@ pub async fn verify_epoch(
 }
 
 /// Records the managers listed in the agent's session. Ignores a list that belongs to another root
-/// CA: the local root user has moved this node to a new cluster with `swarm recover --accept`.
+/// CA, which happens after the local root user has moved this node to a new cluster with
+/// `swarm recover --accept`.
 pub fn learn(identity: &Identity, info: &SessionInfo) {
-    // During a rotation, the certificate and the list change at different times.
+    // Accept both the old and the new root CA: during a CA rotation, the node's certificate and the
+    // session's root change at different times.
     let own = [identity.root_digest(), identity.issuer_digest()].map(|root| root.to_string());
     let listed = RootDigest::of_pem(&info.root_ca_pem).map(|root| root.to_string());
     if listed.is_ok_and(|root| own.contains(&root)) || own.contains(&info.next_root_digest) {

@@ -85,7 +85,7 @@ fn entry(event: &Event, change: &Change, now: Duration) -> Option<JournalEntry> 
         }
     }
     let mut before = before.as_ref().map(shown);
-    // A task's spec never changes, so it is stored only when the task is removed.
+    // A task's spec never changes, so only the journal entry for the task's removal includes it.
     if let (
         Some(Object {
             object: Some(object::Object::Task(task)),
@@ -155,7 +155,8 @@ fn image(service: &Service) -> &str {
     container.map_or("", |container| display::image(&container.image))
 }
 
-/// Returns the action and detail of a task update, or `None` for internal bookkeeping.
+/// Returns the action and detail text for a task update, or `None` if the update changes nothing
+/// that users need to see.
 fn of_task(state: &State, old: &Task, new: &Task) -> Option<(String, String)> {
     if old.state() != new.state() {
         let word = task_state::name(new.state()).to_owned();
@@ -184,7 +185,8 @@ fn of_task(state: &State, old: &Task, new: &Task) -> Option<(String, String)> {
     if new.moving && !old.moving {
         return Some(("moving".to_owned(), "to rebalance the nodes".to_owned()));
     }
-    // Other changes of the desired state are followed at once by a state change.
+    // Report only a request to stop. Any other change of the desired state is followed immediately
+    // by a change of the actual state, which gets its own entry.
     let ends = is_wanted(old) && !is_wanted(new) && !task_state::is_terminal(new.state());
     ends.then(|| ("stopping".to_owned(), String::new()))
 }

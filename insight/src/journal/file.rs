@@ -176,7 +176,7 @@ impl Files {
             .and_then(|bytes| file.write_at(&bytes, segment.bytes).map(|()| bytes.len()));
         match written {
             Ok(length) => segment.bytes += length as u64,
-            // A partial page ends the file for readers, so start a new file next time.
+            // Readers stop at a partially written page, so the next append starts a new file.
             Err(error) => {
                 self.open = None;
                 return Err(error);
@@ -223,7 +223,8 @@ impl Files {
     /// Returns a reader for all entries from `since` onwards.
     pub(super) fn reader(&self, since: Duration) -> Reader {
         let later = |segment: &Segment| segment.since > since.as_secs();
-        // The file before the first one that starts later may also contain such entries.
+        // Start one file before the first file that begins after `since`, because that earlier file
+        // may also contain entries from `since` onwards.
         let first = self
             .segments
             .iter()
@@ -262,7 +263,8 @@ impl Reader {
             for mut page in pages(&self.sealer, &path, &bytes) {
                 let index =
                     |entry: &JournalEntry| entry.event.as_ref().map_or(0, |event| event.index);
-                // Skip entries written since: the caller already has them from the pending page.
+                // Skip entries written after this reader was created. The caller has already copied
+                // them from the in-memory buffer.
                 page.entries.retain(|entry| index(entry) <= self.last_index);
                 if !take(page) {
                     return Ok(false);

@@ -58,7 +58,7 @@ pub async fn object_at(
     reference: &str,
     at: Duration,
 ) -> Result<Object, Status> {
-    /// The ID of one object and its version before each change.
+    /// One item per change to the object: its ID and its version before that change.
     type Seen = Vec<(String, Option<Object>)>;
     let missing = || {
         Status::not_found(format!(
@@ -66,10 +66,12 @@ pub async fn object_at(
             kind.word()
         ))
     };
-    // The first change after `at` holds the wanted version; later ones supply omitted fields.
+    // The journal entry of the first change after `at` holds the object as it was at `at`. Later
+    // entries supply the task fields that the journal omits, such as the spec.
     let found: Arc<Mutex<Seen>> = Arc::default();
     let (sink, wanted) = (Arc::clone(&found), reference.to_owned());
-    // Objects with the same name that were created after `at` or had ended by then.
+    // IDs of objects to skip: they have the wanted name, but were created after `at` or had already
+    // ended by then.
     let mut others = HashSet::new();
     let reading = journal.read(at, move |page| {
         for entry in page.entries {
@@ -131,7 +133,7 @@ pub async fn changes(
     to: Duration,
     kinds: &[ObjectKind],
 ) -> Result<Vec<ObjectChange>, Status> {
-    /// The version at `from`, and the version at `to` if the object has changed again since.
+    /// An object's version at `from`, and its version at `to` if it changed again after `to`.
     type Both = (Option<Object>, Option<Option<Object>>);
     let seen: Arc<Mutex<BTreeMap<(i32, String), Both>>> = Arc::default();
     let sink = Arc::clone(&seen);

@@ -11,8 +11,8 @@ pub(crate) fn of(code: &str, service: &str, text: &str) -> String {
         "no-suitable-node" if has("its volumes are on") => {
             "restart that node, or remove it as shown above and lose its volumes".to_owned()
         }
-        // Checked before constraints: the service may be deliberately pinned to the node on which
-        // its port is in use.
+        // Match port conflicts before constraints: a constraint may deliberately pin the service to
+        // the node on which its port is in use, and then the port is what needs fixing.
         "no-suitable-node" if has(" port ") => format!(
             "stop the program that uses the port, or publish another one: `swarm service update --publish-add … --publish-rm … {service}`"
         ),

@@ -81,7 +81,7 @@ pub fn service_health<'a>(view: &View<'a>, service: &'a Service) -> ServiceHealt
     }
     let is_job = service.spec.as_ref().is_some_and(|spec| spec.is_job());
     if is_global || is_job {
-        // A slot without a task that should run is not a missing replica.
+        // In global services and jobs, a slot is a replica only while one of its tasks should run.
         replicas.retain(|_, tasks| tasks.iter().any(|task| is_wanted(task)));
     } else {
         replicas.retain(|(slot, _), _| *slot <= wanted);
@@ -133,7 +133,8 @@ pub(crate) fn stopped(view: &View<'_>, service: &Service) -> Option<InterruptedU
     // The status message only names the failed task; users need the cause of the failure.
     let is_named =
         |task: &Task| status.message.contains(&task.id) && task.state() > TaskState::Running;
-    // After a rollback the message names no task: look for one that has failed since that update began.
+    // After a rollback, the status message names no task. Look instead for a task that was created
+    // after the rolled-back update began and has failed.
     let before = service.history.last().filter(|_| rolled_back);
     let began = before
         .and_then(|before| before.since.as_ref())
@@ -165,7 +166,8 @@ pub(crate) fn stopped(view: &View<'_>, service: &Service) -> Option<InterruptedU
     })
 }
 
-/// Builds the explanation part for an update that is in progress, paused or rolled back.
+/// Builds the "update" section of an explanation if an update is in progress, paused or rolled
+/// back.
 fn update(view: &View<'_>, service: &Service) -> Option<ExplanationPart> {
     if let Some(stopped) = stopped(view, service) {
         return Some(bad("update", stopped.text, Vec::new()));
@@ -201,7 +203,7 @@ pub(crate) fn closed_ports(view: &View<'_>, service: &Service) -> Vec<String> {
     closed
 }
 
-/// Builds the explanation part for a job's latest run.
+/// Builds the "run" section of an explanation, which describes a job's latest run.
 fn run(service: &Service) -> Option<ExplanationPart> {
     let run = service.current_run()?;
     Some(match run.state() {

@@ -35,7 +35,7 @@ pub struct ReplicaState {
     pub code: String,
     /// A short cause without durations, such as "exit code 1"; empty if healthy.
     pub brief: String,
-    /// The text that follows the task's name, such as "runs on h1 for 5 min".
+    /// The description shown after the task's name, such as "runs on h1 for 5 min".
     pub text: String,
 }
 
@@ -163,7 +163,7 @@ fn running(view: &View<'_>, task: &Task, host: &str, failed: &[&Arc<Task>]) -> R
     }
 }
 
-/// Describes a restarted task that may fail as its predecessors did.
+/// Describes a recently restarted task as unhealthy, with the reason why the `last` task failed.
 fn restarted(task: &Task, last: &Task, text: &str) -> ReplicaState {
     let (code, how) = ending(last);
     let text = format!("{text}, after {}: {how}", in_a_row(task));
@@ -322,8 +322,8 @@ pub(crate) fn ending(task: &Task) -> (String, String) {
     (code.to_owned(), how)
 }
 
-/// Returns detail lines (one per group of nodes, or per failed attempt), and the node and task IDs
-/// of a log that may show the cause.
+/// Returns the detail lines for an unhealthy replica: why nodes are ineligible, or its failed
+/// health checks and attempts. Also returns the node and task IDs of a log that may show the cause.
 pub(crate) fn details(
     view: &View<'_>,
     tasks: &[&Arc<Task>],
@@ -455,8 +455,9 @@ pub(super) fn explain(view: &View<'_>, task: &Arc<Task>) -> Explained {
         );
         let host = display::host(view.state, &task.node_id);
         let mut placed = good("node", format!("{host}{ago}"));
-        // Other nodes are judged as they are now: their state at scheduling time is not recorded.
-        // The service's newest spec is used, since constraints can change without a new task.
+        // Show whether the other nodes could run the task now, because their state at scheduling
+        // time is not recorded. Use the service's newest spec, since constraints can change without
+        // replacing the task.
         let newest = service.and_then(|service| next_task(service).spec);
         let probe = Task {
             spec: newest.or_else(|| task.spec.clone()),

@@ -6,7 +6,7 @@ use swarm_proto::v1::{ExplanationPart, Service};
 use super::{View, good};
 use crate::display::{self, count};
 
-/// Builds the explanation part that summarises a service's spec.
+/// Builds the "desired" section of an explanation, which summarises a service's spec.
 pub(super) fn summary(view: &View<'_>, service: &Service) -> ExplanationPart {
     let spec = service.spec.as_ref();
     let task = spec.and_then(|spec| spec.task.as_ref());

@@ -13,19 +13,20 @@ use crate::error::StartError;
 use crate::timing::{RaftTiming, STALLED_AFTER};
 use crate::transport::Repeats;
 
-/// Entries retained before a snapshot, for followers that lag slightly.
+/// Number of entries kept although a snapshot covers them, so that slightly lagging followers can
+/// catch up from the log.
 const KEPT_ENTRIES: u64 = 2_000;
 /// Maximum size of the retained entries in bytes; a single entry may exceed it.
 const KEPT_BYTES: u64 = 64 << 20;
-/// Log bytes after which a snapshot is due.
+/// Number of bytes appended to the log after which a snapshot is due.
 const SNAPSHOT_BYTES: u64 = 64 << 20;
-/// Object changes after which a snapshot is due. Replaying them takes about a second.
+/// Number of object changes after which a snapshot is due. Replaying that many takes about 1 s.
 const SNAPSHOT_CHANGES: u64 = 100_000;
 
 /// The configuration of a Raft member.
 #[derive(Clone, Debug)]
 pub struct RaftConfig {
-    /// The directory for the log, snapshots and Raft ID. It must not be shared.
+    /// The directory for the log, snapshots and Raft ID. No other member may use it.
     pub dir: PathBuf,
     /// The host:port at which other managers reach this manager's API.
     pub addr: String,
@@ -37,11 +38,13 @@ pub struct RaftConfig {
     pub timing: RaftTiming,
     /// Log entries between snapshots, unless the cluster spec overrides it. Must be above 0.
     pub snapshot_interval: u64,
-    /// Log bytes that trigger an earlier snapshot; raised to the size of the last snapshot.
+    /// Number of log bytes that triggers a snapshot before `snapshot_interval` is reached. If the
+    /// last snapshot is larger, its size is used instead.
     pub snapshot_bytes: u64,
-    /// Object changes that trigger an earlier snapshot; raised to the number of objects.
+    /// Number of object changes that triggers a snapshot before `snapshot_interval` is reached. If
+    /// the state has more objects, their number is used instead.
     pub snapshot_changes: u64,
-    /// Number of entries retained before a snapshot.
+    /// Number of log entries kept although a snapshot covers them.
     pub kept_entries: u64,
     /// Maximum size of the retained entries in bytes.
     pub kept_bytes: u64,

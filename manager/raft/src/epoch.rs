@@ -1,6 +1,7 @@
-//! Disaster recovery: replaces a lost Raft group with a single-member group in a new epoch.
+//! Disaster recovery: replaces a lost Raft group with a single-member group. The new group starts
+//! a new epoch, a range of log indexes above all those used before.
 //!
-//! Both steps work on the Raft directory of a stopped member.
+//! Both steps, [`salvage`] and [`found`], work on the Raft directory of a stopped member.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -49,11 +50,11 @@ pub fn salvage(config: &RaftConfig) -> BoxFuture<'_, Result<State, StartError>> 
     })
 }
 
-/// Founds a group in the directory, with this node as its only member. `state` must come from
-/// [`State::begin_epoch`].
+/// Creates a new Raft group in the directory, with this node as its only member. `state` must come
+/// from [`State::begin_epoch`].
 ///
-/// The switch is a single snapshot beyond the end of the log, so a crash leaves either the old
-/// member or the new one.
+/// A single snapshot, with an index beyond the end of the log, replaces the old group's state. A
+/// crash therefore leaves either the old member or the new one.
 ///
 /// # Errors
 /// Fails if the directory is damaged or cannot be written.
@@ -74,7 +75,7 @@ pub fn found<'a>(
                 addr: status.addr.clone(),
             },
         );
-        // Keep a log that has no member file: `state` may have been salvaged from it.
+        // Do not delete a log that lacks a member file: `state` may have been recovered from it.
         if !RaftNode::exists(disk, &config.dir) && !disk.exists(&config.dir.join("log")) {
             member_file::prepare(disk, &config.dir)?;
         }

@@ -92,7 +92,7 @@ pub enum StartError {
     /// `start` was called on a directory that holds no member.
     #[error("{0} holds no member of a raft group; bootstrap or join first")]
     Empty(PathBuf),
-    /// The timing or the limits are invalid.
+    /// The configured timeouts or snapshot limits are invalid.
     #[error("the raft configuration is invalid: {0}")]
     Config(String),
     /// The first transaction of the cluster was not committed.

@@ -1,8 +1,8 @@
 //! One member's view of its Raft group: proposals, reads, leadership, membership.
 //!
 //! A follower forwards requests to the leader, and retries only while it is certain that a request
-//! has had no effect. Starts no loops; the owner runs [`Group::watch`] and
-//! [`Group::maintain_membership`].
+//! has had no effect. This module spawns no background tasks; the caller must run [`Group::watch`]
+//! and [`Group::maintain_membership`].
 
 pub(crate) mod join;
 mod leadership;
@@ -36,7 +36,7 @@ use crate::timing::RaftTiming;
 use crate::transport::Pool;
 use crate::types::{LogId, TypeConfig};
 
-/// A member's position in the Raft protocol.
+/// A member's vote term and log indexes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Progress {
     /// The term of the latest vote that the member reports as durable.
@@ -65,7 +65,7 @@ pub(crate) struct Group {
     pub(crate) timing: RaftTiming,
     /// Snapshot thresholds. The cluster spec can override the number of entries.
     pub(crate) snapshot_thresholds: SnapshotThresholds,
-    /// Totals of the applied entries.
+    /// Counts the log bytes and object changes applied, to decide when a snapshot is due.
     pub(crate) meter: Arc<Mutex<LogMeter>>,
     pub(crate) store: Arc<Store>,
     pub(crate) applied: watch::Receiver<Option<LogId>>,
@@ -73,7 +73,7 @@ pub(crate) struct Group {
     pub(crate) leadership: watch::Sender<Leadership>,
     /// The result of joining the group: `None` while unknown, an error message if rejected.
     pub(crate) join_result: watch::Sender<Option<Result<(), String>>>,
-    /// The leader's reason, set once this member has been permanently removed from the group.
+    /// The reason why this member was permanently removed from the group; `None` until then.
     pub(crate) expelled: watch::Sender<Option<String>>,
     /// Cancelled when this member starts to leave the group, which stops its membership checks.
     pub(crate) leaving: CancellationToken,
@@ -110,7 +110,7 @@ impl Backoff {
     fn next_wait(&mut self) -> Duration {
         let wait = self.wait;
         self.wait = (wait * 2).min(BACKOFF.1);
-        // Jitter, so that requests waiting for the same leader do not retry at once.
+        // Add jitter, so that requests waiting for the same leader do not retry simultaneously.
         wait.mul_f64(rand::random_range(0.5..1.5))
     }
 }

@@ -1,4 +1,4 @@
-//! Consensus and disk: openraft on sled, snapshots, transport, membership.
+//! Raft consensus built on openraft: log storage in sled, snapshots, transport and membership.
 //!
 //! [`RaftNode`] is the production [`swarm_store::Consensus`]. No other crate uses openraft. The
 //! log, the snapshots and the member's Raft ID are stored encrypted in one directory of a

@@ -1,11 +1,12 @@
 //! openraft's log storage: a queue to a single writer, and a cache of the latest entries.
 //!
-//! The Raft core does not wait for appends to reach the disk. The writer drains its queue, writes
-//! all jobs, syncs once, and then completes the callbacks in order (group commit). Unwritten
-//! entries are read from memory, and older ones from disk, off the core's threads. After a failed
-//! write nothing is acknowledged any more, and the failure is reported on the fatal channel.
+//! openraft does not wait for appends to reach the disk. The writer drains its queue, writes all
+//! jobs, syncs once, and then completes the callbacks in order (group commit). Unwritten entries
+//! are read from memory. Older entries are read from disk, on threads other than Raft's. After a
+//! failed write, nothing more is acknowledged and the failure is reported as fatal.
 //!
-//! Starts the writer as [`Threads`] selects; it ends when the last handle is dropped.
+//! [`Threads`] selects where the writer runs. The writer ends when the last [`LogStore`] is
+//! dropped.
 
 use std::collections::VecDeque;
 use std::fmt::Debug;
@@ -36,11 +37,11 @@ use swarm_identity::seal::Sealer;
 const TAIL_ENTRIES: usize = 20_000;
 /// Bytes of entries kept in memory for replication.
 const TAIL_BYTES: usize = 32 << 20;
-/// Maximum size of the entries waiting to be written, in KiB. Beyond that, the core waits.
+/// Maximum size of the entries waiting to be written, in KiB. Further appends wait for the writer.
 const PENDING_KIB: u32 = 64 << 10;
 /// Capacity of the writer's job queue. Appends come in batches, so this is plenty.
 const QUEUE: usize = 1024;
-/// Size in bytes at which an append message takes no further entries.
+/// Target size of an append message in bytes. No entries are added once it is reached.
 const MESSAGE_BYTES: usize = 1 << 20;
 
 /// The log of one member.
@@ -65,7 +66,7 @@ struct LogCache {
     last: Option<LogId>,
     vote: Option<Vote>,
     committed: Option<LogId>,
-    /// The newest entries, without a gap up to `last`.
+    /// The newest entries, which are consecutive and end at `last`.
     tail: VecDeque<Entry>,
     tail_bytes: usize,
     /// Entries before this index are in the database; the others only in `tail`.
@@ -286,8 +287,8 @@ impl LogStore {
             .run(async move { disk.read(range, max_bytes) })
             .await
             .map_err(io::Error::other)??;
-        // A limited read may return fewer entries, so the entries from disk suffice. Appending the
-        // cached entries could leave a gap if the limit cut the disk read short.
+        // With a size limit, return only the entries from disk: the limit may have cut the disk
+        // read short, and appending the cached entries would then leave a gap.
         if entries.is_empty() || max_bytes == usize::MAX {
             entries.append(&mut in_memory);
         }
@@ -425,7 +426,7 @@ struct DiskWriter {
     disk: Arc<LogDatabase>,
     known: Arc<Mutex<LogCache>>,
     fatal: FatalReporter,
-    /// The last written entry; durable after each batch.
+    /// The last written entry. It is durable once its batch has been synced.
     last: Option<LogId>,
     purged: Option<LogId>,
     durable_term: u64,

@@ -5,10 +5,10 @@
 //! a segment, and such pages move to `blobs/`, which sled never syncs. All functions here block on
 //! the disk, and only the log's single writer writes.
 //!
-//! sled silently drops a corrupt tail as if it were a torn write. To detect this, a small file
-//! beside the database, the mark, records how far the log was durable. Corruption elsewhere can
-//! bring back older versions of pages that still decrypt, so each record also names the entry that
-//! precedes it.
+//! sled silently drops a corrupt tail as if it were a torn write. To detect this, a small file next
+//! to the database (the durability mark) records the end of the log at the last sync. Corruption
+//! elsewhere can make sled return older versions of pages, which still decrypt. To detect that,
+//! each record also stores the position and term of the preceding entry.
 
 use std::io;
 use std::ops::{Bound, RangeInclusive};
@@ -31,7 +31,7 @@ const PAYLOAD_MAX: usize = RECORD_MAX - OVERHEAD - RecordHeader::BYTES;
 /// Size of the length prefix before each entry in a record of whole entries.
 const LENGTH: usize = size_of::<u32>();
 /// Size of the largest entry that fits into one record. A larger entry is split into pieces of this
-/// size, which guarantees at least two: a single piece would be parsed as whole entries.
+/// size, so it always has at least two. A lone piece would be misread as a record of whole entries.
 pub(crate) const PIECE_MAX: usize = PAYLOAD_MAX - LENGTH;
 /// Size of sled's page cache in bytes; sled's default is 1 GiB.
 const CACHE_BYTES: u64 = 64 << 20;
@@ -97,8 +97,8 @@ impl From<Option<LogId>> for LogPosition {
     }
 }
 
-/// The header before a record's payload. A database that has lost pages returns older versions of
-/// them, which still decrypt; the header reveals that they are inconsistent.
+/// The header before a record's payload. After losing pages, sled can return outdated records that
+/// still decrypt; the header reveals that such a record does not match the preceding one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct RecordHeader {
     /// Number of keys that the entry spans.
@@ -292,8 +292,8 @@ impl LogDatabase {
             for entry in entries {
                 let id = entry.log_id();
                 if id.index < floor {
-                    // Purged, but it shares a record with later entries or the purge was
-                    // interrupted.
+                    // Skip a purged entry. It is still on disk because it shares a record with
+                    // later entries, or because the purge was interrupted.
                     continue;
                 }
                 let after = LogPosition::from(found.last);
@@ -363,7 +363,7 @@ impl LogDatabase {
             after,
             term: entry.log_id().leader_id.term,
         };
-        // The record that is being filled: its first index, its head, its payload.
+        // The record that is being filled: (first index, header, payload).
         let mut record: Option<(u64, RecordHeader, Vec<u8>)> = None;
         for entry in entries {
             let id = entry.log_id();
@@ -492,7 +492,7 @@ impl LogDatabase {
             .map_err(|reason| self.damaged(key_name(index, 0), reason))
     }
 
-    /// Reads the existing entries in `wanted`, in order. Stops after the entry that reaches
+    /// Reads the existing entries in `wanted`, in order. Stops once their total size reaches
     /// `max_bytes`.
     pub(crate) fn read(
         &self,
@@ -548,7 +548,7 @@ impl LogDatabase {
     /// Removes everything after `keep` (everything for `None`).
     pub(crate) async fn truncate_after(&self, keep: Option<LogId>) -> Result<(), DiskError> {
         let end = LogPosition::from(keep);
-        // Lower the mark durably before deleting any entry.
+        // Move the durability mark back and sync it before deleting any entry.
         let mark = self.read_mark()?;
         if mark.end.next > end.next {
             self.write_mark(Mark { end, ..mark })?;

@@ -1,4 +1,5 @@
-//! The member file: a small encrypted file with the cluster, node and Raft ID of a Raft directory.
+//! The member file: a small encrypted file that records which cluster, node and Raft ID own a Raft
+//! directory.
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -68,7 +69,8 @@ pub(crate) async fn save(
         .map_err(|e| DiskError::io("write", &path, e))
 }
 
-/// Returns this node's member file from before `dir` was lost. Only for [`Bug::OldRaftId`].
+/// Returns the copy of this node's member file that survives the loss of `dir`. Used only by the
+/// injected bug [`Bug::OldRaftId`].
 pub(crate) fn before(
     disk: &dyn Disk,
     dir: &Path,

@@ -1,9 +1,9 @@
 //! The lifecycle of a manager's Raft member: bootstrap, restart, join and shutdown.
 //!
-//! The core, its timers and its connections run on a dedicated runtime with raised priority. File
-//! I/O runs on the log's writer thread and on the caller's blocking threads (but see
-//! [`swarm_disk::Threads::CallerRuntime`]). Starts two loops, which watch leadership and maintain
-//! this member's membership; [`RaftNode::shutdown`] joins both.
+//! openraft, its timers and its connections run on a dedicated runtime with raised priority. File
+//! I/O runs on the log's writer thread and on the caller's blocking threads (except with
+//! [`swarm_disk::Threads::CallerRuntime`]). Two background tasks watch leadership and maintain this
+//! member's membership; [`RaftNode::shutdown`] waits for both.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -66,8 +66,8 @@ impl std::fmt::Debug for RaftNode {
 // The futures are boxed because the crate that polls an unboxed future also compiles it, which
 // would compile all of openraft again outside this crate.
 impl RaftNode {
-    /// Creates a single-member group and commits its first transaction, which must create the
-    /// cluster and this manager's node. The allocation of this member's Raft ID is added to it.
+    /// Creates a single-member group and commits the transaction `first`, which must create the
+    /// cluster and this manager's node. Adds an action to `first` that allocates the Raft ID.
     ///
     /// # Errors
     /// Fails if the directory is in use or cannot be written, or if the transaction is rejected.
@@ -110,7 +110,7 @@ impl RaftNode {
                 node.shutdown().await;
                 return Err(StartError::Bootstrap(error));
             }
-            // The member exists once this file does. After an earlier crash, bootstrap starts over.
+            // Writing the member file completes the bootstrap; a crash before that restarts it.
             member_file::save(&*config.disk, &config.dir, &sealer, &member).await?;
             node.maintain_membership(Vec::new());
             Ok(node)
@@ -165,7 +165,7 @@ impl RaftNode {
             let mut all: BTreeSet<String> = remotes.into_iter().chain(known).collect();
             all.remove(&config.addr);
             let member = membership(&config, raft_id, all.into_iter().collect());
-            // Persist the Raft ID before acknowledging anything under it.
+            // Persist the Raft ID before this member acknowledges any vote or entry with that ID.
             let sealer = Sealer::new(&config.data_key);
             member_file::save(&*config.disk, &config.dir, &sealer, &member).await?;
             let node = Self::launch(config, &member).await?;
@@ -314,7 +314,7 @@ impl RaftNode {
         self.group.expelled.subscribe()
     }
 
-    /// Marks this member as removed, if the caller found that out: see [`RaftNode::expelled`].
+    /// Records a removal from the group that the caller has detected; see [`RaftNode::expelled`].
     pub fn expel(&self, reason: String) {
         self.group.expelled.send_replace(Some(reason));
     }
@@ -327,7 +327,8 @@ impl RaftNode {
             .max_encoding_message_size(RAFT_MESSAGE_MAX)
     }
 
-    /// Returns Raft's runtime, which should serve urgent connections. It ends with the member.
+    /// Returns Raft's tokio runtime, on which incoming Raft connections should be served. The
+    /// runtime shuts down when the member stops.
     #[must_use]
     pub fn runtime(&self) -> &Handle {
         &self.runtime
@@ -346,7 +347,7 @@ impl RaftNode {
     }
 
     /// Returns whether this member had recent contact with a leader or, as leader, with a quorum.
-    /// [`Consensus::leadership`] keeps reporting the last leader for longer.
+    /// After contact is lost, this turns false before [`Consensus::leadership`] clears the leader.
     #[must_use]
     pub fn has_leader(&self) -> bool {
         self.group.leadership.borrow().leader.is_some() && !self.group.has_lost_leader_contact()

@@ -1,8 +1,8 @@
 //! Determines the result of this member's proposals when the leader does not respond.
 //!
-//! The leader may hang, or its connection may break. But terms never decrease along the log. Once
-//! this member has applied an entry of a later term, a proposal restricted to an earlier term has
-//! either been applied here or will never be applied anywhere.
+//! The leader may hang, or its connection may break. The local log then reveals the result, because
+//! terms never decrease along the log. Once this member has applied an entry of a later term, a
+//! proposal restricted to an earlier term has either been applied here or will never be applied.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -64,8 +64,8 @@ pub(crate) struct PendingProposal {
 }
 
 impl PendingProposal {
-    /// Waits, possibly forever, until the applied entries reveal the proposal's result. `term` is
-    /// the only term in which the proposal can be written, if it is so restricted.
+    /// Waits, possibly forever, until the applied entries reveal the proposal's result. If `term`
+    /// is given, the proposal can be appended to the log only in that term.
     pub(crate) async fn result(
         &mut self,
         term: Option<u64>,

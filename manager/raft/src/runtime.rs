@@ -28,7 +28,7 @@ impl RaftRuntime {
         }
         let own = tokio::runtime::Builder::new_multi_thread()
             .worker_threads(THREADS)
-            // Blocking work goes to the main runtime, without the priority.
+            // Blocking work runs on the main runtime, whose threads have normal priority.
             .max_blocking_threads(1)
             .thread_name("raft")
             .on_thread_start(raise_priority)

@@ -59,7 +59,8 @@ impl RaftService {
 
     fn for_me(&self, message: &RaftMessage) -> Result<(), Status> {
         let group = &self.group;
-        // The sender's node may be a manager again and its term is arbitrary, so check its Raft ID.
+        // Reject senders from before the last disaster recovery. Only the Raft ID identifies them:
+        // such a node may be a manager again, and its term can be higher or lower than this one's.
         if message.from < group.store.state().epoch() && !group.is_voter(message.from) {
             return Err(Status::failed_precondition(format!(
                 "member {} belongs to an earlier epoch of the cluster",

@@ -1,10 +1,11 @@
-//! Snapshot files: written under a temporary name, synced, renamed, and the directory synced.
+//! Reads and writes snapshot files. A write syncs a temporary file, renames it, and then syncs the
+//! directory.
 //!
 //! A file holds a magic number, a random ID, and length-prefixed pieces that are encrypted
 //! separately: the snapshot's metadata, the encoded state in pieces of whole records, and an empty
-//! final piece. Each piece's associated data names its file and position, so a missing, duplicated
-//! or foreign piece is detected. A state of a million tasks has hundreds of megabytes, but only one
-//! piece is in memory during a write.
+//! final piece. Each piece's AEAD associated data holds the file ID and the piece's position, which
+//! detects a piece that is missing, duplicated or copied from another file. A state of a million
+//! tasks has hundreds of megabytes, but only one piece is in memory during a write.
 //!
 //! A file that cannot be decrypted is an error and is never skipped, because the log before it has
 //! been purged. All functions here block on the disk.
@@ -31,7 +32,7 @@ use swarm_identity::seal::{OVERHEAD, Sealer};
 
 /// The magic number of a snapshot file, including the format version.
 const MAGIC: &[u8; 8] = b"SWSNAP\0\x02";
-/// The magic number of version 1, which is still read. Such a file has a single sealed record.
+/// The magic number of format version 1, which is still readable and has one encrypted record.
 const MAGIC_ONE: &[u8; 8] = b"SWSNAP\0\x01";
 const SUFFIX: &str = ".snapshot";
 
@@ -205,8 +206,8 @@ impl Snapshots {
         file.finish().await
     }
 
-    /// Waits for a write in progress and prevents further writes. A restarted member may reopen the
-    /// directory, and the snapshot that it finds must not be deleted.
+    /// Waits for a write in progress and prevents further writes. Otherwise a late write could
+    /// delete the snapshot that a restarted member has found in the same directory.
     pub(crate) async fn close(&self) {
         let last = self.writing.acquire().await;
         self.writing.close();
@@ -276,8 +277,8 @@ impl SnapshotSource for SnapshotReader {
     }
 }
 
-/// Returns a snapshot's encoded state, reading it from disk if necessary. In that case the result
-/// may be a newer snapshot.
+/// Returns a snapshot's encoded state, reading it from disk if necessary. A read from disk returns
+/// the latest snapshot, which may be newer than `snapshot`.
 pub(crate) async fn read(snapshot: Snapshot) -> io::Result<(SnapshotMeta, Bytes)> {
     match snapshot.snapshot {
         Records::InMemory(bytes) => Ok((snapshot.meta, bytes)),

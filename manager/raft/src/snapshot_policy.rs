@@ -2,14 +2,15 @@
 //!
 //! Entries vary in cost: one entry can carry ten thousand tasks. The policy therefore also counts
 //! log bytes, which must be stored and replicated, and object changes, which a restarted manager
-//! must replay. Pure.
+//! must replay. This module does no I/O.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// Number of checkpoints across the retained bytes; sets the granularity of purging.
+/// Number of checkpoints within the retained log. The log is purged up to a checkpoint, so this
+/// sets the granularity of purging.
 const STEPS: u64 = 64;
 
 /// The last applied index, and the bytes and object changes applied since this manager started.
@@ -20,7 +21,7 @@ pub(crate) struct AppliedTotals {
     pub(crate) changes: u64,
 }
 
-/// Amounts applied since the last snapshot. Reaching any of them makes a snapshot due.
+/// Limits on what may be applied since the last snapshot. Reaching any one makes a snapshot due.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct SnapshotThresholds {
     pub(crate) entries: u64,
@@ -29,8 +30,9 @@ pub(crate) struct SnapshotThresholds {
 }
 
 impl SnapshotThresholds {
-    /// Raises the thresholds to the size of the last snapshot and the number of objects. A
-    /// snapshot's cost grows with the state, so this keeps it proportional to the write load.
+    /// Raises the byte threshold to at least the last snapshot's size, and the change threshold to
+    /// at least the number of objects. A larger state costs more to snapshot, so it is snapshotted
+    /// less often, which keeps the total cost proportional to the write load.
     pub(crate) fn scaled_to_state(self, snapshot_bytes: u64, objects: u64) -> Self {
         Self {
             bytes: self.bytes.max(snapshot_bytes),
@@ -39,8 +41,9 @@ impl SnapshotThresholds {
         }
     }
 
-    /// Raises the thresholds by a sixteenth for each of the `rank` managers that go first. Managers
-    /// apply the same entries, and simultaneous snapshots would delay every quorum operation.
+    /// Raises the thresholds by `rank` sixteenths, so that managers take snapshots at different
+    /// times. `rank` is the number of voters with a lower Raft ID. All managers apply the same
+    /// entries, and simultaneous snapshots would delay every quorum operation.
     pub(crate) fn staggered(self, rank: u64) -> Self {
         let later = |limit: u64| limit.saturating_add(limit.saturating_mul(rank) / 16);
         Self {
@@ -70,10 +73,11 @@ pub(crate) struct IdleTimer {
 impl IdleTimer {
     /// Interval between samples.
     const SAMPLE_INTERVAL: Duration = Duration::from_secs(3);
-    /// A sample is idle if it has at most this fraction (1/n) of the changes since the last
-    /// snapshot.
+    /// A sample interval counts as idle if it contains at most `1 / IDLE_FRACTION` of all changes
+    /// made since the last snapshot.
     const IDLE_FRACTION: u64 = 1024;
-    /// Samples between the snapshots of successive managers, whose samples are not synchronised.
+    /// Number of idle samples between one manager's snapshot and the next manager's. It is more
+    /// than one because managers do not sample at the same moments.
     const SAMPLES_PER_TURN: u64 = 2;
 
     pub(crate) fn new() -> Self {
@@ -83,8 +87,8 @@ impl IdleTimer {
         }
     }
 
-    /// Returns whether the cluster has been idle long enough for this manager's snapshot, which
-    /// follows those of `rank` other managers. `before` holds the totals at the last snapshot.
+    /// Returns whether the cluster has been idle long enough for this manager to take a snapshot.
+    /// `rank` other managers take theirs first. `before` holds the totals at the last snapshot.
     pub(crate) fn is_idle(
         &mut self,
         at: Instant,
@@ -115,9 +119,10 @@ pub(crate) struct LogMeter {
     totals: AppliedTotals,
     /// Size of the last snapshot in bytes.
     snapshot_bytes: u64,
-    /// Log bytes retained before a snapshot.
+    /// Number of log bytes to keep although a snapshot covers them.
     keep: u64,
-    /// Checkpoints of the totals, oldest first. Only the first can be `keep` or more bytes old.
+    /// Checkpoints of the totals, oldest first. All except the oldest are less than `keep` bytes
+    /// from the end of the log.
     checkpoints: VecDeque<AppliedTotals>,
 }
 

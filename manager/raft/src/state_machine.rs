@@ -1,8 +1,8 @@
 //! The Raft state machine: applies committed entries to the [`Store`] in order, and builds and
 //! installs snapshots.
 //!
-//! Apply touches only memory. Slow work (large transactions, encoding, file I/O) runs on other
-//! threads, without Raft's raised priority. A snapshot is built from an O(1) clone of the state.
+//! Applying an entry touches only memory. Slow work (large transactions, encoding, file I/O) runs
+//! on other threads, at normal priority. A snapshot is built from an O(1) clone of the state.
 
 use std::io;
 use std::sync::Arc;
@@ -28,9 +28,9 @@ use crate::types::{
     Command, LogId, Outcome, Records, Snapshot, SnapshotMeta, StoredMembership, TypeConfig,
 };
 
-/// Maximum encoded size of a transaction that is applied directly on Raft's threads. A few actions
-/// take less time than waking another thread, but applying a thousand tasks on these high-priority
-/// threads would starve the handling of agent heartbeats.
+/// Maximum encoded size of a transaction that is applied directly on Raft's threads. Applying a few
+/// actions is faster than waking another thread, but applying a thousand task changes on these
+/// high-priority threads would starve the handling of agent heartbeats.
 const APPLY_HERE_MAX: usize = 8 << 10;
 
 /// The applied state and its position in the log.
@@ -46,7 +46,7 @@ pub struct StateMachine {
 }
 
 impl StateMachine {
-    /// Starts from a snapshot, or empty.
+    /// Creates the state machine from the snapshot `found`, or with an empty state if it is `None`.
     pub(crate) fn restore(
         snapshots: Snapshots,
         found: Option<Restored>,
@@ -83,7 +83,7 @@ impl StateMachine {
         self.snapshots.clone()
     }
 
-    /// Returns the totals of the applied entries.
+    /// Returns the counter of applied log bytes and object changes.
     pub(crate) fn meter(&self) -> Arc<Mutex<LogMeter>> {
         self.meter.clone()
     }

@@ -9,17 +9,20 @@ pub struct RaftTiming {
     pub heartbeat: Duration,
     /// Lower bound of the random election timeout.
     pub election_min: Duration,
-    /// Upper bound of the election timeout, and the length of the leader lease that precedes it.
+    /// Upper bound of the election timeout. Also the length of the leader lease, which must expire
+    /// before the election timeout starts.
     pub election_max: Duration,
 }
 
 impl Default for RaftTiming {
-    /// Fails over in a third of a second. Linux retransmits a lost packet after at least 200 ms
-    /// (`TCP_RTO_MIN`), which must not cause an election: a follower becomes a candidate after
-    /// 300 ms at the earliest, the lease plus the shortest timeout. Shorter times (20, 60 and
-    /// 120 ms) were also stable on two busy cores, because Raft has its own threads, runtime and
-    /// connections. A heartbeat must be acknowledged within its interval, so that is also the
-    /// maximum round-trip time between managers.
+    /// Returns timing that fails over in a third of a second.
+    ///
+    /// One lost packet must not cause an election, and Linux retransmits after at least 200 ms
+    /// (`TCP_RTO_MIN`). A follower therefore waits at least 300 ms (the lease plus `election_min`)
+    /// before it becomes a candidate. Shorter values for the three fields (20, 60 and 120 ms) were
+    /// also stable on two busy cores, because Raft has its own threads, runtime and connections.
+    /// A heartbeat must be acknowledged within the heartbeat interval, so the round-trip time
+    /// between managers must not exceed that interval.
     fn default() -> Self {
         Self {
             heartbeat: Duration::from_millis(50),
@@ -29,13 +32,13 @@ impl Default for RaftTiming {
     }
 }
 
-/// Maximum wait of a read or write for a leader: several elections, or the restart of a manager.
+/// How long a read or write waits for a leader. Covers several elections or a manager restart.
 pub(crate) const LEADERLESS_MAX: Duration = Duration::from_secs(10);
 /// Maximum wait for a quorum to persist a write. After that, its outcome is reported as unknown.
 pub(crate) const COMMIT_MAX: Duration = Duration::from_secs(10);
-/// Maximum wait, after a write's response is lost, for its entry or an entry of a later term:
-/// several elections. A longer time blocks callers on a group without a quorum; a shorter time
-/// reports outcomes as unknown that would soon be known.
+/// How long to wait, after a write's response is lost, for an applied entry that reveals the
+/// outcome: the write itself or any entry of a later term. Covers several elections. A longer time
+/// blocks callers when the group has no quorum; a shorter one reports more outcomes as unknown.
 pub(crate) const RESULT_WAIT_MAX: Duration = Duration::from_secs(2);
 /// Maximum wait for a quorum to confirm this manager's leadership before a read.
 pub(crate) const READ_MAX: Duration = Duration::from_secs(2);
@@ -50,11 +53,11 @@ pub(crate) const LEADER_TRANSFER_MAX: Duration = Duration::from_secs(3);
 pub(crate) const UNREACHABLE_AFTER: Duration = Duration::from_secs(60);
 /// Maximum time to find a manager that allocates a Raft ID for a new member.
 pub(crate) const FIND_GROUP_MAX: Duration = Duration::from_secs(30);
-/// Delay between rounds of requesting a Raft ID from all known managers.
+/// Delay before a new member asks all known managers for a Raft ID again.
 pub(crate) const FIND_GROUP_RETRY: Duration = Duration::from_millis(250);
 /// Maximum wait for the first manager of a cluster to become leader.
 pub(crate) const FIRST_LEAD_MAX: Duration = Duration::from_secs(30);
-/// See [`crate::RaftConfig::stall`].
+/// Default time without progress after which a transfer fails ([`crate::RaftConfig::stall`]).
 pub(crate) const STALLED_AFTER: Duration = Duration::from_secs(60);
 
 /// Extra timeout per MiB of entries sent. Resending too early makes a slow receiver slower.

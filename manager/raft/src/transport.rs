@@ -1,8 +1,8 @@
 //! The Raft transport: openraft's network traits over gRPC with mutual TLS.
 //!
-//! Each peer has one connection per lane, so that heartbeats and votes never queue behind entries,
-//! and entries never queue behind a snapshot. Connections are opened on first use and run on Raft's
-//! runtime.
+//! Each peer has one connection per traffic class ([`Lane`]), so that heartbeats and votes never
+//! queue behind entries, and entries never queue behind a snapshot. Connections are opened on first
+//! use and run on Raft's runtime.
 
 use std::collections::HashMap;
 use std::future::Future;
@@ -37,24 +37,26 @@ use crate::types::{Peer, Records, Snapshot, SnapshotMeta, TypeConfig, Vote, deco
 pub(crate) const RAFT_MESSAGE_MAX: usize = 4 << 20;
 /// Size of a snapshot chunk in bytes.
 const SNAPSHOT_PIECE: usize = 1 << 20;
-/// Maximum cached connections. Groups are small, so only former members can fill the cache.
+/// Maximum number of cached connections. Groups are small, so the limit is reached only when
+/// connections to former members accumulate.
 const CONNECTIONS_MAX: usize = 128;
-/// Metadata key of an error response: the member did not execute the request, because it could not
-/// or is not the leader.
+/// Metadata key that marks an error response as not executed: the member is not the leader, or was
+/// otherwise unable to start the request.
 pub(crate) const REFUSED: &str = "swarm-raft-refused";
 /// Metadata key that accompanies [`REFUSED`]: the leader's address, if known.
 pub(crate) const LEADER: &str = "swarm-raft-leader";
 /// Metadata key of an error response: a quorum has committed the caller's removal from the group.
 pub(crate) const EXPELLED: &str = "swarm-raft-expelled";
 
-/// The purpose of a connection. `Control` and `Entries` use urgent connections.
+/// The traffic class of a connection. The receiver serves `Control` and `Entries` connections on
+/// Raft's high-priority runtime.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum Lane {
     /// Heartbeats, votes, leadership transfer.
     Control,
-    /// Entries.
+    /// Replication of log entries.
     Entries,
-    /// Snapshots.
+    /// Snapshot transfers.
     Snapshots,
     /// Joining, forwarded proposals and reads.
     Requests,
@@ -70,7 +72,7 @@ pub(crate) struct Pool {
     addresses: Arc<Mutex<HashMap<u64, String>>>,
     /// Time without progress after which a transfer to a member fails.
     stall: Duration,
-    /// Each receiving member's deadline for making further progress.
+    /// For each member, the time by which a transfer to it must make further progress.
     progress_deadlines: Arc<Mutex<HashMap<u64, Instant>>>,
 }
 
@@ -99,7 +101,7 @@ impl Pool {
         self.record_progress_with_delay(raft_id, Duration::ZERO);
     }
 
-    /// Records progress, and allows the member an extra `busy` to process the received data.
+    /// Records progress, and extends the deadline by `busy` so the member can process the data.
     fn record_progress_with_delay(&self, raft_id: u64, busy: Duration) {
         let until = Instant::now() + self.stall + busy;
         let mut progress_deadlines = self.progress_deadlines.lock();
@@ -202,7 +204,7 @@ pub(crate) struct Network {
     pub(crate) pool: Pool,
     pub(crate) from: u64,
     pub(crate) cluster_id: Arc<str>,
-    /// Base timeout of a message with entries, which waits for the receiver's disk.
+    /// Base timeout of a message that carries entries. It includes the receiver's disk sync.
     pub(crate) entries_timeout: Duration,
     pub(crate) repeats: Option<Repeats>,
 }
@@ -244,8 +246,8 @@ impl RaftNetworkFactory<TypeConfig> for Network {
 }
 
 impl Remote {
-    /// Returns a client for the member's current address. openraft keeps its `Remote` when only the
-    /// address changes.
+    /// Returns a client for the member's current address. The address is looked up on each call,
+    /// because openraft does not create a new `Remote` when a member's address changes.
     fn client(&mut self, lane: Lane) -> Result<RaftClient<Channel>, Status> {
         let pool = &self.network.pool;
         if let Some(addr) = pool.address_of(self.to) {
@@ -286,7 +288,7 @@ impl Remote {
             .and_then(|repeats| (repeats.0)())
         {
             let again = send(client.clone(), message.clone());
-            // The task ends with its request.
+            // The task can be detached, because it ends when its request completes or times out.
             drop(tokio::spawn(async move {
                 tokio::time::sleep(later).await;
                 drop(tokio::time::timeout(within, again).await);
@@ -302,7 +304,7 @@ impl Remote {
         Ok(decode(&response.body).map_err(|error| NetworkError::new(&error))?)
     }
 
-    /// Sends a request on the control lane.
+    /// Sends a request on the connection for heartbeats and votes.
     async fn control<Q, A, F>(
         &mut self,
         request: &Q,
@@ -337,7 +339,8 @@ impl RaftNetworkV2<TypeConfig> for Remote {
         rpc: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
-        // openraft suggests one heartbeat interval, which a disk sync alone can exceed.
+        // openraft's timeout is one heartbeat interval. Messages with entries get a longer one,
+        // because the receiver's disk sync alone can take more time.
         let within = match self.lane {
             Lane::Control => option.hard_ttl(),
             _ => {
@@ -402,7 +405,7 @@ impl RaftNetworkV2<TypeConfig> for Remote {
         let (pool, to) = (self.network.pool.clone(), self.to);
         let installing = MIB_INSTALLED_MAX.mul_f64(rest.len() as f64 / (1 << 20) as f64);
         pool.record_progress(to);
-        // The stream pulls the next chunk when flow control allows, which signals progress.
+        // gRPC pulls the next chunk only when flow control allows, so each pull counts as progress.
         let pieces = std::iter::once(first).chain(std::iter::from_fn(move || {
             let piece = rest.split_to(rest.len().min(SNAPSHOT_PIECE));
             match rest.is_empty() {

@@ -1,7 +1,8 @@
 //! openraft's type configuration (command, outcome, peer) and the message codec.
 //!
-//! Pure. openraft's messages are sent and stored as postcard with a leading format version.
-//! Postcard is positional, so any change to openraft's types requires a new version.
+//! openraft's messages are sent and stored in the postcard encoding, after a format version byte.
+//! Postcard identifies fields by position, so any change to openraft's types requires a new format
+//! version. This module does no I/O.
 
 use std::fmt;
 use std::io;
@@ -14,8 +15,8 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use swarm_proto::v1::{Rejection, Transaction};
 
 openraft::declare_raft_types!(
-    /// openraft's type configuration. Allows one leader per term, so that the term alone can fence
-    /// a leader's loops.
+    /// openraft's type configuration. Allows only one leader per term, so the term can serve as a
+    /// fencing token for the leader's control loops.
     pub TypeConfig:
         D = Command,
         R = Outcome,
@@ -34,13 +35,14 @@ pub(crate) type Snapshot = openraft::alias::SnapshotOf<TypeConfig, Records>;
 /// A member's node ID and address.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Peer {
-    /// Its node ID.
+    /// The member's node ID.
     pub node_id: String,
-    /// host:port of its API.
+    /// The host:port of the member's API.
     pub addr: String,
 }
 
-/// A transaction, encoded once by the proposer: log, wire and apply share the bytes.
+/// An encoded transaction. The proposer encodes it once; the log, the transport and the state
+/// machine share the same bytes.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Command(Bytes);
 

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 /// One version of an object, and the nodes that submitted it.
 pub(super) struct Variant<'a, T> {
-    /// Never empty; in the order of the claims.
+    /// The submitted copies, in submission order. Never empty.
     pub(super) items: Vec<T>,
     pub(super) nodes: BTreeSet<&'a str>,
 }
@@ -17,8 +17,8 @@ impl<T> Variant<'_, T> {
     }
 }
 
-/// Groups `(node, item)` claims into variants, sorted by number of nodes, highest first. The order
-/// of the claims breaks ties.
+/// Groups `(node, item)` pairs into variants of equal items, sorted by number of nodes, highest
+/// first. In a tie, the variant that appears earlier in `claims` comes first.
 pub(super) fn tally<'a, T>(
     claims: impl IntoIterator<Item = (&'a str, T)>,
     is_same: impl Fn(&T, &T) -> bool,

@@ -31,8 +31,8 @@ pub(super) fn root_pem(cluster: &Cluster) -> Bytes {
         .unwrap_or_default()
 }
 
-/// Returns the root that nodes trust. Through cross-certificates, nodes that still trust an earlier
-/// root also accept the certificates it issues.
+/// Returns the root CA that nodes trust. Cross-certificates make the certificates that it issues
+/// valid for nodes that still trust an earlier root.
 pub(crate) fn root_of(cluster: &Cluster) -> Result<RootCa, Status> {
     let root = cluster.root_ca.clone().unwrap_or_default();
     let cross = root

@@ -17,12 +17,14 @@ use crate::leader::{Feed, LoopContext};
 use crate::orchestrator::view::update;
 use crate::timing::RETRY;
 
-/// Maximum number of former roots. Each lengthens the chains; verifiers accept six intermediates.
+/// Maximum number of former root CAs that are kept. Each adds an intermediate to the certificate
+/// chains, and verifiers accept at most six intermediates.
 const FORMER_MAX: usize = 4;
 /// Maximum size in bytes of a user-supplied certificate or key.
 const PEM_MAX: usize = 8 << 10;
 
-/// Returns the cluster with a next root, which replaces that of a rotation in progress.
+/// Starts a root CA rotation: returns the cluster object with the next root set. If a rotation is
+/// in progress, its next root is replaced.
 pub(crate) fn begin(
     state: &State,
     cluster: &Cluster,
@@ -98,7 +100,7 @@ fn finish(state: &State) -> Option<Cluster> {
     })
 }
 
-/// Finishes rotations until the term ends.
+/// Completes each root CA rotation once all nodes are ready. Runs until the Raft term ends.
 pub(crate) async fn run(context: LoopContext) {
     let mut feed = Feed::new(&context);
     let work = async {

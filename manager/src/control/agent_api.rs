@@ -18,7 +18,8 @@ use super::attachment::node_of;
 use super::references::Contents;
 use super::transfers::SMALL_FILE_MAX;
 
-/// Whether the task is gone or marked for removal. Its node may ask before the removal is complete.
+/// Whether the task is deleted or marked for removal. Marked tasks count because an agent may query
+/// a task before its removal is complete.
 fn is_forgotten(state: &State, task: &str) -> bool {
     let task = state.task(task);
     task.is_none_or(|task| task.desired_state() == TaskState::Remove)
@@ -49,8 +50,8 @@ fn data(state: &State, task: &Task, kind: ObjectKind, id: &str) -> Result<bytes:
     }
     let gone = || Status::not_found(format!("{} {id} not found", kind.word()));
     let spec = state.file(kind, id).ok_or_else(gone)?;
-    // Check the sizes once per task, with the file that the agent requests first. The agent stops
-    // at the first error.
+    // Check the sizes of all the task's files only when the agent requests the first file. Once is
+    // enough, because the agent stops at the first error.
     let first = container.secrets.iter().chain(&container.configs).next();
     let is_first = first.is_some_and(|file| file.id == id);
     let is_plain = spec.template_driver.is_empty();
@@ -65,7 +66,7 @@ fn data(state: &State, task: &Task, kind: ObjectKind, id: &str) -> Result<bytes:
         node_id: &task.node_id,
         node: &node,
     };
-    // Only templates read the environment.
+    // Expand the container's environment variables only if a templated file might read them.
     if has_templates(state, task) {
         // The agent adds the file's name to the error.
         template::expand(&mut container, place).map_err(Status::invalid_argument)?;

@@ -14,7 +14,8 @@ use tonic::Status;
 use super::page::Page;
 use super::{Control, bounded, create, remove, update, written};
 
-/// Maximum encoded size of a record. Every manager keeps its user-supplied fields in memory.
+/// Maximum encoded size of a container record. Every manager keeps the records, including their
+/// user-supplied fields, in memory.
 const BYTES_MAX: usize = 64 << 10;
 
 impl Control {

@@ -10,7 +10,7 @@ use super::validate::Invalid;
 const NO_LEADER: &str = "The swarm does not have a leader. It's possible that too few managers are online. \
      Make sure more than half of the managers are online.";
 
-/// Maps a write that was rejected or whose outcome is unknown.
+/// Converts the error of a write that was rejected, or whose outcome is unknown, to a gRPC status.
 pub(super) fn propose(error: ProposeError) -> Status {
     let rejection = match error {
         ProposeError::Rejected(rejection) => rejection,
@@ -40,7 +40,7 @@ pub(super) fn out_of_sequence() -> Status {
     Status::aborted("update out of sequence")
 }
 
-/// Maps a failed linearizable read.
+/// Converts the error of a linearizable read to a gRPC status.
 pub(super) fn read(error: ReadError) -> Status {
     match error {
         ReadError::NoLeader(reason) => no_leader(&reason),
@@ -52,7 +52,7 @@ fn no_leader(reason: &str) -> Status {
     Status::unavailable(format!("{NO_LEADER} ({reason})"))
 }
 
-/// Maps a reference that matches no object, or several.
+/// Converts the error for a name or ID that matches no object, or several, to a gRPC status.
 pub(super) fn resolve(error: ResolveError) -> Status {
     match error {
         ResolveError::NotFound { .. } => Status::not_found(error.to_string()),
@@ -60,7 +60,7 @@ pub(super) fn resolve(error: ResolveError) -> Status {
     }
 }
 
-/// Maps a validation error.
+/// Converts a validation error to a gRPC status.
 pub(super) fn invalid(error: Invalid) -> Status {
     match error {
         Invalid::Argument(message) => Status::invalid_argument(message),

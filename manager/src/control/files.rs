@@ -38,8 +38,8 @@ fn changed(old: Option<FileSpec>, given: &FileSpec) -> FileSpec {
     spec
 }
 
-/// Whether new data in the file replaces the service's tasks. Jobs are exempt: their next run reads
-/// the new data, and an update must not start a run.
+/// Whether changing the data of this secret or config requires replacing the service's tasks. Jobs
+/// are exempt: their next run reads the new data, and an update must not start a run.
 pub(super) fn is_replaced(spec: Option<&ServiceSpec>, kind: ObjectKind, id: &str) -> bool {
     uses(spec, kind, id) && spec.is_some_and(|spec| !spec.is_job())
 }
@@ -93,7 +93,8 @@ macro_rules! verbs {
                 Ok(shown)
             }
 
-            /// New data replaces the tasks of all services that use it, in the same transaction.
+            /// Updates a secret or config. If the data changes, the same transaction triggers the
+            /// replacement of the tasks of all services that use it.
             pub(super) async fn $update(&self, request: UpdateFileRequest) -> Result<$Kind, Status> {
                 let kind = ObjectKind::$Kind;
                 let given = spec_of(request.spec, kind)?;
@@ -120,8 +121,8 @@ macro_rules! verbs {
                         id: id.clone(),
                     }))];
                     if has_new_data && request.labels_only {
-                        // Check rights first, or the error would confirm a guess at another user's
-                        // secret.
+                        // Check permissions first. Otherwise the error would reveal whether the
+                        // caller correctly guessed the data of another user's secret.
                         self.check_rights(&state, &actions)?;
                         return Err(Status::invalid_argument("only updates to Labels are allowed"));
                     }

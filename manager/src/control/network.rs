@@ -171,7 +171,7 @@ pub(super) fn creation(state: &State, mut spec: NetworkSpec) -> Result<Network, 
     })
 }
 
-/// Name prefix of the auxiliary addresses that belong to nodes.
+/// Name prefix of the IPAM auxiliary addresses that reserve the nodes' own IP addresses.
 pub(super) const OF_NODE: &str = "node:";
 
 /// Reserves the nodes' own addresses in a macvlan pool, so that no container gets one.

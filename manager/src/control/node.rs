@@ -87,7 +87,8 @@ impl Control {
         })));
         let state = self.write(actions).await?;
         let mut node = written(state.node(&id), "node", &id)?;
-        // The write succeeded even if the leader can no longer report reachability.
+        // Ignore errors: the write has succeeded even if the leader cannot report the managers'
+        // reachability.
         let _ = self.observe(std::slice::from_mut(&mut node)).await;
         Ok(node)
     }
@@ -114,7 +115,8 @@ impl Control {
         let id = node_id(&state, &request.r#ref)?;
         let node = found(state.node(&id), "node", &id)?;
         may_remove(&node, &request.r#ref, request.force).map_err(Status::failed_precondition)?;
-        // This revokes the node's certificates, which are valid only while it is in the state.
+        // Removing the node revokes its certificates, which are valid only while the node is in the
+        // state.
         let expected = node.version();
         self.write(vec![remove(ObjectKind::Node, &id, expected)])
             .await?;

@@ -14,7 +14,7 @@ const PAGE_BYTES: usize = 512 << 10;
 /// The pagination parameters of a list request.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Page<'a> {
-    /// Maximum number of objects; 0 requests all in one message.
+    /// Maximum number of objects per page; 0 means that all objects are returned in one message.
     size: usize,
     after: &'a str,
 }

@@ -1,6 +1,7 @@
 //! Checks a service's published ports against the rest of the cluster before the write.
 //!
-//! Apply enforces that a port belongs to only one service (`manager/store/src/draft/ports.rs`).
+//! The state machine enforces that a port belongs to only one service
+//! (`manager/store/src/draft/ports.rs`).
 
 use std::net::IpAddr;
 
@@ -58,8 +59,9 @@ pub(super) fn default_ingress(name: String) -> NetworkSpec {
     }
 }
 
-/// Rejects ports that the swarm itself, a program on a node, or a service on every node uses.
-/// `old` is the service's current spec; the service may keep its ingress ports.
+/// Rejects ports that are already used by the swarm itself, by a program on a node, or by a service
+/// that runs on every node. `old` is the service's current spec; its ingress ports are not checked
+/// again.
 pub(super) fn check(
     state: &State,
     id: &str,
@@ -100,7 +102,8 @@ pub(super) fn check(
     check_host_ports(state, id, spec)
 }
 
-/// Returns a warning for each port whose address or address label no node currently has.
+/// Returns a warning for each port that is published on an address, or on a node label holding an
+/// address, that no node currently has.
 pub(super) fn unreachable_port_warnings(state: &State, spec: &ServiceSpec) -> Vec<String> {
     let closed = ports(spec).iter().filter_map(|port| {
         let reason = match port.address.strip_prefix("node.labels.") {
@@ -149,8 +152,8 @@ pub(super) fn program_at<'a>(
     })
 }
 
-/// Rejects a host port that two services share if one of them runs on every node. Otherwise the
-/// scheduler places them on different nodes.
+/// Rejects a host port that two services share if one of them runs on every node. In all other
+/// cases the scheduler avoids the conflict by placing the services on different nodes.
 fn check_host_ports(state: &State, id: &str, spec: &ServiceSpec) -> Result<(), Status> {
     let wanted = host_ports(spec);
     if wanted.is_empty() {
@@ -185,7 +188,8 @@ fn host_ports(spec: &ServiceSpec) -> Vec<(u32, i32)> {
         .collect()
 }
 
-/// Whether the new spec's ports need no checks against other objects beyond those of the old spec.
+/// Whether both specs publish the same ports and agree on running on every node. If so, the port
+/// conflict checks need not be repeated.
 pub(super) fn same_references(old: &ServiceSpec, new: &ServiceSpec) -> bool {
     ports(old) == ports(new) && is_everywhere(old) == is_everywhere(new)
 }

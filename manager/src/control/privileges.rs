@@ -1,8 +1,8 @@
 //! Restricts a task's access to its host to the privileges that the cluster settings allow.
 //!
-//! Each privilege gives root on the nodes to any user who can create services, as a manager's
-//! socket already does. The check thus guards against accidents and copied files. By default no
-//! privilege is allowed.
+//! Each privilege gives root on the nodes to any user who can create services. Access to a
+//! manager's socket already amounts to that, so this check guards against accidents and carelessly
+//! copied files. By default no privilege is allowed.
 
 pub(crate) use swarm_proto::privileges::NAMES;
 use swarm_proto::privileges::check_allowed;

@@ -18,13 +18,14 @@ pub(super) fn cluster(cluster: &mut Cluster) {
         .for_each(|schedule| schedule.key.clear());
 }
 
-/// Every user sees nodes, but not the volumes of other teams.
+/// Removes the node's list of restricted volumes. Every user can see nodes, but must not see other
+/// teams' volumes.
 pub(super) fn node(node: &mut Node) {
     node.restricted_volumes.clear();
 }
 
 pub(super) fn service(service: &mut Service) {
-    // The history is as large as ten specs, so it has a request of its own.
+    // The history can be as large as ten specs, so clients fetch it with a separate request.
     service.history.clear();
     for spec in [&mut service.spec, &mut service.previous_spec]
         .into_iter()

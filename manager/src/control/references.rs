@@ -14,19 +14,20 @@ use tonic::Status;
 pub(super) use self::contents::Contents;
 use super::error;
 
-/// Bytes of specs and templates after which a request checks no further service.
+/// Number of bytes of specs and templates that one request may process in size checks. After that,
+/// the remaining services are not checked.
 const WORK_MAX: usize = 8 << 20;
 
-/// The work that one request spends on size checks. They only report errors early: `GetFile` checks
-/// every task.
+/// Limits the work that one request spends on checking the sizes of secrets and configs. These
+/// checks serve only to report errors early; `GetFile` checks the sizes again for every task.
 #[derive(Debug, Default)]
 pub(super) struct Budget {
     spent: usize,
 }
 
 impl Budget {
-    /// Checks the size of the files that a task of the service would get, unless the budget is
-    /// spent.
+    /// Checks the size of the secrets and configs that a task of the service would get. Does
+    /// nothing once the request has reached its work limit.
     pub(super) fn check_sizes<'a>(
         &mut self,
         spec: &ServiceSpec,
@@ -45,7 +46,8 @@ impl Budget {
     }
 }
 
-/// Resolves names to IDs and fills in default targets. Rejects files that exceed a task's budgets.
+/// Resolves secret and config names to IDs and fills in default targets. Rejects files that exceed
+/// the per-task size limits.
 pub(super) fn resolve(
     state: &State,
     spec: &mut ServiceSpec,
@@ -89,7 +91,8 @@ pub(super) fn resolve(
             )));
         }
     }
-    // A service that an earlier version accepted can still be scaled.
+    // Skip the size check for an unchanged task spec, so that a service accepted by an earlier
+    // release can still be scaled.
     let old = state.service_by_name(spec.name());
     let old = old.and_then(|old| old.spec.as_ref());
     if old.is_some_and(|old| old.task == spec.task && old.annotations == spec.annotations) {
@@ -99,7 +102,8 @@ pub(super) fn resolve(
     checked.map_err(Status::invalid_argument)
 }
 
-/// Rejects new data for a secret or config if a service's tasks would then exceed their budgets.
+/// Rejects new data for a secret or config if a service that uses it would then exceed the per-task
+/// size limits.
 pub(super) fn check_new_data(
     state: &State,
     kind: ObjectKind,

@@ -10,7 +10,8 @@ use tonic::Status;
 use super::service::{keep_credentials, service_id, shown};
 use super::{Control, bounded, error, expecting, found, privileges, redact, update, written};
 
-/// The first feature level at which managers number specs and keep earlier ones.
+/// The lowest cluster feature level at which managers number a service's specs and keep the earlier
+/// specs.
 const SINCE: u32 = 2;
 
 /// Returns the revision number of a service's first spec.
@@ -29,7 +30,8 @@ pub(super) fn is_scaled(old: &Service, new: &ServiceSpec) -> bool {
     })
 }
 
-/// Returns the revision number for `spec`, which replaces that of `old`. Scaling keeps the number.
+/// Returns the revision number that the service `old` gets when it is updated to `spec`. Scaling
+/// does not change the number.
 pub(super) fn next(state: &State, old: &Service, spec: &ServiceSpec) -> u64 {
     let same = is_scaled(old, spec) || old.spec.as_ref() == Some(spec);
     match same || state.feature_level() < SINCE {
@@ -65,7 +67,7 @@ impl Control {
             spec: Some(spec),
             revision: old.revision + 1,
             rolled_back: true,
-            // Apply maintains the history.
+            // The state machine maintains the history, so the transaction omits it.
             previous_spec: None,
             history: Vec::new(),
             meta: expecting(old.version()),

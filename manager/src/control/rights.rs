@@ -1,8 +1,8 @@
 //! Object-level authorization: which objects a user may see and change. Pure.
 //!
-//! Access to methods is checked earlier, by role. This module checks each action of a write,
-//! regardless of the request that produced it. A service is judged by its [`Effects`], not by the
-//! text of its spec.
+//! Access to methods is checked by role before this module runs. This module checks each action of
+//! a write, regardless of the request that produced it. A service is authorized by what its tasks
+//! could access ([`Effects`]), not by the text of its spec.
 
 pub(super) mod claims;
 mod effects;
@@ -46,8 +46,8 @@ fn stack_of(object: &Object) -> Option<&str> {
     named.labels.get(STACK_LABEL).map(String::as_str)
 }
 
-/// Whether the object is within the user's limits. Nodes, the cluster and the ingress network
-/// always are.
+/// Whether the object is in the user's access scope. Nodes, the cluster object and the ingress
+/// network are in every scope.
 fn is_within(rights: &Rights, object: &Object) -> bool {
     match &object.object {
         _ if !rights.are_limited() => true,
@@ -64,7 +64,7 @@ fn is_within(rights: &Rights, object: &Object) -> bool {
     }
 }
 
-/// Filters the state to the objects within the user's limits.
+/// Filters the state to the objects in the user's access scope.
 pub(super) fn seen(state: Arc<State>, rights: &Rights) -> Arc<State> {
     match rights.are_limited() {
         true => Arc::new(state.only(|object| is_within(rights, &object.into()))),
@@ -72,7 +72,7 @@ pub(super) fn seen(state: Arc<State>, rights: &Rights) -> Arc<State> {
     }
 }
 
-/// Filters a watch stream to the objects within the user's limits.
+/// Filters a watch stream to the objects in the user's access scope.
 pub(super) fn watched(messages: MessageStream, principal: Arc<Principal>) -> MessageStream {
     Box::pin(messages.map_ok(move |mut message| {
         message.events.retain(|event| {
@@ -117,8 +117,8 @@ pub(super) fn check(
         })
 }
 
-/// Rejects a stack that has any object outside the user's limits. Even a dry run would reveal
-/// names, and confirm a guess at a secret.
+/// Rejects a stack that has any object outside the user's access scope. Even a dry run would reveal
+/// object names, and show whether the user correctly guessed a secret's data.
 pub(super) fn check_stack(state: &State, principal: &Principal, stack: &str) -> Result<(), Status> {
     use ObjectKind::{Config, Network, Secret, Service};
     let rights = &principal.rights;
@@ -170,7 +170,7 @@ impl Deployer<'_> {
                 .r#ref
                 .iter()
                 .try_for_each(|old| self.may_touch(old.kind(), &old.id).map(drop)),
-            // Its parts were checked when they were written.
+            // The staged actions were authorized when they were staged.
             Some(Action::ApplyStaged(_)) => Ok(()),
             _ => for_admins("this change"),
         }
@@ -191,7 +191,8 @@ impl Deployer<'_> {
         Ok(old)
     }
 
-    /// Checks that the object is within the limits, and of a kind that deployers may have.
+    /// Checks that the object is in the user's access scope, and is not a network that only admins
+    /// may use.
     fn may_have(&self, object: &Object) -> Result<(), String> {
         if !is_within(self.rights, object) {
             return Err(format!(
@@ -220,8 +221,9 @@ impl Deployer<'_> {
         }
     }
 
-    /// Checks a new name and a new stack label. A deployment writes its secrets into any object
-    /// with the stack's label.
+    /// Checks the name of a new object, and the stack label if it changed. The label matters
+    /// because deploying a stack writes the stack's secrets into any object that has the stack's
+    /// label.
     fn may_name(&self, new: &Object, old: Option<&Object>) -> Result<(), String> {
         if let Some(stack) = stack_of(new).filter(|stack| old.and_then(stack_of) != Some(stack)) {
             self.names.check_stack(stack)?;
@@ -251,8 +253,9 @@ impl Deployer<'_> {
         Ok(())
     }
 
-    /// Checks a service write. A deployer may scale a service that an admin made privileged, but
-    /// not change it, because the new program would inherit the privileges.
+    /// Checks the creation or update of a service. A user with the deploy role may scale a service
+    /// that an admin made privileged, but not change it, because the new program would inherit the
+    /// privileges.
     fn may_run(&self, new: &Service) -> Result<(), String> {
         let old = self.state.service(&new.id).map(|old| &**old);
         let Some(spec) = new.spec.as_ref().filter(|_| !is_only_scaled(old, new)) else {
@@ -262,7 +265,8 @@ impl Deployer<'_> {
         check_unprivileged(&Effects::of(self.state, &new.id, before))?;
         let has_new_tasks = before.is_none_or(|before| before.task != spec.task);
         self.may_get(&new.id, spec, has_new_tasks)?;
-        // A deliberately failing update would restore the rollback target.
+        // Also check the spec that a rollback would restore: the user could trigger the rollback by
+        // making the update fail.
         let target = rollback_target(old, new);
         self.may_roll_back_to(&new.id, target.filter(|target| Some(*target) != before))
     }
@@ -272,9 +276,9 @@ impl Deployer<'_> {
         checked.map_err(|why| format!("{why} (in the version that a rollback would restore)"))
     }
 
-    /// Checks the effects of `spec`. The service may keep the networks, log address and volumes of
-    /// its current spec. `with_files` also checks secrets and configs, which a changed program
-    /// could read.
+    /// Checks that the user may give a service the access that `spec` requests. The service may
+    /// keep the networks, log address and volumes of its current spec. If `with_files` is set, also
+    /// checks the secrets and configs, which a changed program could read.
     fn may_get(
         &self,
         service_id: &str,

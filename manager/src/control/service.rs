@@ -215,7 +215,7 @@ pub(super) fn change(
         spec: Some(spec),
         revision,
         rolled_back: old.rolled_back && revision == old.revision,
-        // Apply maintains the history, so the transaction omits it.
+        // The state machine maintains the history, so the transaction omits it.
         previous_spec: None,
         history: Vec::new(),
         meta: expecting(old.version()),
@@ -228,8 +228,9 @@ pub(super) fn change(
     Ok((new, network))
 }
 
-/// Keeps the old form of equivalent fields, so that no container is replaced: `docker` spells out
-/// defaults and `swarm` does not.
+/// Keeps the old representation of fields whose meaning is unchanged, so that no container is
+/// replaced. Representations differ because the `docker` CLI sends default values and `swarm` omits
+/// them.
 fn keep_equivalent_fields(old: Option<&ServiceSpec>, new: &mut ServiceSpec) {
     let (Some(old), Some(new)) = (old.and_then(|old| old.task.as_ref()), &mut new.task) else {
         return;
@@ -276,8 +277,8 @@ pub(super) fn shown(mut service: Service) -> Service {
     service
 }
 
-/// Builds an update, conditional on the service's version, that replaces all its tasks. Creates no
-/// new revision.
+/// Builds an update that replaces all tasks of the service. The update is conditional on the
+/// service's version and creates no new revision.
 pub(super) fn with_new_tasks(old: &Service) -> Service {
     let mut spec = old.spec.clone();
     if let Some(spec) = &mut spec {

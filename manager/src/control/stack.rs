@@ -32,9 +32,10 @@ const HISTORY_MAX: u64 = 10;
 const STACK_MAX: usize = 64 << 20;
 /// Maximum number of objects in a stack.
 const OBJECTS_MAX: usize = 10_000;
-/// Maximum size in bytes of a staged part, unless a single action is larger.
+/// Maximum size in bytes of one part of a transaction that is split over several log entries,
+/// unless a single action is larger.
 const PART: usize = 512 << 10;
-/// Age at which a staged part counts as abandoned.
+/// Age at which an uncommitted part of a split transaction counts as abandoned.
 const ABANDONED: Duration = Duration::from_secs(600);
 /// Time for which the history of a removed stack is retained.
 const HISTORY_RETENTION: Duration = Duration::from_secs(30 * 24 * 3600);
@@ -110,8 +111,8 @@ impl Control {
         Ok(StackHistory { deployments })
     }
 
-    /// Plans a deployment and writes it with its undo record. `undoes` is the number of the
-    /// deployment that it undoes, or 0.
+    /// Plans a deployment and commits it together with its undo record. If the deployment is an
+    /// undo, `undoes` is the number of the deployment being undone; otherwise it is 0.
     async fn execute(
         &self,
         stack: &str,
@@ -128,7 +129,8 @@ impl Control {
             }
             let now = (self.clock)();
             let mut planned = plan(&state, now, &mut budget)?;
-            // Also for a dry run, and before any part is staged.
+            // Check permissions even for a dry run, and before any part of the transaction is
+            // written.
             self.check_rights(&state, &planned.actions)?;
             self.record_claims(&state, &mut planned.actions, undoes != 0);
             // An undo is recorded even if it changes nothing, so the next undo goes further back.
@@ -184,7 +186,8 @@ impl Control {
             self.write(vec![StoreAction { action: Some(all) }]).await
         };
         let written = written.await;
-        // Safe even if the outcome is unknown: the parts exist only if they were not applied.
+        // Removing the staged parts is safe even if the outcome is unknown: they still exist only
+        // if they were not applied.
         if written.is_err() {
             self.remove_parts(&ids).await;
         }

@@ -1,8 +1,9 @@
 //! Bounds the memory and the CPU time of `GetFile` requests.
 //!
-//! A node has one response in flight. Requests that expand templates or return large files also
-//! need one of the manager's slots. Both queues are first in, first out. Starts one timer for each
-//! large response, which ends with it or after [`TRANSFER_SEND_MAX`].
+//! Each node may have one response in flight. Requests that expand templates or return large files
+//! also need one of the manager's concurrency slots. Both queues are first in, first out. Each
+//! large response starts a timer task, which frees the slot when the response is sent or after
+//! [`TRANSFER_SEND_MAX`].
 
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
@@ -17,7 +18,7 @@ use tonic::Status;
 
 use crate::timing::{TRANSFER_SEND_MAX, TRANSFER_WAIT_MAX};
 
-/// Maximum size in bytes of a file that is sent without a slot.
+/// Maximum size in bytes of a file that is exempt from the manager-wide concurrency limit.
 pub(super) const SMALL_FILE_MAX: usize = 64 << 10;
 /// Maximum number of responses that are being expanded, or are large and not yet sent.
 const SLOTS: usize = 4;
@@ -67,7 +68,7 @@ impl Transfers {
         if let Some(queue) = nodes.get(node).and_then(Weak::upgrade) {
             return queue;
         }
-        // Idle nodes are dropped before the map grows.
+        // Remove the entries of idle nodes when the map is full, to avoid growing it.
         if nodes.len() == nodes.capacity() {
             nodes.retain(|_, queue| queue.strong_count() > 0);
         }
@@ -76,8 +77,8 @@ impl Transfers {
         queue
     }
 
-    /// Waits for a slot, then runs `work` off the async workers. A large result keeps the slot
-    /// until the returned transfer is dropped, for at most [`TRANSFER_SEND_MAX`].
+    /// Waits for a concurrency slot, then runs `work` on a blocking thread. A large result keeps
+    /// the slot until the returned transfer is dropped, for at most [`TRANSFER_SEND_MAX`].
     pub(super) async fn prepare(
         &self,
         transfer: Transfer,
@@ -85,7 +86,7 @@ impl Transfers {
     ) -> Result<(Bytes, Transfer), Status> {
         let busy = "the manager is busy sending secrets and configs to other nodes";
         let slot = acquire(Arc::clone(&self.slots), transfer.deadline, busy).await?;
-        // Move the permits into the work, which continues if the request is cancelled.
+        // Move the permits into the future, because it keeps running if the request is cancelled.
         let work = async move {
             let data = work()?;
             let slot = (data.len() > SMALL_FILE_MAX).then_some(slot);

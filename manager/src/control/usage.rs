@@ -13,12 +13,13 @@ use tonic::Status;
 use super::Control;
 use crate::scheduler::rebalance;
 
-/// Minimum changes in nano-CPUs, memory bytes and requests for which a report is written. The
-/// change must also be at least 10 %, so an idle cluster writes nothing.
+/// Minimum changes in nano-CPUs, memory bytes and request count that cause a usage report to be
+/// stored. The change must also be at least 10 %, so an idle cluster writes nothing.
 const THRESHOLDS: [u64; 3] = [20_000_000, 4 << 20, 1];
-/// Maximum bytes of one node's restricted volumes in the state. The node itself enforces the rest.
+/// Maximum size in bytes of one node's list of restricted volumes in the state. Access to volumes
+/// that do not fit is checked only by the node.
 const RESTRICTED_BYTES: usize = 64 << 10;
-/// Maximum number of moves per request.
+/// Maximum number of task moves per rebalance request.
 const BUDGET_MAX: u32 = 1000;
 
 fn has_changed(old: &BTreeMap<String, ServiceUsage>, new: &BTreeMap<String, ServiceUsage>) -> bool {

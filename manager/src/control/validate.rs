@@ -2,7 +2,8 @@
 //!
 //! Pure. Each function takes an untrusted message and returns either the parsed values or an error
 //! that names the invalid part. Sizes and counts are bounded here, so later code need not check
-//! them again. Checks that need the cluster state are in each object kind's file, or in apply.
+//! them again. Checks that need the cluster state are in each object kind's file, or in the state
+//! machine.
 
 mod container;
 mod file;
@@ -47,7 +48,7 @@ impl Invalid {
 
 /// Maximum length of a list of cheap values (arguments, environment variables).
 const VALUES_MAX: usize = 4096;
-/// Maximum length of a list whose entries each cost a kernel object or a rule.
+/// Maximum length of a list in which each entry needs a kernel object or a rule.
 const PARTS_MAX: usize = 256;
 /// Maximum encoded size of a spec. A service's spec is copied into each of its tasks, and a
 /// network's spec is sent to each node on the network.
@@ -111,12 +112,13 @@ pub fn node_spec(spec: &NodeSpec) -> Result<(), Invalid> {
     Ok(())
 }
 
-/// Validates a user's role and limits.
+/// Validates a user's role and access scope.
 ///
 /// # Errors
-/// Fails if the role is unknown, or if the limits are invalid or apply to an admin.
+/// Fails if the role is unknown, or if the access scope is invalid or is set for an admin.
 pub fn rights(rights: &Rights) -> Result<(), Invalid> {
-    /// Kept small, because every node receives the rights of all users.
+    /// Maximum encoded size. It is small because every node receives the roles and access scopes of
+    /// all users.
     const BYTES_MAX: usize = 512;
     match PersonRole::try_from(rights.role) {
         Err(_) => Err(Invalid::argument(format!("unknown role {}", rights.role))),

@@ -1,8 +1,8 @@
 //! Watch streams: a snapshot, then every later change in log order.
 //!
-//! Starts no loops: the connection polls for the next message. If a client stops reading, the store
-//! drops the changes it missed, which ends its watch. A watch therefore holds at most one message
-//! and one set of pointers.
+//! Starts no background tasks: the connection polls for the next message. If a client stops
+//! reading, the store eventually discards changes that the client has not read, which ends the
+//! watch. A watch therefore buffers at most one message and one set of object pointers.
 
 use std::collections::{HashSet, VecDeque};
 use std::pin::Pin;
@@ -31,7 +31,8 @@ const VALUES_MAX: usize = 10_000;
 /// Maximum number of watches per non-admin user.
 const USER_WATCHES_MAX: usize = 128;
 
-/// Returns the quota for non-admin users. It reserves a quarter of a manager's watches for admins.
+/// Returns the watch quota for non-admin users, which leaves a quarter of a manager's watches for
+/// admins.
 pub(super) fn user_quota() -> Quota {
     Quota::new(USER_WATCHES_MAX, super::WATCHES_MAX / 4 * 3)
 }
@@ -110,7 +111,7 @@ impl Control {
                 let mut watcher = watcher?;
                 match watcher.next().await {
                     Ok(message) => Some((Ok(message), Some(watcher))),
-                    // The last item: after an error the stream ends.
+                    // Send the error as the last item of the stream.
                     Err(status) => Some((Err(status), None)),
                 }
             },

@@ -1,13 +1,13 @@
 //! Computes each node's assignment set, and how it changes with the state. Pure.
 //!
-//! A node's set has its tasks from ASSIGNED until they end, each network that one of them is on,
-//! and all endpoint and service rows of those networks. While ports are published, every node with
-//! an ingress endpoint also has the ingress network.
+//! A node's assignment set contains its tasks (from ASSIGNED until they end), the networks of those
+//! tasks, and all endpoint and service rows of those networks. While any port is published, the set
+//! of every node with an ingress endpoint also contains the ingress network.
 //!
-//! The effect of a batch of changes on tasks and tables is computed once ([`Delta`]), and each
-//! node's [`NodeAssignments`] picks its part. For a node that missed some deltas, the [`Journal`]
-//! builds one that covers only its own set. Only a network that is new to a node is scanned in
-//! full.
+//! The effect of a batch of changes on tasks and network tables is computed once ([`Delta`]), and
+//! each node's [`NodeAssignments`] selects the changes for that node. For a node that missed some
+//! deltas, the [`Journal`] builds a combined delta that covers only that node's set. A network is
+//! scanned in full only when it is new to a node.
 
 mod delta;
 mod encode;

@@ -1,15 +1,16 @@
-//! Follows the store and sends every session its part of each change.
+//! Watches the store and sends each agent session the changes that affect its node.
 //!
 //! One loop owns the session registry. It computes a batch of changes once and touches only the
 //! affected sessions. If the loop falls behind the store's change history, or the store installs a
 //! snapshot, it compares the two states instead.
 //!
-//! A session has at most one update in flight, and all sessions share a byte budget (`Window`). A
-//! change that affects thousands of nodes is thus encoded and sent only as fast as agents take it,
-//! and heartbeats and requests never wait behind all of it. Later changes are not queued: a session
-//! that is served gets the difference between the state it last received and the newest one, so
-//! batches grow with the load. Nodes whose own tasks changed go first. A slow session's reservation
-//! expires, and the hub never waits for it.
+//! A session has at most one update in flight, and all sessions share a limit on the bytes in
+//! flight (`Window`). A change that affects thousands of nodes is thus encoded and sent only as
+//! fast as agents read it, so heartbeats and requests never wait for the whole fan-out. Later
+//! changes are not queued: a session's next update is the difference between the state it last
+//! received and the newest state, so batches grow with the load. Nodes whose own tasks changed are
+//! updated first. A slow session's share of the byte limit expires, so the hub never waits for that
+//! session.
 
 mod queue;
 mod window;
@@ -40,7 +41,7 @@ const SESSION_QUEUE: usize = 32;
 const COMMANDS: usize = 256;
 /// Number of sessions that are served before the loop yields.
 const SESSIONS_PER_PASS: usize = 32;
-/// Number of events after which a batch of changes is closed.
+/// Maximum number of events collected into one batch of changes.
 const EVENTS: usize = 2048;
 /// Number of sessions that are told to reconnect while contact with the leader is uncertain.
 const UNCERTAIN_SESSIONS: usize = 50;
@@ -68,10 +69,11 @@ pub(super) enum Update {
 /// The channels of a registered session.
 #[derive(Debug)]
 pub(super) struct Registered {
-    /// The session information as of the complete set; changes follow as updates.
+    /// The session information at the time of the initial assignment set. Later changes arrive as
+    /// updates.
     pub(super) info: Option<Box<SessionInfo>>,
     pub(super) updates: mpsc::Receiver<Update>,
-    /// The sender for `updates`, so that acknowledgements stay in order with the rest.
+    /// The sender for `updates`. Acknowledgements use it to stay in order with the other updates.
     pub(super) queue: mpsc::Sender<Update>,
     /// Receives the reason when the hub ends the session.
     pub(super) ended: oneshot::Receiver<Status>,
@@ -106,8 +108,8 @@ pub(super) struct Hub {
 }
 
 impl Hub {
-    /// Registers a session; an older one of the same node is ended. The first
-    /// update is the complete set.
+    /// Registers a session and ends any older session of the same node. The first update is the
+    /// node's complete assignment set.
     pub(super) async fn open(
         &self,
         node_id: NodeId,
@@ -124,8 +126,8 @@ impl Hub {
         registered.await.map_err(|_| stopping())
     }
 
-    /// Reports that the session has sent its update and can take another. Not called for
-    /// acknowledgements.
+    /// Reports that the session has sent its update and can take another. Sending a status
+    /// acknowledgement does not count as an update.
     pub(super) async fn ready(&self, node_id: NodeId, session_id: SessionId) {
         let command = Command::Ready {
             node_id,
@@ -144,7 +146,7 @@ impl Hub {
     }
 
     async fn send(&self, command: Command) {
-        // When the hub has ended, so have its registrations.
+        // Ignore errors: if the hub has stopped, no session is registered any more.
         let _ = self.commands.send(command).await;
     }
 
@@ -254,12 +256,12 @@ async fn next_after(time: Option<Instant>, watch: &mut Watch) -> Result<Change, 
 struct Registry {
     /// The newest state that the hub has processed.
     state: Arc<State>,
-    /// All managers in that state.
+    /// All managers in `state`.
     managers: Vec<ManagerPeer>,
     /// This manager's contact with the leader.
     leader_contact: LeaderContact,
     sessions: HashMap<NodeId, Subscriber>,
-    /// For each network, the nodes that have it and a session here.
+    /// For each network, the nodes that use the network and have a session with this manager.
     holders: HashMap<NetworkId, BTreeSet<NodeId>>,
     /// Cached tables as of `state`.
     tables: Tables,
@@ -278,7 +280,7 @@ struct Subscriber {
     sending: bool,
     /// The changes that the session has missed; `None` if it is up to date.
     behind: Option<Missed>,
-    /// The session's reservation in the window.
+    /// The bytes reserved for this session in the flow-control window.
     reservation: Option<Reservation>,
     queued: Queued,
     /// Whether a [`SessionInfo`] update is pending.
@@ -457,7 +459,8 @@ impl Registry {
         }
     }
 
-    /// Sends updates to queued sessions, as far as the window and the pass limit allow.
+    /// Sends updates to queued sessions until the flow-control window is full or
+    /// `SESSIONS_PER_PASS` sessions are served.
     fn serve(&mut self, now: Instant) -> NextPass {
         while let Some((node_id, number)) = self.window.overdue(now) {
             let reservation = self
@@ -499,7 +502,8 @@ impl Registry {
         }
     }
 
-    /// Sends a ready session its part of `delta`, which must start at the session's set.
+    /// Sends an idle session the changes in `delta` that affect its node. The delta must start at
+    /// the state that the session's assignment set reflects.
     fn advance(&mut self, node_id: NodeId, delta: &Delta) {
         let Some(entry) = self.sessions.get_mut(&node_id) else {
             return;
@@ -549,8 +553,8 @@ impl Registry {
         }
     }
 
-    /// Sends session information where nodes, managers or the cluster changed, and ends the
-    /// sessions of removed nodes.
+    /// Sends new session information to the agents affected by a change to a node, the manager list
+    /// or the cluster. Ends the sessions of removed nodes.
     fn inform(&mut self, prior: &State, changes: &[Change]) {
         let mut nodes = BTreeSet::new();
         let mut everyone = false;
@@ -588,8 +592,8 @@ impl Registry {
             .cloned()
             .collect::<Vec<_>>()
         {
-            // The agent stores its node for a recovery, which builds rows from the description and
-            // the ingress endpoint.
+            // The agent stores its node object for disaster recovery, which rebuilds endpoint rows
+            // from the node's description and ingress endpoint.
             let own = |state: &State| {
                 let node = state.node(&node_id)?;
                 Some((
@@ -605,7 +609,8 @@ impl Registry {
         }
     }
 
-    /// Tells agents whether the leader is reachable; only a few of them while that is uncertain.
+    /// Tells agents whether this manager can reach the leader. While contact is uncertain, only a
+    /// few agents are told that it cannot.
     fn set_leader_contact(&mut self, leader_contact: LeaderContact) {
         self.leader_contact = leader_contact;
         let limit = leaderless_sessions(leader_contact);

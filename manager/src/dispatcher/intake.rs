@@ -2,7 +2,8 @@
 //!
 //! Reports of all sessions accumulate while the previous transaction commits, so batches grow with
 //! the load and an idle cluster has no added latency. A report is acknowledged once it is
-//! committed. Until then it is retried, which is harmless because apply merges statuses.
+//! committed. Until then it is retried, which is harmless because the state machine merges
+//! statuses.
 
 use std::sync::Arc;
 
@@ -123,8 +124,9 @@ impl IntakeLoop {
                 return;
             }
             for (queue, sequence) in acks {
-                // A full queue means that the agent exceeded its report limit; acknowledgements are
-                // cumulative, so the next one covers this. A closed queue's session has ended.
+                // Ignore errors. A full queue means that the agent has too many unacknowledged
+                // reports; acknowledgements are cumulative, so the next one replaces this one. A
+                // closed queue means that the session has ended.
                 let _ = queue.try_send(Update::StatusAck(sequence));
             }
         }
@@ -148,8 +150,8 @@ impl IntakeLoop {
             match proposed {
                 Ok(_) => return true,
                 Err(ProposeError::Rejected(rejection)) => {
-                    // Sessions validate reports, so apply rejects one only if a member runs
-                    // another version. Drop the rejected action.
+                    // Sessions validate reports, so the state machine rejects one only if a manager
+                    // runs a different version. Drop the rejected action.
                     let place = (rejection.action as usize).min(actions.len() - 1);
                     let action = actions.remove(place);
                     tracing::error!(reason = %rejection.message, ?action, "an agent's report was rejected");

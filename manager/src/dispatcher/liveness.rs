@@ -1,14 +1,15 @@
 //! Tracks node heartbeats and marks nodes READY or DOWN.
 //!
 //! Every manager collects the heartbeats of its sessions and reports them to the leader once per
-//! heartbeat period, and immediately when a session opens or a node leaves. A manager whose reports
-//! fail tells its agents, a few at first, and they look for another manager.
+//! heartbeat period, and immediately when a session opens or a node leaves. If these reports fail,
+//! the manager tells its agents to look for another manager, starting with only a few agents.
 //!
 //! The leader marks a node DOWN after a grace period without a heartbeat, and READY at its next
 //! heartbeat. If the node's manager has also stopped reporting, the node may be alive, so it gets
 //! extra time to reconnect elsewhere. When many nodes time out at once, only a few per second are
-//! marked DOWN (`DownLimiter`). [`Tracker`] decides, using a monotonic time that is passed in; the
-//! loops here only carry messages and proposals. Never touches sessions, tasks or tables.
+//! marked DOWN (`DownLimiter`). [`Tracker`] makes the decisions, using a monotonic time that is
+//! passed in; the loops here only send messages and proposals. This module never changes sessions,
+//! tasks or network tables.
 
 mod leader_contact;
 mod time;
@@ -65,7 +66,7 @@ struct LivenessInner {
     pending: Mutex<PendingReport>,
     /// Triggers an immediate report.
     urgent: Notify,
-    /// Set while this manager's leader loop runs.
+    /// The heartbeat tracker; present only while this manager is the leader.
     tracker: Mutex<Option<Tracker>>,
     contact: Mutex<ContactTracker>,
     leader_contact: watch::Sender<LeaderContact>,
@@ -127,7 +128,7 @@ impl Liveness {
         }
     }
 
-    /// Subscribes to whether a leader accepts this manager's reports.
+    /// Returns a receiver that tracks whether the leader accepts this manager's liveness reports.
     #[must_use]
     pub fn leader_contact(&self) -> watch::Receiver<LeaderContact> {
         self.shared.leader_contact.subscribe()
@@ -142,7 +143,8 @@ impl Liveness {
             .insert(node.clone(), revision);
     }
 
-    /// Records an acknowledgement that the leader may be waiting for, and reports it immediately.
+    /// Records that the node has acknowledged `revision`, and reports it immediately because the
+    /// leader may be waiting for it.
     pub(super) fn applied(&self, node: &NodeId, revision: u64) {
         self.heartbeat(node, revision);
         self.shared.urgent.notify_one();
@@ -253,7 +255,7 @@ impl Liveness {
                 () = self.period_shortened(period) => {}
                 // Wait briefly to batch further urgent events.
                 () = self.shared.urgent.notified() => tokio::time::sleep(BATCH_DELAY).await,
-                // A new leader should not wait for the first report.
+                // Report at once to a new leader, so that it need not wait a full period.
                 changed = leadership.changed() => if changed.is_err() { return },
             }
             let reported = std::mem::take(&mut *self.shared.pending.lock());
@@ -282,8 +284,9 @@ impl Liveness {
                     self.requeue(reported);
                 }
                 Err(ReportError::Demoted(reason)) => {
-                    // A member that was removed from the Raft group is not notified. Without this,
-                    // its agents, including its own, would never receive another update.
+                    // Raft does not notify a member that it was removed. Unless the sessions end
+                    // here, the connected agents, including this node's own, would never receive
+                    // another update.
                     tracing::info!(
                         reason,
                         "this node is no longer a manager; ending its agents' sessions"
@@ -413,8 +416,8 @@ impl Liveness {
         let mut feed = Feed::new(context);
         let mut deferring = false;
         loop {
-            // Read the newest state. The feed may lag behind this loop's own writes, which would
-            // then be repeated.
+            // Read the newest state from the store. The change feed may not include this loop's own
+            // writes yet, and the loop would then repeat them.
             let state = context.consensus.store().state();
             let begun = now();
             let verdict = match self.shared.tracker.lock().as_mut() {
@@ -497,7 +500,8 @@ impl liveness_server::Liveness for Liveness {
                 "only managers may send liveness reports",
             ));
         };
-        // A node that was demoted and promoted again before it noticed must rejoin the group first.
+        // If a node was demoted and promoted again without noticing, it must rejoin the Raft group
+        // before its reports are accepted.
         let state = self.shared.consensus.store().state();
         let node = state.node(&peer.node_id);
         if node.is_none_or(|node| node.manager_status.is_none()) {

@@ -1,9 +1,9 @@
 //! Relays connections to the nodes' APIs. Nodes listen on no port: an agent opens the connection
 //! when a manager requests it.
 //!
-//! A node has a session with one manager. Any other manager finds that one, which forwards the
-//! bytes. Each relayed connection is a gRPC call on its own transport connection, so a stalled
-//! reader blocks no other. Starts one loop per forwarded connection.
+//! A node has a session with one manager. Other managers look up that manager and have it forward
+//! the bytes. Each relayed connection is a gRPC call on its own transport connection, so a stalled
+//! reader blocks no other connection. Starts one task per forwarded connection.
 
 use std::collections::HashMap;
 use std::pin::Pin;
@@ -282,7 +282,7 @@ impl relay_server::Relay for Relay {
         let awaited = {
             let mut awaited = self.0.awaited.lock();
             let known = awaited.get(&first.connection);
-            // A node may open only the connections requested from it.
+            // A node may open only those connections that a manager asked it to open.
             let own = known.is_some_and(|known| Some(&known.node_id) == node_id.as_ref());
             own.then(|| awaited.remove(&first.connection)).flatten()
         };

@@ -48,14 +48,16 @@ const OUTBOUND: usize = 2;
 const STATUS_MAX: usize = 16 << 10;
 /// Maximum encoded size of a node description.
 const DESCRIPTION_MAX: usize = 256 << 10;
-/// Fraction of the heartbeat period by which a late timer shows that this manager is overloaded, so
-/// that the agent's messages may be waiting unread.
+/// Maximum lateness of a timer, as a fraction of the heartbeat period. A later timer means that
+/// this manager is overloaded, and that the agent's messages may be waiting unread.
 const BUSY: f64 = 0.1;
-/// Maximum number of consecutive periods that are excused because this manager is overloaded.
+/// Maximum number of consecutive missed heartbeats that are ignored because this manager is
+/// overloaded.
 const EXCUSED_MAX: u32 = 3;
-/// Number of consecutive missed heartbeats that ends the session. The node is Down long before, and
-/// Ready again at its next heartbeat. A new session costs a handshake and the complete assignment
-/// set, and thousands of those would further overload a busy manager.
+/// Number of consecutive missed heartbeats that ends the session. The node is marked Down much
+/// earlier, and Ready again at its next heartbeat. The limit is high because a new session costs a
+/// handshake and the complete assignment set, and thousands of new sessions would further overload
+/// a busy manager.
 const SESSION_MISSED_MAX: u32 = 30;
 /// Maximum number of actions of one report per transaction.
 const REPORT_ACTIONS: usize = 500;
@@ -78,11 +80,12 @@ impl std::fmt::Debug for Sessions {
     }
 }
 
-/// The sender of a session's messages. They are boxed, like other large or rarely used values here,
-/// because there is a session per node and a channel allocates room for 32 messages at once.
+/// The sender of a session's messages. Messages are boxed to save memory, like other large or
+/// rarely used values here: every node has a session, and a channel allocates room for 32 messages
+/// at once.
 pub(super) type Outbound = mpsc::Sender<Result<Box<ManagerMessage>, Status>>;
 
-/// The processing of one report, in progress.
+/// A future that processes one report from the agent.
 type Processing<'a> = BoxFuture<'a, Result<(), Status>>;
 
 #[tonic::async_trait]
@@ -130,13 +133,14 @@ struct Session {
     remote: Option<SocketAddr>,
     node_id: NodeId,
     outbound: Outbound,
-    /// The newest revision sent that drains an endpoint. The leader may wait for its
-    /// acknowledgement.
+    /// The newest revision sent to the agent that marks an endpoint as draining. The leader may be
+    /// waiting for the agent to acknowledge it.
     awaited: AtomicU64,
-    /// The node's full description, while part of it is withheld until the last manager is upgraded
-    /// or the hostname is free.
+    /// The node's full description, kept while only part of it can be stored: until all managers
+    /// are upgraded, or until no other node has the requested hostname.
     withheld: Mutex<Option<Box<NodeDescription>>>,
-    /// The newest revision sent. The hub may wait for its acknowledgement.
+    /// The newest revision sent to the agent. Its acknowledgement frees space in the flow-control
+    /// window.
     sent: AtomicU64,
 }
 
@@ -161,7 +165,8 @@ impl Session {
             Ok((mut registered, period)) => {
                 let updates = &mut registered.updates;
                 tokio::select! {
-                    // An agent learns the period only when it registers.
+                    // End the session, because an agent learns the heartbeat period only when it
+                    // registers.
                     () = self.sessions.liveness.period_shortened(period) => {
                         Status::unavailable("the heartbeat period has changed")
                     }
@@ -195,7 +200,8 @@ impl Session {
         };
         let state = self.member_state().await?;
         if state.is_gathering() {
-            // A session would tell the agent that it has no tasks.
+            // Refuse sessions during a recovery: the state is still empty, so the agent would be
+            // told that it has no tasks.
             return Err(Status::unavailable(crate::ca::GATHERING));
         }
         if let Some(described) = register.description {
@@ -233,7 +239,8 @@ impl Session {
         let state = self.newest_state().await?;
         match state.node(&self.node_id) {
             Some(_) => Ok(state),
-            // Not the definitive "removed" error: this state may have been restored from a backup.
+            // Do not return the definitive "removed" error: the node may be missing only because
+            // the state was restored from a backup.
             None => Err(Status::permission_denied(removed(&self.node_id))),
         }
     }
@@ -243,7 +250,8 @@ impl Session {
         read.map_err(|error: ReadError| Status::unavailable(error.to_string()))
     }
 
-    /// Whether another node has this WireGuard key. Claiming the key would cut that node off.
+    /// Whether another node has this WireGuard public key. Accepting a duplicate would cut off that
+    /// node's traffic.
     fn is_key_taken(&self, state: &State, key: &[u8]) -> bool {
         let others = state.nodes().filter(|node| node.id != *self.node_id);
         !key.is_empty()
@@ -252,8 +260,9 @@ impl Session {
                 .any(|known| known.tunnel_key == key)
     }
 
-    /// Returns the recorded hostname if `wanted` would change it to another node's. Placement
-    /// constraints would then send this node the other's tasks and secrets.
+    /// Returns this node's stored hostname if the new hostname `wanted` belongs to another node.
+    /// After such a rename, placement constraints would send this node the other node's tasks and
+    /// secrets.
     fn refuse_rename(&self, state: &State, wanted: &str) -> Option<String> {
         let recorded = &state.node(&self.node_id)?.description.as_ref()?.hostname;
         let mut others = state.nodes().filter(|node| node.id != *self.node_id);
@@ -277,7 +286,7 @@ impl Session {
             .and_then(|node| node.description.as_ref());
         let mut kept_name = self.refuse_rename(state, &described.hostname);
         if kept_name.is_none() && recorded.is_some_and(|old| old.hostname != described.hostname) {
-            // This replica may not know the name's holder yet.
+            // This replica may not know yet that another node has the hostname.
             let newest = self.newest_state().await?;
             kept_name = self.refuse_rename(&newest, &described.hostname);
         }
@@ -345,7 +354,7 @@ impl Session {
             }
             let period = heartbeat_period(&self.store_state());
             let due = Instant::now() + period;
-            // Apply backpressure to an agent that exceeds its report limit.
+            // Stop reading from an agent that has too many unprocessed reports.
             let room = waiting.len() < REPORTS_AHEAD;
             // Read pending messages before checking the timeout.
             let message = tokio::select! {
@@ -447,7 +456,8 @@ impl Session {
         queue: &mpsc::Sender<Update>,
     ) -> Result<(), Status> {
         let mut state = self.store_state();
-        // A task that this replica does not know is gone, or came from a manager that is ahead.
+        // A task that is missing from this replica was either removed, or assigned through a
+        // manager whose replica is more recent.
         if report
             .updates
             .iter()
@@ -464,7 +474,8 @@ impl Session {
                 action: Some(store_action::Action::TaskStatus(update)),
             })
             .collect();
-        // The parts are committed in order: the last one carries the acknowledgement.
+        // Split a large report. The parts are committed in order, so only the last one triggers the
+        // acknowledgement.
         while actions.len() > REPORT_ACTIONS {
             let rest = actions.split_off(REPORT_ACTIONS);
             let part = std::mem::replace(&mut actions, rest);
@@ -571,7 +582,7 @@ impl Session {
 struct MissedHeartbeats {
     /// Consecutive periods without a message.
     missed: u32,
-    /// Periods that were excused because this manager was overloaded.
+    /// Periods without a message that were ignored because this manager was overloaded.
     excused: u32,
 }
 

@@ -1,10 +1,10 @@
-//! Releases a task for stopping once no node sends it new traffic.
+//! Allows a task to stop once no node sends it new traffic.
 //!
-//! A task that is to end is first removed from DNS and load balancing on every node that has its
-//! networks, and those nodes acknowledge the change. [`Withdrawals`] decides from the state and the
-//! acknowledgements which tasks are ready. A leader loop then sets the task's `withdrawn` flag, and
-//! its agent stops it. Scaling down, updating and draining all work this way. The wait is limited
-//! to [`WITHDRAWAL_MAX`] and excludes nodes that are Down.
+//! Before a task stops, it is withdrawn: removed from DNS and load balancing on every node that
+//! uses its networks. Those nodes acknowledge the change. [`Withdrawals`] decides from the state
+//! and the acknowledgements which tasks may stop. A leader loop then sets the task's `withdrawn`
+//! flag, and the agent stops the task. Scaling down, updating and draining all work this way. The
+//! wait is limited to [`WITHDRAWAL_MAX`] and excludes nodes that are Down.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
@@ -21,7 +21,7 @@ use super::liveness::Liveness;
 use crate::leader::{ActionGroup, Feed, LeaderLoop, LoopContext, sleep_until};
 use crate::timing::{BATCH_DELAY, WITHDRAWAL_EXPLAINED, WITHDRAWAL_MAX};
 
-/// Maximum number of unacknowledged nodes that the log names.
+/// Maximum number of nodes listed in the warning about missing acknowledgements.
 const MISSING_LOGGED: usize = 5;
 
 /// Returns the leader loop that marks tasks as withdrawn.
@@ -42,7 +42,8 @@ async fn run(context: LoopContext, liveness: Liveness) {
                 () = context.cancel.cancelled() => return,
                 proposed = context.propose_groups(verdict.groups) => proposed,
             };
-            // Rejected tasks have changed meanwhile, and the feed will deliver those changes.
+            // A rejected write needs no retry here: its task has changed meanwhile, and the change
+            // feed will deliver that change.
             if let Some(error) = proposed.failed {
                 if !context.settle(&error).await {
                     return;
@@ -67,7 +68,8 @@ async fn run(context: LoopContext, liveness: Liveness) {
     }
 }
 
-/// The tasks that wait to be withdrawn, with the revision that removes each from load balancing.
+/// The tasks that are being removed from load balancing, each with the revision that nodes must
+/// acknowledge.
 #[derive(Debug, Default)]
 struct Withdrawals(BTreeMap<TaskId, Withdrawal>);
 
@@ -105,15 +107,17 @@ impl Withdrawals {
         }
     }
 
-    /// Adds all waiting tasks of a state. The revision that withdrew a task is unknown, so its last
-    /// write serves as an upper bound.
+    /// Adds every task in `state` that is being removed from load balancing. The revision that
+    /// removed a task is unknown, so the revision of the task's last write serves as an upper
+    /// bound.
     fn observe_all(&mut self, state: &State, now: Instant) {
         for task in state.tasks() {
             self.add(task, task.version(), now);
         }
     }
 
-    /// Adds a waiting task. An existing entry keeps its time and revision.
+    /// Tracks the task if it is being removed from load balancing. An existing entry keeps its
+    /// start time and revision.
     fn add(&mut self, task: &Task, revision: u64, now: Instant) {
         if is_waiting(task) {
             self.0.entry(TaskId::from(&task.id)).or_insert(Withdrawal {
@@ -137,7 +141,8 @@ impl Withdrawals {
             let Some(task) = state.task(id).filter(|task| is_waiting(task)) else {
                 return false;
             };
-            // The agent waits for the flag only if the task is running and may have traffic.
+            // The agent waits for the `withdrawn` flag only if the task is running and so may have
+            // traffic.
             if task.state() != TaskState::Running || entry.proposed == task.version() {
                 return true;
             }
@@ -175,7 +180,8 @@ impl Withdrawals {
     }
 }
 
-/// Whether the task is to end, is attached to a network and is not yet marked as withdrawn.
+/// Whether the task should stop, is attached to a network and does not have the `withdrawn` flag
+/// yet.
 fn is_waiting(task: &Task) -> bool {
     task.desired_state > TaskState::Running as i32
         && !task.withdrawn

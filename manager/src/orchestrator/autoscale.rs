@@ -42,8 +42,9 @@ fn target(spec: &ServiceSpec, range: Autoscale) -> Usage {
         })
 }
 
-/// Returns the number of tasks that keeps each at or below the target. Up to 10 % above the target
-/// causes no scale-up. Any of the `placed` tasks without a measurement counts as needed.
+/// Returns the number of tasks needed to keep each task's usage at or below the target. Usage up to
+/// 10 % above the target causes no scale-up. `placed` is the number of tasks on nodes; those
+/// without a measurement count as needed.
 fn needed(used: ServiceUsage, target: Usage, replicas: u64, placed: u64) -> u64 {
     let parts = used
         .sum
@@ -69,8 +70,8 @@ fn needed(used: ServiceUsage, target: Usage, replicas: u64, placed: u64) -> u64 
         .max(needed)
 }
 
-/// The recently needed replica counts of each service. A new leader starts empty, and so waits the
-/// full delay before it scales down.
+/// The recently needed replica counts of each service. A new leader has no such history, so it
+/// waits the full delay before it scales down.
 #[derive(Debug, Default)]
 pub(crate) struct Autoscaler(BTreeMap<String, VecDeque<(Duration, u64)>>);
 
@@ -103,7 +104,7 @@ impl Autoscaler {
             let mut scaled = spec.clone();
             scaled.replicate(past[0].1.min(replicas).max(needed), Some(range));
             self.0.insert(service.id.clone(), past);
-            // Apply maintains the history.
+            // The state machine maintains the history, so the transaction omits it.
             (scaled.mode != spec.mode).then(|| Service {
                 spec: Some(scaled),
                 previous_spec: None,
@@ -117,8 +118,8 @@ impl Autoscaler {
     }
 }
 
-/// Scales services once per usage interval until the term ends. Rejected writes are decided again
-/// in the next interval.
+/// Scales services once per usage reporting interval until the Raft term ends. After a rejected
+/// write, the decision is made again in the next interval.
 pub(crate) async fn run(context: LoopContext) {
     let (mut autoscaler, begun) = (Autoscaler::default(), Instant::now());
     let work = async {

@@ -21,9 +21,9 @@ pub(crate) fn config(service: &Service) -> UpdateConfig {
     })
 }
 
-/// Returns the order in which a task is replaced when it moves to another node: the update order if
-/// one is configured. Otherwise start-first, unless the spec suggests that two must not run at
-/// once.
+/// Returns the order in which a task is replaced when it moves to another node. Uses the update
+/// order if one is configured. Otherwise uses start-first, unless the spec suggests that two tasks
+/// of a slot must not run at once.
 pub(crate) fn move_order(service: &Service) -> UpdateOrder {
     let spec = service.spec.as_ref();
     if let Some(config) = spec.and_then(|spec| spec.update) {
@@ -60,7 +60,8 @@ pub(crate) fn is_dirty(task: &Task, service: &Service, compared: &SpecCache) -> 
     else {
         return true;
     };
-    // The scheduler reads the task's own copy until it has a node.
+    // The scheduler reads the placement rules from the task's copy of the spec, so an unassigned
+    // task with outdated rules must be replaced.
     if task.node_id.is_empty() && old.placement != new.placement {
         return true;
     }
@@ -73,8 +74,8 @@ pub(crate) fn is_dirty(task: &Task, service: &Service, compared: &SpecCache) -> 
         )
 }
 
-/// A cache, by address, of which task specs are equivalent to the newest one. Specs are large and
-/// shared between tasks, so each is compared only once per pass.
+/// A cache of which task specs are equivalent to the newest spec, keyed by memory address. Specs
+/// are large and shared between tasks, so each is compared only once per pass.
 #[derive(Debug, Default)]
 pub(crate) struct SpecCache(RefCell<HashMap<*const TaskSpec, bool>>);
 

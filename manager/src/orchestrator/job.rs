@@ -1,5 +1,5 @@
-//! Orchestrates jobs: each slot of a run must complete once. Runs start on request or on a
-//! schedule.
+//! Orchestrates jobs. Each execution of a job is a run, in which every slot must complete once.
+//! Runs start on request or on a schedule.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -19,7 +19,8 @@ use crate::clock::{since_epoch, timestamp};
 /// A list of tasks, in the state's order.
 type Tasks<'a> = Vec<&'a Arc<Task>>;
 
-/// Starts a run that is due, or continues the last run and any that may overlap with it.
+/// Starts a job run if one is due. Otherwise reconciles the latest run, and any earlier runs that
+/// are allowed to overlap with it.
 pub(crate) fn decide(pass: &mut Pass<'_>, mode: Mode) {
     if let Some(begun) = begin_due(pass) {
         return write(pass, begun);
@@ -69,7 +70,7 @@ pub(crate) fn decide(pass: &mut Pass<'_>, mode: Mode) {
     }
 }
 
-/// Returns the service with a new or skipped run, if one is due.
+/// If a scheduled run is due, returns the service with that run recorded as started or skipped.
 fn begin_due(pass: &mut Pass<'_>) -> Option<Service> {
     let service = pass.service;
     let schedule = service.spec.as_ref()?.schedule.as_ref()?;
@@ -83,7 +84,7 @@ fn begin_due(pass: &mut Pass<'_>) -> Option<Service> {
         pass.decision.wake(next);
         return None;
     }
-    // Of the runs that were missed while there was no leader, start only the last.
+    // If several runs were missed while there was no leader, start only the most recent one.
     let due = timer.last_until(pass.now).filter(|due| *due > next);
     let (now, due) = (
         Some(timestamp(pass.now)),
@@ -102,7 +103,7 @@ fn begin_due(pass: &mut Pass<'_>) -> Option<Service> {
 }
 
 fn write(pass: &mut Pass<'_>, service: Service) {
-    // Apply maintains the history, which may be larger than a transaction.
+    // Omit the history: the state machine maintains it, and it may be larger than a transaction.
     let service = Service {
         previous_spec: None,
         history: Vec::new(),
@@ -112,7 +113,8 @@ fn write(pass: &mut Pass<'_>, service: Service) {
     pass.decision.push(vec![written]);
 }
 
-/// Decides a replicated job's slots, from 1 to its total, within its concurrency limit.
+/// Reconciles a replicated job's slots, numbered from 1 to its total completions, within its
+/// concurrency limit.
 fn numbered<'a>(
     pass: &mut Pass<'a>,
     job: &ReplicatedJob,
@@ -153,8 +155,9 @@ fn numbered<'a>(
     slots
 }
 
-/// Decides a global job's slots, one per eligible node, and returns the desired count. Nodes that
-/// join later also get a task, except that a finished scheduled run is not reopened.
+/// Reconciles a global job's slots, one per eligible node, and returns them with the desired slot
+/// count. Nodes that join later also get a task, unless the run was scheduled and has already
+/// finished.
 fn on_nodes<'a>(
     pass: &mut Pass<'a>,
     run: &JobRun,
@@ -221,7 +224,7 @@ fn outcome(run: &JobRun, slots: &[Slot<'_>], wanted: u64, now: Duration) -> JobR
     let ended = ended.map(|task| created_at(task)).max();
     JobRun {
         state: state.into(),
-        // Despite clock skew, a run never ends before its last task was created.
+        // Even with clock skew, the end time must not precede the creation of the run's last task.
         ended_at: run
             .ended_at
             .or_else(|| Some(timestamp(now.max(ended.unwrap_or_default())))),

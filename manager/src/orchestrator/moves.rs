@@ -1,4 +1,5 @@
-//! Moves tasks off nodes that are draining or overloaded, and sidelines tasks on down nodes.
+//! Moves tasks off nodes that are draining or overloaded, and takes tasks on down nodes out of load
+//! balancing.
 //!
 //! A task itself never moves: its slot gets a new task, as in an update and with the same
 //! parallelism.
@@ -35,7 +36,8 @@ pub(crate) fn decide<'a>(pass: &mut Pass<'a>, slots: &[Slot<'a>]) {
     }
     let busy = match move_order(pass.service) {
         UpdateOrder::StartFirst => slots.iter().filter(|slot| has_old_and_new(slot)).count(),
-        // Count every missing replica, whatever the reason, and every one that an update may stop.
+        // Count against the parallelism every replica that is missing for any reason, and every
+        // replica that an update may stop.
         UpdateOrder::StopFirst => slots
             .iter()
             .filter(|slot| {
@@ -55,8 +57,9 @@ pub(crate) fn decide<'a>(pass: &mut Pass<'a>, slots: &[Slot<'a>]) {
     }
 }
 
-/// Takes tasks that are kept on a down node out of load balancing, and restores them later. If no
-/// other task is serving, they stay in: the node may only have lost contact with the managers.
+/// Takes tasks that are kept on a down node out of load balancing, and puts them back when the node
+/// returns. If no other task is serving, they remain in load balancing, because the node may have
+/// lost contact only with the managers.
 pub(crate) fn sideline(pass: &mut Pass<'_>, slots: &[Slot<'_>]) {
     let (state, now) = (pass.state, pass.now);
     let excuse = |task: &Task| {

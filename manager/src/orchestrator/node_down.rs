@@ -33,8 +33,9 @@ pub fn kept_until(state: &State, task: &Task, now: Duration) -> Option<Duration>
     (until > now).then_some(until)
 }
 
-/// Returns the Unix time until which a task may still run on an unreachable node that will stop it
-/// by itself. Ignores the desired state, which the node may not have received.
+/// Returns the Unix time until which a task may still be running on an unreachable node, if the
+/// node stops the task by itself (`--on-silence stop`). Ignores the task's desired state, which the
+/// node may not have received.
 pub(crate) fn runs_until(state: &State, task: &Task) -> Option<Duration> {
     // The node follows the task's own spec, even if the service's has changed.
     let own = task.spec.as_ref()?;
@@ -46,7 +47,7 @@ pub(crate) fn runs_until(state: &State, task: &Task) -> Option<Duration> {
         .container
         .as_ref()
         .and_then(|container| container.stop_grace_period.as_ref());
-    // One grace period for draining connections, and one for stopping the program.
+    // Allow one stop grace period for draining connections, and one for stopping the program.
     Some(since + after + 2 * span(grace, STOP_GRACE) + STOP_MARGIN)
 }
 

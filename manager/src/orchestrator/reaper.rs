@@ -15,7 +15,8 @@ use super::{Decision, restart};
 use crate::clock::{since_epoch, timestamp};
 use crate::scheduler::VolumeAffinity;
 
-/// Cleans up after a service, leaving alone the tasks that this pass has already `touched`.
+/// Deletes or orphans a service's old tasks. Skips the tasks in `touched`, which this pass has
+/// already changed.
 pub(crate) fn decide(
     state: &State,
     service_id: &str,
@@ -57,7 +58,8 @@ pub(crate) fn decide(
         if touched.contains(&task.id) {
             continue;
         }
-        // Keep the completed tasks of an active run, or their work would be repeated.
+        // Keep the completed tasks of a job's latest or still running run. Otherwise their work
+        // would be repeated.
         let counts = |service: &Arc<Service>| {
             let last = service.current_run().map(|run| run.number);
             let goes_on = |run: &JobRun| run.state() == RunState::Running;
@@ -67,8 +69,8 @@ pub(crate) fn decide(
         if task.state() == TaskState::Complete && service.is_some_and(counts) {
             continue;
         }
-        // Keep the task that locates a slot's volumes, even after a scale-down, so that scaling up
-        // again finds the data.
+        // Keep the task that records which node has a slot's volumes, even after a scale-down, so
+        // that scaling up again finds the data.
         if has_ended(task)
             && affinity
                 .as_ref()
@@ -115,7 +117,7 @@ struct History<'a> {
 
 impl History<'_> {
     fn trim(mut self, limit: usize, decision: &mut Decision) {
-        // A finished slot keeps its last task, which records that it has finished.
+        // A slot without a live task keeps its last task, as the record that the slot has finished.
         let keep = limit.max(usize::from(!self.live));
         let Some(surplus) = self.past.len().checked_sub(keep) else {
             return;

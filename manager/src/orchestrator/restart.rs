@@ -43,7 +43,8 @@ pub(crate) fn policy(service: &Service) -> RestartPolicy {
     policy
 }
 
-/// Returns how many tasks per slot must be kept to count the attempts within the window.
+/// Returns how many old tasks per slot must be kept to count the restart attempts within the
+/// policy's window.
 pub(crate) fn history_needed(policy: &RestartPolicy) -> usize {
     const MOST: u64 = 1000;
     match span(policy.window.as_ref(), Duration::ZERO) {
@@ -52,8 +53,8 @@ pub(crate) fn history_needed(policy: &RestartPolicy) -> usize {
     }
 }
 
-/// Decides what follows `last`, the newest of the `slot`'s tasks, none of which is live.
-/// `same_spec` is whether the successor would have the same spec.
+/// Decides whether and when to restart a slot that has no live task. `last` is the slot's newest
+/// task. `same_spec` is whether the successor would have the same spec as `last`.
 pub(crate) fn next(
     policy: &RestartPolicy,
     last: &Task,
@@ -97,7 +98,8 @@ pub(crate) fn next(
     }
 }
 
-/// Whether the task failed before its program ran, for lack of something that may exist later.
+/// Whether the task failed before its program started, so that a retry may succeed once the missing
+/// resource exists.
 pub(crate) fn was_rejected(task: &Task) -> bool {
     let status = task.status.as_ref();
     let container = status.and_then(|status| status.container.as_ref());
@@ -109,7 +111,8 @@ pub(crate) fn was_rejected(task: &Task) -> bool {
         && !exited
 }
 
-/// Returns the end of the task's restart delay, unless a clock that was ahead wrote it.
+/// Returns when the task's restart delay ends. Returns `None` if the task was created by a leader
+/// whose clock was ahead.
 pub(crate) fn was_held_until(task: &Task, now: Duration) -> Option<Duration> {
     let knows = created_at(task) <= now + CLOCK_SKEW_MAX;
     task.not_before.as_ref().map(since_epoch).filter(|_| knows)
@@ -124,7 +127,8 @@ fn ran_stably(policy: &RestartPolicy, task: &Task) -> bool {
 }
 
 /// Counts the slot's consecutive early exits, including `last`. Returns 0 if `last` was rejected or
-/// ran stably. The slot's history limits the count, but is long enough for the maximum backoff.
+/// ran stably. The count cannot exceed the number of old tasks kept, which is enough to reach the
+/// maximum backoff.
 fn crashes(policy: &RestartPolicy, last: &Task, slot: &[&Arc<Task>]) -> u32 {
     if was_rejected(last) || ran_stably(policy, last) {
         return 0;
@@ -138,9 +142,11 @@ fn crashes(policy: &RestartPolicy, last: &Task, slot: &[&Arc<Task>]) -> u32 {
         .saturating_add(1)
 }
 
-/// Returns the delay after `in_a_row` consecutive restarts, of which the last `crashes` had run.
+/// Returns the restart delay. `in_a_row` is the number of consecutive restarts, and `crashes` the
+/// number of consecutive early exits of the program.
 ///
-/// A configured delay is used as is, above a small minimum. The default delay doubles per crash.
+/// A configured delay is used unchanged, unless it is below a small minimum. The default delay
+/// doubles with each crash.
 fn delay(policy: &RestartPolicy, in_a_row: u32, crashes: u32) -> Duration {
     let doubled = |times: u32| 1_u32.checked_shl(times).unwrap_or(u32::MAX);
     match policy.delay.as_ref() {

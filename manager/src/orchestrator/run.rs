@@ -45,7 +45,8 @@ pub(crate) async fn run(context: LoopContext) {
                 feed = Feed::new(&context);
                 queue.add_all(feed.state());
             }
-            // A concurrent write won, and its event may be too minor to trigger a new decision.
+            // These actions conflicted with a concurrent write. Retry them explicitly, because that
+            // write may not trigger a reconciliation.
             for action in proposed.refused.iter().flatten() {
                 queue.retry_later(&seen, action);
             }
@@ -76,7 +77,8 @@ struct WorkQueue {
     /// the latest, but not immediately: a decision that is always rejected would spin.
     refused: BTreeSet<ServiceId>,
     again_at: Option<Instant>,
-    /// Timers on the monotonic clock. A service that is due reads the wall clock again.
+    /// Wake-up timers on the monotonic clock. When one fires, the service is reconciled against the
+    /// wall clock.
     timers: BTreeSet<(Instant, ServiceId)>,
     timer_of: BTreeMap<ServiceId, Instant>,
     /// For each service name, the services that wait for it.
@@ -84,8 +86,8 @@ struct WorkQueue {
 }
 
 impl WorkQueue {
-    /// Decides for due services until there is enough to propose. Also returns the state that the
-    /// decisions are based on.
+    /// Reconciles queued services until the pass reaches its size limit. Returns the resulting
+    /// actions and the state that they are based on.
     async fn work(
         &mut self,
         context: &LoopContext,
@@ -127,7 +129,8 @@ impl WorkQueue {
         Some((state, groups))
     }
 
-    /// Schedules a retry for the service of a rejected action, which was decided from `seen`.
+    /// Schedules another reconciliation of the service whose action was rejected. `seen` is the
+    /// state that the action was based on.
     fn retry_later(&mut self, seen: &State, action: &StoreAction) {
         if let Some(service) = service_of(seen, action) {
             self.refused.insert(service);
@@ -279,7 +282,8 @@ fn task_differs(old: Option<&Task>, new: Option<&Task>) -> bool {
             state >= TaskState::Running,
             is_terminal(state),
         );
-        // An update may have to make room for an unschedulable task.
+        // Detect when a task becomes unschedulable: a rolling update may have to stop the old task
+        // to make room.
         let status = task.status.as_ref().filter(|_| task.node_id.is_empty());
         let waits = status.is_some_and(|status| status.reason.is_some());
         (
@@ -293,9 +297,9 @@ fn task_differs(old: Option<&Task>, new: Option<&Task>) -> bool {
     seen(old) != seen(new)
 }
 
-/// Whether the change is only the normal progress of an up-to-date task, on a node where it may
-/// stay, with no update waiting for it. Skipping those changes saves a full scan of a large service
-/// for each task that starts.
+/// Whether the change is just the normal start-up progress of a task that is up to date, may stay
+/// on its node, and is not awaited by a rolling update. Skipping such changes saves a full scan of
+/// a large service for each task that starts.
 fn is_normal_progress(state: &State, old: Option<&Task>, new: Option<&Task>) -> bool {
     let (Some(old), Some(new)) = (old, new) else {
         return false;

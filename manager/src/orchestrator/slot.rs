@@ -39,7 +39,8 @@ struct Succession {
     /// The successor's restart count.
     restarts: u32,
     not_before: Option<Duration>,
-    /// The reason not to prepare the task early: its predecessor was rejected, as it would be too.
+    /// Set if the previous task was rejected. The successor is then not prepared during the restart
+    /// delay, because it would be rejected too.
     refused: Option<Reason>,
 }
 
@@ -51,13 +52,14 @@ pub(crate) struct Pass<'a> {
     pub(crate) constraints: Vec<Constraint>,
     pub(crate) order: UpdateOrder,
     policy: RestartPolicy,
-    /// The reason why the service's first tasks must wait.
+    /// The unmet dependency that the service's first tasks are waiting for.
     pub(crate) held: Option<Reason>,
     /// For a job, the run that new tasks belong to.
     pub(crate) run: u64,
     compared: dirty::SpecCache,
     ids: Ids<'a>,
-    /// New first tasks, which differ only in ID and slot; see [`Pass::create_new`].
+    /// Tasks to create in empty slots. They differ only in ID and slot, so [`Pass::create_new`]
+    /// creates them in batches.
     new: Vec<NewTask>,
     pub(crate) decision: &'a mut Decision,
 }
@@ -72,13 +74,16 @@ pub(crate) struct Slot<'a> {
     pub(crate) clean: Option<&'a Arc<Task>>,
     /// The live task that stays until it is replaced: it has an older spec, or is moving.
     pub(crate) dirty: Option<&'a Arc<Task>>,
-    /// Whether `dirty` has the newest spec and is only moving.
+    /// Whether the task in `dirty` has the newest spec and is being replaced only to move it to
+    /// another node.
     pub(crate) moves: bool,
     /// Whether a successor was created in this pass.
     pub(crate) renewed: bool,
-    /// Whether a new task may start here (not on a paused node of a global service).
+    /// Whether a new task may start in this slot. False for a global service's slot on a paused
+    /// node.
     pub(crate) may_start: bool,
-    /// Whether this pass writes any of the slot's tasks. If so, an update waits for the next pass.
+    /// Whether this pass writes any of the slot's tasks. If so, a rolling update skips the slot
+    /// until the next pass.
     pub(crate) touched: bool,
     /// Whether the slot has no live task and the restart policy forbids another.
     pub(crate) finished: bool,
@@ -132,7 +137,7 @@ impl<'a> Pass<'a> {
         }
     }
 
-    /// Adds the batched first tasks to the decision.
+    /// Adds actions to the decision that create the tasks collected for empty slots, in batches.
     pub(crate) fn create_new(&mut self) {
         let mut new = std::mem::take(&mut self.new).into_iter();
         loop {
@@ -210,7 +215,8 @@ impl<'a> Pass<'a> {
             }
             let is_moving = enforcer::is_moving(self.state, task, &self.constraints);
             let is_kept = self.keeps(task);
-            // Not even an update starts a task beside one that is kept on a down node.
+            // While a task keeps its slot on a down node, start no other task in the slot, not even
+            // for an update.
             may_start &= !is_kept;
             let stays =
                 is_moving || is_kept || !enforcer::must_leave(self.state, task, &self.constraints);
@@ -301,7 +307,8 @@ impl<'a> Pass<'a> {
         self.decision.push(group);
     }
 
-    /// Whether the old task is no longer needed beside the new one, or blocks it.
+    /// Whether the old task may be stopped: the new task can take over, or cannot be scheduled
+    /// while the old one runs.
     fn old_may_go(&self, old: &Task, new: &Task) -> bool {
         let status = new.status.as_ref();
         let waits = status.and_then(|status| status.reason.as_ref());
@@ -346,8 +353,8 @@ impl<'a> Pass<'a> {
         networks.any(|network| network.slot_addresses().next().is_some())
     }
 
-    /// Returns the last task of the newest spec that failed beside the old task (start-first). It
-    /// is retried after the restart delay.
+    /// Returns the most recent replacement task that failed while the old task kept running
+    /// (start-first). The replacement is retried after the restart delay.
     fn failed_beside(&self, slot: &Slot<'a>) -> Option<&'a Arc<Task>> {
         // The predecessors of a moving task have the same spec, but are not failed replacements.
         let is_later =
@@ -357,8 +364,8 @@ impl<'a> Pass<'a> {
             .find(|task| ended_by_itself(task) && task.spec_version == self.service.spec_version)
     }
 
-    /// Whether replacements have failed as often as the restart policy allows, so the old task
-    /// stays.
+    /// Whether replacement tasks have failed as often as the restart policy allows. If so, the old
+    /// task keeps running.
     pub(crate) fn has_given_up(&self, slot: &Slot<'a>) -> bool {
         slot.dirty.is_some()
             && self
@@ -366,7 +373,8 @@ impl<'a> Pass<'a> {
                 .is_some_and(|failed| self.succession(failed, slot, true).is_none())
     }
 
-    /// Advances a held task once its delay has passed and its predecessor has ended.
+    /// Advances the desired state of a waiting task once its restart delay has passed and its
+    /// predecessor has ended.
     fn release(&mut self, task: &Arc<Task>, slot: &Slot<'_>) -> Option<StoreAction> {
         if let Some(held) = &self.held {
             // A change of the dependency triggers a new pass. Update the reason if it has changed.
@@ -390,7 +398,7 @@ impl<'a> Pass<'a> {
         if blocked {
             return None; // The predecessor's end triggers a new pass.
         }
-        // This ignores a start time from a clock that was ahead.
+        // `was_held_until` ignores a start time that was written by a clock that was ahead.
         match restart::was_held_until(task, self.now) {
             Some(at) if at > self.now => {
                 self.decision.wake(at);
@@ -410,7 +418,8 @@ impl<'a> Pass<'a> {
 
     /// Creates the successor in a slot without a live task; `None` if the policy forbids one.
     fn successor(&mut self, slot: &Slot<'a>) -> Option<StoreAction> {
-        // Prefer the task that just ended to the latest timestamp, because leaders' clocks differ.
+        // Prefer the task that just ended over the task with the latest timestamp, because leaders'
+        // clocks differ.
         let just_ended = slot.tasks.iter().rfind(|task| is_wanted(task));
         let last = *just_ended.or(slot.tasks.last())?;
         let same_spec = !self.is_dirty(last);
@@ -432,8 +441,8 @@ impl<'a> Pass<'a> {
             }),
             Next::After { delay, restarts } => {
                 let refused = restart::was_rejected(last);
-                // A task that was rejected during its delay does not let its successor start
-                // sooner.
+                // If the task was rejected during its restart delay, its successor must still wait
+                // until that delay ends.
                 let held_until = restart::was_held_until(last, self.now).filter(|_| refused);
                 let at = (self.now + delay).max(held_until.unwrap_or_default());
                 Some(Succession {

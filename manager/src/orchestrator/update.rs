@@ -52,7 +52,8 @@ pub(crate) fn decide<'a>(pass: &mut Pass<'a>, slots: &[Slot<'a>]) {
     } else {
         UPDATE
     };
-    // The slots that still need a new task, excluding those where one already runs beside the old.
+    // The slots that still need a new task. Excludes slots whose new task already runs alongside
+    // the old one.
     let needs: Vec<&Slot<'_>> = slots
         .iter()
         .filter(|slot| slot.may_start && !slot.renewed && !slot.moves && slot.clean.is_none())
@@ -195,7 +196,8 @@ fn roll_back(
         ..Service::clone(service)
     };
     let actions = vec![update(object::Object::Service(service))];
-    // Try it on a copy: another service may have taken its port, or a network may be gone.
+    // Try the rollback on a copy of the state: another service may have taken a port of the old
+    // spec, or a network may be gone.
     let trial = Transaction {
         actions: actions.clone(),
         ..Transaction::default()
@@ -207,7 +209,7 @@ fn roll_back(
 }
 
 fn set_status(pass: &mut Pass<'_>, before: &UpdateStatus, state: UpdateState, message: String) {
-    // Apply maintains the history, which may be larger than a transaction.
+    // Omit the history: the state machine maintains it, and it may be larger than a transaction.
     let mut service = Service {
         previous_spec: None,
         history: Vec::new(),
@@ -227,7 +229,8 @@ fn set_status(pass: &mut Pass<'_>, before: &UpdateStatus, state: UpdateState, me
         .push(vec![update(object::Object::Service(service))]);
 }
 
-/// Whether the slot has finished under its restart policy, with an outdated spec.
+/// Whether the slot's last task has an outdated spec and has ended without the restart policy
+/// allowing a restart.
 fn is_finished_dirty(pass: &Pass<'_>, slot: &Slot<'_>) -> bool {
     slot.finished && slot.tasks.last().is_some_and(|task| pass.is_dirty(task))
 }
@@ -251,7 +254,8 @@ fn newest_start(slots: &[Slot<'_>], started: Duration, now: Duration) -> Option<
         .max()
 }
 
-/// Returns the first failed task of each slot in which a task of this update ended too early.
+/// Returns each slot's first task of this update that failed to start or ended within the monitor
+/// period.
 fn failures<'a>(
     slots: &[Slot<'a>],
     service: &Service,

@@ -92,8 +92,9 @@ pub(crate) fn occupies(state: &State, task: &Task) -> bool {
     !has_ended(task) && (!on_lost_node(state, task) || keeps_address(state, task))
 }
 
-/// Whether the task holds its slot's address on a macvlan network. It may answer there even while
-/// its node is down, until the node is removed. On an overlay, the tables decide who has an
+/// Whether the task has its slot's fixed IP address on a macvlan network. The task may still
+/// respond at that address while its node is marked down, so the address stays taken until the node
+/// is removed. Overlays need no such rule, because the endpoint tables determine which task has an
 /// address.
 fn keeps_address(state: &State, task: &Task) -> bool {
     let mut networks = task.spec.iter().flat_map(|spec| &spec.networks);
@@ -126,7 +127,8 @@ pub(crate) fn update(object: object::Object) -> StoreAction {
     }))
 }
 
-/// Sets the task's desired state. The action omits the spec, which apply preserves.
+/// Sets the task's desired state. The action omits the spec; the state machine keeps the stored
+/// one.
 pub(crate) fn desire(task: &Task, wanted: TaskState) -> StoreAction {
     update(object::Object::Task(Task {
         desired_state: wanted.into(),
@@ -135,7 +137,8 @@ pub(crate) fn desire(task: &Task, wanted: TaskState) -> StoreAction {
     }))
 }
 
-/// Ends a task of a removed service. It gets no more traffic, so it is withdrawn at once.
+/// Ends a task of a removed service. The task gets no more traffic, so it may stop without waiting
+/// for load balancers to update.
 pub(crate) fn give_up(task: &Task) -> StoreAction {
     update(object::Object::Task(Task {
         desired_state: TaskState::Remove.into(),

@@ -66,8 +66,8 @@ pub enum ConstraintError {
 }
 
 impl Constraint {
-    /// Parses a constraint. Ignores spaces around the key and value, and the case of the value and
-    /// of the key's fixed part.
+    /// Parses a constraint. Spaces around the key and value are ignored. The value and the key are
+    /// case-insensitive, except for a label name in the key.
     ///
     /// # Errors
     /// Fails if the text is too long or has an invalid operator, key or value.
@@ -95,7 +95,8 @@ impl Constraint {
             text: text.to_owned(),
             key: key.to_owned(),
         };
-        // Such a key would parse with another operator once printed without spaces.
+        // Reject `!` and `=` in a key: once printed without spaces, the constraint could parse with
+        // a different operator.
         if key.contains(['!', '=']) {
             return Err(bad_key());
         }
@@ -139,7 +140,8 @@ impl Constraint {
         texts.iter().map(|text| Self::parse(text)).collect()
     }
 
-    /// Whether the node meets the constraint. A missing attribute or label equals no value.
+    /// Whether the node meets the constraint. A missing attribute or label fails every `==` and
+    /// passes every `!=`.
     #[must_use]
     pub fn matches(&self, node: &Node) -> bool {
         let description = node.description.as_ref();

@@ -38,7 +38,7 @@ pub(crate) enum Obstacle {
     MaxReplicas,
 }
 
-/// The requirements of the tasks of one group.
+/// The scheduling requirements shared by tasks with the same service and spec version.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Needs {
     /// The minimum feature level of the node's swarmd.
@@ -53,7 +53,7 @@ pub(crate) struct Needs {
     pub(crate) preferences: Vec<Spread>,
     pub(crate) platforms: Vec<Platform>,
     pub(crate) ports: Vec<HostPort>,
-    /// 0 = no limit.
+    /// Maximum number of the service's tasks per node; 0 means no limit.
     pub(crate) max_replicas: u64,
     /// Whether the task has volumes, which tie its slot to a node.
     pub(crate) has_volumes: bool,
@@ -96,7 +96,8 @@ impl Needs {
         needs
     }
 
-    /// Returns how many more tasks fit on the node, which already has `of_service` of the service.
+    /// Returns how many more tasks fit on the node. `of_service` is the number of the service's
+    /// tasks already on it.
     pub(crate) fn room(&self, info: &NodeInfo, of_service: u32) -> Result<u32, Obstacle> {
         let node = info.node.as_deref().ok_or(Obstacle::Down)?;
         if let Some(obstacle) = info.closed {
@@ -218,7 +219,8 @@ pub(crate) struct NodeInfo {
     pub(crate) memory_free: i64,
     /// The number of tasks that are desired to run on the node.
     pub(crate) active: u32,
-    /// Host ports in use; counted, because a task that ends and one that starts may overlap.
+    /// The number of tasks that use each host port. A stopping task and a starting task may briefly
+    /// have the same port.
     pub(crate) ports: HashMap<HostPort, u32>,
     pub(crate) generic: InUse,
     /// The measured or expected usage of the node's tasks and standalone containers.

@@ -5,12 +5,13 @@ use swarm_store::State;
 
 use super::filter::{HashMap, capacity};
 
-/// The weight of a node whose CPUs or memory are fully used. Each task adds 1 to its usage, so idle
-/// nodes are ranked by their number of tasks.
+/// The load score of a node whose CPUs or memory are fully used. Each task adds 1 to its node's
+/// score, so idle nodes are ranked by their number of tasks.
 const FULL: u64 = 200;
-/// The granularity of weights: 5 %. Smaller differences are noise.
+/// The granularity of load scores, equal to 5 % utilization. Smaller differences are noise.
 pub(super) const STEP: u32 = 10;
-/// The weight (90 %) at which a node is the last choice, even for a service with no task there.
+/// The load score (90 % utilization) at which a node is chosen last, even for a service that has no
+/// task on it.
 const OVERLOADED: u32 = 180;
 
 /// The CPU and memory in use on one node.
@@ -18,7 +19,8 @@ const OVERLOADED: u32 = 180;
 pub(crate) struct Load([u64; 2]);
 
 impl Load {
-    /// Adds `count` tasks that use `each`; a negative count removes tasks.
+    /// Returns the load with `count` more tasks, each with the usage `each`. A negative count
+    /// removes tasks.
     pub(super) fn with(self, each: Usage, count: i64) -> Self {
         Self([0, 1].map(|at| {
             let each = i64::try_from(each.parts()[at]).unwrap_or(i64::MAX);
@@ -67,7 +69,8 @@ impl Measured {
             .filter(|id| !id.is_empty())
     }
 
-    /// Estimates a task's usage on a node: the service's mean there, or else its cluster-wide mean.
+    /// Estimates a task's usage on a node: the mean of the service's tasks on that node, or else
+    /// their cluster-wide mean.
     pub(super) fn expected(&self, service: &str, node: Option<&Node>) -> Usage {
         let there = node.and_then(|node| node.usage.get(service));
         there

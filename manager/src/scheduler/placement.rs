@@ -1,4 +1,4 @@
-//! The [`Scheduler`]: its mirror of nodes and tasks, and the placement of pending tasks.
+//! The [`Scheduler`]: its in-memory copy of nodes and tasks, and the placement of pending tasks.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -23,7 +23,8 @@ use crate::clock::{since_epoch, timestamp};
 use crate::leader::ActionGroup;
 use crate::timing::FAILURE_WINDOW;
 
-/// Failures of a service's tasks on a node within [`FAILURE_WINDOW`] that make it the last choice.
+/// Number of failures of a service's tasks on a node, within [`FAILURE_WINDOW`], after which that
+/// node is chosen last for the service.
 const FAILURES_MAX: u32 = 5;
 /// Maximum number of failures remembered per service.
 const FAILURES_KEPT: usize = 4096;
@@ -52,7 +53,7 @@ struct Holding {
 struct ServiceInfo {
     /// The number of desired tasks, by node index.
     active: HashMap<u32, u32>,
-    /// Failures, oldest first.
+    /// The node index and time of each task failure, oldest first.
     failures: VecDeque<(u32, Duration)>,
 }
 
@@ -62,7 +63,7 @@ type GroupKey = (ServiceId, u64);
 /// The scheduler's record of a task.
 #[derive(Debug)]
 enum TaskSeen {
-    /// The task is pending in its group; holds its latest version.
+    /// The task is waiting for a node. Contains the task's latest version.
     Waiting(Arc<Task>),
     Holding(Holding),
 }
@@ -87,9 +88,9 @@ pub struct Scheduler {
     waiting: BTreeMap<GroupKey, WaitingGroup>,
     /// Whether a node changed or gained room, so that all pending groups must be retried.
     try_all: bool,
-    /// Whether the last pass hit its limit before it tried all due groups.
+    /// Whether the last pass reached its work limit before it tried all groups of pending tasks.
     was_cut: bool,
-    /// As of the last [`Scheduler::measure`].
+    /// The services' resource usage as of the last [`Scheduler::measure`].
     measured: Measured,
 }
 
@@ -124,7 +125,7 @@ impl Pass {
 }
 
 impl Scheduler {
-    /// Builds the mirror of `state`.
+    /// Creates a scheduler with the nodes and tasks of `state`.
     #[must_use]
     pub fn new(state: &State) -> Self {
         let mut scheduler = Self::default();
@@ -137,7 +138,7 @@ impl Scheduler {
         scheduler
     }
 
-    /// Updates the mirror. Every event must be passed, in order.
+    /// Updates the scheduler's copy of nodes and tasks. Every event must be passed, in order.
     pub fn observe(&mut self, events: &[Event]) {
         for event in events {
             match event {
@@ -200,7 +201,8 @@ impl Scheduler {
 
     pub(super) fn task_changed(&mut self, old: Option<&Arc<Task>>, new: Option<&Arc<Task>>) {
         let Some(task) = new.or(old) else { return };
-        // Most changes leave a task's resources as they are, including the echo of an assignment.
+        // Most events leave a task's resources unchanged, including the event for this scheduler's
+        // own assignment.
         let echo = new.is_some_and(|new| self.holds_the_same(new));
         if echo && !(Bug::PlacedTwice.enabled() && new.is_some_and(|new| is_pending(new))) {
             return;
@@ -351,8 +353,8 @@ impl Scheduler {
             .push_back((node, at.map_or(Duration::ZERO, since_epoch)));
     }
 
-    /// Returns the actions that assign pending tasks, and that explain those without a node.
-    /// `state` must be the result of the last observed change.
+    /// Returns the actions that assign pending tasks to nodes, and that record why the remaining
+    /// tasks cannot be scheduled. `state` must be the result of the last observed change.
     pub fn decide(&mut self, state: &State, now: Duration) -> Vec<ActionGroup> {
         let all = std::mem::take(&mut self.try_all);
         let mut keys = Vec::new();
@@ -380,7 +382,7 @@ impl Scheduler {
         pass.finish()
     }
 
-    /// Loads the nodes' usage reports, which produce no events.
+    /// Reads the nodes' usage reports from `state`, because storing a report produces no event.
     pub(super) fn measure(&mut self, state: &State) {
         self.measured = Measured::of(state);
         for info in &mut self.nodes {
@@ -503,7 +505,8 @@ impl Scheduler {
             self.assign(key, &needs, state, task, node, pass);
         }
         if placed < free.len() {
-            // Explain after placing, so that nodes that just filled up count as obstacles.
+            // Build the error after placing the other tasks, so that it counts the nodes that just
+            // filled up.
             let tally = self.tally(&key.0, &needs);
             let error = explain::message(&needs, &tally);
             for task in &free[placed..] {
@@ -602,8 +605,8 @@ impl Scheduler {
         tally
     }
 
-    /// Assigns a task and reserves its resources at once, so that the next task sees them. The
-    /// caller must decrement the group's `live` count.
+    /// Assigns a task and reserves its resources at once, so that later placements account for
+    /// them. The caller must decrement the group's `live` count.
     fn assign(
         &mut self,
         key: &GroupKey,
@@ -620,7 +623,7 @@ impl Scheduler {
             state.node(&chosen.id).is_some(),
             "the mirror follows the state"
         );
-        // The filter has checked that enough are free.
+        // The node filter has already checked that enough generic resources are free.
         let in_use = &self.nodes[node as usize].generic;
         let generic = in_use.choose(chosen, &needs.generic).unwrap_or_default();
         let version = task.meta.as_ref().and_then(|meta| meta.version);

@@ -55,7 +55,8 @@ fn movable<'a>(state: &'a State, service: &Service) -> Option<Vec<&'a Arc<Task>>
     (is_at_rest && serves_on && !has_data).then_some(tasks)
 }
 
-/// Returns why the task's container may hold data that no mount of its spec shows.
+/// Returns a reason if the task's container may hold data outside the mounts in its spec, as with
+/// an image `VOLUME`.
 fn hidden_data(state: &State, task: &Task) -> Option<String> {
     let reason = task.status.as_ref()?.reason.as_ref();
     if let Some(reason) = reason.filter(|reason| reason.code == UNMOUNTED_VOLUME) {
@@ -70,8 +71,8 @@ fn hidden_data(state: &State, task: &Task) -> Option<String> {
     })
 }
 
-/// Returns the replicated services with a task that [`plan`] leaves alone for the data in its
-/// container.
+/// Returns the replicated services that have a task which [`plan`] does not move because its
+/// container may hold data.
 pub(crate) fn skipped(state: &State) -> impl Iterator<Item = SkippedService> {
     state.services().filter_map(|service| {
         service.spec.as_ref()?.replicated()?;
@@ -84,7 +85,7 @@ pub(crate) fn skipped(state: &State) -> impl Iterator<Item = SkippedService> {
     })
 }
 
-/// Moves the task in the mirror if that makes the nodes more even.
+/// Simulates moving the task in `mirror`, and keeps the move if it balances the nodes better.
 fn try_move(
     mirror: &mut Scheduler,
     task: &Arc<Task>,
@@ -95,7 +96,8 @@ fn try_move(
         ServiceId::from(&task.service_id),
         mirror.index(&task.node_id),
     );
-    // Its replacement is placed while it still runs.
+    // Choose the target with the task still in place, because a real replacement is scheduled while
+    // the old task runs.
     let to = mirror
         .choose(&service, needs, 1, now)
         .pop()
@@ -132,7 +134,7 @@ fn try_move(
     mirror.task_changed(Some(task), None);
     let would_return = mirror.choose(&service, needs, 1, now) == [from];
     let [left, joined] = [from, to].map(|node| mirror.node_with(node, &service).0);
-    // An idle task takes no load off its node.
+    // Require that the move relieves the source node; moving an idle task does not reduce its load.
     let relieves =
         margin.is_none() || left.weight() + STEP <= weight || left.active > joined.active;
     mirror.task_changed(
@@ -158,11 +160,13 @@ fn try_move(
     })
 }
 
-/// Plans at most `budget` moves, off the busiest nodes first. No move would be reversed by another.
+/// Plans at most `budget` task moves, starting with the busiest nodes. Excludes moves that a later
+/// rebalance would reverse.
 pub(crate) fn plan(state: &State, budget: usize, now: Duration) -> Vec<Move> {
     let mut mirror = Scheduler::new(state);
     mirror.measure(state);
-    // The tasks of a service on one node are equivalent: if one stays, all do.
+    // The tasks of a service on one node are equivalent: if one is not worth moving, none of them
+    // is.
     let mut groups: BTreeMap<(u32, &str), Vec<&Arc<Task>>> = BTreeMap::new();
     for task in state
         .services()
@@ -215,8 +219,8 @@ pub(crate) fn actions(state: &State, moves: &[Move]) -> Vec<StoreAction> {
         .collect()
 }
 
-/// Moves one task at a time until the term ends, as often as the cluster's budget allows. A new
-/// leader waits first, so elections add nothing to the budget.
+/// Moves one task at a time until the Raft term ends, at most `rebalance_per_hour` times per hour.
+/// A new leader waits a full interval before its first move, so elections cannot cause extra moves.
 pub(crate) async fn run(context: LoopContext) {
     const HOUR: Duration = Duration::from_secs(3600);
     let mut last = Instant::now();

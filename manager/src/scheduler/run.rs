@@ -30,8 +30,8 @@ pub(crate) async fn run(context: LoopContext) {
                 scheduler = Scheduler::new(feed.state());
                 continue;
             }
-            // Rejected tasks, and assignments that apply skipped, have changed meanwhile. The feed
-            // will deliver those changes.
+            // If a write was rejected, or the state machine skipped an assignment, the task has
+            // changed meanwhile. The change feed will deliver that change.
             for action in refused.into_iter().flatten() {
                 match action.action {
                     Some(store_action::Action::AssignTasks(decided)) => {

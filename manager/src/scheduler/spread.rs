@@ -1,7 +1,9 @@
-//! Spreads the tasks of a service over nodes, and over groups of nodes first.
+//! Spreads the tasks of a service evenly: first over groups of nodes, then over the nodes in each
+//! group.
 //!
-//! The tree has one level per preference; a leaf holds the nodes that agree in
-//! all of them. Each task goes down the branch with the fewest tasks of its service.
+//! The decision tree has one level per placement preference; a leaf holds the nodes that have the
+//! same value for every preference. Each task goes down the branch with the fewest tasks of its
+//! service.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -65,10 +67,10 @@ impl Spread {
     }
 }
 
-/// A node that may take tasks of the group that is being placed.
+/// A node that can run the tasks that are being placed.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Candidate {
-    /// Index in the mirror.
+    /// The node's index in the scheduler's node list.
     pub(crate) node: u32,
     /// How many more tasks fit; at least 1.
     pub(crate) room: u32,
@@ -80,7 +82,8 @@ pub(crate) struct Candidate {
     pub(crate) total: u32,
 }
 
-/// The sort key of a node: not failing first, then fewest tasks of the service, then lowest load.
+/// The sort key of a node. Nodes without recent failures or overload sort first, then those with
+/// the fewest tasks of the service, then those with the lowest load.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Rank {
     key: u64,

@@ -26,7 +26,7 @@ pub struct Member {
     pub raft_id: u64,
     /// The member's node ID.
     pub node_id: NodeId,
-    /// host:port of its API.
+    /// The host:port of the member's API.
     pub addr: String,
     /// Whether the member is a voter rather than a learner.
     pub voter: bool,
@@ -37,7 +37,7 @@ pub struct Member {
 /// The reason why a proposal failed or has an unknown outcome.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum ProposeError {
-    /// The transaction was committed but rejected by apply. Nothing was changed.
+    /// The transaction was committed to the log, but rejected when applied. Nothing was changed.
     #[error("{}", .0.message)]
     Rejected(Rejection),
     /// No leader is reachable. Nothing was changed, so a retry is safe.
@@ -115,11 +115,11 @@ pub trait Consensus: Send + Sync + 'static {
     /// Returns the leader's view of the group's members, including their reachability.
     async fn members_from_leader(&self) -> Result<Vec<Member>, ReadError>;
 
-    /// Leader only: makes `raft_id` (allocated before, see `AllocateRaftId`) a learner, waits until
-    /// it has caught up, then makes it a voter.
+    /// Adds the member as a learner, waits until it has caught up, then makes it a voter. Its Raft
+    /// ID must already be allocated (see `AllocateRaftId`). Only the leader may call this.
     async fn add_member(&self, member: Member) -> Result<(), MembershipError>;
 
-    /// Leader only: removes a voter or learner, unless the group would lose its quorum. A leader
-    /// that removes itself transfers leadership first.
+    /// Removes a voter or learner, unless the group would lose its quorum. Only the leader may call
+    /// this. A leader that removes itself transfers leadership first.
     async fn remove_member(&self, raft_id: u64) -> Result<(), MembershipError>;
 }

@@ -28,8 +28,8 @@ pub(crate) trait Kind: Table {
     /// Removes the object. `expected` is the version that the proposer read, or 0 for any version.
     fn remove(draft: &mut Draft, id: &str, expected: u64) -> Result<(), Rejection>;
 
-    /// Updates derived data (indexes, addresses) after a change. `old` is `None` for a creation and
-    /// `new` for a removal. The state already reflects the change.
+    /// Updates derived data (indexes, addresses) after a change. `old` is `None` for a creation,
+    /// and `new` is `None` for a removal. The state already reflects the change.
     fn update_derived(draft: &mut Draft, old: Option<&Self>, new: Option<&Self>);
 
     /// Restores the object and its derived data from a snapshot, or describes the inconsistency.
@@ -67,7 +67,7 @@ impl Draft {
         }
     }
 
-    /// Assigns freed addresses to waiters, and returns the new state and its events.
+    /// Assigns freed addresses to waiting tasks and services, then returns the state and events.
     pub(crate) fn finish(mut self) -> Applied {
         self.serve_waiters();
         Applied {

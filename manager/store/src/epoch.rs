@@ -1,10 +1,10 @@
-//! Builds the first state of a new epoch, from which a single manager continues after a disaster.
-//! No log entries lead to this state.
+//! Builds the state from which a single manager continues after a disaster recovery or restore.
+//! This state is built directly, not by applying log entries.
 //!
-//! An epoch is identified by its first log index, which is above every index of every earlier
-//! epoch, including epochs unknown to this manager. The ordinary rules therefore reject stale data:
-//! agents refuse older assignments, a manager's certificate from before its demotion counts as a
-//! worker's, and no object version repeats.
+//! Each recovery starts a new epoch, identified by its first log index. That index is above all
+//! indexes of earlier epochs, including epochs unknown to this manager. The usual index comparisons
+//! therefore reject stale data: agents refuse older assignments, a manager's certificate from
+//! before its demotion counts as a worker's, and no object version repeats.
 
 use std::time::Duration;
 
@@ -23,8 +23,8 @@ use crate::objects::{AnyObject, stored};
 use crate::rejection::reject;
 use crate::state::State;
 
-/// An upper bound on log entries per second. Indexes stay below 2^53, the largest exact integer in
-/// JSON, until the year 2242.
+/// An upper bound on log entries per second, used to derive a log index from the current time. Such
+/// indexes stay below 2^53, the largest exact integer in JSON, until the year 2242.
 const ENTRIES_PER_SECOND: u64 = 1 << 20;
 
 impl State {
@@ -34,17 +34,17 @@ impl State {
         self.cluster().map_or(0, |cluster| cluster.epoch)
     }
 
-    /// Returns whether a recovery is waiting for the nodes to hand over their assignments.
+    /// Returns whether `recover --from-agents` is waiting for nodes to report their assignments.
     #[must_use]
     pub fn is_gathering(&self) -> bool {
         self.cluster().is_some_and(|cluster| cluster.gathering)
     }
 
-    /// Returns the first state of a new epoch. `now` is the time since the Unix epoch.
+    /// Returns the initial state after a disaster recovery. `now` is the time since the Unix epoch.
     ///
     /// `founder` becomes the only manager, at `addr` (host:port), and is added if it is new. Its
-    /// `role_since` must be the index that its certificate was issued from. Nodes for which `gone`
-    /// returns true are removed; the others become workers that are expected to reconnect.
+    /// `role_since` must be the log index at which its certificate was issued. Nodes for which
+    /// `gone` returns true are removed; the others become workers that are expected to reconnect.
     ///
     /// # Errors
     /// Fails if this state has no cluster.
@@ -66,7 +66,7 @@ impl State {
             meta: draft.updated_meta(&cluster.meta),
             epoch,
             gathering: false,
-            // Raft IDs of earlier epochs are below their log indexes, so they cannot collide.
+            // Earlier Raft IDs are smaller than the new log index, so new IDs cannot collide.
             next_raft_id: epoch + 1,
             ..Cluster::clone(cluster)
         });
@@ -94,16 +94,16 @@ impl State {
                 addr: addr.to_owned(),
                 ..ManagerStatus::default()
             }),
-            // Keep the founder's certificate valid, even if the end of its log changed its role.
-            // Certificates from before its promotion remain revoked.
+            // Keep the recovering manager's certificate valid, even if its last log entries changed
+            // its role. Certificates from before its promotion remain revoked.
             role_since: known.role_since.min(founder.role_since),
             ..awaiting_reconnect(&known, NodeRole::Manager)
         });
         Ok(draft.finish().state)
     }
 
-    /// Moves the volume affinity of slots, which their tasks record, from node `old` to node `new`.
-    /// Both nodes are the same host.
+    /// Reassigns the tasks that use volumes from node `old` to node `new`, which are the same host,
+    /// so that their replica slots keep their volume affinity.
     fn move_volume_affinity(&self, draft: &mut Draft, old: &Node, new: &Node) {
         for task in self
             .tasks()

@@ -1,5 +1,5 @@
-//! Implements [`Kind`] for each kind of object, in one file each, and calls the right one for an
-//! action. The list of kinds is in `proto/src/kinds.rs`.
+//! Implements [`Kind`] for each kind of object, and dispatches each store action to the matching
+//! implementation. The list of kinds is in `proto/src/kinds.rs`.
 
 mod cluster;
 mod cluster_container;

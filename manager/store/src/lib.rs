@@ -1,4 +1,4 @@
-//! The replicated state: immutable maps, transactions, allocation, watch.
+//! The replicated cluster state, with its transactions, address allocation and change watches.
 //!
 //! [`State`] is an immutable value. [`State::apply`] is a pure function from a state and a
 //! transaction to the next state and its events. It uses no clock, randomness or I/O, so every

@@ -1,22 +1,25 @@
 //! Certificate revocation: derives a node's effective role from its certificate and the state.
 //!
-//! Pure, and needs no clock: each certificate carries the log index at which it was issued.
+//! This module needs no clock or I/O: each certificate carries the log index at which it was
+//! issued.
 
 use swarm_proto::v1::NodeRole;
 
 use crate::State;
 
-/// No replica lags by this many entries: an index further ahead belongs to a later epoch.
+/// Upper bound on a replica's lag, in log entries. An index that is further ahead comes from a
+/// disaster recovery, which makes the log index jump.
 const LAG_MAX: u64 = 1 << 32;
 
 impl State {
     /// Returns the current role of a certificate's holder, or `None` if the node was removed.
     ///
     /// `certified` is the certificate's role, and `as_of` the log index at which it was issued.
-    /// The newer source wins: a replica that lags behind `as_of` trusts the certificate. But a
-    /// certificate from a later epoch cannot make a node a manager, because a removed manager can
-    /// begin an epoch and issue its own certificate. Node IDs are never reused, so a node that is
-    /// missing from a state at or after `as_of` was removed.
+    /// A replica that has not reached `as_of` trusts the certificate; otherwise the state decides.
+    /// As an exception, a certificate issued after a disaster recovery that this replica has not
+    /// seen cannot make a node a manager, because a removed manager could run a recovery and issue
+    /// its own certificate. Node IDs are never reused, so a node that is missing from a state at or
+    /// after `as_of` was removed.
     #[must_use]
     pub fn effective_role(
         &self,

@@ -25,17 +25,18 @@ use crate::kinds;
 use crate::objects::{AnyObject, stored};
 use crate::state::State;
 
-/// The snapshot format version. Increment it if an older reader would misread the records; mere
-/// additions use a feature level instead.
+/// The snapshot format version. Increment it if an older reader would misread the records. Changes
+/// that only add fields or records raise the feature level instead.
 const FORMAT: u32 = 3;
-/// Format of the first release: the last with [`numeric_cursors`]. Format 1 is the same without
-/// shared specs.
+/// The snapshot format of the first release, and the last to use [`numeric_cursors`]. Format 1
+/// differs only in that every task stores its own copy of its spec.
 const UNVERSIONED_FORMAT: u32 = 2;
-/// Target size of a piece in bytes. A piece ends with the record that reaches this size.
+/// Target size in bytes of a piece (a chunk of whole records). A piece ends as soon as it reaches
+/// this size.
 const PIECE: usize = 256 << 10;
 /// Maximum decoder threads. A single thread assembles their output, so more would not help.
 const THREADS_MAX: usize = 4;
-/// Maximum decoded pieces queued per decoder thread.
+/// Maximum number of decoded pieces that each decoder thread may queue.
 const AHEAD: usize = 4;
 /// Maximum size of a record in bytes. An object has at most about 1 MiB.
 const RECORD_MAX: u64 = 16 << 20;
@@ -43,12 +44,12 @@ const RECORD_MAX: u64 = 16 << 20;
 /// record and its length prefix.
 pub const PIECE_MAX: usize = PIECE + RECORD_MAX as usize + 5;
 
-/// Field numbers of `SnapshotRecord` in store.proto: the object, and the source of a task's spec.
-/// Within `Object`, the field number equals the kind's number. Records are encoded by hand, so that
-/// a million objects need not be copied first.
+/// Field numbers in `SnapshotRecord` (store.proto) of the object and of the field that says where a
+/// task's spec is stored. Within `Object`, the field number equals the `ObjectKind` value. Records
+/// are encoded by hand, so that a million objects need not be copied first.
 const RECORD_OBJECT: u32 = 2;
 const RECORD_SPEC: u32 = 6;
-/// Field numbers of a task's first fields, used to locate its spec and cut it from the encoding.
+/// Protobuf field numbers of `Task`, used to locate the spec and remove it from an encoded task.
 mod task_fields {
     pub(super) const ID: u32 = 1;
     pub(super) const META: u32 = 2;
@@ -86,11 +87,11 @@ impl State {
         self.pieces().collect::<Vec<_>>().concat()
     }
 
-    /// Encodes the state incrementally, in pieces of whole records. A state of a million tasks has
-    /// hundreds of megabytes, which are never in memory at once. Takes 1 to 2 µs per object.
+    /// Encodes the state incrementally, in chunks of whole records, so that the full encoding
+    /// (hundreds of megabytes for a million tasks) is never in memory. Takes 1 to 2 µs per object.
     pub fn pieces(&self) -> impl Iterator<Item = Vec<u8>> + Send + '_ {
-        // The leader sends its stored snapshot unchanged, so every follower must be able to read
-        // it.
+        // Use a format that every manager can read, because the leader sends its stored snapshot
+        // to followers unchanged.
         let format = match self.has_unversioned_manager() {
             true => UNVERSIONED_FORMAT,
             false => FORMAT,
@@ -220,8 +221,8 @@ impl State {
     }
 }
 
-/// Returns where a task's spec is stored. Most tasks share a spec of their service, so that it is
-/// encoded only once.
+/// Returns where the snapshot stores a task's spec. Most tasks use their service's current or
+/// previous spec, which is then encoded only once, with the service.
 fn spec_source(task: &Task, service: Option<&Service>) -> SnapshotSpec {
     let service = service.filter(|service| service.id == task.service_id);
     let wanted = |found: SnapshotSpec| {
@@ -261,9 +262,10 @@ enum Record {
 struct ServiceGroup {
     id: ServiceId,
     service: Option<Arc<Service>>,
-    /// The service's task index so far. It is moved back into the state when the service changes.
+    /// The IDs of the service's tasks so far. They are stored in the state when a task of another
+    /// service is read.
     tasks: OrdSet<TaskId>,
-    /// The previous task's annotations, shared in memory with following tasks that have equal ones.
+    /// The previous task's annotations. Later tasks with equal annotations share this copy.
     annotations: Option<Shared<Annotations>>,
 }
 

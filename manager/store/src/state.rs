@@ -97,7 +97,7 @@ impl State {
         next
     }
 
-    /// Returns all objects, with referenced kinds before the kinds that refer to them.
+    /// Returns all objects, ordered by kind so that each follows the objects that it refers to.
     pub fn objects(&self) -> impl Iterator<Item = AnyObject> + Send + '_ {
         KINDS.iter().flat_map(|kind| self.objects_of(*kind))
     }
@@ -140,7 +140,8 @@ impl State {
         }
     }
 
-    /// Restores a reference to a slot's static address, held by its service or one of its tasks.
+    /// Restores one reference to a replica slot's static address from a snapshot. The service and
+    /// each non-terminal task in the slot hold one reference.
     pub(crate) fn restore_slot_address(
         &mut self,
         network: &str,
@@ -151,7 +152,7 @@ impl State {
         held.ok_or_else(|| format!("{address} of service {} is not free", slot.0))
     }
 
-    /// Marks an address that an object holds in a snapshot as allocated.
+    /// Marks an address as allocated while its owner is being restored from a snapshot.
     pub(crate) fn restore_address(
         &mut self,
         kind: &str,

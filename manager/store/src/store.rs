@@ -1,8 +1,8 @@
 //! Holds the latest state and notifies watchers of changes.
 //!
-//! The Raft state machine is the only writer. Readers take an `Arc<State>` and never block it.
-//! Watchers have no queues of their own: they all read one bounded ring of recent changes, and a
-//! watcher that falls behind the ring gets [`WatchError::Lagged`].
+//! The Raft state machine is the only writer. Readers take an `Arc<State>` and never block the
+//! writer. Watchers have no queues of their own: they all read one ring buffer of recent changes.
+//! A watcher whose next change has been evicted gets [`WatchError::Lagged`].
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -17,13 +17,13 @@ use tokio::sync::watch;
 use crate::objects::Event;
 use crate::state::State;
 
-/// Maximum changes retained for watchers that lag or resume.
+/// Maximum number of changes retained for watchers that lag or resume.
 const RETAINED_CHANGES: usize = 4096;
-/// Maximum events in the retained changes, so that a few huge transactions cannot pin much memory.
+/// Maximum number of events in the retained changes. Limits the memory used by huge transactions.
 const RETAINED_EVENTS: usize = 1 << 16;
 
-/// Maximum retained changes that also keep their state. Lower than the limit on changes, because
-/// each state pins the objects that later states have replaced.
+/// Maximum number of retained changes that also keep the resulting [`State`]. It is lower than
+/// `RETAINED_CHANGES`, because each old state keeps replaced objects in memory.
 const RETAINED_STATES: usize = 256;
 
 /// The holder of the latest [`State`], which notifies watchers of every change.
@@ -70,7 +70,7 @@ pub struct Change {
     pub state: Arc<State>,
     /// The proposer's timestamp; `None` if several entries were merged.
     pub at: Option<Timestamp>,
-    /// The requesting user; `None` for the cluster's own changes or if several entries were merged.
+    /// The user who requested the change; `None` for internal changes and for merged entries.
     pub author: Option<Arc<Author>>,
 }
 
@@ -216,8 +216,8 @@ impl Store {
         }
     }
 
-    /// Applies a committed transaction. Only the state machine calls this, in
-    /// log order. A rejected one still advances the index.
+    /// Applies a committed transaction. Only the state machine calls this, in log order. A rejected
+    /// transaction still advances the index.
     ///
     /// # Errors
     /// Fails if the transaction is rejected; no object is changed.
@@ -241,8 +241,8 @@ impl Store {
                 };
                 let mut recent = self.recent.lock();
                 let forgotten = recent.push(change);
-                // Publish the state before the change becomes visible: a notified watcher acts on
-                // the latest state and is not notified again.
+                // Publish the state before watchers can see the change. Otherwise a watcher could
+                // react to the change by reading the old state, and would not be notified again.
                 let before = self.newest.send_replace(state);
                 drop(recent);
                 drop((forgotten, before));
@@ -256,14 +256,14 @@ impl Store {
         }
     }
 
-    /// Advances the index past a log entry without a transaction (membership,
-    /// a new leader's blank). Only the state machine calls this, in log order.
+    /// Advances the index past a log entry without a transaction: a membership change or a new
+    /// leader's no-op entry. Only the state machine calls this, in log order.
     pub fn advance(&self, index: u64) {
         let after = self.state().at_index(index);
         self.newest.send_replace(Arc::new(after));
     }
 
-    /// Replaces everything (a snapshot was installed): watchers see `Lagged`.
+    /// Replaces the whole state after a snapshot is installed. Watchers get [`WatchError::Lagged`].
     pub fn replace(&self, state: State) {
         let mut recent = self.recent.lock();
         recent.changes.clear();
@@ -294,7 +294,7 @@ impl Watch {
     /// Returns the next change if one is available.
     ///
     /// # Errors
-    /// Fails with [`WatchError::Lagged`] if the watcher has fallen behind the ring.
+    /// Fails with [`WatchError::Lagged`] if the watcher's next change is no longer retained.
     pub fn try_next(&mut self) -> Result<Option<Change>, WatchError> {
         let recent = self.recent.lock();
         let Some(found) = recent.after(self.after)? else {
@@ -319,12 +319,12 @@ impl Watch {
 
     /// Returns `first` and the changes available after it, up to about `enough` events.
     ///
-    /// Continues beyond `enough` until the last change carries the state of its own entry, so that
-    /// this state includes no change that was not delivered. This matters for a watcher that is so
-    /// far behind that only later states are retained.
+    /// Old changes do not retain their own state and carry the latest state instead. For a watcher
+    /// that is so far behind, this continues beyond `enough` until it reaches a change with its own
+    /// state. The last returned state thus never includes an undelivered change.
     ///
     /// # Errors
-    /// Fails with [`WatchError::Lagged`] if the watcher has fallen behind the ring.
+    /// Fails with [`WatchError::Lagged`] if the watcher's next change is no longer retained.
     pub fn drain(&mut self, first: Change, enough: usize) -> Result<Vec<Change>, WatchError> {
         let mut events = first.events.len();
         let mut is_whole = first.state.index() == first.index;

@@ -163,7 +163,7 @@ impl Consensus for LocalConsensus {
     }
 }
 
-/// Builds a transaction proposed at second 1, in no particular term.
+/// Builds a transaction with a timestamp of 1 s after the Unix epoch and no Raft term.
 #[must_use]
 pub fn transaction(actions: impl IntoIterator<Item = StoreAction>) -> Transaction {
     Transaction {

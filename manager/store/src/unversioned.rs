@@ -1,4 +1,4 @@
-//! Compatibility with managers of the first release, which has no feature levels. Pure.
+//! Compatibility with managers of the first release, which has no feature levels.
 //!
 //! Such a manager applies every log entry, whatever level the entry needs, and its rules differ
 //! from level 1 in three ways. While the cluster has such a manager, this build follows the same
@@ -16,15 +16,15 @@ use swarm_proto::v1::{NodeDescription, NodeRole, StoreAction, object, store_acti
 
 use crate::state::State;
 
-/// Whether an agent of the first release wrote the description. The placeholder of a joining node
-/// has no engine version.
+/// Returns whether an agent of the first release wrote the description. A joining node's
+/// placeholder description also has level 0, but has no engine version.
 pub(crate) fn is_unversioned(description: &NodeDescription) -> bool {
     description.feature_level == 0 && !description.engine_version.is_empty()
 }
 
 impl State {
-    /// Whether a manager of the first release replicates this state. Always false once the cluster
-    /// has used level 2.
+    /// Returns whether any manager runs the first release. Always false once the cluster has used
+    /// feature level 2.
     pub(crate) fn has_unversioned_manager(&self) -> bool {
         self.level <= 1
             && self
@@ -33,9 +33,9 @@ impl State {
                 .any(|node| node.description.as_ref().is_some_and(is_unversioned))
     }
 
-    /// Returns whether a node description that was stored incompletely for older managers must be
-    /// written again: either all managers have been upgraded, or a leader of the first release has
-    /// dropped the node's feature level from it.
+    /// Returns whether a node's full description `whole` must now replace the reduced one that was
+    /// stored for older managers. That is the case once all managers have been upgraded, or if a
+    /// leader of the first release has dropped the feature level from the stored description.
     #[must_use]
     pub fn needs_description(&self, node_id: &str, whole: &NodeDescription) -> bool {
         let stored = self

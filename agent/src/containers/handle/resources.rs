@@ -71,7 +71,7 @@ impl Containers {
         }
     }
 
-    /// Releases the volumes of a task whose container was removed without its agent.
+    /// Releases the volumes of a task whose container was removed while no agent was running.
     pub async fn release_volumes(&self, owner: &crate::owner::Owner) {
         volume_removal::release(&self.0, &owner.as_str().into()).await;
     }
@@ -97,7 +97,7 @@ impl Containers {
                     pruned.removed.push(name);
                     pruned.reclaimed += size;
                 }
-                // A container has started using it meanwhile.
+                // A container has started using the volume meanwhile.
                 Err(error) if error.kind == ErrorKind::Conflict => {}
                 Err(error) => return Err(error),
             }
@@ -288,7 +288,7 @@ impl Containers {
     }
 
     /// Disconnects every container from the networks of the swarm that this node has left, because
-    /// their addresses will be reassigned.
+    /// the managers will reassign the containers' addresses.
     ///
     /// # Errors
     /// Returns the first error. The remaining containers are still disconnected.
@@ -303,17 +303,17 @@ impl Containers {
         result
     }
 
-    /// Requests again the attachments that the managers have lost. Never returns.
+    /// Re-requests network attachments whenever the managers have lost them. Never returns.
     pub(super) async fn keep_attached(self) {
         loop {
             let lost = self.0.attachments.lost().await;
             let mut pause = RETRY;
-            // Every container of this node claims its old addresses before any takes a new one.
+            // Two passes, so that no container takes a new address that another wants to keep.
             while !(self.reattach(&lost, false).await && self.reattach(&lost, true).await) {
                 tokio::time::sleep(pause).await;
                 pause = (pause * 2).min(RETRY_MAX);
             }
-            // They count as lost until the next assignments arrive, so do not retry immediately.
+            // The attachments count as lost until new assignments arrive, so pause first.
             tokio::time::sleep(RETRY).await;
         }
     }

@@ -1,8 +1,8 @@
 //! Compares the kernel state of networks and sandboxes with the endpoint tables.
 //!
-//! State that only the data plane may change is repaired: a network's namespace and our nftables
-//! rules in a sandbox. Changes to a container's interfaces, addresses and routes are only reported,
-//! because the application may have made them on purpose.
+//! The audit repairs state that only the data plane should change: a network's namespace and our
+//! nftables rules in a sandbox. It reports but does not undo changes to a container's interfaces,
+//! addresses and routes, because the application may have made them on purpose.
 
 use std::io;
 use std::net::IpAddr;
@@ -215,7 +215,7 @@ impl EndpointAudit<'_> {
                 return broken(HopKind::Address, text);
             }
         }
-        // Look up one sample address per subnet, and per route into a subnet.
+        // Test routing with one sample address from each subnet and from each route's destination.
         let routes = route
             .routes()?
             .into_iter()

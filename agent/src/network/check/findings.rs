@@ -7,7 +7,7 @@ use swarm_proto::v1::{Hop, HopKind, HopState};
 
 use crate::timing::REPAIR_REPORT_TIME;
 
-/// Maximum number of broken hops, and of repaired hops, that are reported.
+/// Maximum number of unrepaired faults to report. The same limit applies to repaired faults.
 const REPORTED_MAX: usize = 32;
 
 /// The latest check results of this node.
@@ -58,7 +58,7 @@ impl Findings {
         self.broken.iter().any(|hop| hop.kind() == HopKind::Name)
     }
 
-    /// Returns all results, including healthy hops.
+    /// Returns all check results, including those that found no fault.
     pub fn all(&self) -> Vec<Hop> {
         let repaired = self.repaired.iter().map(|(at, hop)| Hop {
             text: format!("{} ({} s ago)", hop.text, at.elapsed().as_secs()),
@@ -72,7 +72,7 @@ impl Findings {
             .collect()
     }
 
-    /// Returns the broken and the recently repaired hops.
+    /// Returns the current and the recently repaired faults.
     pub fn faults(&self) -> Vec<Hop> {
         self.all()
             .into_iter()

@@ -16,7 +16,7 @@ use crate::network::lb::{Balance, DNS_ADDR};
 use crate::owner::Owner;
 use crate::timing::TRIAL_TIMEOUT;
 
-/// Runs a test connection and returns the hops that only the client's node can check.
+/// Runs a test connection. Returns the results of the checks that must run on the client's node.
 pub fn run(inner: &Inner, trial: &Trial) -> CheckedPath {
     let behind = |error: io::Error| {
         vec![HopKind::Table.broken(
@@ -72,8 +72,8 @@ fn hops(inner: &Inner, trial: &Trial) -> io::Result<Vec<Hop>> {
     let target = view.short_name(row);
     run_in(Some(netns.as_fd()), || {
         let mut hops = Vec::new();
-        // Without a WireGuard handshake the task is deliberately left out of DNS and load
-        // balancing, and the encryption hop reports the cause.
+        // Until its node completes a WireGuard handshake, the target task is deliberately left out
+        // of DNS and load balancing. Skip both checks: the encryption check reports the cause.
         if !inner.reach.lock().without_handshake.contains(&row.vtep) {
             hops.push(name(&trial.name, &answers));
             hops.extend(
@@ -161,8 +161,8 @@ fn balancer(balance: &Balance, vip: IpAddr, addrs: &BTreeSet<IpAddr>, target: &s
 
 /// Measures packet loss. Returns (lost, sent) if more than one packet was lost.
 fn losses(addr: IpAddr) -> io::Result<Option<(usize, usize)>> {
-    /// Pings per round; small, because many tests run concurrently. The rounds together detect 30%
-    /// loss with 99% probability.
+    /// Pings per round. The number is small because many tests run concurrently. All rounds
+    /// together detect 30% packet loss with 99% probability.
     const AT_ONCE: usize = 4;
     const ROUNDS: usize = 5;
     let mut lost = 0;

@@ -1,6 +1,6 @@
 //! Answers DNS queries from the records of a sandbox's networks, or decides to forward them.
 //!
-//! Pure: uses no socket and no clock, and never panics on input from a container.
+//! This module uses no socket and no clock, and never panics on input from a container.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -114,13 +114,13 @@ impl Table {
 pub enum Outcome {
     /// Send this response.
     Answer(Message),
-    /// Forward this query upstream, because the name is not ours.
+    /// Forward this query upstream, because the name is not a container or service name.
     Forward(Message),
     /// Drop the packet, which is not a query.
     Ignore,
 }
 
-/// Decides how to handle one DNS packet. `turn` rotates responses that have several addresses.
+/// Decides how to handle one DNS packet. `turn` is a counter that rotates the order of addresses.
 #[must_use]
 pub fn decide<'a>(
     packet: &[u8],

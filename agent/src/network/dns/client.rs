@@ -27,7 +27,7 @@ use crate::timing::TRIAL_TIMEOUT;
 /// Capacity of the job queue. Callers wait for their job anyway, so a larger queue would not help.
 const QUEUE: usize = 64;
 
-/// The subject of a job. Its data is read when the job is sent, so the newest state wins.
+/// The part of the state that a job sends. It is read at send time, so it is always the newest.
 #[derive(Clone, Debug)]
 enum Subject {
     /// A liveness check.
@@ -46,9 +46,9 @@ struct Job {
 #[derive(Debug, Default)]
 struct Desired {
     sandboxes: BTreeMap<String, Option<SandboxDns>>,
-    /// Records by network ID; `None` for an adopted network, whose records the server keeps.
+    /// Records by network ID. `None` means the server keeps the records that a previous agent sent.
     networks: BTreeMap<String, Option<NetworkRecords>>,
-    /// Whether the list of tasks is complete, so that the server may forget unlisted entries.
+    /// Whether all task sandboxes are listed here, so that the server may drop unlisted entries.
     complete: bool,
     /// Sandboxes that a previous agent registered with the server.
     adopted: BTreeSet<String>,
@@ -100,8 +100,8 @@ impl DnsClient {
             .map_err(failed)
     }
 
-    /// Keeps a running server's state for these sandboxes and their networks. Removes all other
-    /// sandboxes of the same kind (standalone containers or tasks).
+    /// Tells a running server to keep these sandboxes and their networks. Removes all other
+    /// standalone sandboxes if `standalone` is set, and all other task sandboxes if it is not.
     pub async fn retain(
         &self,
         plans: &[SandboxPlan],

@@ -1,7 +1,7 @@
 //! Forwards queries for external names upstream, and tries short names in the search domains.
 //!
-//! Containers use `ndots:0`, so that service names take precedence over external ones. musl then
-//! ignores the search domains, so the server applies them for all clients.
+//! Containers use `ndots:0`, so that service names take precedence over external ones. With that
+//! option musl ignores the search domains, so this DNS server applies them for all clients.
 
 use std::rc::Rc;
 
@@ -96,7 +96,7 @@ async fn in_domain(
     if code != ResponseCode::NoError {
         return None;
     }
-    // The name exists, though possibly only in the other address family.
+    // The name exists, but it may have no address of the requested family (A or AAAA).
     let found = Message::from_vec(&bytes).ok()?;
     let mut answer = answer::respond(&original.query, ResponseCode::NoError);
     if !found.answers.is_empty() {

@@ -41,7 +41,7 @@ pub fn sockets_of(pid: i32, process: &Handle) -> io::Result<Vec<OwnedFd>> {
     Ok(sockets)
 }
 
-/// Whether this is a DNS listening socket. Client connections have the same address, but a peer.
+/// Whether this is a DNS listening socket. Accepted connections share its address but have a peer.
 fn is_dns_listener(socket: &OwnedFd) -> bool {
     let at = getsockname(socket).ok();
     let at = at.and_then(|addr| SocketAddr::try_from(addr).ok());

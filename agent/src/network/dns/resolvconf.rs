@@ -28,7 +28,7 @@ impl ResolvConf {
                 Some("nameserver") if found.nameservers.len() < SERVERS_MAX => {
                     found.nameservers.extend(words.next().and_then(nameserver));
                 }
-                // The last line wins. "." is skipped, because the root is always searched.
+                // The last such line wins. Skip ".", because the root domain is always searched.
                 Some("search" | "domain") => {
                     found.search = words
                         .filter(|domain| *domain != ".")

@@ -73,7 +73,7 @@ pub async fn run(
 ) -> Result<(), String> {
     let step =
         |what: &str, error: io::Error| format!("names: {what} in {}: {error}", run_dir.display());
-    // Detach from the agent's session and terminal. Fails only if this process already leads one.
+    // Detach from the agent's session and terminal. Fails only if we are already a session leader.
     let _ = nix::unistd::setsid();
     let lock = fs::File::create(run_dir.join("names.lock"))
         .map_err(|e| step("create the lock file", e))?;
@@ -100,7 +100,7 @@ pub async fn run(
     let local = LocalSet::new();
     local
         .run_until(async {
-            // Close unclaimed inherited sockets, which would keep removed namespaces alive.
+            // Later, close inherited sockets that no sandbox uses: they keep namespaces alive.
             let leftovers = Rc::clone(&state);
             tokio::task::spawn_local(async move {
                 tokio::time::sleep(DNS_ADOPT_TIMEOUT).await;
@@ -327,8 +327,8 @@ impl State {
                 Decision::Answer(answer)
             }
             Outcome::Ignore => Decision::Ignore,
-            // The network's records have not arrived, so forwarding and NXDOMAIN could both be
-            // wrong.
+            // The records of one of the sandbox's networks have not arrived, so the name may be
+            // internal. Forwarding the query or returning NXDOMAIN could both be wrong.
             Outcome::Forward(query)
                 if served
                     .names
@@ -383,7 +383,7 @@ fn open_sockets(netns: &Path) -> io::Result<(std::net::UdpSocket, std::net::TcpL
     let at = (DNS_ADDR, DNS_PORT);
     run_in(Some(file.as_fd()), || {
         let udp = std::net::UdpSocket::bind(at)?;
-        // Without CAP_NET_ADMIN the default size stays.
+        // This fails without CAP_NET_ADMIN; the buffer then keeps its default size.
         let _ = setsockopt(&udp, sockopt::RcvBufForce, &BURST);
         let tcp = std::net::TcpListener::bind(at)?;
         // Listen again to enlarge the backlog.

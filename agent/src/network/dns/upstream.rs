@@ -1,7 +1,7 @@
 //! Queries upstream DNS servers, with failover.
 //!
-//! Servers are tried in order. An unresponsive server moves to the end and is probed periodically
-//! in the background, so that containers wait for its timeout only once.
+//! Servers are tried in order. An unresponsive server is moved to the end of that order and probed
+//! periodically in the background, so that containers wait for its timeout only once.
 
 use std::cell::RefCell;
 use std::collections::HashMap;
@@ -92,8 +92,8 @@ pub struct Upstream {
 }
 
 impl Upstream {
-    /// Queries the servers until one returns neither SERVFAIL nor REFUSED, and falls back to such
-    /// an error response. Returns `None` if no server responds.
+    /// Queries the servers until one returns neither SERVFAIL nor REFUSED. If all responses are
+    /// such errors, returns the last one. Returns `None` if no server responds.
     pub async fn resolve(
         self: &Rc<Self>,
         question: &Rc<ClientQuery>,
@@ -154,7 +154,7 @@ impl Upstream {
         }
     }
 
-    /// Probes an unresponsive server in the background. Any response restores its position.
+    /// Probes an unresponsive server in the background. Any response marks it as responsive again.
     fn probe(self: &Rc<Self>, question: &Rc<ClientQuery>, server: &Server) {
         self.unresponsive
             .borrow_mut()
@@ -181,7 +181,7 @@ async fn attempt(question: &ClientQuery, server: &Server) -> io::Result<Answer> 
             return query_tcp(question, server).await;
         }
         let answer = query_udp(question, server).await?;
-        // Retry a truncated response over TCP, which the client may not support.
+        // If the response is truncated, retry over TCP here, because the client may be unable to.
         let cut = answer.0.get(2).is_some_and(|flags| flags & 2 != 0);
         match cut {
             true => Ok(query_tcp(question, server).await.unwrap_or(answer)),

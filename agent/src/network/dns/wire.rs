@@ -22,7 +22,7 @@ const FRAME_MAX: u32 = 32 << 20;
 pub enum Request {
     /// The first request, with the agent's version. Its encoding must never change.
     Hello(u32),
-    /// Forget all other sandboxes and networks.
+    /// Forget all sandboxes and networks except the listed ones.
     Retain {
         /// The IDs of the sandboxes to keep.
         sandboxes: Vec<String>,
@@ -46,7 +46,7 @@ pub enum Request {
 pub enum Reply {
     /// The server's version. Its encoding must never change.
     Hello(u32),
-    /// Success, with how long clients may still cache addresses that the request withdrew.
+    /// The request succeeded. Clients may cache the addresses that it removed for this long.
     Done(Duration),
     /// Failure, with the reason.
     Failed(String),
@@ -63,15 +63,15 @@ pub struct SandboxDns {
     pub networks: Vec<String>,
     /// The sandbox's own names, which resolve to its first address.
     pub own: Vec<String>,
-    /// Docker links: pairs of an alias that only this sandbox resolves and the target's DNS name.
+    /// Docker links, as (alias, DNS name of the target). Only this sandbox can resolve the aliases.
     pub links: Vec<(String, String)>,
     /// The sandbox's addresses.
     pub addrs: Vec<IpAddr>,
     /// Whether queries for external names are forwarded.
     pub external: bool,
-    /// Upstream servers, queried from inside the sandbox; empty = the host's.
+    /// Upstream servers, queried from inside the sandbox. If empty, the host's servers are used.
     pub nameservers: Vec<IpAddr>,
-    /// Search domains; empty = the host's.
+    /// Search domains. If empty, the host's domains are used.
     pub search: Vec<String>,
 }
 
@@ -82,13 +82,13 @@ pub struct NetworkRecords {
     pub id: String,
     /// The network's name, which is an optional suffix of every record.
     pub name: String,
-    /// Services.
+    /// The services on the network.
     pub services: Vec<ServiceRecord>,
-    /// Tasks.
+    /// The tasks and standalone containers on the network.
     pub tasks: Vec<TaskRecord>,
 }
 
-/// A service in a network, once for each of its virtual addresses.
+/// The DNS record of a service on a network. A service has one record per virtual IP.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServiceRecord {
     /// The service's ID.
@@ -99,14 +99,14 @@ pub struct ServiceRecord {
     pub vip: Option<IpAddr>,
 }
 
-/// A task or standalone container in a network, once for each of its addresses.
+/// The DNS record of a task or standalone container on a network. Each has one record per address.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TaskRecord {
     /// The task's or container's ID.
     pub id: String,
     /// The service's ID; empty for a standalone container.
     pub service: String,
-    /// Slot, or the node's ID for global services.
+    /// The task's slot number, or its node's ID if the service is global.
     pub slot: String,
     /// The endpoint's address.
     pub addr: IpAddr,

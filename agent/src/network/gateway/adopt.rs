@@ -88,7 +88,7 @@ impl Gateway {
                 removed.map_err(failed_to(format!("remove the bridge {}", link.name)))?;
             }
         }
-        // These are missing after a reboot, or because another program removed them.
+        // Recreate the bridges that were lost in a reboot or removed by another program.
         for plan in missing {
             let id = plan.id.clone();
             match create_bridge(host, &plan) {

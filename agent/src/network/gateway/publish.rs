@@ -49,7 +49,7 @@ impl Gateway {
                 0 => continue,
                 _ => reserve(host, port.protocol, host_port, at),
             };
-            // If another process took the port meanwhile, keep the binding only if its rule exists.
+            // If another process has bound the port, keep the binding only if its DNAT rule exists.
             if held.is_err() && found.is_none() {
                 continue;
             }
@@ -91,7 +91,7 @@ impl Gateway {
                     program: program.ok().flatten().unwrap_or_default(),
                 }
             };
-            // Check our bindings too, because some have no socket that would make the bind fail.
+            // Check our own bindings too: some have no socket, so `reserve` would not detect them.
             let mut ours = self.bindings.values().flatten().chain(&bindings);
             if port.published != 0 && ours.any(|b| b.excludes(port.protocol, port.published, at)) {
                 return Err(taken());

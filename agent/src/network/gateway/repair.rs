@@ -242,7 +242,7 @@ fn read_rules(host: &Host) -> Result<Written, NetworkError> {
 }
 
 /// Adds accept rules for `links` to the iptables `FORWARD` chain if needed. Returns a message for
-/// each other chain that blocks them and needs an operator.
+/// each chain that still blocks those interfaces and that an operator must fix.
 pub(in crate::network) fn open_firewall(
     host: &Host,
     family: Family,

@@ -40,7 +40,8 @@ impl Gateway {
                     .accept();
             });
         }
-        // Where we enabled forwarding, forward only to containers, so the host is no open router.
+        // On interfaces where we enabled forwarding, drop packets that are not for a container, so
+        // that the host does not become an open router.
         batch.add_rule("separate", |rule| {
             let rule = rule.arrives_by_one_of(OPENED).leaves_by(INGRESS, false);
             let links = self.links();
@@ -110,7 +111,8 @@ pub(in crate::network) fn of_bridge(
                 };
             });
         }
-        // Block it as a source port too: conntrack would deliver other nodes' frames as replies.
+        // Also block it as a source port, or conntrack would deliver other nodes' VXLAN packets to
+        // the container as replies.
         batch.add_rule("translated", |rule| {
             rule.protocol(libc::IPPROTO_UDP as u8)
                 .source_port(port)
@@ -144,7 +146,7 @@ fn guard(batch: &mut Batch, bridge: &BridgePlan, net: IpNet) {
 fn separate(batch: &mut Batch, bridge: &BridgePlan) {
     let link = bridge.link.as_str();
     if bridge.icc_disabled {
-        // Applies only with br_netfilter on; otherwise the bridge ports are isolated instead.
+        // This rule matters only with br_netfilter on. With it off, the bridge ports are isolated.
         batch.add_rule("separate", |rule| {
             rule.arrives_by(link, true)
                 .leaves_by(link, true)

@@ -64,7 +64,7 @@ impl HostChanges {
         let _ = self.socket.readable().await?;
         tokio::time::sleep(CHANGES_DEBOUNCE).await;
         let mut ready = self.socket.readable().await?;
-        // Discard the notifications: their content does not matter, nor does an overflow.
+        // Discard the notifications. Their content is not used, so a queue overflow is harmless.
         let mut buffer = [0u8; 4096];
         loop {
             // SAFETY: the pointer and length describe `buffer`, which outlives the call.

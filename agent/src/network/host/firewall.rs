@@ -68,14 +68,14 @@ pub struct Rule {
     pub effect: Effect,
     /// The interface names that the rule matches on.
     pub names: Vec<(Direction, String)>,
-    /// Whether the rule accepts all packets of one interface, as [`Verdict::Allow`] requires.
+    /// Whether the rule accepts all packets of one interface, like the rules that we add.
     pub allows: bool,
 }
 
-/// The action that a chain requires.
+/// The action needed for container traffic to pass a chain.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// None: the chain accepts our packets, or already has a rule for our interface.
+    /// No action is needed: the chain accepts our packets, or has a rule for our interface.
     Clear,
     /// Add accept rules for these directions, before the rule with this handle (`None` = append).
     Allow(Vec<Direction>, Option<u64>),

@@ -1,7 +1,7 @@
 //! Detects `iptables-legacy` rules that block forwarded container traffic.
 //!
-//! These rules are invisible to nftables. They are only read, using the struct layouts of
-//! `linux/netfilter_ipv4/ip_tables.h`.
+//! These rules are invisible to nftables. This module reads them, using the struct layouts of
+//! `linux/netfilter_ipv4/ip_tables.h`, and never changes them.
 
 use std::io;
 use std::os::fd::AsRawFd;
@@ -10,13 +10,13 @@ use nix::sys::socket::{AddressFamily, SockFlag, SockType, socket};
 
 const GET_INFO: i32 = 64;
 const GET_ENTRIES: i32 = 65;
-/// `struct ipt_getinfo`
+/// Size of `struct ipt_getinfo`.
 const INFO: usize = 84;
-/// `struct ipt_get_entries`, without its entries.
+/// Size of `struct ipt_get_entries`, without its entries.
 const HEAD: usize = 40;
-/// `struct ipt_entry`, without matches and target.
+/// Size of `struct ipt_entry`, without matches and target.
 const ENTRY: usize = 112;
-/// `struct ipt_ip`, the entry's own conditions.
+/// Size of `struct ipt_ip`, which holds an entry's address, interface and protocol conditions.
 const CONDITIONS: usize = 84;
 /// Maximum size of a table that is read, in bytes.
 const SIZE_MAX: usize = 16 << 20;

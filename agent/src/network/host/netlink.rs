@@ -218,7 +218,7 @@ impl Socket {
             OwnedFd::from_raw_fd(raw)
         };
         let socket = Self { fd };
-        // Large batches need large buffers. Without CAP_NET_ADMIN the default size stays.
+        // Large batches need large buffers. Without CAP_NET_ADMIN they keep their default size.
         for option in [libc::SO_SNDBUFFORCE, libc::SO_RCVBUFFORCE] {
             socket.option(libc::SOL_SOCKET, option, 8 << 20);
         }

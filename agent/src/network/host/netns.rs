@@ -1,8 +1,8 @@
 //! Network namespaces that are kept alive by a bind mount, and running code inside them.
 //!
 //! A namespace is entered only by a dedicated thread, which runs one synchronous closure and exits.
-//! So no future is polled in another namespace, and async worker threads never change theirs.
-//! Starts no process.
+//! So no future is ever polled in another namespace, and async worker threads never switch
+//! namespaces. No helper process is needed.
 
 use std::fs::{self, File};
 use std::io;
@@ -46,8 +46,8 @@ pub fn read_sysctl(path: &str) -> io::Result<String> {
 }
 
 /// Enables IPv6 on an interface in the calling thread's namespace. Disables duplicate address
-/// detection, so that addresses work at once, and router advertisements and redirects, so that no
-/// container can become the interface's router.
+/// detection, so that addresses work at once. Also ignores router advertisements and redirects, so
+/// that no container can become the interface's router.
 pub fn allow_ipv6(link: &str) -> io::Result<()> {
     for setting in [
         "accept_dad",
@@ -179,7 +179,7 @@ impl Netns {
         Ok(true)
     }
 
-    /// Removes the namespace. Deletes its interfaces first, because a process may keep it open.
+    /// Deletes the namespace's interfaces, then its mount. A process may keep the namespace alive.
     pub fn destroy(self) -> io::Result<()> {
         for link in self.route.links()? {
             if link.name != "lo" {

@@ -67,7 +67,7 @@ pub struct Hook {
     pub kind: &'static str,
     /// `NF_INET_*`.
     pub hook: u32,
-    /// Order among the chains of one hook.
+    /// The chain's priority on its hook; lower values run first.
     pub priority: i32,
 }
 
@@ -428,8 +428,8 @@ pub(crate) struct Flow<'a> {
     pub port: u16,
     /// The source address of replies: the destination after DNAT.
     pub reply_source: IpAddr,
-    /// The reply tuple, used for deletion. The original tuple is unsafe for that, because a new
-    /// connection to another backend may already have reused it.
+    /// The reply tuple, which identifies the entry to delete. The original tuple could match the
+    /// wrong entry, because a new connection to another backend may already have reused it.
     tuple: &'a [u8],
 }
 
@@ -594,7 +594,8 @@ impl Nft {
     fn forget(&self, stale: impl Fn(&Flow<'_>) -> bool) -> io::Result<()> {
         const GET: u16 = (1 << 8) | 1;
         const DELETE: u16 = (1 << 8) | 2;
-        // Skip the dump if possible: it scans one table for all namespaces and takes milliseconds.
+        // Skip the dump if there are no entries: it scans the conntrack table that all namespaces
+        // share, which takes milliseconds.
         if self.tracked()? == 0 {
             return Ok(());
         }

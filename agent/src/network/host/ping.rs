@@ -82,7 +82,7 @@ fn open(family: Family) -> io::Result<UdpSocket> {
     Ok(socket)
 }
 
-/// Enlarges a socket's buffers for bursts. Without CAP_NET_ADMIN the default size stays.
+/// Enlarges a socket's buffers for bursts. Has no effect without CAP_NET_ADMIN.
 pub fn enlarge_buffers(socket: &UdpSocket) {
     let _ = setsockopt(socket, sockopt::RcvBufForce, &(4 << 20));
     let _ = setsockopt(socket, sockopt::SndBufForce, &(4 << 20));

@@ -75,8 +75,9 @@ fn take(protocol: u8, port: u16, at: IpAddr) -> io::Result<(OwnedFd, u16)> {
     Ok((holder, bound.port()))
 }
 
-/// Attaches a socket filter that drops all packets. They reach the socket only while our DNAT rules
-/// are missing; the client then retransmits instead of opening a connection that is never served.
+/// Attaches a socket filter that drops all packets. Packets reach the socket only while our DNAT
+/// rules are missing. Dropping them makes the client retransmit, instead of opening a connection
+/// that is never served.
 fn drop_all_packets(socket: &OwnedFd) -> io::Result<()> {
     let mut drop_packet = libc::sock_filter {
         code: (libc::BPF_RET | libc::BPF_K) as u16,

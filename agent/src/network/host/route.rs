@@ -84,9 +84,9 @@ pub struct VethEnd<'a> {
     pub name: &'a str,
     /// The MAC address; `None` lets the kernel choose.
     pub mac: Option<Mac>,
-    /// The namespace; `None` = the socket's.
+    /// The namespace to create this end in. `None` means the namespace of the netlink socket.
     pub netns: Option<BorrowedFd<'a>>,
-    /// The bridge it becomes a port of.
+    /// The index of the bridge to attach this end to.
     pub master: Option<u32>,
     /// The interface group, which allows removing several interfaces at once.
     pub group: u32,

@@ -52,9 +52,9 @@ impl HostSettings {
         self.bridges.iter().map(String::as_str)
     }
 
-    /// Recovers the interfaces on which a previous process enabled forwarding. If its rules are
-    /// gone, every forwarding interface counts, unless the host is a router. `ours` names our
-    /// bridges.
+    /// Recovers the interfaces on which a previous process enabled forwarding. If our nftables
+    /// table is gone, assumes that this includes every interface with forwarding on, unless
+    /// `ip_forward` is enabled. `ours` names our bridges.
     pub fn adopt(&mut self, host: &Host, ours: &[String]) -> io::Result<()> {
         let known = host.nft.chains()?.iter().any(|chain| chain.table == TABLE);
         self.opened = if known {
@@ -121,7 +121,7 @@ impl HostSettings {
 
     /// Restores the host's forwarding settings.
     pub fn withdraw(&mut self, host: &Host) -> io::Result<()> {
-        // This must precede the removal of our rules, or the host would be an open router.
+        // Disable forwarding before our rules are removed, or the host would be an open router.
         host.run(|| {
             if netns::read_sysctl("ipv4/ip_forward")? != "1" {
                 for name in &self.opened {

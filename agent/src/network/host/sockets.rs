@@ -18,8 +18,8 @@ const LAST_ACK: u8 = 9;
 const LISTENING: u8 = 10;
 const CLOSING: u8 = 11;
 
-/// Retransmissions in a row after which the peer of a closed socket counts as unreachable: 1.4 s on
-/// a LAN.
+/// Consecutive retransmissions after which the peer of a closed socket counts as unreachable. They
+/// take 1.4 s on a LAN.
 const RETRANSMISSIONS_MAX: u8 = 3;
 
 /// A socket, as the kernel lists it.
@@ -58,19 +58,19 @@ impl SocketInfo {
         self.state == waiting
     }
 
-    /// The application can still write to the connection, or has yet to accept it.
+    /// Whether the application can still write to the connection, or has yet to accept it.
     fn is_open(&self) -> bool {
         [SYN_RECV, ESTABLISHED, CLOSE_WAIT].contains(&self.state)
     }
 
-    /// The application has closed the connection, and the kernel is still delivering data or the
-    /// FIN to a reachable peer.
+    /// Whether the application has closed the connection while the kernel is still delivering data
+    /// or the FIN to a reachable peer.
     fn is_flushing(&self) -> bool {
         [FIN_WAIT1, CLOSING, LAST_ACK].contains(&self.state)
             && self.retransmissions < RETRANSMISSIONS_MAX
     }
 
-    /// A client outside the namespace has opened the connection to one of `ports`.
+    /// Whether this is a connection from a client outside the namespace to one of `ports`.
     fn is_inbound(&self, ports: &BTreeSet<u16>) -> bool {
         let is_remote = |peer: IpAddr| !peer.to_canonical().is_loopback() && Some(peer) != self.at;
         ports.contains(&self.port) && self.peer.is_some_and(is_remote)
@@ -136,8 +136,8 @@ fn has_unanswered_data(info: &[u8]) -> bool {
     const DATA_SEGMENTS_IN: usize = 152;
     const DATA_SEGMENTS_OUT: usize = 156;
     let count = |at: usize| info.get(at..).and_then(as_u32);
-    // The times are in clock ticks, and the first request usually arrives in the tick of the
-    // handshake.
+    // Comparing the timestamps misses the first request, which usually arrives in the same clock
+    // tick as the handshake. Detect it from the segment counts instead.
     let is_first = count(DATA_SEGMENTS_IN) > Some(0) && count(DATA_SEGMENTS_OUT) == Some(0);
     is_first || last_data(info).is_some_and(|(sent, received)| received < sent)
 }
@@ -159,7 +159,8 @@ pub fn owned_by_processes(protocol: u8) -> io::Result<Vec<SocketInfo>> {
     Ok(sockets)
 }
 
-/// Maps socket inodes to their process, as PID and "nginx (812)". Scans all of `/proc/*/fd`.
+/// Maps socket inodes to the owning process's PID and a label such as "nginx (812)". Scans all of
+/// `/proc/*/fd`.
 pub fn owners(wanted: &BTreeSet<u32>) -> BTreeMap<u32, (i32, String)> {
     let mut found = BTreeMap::new();
     let processes = fs::read_dir("/proc").into_iter().flatten().flatten();
@@ -208,8 +209,9 @@ impl Connections {
         self.0.iter().filter(|socket| socket.is_inbound(ports))
     }
 
-    /// For each inbound connection that is in use, the time after which it may be idle: without a
-    /// request in progress, and without data for `idle`. Zero if that can happen at any moment.
+    /// Returns, for each inbound connection in use, the minimum time until it becomes idle; zero if
+    /// that can happen at any moment. A connection is idle if it has no request in progress and has
+    /// carried no data for the duration `idle`.
     pub fn in_use(&self, ports: &BTreeSet<u16>, idle: Duration) -> Vec<Duration> {
         let remaining = |socket: &SocketInfo| {
             if !socket.is_open() {
@@ -221,16 +223,16 @@ impl Connections {
         self.inbound(ports).filter_map(remaining).collect()
     }
 
-    /// Whether closing an inbound connection could lose a request: one is in progress, or the
-    /// client was active within `pause` and is not waiting for a response that is still in the
-    /// socket.
+    /// Whether closing an inbound connection could lose a request. That is so if a request is in
+    /// progress, or if a client that was active within `pause` may send another. A client whose
+    /// response is still unsent is waiting for it, and does not count.
     pub fn expect_requests(&self, ports: &BTreeSet<u16>, pause: Duration) -> bool {
         let mut open = self.inbound(ports).filter(|socket| socket.is_open());
         open.any(|socket| socket.unanswered || (!socket.unsent && socket.idle < pause))
     }
 
-    /// Whether the kernel is still delivering the end of an inbound connection that the application
-    /// has closed.
+    /// Whether the kernel is still delivering the last data or the FIN of an inbound connection
+    /// that the application has closed.
     pub fn are_flushing(&self, ports: &BTreeSet<u16>) -> bool {
         self.inbound(ports).any(SocketInfo::is_flushing)
     }

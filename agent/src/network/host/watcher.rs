@@ -26,7 +26,7 @@ pub struct HostWatcher {
 }
 
 impl HostWatcher {
-    /// Subscribes in `netns` (`None` = that of this process). Must be called in a tokio runtime.
+    /// Subscribes to changes in `netns` (`None` = this process's namespace). Needs a tokio runtime.
     pub fn open(netns: Option<BorrowedFd<'_>>) -> io::Result<Self> {
         let (routing, packet_rules) = netns::run_in(netns, || {
             Ok((

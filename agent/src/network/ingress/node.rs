@@ -48,11 +48,11 @@ pub(in crate::network) struct IngressEndpoint {
     held: BTreeMap<Port, Option<OwnedFd>>,
     /// Ports that another process uses, with that process's name.
     taken: BTreeMap<Port, String>,
-    /// The ingress interface's index. `known` holds the tasks that have a neighbour entry on it.
+    /// The index of the ingress interface.
     link: u32,
     known: BTreeSet<IpAddr>,
     mtu: u32,
-    /// A snapshot of our rules, for detecting changes; `None` if they must be written.
+    /// A snapshot of our nftables rules, to detect changes. `None` means they must be rewritten.
     written: Option<(Vec<Chain>, Vec<Rule>)>,
 }
 
@@ -238,8 +238,8 @@ fn read_rules(host: &Host) -> io::Result<(Vec<Chain>, Vec<Rule>)> {
 }
 
 impl Inner {
-    /// Syncs the node's ingress endpoint and published ports with the network's latest table.
-    /// Removes them if the table is gone.
+    /// Syncs the node's ingress endpoint and published ports with the network's endpoint table.
+    /// Removes the endpoint and the ports if the network is no longer known.
     pub(in crate::network) fn sync_ingress(&self, network: &NetworkId) -> Result<(), NetworkError> {
         let _guard = self.ingress_lock.lock();
         match self.view(network) {
@@ -272,7 +272,7 @@ impl Inner {
         plan: Plan,
     ) -> Result<(), NetworkError> {
         let host = self.host.lock();
-        // The gateway bridge also sets up forwarding, and the rules that limit it to containers.
+        // Ingress needs the gateway bridge: creating it enables forwarding, for containers only.
         let pools = &self.gateway_pools();
         let mtu = self.gateway_mtu();
         self.gateway.lock().ensure_bridge(&host, pools, mtu)?;
@@ -340,8 +340,8 @@ impl Inner {
     }
 }
 
-/// Sets the addresses, sysctls and routes of the node's ingress interface. Leaves correct values
-/// untouched, so that it triggers no netlink notification.
+/// Sets the addresses, sysctls and routes of the node's ingress interface. Values that are already
+/// correct are not rewritten, because each write would trigger a netlink notification.
 fn configure_interface(host: &Host, link: u32, plan: &Plan) -> io::Result<()> {
     host.run(|| {
         if plan.has_ipv6() {
@@ -484,7 +484,7 @@ fn rules(family: Family, plan: &Plan, mtu: u32, open: impl Fn(&Port) -> bool) ->
             .iter()
             .filter(|(addr, _)| Family::of(*addr) == family)
             .collect();
-        // Leave the port's IPv6 side alone if no task has IPv6.
+        // Do not publish the port over IPv6 if no task has an IPv6 address.
         if !port
             .at
             .map_or(family == Family::V4 || !backends.is_empty(), |at| {
@@ -528,8 +528,8 @@ fn rules(family: Family, plan: &Plan, mtu: u32, open: impl Fn(&Port) -> bool) ->
             rule.is_local(true).load_protocol_and_port().jump_by(PORTS);
         });
     }
-    // Mark the later packets of DNATed connections. Packets sent directly to a task's address get
-    // no mark, so they are not routed to it.
+    // Mark the remaining packets of each DNATed connection, so that they use the ingress routing
+    // table. Packets addressed directly to a task get no mark, so they cannot reach it.
     for (chain, kind, number) in [
         ("go-on", "filter", ARRIVAL),
         ("go-on-local", "route", OUTPUT),
@@ -542,7 +542,7 @@ fn rules(family: Family, plan: &Plan, mtu: u32, open: impl Fn(&Port) -> bool) ->
                 .mark(INGRESS_MARK.into());
         });
     }
-    // Tasks may only respond over the ingress network, not open connections.
+    // Tasks may send responses over the ingress network, but must not start new connections.
     batch.add_chain("answers", hook("filter", ARRIVAL, -150));
     batch.add_rule("answers", |rule| {
         rule.arrives_by(LINK, true).is_new().drop();

@@ -50,7 +50,7 @@ pub(in crate::network) fn connect(
     if addr.is_ipv6() {
         sandbox.allow_ipv6(&["lo", LINK])?;
     }
-    // Use a host prefix, so that there is no route to the other tasks on the network.
+    // Use a /32 or /128 prefix, so that there is no route to the other tasks on the network.
     route.add_address(link.index, IpNet::from(addr))?;
     route.set_up(link.index)?;
     route.set_neighbour(link.index, next_hop, mac_of(Ipv4Addr::UNSPECIFIED.into()))?;
@@ -58,7 +58,7 @@ pub(in crate::network) fn connect(
     route.filter(link.index, false, program.as_fd())?;
     route.add_onlink_default_route(link.index, next_hop, Some(TABLE))?;
     if !has_gateway {
-        // A response needs an initial route before its mark can reroute it.
+        // The kernel reroutes a marked response only if the first route lookup has succeeded.
         route.add_onlink_default_route(link.index, next_hop, None)?;
     }
     route.add_routing_rule(RoutingRule {
@@ -96,8 +96,9 @@ fn mac_from_mark_program() -> Vec<u64> {
     ]
 }
 
-/// Returns a batch that replaces a published task's ingress table. `gateway` is the task's address
-/// on the gateway bridge, which is the source address of responses from a wildcard socket.
+/// Returns a batch that replaces the nftables ingress table of a task with published ports.
+/// `gateway` is the task's address on the gateway bridge. Requests are DNATed to it, because a
+/// socket bound to the wildcard address responds from that address.
 pub(in crate::network) fn rules(
     family: Family,
     subnet: IpNet,
@@ -124,7 +125,8 @@ pub(in crate::network) fn rules(
         })
         .collect();
     batch.add_elements(TARGETS, &elements);
-    // Set the zone before conntrack runs: a client may use one source port through several nodes.
+    // Give each forwarding node its own conntrack zone, because a client may connect through
+    // several nodes from the same source port. This chain runs before conntrack.
     batch.add_chain("enter", hook("filter", ARRIVAL, -300));
     batch.add_rule("enter", |rule| {
         rule.arrives_by(LINK, true)

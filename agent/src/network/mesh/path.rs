@@ -1,8 +1,8 @@
 //! A pure state machine for reachability and path MTU discovery to one other node.
 //!
-//! A healthy path gets one full-size probe every third round. If it is lost, the next rounds send
-//! many sizes at once and converge on the largest that passes. A path with a reduced MTU is also
-//! probed with one more byte, to detect when the limit is lifted.
+//! A healthy path gets one full-size probe every third round. If that probe is lost, the next
+//! rounds try many sizes at once and converge on the largest that passes. A path with a reduced MTU
+//! also gets a probe one byte larger than that MTU, to detect when the MTU has increased.
 
 use std::time::Duration;
 
@@ -25,8 +25,8 @@ struct Search {
     rounds: u32,
 }
 
-/// The probe state of one path. Sizes are container packet sizes in bytes; the `full` parameter is
-/// the largest that this node's own interface carries.
+/// The probe state of one path. Sizes are container packet sizes in bytes. In the methods, `full`
+/// is the largest size that this node's own interface can carry.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Path {
     /// The path MTU; `None` until it is measured.
@@ -49,7 +49,7 @@ impl Path {
         !self.is_broken() && (self.search.is_some() || self.mtu.is_none())
     }
 
-    /// Makes the path due in the next round.
+    /// Schedules a probe of this path for the next round.
     pub fn probe_now(&mut self) {
         self.idle_rounds = 0;
     }

@@ -1,4 +1,4 @@
-//! Tracks the other nodes that share a network with this node, from the endpoint tables. Pure.
+//! Tracks the other nodes that share a network with this node, from the endpoint tables.
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -23,8 +23,8 @@ pub struct Peer {
     pub endpoints: Vec<SocketAddr>,
 }
 
-/// A network's peers by mesh address. The flag is set if the peer has built the network and so must
-/// reply to probes.
+/// A network's peers by mesh address. The flag is true if the peer has created the network in its
+/// kernel, and so is expected to reply to probes.
 type NetworkPeers = BTreeMap<Ipv4Addr, (Peer, bool)>;
 
 /// The deduplicated peers of several networks.
@@ -66,9 +66,10 @@ impl Peers {
         let own = new.remove(&underlay.mesh).map(|(own, _)| own);
         let old = self.networks.entry((&view.network.id).into()).or_default();
         for (addr, (peer, built)) in &mut new {
-            // Peers do not reply to a node that is missing from the table.
+            // Expect no probe replies while this node itself is missing from the endpoint table.
             *built &= own.is_some();
-            // Apply only changes: another network's table may be newer than this one.
+            // Update the peer only if this network's entry has changed: another network's endpoint
+            // table may have newer data for it.
             if old.get(addr).is_none_or(|(before, _)| before != peer) {
                 let path = self
                     .all
@@ -99,7 +100,7 @@ impl Peers {
         self.networks.keys()
     }
 
-    /// Returns the registered networks that a peer has built too.
+    /// Returns the registered networks that also exist on the peer at `addr`.
     pub fn shared(&self, addr: Ipv4Addr) -> impl Iterator<Item = &NetworkId> {
         let built = self
             .networks
@@ -108,7 +109,7 @@ impl Peers {
         built.map(|(id, _)| id)
     }
 
-    /// Returns the peers that must reply to probes.
+    /// Returns the peers that are expected to reply to probes.
     pub fn probed(&self) -> impl Iterator<Item = (Ipv4Addr, &Peer, &Path)> {
         let all = self
             .all

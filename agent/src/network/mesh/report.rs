@@ -1,4 +1,4 @@
-//! Turns the probe results for a peer into the messages and advice of `swarm net check`. Pure.
+//! Turns the probe results for a peer into the messages and advice of `swarm net check`.
 
 use std::net::{IpAddr, SocketAddr};
 

@@ -1,4 +1,4 @@
-//! Computes an overlay's FDB and neighbour entries from its endpoint table. Pure.
+//! Computes an overlay's FDB and neighbour entries from its endpoint table, without any I/O.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -40,12 +40,12 @@ pub enum Step {
 impl Forwarding {
     /// Computes the entries for the node whose VTEP is `here`.
     ///
-    /// While an address moves between tasks, two rows may have it. The row that is not draining
-    /// wins, so removing the other changes nothing. A winning row on this node gets no entry.
+    /// While an address moves between tasks, two endpoints may have it. The one that is not
+    /// draining is used, so removing the other changes nothing. Local endpoints get no entry.
     #[must_use]
     pub fn plan<'a>(endpoints: impl IntoIterator<Item = &'a EndpointEntry>, here: IpAddr) -> Self {
-        // The MAC address derives from the primary address, so a row that loses it is dropped
-        // whole.
+        // An endpoint that loses a conflict over its primary address is dropped entirely, because
+        // its MAC address is derived from that address.
         let mut best = BTreeMap::new();
         for endpoint in endpoints {
             let (Some(addr), Ok(vtep)) = (endpoint_addr(endpoint), endpoint.vtep.parse()) else {
@@ -62,7 +62,7 @@ impl Forwarding {
                 *row = found;
             }
         }
-        // Insert higher-ranked rows last, so that they win a conflict over a secondary address.
+        // Insert higher-ranked endpoints last, so that they win conflicts over secondary addresses.
         let mut rows: Vec<_> = best.into_iter().collect();
         rows.sort_by_key(|(_, (rank, ..))| *rank);
         let mut entries = BTreeMap::new();
@@ -77,7 +77,7 @@ impl Forwarding {
         Self(entries)
     }
 
-    /// Drops the IPv6 entries. Ingress rows have IPv6 addresses, but that network does not use NDP.
+    /// Drops the IPv6 entries. Ingress endpoints have IPv6 addresses, but ingress does not use NDP.
     #[must_use]
     pub fn of_ipv4(mut self) -> Self {
         self.0.retain(|(_, addr), _| addr.is_ipv4());

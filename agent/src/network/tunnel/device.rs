@@ -5,7 +5,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use boringtun::x25519::{PublicKey, StaticSecret};
 use serde::{Deserialize, Serialize};
 
-/// The WireGuard interface name. Older kernels reject a name that a host interface already has.
+/// The WireGuard interface name. It must differ from all host interface names on older kernels.
 pub const LINK: &str = "swarm-tunnel";
 
 /// A Curve25519 key.

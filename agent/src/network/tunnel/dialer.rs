@@ -1,4 +1,4 @@
-//! Decides which peers a WireGuard device needs, and which endpoint to try for each. Pure.
+//! Decides which peers a WireGuard device needs, and which endpoint to try for each. Does no I/O.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::{Ipv4Addr, SocketAddr};
@@ -24,7 +24,8 @@ struct Attempts {
     last: Instant,
     /// The number of attempts since the last handshake.
     count: usize,
-    /// The endpoint of the last handshake. For a peer behind NAT, only this node knows it.
+    /// The peer's endpoint in the last handshake. If the peer is behind NAT, only this node knows
+    /// that endpoint.
     last_endpoint: Option<SocketAddr>,
 }
 

@@ -1,8 +1,9 @@
 //! Stores and rotates the node's WireGuard key. The key file is in the run directory, so it
 //! survives a restart of `swarmd` but not a reboot.
 //!
-//! A device has only one key at a time, so a new key is first only announced. The node switches to
-//! it when it appears in the managers' endpoint table, which all peers receive at the same time.
+//! A device has only one key at a time, so a new key is announced to the managers before it is
+//! used. The node switches to the new key once it appears in the endpoint table, which all peers
+//! receive at the same time.
 
 use std::fs::{self, File};
 use std::io::{self, Write as _};
@@ -23,7 +24,7 @@ struct Stored {
     used: (Key, Key),
     newest: (Key, Key),
     made: SystemTime,
-    /// The highest `Network.key_generation` so far.
+    /// The highest `Network.key_generation` for which the key has been rotated.
     generation: u64,
 }
 
@@ -56,7 +57,7 @@ impl std::fmt::Debug for Keys {
 }
 
 impl Keys {
-    /// Reads the file, or makes it.
+    /// Loads the keys from `file`, or generates a key and creates the file.
     pub fn open(file: PathBuf) -> io::Result<Self> {
         let stored = fs::read(&file)
             .ok()
@@ -96,7 +97,7 @@ impl Keys {
         self.stored.used
     }
 
-    /// Switches to the announced key if `known`, this node's key in an endpoint table, matches it.
+    /// Starts using the announced key if it equals `known`, this node's key in an endpoint table.
     pub fn confirm(&mut self, known: &[u8]) -> io::Result<()> {
         let Stored { used, newest, .. } = self.stored;
         match used != newest && known == newest.1 {
@@ -108,8 +109,8 @@ impl Keys {
         }
     }
 
-    /// Announces a new key if the current one has expired or a network requires a higher
-    /// generation.
+    /// Announces a new key if the current one has expired, or if a network's key generation has
+    /// increased since the last rotation.
     pub fn rotate(&mut self, generation: u64, now: SystemTime) -> io::Result<()> {
         let old = self.stored;
         let is_old = now

@@ -299,7 +299,7 @@ impl Device {
         };
         match session.decapsulate(Some(from.ip()), datagram, output) {
             TunnResult::Err(_) => return None,
-            // Cookies prove nothing about the sender.
+            // A cookie reply does not authenticate its sender, so do not update the endpoint.
             _ if datagram[0] == COOKIE => return None,
             cookie @ TunnResult::WriteToNetwork([COOKIE, ..]) => {
                 send(&self.udp, Some(from), cookie);

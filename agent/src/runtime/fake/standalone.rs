@@ -106,7 +106,7 @@ impl StandaloneRuntime for FakeRuntime {
         let (id, mut state) = (owner.to_string(), self.state.subscribe());
         let before = self.look(|state| state.starts.get(&id).copied().unwrap_or(0));
         let before = before - u32::from(runs);
-        // Ends when the container exits or the client disconnects.
+        // The spawned task ends when the container exits or the client disconnects.
         tokio::spawn(async move {
             let ended = state.wait_for(|state| match state.containers.get(&id) {
                 None => true,
@@ -300,7 +300,7 @@ impl StandaloneRuntime for FakeRuntime {
     }
 }
 
-/// The error for any path: fake containers have no files.
+/// Returns the "not found" error that every path gets, because fake containers have no files.
 fn no_such_path(path: &str) -> RuntimeError {
     RuntimeError::NoSuchPath(format!("Could not find the file {path} in container"))
 }

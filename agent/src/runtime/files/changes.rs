@@ -1,5 +1,5 @@
-//! Implements `docker diff` by comparing a container's writable layer with its image layers.
-//! Blocking.
+//! Implements `docker diff` by comparing a container's writable layer with its image layers. All
+//! functions block.
 
 use std::collections::{BTreeSet, HashSet};
 use std::fs::File;
@@ -27,8 +27,8 @@ const RUNTIME_PATHS: [&str; 8] = [
     "sys",
 ];
 
-/// Lists the changes by path. `upper` is the container's layer, `layers` are the image's, lowest
-/// first.
+/// Lists the container's changes, sorted by path. `upper` is the container's writable layer, and
+/// `layers` are the image layers, lowest first.
 pub(crate) fn changes(layers: &[Layer], upper: &OwnedFd) -> io::Result<Vec<Change>> {
     let mut comparison = Comparison {
         stack: Stack::new(layers),
@@ -62,8 +62,8 @@ pub(crate) fn changes(layers: &[Layer], upper: &OwnedFd) -> io::Result<Vec<Chang
     Ok(found)
 }
 
-/// Adds the ancestors of `path`. Stops at the first one already in the set, whose own ancestors are
-/// then present too.
+/// Adds the ancestors of `path` to `touched`. Stops at an ancestor that is already in the set,
+/// because all higher ones are then in the set too.
 fn touch_parents(touched: &mut HashSet<PathBuf>, path: &Path) {
     for parent in path.ancestors().skip(1) {
         if !touched.insert(parent.to_owned()) {
@@ -79,7 +79,8 @@ struct Comparison<'a> {
 }
 
 impl Comparison<'_> {
-    /// Compares one directory. `below` is whether the image's entries in it are visible.
+    /// Compares one directory of the writable layer with the image. `below` is whether the image's
+    /// entries in that directory are visible to the container.
     fn directory(
         &mut self,
         dir: &Path,
@@ -129,7 +130,8 @@ impl Comparison<'_> {
         Ok(())
     }
 
-    /// Reports as deleted the image's entries that an opaque (recreated) directory hides.
+    /// Reports a deletion for each image entry that is hidden because the container recreated
+    /// `dir`, which made it opaque.
     fn hidden(&mut self, dir: &Path, own: &OwnedFd) -> io::Result<()> {
         let now: BTreeSet<PathBuf> = tree::list(own)?.into_iter().collect();
         for name in self.stack.names(dir)?.difference(&now) {
@@ -152,7 +154,7 @@ impl Comparison<'_> {
 fn differs(path: &Path, now: &FileStat, before: &FileStat) -> bool {
     let rights = |stat: &FileStat| (stat.st_mode, stat.st_uid, stat.st_gid);
     let time = |stat: &FileStat| (stat.st_mtime, stat.st_mtime_nsec);
-    // The runtime creates files in `/etc`, which changes its mtime.
+    // Ignore the mtime of `/etc`, because the runtime changes it by creating files there.
     let ours = path == Path::new("etc");
     rights(now) != rights(before) || (!ours && time(now) != time(before))
 }

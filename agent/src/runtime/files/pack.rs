@@ -2,7 +2,7 @@
 //! [`super::super::images::layer`] reads.
 //!
 //! Files are opened relative to the tree, never by a host path. Devices and FIFOs are not opened,
-//! because opening them can have side effects. Blocking.
+//! because opening them can have side effects. All functions block.
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -26,7 +26,7 @@ const END: [u8; 1024] = [0; 1024];
 /// A streaming tar writer.
 pub(crate) struct Packer<W> {
     out: W,
-    /// The first archive name of each hard-linked file, by device and inode number.
+    /// The name under which each hard-linked file was first archived, by device and inode number.
     links: HashMap<(u64, u64), Vec<u8>>,
     /// Whether overlayfs whiteouts are converted to the `.wh.` entries of image layers.
     layer: bool,
@@ -37,7 +37,7 @@ pub(crate) struct Packer<W> {
 /// A directory whose entries are still to be written.
 struct Directory {
     files: OwnedFd,
-    /// Its name in the archive, with the trailing slash.
+    /// The directory's name in the archive, with a trailing slash.
     name: Vec<u8>,
     depth: usize,
 }
@@ -72,8 +72,8 @@ impl<W: Write> Packer<W> {
         self.pad(size)
     }
 
-    /// Adds `place` and everything below it under `name`. The parent directories of `place` must
-    /// not be symlinks.
+    /// Adds the path `place` and everything below it to the archive as `name`. The parent
+    /// directories of `place` must not be symlinks.
     pub fn add(&mut self, root: &OwnedFd, place: &Path, name: &str) -> io::Result<()> {
         let (parent, own) = tree::split(place);
         let parent = tree::open_dir(root, parent)?;
@@ -122,7 +122,8 @@ impl<W: Write> Packer<W> {
         self.out.write_all(&END[..padding as usize])
     }
 
-    /// Writes the entry `own` of `parent` and everything below it under `name`, depth first.
+    /// Archives the entry `own` of the directory `parent` as `name`, followed by its descendants in
+    /// depth-first order.
     fn tree(&mut self, parent: OwnedFd, own: PathBuf, name: Vec<u8>) -> io::Result<()> {
         let mut todo = Vec::new();
         let mut entered = self.entry(&parent, &own, name, 0)?;
@@ -151,7 +152,7 @@ impl<W: Write> Packer<W> {
         depth: usize,
     ) -> io::Result<Option<Directory>> {
         let stat = match fstatat(parent, own, AtFlags::AT_SYMLINK_NOFOLLOW) {
-            // Deleted since it was listed.
+            // The file was deleted after the directory was listed.
             Err(nix::Error::ENOENT) => return Ok(None),
             other => other?,
         };
@@ -186,7 +187,7 @@ impl<W: Write> Packer<W> {
         let open = |flags: OFlag| -> io::Result<Option<File>> {
             let flags = flags | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
             match openat(parent, own, flags, Mode::empty()) {
-                // Deleted since `fstatat`.
+                // The file was deleted after the `fstatat` call.
                 Err(nix::Error::ENOENT) => Ok(None),
                 other => Ok(Some(other?.into())),
             }
@@ -293,7 +294,7 @@ fn mount_id(parent: &OwnedFd, name: &Path) -> io::Result<u64> {
     let name = std::ffi::CString::new(name.as_os_str().as_bytes())?;
     // SAFETY: all zeros are a valid `statx`.
     let mut found: libc::statx = unsafe { std::mem::zeroed() };
-    // SAFETY: the name is NUL-terminated, and both live through the call.
+    // SAFETY: `name` is NUL-terminated, and `name` and `found` outlive the call.
     let result = unsafe {
         libc::statx(
             parent.as_raw_fd(),
@@ -309,7 +310,7 @@ fn mount_id(parent: &OwnedFd, name: &Path) -> io::Result<u64> {
     }
 }
 
-/// Adds the extended attributes that an image may carry.
+/// Adds the file's extended attributes to the tar entry, but only the kinds allowed in images.
 fn add_attributes(entry: &mut EntryBuilder, file: &File) -> io::Result<()> {
     let names = match file.list_xattr() {
         // The file system does not support extended attributes.
@@ -328,8 +329,8 @@ fn add_attributes(entry: &mut EntryBuilder, file: &File) -> io::Result<()> {
     Ok(())
 }
 
-/// Copies the contents of the directory `from` into the empty directory `to`, which gets its owner,
-/// mode and attributes.
+/// Copies the contents of the directory `from` into the empty directory `to`. Also copies the
+/// owner, mode and extended attributes of `from` itself.
 pub(crate) fn copy(root: &OwnedFd, from: &Path, to: &Path) -> io::Result<()> {
     use crate::runtime::images::layer::{LiveTreeOptions, unpack_into};
     let (read, write) = nix::unistd::pipe2(OFlag::O_CLOEXEC)?;
@@ -359,7 +360,7 @@ pub(crate) fn copy(root: &OwnedFd, from: &Path, to: &Path) -> io::Result<()> {
 
 /// Returns whether the directory is empty.
 pub(crate) fn is_empty(dir: &Path) -> io::Result<bool> {
-    // A freshly formatted file system contains `lost+found`.
+    // Ignore `lost+found`, which a freshly formatted file system contains.
     let names = tree::list(File::open(dir)?)?;
     Ok(names.iter().all(|name| name == Path::new("lost+found")))
 }

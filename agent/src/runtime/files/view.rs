@@ -3,7 +3,7 @@
 //!
 //! For a stopped container, the file system is mounted only for the duration of the access, in a
 //! mount namespace private to one thread. Paths are resolved inside the root (see [`tree`]).
-//! Blocking.
+//! File access blocks.
 
 use std::fs::{self, File};
 use std::io;
@@ -23,12 +23,12 @@ use crate::runtime::shim::rootfs::mount_root;
 use crate::runtime::standalone::PathStat;
 use crate::runtime::tree;
 
-/// A way to reach a container's file system.
+/// The method of accessing a container's file system, which depends on the container's state.
 #[derive(Clone, Debug)]
 pub(crate) enum View {
-    /// A running container, by the PID of its init process.
+    /// A running container, identified by the PID of its init process.
     Running(i32),
-    /// A stopped container, by its record and directory.
+    /// A stopped container, described by its shim configuration and its directory.
     Stopped(Box<ShimConfig>, PathBuf),
     /// A stopped container without its volumes and bind mounts.
     Bare(Box<ShimConfig>, PathBuf),
@@ -48,7 +48,7 @@ impl View {
             .name("container-files".to_owned())
             .spawn(move || {
                 let outcome = self.open().and_then(|root| work(&root));
-                // The caller may have been cancelled.
+                // Ignore a send error, because the caller may have been cancelled.
                 let _ = sender.send(outcome);
             })?;
         let gone = |_| io::Error::other("the thread that accesses the container's files panicked");
@@ -84,8 +84,8 @@ fn mount_volumes(dir: &Path) -> io::Result<()> {
     if let Some(mounts) = spec["mounts"].as_array_mut() {
         mounts.retain(|mount| {
             let source = Path::new(mount["source"].as_str().unwrap_or_default());
-            // Of the runtime's own mounts, keep only `/etc/hosts` and the like. Secrets exist only
-            // while the container runs.
+            // Of the mounts that the runtime adds, keep only those in `/etc`, such as `/etc/hosts`.
+            // Skip secrets, which exist only while the container runs.
             let target = Path::new(mount["destination"].as_str().unwrap_or_default());
             let is_seen = !source.starts_with(dir) || target.parent() == Some(Path::new("/etc"));
             mount["type"] == "bind" && is_seen && source.is_absolute() && source.exists()

@@ -2,7 +2,8 @@
 //!
 //! It behaves like Go's `archive/tar`, which Docker uses: blank numbers are zero, entries other
 //! than files have no data regardless of their size field, and all sparse formats are supported.
-//! Parsing is done by tar-core. Memory use is bounded by [`MAX_HEADERS`]. Never writes.
+//! Parsing is done by tar-core. Memory use is bounded by [`MAX_HEADERS`]. This module writes no
+//! files.
 
 use std::ffi::OsStr;
 use std::io::{self, BufReader, Read};
@@ -113,7 +114,7 @@ pub(crate) struct Archive<R> {
     buffer: Vec<u8>,
     /// Unread data bytes of the current entry.
     left: u64,
-    /// Bytes between that data and the next header.
+    /// Bytes of padding between the current entry's data and the next header.
     padding: u64,
     /// The remaining data segments of the current entry, in reverse order.
     pieces: Vec<SparseEntry>,
@@ -154,7 +155,7 @@ impl<R: Read> Archive<R> {
             let step = match self.parser.parse(&self.buffer) {
                 Err(err) => return Err(io::Error::other(err.to_string())),
                 Ok(ParseEvent::NeedData { min_bytes }) => Step::Read(min_bytes),
-                // Archive-wide metadata, such as a git commit ID.
+                // Skip archive-wide metadata, such as a git commit ID.
                 Ok(ParseEvent::GlobalExtensions { consumed, .. }) => Step::Drop(consumed),
                 Ok(ParseEvent::End { .. }) => return Ok(None),
                 Ok(ParseEvent::Entry { consumed, entry }) => {
@@ -252,7 +253,7 @@ impl<R: Read> Archive<R> {
     }
 }
 
-/// Reads at least one byte, from the buffer first.
+/// Reads at least one byte into `into`: from `buffer` if it has data, otherwise from `reader`.
 fn take(buffer: &mut Vec<u8>, reader: &mut impl Read, into: &mut [u8]) -> io::Result<usize> {
     if !buffer.is_empty() {
         let length = buffer.len().min(into.len());
@@ -293,7 +294,7 @@ fn owned(entry: &ParsedEntry<'_>, size: u64) -> Entry {
     };
     let written = entry.header.as_bytes()[156];
     let kind = match entry.entry_type {
-        // The oldest format has no type for directories.
+        // The oldest tar format has no directory type and marks directories with a trailing slash.
         EntryType::Regular if written == 0 && entry.path.ends_with(b"/") => Kind::Directory,
         EntryType::Regular | EntryType::Continuous | EntryType::GnuSparse => Kind::File { size },
         EntryType::Directory => Kind::Directory,
@@ -329,7 +330,7 @@ fn mtime(entry: &ParsedEntry<'_>) -> TimeSpec {
         let field = &entry.header.as_bytes()[136..148];
         let seconds = match field[0] & 0x80 {
             0 => i64::try_from(entry.mtime).unwrap_or(0),
-            // A large or negative binary number.
+            // The high bit marks a binary field, which tar uses for large or negative times.
             _ => i64::from_be_bytes(field[4..].try_into().expect("eight bytes")),
         };
         TimeSpec::new(seconds, 0)

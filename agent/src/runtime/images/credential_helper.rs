@@ -1,5 +1,5 @@
-//! Registry credentials from Docker credential helpers on the node, configured as a path or as the
-//! NAME in `docker-credential-NAME`.
+//! Gets registry credentials from Docker credential helpers on the node. A helper is configured as
+//! a path, or as the NAME in `docker-credential-NAME`.
 //!
 //! A helper returns fresh credentials, whereas those stored with a service may have expired.
 
@@ -86,7 +86,7 @@ async fn run(program: &str, registry: &str) -> Result<Option<RegistryAuth>, Stri
         other => other,
     };
     if let Some(mut stdin) = child.stdin.take() {
-        // The helper may exit without reading its input.
+        // Ignore a write error, because the helper may exit without reading its input.
         let _ = stdin.write_all(server.as_bytes()).await;
     }
     let output = child.wait_with_output().await;

@@ -1,11 +1,11 @@
-//! Implicit directories and cross-layer hard links, which overlayfs cannot represent.
+//! Handles image layers that overlayfs cannot stack correctly: those with files whose parent
+//! directories have no tar entry (implicit directories), or with hard links to lower layers.
 //!
-//! Many builders write files into a layer without entries for their parent directories, and some
-//! write hard links to files in lower layers. Overlayfs takes a directory's owner and mode from the
-//! topmost layer that has it, so one such file in `/tmp` would make `/tmp` unwritable for users. An
-//! image with such layers therefore gets an extra top layer, the *supplement*, which holds these
-//! directories with the correct owner and mode, and these links. Blocking; touches only the given
-//! directories.
+//! Many image builders omit parent directories, and some write cross-layer hard links. Overlayfs
+//! takes a directory's owner and mode from the topmost layer that has it, so an implicit `/tmp`
+//! would be unwritable for non-root users. An image with such layers therefore gets an extra top
+//! layer, the *supplement*. It holds the implicit directories with the correct owner and mode, and
+//! the hard links. All functions block, and access only the given directories.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fs::File;
@@ -85,8 +85,9 @@ pub(crate) struct Layer {
     pub implicit: ImplicitEntries,
 }
 
-/// Writes the supplement for `layers` (lowest first) into the empty directory `target`. Returns
-/// `false` if no supplement is needed.
+/// Writes the supplement, an extra top layer that corrects implicit directories and cross-layer
+/// hard links in `layers` (lowest first), into the empty directory `target`. Returns `false` if no
+/// supplement is needed.
 pub(crate) fn supplement(layers: &[Layer], target: &Path) -> io::Result<bool> {
     let mut stack = Stack::new(layers);
     let target: OwnedFd = File::open(target)?.into();
@@ -151,7 +152,8 @@ impl<'a> Stack<'a> {
         Ok(names)
     }
 
-    /// Returns the layers whose directory at `path` is visible, topmost first.
+    /// Returns the indexes of the layers that contribute to the merged directory `path`, topmost
+    /// first.
     fn directories(&mut self, path: &Path) -> io::Result<Vec<usize>> {
         let known = |dir: &&Path| self.directories.contains_key(*dir);
         let unknown: Vec<&Path> = path.ancestors().take_while(|dir| !known(dir)).collect();
@@ -180,8 +182,8 @@ impl<'a> Stack<'a> {
         Ok(found)
     }
 
-    /// Looks up `path` in the layers `above`, in which its parent is visible. Returns the topmost
-    /// entry and the layers in which `path` is a visible directory.
+    /// Looks up `path` in `above`, the layers that contribute to its parent directory. Returns the
+    /// topmost entry for `path`, and the layers that contribute to `path` if it is a directory.
     fn step(&self, above: &[usize], path: &Path) -> io::Result<(Option<Found>, Vec<usize>)> {
         let (mut found, mut directories) = (None, Vec::new());
         for &number in above {
@@ -235,7 +237,7 @@ impl<'a> Stack<'a> {
             fchown(&to, Some(Uid::from_raw(uid)), Some(Gid::from_raw(gid)))?;
             fchmod(&to, Mode::from_bits_truncate(mode))?;
             for name in from.list_xattr()? {
-                // Overlayfs attributes apply only to the layer that they are in.
+                // Skip overlayfs attributes, which are valid only in their original layer.
                 if !name.as_bytes().starts_with(b"trusted.")
                     && let Some(value) = from.get_xattr(&name)?
                 {
@@ -246,8 +248,8 @@ impl<'a> Stack<'a> {
         })
     }
 
-    /// Creates in `target` the hard link that layer `number` has at `path`, which points to `to` in
-    /// a lower layer.
+    /// Recreates a cross-layer hard link in the directory `target`. The link is at `path` in layer
+    /// `number`, and points to the file `to` in a lower layer.
     fn link(
         &mut self,
         path: &Path,

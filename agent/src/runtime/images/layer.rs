@@ -1,9 +1,9 @@
 //! Unpacks one image layer into a directory for overlayfs.
 //!
 //! The archive is untrusted: paths are resolved inside the directory, symlinks in the last
-//! component are never followed, a `..` that escapes is an error, and sizes and counts are limited.
-//! Whiteouts (`.wh.NAME`, `.wh..wh..opq`) affect only lower layers, regardless of their position in
-//! the archive. Blocking; touches only the given directory.
+//! component are never followed, a `..` that leaves the directory is an error, and sizes and counts
+//! are limited. Whiteouts (`.wh.NAME`, `.wh..wh..opq`) affect only lower layers, regardless of
+//! their position in the archive. All functions block, and access only the given directory.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::{CString, OsStr};
@@ -102,8 +102,7 @@ pub(crate) fn unpack(
     Ok(implicit)
 }
 
-/// Options for unpacking into a live tree (a container or volume), where whiteouts have no special
-/// meaning.
+/// Options for unpacking into a container or volume, where whiteouts have no special meaning.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct LiveTreeOptions {
     /// The destination directory, relative to the root and free of symlinks.
@@ -112,13 +111,13 @@ pub(crate) struct LiveTreeOptions {
     pub keep_kinds: bool,
     /// UID and GID for all entries; `None` uses those in the archive.
     pub owner: Option<(u32, u32)>,
-    /// Whether the archive is a client upload. Its `./` entry is skipped, as in Docker, so `prefix`
-    /// keeps its owner and mode. An upload may be truncated, so a file replaces an existing one
-    /// only when it is complete.
+    /// Whether a client uploaded the archive. If so, the `./` entry is skipped, as in Docker, so
+    /// that `prefix` keeps its owner and mode. Because an upload may be truncated, an existing file
+    /// is replaced only after the new file has arrived completely.
     pub upload: bool,
 }
 
-/// Unpacks an archive into a live tree (a container or volume).
+/// Unpacks an archive into a container or volume.
 pub(crate) fn unpack_into(
     archive: impl Read,
     root: BorrowedFd<'_>,
@@ -161,8 +160,8 @@ impl<R: Read> Read for HashingReader<R> {
 struct Unpacker<'a> {
     root: BorrowedFd<'a>,
     max_bytes: u64,
-    /// Remaining budget for file sizes, in bytes. Tracked separately because sparse files are
-    /// larger than their archived data.
+    /// Bytes of file contents that may still be written. Counted separately from the archive size,
+    /// because sparse files are larger than their archived data.
     left: u64,
     /// Directory mtimes, applied last because creating files inside a directory changes its mtime.
     times: BTreeMap<PathBuf, TimeSpec>,
@@ -170,7 +169,7 @@ struct Unpacker<'a> {
     implied: BTreeSet<PathBuf>,
     /// Hard links whose target comes later in the archive or is in another layer.
     links: Vec<(PathBuf, PathBuf)>,
-    /// Remaining budget for paths held in memory, in bytes.
+    /// Bytes of memory still available for storing paths.
     paths: usize,
     /// `None` when unpacking an image layer.
     rules: Option<LiveTreeOptions>,
@@ -190,7 +189,8 @@ impl<'a> Unpacker<'a> {
         }
     }
 
-    /// Unpacks all entries. Returns the implicit entries and the path of the last entry.
+    /// Unpacks all entries. Returns the entries that depend on lower layers, and the path of the
+    /// last entry.
     fn run<R: Read>(mut self, reader: R) -> Result<(ImplicitEntries, PathBuf), LayerError> {
         let mut archive = Archive::new(reader);
         let mut last = PathBuf::new();
@@ -255,7 +255,8 @@ impl<'a> Unpacker<'a> {
         let parent = parent.as_fd();
         if is_layer && name.as_bytes() == OPAQUE {
             if above.as_os_str().is_empty() {
-                // Overlayfs ignores an opaque root directory, so other engines hide nothing either.
+                // Overlayfs ignores the opaque marker on a layer's root, so ignore it too, as other
+                // container engines do.
                 return Ok(());
             }
             return mark_opaque(parent).map_err(|err| write_error(path, err));
@@ -280,11 +281,11 @@ impl<'a> Unpacker<'a> {
             }
         }
         let was_removed = match entry.kind {
-            // Deferred until its target exists.
+            // Keep the existing file until the hard link's target exists.
             Kind::Link(_) => false,
-            // Replaced when the data has arrived.
+            // Keep the existing file until the uploaded data has arrived.
             Kind::File { .. } if is_upload => false,
-            // Refused below, so the existing file stays.
+            // These invalid entries are rejected below, so keep the existing file.
             Kind::Unknown(_) => false,
             Kind::Symlink(ref target) if target.as_os_str().is_empty() => false,
             // A 0:0 character device is overlayfs' native whiteout.
@@ -366,7 +367,8 @@ impl<'a> Unpacker<'a> {
                 if target.as_os_str().is_empty() {
                     return Err(refused(path, "a symbolic link with an empty target"));
                 }
-                // Stored verbatim: the target is resolved only inside the container's root.
+                // Store the target unchanged, because it is only ever resolved inside the
+                // container.
                 symlinkat(&target, parent, name).map_err(sys)?;
                 set_owner_and_mode(parent, name, uid, gid, None).map_err(sys)?;
             }
@@ -463,7 +465,7 @@ impl<'a> Unpacker<'a> {
                 mark_opaque(dir.as_fd()).map_err(|err| write_error(path, err))?;
                 self.no_longer_implied(path)
             }
-            // A non-directory already hides the lower layers.
+            // An existing non-directory in this layer already hides the path in lower layers.
             other => other.map(drop).map_err(sys),
         }
     }
@@ -544,7 +546,7 @@ impl<'a> Unpacker<'a> {
         Ok(())
     }
 
-    /// Charges `bytes` against the memory budget for paths.
+    /// Counts `bytes` against the memory limit for stored paths. Fails if the limit is exceeded.
     fn charge_path(&mut self, path: &Path, bytes: usize) -> Result<(), LayerError> {
         // Adds 64 bytes for the collection's per-entry overhead.
         let left = self.paths.checked_sub(bytes + 64);
@@ -552,8 +554,8 @@ impl<'a> Unpacker<'a> {
         Ok(())
     }
 
-    /// Creates deferred hard links, sets directory mtimes, and returns the layer's implicit
-    /// entries.
+    /// Creates deferred hard links, sets directory mtimes, and returns the entries that depend on
+    /// lower layers.
     fn finish(mut self) -> Result<ImplicitEntries, LayerError> {
         let mut implicit = ImplicitEntries::default();
         let mut outside = Vec::new();
@@ -687,8 +689,8 @@ fn remove_existing(
     if keep_directory {
         return Ok(false);
     }
-    // Go through the descriptor: the tree may belong to a container, whose paths resolve
-    // differently on the host.
+    // Address the entry through `/proc/self/fd`, because the tree may belong to a container, whose
+    // paths resolve differently on the host.
     let path = format!("/proc/self/fd/{}", parent.as_raw_fd());
     tree::remove(&Path::new(&path).join(name))
         .map_err(|err| nix::Error::from_raw(err.raw_os_error().unwrap_or(libc::EIO)))?;
@@ -713,7 +715,7 @@ fn replace_file(
         renamed.map_err(|err| write_error(path, err.into()))
     });
     if replaced.is_err() {
-        // Fails if the file was never created.
+        // Ignore the error, because the temporary file may never have been created.
         let _ = unlinkat(parent, temporary, UnlinkatFlags::NoRemoveDir);
     }
     replaced
@@ -746,8 +748,8 @@ fn set_owner_and_mode(
     Ok(())
 }
 
-/// Sets the extended attributes that an image may carry. Skips `trusted.*`, which could forge
-/// overlayfs metadata.
+/// Sets the extended attributes that are allowed in images. Skips `trusted.*`, with which an image
+/// could forge overlayfs metadata.
 fn set_attributes(file: BorrowedFd<'_>, attributes: &[(Vec<u8>, Vec<u8>)]) -> io::Result<()> {
     for (key, value) in attributes {
         let capability = key == b"security.capability";

@@ -2,7 +2,7 @@
 //!
 //! The manifest may be the last entry, so the whole archive is extracted to disk first. The archive
 //! is untrusted: its paths are used only as lookup keys, and sizes and counts are limited.
-//! Blocking.
+//! All functions block.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -233,7 +233,8 @@ impl Files {
         };
         let entries = manifest.manifests.iter();
         let entries = entries.filter_map(|entry| Some((rank(entry)?, entry)));
-        // An archive may omit manifests that its index lists.
+        // Consider only manifests that are present, because an archive may omit some that its index
+        // lists.
         let here = entries
             .filter(|(_, entry)| blob(&entry.digest).is_ok_and(|path| self.0.contains_key(&path)));
         match here.min_by_key(|(rank, _)| *rank) {
@@ -248,8 +249,8 @@ fn blob(digest: &str) -> Result<PathBuf, String> {
     Ok(Path::new("blobs/sha256").join(hex))
 }
 
-/// Decompresses an archive into the file `to` and returns its digest. Fails if it reaches
-/// `max_bytes`.
+/// Decompresses an archive into the file `to` and returns the digest of the decompressed data.
+/// Fails if that data reaches `max_bytes`.
 pub(crate) fn decompress_layer(
     archive: impl Read,
     to: &Path,

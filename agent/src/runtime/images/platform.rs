@@ -1,7 +1,7 @@
 //! Matches and ranks image platforms against this machine.
 //!
-//! Uses Docker's architecture and variant names, such as "arm64" and "v8". Pure except for
-//! [`Platforms::this`], which queries the CPU.
+//! Uses Docker's architecture and variant names, such as "arm64" and "v8". Only [`Platforms::this`]
+//! inspects the system, to query the CPU.
 
 use std::sync::OnceLock;
 
@@ -46,8 +46,8 @@ impl Platforms {
         Ok(Self(vec![found]))
     }
 
-    /// `architecture` is Rust's name for it. `level` is the highest supported variant, such as 1
-    /// for x86-64-v1.
+    /// Lists the platforms that a CPU can run. `architecture` is Rust's name for the CPU
+    /// architecture. `level` is the highest supported variant, such as 1 for x86-64-v1.
     fn new(architecture: &'static str, level: u8) -> Self {
         let down_to = |name, lowest| (lowest..=level).rev().map(move |v| (name, format!("v{v}")));
         let plain = |name| (name, String::new());

@@ -3,7 +3,7 @@
 //! Everything from a registry is verified by digest: a pinned manifest against the reference, each
 //! blob against the manifest, and each unpacked layer against the image configuration. Plain HTTP
 //! is used only for configured insecure registries and for loopback addresses. Concurrent pulls
-//! download a shared layer once. Touches the network and the store's directories.
+//! download a shared layer only once. This module accesses the network and the image store.
 
 mod layers;
 pub(crate) mod manifest;
@@ -35,8 +35,8 @@ pub struct ImageLimits {
     pub layer_bytes: u64,
     /// Maximum unpacked size of a layer, in bytes.
     pub unpacked_bytes: u64,
-    /// How long an unused image is kept while the disk has room, so that the next start needs
-    /// neither a download nor unpacking.
+    /// How long an unused image is kept if there is enough free disk space. A new container can
+    /// then use it without downloading and unpacking it again.
     pub unused_for: Duration,
     /// Timeout for a small registry response. Also the longest time that a download may stay below
     /// 16 KiB/s.
@@ -48,7 +48,7 @@ const MAX_MANIFESTS: usize = 100;
 /// Maximum number of layers downloaded and unpacked at once, across all pulls.
 const PARALLEL_LAYERS: usize = 4;
 
-/// Pulls images. One per runtime.
+/// The image downloader. Each runtime has one.
 pub(crate) struct Puller {
     store: ImageStore,
     registries: Registries,
@@ -56,7 +56,8 @@ pub(crate) struct Puller {
     helpers: BTreeMap<String, String>,
     limits: ImageLimits,
     slots: Arc<Semaphore>,
-    /// Per-layer mutexes. The holder downloads the layer; the waiters then find it in the store.
+    /// One mutex per layer. The pull that locks it downloads the layer, and the pulls that wait for
+    /// it then find the layer in the store.
     locks: Mutex<HashMap<String, Weak<tokio::sync::Mutex<()>>>>,
 }
 
@@ -82,7 +83,8 @@ impl Puller {
         })
     }
 
-    /// Pulls whatever parts of the image are missing on this node, and returns its record.
+    /// Pulls the parts of the image that are missing on this node, and returns the stored image
+    /// record.
     pub async fn pull(
         &self,
         image: &str,
@@ -92,8 +94,9 @@ impl Puller {
             .await
     }
 
-    /// Pulls the image for the platforms `machine`. If the registry is unreachable, falls back to a
-    /// local image with the same tag, unless a client is receiving `progress`.
+    /// Pulls the image for the best matching platform in `machine`. If the registry is unreachable,
+    /// falls back to a local image with the same tag, except for an explicit pull by a client
+    /// (`progress` has a receiver).
     pub async fn pull_for(
         &self,
         image: &str,
@@ -145,11 +148,11 @@ impl Puller {
                 needed.len()
             )));
         }
-        // Each layer once. `MAX_LAYERS` bounds the number of futures, and `slots` the concurrent
-        // downloads.
+        // Fetch each distinct layer once. `MAX_LAYERS` limits the number of futures, and `slots`
+        // limits the number of concurrent downloads.
         let wanted: BTreeMap<&String, &Descriptor> = diff_ids.iter().zip(&found.layers).collect();
         let is_new = |diff_id: &&String| !self.store.has_layer(diff_id);
-        // Docker lists no layers if all of them are already present.
+        // Like Docker, report no per-layer progress if all layers are already present.
         if wanted.keys().any(is_new) {
             for (diff_id, layer) in &wanted {
                 let what = match is_new(diff_id) {
@@ -228,7 +231,8 @@ impl Puller {
                 return Ok(None);
             };
             if record.reference != whole && store.find(&whole).is_none() {
-                // Record the new reference too, so that garbage collection recognises it.
+                // Store the new reference too, so that garbage collection can match the image by
+                // that name.
                 record.reference = whole;
                 store.put_record(&record)?;
             }
@@ -297,8 +301,8 @@ impl Puller {
         let mut waiting: Vec<Descriptor> = Vec::new();
         let mut others = BTreeSet::new();
         let mut missing = None;
-        // Whether the current manifest was referenced directly or its index entry matched this
-        // machine.
+        // Whether the current manifest needs no platform check, because the user referenced it
+        // directly or its index entry matched this machine.
         let mut known = true;
         for _ in 0..MAX_MANIFESTS {
             if let Some(entries) = manifest.manifests.take() {
@@ -334,7 +338,8 @@ impl Puller {
                 known = entry.platform.is_some();
                 match remote.manifest(Some(&entry.digest)).await {
                     Ok((body, digest)) => break (remote.parse(&body)?, body, digest),
-                    // Copies of an index often omit some of its images.
+                    // Try the next candidate, because an index that was copied from another
+                    // registry often lists missing images.
                     Err(err @ RegistryError::Missing) => missing = Some(err),
                     Err(err) => return Err(remote.error(err)),
                 }

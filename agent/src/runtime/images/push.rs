@@ -1,4 +1,5 @@
-//! Pushes an image to its registry by uploading the files that [`super::save`] writes.
+//! Pushes an image to its registry by uploading the files of the archive that [`super::save`]
+//! creates.
 
 use std::path::Path;
 
@@ -77,7 +78,7 @@ fn blob(digest: &str) -> std::path::PathBuf {
 
 fn error_message(error: RegistryError) -> String {
     match error {
-        // Docker's wording, which programs match on.
+        // Use Docker's exact wording, because client programs check for it.
         RegistryError::Denied => "denied: requested access to the resource is denied".to_owned(),
         error => error.to_string(),
     }

@@ -3,7 +3,7 @@
 //! Manifests, tokens and error bodies are read with a size limit and a timeout; blobs are streamed.
 //! Credentials go only to the registry and to the token server that it names, and never over plain
 //! HTTP unless the registry itself uses plain HTTP. Redirects are followed, except from TLS to
-//! plain HTTP. The caller verifies digests. Touches only the network.
+//! plain HTTP. The caller verifies digests. This module writes no files.
 
 pub(crate) mod auth;
 
@@ -42,7 +42,8 @@ const HUB_HOST: &str = "registry-1.docker.io";
 /// An error from a registry request.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum RegistryError {
-    /// No response, a server error or rate limiting. The request may be retried.
+    /// The registry did not respond, returned a server error, or rate-limited the request. The
+    /// request may be retried.
     #[error("{0}")]
     Unreachable(String),
     /// The manifest or blob does not exist.
@@ -60,7 +61,7 @@ pub(crate) enum RegistryError {
 #[derive(Clone, Debug)]
 pub(crate) struct Registries {
     http: Arc<HttpClient>,
-    /// The client that was built at start-up.
+    /// The client built at start-up, used as a fallback if building a newer one fails.
     first: Client,
     insecure: Arc<[String]>,
     /// Docker Hub mirrors, such as "http://host:port", which are tried first.
@@ -69,7 +70,7 @@ pub(crate) struct Registries {
     timeout: Duration,
 }
 
-/// One image at its registry, with the credentials of one pull.
+/// A client for one image's repository, with the credentials for a single pull or push.
 #[derive(Debug)]
 pub(crate) struct Repository<'a> {
     registries: Registries,
@@ -113,8 +114,8 @@ impl Registries {
         })
     }
 
-    /// Returns the current HTTP client. Root certificates may have been installed since the last
-    /// call.
+    /// Returns the HTTP client, which is rebuilt if root certificates have been installed since the
+    /// last call.
     fn http(&self) -> Client {
         self.http.get().unwrap_or_else(|_| self.first.clone())
     }

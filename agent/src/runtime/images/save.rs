@@ -1,8 +1,8 @@
 //! Writes images to an archive that is both a `docker save` archive and an OCI layout.
 //!
 //! The store keeps layers unpacked, not as their original archives, so each saved layer gets a new
-//! digest and the image a new ID. Each layer is packed twice, because its digest is its file name
-//! and must be written first. Blocking.
+//! digest and the image a new ID. Each layer is packed twice, first only to compute its digest,
+//! because the digest is the file name in the tar header. All functions block.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -112,8 +112,8 @@ fn with_layers(config: &[u8], layers: &[(String, u64)]) -> io::Result<Vec<u8>> {
     let mut config: Value = serde_json::from_slice(config)?;
     let digests: Vec<&String> = layers.iter().map(|(digest, _)| digest).collect();
     config["rootfs"] = json!({ "type": "layers", "diff_ids": digests });
-    // Duplicate layers are stored once, so mark the earliest surplus history steps as empty to keep
-    // the counts equal.
+    // The history must have one non-empty step per layer, but duplicate layers are stored only
+    // once. Mark the surplus steps as empty, starting with the earliest.
     let steps = config["history"].as_array_mut().into_iter().flatten();
     let mut makers: Vec<&mut Value> = steps.filter(|step| step["empty_layer"] != true).collect();
     let surplus = makers.len().saturating_sub(layers.len());

@@ -19,9 +19,9 @@ use crate::runtime::standalone::ByteStream;
 /// An image of this node.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Image {
-    /// Digest of its configuration: "sha256:…".
+    /// The digest of the image configuration, such as "sha256:…".
     pub id: String,
-    /// Tags in familiar form, such as "nginx:latest" or "host:5000/name:1".
+    /// Tags in Docker's short form, such as "nginx:latest" or "host:5000/name:1".
     pub tags: Vec<String>,
     /// Repository digests, such as "nginx@sha256:…".
     pub digests: Vec<String>,
@@ -71,7 +71,7 @@ pub struct HistoryEntry {
     pub comment: String,
 }
 
-/// Returns the familiar form of an image reference, without the `docker.io/` and `library/`
+/// Returns Docker's short form of an image reference, without the `docker.io/` and `library/`
 /// prefixes.
 #[must_use]
 pub fn familiar(reference: &str) -> &str {
@@ -181,9 +181,10 @@ pub trait Images: Send + Sync + 'static {
     /// Tags an image as `name`, moving the tag if another image has it.
     async fn tag(&self, image: &str, name: &str) -> Result<(), RuntimeError>;
 
-    /// Removes a tag, and deletes the image with its last tag. Returns `RuntimeError::Conflict`
-    /// while a container uses the image. `force` allows removing an image with several tags by ID,
-    /// and an image that stopped containers use.
+    /// Removes a tag, and deletes the image if that was its last tag. Returns
+    /// `RuntimeError::Conflict` while a container uses the image. `force` allows two more cases:
+    /// removing by ID an image that has several tags, and removing an image used by stopped
+    /// containers.
     async fn remove(&self, image: &str, force: bool) -> Result<Vec<Removed>, RuntimeError>;
 
     /// Removes images that no container uses. Returns the removals and the bytes freed.
@@ -205,8 +206,8 @@ pub trait Images: Send + Sync + 'static {
     /// Loads images from a `docker save` archive or an OCI layout, plain or compressed.
     async fn load(&self, archive: ByteStream) -> Result<ProgressStream, RuntimeError>;
 
-    /// Pushes an image to the registry and tag in its name. Layers get new digests, as in
-    /// [`Self::save`].
+    /// Pushes an image to the registry and tag that its name specifies. Layers get new digests,
+    /// because they are repacked as in [`Self::save`].
     async fn push(
         &self,
         image: &str,

@@ -11,9 +11,10 @@
 //!
 //! Everything is created under `tmp`, synced and renamed, so anything with its final name is
 //! complete. Layers are identified by the digest of their contents rather than by chain ID, because
-//! overlayfs layers do not depend on the layers below; the exceptions are handled by supplement
-//! layers (`implicit.rs`). Only root may enter the store, because layers contain setuid programs
-//! and device files. Blocking; never uses the network. Errors include the path.
+//! overlayfs layers do not depend on the layers below. Entries that do depend on lower layers
+//! (implicit entries) are corrected by an extra top layer, the supplement (`implicit.rs`). Only
+//! root may enter the store, because layers contain setuid programs and device files. All functions
+//! block, and none uses the network. Errors include the path.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
@@ -31,11 +32,12 @@ use crate::runtime::tree::{self, remove_tree};
 
 /// Maximum number of lower directories in an overlayfs mount.
 pub(crate) const MAX_LAYERS: usize = 500;
-/// Length of a layer's directory name. The full digest is stored in the layer and checked.
+/// Length of a layer's directory name, which is a prefix of its digest. The full digest is stored
+/// in the directory and checked on lookup.
 const LAYER_NAME: usize = 26;
-/// Maximum total size of the implicit-entry files of one image's layers, in bytes.
+/// Maximum total size of the [`IMPLICIT_FILE`] files of one image's layers, in bytes.
 const IMPLICIT_MAX: u64 = 128 << 20;
-/// Name of the file that lists a layer's implicit entries.
+/// Name of the file that lists the entries of a layer that depend on lower layers.
 const IMPLICIT_FILE: &str = "borrowed";
 
 /// The image that a reference resolves to on this node.
@@ -49,8 +51,8 @@ pub(crate) struct ImageRecord {
     pub manifest: String,
     /// Digest of the image's configuration.
     pub config: String,
-    /// Digests of the unpacked layers, lowest first, without duplicates. A supplement layer comes
-    /// last.
+    /// Digests of the unpacked layers, lowest first, without duplicates. If the image needs a
+    /// generated top layer (see `implicit.rs`), that layer comes last.
     pub layers: Vec<String>,
     /// Whether a user has pulled, loaded or tagged the image, which exempts it from garbage
     /// collection.
@@ -144,11 +146,11 @@ impl ImageStore {
         let keep = || {
             fs::write(dir.join("diff-id"), diff_id)?;
             let handle = File::open(dir)?;
-            // A layer is thousands of small files: one sync for all of them.
+            // Sync the whole file system once, because a layer has thousands of small files.
             nix::unistd::syncfs(&handle)?;
             if target.exists() {
-                // Left by an interrupted removal or, very improbably, by another layer with the
-                // same digest prefix.
+                // The directory was left by an interrupted removal or, very improbably, belongs to
+                // another layer with the same digest prefix.
                 remove_tree(&target)?;
             }
             fs::rename(dir, &target)?;
@@ -183,8 +185,9 @@ impl ImageStore {
         Ok(size)
     }
 
-    /// Returns the layers to mount for `layers` (lowest first). Appends a supplement layer if one
-    /// is needed, creating it on first use.
+    /// Returns the layers to mount for `layers` (lowest first). If necessary, appends a supplement:
+    /// a top layer, created on first use, that corrects directory ownership and cross-layer hard
+    /// links.
     pub fn stack(&self, mut layers: Vec<String>) -> io::Result<Vec<String>> {
         layers.extend(self.supplement(&layers)?);
         Ok(layers)
@@ -245,8 +248,8 @@ impl ImageStore {
             .join(format!("{:032x}", rand::random::<u128>()))
     }
 
-    /// Returns the download path for a layer. It includes both digests, to separate images that
-    /// claim different contents for the same blob.
+    /// Returns the download path for a layer. The path includes both `digest` and `diff_id`, so
+    /// that images that declare different contents for the same blob do not share a file.
     pub fn download(&self, digest: &str, diff_id: &str) -> PathBuf {
         let hex = |digest: &str| digest.strip_prefix("sha256:").unwrap_or(digest).to_owned();
         let contents = hex(diff_id);
@@ -282,8 +285,8 @@ impl ImageStore {
         put().map_err(|err| at(path, err))
     }
 
-    /// Stores `record` under its reference. If that displaces the last reference to an image that a
-    /// user pulled, loaded or tagged, the old image is kept under its ID.
+    /// Stores `record` under its reference. If the reference was the last name of another image
+    /// that a user pulled, loaded or tagged, that image is kept untagged, under its ID.
     pub fn put_record(&self, record: &ImageRecord) -> io::Result<()> {
         let mut record = record.clone();
         if let Some(before) = read_record(&self.record_path(&record.reference))
@@ -314,13 +317,15 @@ impl ImageStore {
             .join(format!("{}.json", hex::encode(Sha256::digest(reference))))
     }
 
-    /// Returns the image for a fully qualified reference, if it is complete.
+    /// Returns the image for a fully qualified reference, if its configuration and layers are all
+    /// present.
     pub fn find(&self, reference: &str) -> Option<ImageRecord> {
         let record = read_record(&self.record_path(reference))?;
         self.is_complete(&record).then_some(record)
     }
 
-    /// Returns a complete image with this digest, under any reference.
+    /// Returns an image with this digest, under any reference, if its configuration and layers are
+    /// all present.
     pub fn find_digest(&self, digest: &str) -> Option<ImageRecord> {
         self.records().ok()?.into_values().find(|record| {
             record.digests.iter().any(|known| known == digest) && self.is_complete(record)

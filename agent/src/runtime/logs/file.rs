@@ -1,8 +1,9 @@
 //! The log files that hold a container's output.
 //!
-//! File `0` is the current one, `1` the previous one, and so on. Each line is a record `NANOSECONDS
-//! 1|2 F|P DATA`: 1 is standard output, 2 standard error, F a full line with its newline stripped,
-//! and P part of a longer line. The shim writes and the agent reads; they share only the files.
+//! File `0` is the current one, `1` the previous one, and so on. Each line is a record
+//! `NANOSECONDS 1|2 F|P DATA`: 1 is standard output, 2 standard error, F a full line with its
+//! newline stripped, and P part of a longer line. The shim writes the files and the agent reads
+//! them, without any other coordination.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read, Seek, Write};
@@ -28,7 +29,7 @@ pub struct LogLimits {
 pub(crate) const MAX_PIECE: usize = 16 << 10;
 /// Maximum length of a record, including timestamp, flags and newline.
 pub(crate) const MAX_RECORD: usize = MAX_PIECE + 64;
-/// Bytes read at once.
+/// Maximum bytes per read from a log file.
 const READ: usize = 256 << 10;
 
 /// A splitter that turns one output stream into log records.
@@ -39,7 +40,7 @@ pub(crate) struct Splitter {
 }
 
 impl Splitter {
-    /// Appends the records that `data` completes.
+    /// Adds `data` to the stream, and appends each completed record to `out`.
     pub fn push(&mut self, stderr: bool, nanos: i128, mut data: &[u8], out: &mut Vec<u8>) {
         let head = head(stderr, nanos);
         while !data.is_empty() {
@@ -212,8 +213,8 @@ fn files(dir: &Path) -> Vec<(File, u64)> {
     files
 }
 
-/// A tracker of line starts. The records of the two streams are interleaved, and a long line spans
-/// several records.
+/// A tracker that detects which records start a new line. A long line spans several records, which
+/// may be interleaved with those of the other output stream.
 #[derive(Debug, Default)]
 struct Lines {
     /// For each stream, whether its last record was a partial line.
@@ -255,7 +256,7 @@ impl Records {
         self.buffer.drain(..self.at);
         self.at = 0;
         if self.buffer.len() > MAX_RECORD {
-            // Too long to have been written by a shim. Skip to the next newline.
+            // The data is too long to be a valid record. Skip to the next newline.
             self.buffer.clear();
         }
         self.scanned = self.buffer.len();
@@ -419,7 +420,7 @@ impl LogReader {
             return Ok(true);
         }
         self.records = Records::default();
-        // Reset per file, to match `count_lines`.
+        // Reset the line tracking for each file, as `count_lines` does.
         self.lines = Lines::default();
         self.file = Some(files.swap_remove(next));
         Ok(true)

@@ -1,7 +1,7 @@
 //! Streams a container's log, optionally following it until the container exits.
 //!
-//! Watches the log directory and the container directory with inotify. Starts no background loop:
-//! it reads only when polled, so a slow reader costs nothing.
+//! Watches the log directory and the container directory with inotify. The stream has no background
+//! task and reads only when polled, so a slow client causes no buffering.
 
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, RawFd};
@@ -18,7 +18,7 @@ use crate::runtime::shim::record::{names, read_exit};
 use crate::runtime::{LogLine, LogOptions, LogStream, RuntimeError};
 use crate::timing::LOG_POLL_INTERVAL;
 
-/// Lines read at once on the blocking pool.
+/// Maximum number of lines read per call to the blocking thread pool.
 const BATCH: usize = 1024;
 
 struct Watch(Inotify);
@@ -29,7 +29,7 @@ impl AsRawFd for Watch {
     }
 }
 
-/// The behaviour of a follower at the current end of the log.
+/// What the reader does when it reaches the current end of the log.
 enum AtEnd {
     Stop,
     Watch(AsyncFd<Watch>),
@@ -40,7 +40,7 @@ enum AtEnd {
 
 /// The position at which to start reading.
 pub(crate) enum Start {
-    /// This many lines before the end; `None` starts at the oldest line.
+    /// Start the given number of lines before the end; `None` starts at the oldest line.
     Tail(Option<u64>),
     At(Position),
 }

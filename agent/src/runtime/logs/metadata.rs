@@ -21,7 +21,7 @@ const TAG_MAX: usize = 4096;
 /// The label that holds the name of a task's service.
 const SERVICE: &str = "com.docker.swarm.service.name";
 
-/// A container's log driver and the metadata sent with its lines. Stored in the container's record.
+/// A container's log driver and the metadata sent with its lines. Stored in the shim configuration.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct LogMetadata {
     pub driver: String,
@@ -95,7 +95,8 @@ impl LogMetadata {
         self.id.get(..SHORT).unwrap_or(&self.id)
     }
 
-    /// Adds the entries that the option `option` lists or that `<option>-regex` matches.
+    /// Adds to `fields` the entries whose keys are listed in the driver option named `option`, or
+    /// match the pattern in `<option>-regex`.
     fn take<'a>(
         &mut self,
         option: &str,

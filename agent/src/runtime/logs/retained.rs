@@ -1,9 +1,9 @@
 //! Retained logs of tasks whose containers have been removed.
 //!
-//! The log of a crashed task is most useful after its replacement has started. Each log is a
-//! directory `logs/NUMBER-TASK`, numbered in order of arrival, that holds the log files and the
-//! task. Each service slot retains as many logs as the task history shows, and the total size is
-//! limited.
+//! The log of a crashed task is usually needed after its replacement has started. Each log is a
+//! directory `logs/NUMBER-TASK` that holds the log files and the encoded task. `NUMBER` increases
+//! with each retained log. Each service slot retains one log per task in its task history, and the
+//! total size is limited.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -36,12 +36,12 @@ struct RetainedLog {
 #[derive(Debug)]
 pub(crate) struct RetainedLogs {
     root: PathBuf,
-    /// Oldest first.
+    /// The retained logs, oldest first.
     retained: Mutex<Vec<RetainedLog>>,
 }
 
 impl RetainedLogs {
-    /// Loads the logs retained before the agent restarted. Blocking, like the other methods.
+    /// Loads the logs retained before the agent restarted. This and the other methods block.
     pub fn open(root: &Path) -> io::Result<Self> {
         use std::os::unix::fs::PermissionsExt;
         let root = root.join("logs");
@@ -52,7 +52,7 @@ impl RetainedLogs {
             let path = entry?.path();
             match read(&path) {
                 Some(found) => retained.push(found),
-                // Partly created or partly deleted.
+                // The directory was only partly created or partly deleted, so remove it.
                 None => remove_tree(&path)?,
             }
         }
@@ -154,8 +154,8 @@ fn slot(task: &Task) -> (&str, u64) {
     (&task.service_id, task.slot)
 }
 
-/// Returns the numbers of the logs that exceed the per-slot count or the `total` size. The input is
-/// ordered oldest first.
+/// Returns the sequence numbers of the logs to delete, because they exceed the limit per service
+/// slot or the `total` size. `retained` must be ordered oldest first.
 fn surplus(retained: &[RetainedLog], total: u64) -> Vec<u64> {
     let (mut slots, mut bytes) = (BTreeMap::new(), 0);
     let mut surplus = Vec::new();

@@ -1,9 +1,9 @@
 //! Forwards container output to the destination of its log driver.
 //!
-//! One loop per container follows the log files and saves its position beside them, so that a
-//! restarted agent resumes there. A slow or unreachable receiver never blocks the container: lines
-//! stay in the files, and are lost only if they are rotated away first. After a crash, some lines
-//! may be sent twice.
+//! One loop per container follows the log files and saves its read position in the container's
+//! directory, so that a restarted agent resumes there. A slow or unreachable receiver never blocks
+//! the container: lines stay in the files, and are lost only if rotation deletes them before they
+//! are sent. After a crash, some lines may be sent twice.
 
 mod journald;
 mod otlp;
@@ -111,8 +111,8 @@ impl Senders {
         let Some(to) = destination.filter(|to| *to != Destination::Files) else {
             return;
         };
-        // Replace a loop that is still sending lines from the previous run; the new loop resumes
-        // them.
+        // Stop any loop that is still sending lines from the container's previous run. The new loop
+        // sends the remaining lines.
         drop(senders.remove(owner.as_str()));
         let sender = tokio::spawn(async move {
             let attempt = || async {

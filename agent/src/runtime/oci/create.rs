@@ -50,9 +50,9 @@ impl OciRuntime {
         Ok((record, config))
     }
 
-    /// Writes the container's persistent and run directories, and returns their paths. The record
-    /// in them protects the image from garbage collection. If `known`, the record of an existing
-    /// standalone container, is given, its image is reused.
+    /// Writes the container's persistent directory and run directory, and returns their paths. The
+    /// saved shim configuration protects the image from garbage collection. For an existing
+    /// standalone container, `known` is its previous shim configuration, whose image is reused.
     pub(super) async fn prepare(
         &self,
         config: &ContainerConfig,
@@ -110,7 +110,8 @@ impl OciRuntime {
             mounts.extend(config.files.iter().enumerate().map(file));
         }
         if !shared.is_empty() {
-            // Otherwise the OCI runtime disconnects all the container's mounts from the host's.
+            // Without shared propagation on the root, the OCI runtime disconnects all container
+            // mounts from the host's mounts.
             bundle.spec["linux"]["rootfsPropagation"] = "shared".into();
         }
         if let Some(profile) = self.apparmor_profile(&config.host).await {
@@ -192,8 +193,8 @@ impl OciRuntime {
                 let part = to.join(part);
                 private_dir(&part).map_err(|err| named(&part, &err))?;
             }
-            // The upper directory is the container's root. Keep its mode if the container already
-            // exists.
+            // The overlayfs upper directory defines the mode of the container's `/`, so leave it
+            // unchanged if the container already exists.
             if !to.join(names::ROOTFS_CREATED).exists() {
                 let upper = to.join("upper");
                 let made = private_dir(&upper).and_then(|()| set_mode(&upper, 0o755));
@@ -313,7 +314,7 @@ impl OciRuntime {
             .spawn()
             .map_err(|err| failed(format!("{}: {err}", self.config.shim_exe.display())))?;
         if let Some(mut stdin) = child.stdin.take() {
-            // If the shim stops reading, it reports the reason on its output.
+            // Ignore a write error, because a shim that stops reading reports the reason on stdout.
             let _ = files::send(files, &mut stdin).await;
         }
         let mut stdout = child.stdout.take().expect("piped");
@@ -347,15 +348,15 @@ impl OciRuntime {
     }
 }
 
-/// Sources that the shim mounts at staging paths first. The container's mounts then refer to those
-/// paths.
+/// Mount sources that the shim mounts at intermediate staging paths. The container's mounts then
+/// use the staging paths as their sources.
 #[derive(Default)]
 struct Staged {
-    /// Volume subpaths, as (volume, subpath). They need safe resolution, because other containers
-    /// can create symlinks in a volume.
+    /// Volume subpaths, as (volume, subpath). They must be resolved without leaving the volume,
+    /// because other containers can create symlinks in it.
     parts: Vec<(String, String)>,
-    /// Bind mounts with shared propagation, as (source, staging path). The shim's own mount
-    /// namespace does not propagate to the host.
+    /// Bind mounts with shared propagation, as (source, staging path). They need staging because
+    /// mounts in the shim's mount namespace do not propagate to the host.
     shared: Vec<(String, PathBuf)>,
 }
 

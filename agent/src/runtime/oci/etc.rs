@@ -12,7 +12,8 @@ pub(super) const HOSTS: &str = "hosts";
 /// Name of the file mounted at `/etc/resolv.conf`.
 pub(super) const RESOLV_CONF: &str = "resolv.conf";
 
-/// Returns the name of the copy that holds the file's generated contents.
+/// Returns the name of the backup file that holds the generated contents, without the container's
+/// edits.
 fn original_name(name: &str) -> String {
     format!("{name}.made")
 }
@@ -41,8 +42,8 @@ pub(super) fn update(dir: &Path, name: &str, text: &str) -> io::Result<()> {
     Ok(())
 }
 
-/// Applies the line changes from `before` to `after` to `now`, the container's edited copy of
-/// `before`.
+/// Performs a line-based three-way merge. `before` is the old generated file, `after` is the new
+/// one, and `now` is `before` with the container's edits.
 fn merged(now: &str, before: &str, after: &str) -> String {
     let is_in = |text: &str, line: &str| text.lines().any(|other| other == line);
     let kept = now

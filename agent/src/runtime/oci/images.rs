@@ -78,7 +78,8 @@ impl OciRuntime {
         .await
     }
 
-    /// Removes the references `names`, and the image if none remain. Returns the list of removals.
+    /// Removes the references `names`, and deletes the image if it has no references left. Returns
+    /// what was removed.
     async fn remove_references(
         &self,
         image: NamedImage,

@@ -1,8 +1,8 @@
-//! Finds the images, layers and host paths that containers on this node use, from their records on
-//! disk.
+//! Finds the images, layers and host paths that are in use on this node, by reading each
+//! container's shim configuration (its record) from disk.
 //!
-//! All code that deletes image layers or volumes checks here first. The records exist whether or
-//! not the agent is running. Blocking.
+//! All code that deletes image layers or volumes consults this module first. The records exist
+//! whether or not the agent is running. All functions block.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -26,11 +26,11 @@ pub(super) struct InUse {
 }
 
 impl InUse {
-    /// Reads the records of all containers in the directory `containers`.
+    /// Reads the shim configuration of every container in the directory `containers`.
     ///
     /// # Errors
-    /// Fails if the record of a complete container is unreadable, because that container could be
-    /// using anything.
+    /// Fails if the configuration of a fully created container is unreadable, because that
+    /// container could be using any image or volume.
     pub fn read(containers: &Path) -> io::Result<Self> {
         let mut used = Self::default();
         for entry in fs::read_dir(containers)? {

@@ -72,8 +72,8 @@ impl OciRuntime {
             let delete = tokio::time::timeout(SHIM_TIMEOUT, delete).await;
             match delete.unwrap_or_else(|_| Err(late())) {
                 Ok(_) => {}
-                // The OCI runtime was uninstalled. The container is dead, and its state is deleted
-                // below.
+                // The OCI runtime binary was uninstalled. Continue, because the container is dead
+                // and its state is deleted below.
                 Err(err) if err.kind() == io::ErrorKind::NotFound => {}
                 Err(err) => {
                     return Err(RuntimeError::Failed {

@@ -78,7 +78,8 @@ impl OciRuntime {
     pub(super) async fn signal(&self, owner: &Owner, signal: i32) -> Result<(), RuntimeError> {
         match self.command(owner, &format!("signal {signal}")).await {
             Ok(Some(_)) => return Ok(()),
-            // SIGKILL must work even if the shim is unresponsive.
+            // If the shim is unresponsive, fail unless the signal is SIGKILL, which is then sent
+            // directly.
             Err(err) if signal != libc::SIGKILL => return Err(err),
             Ok(None) | Err(_) => {}
         }
@@ -134,7 +135,8 @@ impl OciRuntime {
             let mut buffer = [0; 64];
             while stream.read(&mut buffer).await.is_ok_and(|n| n > 0) {}
         }
-        // The shim may have refused the connection (too many clients) or been killed.
+        // Also wait for the processes themselves, because the shim may have refused the connection
+        // (too many clients) or been killed.
         for file in [names::SHIM, names::INIT] {
             if let Some(process) = self.process(owner, file) {
                 wait_for_process(process).await.map_err(failed)?;
@@ -168,7 +170,7 @@ pub(super) async fn wait_for_process(process: Process) -> io::Result<()> {
     let Some(handle) = process.open()? else {
         return Ok(());
     };
-    // SAFETY: a handle is the same open descriptor for as long as it lives.
+    // SAFETY: `handle` owns its descriptor and keeps it open until it is dropped.
     let fd = unsafe { AsyncFd::register_with_interest(handle, tokio::io::Interest::READABLE) }?;
     fd.readable().await.map(drop)
 }

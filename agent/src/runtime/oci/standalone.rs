@@ -366,7 +366,7 @@ impl StandaloneRuntime for OciRuntime {
         let (sender, receiver) = mpsc::channel(QUEUE);
         let (stat_sender, stat_receiver) = oneshot::channel();
         let wanted = path.to_owned();
-        // Keeps running while the client reads the archive.
+        // The spawned task keeps running while the client reads the archive.
         let read = tokio::spawn(view.with_root(move |root| {
             let _guard = guard;
             let Some(found) = view::find(root, &wanted)? else {
@@ -413,7 +413,7 @@ impl StandaloneRuntime for OciRuntime {
         let (view, guard) = self.view(owner).await?;
         let max_bytes = self.config.images.unpacked_bytes;
         let (sender, source) = Source::new();
-        // The trailing slash follows a symlink in the last component too.
+        // Append a slash, so that a symlink in the last path component is followed too.
         let wanted = format!("{}/", path.trim_end_matches('/'));
         let (requested, id) = (path.to_owned(), owner.clone());
         let unpack = view.with_root(move |root| {
@@ -489,7 +489,8 @@ impl StandaloneRuntime for OciRuntime {
 }
 
 impl OciRuntime {
-    /// Populates each empty volume with the image's contents at the paired path.
+    /// For each (path, volume) pair, copies the image's files at the path into the volume if the
+    /// volume is empty.
     pub(super) async fn fill_all(
         &self,
         dir: &Path,
@@ -504,7 +505,7 @@ impl OciRuntime {
     async fn fill(&self, dir: PathBuf, path: &str, volume: &Path) -> Result<(), RuntimeError> {
         let config = record::load(&dir);
         let config = config.map_err(|err| failed("populate volume")(io::Error::other(err)))?;
-        // Mount without volumes, to read the files that they would hide.
+        // Mount the root without volumes, because they would hide the image's files.
         let view = View::Bare(Box::new(config), dir);
         let (wanted, volume): (String, PathBuf) = (format!("{path}/"), volume.to_owned());
         let copied = view.with_root(move |root| match view::find(root, &wanted)? {

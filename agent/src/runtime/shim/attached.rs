@@ -5,8 +5,9 @@
 //! `r` new terminal size (rows and columns, 2 bytes each). Frames from the shim: `o` standard
 //! output, `e` standard error, `x` exit code (4 bytes).
 //!
-//! The agent reads promptly regardless of its client. A connection that reads nothing for
-//! [`STALL_TIMEOUT`] is assumed to belong to a suspended agent and is dropped.
+//! The agent always reads promptly, because it buffers output for slow clients. If a connection
+//! reads nothing for [`STALL_TIMEOUT`], the shim assumes that the agent is suspended and drops the
+//! connection.
 
 use std::fs::File;
 use std::io::{self, Read, Write};
@@ -73,8 +74,8 @@ impl AttachedClients {
         self.0.len()
     }
 
-    /// Returns a poll entry for each client. While `input_waits`, the container's input is blocked
-    /// and clients are not read.
+    /// Returns a poll entry for each client. If `input_waits` is set, the container's input is
+    /// full, so clients are not polled for reading.
     pub fn polled(&self, input_waits: bool) -> impl Iterator<Item = PollFd<'_>> {
         self.0.iter().map(move |client| {
             let mut events = PollFlags::empty();
@@ -143,8 +144,8 @@ impl AttachedClients {
         client.handle_frames(input);
     }
 
-    /// Removes disconnected clients. With `stdin_once`, the first client with input to disconnect
-    /// closes the container's input.
+    /// Removes disconnected clients. With `stdin_once`, closes the container's input if a removed
+    /// client was attached to it.
     pub fn remove_disconnected(&mut self, input: &mut Option<Input>) {
         self.0.retain(|client| {
             if client.gone

@@ -1,9 +1,9 @@
 //! Prevents libcontainer from modifying a host directory that the user bind-mounts at `/dev`.
 //!
 //! libcontainer always creates device nodes and links in `/dev` and replaces `/dev/ptmx`, which
-//! would change the host's directory. It is therefore given the default tmpfs, with the user's
-//! mounts at [`STAGING`], and those are mounted over `/dev` afterwards. `runc` and `crun` handle
-//! this case themselves.
+//! would change the host's directory. The spec therefore gives libcontainer the default tmpfs at
+//! `/dev` and moves the user's mounts to [`STAGING`]. Afterwards, the user's mounts are
+//! bind-mounted over `/dev`. `runc` and `crun` handle this case themselves.
 
 use std::path::Path;
 
@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 use crate::runtime::spec::mounts::default_at;
 
 const DEV: &str = "/dev";
-/// The temporary mount point of the user's `/dev` until [`reveal`].
+/// The temporary mount point of the user's `/dev`, until [`reveal`] mounts it at `/dev`.
 const STAGING: &str = "/dev/.bound";
 
 /// Redirects a bind mount at `/dev`, and the mounts inside it, to [`STAGING`] in an OCI runtime
@@ -45,13 +45,15 @@ pub(crate) fn stage(spec: &mut Value) {
     mounts.splice(at..at, default_at(DEV).into_iter().chain(pts));
 }
 
-/// Mounts the staged directory over `/dev`, inside the container. Returns whether there is one.
+/// Mounts the user's directory from [`STAGING`] over `/dev`, inside the container. Returns `false`
+/// if the user has no bind mount at `/dev`.
 pub(crate) fn reveal(spec: &Spec) -> Result<bool, String> {
     let mut mounts = spec.mounts().iter().flatten();
     if !mounts.any(|mount| mount.destination() == Path::new(STAGING)) {
         return Ok(false);
     }
-    // The staged mounts stay, hidden: unmounting a shared one would unmount on the host, too.
+    // Leave the staging mounts hidden under the new `/dev`, because unmounting a shared mount would
+    // also unmount it on the host.
     let (none, flags) = (None::<&str>, MsFlags::MS_BIND | MsFlags::MS_REC);
     mount(Some(STAGING), DEV, none, flags, none)
         .map_err(|err| format!("mount {DEV}: {}", err.desc()))?;

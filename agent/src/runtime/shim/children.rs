@@ -75,7 +75,7 @@ pub(crate) fn in_child(work: impl FnOnce() -> Result<(), String>) -> Result<(), 
 
 /// Exits immediately, without running exit handlers inherited from the parent.
 pub(crate) fn exit_now(code: i32) -> ! {
-    // SAFETY: always sound.
+    // SAFETY: `_exit` has no preconditions.
     unsafe { libc::_exit(code) }
 }
 
@@ -84,7 +84,7 @@ pub(crate) fn exit_now(code: i32) -> ! {
 pub(crate) fn reap(options: WaitPidFlag) -> Option<(i32, i32)> {
     let mut status = 0;
     loop {
-        // SAFETY: the status lives through the call.
+        // SAFETY: `status` outlives the call.
         let pid = unsafe { libc::waitpid(-1, &raw mut status, options.bits()) };
         if pid > 0 {
             let code = match libc::WIFSIGNALED(status) {

@@ -3,7 +3,7 @@
 //! The shim is the agent's binary re-executed as a small, single-threaded process. It mounts the
 //! root file system in a private mount namespace (so nothing needs unmounting when it exits),
 //! creates the container, starts it on command, and writes its output and exit status to files. It
-//! outlives the agent and does not depend on it. Never uses the network.
+//! outlives the agent and does not depend on it. The shim never uses the network.
 //!
 //! A client of its socket may send `start`, `signal N`, `resize ROWS COLUMNS`, `attach 0|1` or
 //! nothing. Each command gets a one-line response, `ok [PID]` or `error REASON`. After `attach`,
@@ -132,7 +132,7 @@ enum ClientState {
     More,
     /// The client has disconnected or sent an invalid command.
     End,
-    /// The client attaches to the container's streams.
+    /// The client has requested to attach to the container's streams.
     Attach {
         stdin: bool,
     },
@@ -195,8 +195,8 @@ impl<'a> Shim<'a> {
                 input = Some(Input::new(ours.into(), false, true, config.stdin_once));
                 stdin
             } else {
-                // Open for writing too: some programs write to standard input as if it were a
-                // terminal.
+                // Open `/dev/null` for writing too, because some programs write to standard input
+                // as if it were a terminal.
                 let null = File::options().read(true).write(true).open("/dev/null");
                 null.map_err(step("open /dev/null"))?.into()
             };
@@ -207,9 +207,10 @@ impl<'a> Shim<'a> {
             }
         };
         let made = in_child(|| {
-            // Clear the signal mask, which PID 1 inherits. Blocked signals would make it look ready
-            // for a signal (see `signal_readiness.rs`), although signals sent before its program
-            // runs are lost.
+            // Clear the signal mask, because the container's PID 1 inherits it. The agent treats a
+            // process that blocks the stop signal as ready to handle it (see
+            // `signal_readiness.rs`), but signals sent before the container's program runs are
+            // lost.
             let none = SigSet::empty();
             none.thread_set_mask()
                 .map_err(|err| format!("set up signals: {err}"))?;
@@ -269,7 +270,7 @@ impl<'a> Shim<'a> {
 
     /// Runs the event loop until the container has exited and its exit status is recorded.
     fn serve(&mut self) {
-        // The capacity of a pipe.
+        // The buffer size matches the default capacity of a pipe.
         let mut buffer = vec![0; 64 << 10];
         while self.exit.is_none() {
             // Iterate in reverse, so that removing an entry does not shift the remaining indices.
@@ -293,7 +294,7 @@ impl<'a> Shim<'a> {
             // Without a private PID namespace, the other processes outlive the init process.
             let _ = cgroup::kill(&self.config.cgroup);
         }
-        // All writers died with the container's PID namespace; what they wrote is in the pipes.
+        // All of the container's processes are dead, so drain the output that remains in the pipes.
         while !self.outputs.is_empty() {
             self.pump(0, &mut buffer, usize::MAX);
             let mut output = self.outputs.remove(0);
@@ -311,7 +312,7 @@ impl<'a> Shim<'a> {
         self.attached.finish(exit.code);
     }
 
-    /// Polls, and returns the event sources that are ready in the order of [`Ready`].
+    /// Waits for events. Returns the ready sources in the order of the [`Ready`] variants.
     fn wait(&mut self) -> Vec<Ready> {
         let blocked_for = self.attached.backpressure();
         self.attached.remove_disconnected(&mut self.input);
@@ -449,8 +450,8 @@ impl<'a> Shim<'a> {
         match line.split_once(' ') {
             None if line == "start" => {
                 if !self.started {
-                    // Write the markers first, so that they exist whenever the program may have
-                    // run.
+                    // Create the marker files before starting, so that the program cannot run
+                    // without being recorded as started.
                     File::create(self.dir.join(names::EVER_STARTED))
                         .and_then(|_| remove_tree(&self.dir.join(names::EXIT)))
                         .map_err(|err| format!("mark started: {err}"))?;
@@ -461,7 +462,7 @@ impl<'a> Shim<'a> {
                 }
                 Ok(self.init.pid.to_string())
             }
-            // Handled by the caller.
+            // The caller turns the connection into an attach session.
             Some(("attach", _)) => Ok(String::new()),
             Some(("resize", size)) => {
                 let size = size.split_once(' ');
@@ -512,7 +513,8 @@ fn complete_spec(config: &ShimConfig, dir: &Path) -> Result<Credentials, String>
         super::bound_dev::stage(&mut spec);
     }
     rootfs::complete(&root)?;
-    // libcontainer's own error would not name the missing namespace.
+    // Check that each namespace exists, because libcontainer's error would not name the missing
+    // one.
     for namespace in spec["linux"]["namespaces"].as_array().into_iter().flatten() {
         if let Some(path) = namespace["path"].as_str() {
             fs::metadata(path).map_err(|err| format!("namespace {path}: {err}"))?;
@@ -522,7 +524,8 @@ fn complete_spec(config: &ShimConfig, dir: &Path) -> Result<Credentials, String>
     Ok(identity)
 }
 
-/// Restricts device access on hosts with only cgroup v2, where libcontainer does not.
+/// Restricts device access on hosts with only cgroup v2, because libcontainer does not enforce the
+/// device rules there.
 fn restrict_devices(config: &ShimConfig, dir: &Path) -> Result<(), String> {
     match cgroup::unified(&config.cgroup) {
         Some(group) if config.engine.is_none() => {

@@ -2,8 +2,8 @@
 //! `runc`.
 //!
 //! libcontainer forks and clones, so this code runs only in single-threaded processes (the shims).
-//! On top of libcontainer it adds cached seccomp filters, also for `exec` processes, Docker's exit
-//! codes, and a minimal init.
+//! This module adds three features to libcontainer: cached seccomp filters (also applied to `exec`
+//! processes), Docker's exit codes, and a minimal init.
 
 use std::ffi::CString;
 use std::fs::{self};
@@ -133,8 +133,8 @@ pub(crate) fn enter(
             entry.capabilities = own.map_err(|err| format!("capabilities: {err}"))?;
         }
         let reports = Reports::collect()?;
-        // libcontainer leaves sockets beside the state file that it reads, so give it a temporary
-        // copy.
+        // Give libcontainer a temporary copy of the state file, because it leaves sockets in that
+        // file's directory.
         let root = scratch.with_extension("engine");
         let state = |root: &Path| root.join(&config.id).join("state.json");
         let copied = fs::create_dir_all(root.join(&config.id))
@@ -283,9 +283,10 @@ fn reset_signals() {
     let _ = nix::sys::signal::sigprocmask(SigmaskHow::SIG_SETMASK, Some(&SigSet::empty()), None);
 }
 
-/// Removes from the OCI spec the settings that [`Entry`] applies instead of libcontainer. `Entry`
-/// also covers `exec` processes, gives better errors, and uses a cached seccomp filter. A filter of
-/// `None` allows all system calls.
+/// Removes from the OCI spec the settings that [`Entry`] applies instead of libcontainer, and
+/// returns them. Unlike libcontainer, `Entry` also applies them to `exec` processes, reports clear
+/// errors, and uses a cached seccomp filter. If the returned filter is `None`, all system calls are
+/// allowed.
 pub(crate) fn take_deferred_setup(
     spec: &mut Value,
 ) -> Result<(Option<Filter>, DeferredSetup), String> {
@@ -366,7 +367,7 @@ struct Launcher {
     /// Whether to stay as PID 1 and run the program as a child (`--init`).
     small_init: bool,
     entry: Entry,
-    /// For the init process, whether the root file system is read-only; `None` for an `exec`
+    /// For the init process, holds whether the root file system is read-only. `None` for an `exec`
     /// process.
     first: Option<bool>,
 }
@@ -378,7 +379,8 @@ impl Launcher {
         let mut entered = self.entry.enter_dir(true);
         entry::finish_mounts(spec, read_only)?;
         if bound_dev::reveal(spec)? {
-            // The working directory may be inside `/dev`.
+            // Enter the working directory again, because it may be inside the `/dev` that was just
+            // replaced.
             entered = self.entry.enter_dir(true);
         }
         let process = spec.process().as_ref();
@@ -493,7 +495,7 @@ fn run_program(args: &[CString], is_first: bool) -> ! {
         Err(err) => err,
         Ok(never) => match never {},
     };
-    // Docker's wording, which users search for.
+    // Use Docker's wording, because users search for this message.
     eprintln!("exec {name}: {}", err.desc().to_lowercase());
     exit_now(match err {
         _ if is_first => 255,
@@ -503,7 +505,7 @@ fn run_program(args: &[CString], is_first: bool) -> ! {
 
 /// Runs as PID 1: forwards signals, reaps orphans, and exits with the exit code of its child.
 fn run_init(args: &[CString]) -> ! {
-    // The name that Docker users know from process lists.
+    // Use the process name that Docker users expect to see in `ps`.
     let _ = nix::sys::prctl::set_name(c"docker-init");
     reset_signals();
     let all = SigSet::all();
@@ -511,8 +513,9 @@ fn run_init(args: &[CString]) -> ! {
     // SAFETY: this process has one thread.
     let child = match unsafe { fork() } {
         Ok(ForkResult::Child) => {
-            // Like Docker's init, make the program the foreground process group leader, so that
-            // only it receives Ctrl-C. The second call fails without a terminal.
+            // Like Docker's init, put the program in its own foreground process group, so that
+            // Ctrl-C reaches the program but not init. `tcsetpgrp` fails harmlessly without a
+            // terminal.
             let _ = nix::unistd::setpgid(Pid::from_raw(0), Pid::from_raw(0));
             let _ = nix::unistd::tcsetpgrp(std::io::stdin(), nix::unistd::getpid());
             run_program(args, true)

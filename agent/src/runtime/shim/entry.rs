@@ -1,8 +1,8 @@
-//! The final setup steps of a process that enters a container, which are done here instead of by
-//! libcontainer.
+//! The final setup steps for a process that enters a container. This module performs them instead
+//! of libcontainer.
 //!
-//! They run as root in a single-threaded process, inside the container's namespaces and root file
-//! system. Each error message includes the path and the cause.
+//! The steps run as root in a single-threaded process, inside the container's namespaces and root
+//! file system. Each error message includes the path and the cause.
 
 use std::fs::{self, DirBuilder, File};
 use std::io;
@@ -22,7 +22,7 @@ use serde::{Deserialize, Serialize};
 use crate::runtime::spec::seccomp;
 use crate::runtime::spec::user::Credentials;
 
-/// The settings that are withheld from libcontainer and applied by this module.
+/// The settings that this module applies instead of libcontainer.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct DeferredSetup {
     /// The final capabilities of the container's processes. They have more during setup.
@@ -50,8 +50,9 @@ impl Entry {
         enter_dir(&self.dir, make)
     }
 
-    /// Hands the standard streams to the container's user, loads the seccomp filter, switches user
-    /// and drops capabilities. `entered` is the result of [`Self::enter_dir`].
+    /// Makes the container's user the owner of the standard streams, loads the seccomp filter,
+    /// switches to that user and drops capabilities. `entered` is the result of
+    /// [`Self::enter_dir`].
     pub fn confine(&self, entered: io::Result<()>) -> Result<(), String> {
         give_streams(&self.identity)?;
         seccomp::load(&self.filter)?;
@@ -76,7 +77,8 @@ fn enter_dir(dir: &Path, make: bool) -> io::Result<()> {
         }
         other => other?,
     }
-    // A path like /proc/self/fd/7 may lead to a directory of the host that is open in this process.
+    // Reject a directory outside the container: a path such as /proc/self/fd/7 can lead to a host
+    // directory that this process has open.
     match std::env::current_dir() {
         Ok(path) if path.is_absolute() => Ok(()),
         _ => {
@@ -109,8 +111,8 @@ fn make_dir(dir: &Path, links: u32) -> io::Result<()> {
     }
 }
 
-/// Lets the user open the standard streams by path (such as /dev/stdout), as web servers do for
-/// their logs.
+/// Lets the container's user open the standard streams by path (such as /dev/stdout), which web
+/// servers do to write their logs.
 fn give_streams(identity: &Credentials) -> Result<(), String> {
     let failed = |err: nix::Error| format!("set up the standard streams: {err}");
     let null = makedev(1, 3);
@@ -126,8 +128,8 @@ fn give_streams(identity: &Credentials) -> Result<(), String> {
             let own = File::options().read(true).write(true).open("/dev/null");
             let own = match own {
                 Ok(own) => OwnedFd::from(own),
-                // A directory bind-mounted at /dev may have no `null`. A closed pipe also reads as
-                // EOF.
+                // A directory bind-mounted at /dev may have no `null`. For standard input, use a
+                // pipe without a writer instead, which also returns EOF.
                 Err(_) if number == 0 => nix::unistd::pipe2(OFlag::O_CLOEXEC).map_err(failed)?.0,
                 Err(err) => return Err(format!("open /dev/null: {err}")),
             };
@@ -135,7 +137,7 @@ fn give_streams(identity: &Credentials) -> Result<(), String> {
             unsafe { libc::dup2(own.as_raw_fd(), number) };
         } else if stat.st_uid != identity.uid {
             match fchown(stream, Some(Uid::from_raw(identity.uid)), None) {
-                // A socket or a file system without owners.
+                // Ignore the errors from sockets and from file systems that do not support owners.
                 Ok(()) | Err(nix::Error::EINVAL | nix::Error::EPERM | nix::Error::EROFS) => {}
                 Err(err) => return Err(failed(err)),
             }
@@ -157,8 +159,8 @@ fn become_user(identity: &Credentials) -> Result<(), String> {
     nix::sys::prctl::set_keepcaps(false).map_err(|err| step("keep capabilities", err))
 }
 
-/// Adjusts the mounts that libcontainer has created. With `read_only`, finally remounts the root
-/// read-only, after which nothing can be created in it.
+/// Adjusts the mounts that libcontainer has created. If `read_only` is set, the last step remounts
+/// the root read-only, so no files can be created in it afterwards.
 pub(crate) fn finish_mounts(spec: &Spec, read_only: bool) -> Result<(), String> {
     let mounts = spec.mounts().as_deref().unwrap_or_default();
     let table = fs::read_to_string("/proc/self/mountinfo")
@@ -176,13 +178,14 @@ pub(crate) fn finish_mounts(spec: &Spec, read_only: bool) -> Result<(), String> 
             change(mount.destination(), locked | MsFlags::MS_REMOUNT)
                 .map_err(|err| failed(mount.destination(), err))?;
         }
-        // libcontainer leaves these mounts as slaves of the host's.
+        // Make these mounts private, because libcontainer leaves them as slaves of the host's
+        // mounts.
         for (option, all) in [("rprivate", MsFlags::MS_REC), ("private", MsFlags::empty())] {
             if !has(option) {
                 continue;
             }
             match change(mount.destination(), MsFlags::MS_PRIVATE | all) {
-                // Another mount hides it.
+                // Ignore the errors that occur if another mount hides this one.
                 Ok(()) | Err(nix::Error::ENOENT | nix::Error::EINVAL) => {}
                 Err(err) => return Err(failed(mount.destination(), err)),
             }

@@ -1,8 +1,8 @@
 //! Builds readable error messages for libcontainer failures.
 //!
-//! libcontainer's errors lose their causes as they pass between its processes, but its log events
-//! at the point of failure include them. Those events are collected in a memfd that all these
-//! processes share, and the user's message is built from them.
+//! libcontainer's errors lose their causes when they are passed between its processes, but the log
+//! event at the point of failure includes the cause. The events are collected in a memfd that all
+//! these processes share, and the user's error message is built from them.
 
 use std::fmt::{self, Write as _};
 use std::fs::File;

@@ -108,7 +108,7 @@ pub(crate) fn run(dir: &Path) -> ExitCode {
     }
     match ExecProcess::start(dir, &mut agent) {
         Ok((entered, streams)) => {
-            // If the agent has exited, `serve` detects that.
+            // Ignore a send error: if the agent has exited, `serve` detects the closed socket.
             let _ = entered.hand_over(&agent, streams);
             if let Some(code) = entered.serve(&agent) {
                 let _ = agent.write_all(&frame(b'x', &code.to_be_bytes()));
@@ -250,7 +250,8 @@ impl ExecProcess {
         }
         let pipe = || -> io::Result<(OwnedFd, OwnedFd)> {
             let (read, write) = stdio::pipe()?;
-            // The kernel may refuse if the user has many pipes; the pipe is then only slower.
+            // The kernel may refuse to enlarge the pipe if the user has many pipes. The pipe still
+            // works, but more slowly.
             let _ = fcntl(&write, FcntlArg::F_SETPIPE_SZ(PIPE_SIZE));
             Ok((read, write))
         };
@@ -273,7 +274,7 @@ impl ExecProcess {
 
     /// Sends the process's streams to the agent and closes the shim's copies.
     fn hand_over(&self, agent: &UnixStream, streams: Vec<OwnedFd>) -> io::Result<()> {
-        // `None` if the process has already exited.
+        // `Process::find` returns `None` if the process has already exited.
         let process = serde_json::to_vec(&Process::find(self.pid))?;
         let raw: Vec<i32> = streams.iter().map(AsRawFd::as_raw_fd).collect();
         let frame = frame(b'p', &process);
@@ -330,7 +331,7 @@ impl ExecProcess {
             start: 0,
         });
         let _ = kill(&self.group, process);
-        // Reap it here, because no process in the container would.
+        // Reap the killed process here, because no process in the container would reap it.
         while let Some((pid, _)) = children::reap(WaitPidFlag::empty()) {
             if pid == self.pid {
                 break;

@@ -18,7 +18,7 @@ use crate::runtime::ContainerFile;
 /// The page size. The tmpfs has one spare page per file and one for the directory.
 const PAGE: usize = 4096;
 
-/// One file on the wire. It is stored under its index in the list.
+/// One file as the agent sends it to the shim. The shim names the file after its index in the list.
 #[derive(Serialize, Deserialize)]
 struct WireFile<'a> {
     uid: u32,
@@ -30,7 +30,7 @@ struct WireFile<'a> {
 
 /// Writes the files for the shim to read, as a `Vec<WireFile>` in postcard format.
 ///
-/// Serde would copy the data one byte at a time, so only the headers go through it.
+/// Serde would copy the file contents one byte at a time, so it serialises only the headers.
 pub(crate) async fn send(
     files: &[ContainerFile],
     out: &mut (impl AsyncWrite + Unpin),
@@ -61,7 +61,7 @@ fn write(target: &Path, files: &[WireFile<'_>]) -> io::Result<()> {
     let pages = files.iter().map(|file| file.data.len().div_ceil(PAGE) + 1);
     let size = (pages.sum::<usize>() + 1) * PAGE;
     let plain = format!("mode=700,size={size}");
-    // A config may be a script that the container runs.
+    // Do not set `noexec`, because a config may be a script that the container runs.
     let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
     let make = |options: &str| mount(Some("tmpfs"), target, Some("tmpfs"), flags, Some(options));
     // Kernels before 6.4 lack `noswap` and may swap the files out.

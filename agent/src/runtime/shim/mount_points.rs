@@ -1,9 +1,9 @@
 //! Creates the mount points in a container's root file system.
 //!
-//! Images have symlinks at mount targets: `/etc/resolv.conf` often points to a file that is created
-//! at boot. Each target is resolved as the container would resolve it and then created, so that the
-//! OCI runtime (libcontainer, `crun` or `runc`) finds a plain file or directory. Touches only the
-//! container's writable layer.
+//! Images can have symlinks at mount targets: `/etc/resolv.conf` often points to a file that is
+//! created at boot. Each target is resolved as the container would resolve it and then created, so
+//! that the OCI runtime (libcontainer, `crun` or `runc`) finds a plain file or directory. This
+//! module modifies only the container's writable layer.
 
 use std::fs::File;
 use std::io;
@@ -19,8 +19,8 @@ use super::record::names;
 use crate::runtime::tree;
 
 /// Creates the target of every mount in an OCI spec, and rewrites each destination to its resolved
-/// path. `own` is the directory of the files that the runtime itself mounts; image entries that
-/// obstruct those are removed.
+/// path. `own` is the directory of the files that the runtime generates, such as `/etc/hosts`.
+/// Image entries that would prevent mounting a generated file are removed.
 pub(crate) fn prepare(root: &Path, own: &Path, spec: &mut Value) -> Result<(), String> {
     let root = File::open(root).map_err(|err| format!("open {}: {err}", root.display()))?;
     let mut covered: Vec<PathBuf> = Vec::new();
@@ -46,7 +46,8 @@ pub(crate) fn prepare(root: &Path, own: &Path, spec: &mut Value) -> Result<(), S
         let place = make(&root, &target, kind, &covered);
         let place =
             place.map_err(|err| format!("create mount point {}: {err}", target.display()))?;
-        // The mount would propagate to the host and stay there.
+        // Reject a mount inside a shared bind mount, because it would propagate to the host and
+        // remain there.
         if let Some(above) = shared.iter().find(|above| place.starts_with(above)) {
             return Err(format!(
                 "a mount at /{} would propagate to the host, because it is inside the shared bind mount /{}",
@@ -72,14 +73,15 @@ pub(crate) fn prepare(root: &Path, own: &Path, spec: &mut Value) -> Result<(), S
 enum Kind {
     Directory,
     File,
-    /// `/etc/hosts` and the like.
+    /// A file that the runtime generates, such as `/etc/hosts`.
     OwnFile,
-    /// `/proc`, `/sys`, `/dev`.
+    /// A kernel file system: `/proc`, `/sys` or `/dev`.
     System,
 }
 
-/// Creates one mount point and returns its path, relative to the root and free of symlinks. Creates
-/// nothing below `covered`, the targets of earlier mounts; the OCI runtime handles those.
+/// Creates one mount point and returns its path, relative to the root and free of symlinks.
+/// `covered` lists the targets of earlier mounts. Mount points below those targets are left for the
+/// OCI runtime to create.
 fn make(root: &File, target: &Path, kind: Kind, covered: &[PathBuf]) -> io::Result<PathBuf> {
     let is_covered = |path: &Path| covered.iter().any(|mount| mount == path);
     let plain = target.strip_prefix("/").unwrap_or(target);
@@ -93,8 +95,8 @@ fn make(root: &File, target: &Path, kind: Kind, covered: &[PathBuf]) -> io::Resu
     let place = match tree::resolve(root, target, is_covered) {
         Ok(place) if kind != Kind::OwnFile || !kernels(&place) => place,
         Err(err) if kind != Kind::OwnFile => return Err(err),
-        // A symlink loop, or a link into /proc or /sys: no file can be created there, so replace
-        // the link with a file.
+        // The target is a symlink loop or links into /proc or /sys, where no file can be created.
+        // Replace the symlink with a file.
         _ => {
             let (parent, name) = tree::split(plain);
             tree::resolve(root, parent, is_covered)?.join(name)
@@ -130,7 +132,7 @@ fn make(root: &File, target: &Path, kind: Kind, covered: &[PathBuf]) -> io::Resu
     }
 }
 
-/// Removes the entry at `path` if a mount point of type `kind` cannot use it.
+/// Removes the entry at `path` if it cannot serve as a mount point of the file type `kind`.
 fn make_room(root: &File, path: &Path, kind: u32) -> io::Result<()> {
     let Some(stat) = tree::lstat(root, path)? else {
         return Ok(());

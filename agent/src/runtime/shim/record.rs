@@ -38,8 +38,8 @@ pub(crate) struct ShimConfig {
     /// Whether attached clients may write to the container's standard input or terminal.
     #[serde(default)]
     pub open_stdin: bool,
-    /// Whether standard input closes when the first such client disconnects. Does not apply to a
-    /// terminal.
+    /// Whether standard input closes as soon as a client that is attached to it disconnects. Does
+    /// not apply to a terminal.
     #[serde(default)]
     pub stdin_once: bool,
     /// Whether the container shares a PID namespace, so that its other processes outlive its init
@@ -57,13 +57,13 @@ pub(crate) struct ShimConfig {
     #[serde(default)]
     pub has_files: bool,
     pub user: UserSpec,
-    /// The settings that are withheld from libcontainer.
+    /// The settings that the shim applies itself instead of passing them to libcontainer.
     pub aside: Option<DeferredSetup>,
     /// Swap limit in bytes; `None` means unlimited.
     pub swap: Option<i64>,
     pub stop_signal: i32,
-    /// Time from the stop signal to SIGKILL, for `swarmd --down`. Records of earlier releases have
-    /// none.
+    /// Time from the stop signal to SIGKILL, used by `swarmd --down`. `None` for containers created
+    /// by earlier releases.
     #[serde(default)]
     pub stop_grace: Option<Duration>,
     /// Bind mount sources that must exist. The shim checks them, so that a hung file system does
@@ -125,12 +125,14 @@ pub(crate) mod names {
     pub const EXE: &str = "exe";
 }
 
-/// Reads the record of the container in `dir`, whichever release created it.
+/// Reads the shim configuration of the container in `dir`. Also accepts the formats of earlier
+/// releases.
 pub(crate) fn load(dir: &Path) -> Result<ShimConfig, String> {
     let mut config: ShimConfig = read_json(dir, names::CONFIG)?;
     if config.engine.is_none() && config.aside.is_none() {
-        // Only `exec` needs these settings. The rest of the record still protects the image and
-        // names the stop signal.
+        // Tolerate a failed migration, because only `exec` needs these settings. The rest of the
+        // configuration still protects the image from garbage collection and provides the stop
+        // signal.
         config.aside = migrate_deferred_setup(dir)
             .inspect_err(
                 |err| tracing::warn!(dir = %dir.display(), %err, "incomplete container record"),
@@ -140,8 +142,9 @@ pub(crate) fn load(dir: &Path) -> Result<ShimConfig, String> {
     Ok(config)
 }
 
-/// Builds the [`DeferredSetup`] of a container of the first release, which stored the capabilities
-/// at the top level of `shim.json` and left the rest in the OCI configuration.
+/// Builds the [`DeferredSetup`] for a container created by the first swarmd release. That release
+/// stored the capabilities at the top level of `shim.json` and the other settings in the OCI
+/// configuration.
 fn migrate_deferred_setup(dir: &Path) -> Result<DeferredSetup, String> {
     #[derive(Deserialize)]
     struct FirstRelease {

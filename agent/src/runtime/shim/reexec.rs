@@ -49,7 +49,7 @@ pub fn reexec() -> Option<ExitCode> {
                     return Some(ExitCode::FAILURE);
                 }
             };
-            // Returns only if it fails.
+            // `seal` re-executes this binary and returns only on failure.
             let reason = seal(&format!("{word}-sealed"), &dir, &run_dir, &shared);
             let reason = format!("cannot start {word}: {reason}");
             match word {
@@ -62,8 +62,8 @@ pub fn reexec() -> Option<ExitCode> {
 }
 
 /// Re-executes this binary from a read-only mount in a private mount namespace, and attaches the
-/// `shared` mounts there. A container can reach the binary of a process that enters it through
-/// `/proc/PID/exe`, so writes to it must fail. Returns only on failure, with the reason.
+/// `shared` mounts there. The binary must be read-only, because a container can open
+/// `/proc/PID/exe` of a process that enters it. Returns only on failure, with the reason.
 fn seal(word: &str, dir: &Path, run_dir: &Path, shared: &[(OwnedFd, PathBuf)]) -> String {
     use std::os::unix::process::CommandExt;
     let private = || -> io::Result<PathBuf> {
@@ -96,7 +96,8 @@ fn seal(word: &str, dir: &Path, run_dir: &Path, shared: &[(OwnedFd, PathBuf)]) -
     };
     let (program, _keep) = match read_only(&target) {
         Ok(()) => (target, None),
-        // A binary that was replaced on disk has no path and cannot be bind-mounted.
+        // Fall back to an in-memory copy, because a binary that was replaced on disk has no path
+        // and cannot be bind-mounted.
         Err(_) => match sealed_copy() {
             Ok(file) => (
                 PathBuf::from(format!("/proc/self/fd/{}", file.as_raw_fd())),

@@ -1,4 +1,5 @@
-//! Mounts a container's root file system and staged mounts, and reads files inside the root.
+//! Mounts a container's root file system, prepares the sources of its other mounts, and reads files
+//! inside the root.
 //!
 //! Symlinks resolve as they would in the container (`RESOLVE_IN_ROOT`), so a malicious image or
 //! container cannot make the shim open a host file.
@@ -22,8 +23,8 @@ use crate::runtime::tree;
 /// Maximum bytes read from /etc/passwd and /etc/group.
 const MAX_TABLE: u64 = 4 << 20;
 
-/// Reads a text file in the root. Returns an empty string if it is missing or not a regular file.
-/// Never opens a device, because that can have side effects.
+/// Reads a text file in the container's root. Returns an empty string if the file is missing or not
+/// a regular file. Never opens a device, because that can have side effects.
 fn read_table(root: impl AsFd, path: &str) -> Result<String, String> {
     let found = match tree::open(root, Path::new(path), OFlag::O_PATH) {
         Ok(found) => found,
@@ -163,9 +164,9 @@ pub(crate) fn mount_subpaths(parts: &[(String, String)], at: &Path) -> Result<()
     Ok(())
 }
 
-/// Clones the bind mounts with shared propagation, and returns each with its staging path. Mounts
-/// below them propagate both ways between container and host. Must run in the host's mount
-/// namespace.
+/// Clones the bind mounts that have shared propagation, and returns each with the intermediate path
+/// where the shim will attach it. Submounts then propagate both ways between container and host.
+/// Must run in the host's mount namespace.
 pub(crate) fn copy_shared(dir: &Path) -> Result<Vec<(OwnedFd, PathBuf)>, String> {
     // An unreadable record is reported by a later step.
     let shared = super::record::load(dir).map_or(Vec::new(), |config| config.shared);
@@ -186,7 +187,7 @@ pub(crate) fn copy_shared(dir: &Path) -> Result<Vec<(OwnedFd, PathBuf)>, String>
         let of_file = format!("/proc/self/fdinfo/{}", file.as_raw_fd());
         let of_file = std::fs::read_to_string(of_file).map_err(failed)?;
         if let Some(point) = unshared(&table, &of_file) {
-            // Docker's wording.
+            // The message matches Docker's.
             return Err(format!(
                 "path {source} is mounted on {point} but it is not a shared mount"
             ));
@@ -205,15 +206,15 @@ pub(crate) fn copy_shared(dir: &Path) -> Result<Vec<(OwnedFd, PathBuf)>, String>
     Ok(copies)
 }
 
-/// Returns the mount point of an open file, unless that mount is shared. Takes the contents of
-/// `/proc/self/mountinfo` and of the file's `fdinfo`.
+/// Returns the mount point of the mount that contains an open file, or `None` if that mount has
+/// shared propagation. Takes the contents of `/proc/self/mountinfo` and of the file's `fdinfo`.
 fn unshared<'a>(mountinfo: &'a str, fdinfo: &str) -> Option<&'a str> {
     let mut lines = fdinfo.lines();
     let id = lines.find_map(|line| line.strip_prefix("mnt_id:"))?.trim();
     let mut mounts = mountinfo.lines().map(|line| line.split(' '));
     let mut fields = mounts.find(|fields| fields.clone().next() == Some(id))?;
     let point = fields.nth(4)?;
-    // After the options come optional fields, up to a dash.
+    // In mountinfo, optional fields follow the mount options and end at a dash.
     let mut optional = fields.skip(1).take_while(|field| *field != "-");
     (!optional.any(|field| field.starts_with("shared:"))).then_some(point)
 }

@@ -77,7 +77,8 @@ fn is_loaded(profiles: &str) -> bool {
 fn load() -> Result<(), String> {
     let failed = |err: io::Error| format!("run apparmor_parser: {err}");
     let mut parser = Command::new("apparmor_parser")
-        // Replaces a profile that another process has just loaded, and writes no cache.
+        // `--replace` succeeds even if another process has just loaded the profile, and
+        // `--skip-cache` avoids writing a cache file.
         .args(["--replace", "--skip-cache"])
         .stdin(Stdio::piped())
         .stdout(Stdio::null())

@@ -1,7 +1,8 @@
 //! Builds the base OCI runtime spec from an image configuration and a container spec.
 //!
-//! Pure: no files, clock or environment. The shim later adds the values that need the root file
-//! system (numeric user and groups). Never grants host devices or namespaces.
+//! This module reads no files, clock or environment variables. The shim later adds the values that
+//! need the root file system (numeric user and groups). The base spec never grants access to host
+//! devices or host namespaces.
 
 use std::path::{Component, Path, PathBuf};
 use std::time::Duration;
@@ -151,7 +152,7 @@ pub(crate) struct NodeFacts<'a> {
 /// An OCI spec, with the user and stop signal that the shim needs.
 #[derive(Debug)]
 pub(crate) struct Bundle {
-    /// The OCI runtime configuration; `process.user` is root until resolved.
+    /// The OCI runtime configuration. `process.user` is root until the shim resolves the real user.
     pub spec: Value,
     pub user: UserSpec,
     pub stop_signal: i32,
@@ -341,7 +342,7 @@ pub(crate) fn limits(wanted: &ResourceRequirements) -> Result<Value, RuntimeErro
         ));
     }
     if limits.memory_bytes > 0 {
-        // Docker's minimum: a process cannot even start with less.
+        // Enforce Docker's minimum, because a process cannot start with less memory.
         if limits.memory_bytes < 6 << 20 {
             return Err(RuntimeError::InvalidConfig(
                 "Minimum memory limit allowed is 6MB".into(),

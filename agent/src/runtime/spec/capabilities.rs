@@ -68,9 +68,9 @@ pub(super) const ALL: [&str; 41] = [
     "CAP_CHECKPOINT_RESTORE",
 ];
 
-/// Returns Docker's default capabilities minus `drop` plus `add`. `held` is the bit mask of
-/// capabilities that the node can grant: adding "ALL" means those, and the defaults are limited to
-/// them.
+/// Returns Docker's default capabilities minus `drop` plus `add`. `held` is the bit mask of the
+/// capabilities that the node can grant. Adding "ALL" grants everything in `held`, and defaults
+/// that are not in `held` are omitted.
 pub(crate) fn capabilities(
     add: &[String],
     drop: &[String],

@@ -23,7 +23,7 @@ pub(super) struct Description {
     /// The device class, such as "nvidia.com/gpu".
     kind: String,
     devices: Vec<Device>,
-    /// Edits for every container that uses any of these devices.
+    /// The changes applied to every container that uses any device of this class.
     container_edits: Edits,
 }
 
@@ -77,8 +77,8 @@ pub(crate) struct Hook {
     pub timeout: Option<i64>,
 }
 
-/// Reads the CDI specs on this node. Skips an unreadable file with a warning, because it may
-/// describe an unrelated device. Blocking.
+/// Reads the CDI specs on this node, with blocking I/O. An unreadable file causes only a warning,
+/// because it may describe a device that the container does not need.
 pub(super) fn read(dirs: &[PathBuf]) -> Vec<Description> {
     let files = dirs.iter().filter_map(|dir| fs::read_dir(dir).ok());
     let mut paths: Vec<_> = files
@@ -120,7 +120,8 @@ fn parse(text: &str) -> Result<Description, String> {
     serde_saphyr::from_str(text).map_err(|err| err.to_string())
 }
 
-/// Returns the edits for the device `name`: those common to its class, and its own.
+/// Returns the container edits for the device `name`: first those for its whole device class, then
+/// those specific to the device.
 ///
 /// # Errors
 /// Fails if no CDI spec defines the device. The message lists the available devices.

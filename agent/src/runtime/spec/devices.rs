@@ -3,7 +3,7 @@
 //! In cgroup v2, an eBPF program attached to the cgroup controls device access, and libcontainer
 //! attaches one only if it is built with libbpf. Without such a program, a container could create a
 //! node for the host's disk and read it. `crun` and `runc` handle this themselves, as libcontainer
-//! does for cgroup v1. Touches only the kernel's BPF interface.
+//! does for cgroup v1. This module uses only the kernel's BPF interface.
 
 use std::fs::File;
 use std::io;
@@ -39,7 +39,7 @@ pub(crate) fn restrict(group: &Path, rules: &Value) -> Result<(), String> {
     attach(group, &program(&rules)).map_err(failed)
 }
 
-// Register 1 holds the context pointer.
+// The eBPF registers for the fields of a device access. Register 1 holds the context pointer.
 const KIND: Register = 2;
 const ACCESS: Register = 3;
 const MAJOR: Register = 4;
@@ -123,8 +123,8 @@ fn program(rules: &[Rule]) -> Vec<u64> {
 const PROG_ATTACH: i32 = 8;
 const TYPE_CGROUP_DEVICE: u32 = 15;
 const ATTACH_CGROUP_DEVICE: u32 = 6;
-/// Coexist with programs attached by others, such as systemd. Access needs approval from all of
-/// them.
+/// The attach flag that lets this program coexist with others, such as systemd's. A device access
+/// is allowed only if every attached program allows it.
 const ALLOW_MULTI: u32 = 2;
 
 /// The prefix of the kernel's `union bpf_attr` for [`PROG_ATTACH`].

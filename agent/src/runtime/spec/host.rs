@@ -17,12 +17,13 @@ use crate::runtime::RuntimeError;
 /// Properties of the host and of this process, read once when the runtime opens.
 #[derive(Clone, Debug)]
 pub(crate) struct HostFacts {
-    /// Soft and hard limit of open files that swarmd was started with. Containers get the same.
+    /// The soft and hard `RLIMIT_NOFILE` that swarmd was started with. Containers get the same
+    /// limits.
     pub open_files: (u64, u64),
     /// The effective capabilities of this process, as a bit mask.
     pub capabilities: u64,
-    /// The OOM score adjustment for containers. It is 0 regardless of swarmd's own, unless swarmd's
-    /// is higher and swarmd lacks the privilege to lower it.
+    /// The OOM score adjustment for containers, normally 0. If swarmd's own value is higher and
+    /// swarmd lacks the privilege to lower it, containers get that value.
     pub oom_score_adj: i32,
     /// Host-specific paths under /sys to mask, because they could leak CPU activity.
     pub masked: Vec<String>,
@@ -46,8 +47,8 @@ impl HostFacts {
 }
 
 /// Resolves the host devices that a container requests. Returns them in OCI format with an extra
-/// `access` field, together with the edits for CDI devices. `descriptions` lists the CDI spec
-/// directories. Blocking.
+/// `access` field, together with the container edits that CDI devices require. `descriptions` lists
+/// the CDI spec directories. Uses blocking I/O.
 ///
 /// # Errors
 /// Fails if a device does not exist or is not a device node.
@@ -105,7 +106,8 @@ pub(crate) fn devices(
     Ok((found, named))
 }
 
-/// Resolves CDI devices, appends their nodes to `found`, and returns their edits.
+/// Resolves CDI devices, appends their device nodes to `found`, and returns the container edits
+/// that they require.
 fn by_name(
     wanted: &[&HostDevice],
     descriptions: &[PathBuf],

@@ -1,4 +1,4 @@
-//! Builds the mount list of a container's OCI spec. Pure.
+//! Builds the mount list of a container's OCI spec. Does no I/O.
 
 use std::path::{Component, Path, PathBuf};
 
@@ -72,7 +72,7 @@ pub(crate) fn file(source: &Path, target: &str) -> Value {
 }
 
 /// Returns the container's mounts in mount order. `dir` holds `hosts`, `resolv.conf` and
-/// `hostname`, which are read-only if the container's root is.
+/// `hostname`, which are mounted read-only if the container's root is read-only.
 pub(crate) fn build(
     wanted: &[Mount],
     dir: &Path,

@@ -1,8 +1,8 @@
 //! Applies a container's host options (privileges, namespaces, devices, sysctls, limits) to its OCI
 //! spec.
 //!
-//! Pure: values that must be looked up on the host are passed in [`HostResources`]. Errors use
-//! Docker's wording, which users search for.
+//! This module does no I/O: values that must be looked up on the host are passed in
+//! [`HostResources`]. Errors use Docker's wording, because users search for those messages.
 
 use serde_json::{Value, json};
 use swarm_proto::host::ULIMITS;
@@ -23,7 +23,7 @@ pub(crate) struct HostResources {
     pub ipc_of: Option<i32>,
     /// The devices to add, in OCI format.
     pub devices: Vec<Value>,
-    /// The edits that CDI devices require.
+    /// The changes to the OCI spec that Container Device Interface (CDI) devices require.
     pub edits: Edits,
 }
 
@@ -59,8 +59,8 @@ impl<'a> Sharing<'a> {
     }
 }
 
-/// Applies the host options to the base OCI spec. `shm` is the host path at which another
-/// container's `/dev/shm` will be staged, if it is shared.
+/// Applies the host options to the base OCI spec. If the container shares another container's
+/// `/dev/shm`, `shm` is the host path where the shim will mount that directory.
 pub(crate) fn apply(
     spec: &mut Value,
     config: &ContainerConfig,
@@ -167,7 +167,8 @@ fn namespaces(
         share("network", Sharing::Host, None)?;
     }
     if uts == Sharing::Host {
-        // Setting either would change it on the host.
+        // In the host's UTS namespace, setting the hostname or domain name would change it on the
+        // host.
         if !options.domainname.is_empty() || !config.spec.hostname.is_empty() {
             return Err(refused(
                 "conflicting options: hostname and the UTS mode".into(),
@@ -189,7 +190,7 @@ fn shared_memory(
     }
     let mounts = spec["mounts"].as_array_mut();
     let mounts = mounts.expect("the base spec contains this list");
-    // A user's mount at /dev/shm has replaced the default.
+    // Do nothing if a user's mount has replaced the default /dev/shm.
     let is_default = |mount: &Value| mount["destination"] == "/dev/shm" && mount["source"] == "shm";
     let Some(at) = mounts.iter().position(is_default) else {
         return Ok(());
@@ -291,8 +292,8 @@ fn security(spec: &mut Value, options: &HostOptions) -> Result<(), RuntimeError>
                 spec["linux"]["maskedPaths"] = json!([]);
                 spec["linux"]["readonlyPaths"] = json!([]);
             }
-            // As in Docker, both are ignored if the kernel lacks the feature. The caller handles
-            // AppArmor.
+            // As in Docker, AppArmor and SELinux options are ignored if the kernel lacks the
+            // feature. The caller applies the AppArmor profile.
             ("apparmor" | "label", value) if !value.is_empty() => {}
             _ => return Err(refused(format!("invalid --security-opt: {option:?}"))),
         }

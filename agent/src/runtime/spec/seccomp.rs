@@ -13,8 +13,8 @@ use nix::sys::memfd::{MFdFlags, memfd_create};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-/// The format of `data/seccomp.json`: Docker's default profile, grouped by the condition of each
-/// entry.
+/// The format of `data/seccomp.json`: Docker's default profile, with the syscalls grouped by the
+/// condition under which they are allowed.
 #[derive(Deserialize)]
 struct Profile {
     default_errno: i32,
@@ -225,8 +225,8 @@ impl Filter {
             }
             let args: Vec<ScmpArgCompare> = rule.args.iter().map(Argument::compiled).collect();
             let places: BTreeSet<u32> = rule.args.iter().map(|argument| argument.index).collect();
-            // libseccomp allows one condition per argument. Like other runtimes, turn several into
-            // separate rules.
+            // libseccomp allows one condition per argument in a rule. If an argument has several,
+            // make each condition a separate rule, as other runtimes do.
             let all: Vec<&[ScmpArgCompare]> = match places.len() < args.len() {
                 true => args.chunks(1).collect(),
                 false => vec![&args],
@@ -245,7 +245,7 @@ impl Filter {
     }
 }
 
-/// Covers all 32-bit values except `denied` with (mask, value) pairs.
+/// Returns (mask, value) pairs that together match every 32-bit value except those in `denied`.
 ///
 /// The rules for one syscall are ORed, so no rule may match a denied value. The kernel uses only
 /// the lower 32 bits of the argument, and so do the masks.
@@ -306,7 +306,7 @@ pub(crate) fn load(program: &[u8]) -> Result<(), String> {
         len: length,
         filter: program.as_ptr().cast_mut().cast(),
     };
-    // SAFETY: the kernel copies that many instructions from there and writes nothing.
+    // SAFETY: the pointer refers to `length` instructions, which the kernel only reads.
     let result = unsafe {
         libc::prctl(
             libc::PR_SET_SECCOMP,

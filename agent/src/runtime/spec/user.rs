@@ -1,5 +1,5 @@
 //! Resolves the user and groups of a container process from the image's /etc/passwd and /etc/group.
-//! Pure.
+//! Does no I/O.
 
 use serde::{Deserialize, Serialize};
 
@@ -73,8 +73,8 @@ fn out_of_range(what: &str, number: &str) -> String {
 }
 
 /// Resolves "user[:group]" as Docker does. Each part is a name or a number, and a number need not
-/// be listed. Without a group, the user gets its primary group and all groups that list it as a
-/// member.
+/// exist in /etc/passwd or /etc/group. Without a group, the user gets its primary group and all
+/// groups that list it as a member.
 pub(crate) fn resolve_user(
     wanted: &UserSpec,
     passwd: &str,

@@ -112,8 +112,8 @@ fn in_host_network(task: &Task) -> bool {
     host.is_some_and(|host| host.network_mode == "host")
 }
 
-/// Fetches the task's secrets and configs. They go from a manager's memory to the container's and
-/// are stored nowhere else.
+/// Fetches the task's secrets and configs from a manager. The node keeps them only in memory, for
+/// the container.
 async fn files(deps: &Deps, task: &Task) -> Result<Vec<ContainerFile>, StepFailure> {
     let spec = container_spec(task).map_err(invalid)?;
     let secrets = spec.secrets.iter().map(|file| (ObjectKind::Secret, file));
@@ -168,7 +168,7 @@ pub(super) async fn create(
         config.etc_hosts = host.etc_hosts;
         config.resolv_conf = host.resolv_conf;
     }
-    // One task at a time, so that memory does not grow with the number of replicas.
+    // Only one task at a time may load large data, so that memory does not grow with replicas.
     let mut guard = None;
     let env_size = env.as_ref().map_or(0, |env| env.size());
     let has_files = !config.spec.secrets.is_empty() || !config.spec.configs.is_empty();
@@ -180,7 +180,7 @@ pub(super) async fn create(
     let _guard = guard.filter(|_| size + env_size > SMALL_FILES_MAX);
     if let Some(env) = env {
         let env = env.expand().map_err(invalid)?;
-        // The spec's variables come first; `container_config` has appended its own.
+        // Replace only the spec's variables, which precede those that `container_config` appended.
         config.spec.env.splice(..env.len(), env);
     }
     let unavailable = |text| StepFailure {

@@ -1,7 +1,8 @@
-//! Extracts an archive from a container into a local directory. Blocking.
+//! Extracts an archive from a container into a local directory, using blocking I/O.
 //!
-//! The container controls the archive and, through earlier copies, the directory's contents. Each
-//! path is therefore opened one component at a time without following links, and nothing recurses.
+//! The archive is untrusted, and so are files that earlier copies left in the directory. Each path
+//! is therefore opened one component at a time without following symbolic links, and no function
+//! is recursive.
 
 use std::ffi::{OsStr, OsString};
 use std::fs::{File, Permissions};
@@ -21,12 +22,13 @@ use super::at;
 
 /// Maximum number of components in a path. The daemon archives no more than 1,000 levels.
 const DEPTH_MAX: usize = 2048;
-/// Opens a directory only to resolve names in it, which needs no read permission.
+/// Flags that open a directory for path lookups only, which needs no read permission.
 const LOOKUP: OFlag = OFlag::O_PATH
     .union(OFlag::O_DIRECTORY)
     .union(OFlag::O_CLOEXEC);
 
-/// Extracts an archive of one file or directory as `name` in `directory`, or as `directory` itself.
+/// Extracts an archive of one file or directory to `directory/name`. If `name` is `None`, the
+/// archived directory's contents go directly into `directory`.
 ///
 /// As with `docker cp`, a file replaces a file or a link, directories are merged, and a directory
 /// neither replaces nor is replaced by anything else. Each file is replaced atomically. Owners are
@@ -50,13 +52,14 @@ struct Extractor<'a> {
     root: OwnedFd,
     /// The path of `root`, for messages.
     directory: &'a Path,
-    /// The local name that replaces `top`.
+    /// The local name given to the archive's top-level entry.
     name: PathBuf,
-    /// The first component of the first entry; empty for "./".
+    /// The archive's top-level name, taken from its first entry; empty if that entry is "./".
     top: Option<PathBuf>,
     /// The last parent directory opened, cached to avoid walking from the root for each entry.
     last_parent: Option<(PathBuf, OwnedFd)>,
-    /// New directories. They get their modes and times last, since they may be read-only.
+    /// The directories created so far. Their modes and times are set at the end, because a
+    /// read-only mode would prevent extracting into them.
     created: Vec<(PathBuf, Attributes)>,
 }
 
@@ -71,7 +74,7 @@ impl Extractor<'_> {
         Ok(())
     }
 
-    /// Maps a path of the archive to a path below the root that has only plain names.
+    /// Maps a path in the archive to a path relative to `root`. Rejects paths that contain "..".
     fn local_path(&mut self, archived: &Path) -> io::Result<PathBuf> {
         let outside = || {
             invalid(format!(
@@ -101,7 +104,7 @@ impl Extractor<'_> {
     fn entry(&mut self, entry: &mut Entry<'_, impl Read>, path: &Path) -> io::Result<()> {
         let kind = entry.header().entry_type();
         let Some(name) = path.file_name() else {
-            // The destination itself, which keeps its mode.
+            // This entry is the destination directory itself, whose mode is left unchanged.
             return match kind {
                 EntryType::Directory => Ok(()),
                 _ => Err(file_over_directory()),
@@ -127,7 +130,8 @@ impl Extractor<'_> {
                 other => other.into(),
             })
         });
-        // Also after success: renaming does nothing if both names are links to one file.
+        // Remove the temporary name even after a successful rename: rename(2) leaves both names in
+        // place if they are hard links to the same file.
         let _ = unlinkat(&parent, temporary, UnlinkatFlags::NoRemoveDir);
         replaced
     }
@@ -146,7 +150,7 @@ impl Extractor<'_> {
                 let target = self.local_path(&target)?;
                 let target_parent = self.open_parent(&target)?;
                 let target_name = target.file_name().unwrap_or_default();
-                // Without AT_SYMLINK_FOLLOW, a hard link to a symbolic link is a symbolic link.
+                // Omit AT_SYMLINK_FOLLOW, so that a target that is a symbolic link is not followed.
                 linkat(&target_parent, target_name, parent, name, AtFlags::empty())?;
             }
             EntryType::Fifo => {
@@ -204,7 +208,7 @@ impl Extractor<'_> {
     }
 }
 
-/// The restored metadata of a file or directory.
+/// The metadata to restore on an extracted file or directory.
 struct Attributes {
     mode: u32,
     modified: Option<SystemTime>,
@@ -243,7 +247,8 @@ fn open_directory(parent: &OwnedFd, name: &OsStr) -> io::Result<OwnedFd> {
     })
 }
 
-/// Returns a name that neither another copy nor the container can predict.
+/// Returns a random temporary file name, which neither a concurrent `swarm cp` nor the container
+/// can predict.
 fn temporary_name() -> OsString {
     use std::hash::{BuildHasher as _, RandomState};
     format!(".swarm-cp-{:016x}", RandomState::new().hash_one(0)).into()

@@ -1,7 +1,7 @@
-//! Archives a local file or directory for upload to a container. Blocking.
+//! Archives a local file or directory for upload to a container, using blocking I/O.
 //!
-//! `tar::Builder`'s own walker reads each file to its end, so a file that changes size corrupts the
-//! archive.
+//! `tar::Builder`'s directory walker is not used: it reads each file to EOF, so a file that changes
+//! size would corrupt the archive.
 
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
@@ -17,7 +17,8 @@ use super::at;
 /// Writes a tar archive that contains `source` as `name`. With `follow`, `source` is resolved first
 /// if it is a symbolic link.
 ///
-/// A file that grows is archived up to its size when opened. Sockets are skipped, as in Docker.
+/// If a file grows during the copy, only the size that it had when opened is archived. Sockets are
+/// skipped, as in Docker.
 ///
 /// # Errors
 /// Fails if a file cannot be read or shrinks while it is read. The error names the file, and the
@@ -27,8 +28,8 @@ pub fn pack(source: &Path, name: &str, follow: bool, out: &mut dyn Write) -> io:
         true => fs::canonicalize(source).map_err(|error| at(source, error))?,
         false => source.to_owned(),
     };
-    // Dropping a builder writes the end marker. After an error, its zeros could pass for the rest
-    // of a file.
+    // Never drop the builder: that writes tar's end marker, and after an error the receiver could
+    // mistake the marker's zero bytes for the rest of a truncated file.
     let mut archive = ManuallyDrop::new(Builder::new(out));
     let mut pending = vec![(source, PathBuf::from(name))];
     while let Some((path, name)) = pending.pop() {
@@ -67,7 +68,7 @@ fn append<W: Write>(
             pending.push((child.path(), name.join(child.file_name())));
         }
     } else {
-        // A device or a named pipe. Device numbers have at most 32 bits.
+        // This is a device or a named pipe. Device numbers fit in 32 bits, so the casts are safe.
         header.set_size(0);
         header.set_device_major(major(metadata.rdev()) as u32)?;
         header.set_device_minor(minor(metadata.rdev()) as u32)?;
@@ -75,7 +76,7 @@ fn append<W: Write>(
     archive.append_data(&mut header, name, io::empty())
 }
 
-/// Reads exactly the number of bytes that a file's header declares, or fails.
+/// A reader that yields exactly the file size declared in the tar header, or fails.
 struct Exact(io::Take<File>);
 
 impl Read for Exact {

@@ -99,7 +99,8 @@ pub fn call(name: &str, args: &[Value]) -> Result<Value, String> {
     })
 }
 
-/// Implements `and` and `or`: returns the first argument whose truth is `wanted`, or else the last.
+/// Implements `and` and `or`: returns the first argument whose truth value equals `wanted`, or the
+/// last argument if none does.
 fn chosen(args: &[Value], wanted: bool) -> Value {
     let found = args.iter().find(|value| truth(value) == wanted);
     found.or(args.last()).cloned().unwrap_or(Value::Null)

@@ -12,7 +12,7 @@ const DEPTH_MAX: usize = 16;
 enum Closing {
     Text,
     End,
-    /// `else`, with the rest of its action.
+    /// An `{{else …}}` action, with the text that follows the keyword.
     Else(String),
 }
 
@@ -226,7 +226,7 @@ fn part(rest: &mut &str, depth: usize) -> Result<Part, String> {
         });
         let (end, _) = end.ok_or_else(|| parse_error("unterminated quoted string"))?;
         let (quoted, after) = rest.split_at(end + 1);
-        // `template` has already unescaped these characters, and JSON strings do not allow them.
+        // Escape tabs and line feeds again: `template` unescaped them, and JSON forbids raw ones.
         let quoted = quoted.replace('\t', "\\t").replace('\n', "\\n");
         let text: String =
             serde_json::from_str(&quoted).map_err(|_| parse_error("invalid quoted string"))?;

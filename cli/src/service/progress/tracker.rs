@@ -1,5 +1,5 @@
 //! Tracks a service and its tasks from watch events, and computes the progress lines and whether
-//! the service has converged. Pure.
+//! the service has converged. No I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -23,7 +23,7 @@ const BAR: usize = 50;
 /// The task states that a progress bar steps through, in order.
 const STEPS: [TaskState; 9] = [
     TaskState::New,
-    // Stands in for Docker's "allocated" state, so that bar lengths match Docker's.
+    // Repeated in place of Docker's "allocated" state, so that bar lengths match Docker's.
     TaskState::New,
     TaskState::Pending,
     TaskState::Assigned,
@@ -43,7 +43,7 @@ pub(super) struct Progress {
     service: Option<Service>,
     tasks: BTreeMap<String, Task>,
     removed: bool,
-    /// The revision of the spec being waited for.
+    /// The spec revision whose rollout the CLI is waiting for.
     revision: u64,
     /// The reason that the update was rolled back.
     failure: String,
@@ -52,7 +52,7 @@ pub(super) struct Progress {
 /// The lines to display, and whether the service has converged.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct View {
-    /// Pairs of line key and text, in display order.
+    /// The lines in display order, each as a key (to redraw it in place) and its text.
     pub(super) lines: Vec<(String, String)>,
     pub(super) converged: bool,
 }
@@ -90,7 +90,7 @@ impl Progress {
         }
     }
 
-    /// Returns how long the service must stay converged.
+    /// Returns how long the service must stay converged before it counts as stable.
     pub(super) fn monitor(&self) -> Duration {
         if self.is_job() {
             return Duration::ZERO;
@@ -147,7 +147,7 @@ impl Progress {
         }
     }
 
-    /// Returns the update's status message, plus the error of the task that it names.
+    /// Returns the update's status message. If the message names a task, appends that task's error.
     fn with_cause(&self, update: &UpdateStatus) -> String {
         let mut tasks = self.tasks.values();
         let cause = tasks
@@ -159,7 +159,7 @@ impl Progress {
         }
     }
 
-    /// Returns the cause, as far as it was observed, if the update failed and was rolled back.
+    /// Returns why the update failed, from the events seen so far; `None` unless it rolled back.
     pub(super) fn rollback_reason(&mut self) -> Option<&str> {
         let service = self.service.as_ref()?;
         if !service.rolled_back || service.revision <= self.revision {
@@ -202,7 +202,7 @@ impl Progress {
         }
         let total = wanted.unwrap_or(slots.len() as u64);
         if wanted.is_none() && total == 0 {
-            // Do not wait: an eligible node may only join much later.
+            // Report convergence instead of waiting: it may be long before an eligible node joins.
             let text =
                 "overall progress: no node is currently eligible for this service".to_owned();
             return View {

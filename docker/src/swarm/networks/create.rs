@@ -76,7 +76,8 @@ fn network_spec(given: Create, scope: &str) -> Result<NetworkSpec, ApiError> {
     if scope != "swarm" && (ipv6 || no_ipv4) {
         return unsupported("IPv6 on a node-local bridge (swarm-scoped networks support it)");
     }
-    // The default IPAM driver has no options. For a bridge they are stored only for `inspect`.
+    // The default IPAM driver takes no options. A local bridge accepts IPAM options anyway, and
+    // stores them only to show them in `inspect`.
     if !matches!(given.ipam.driver.as_str(), "" | "default")
         || (scope == "swarm" && !given.ipam.options.is_empty())
     {
@@ -169,7 +170,8 @@ pub async fn create_from(req: &ApiRequest, given: Value) -> ApiResult {
     }
     match given.driver.as_str() {
         "overlay" => {}
-        // Without a scope, the network is meant for standalone containers.
+        // A macvlan network without `--scope` is meant for standalone containers, so make it
+        // attachable.
         "macvlan" => given.attachable |= given.scope.is_empty(),
         "" | "bridge" if given.scope == "swarm" => "bridge".clone_into(&mut given.driver),
         "" | "bridge" => return create_bridge(req, given).await,

@@ -94,7 +94,7 @@ pub async fn remove_unused(req: &ApiRequest) -> Result<Vec<String>, ApiError> {
             .await
         {
             Ok(_) => removed.push(annotations.name),
-            // In use, or gone already.
+            // Skip a network that is in use or was already removed.
             Err(status) if matches!(status.code(), Code::FailedPrecondition | Code::NotFound) => {}
             Err(status) => return Err(status.into()),
         }

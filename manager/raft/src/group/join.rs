@@ -1,4 +1,5 @@
-//! Joining the Raft group, on the leader and on the new member, and detecting removal from it.
+//! Handles joining the Raft group (both the leader's side and the new member's), and detects when
+//! this member has been removed from the group.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -23,7 +24,8 @@ use crate::transport::{EXPELLED, Lane, Pool, leader_hint};
 use crate::types::Command;
 
 impl Group {
-    /// Handles a join request on the leader. Members also send it to check their membership.
+    /// Handles a join request on the leader. Existing members also send join requests, to check
+    /// that they still belong to the group.
     pub(crate) async fn admit(
         self: &Arc<Self>,
         caller: &PeerIdentity,
@@ -50,7 +52,8 @@ impl Group {
                 "the desired role of node {node_id} is not manager; promote it first"
             )));
         }
-        // Lagging replicas rely on the certificate to learn that this node is a manager again.
+        // Require a certificate issued after the promotion: replicas that have not applied the
+        // promotion yet rely on the certificate to learn that this node is a manager again.
         if state.effective_role(node_id, caller.role, caller.as_of) != Some(NodeRole::Manager) {
             return Err(Status::permission_denied(format!(
                 "the certificate of node {node_id} is from before it became a manager; it must be renewed first"
@@ -83,9 +86,9 @@ impl Group {
             .ok_or_else(|| Status::failed_precondition(format!("node {node_id} no longer exists")))
     }
 
-    /// Stores a manager's address in its node object, for agents and users. Runs on the leader,
-    /// before the Raft membership is updated: the member retries until the membership shows its
-    /// address, so an interruption between the two steps is harmless.
+    /// Stores a manager's address in its node object, where agents and users read it. Runs on the
+    /// leader, before the Raft membership is updated. An interruption between the two steps is
+    /// harmless, because the member retries until the Raft membership shows its address.
     pub(super) async fn publish_addr(&self, node_id: &NodeId, addr: &str) -> Result<(), Status> {
         let node = self.store.state().node(node_id).cloned();
         let Some(node) = node else { return Ok(()) };
@@ -153,8 +156,8 @@ impl Group {
     }
 
     /// Makes this member a voter with its current address, then rechecks its membership whenever
-    /// leader contact is lost. Ends once the member is permanently removed, which only a leader
-    /// with a confirmed quorum can report.
+    /// it loses contact with the leader. Ends once the member is permanently removed. Only a leader
+    /// with a confirmed quorum can report such a removal.
     pub(crate) async fn maintain_membership(self: Arc<Self>, remotes: Vec<String>) {
         let mut backoff = Backoff::new(Duration::ZERO);
         let mut last_rejection = None;
@@ -219,9 +222,10 @@ impl Group {
         }
     }
 
-    /// Returns whether the manager at `addr` is in this member's epoch. A leader of another epoch
-    /// does not know this Raft ID either, but has no authority over this group. A member with an
-    /// empty log has no epoch and nothing to lose, so it accepts any epoch.
+    /// Returns whether the manager at `addr` is in this member's epoch (each disaster recovery
+    /// starts a new one). A leader of another epoch also rejects this member's Raft ID, but has no
+    /// authority over this group. A member with an empty log has no epoch and no data to lose, so
+    /// it accepts any epoch.
     async fn shares_epoch(&self, addr: &str) -> bool {
         let server = trust::query(self.pool.identity(), addr).await;
         server.is_ok_and(|server| {
@@ -296,7 +300,7 @@ pub(crate) async fn join_at(
 
 /// The reason why a join request was rejected.
 pub(super) enum JoinRejection {
-    /// The node may not be a manager at present.
+    /// The node is currently not allowed to be a manager.
     Refused(String),
     /// The node has permanently lost this Raft ID.
     Expelled(String),

@@ -16,7 +16,7 @@ use crate::types::TypeConfig;
 
 impl Group {
     /// Publishes leadership changes and member addresses, triggers snapshots when they are due, and
-    /// purges the log behind them. Runs until this member stops.
+    /// purges log entries that a snapshot covers. Runs until this member stops.
     pub(crate) async fn watch(self: Arc<Self>) {
         let mut metrics = self.raft.metrics();
         let mut last_snapshot = AppliedTotals::default();
@@ -47,7 +47,8 @@ impl Group {
                 }
                 break;
             }
-            // Trigger errors below mean that the core has stopped; the next iteration detects that.
+            // The `trigger()` calls below fail only if openraft has stopped, which the next
+            // iteration detects, so their errors are ignored.
             last_snapshot.index = last_snapshot.index.max(snapshot);
             let (now, purgeable) = {
                 let meter = self.meter.lock();
@@ -58,7 +59,7 @@ impl Group {
             let proportionate = due
                 .scaled_to_state(self.meter.lock().snapshot_bytes(), objects)
                 .staggered(rank);
-            // While the cluster is idle, the cost of a snapshot does not matter.
+            // An idle cluster uses the unscaled thresholds, because a snapshot delays no requests.
             if proportionate.is_due(last_snapshot, now)
                 || (idle_timer.is_idle(Instant::now(), last_snapshot, now, rank)
                     && due.is_due(last_snapshot, now))
@@ -66,7 +67,7 @@ impl Group {
                 last_snapshot = now;
                 let _ = self.raft.trigger().snapshot().await;
             }
-            // The core limits the retained log only by entry count, so apply the byte limit here.
+            // openraft limits the retained log only by entry count, so apply the byte limit here.
             let purgeable = purgeable.map_or(0, |index| index.min(snapshot));
             if snapshot > cut && purgeable > purged {
                 let _ = self.raft.trigger().purge_log(purgeable).await;
@@ -163,7 +164,8 @@ impl Group {
         if metrics.state.is_leader() {
             return !self.has_quorum(&metrics);
         }
-        // This is enough time for a new election, and an unnecessary membership check is cheap.
+        // The timeout leaves time for an election. It need not be longer, because an unnecessary
+        // membership check is cheap.
         self.last_leader_contact.lock().elapsed() >= self.timing.election_max * 4
     }
 
@@ -215,7 +217,7 @@ pub(super) fn members_of(
 ) -> Vec<Member> {
     let voters: BTreeSet<u64> = metrics.membership_config.voter_ids().collect();
     let reachable = |id: u64| match &metrics.heartbeat {
-        // Only a leader has heartbeats.
+        // Only the leader tracks heartbeats; followers report every member as reachable.
         None => true,
         Some(_) if id == me => true,
         Some(heartbeats) => heartbeats

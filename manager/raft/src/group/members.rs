@@ -97,8 +97,9 @@ impl Group {
         }
     }
 
-    /// Waits until the learner has replicated the log as of this call. Fails only if it makes no
-    /// progress for [`RaftConfig::stall`](crate::RaftConfig::stall); there is no overall timeout.
+    /// Waits until the learner has replicated all entries that exist at the time of this call.
+    /// Times out if the learner makes no progress for
+    /// [`RaftConfig::stall`](crate::RaftConfig::stall); there is no overall timeout.
     pub(super) async fn caught_up(&self, id: u64) -> Result<(), MembershipError> {
         if Bug::VoterBeforeCaughtUp.enabled() {
             return Ok(());
@@ -194,8 +195,8 @@ impl Group {
     }
 
     /// Returns the members, for deciding whether `raft_id` may be removed. A newly elected leader
-    /// has no responses from some members yet. If they affect the decision, this waits for them for
-    /// up to the reachability window.
+    /// does not know yet whether every member is reachable. If that could change the decision,
+    /// waits up to `reach_window` for the missing heartbeat responses.
     pub(super) async fn members_without(
         &self,
         raft_id: u64,
@@ -255,7 +256,7 @@ impl Group {
             .unwrap_or_else(|_| Err(failed("the leadership transfer timed out")))
     }
 
-    /// Requests this node's removal from the leader, which must be another member.
+    /// Asks the leader, which must be another member, to remove this node from the group.
     pub(crate) async fn request_removal(&self) -> Result<(), MembershipError> {
         let mut backoff = Backoff::new(CHANGE_MAX);
         loop {

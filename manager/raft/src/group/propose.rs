@@ -21,7 +21,7 @@ use crate::transport::{Lane, leader_hint, was_not_executed};
 use crate::types::{Command, Outcome, TypeConfig};
 
 impl Group {
-    /// Commits a command if this member is the leader, and only in `term` if one is given.
+    /// Commits a command if this member is the leader and its term equals `term` (if given).
     pub(crate) async fn propose_here(
         &self,
         command: Command,
@@ -33,7 +33,7 @@ impl Group {
         let written = tokio::select! {
             biased;
             written = writing => written,
-            // Entries written as leader may still be committed, but this member will not find out.
+            // Entries that this member wrote as leader may still commit, but it will not be told.
             Ok(_) = expelled.wait_for(Option::is_some) => {
                 return unknown("this manager was removed from the raft group".into());
             }
@@ -141,8 +141,8 @@ impl Group {
         (leader.raft_id == self.raft_id).then_some(leadership.term)
     }
 
-    /// Waits for the result of one attempt to commit a proposal in `term`. The result comes from
-    /// the response, or from the entries that this member applies even if no response arrives.
+    /// Waits for the result of one attempt to commit a proposal in `term`. Uses the leader's
+    /// response or, if none arrives, infers the result from the entries that this member applies.
     pub(super) async fn await_result(
         &self,
         pending_proposal: &mut PendingProposal,
@@ -150,7 +150,7 @@ impl Group {
         attempt: impl Future<Output = Result<u64, RemoteError<ProposeError>>>,
     ) -> Result<u64, RemoteError<ProposeError>> {
         if Bug::RetriedUnknown.enabled() {
-            // Retries without checking whether the proposal has been applied.
+            // Injected bug: retries without checking whether the proposal has been applied.
             return match attempt.await {
                 Err(RemoteError::Failed(ProposeError::Unknown(why))) => {
                     Err(RemoteError::Retry(why, None))
@@ -179,7 +179,8 @@ impl Group {
         }
     }
 
-    /// Forwards a transaction to the manager at `addr`, to commit only in `term` if one is given.
+    /// Forwards a transaction to the manager at `addr`. If `term` is given, that manager commits
+    /// the transaction only if it is the leader in that term.
     pub(super) async fn propose_at(
         &self,
         addr: &str,

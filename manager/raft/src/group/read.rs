@@ -177,7 +177,7 @@ impl Group {
                 Err(LocalError::NotLeader(leader)) => leader,
             };
             while let Some(addr) = leader.take() {
-                // A query can be repeated, so abandon a hung leader as soon as another is elected.
+                // Queries are safe to retry, so stop waiting as soon as another leader is elected.
                 let value = tokio::select! {
                     value = at(addr.clone()) => value,
                     () = self.wait_for_other_leader(&addr) => {

@@ -9,9 +9,9 @@ use swarm_store::ReadError;
 
 use super::responses::LocalError;
 
-/// Rounds in which a quorum confirms this member's leadership, one round at a time. A reader cannot
-/// use a round in progress, which may have begun before a commit that the reader has seen. All
-/// readers that arrive during a round share the next one.
+/// Batches reads into rounds. In each round, a quorum confirms this member's leadership. Rounds run
+/// one at a time. A reader cannot use a round in progress, which may have begun before a commit
+/// that the reader has seen. All readers that arrive during a round share the next one.
 #[derive(Default)]
 pub(crate) struct ReadRounds {
     /// The next round, which has not started yet.
@@ -20,7 +20,7 @@ pub(crate) struct ReadRounds {
 }
 
 impl ReadRounds {
-    /// Returns the next round. It makes progress only while a reader polls it.
+    /// Returns a shared future for the next round, which runs only while a reader polls it.
     pub(crate) fn join(
         self: &Arc<Self>,
         ask: impl Future<Output = Result<u64, LocalError<ReadError>>> + Send + 'static,

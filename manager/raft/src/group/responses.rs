@@ -56,7 +56,7 @@ pub(crate) fn refused(reason: &str, leader: Option<String>) -> Status {
 pub(crate) enum LocalError<E> {
     /// This member is not the leader, so nothing was done. Holds the leader's address if known.
     NotLeader(Option<String>),
-    /// The operation ended with a final error.
+    /// The operation failed with an error that must not be retried.
     Failed(E),
 }
 

@@ -1,4 +1,5 @@
-//! Expands a task's secrets and configs within the byte budgets of [`swarm_proto::template`]. Pure.
+//! Expands a task's secrets and configs within the size limits of [`swarm_proto::template`].
+//! Performs no I/O.
 
 use std::borrow::Cow;
 use std::collections::HashMap;
@@ -12,13 +13,14 @@ use swarm_proto::v1::{ContainerSpec, FileReference, FileSpec, ObjectKind};
 pub(in crate::control) struct Contents<'a> {
     place: Placeholders<'a>,
     files: Vec<(ObjectKind, &'a FileReference, &'a FileSpec)>,
-    /// The values of `env "NAME"`, `secret "TARGET"` and `config "TARGET"`: by function, then by
-    /// argument.
+    /// The results of the template calls `env "NAME"`, `secret "TARGET"` and `config "TARGET"`,
+    /// keyed by function name and then by argument.
     values: HashMap<&'static str, HashMap<Cow<'a, str>, &'a [u8]>>,
 }
 
 impl<'a> Contents<'a> {
-    /// `container` is already expanded; `lookup` finds a secret or config by its ID.
+    /// Collects a task's secrets and configs. The templates in `container` must already be
+    /// expanded. `lookup` finds a secret or config by its ID.
     pub fn new<'s: 'a>(
         container: &'a ContainerSpec,
         place: Placeholders<'a>,
@@ -62,11 +64,11 @@ impl<'a> Contents<'a> {
         })
     }
 
-    /// Checks the size of each file and of all together, without expanding any. Returns the bytes
-    /// of templates that it has measured; a file that is mounted several times is measured once.
+    /// Checks the size of each file and the total size, without expanding any template. Returns the
+    /// number of template bytes measured; a file that is mounted several times is measured once.
     ///
     /// # Errors
-    /// Fails if a budget is exceeded; the message names the file.
+    /// Fails if a size limit is exceeded; the message names the file.
     pub fn check_sizes(&self) -> Result<usize, String> {
         let (mut templates, mut all) = (0, 0);
         let mut measured: HashMap<(ObjectKind, &str), usize> = HashMap::new();
@@ -81,8 +83,8 @@ impl<'a> Contents<'a> {
                     Entry::Vacant(new) => {
                         let text = text_of(spec).map_err(named)?;
                         let expanded = template::measure(text, self.place, &find).map_err(named)?;
-                        // The source counts too: it takes time to read, even if it expands to
-                        // nothing.
+                        // Count at least the template's own size: parsing it takes time even if it
+                        // expands to nothing.
                         *new.insert(size.max(expanded))
                     }
                 };

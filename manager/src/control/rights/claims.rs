@@ -1,7 +1,8 @@
-//! Records in a service which of its volumes are mounted on behalf of a deployer. Pure.
+//! Maintains a service's volume claims: records of which volumes it mounts on behalf of a deployer
+//! (a user with the deploy role). Performs no I/O.
 //!
-//! A claim outlives later writes and rollbacks, including those of admins: restarting a service
-//! must not give it a volume that its node denied it.
+//! A claim persists through later writes and rollbacks, including those of admins: restarting a
+//! service must not give it access to a volume that a node previously denied it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,8 +20,9 @@ use super::effects::{Effects, rollback_target};
 use super::is_only_scaled;
 use super::volumes::Volumes;
 
-/// Sets the claims of the services that `actions` write, and adds updates for other services whose
-/// files a deployer changes. `is_undo`: the actions restore a stack's earlier specs.
+/// Sets the volume claims of the services that `actions` write. Also adds updates for other
+/// services whose secrets or configs a non-admin user changes. `is_undo` means that the actions
+/// restore a stack's earlier specs.
 pub(in crate::control) fn record(
     state: &State,
     principal: &Principal,
@@ -63,7 +65,8 @@ pub(in crate::control) fn record(
             _ => {}
         }
     }
-    // A job is not rewritten when its file changes, but its next run reads the new data.
+    // A job is not updated when one of its secrets or configs changes, but its next run reads the
+    // new data, so it also needs volume claims.
     for old in fed.into_values() {
         let mut new = Service {
             previous_spec: None,
@@ -99,8 +102,8 @@ fn with_new_files<'a>(state: &'a State, actions: &[StoreAction]) -> BTreeMap<&'a
     users.map(|user| (user.id.as_str(), &**user)).collect()
 }
 
-/// Claims every volume of the new spec and of the rollback target. Volumes that the service already
-/// mounts keep their claims.
+/// Records the user's access scope as a claim on every volume in the new spec, and in the spec that
+/// a rollback would restore. Volumes that the service already mounts keep their claims.
 fn by_deployer(
     state: &State,
     volumes: &Volumes<'_>,
@@ -129,8 +132,9 @@ fn by_deployer(
     new.volume_claims = claims.into_values().collect();
 }
 
-/// Drops the claims of volumes that the admin adds, and all claims of a privileged spec, which no
-/// deployer can change.
+/// Updates the volume claims for an admin's write. Drops the claims of volumes that the admin adds.
+/// Drops the claims of all mounted volumes if the spec is privileged, because only admins can
+/// change such a spec.
 fn by_admin(state: &State, old: Option<&Service>, new: &mut Service, is_undo: bool) {
     let Some(spec) = new.spec.as_ref().filter(|_| !new.volume_claims.is_empty()) else {
         return;
@@ -144,9 +148,9 @@ fn by_admin(state: &State, old: Option<&Service>, new: &mut Service, is_undo: bo
     new.volume_claims.retain_mut(|claim| {
         let had = mounts(old.and_then(|old| old.spec.as_ref()), &claim.source);
         let has = mounts(Some(spec), &claim.source);
-        // The admin removes the mount.
+        // If the admin removes the mount, the user loses the access inherited from it.
         claim.inherited &= has || !had;
-        // The admin hands the service to another team.
+        // If the admin relabels the service for another team, the claim follows the new labels.
         for (key, value) in &mut claim.limits {
             if let Some(label) = labels.and_then(|labels| labels.get(key)) {
                 value.clone_from(label);

@@ -12,22 +12,23 @@ use swarm_store::{State, files_of};
 /// Stands for the task's slot in a [`NamedVolume::name`]. No volume name contains it.
 const SLOT: &str = "#";
 
-/// The effects of one spec that authorization checks.
+/// The privileges and objects that a service spec gives its tasks access to. Authorization checks
+/// these.
 #[derive(Debug, Default)]
 pub(super) struct Effects<'a> {
     /// The first setting that gives the service control over a node or the nodes' LAN.
     pub(super) privilege: Option<String>,
-    /// Its log driver, if the node sends the output to a network address.
+    /// The service's log driver, if it makes the node send the logs to a network address.
     pub(super) remote_log: Option<&'a LogDriver>,
-    /// IDs of its networks.
+    /// The IDs of the service's networks.
     pub(super) networks: Vec<&'a str>,
-    /// IDs of its secrets and configs.
+    /// The IDs of the service's secrets and configs.
     pub(super) files: Vec<(ObjectKind, &'a str)>,
     pub(super) volumes: Vec<NamedVolume<'a>>,
 }
 
 impl<'a> Effects<'a> {
-    /// Computes what the tasks of the service with this ID get with `spec`.
+    /// Computes what the tasks of the service `service_id` could access under `spec`.
     pub(super) fn of(state: &State, service_id: &str, spec: Option<&'a ServiceSpec>) -> Self {
         let Some((spec, task)) = spec.and_then(|spec| Some((spec, spec.task.as_deref()?))) else {
             return Self::default();
@@ -60,20 +61,22 @@ impl<'a> Effects<'a> {
     }
 }
 
-/// Describes the network, if only admins may create, change, remove and use it.
+/// Returns a description of the network's type if only admins may create, change, remove and use
+/// it.
 pub(super) fn admin_network(network: &Network) -> Option<&'static str> {
     if network.is(|spec| spec.ingress) {
         Some("the ingress network")
     } else if network.kind() == Driver::Macvlan {
         Some("a macvlan network")
     } else {
-        // The nodes attract traffic for any of the network's addresses on their LAN.
+        // With a routed network, nodes receive the LAN traffic for any address in the network's
+        // subnets.
         (network.is(NetworkSpec::is_routed)).then_some("a network with routed addresses")
     }
 }
 
-/// Returns the spec that the orchestrator restores, without authorization, if the update to `new`
-/// fails.
+/// Returns the spec that the orchestrator would restore if the update to `new` fails. That
+/// automatic rollback has no authorization check of its own.
 pub(super) fn rollback_target<'a>(
     old: Option<&'a Service>,
     new: &Service,
@@ -109,7 +112,7 @@ impl<'a> NamedVolume<'a> {
     }
 
     /// Whether a task would mount the volume `name`, as far as the spec shows. Nodes check the
-    /// rest.
+    /// names that depend on other per-task values.
     pub(super) fn matches(&self, name: &str) -> bool {
         let rest = (self.name.split_once(SLOT)).and_then(|(before, _)| name.strip_prefix(before));
         let rest = rest.unwrap_or_default();

@@ -1,7 +1,7 @@
-//! Checks the names that a limited user gives to new objects. Pure.
+//! Checks the names that a user with an access scope gives to new objects. Performs no I/O.
 //!
-//! Stacks name their objects `STACK_NAME`, and all teams share one namespace. These rules only keep
-//! a team from taking the names of another stack; no name gives access to anything.
+//! Stack objects are named `<stack>_<name>`, and all teams share one namespace. The only purpose of
+//! these rules is to keep a team from taking the names of another stack; a name grants no access.
 
 use std::cell::OnceCell;
 use std::collections::BTreeMap;
@@ -16,9 +16,10 @@ use super::{is_within, stack_of};
 pub(super) struct Names<'a> {
     state: &'a State,
     rights: &'a Rights,
-    /// The user's name prefix, such as "shop_"; empty for a user without limits.
+    /// The user's name prefix, such as "shop_"; empty for a user without an access scope.
     prefix: String,
-    /// The known prefixes that extend `prefix`, and whether each is this user's.
+    /// The known name prefixes that start with `prefix` and are longer, each with whether it
+    /// belongs to this user.
     longer: OnceCell<BTreeMap<String, bool>>,
 }
 
@@ -52,13 +53,14 @@ impl<'a> Names<'a> {
             .map_err(|why| format!("the names in stack {stack} {why}"))
     }
 
-    /// Checks the name of a volume that a service did not have.
+    /// Checks the name of a volume that is being added to a service.
     pub(super) fn check_volume(&self, name: &str) -> Result<(), String> {
         self.check(name)
             .map_err(|why| format!("the name of volume {name} {why}"))
     }
 
-    /// Checks a name, which belongs to the owner of its longest known prefix.
+    /// Checks that the user may use a name. A name belongs to the owner of its longest known
+    /// prefix.
     fn check(&self, name: &str) -> Result<(), String> {
         if !self.rights.are_limited() {
             return Ok(());
@@ -75,7 +77,8 @@ impl<'a> Names<'a> {
         }
     }
 
-    /// Collects the prefixes of existing stacks and of other deployers' certificates.
+    /// Collects the name prefixes that extend this user's prefix, from existing stacks and from the
+    /// client certificates with the deploy role.
     fn find_longer(&self) -> BTreeMap<String, bool> {
         use ObjectKind::{Config, Network, Secret, Service};
         let objects = [Service, Network, Secret, Config].into_iter();

@@ -1,7 +1,8 @@
-//! Checks which named volumes a deployer may mount, using the managers' information. Pure.
+//! Checks which named volumes a user with the deploy role may mount, as far as the cluster state
+//! shows. Performs no I/O.
 //!
-//! These checks reject a write before it stops a running task. The volume's node makes the
-//! remaining checks against the task's claim ([`super::claims`]).
+//! These checks reject a write before it can stop a running task. The node that has the volume
+//! makes the remaining checks, using the access scope recorded in the task ([`super::claims`]).
 
 use std::cell::OnceCell;
 
@@ -13,7 +14,7 @@ use swarm_store::{State, is_older_than};
 use super::effects::{Effects, NamedVolume};
 use super::names::Names;
 
-/// The volume checks for one deployer.
+/// The volume checks for one user with the deploy role.
 pub(super) struct Volumes<'a> {
     state: &'a State,
     rights: &'a Rights,
@@ -32,8 +33,8 @@ impl<'a> Volumes<'a> {
         }
     }
 
-    /// Checks a volume of the service `old`, or of a new service. `kept` means that the current
-    /// spec already mounts it.
+    /// Checks that the user may mount `volume` in the service `old` (`None` for a new service).
+    /// `kept` means that the service's current spec already mounts the volume.
     pub(super) fn check(
         &self,
         old: Option<&Service>,
@@ -103,8 +104,8 @@ impl<'a> Volumes<'a> {
         !volume.follows_labels() && (kept || self.is_inherited(old, volume))
     }
 
-    /// Returns the hostname of a node that may hold the service's data but is too old to get a task
-    /// with a new claim.
+    /// Returns the hostname of a node that may have the service's data, but whose swarmd is too old
+    /// to check volume ownership.
     fn older_node_of(&self, service: &Service) -> Option<&'a str> {
         let state = self.state;
         let nodes = (state.tasks_of_service(&service.id))
@@ -114,8 +115,8 @@ impl<'a> Volumes<'a> {
         hostname.filter(|_| state.feature_level() >= OWNERSHIP)
     }
 
-    /// Whether the deployer's services have this volume from an admin, or from before feature level
-    /// 8.
+    /// Whether one of the user's services already has this volume because an admin mounted it, or
+    /// because it was mounted before ownership checks existed (feature level 8).
     fn is_inherited(&self, old: Option<&Service>, volume: &NamedVolume<'_>) -> bool {
         let gives = |service: &Service, has: &Effects<'_>| {
             has.volumes.iter().any(|other| {
@@ -127,8 +128,8 @@ impl<'a> Volumes<'a> {
             let mut annotations = service.spec.iter().flat_map(|spec| &spec.annotations);
             annotations.any(|named| self.rights.cover(&named.labels))
         };
-        // An admin may have removed the mount on purpose, so a volume from the history also needs
-        // a claim or a name that the deployer may use.
+        // An admin may have removed the mount on purpose. A volume found only in earlier specs
+        // therefore also needs a volume claim, or a name that the user may use.
         let in_history = |old: &Service| {
             let has_claim = claim_of(old, volume.source).is_some();
             (has_claim || self.names.check_volume(&volume.name).is_ok())

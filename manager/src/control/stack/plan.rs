@@ -130,8 +130,8 @@ impl DesiredStack {
         Ok(planner.planned)
     }
 
-    /// Whether to remove an object of the stack. An object missing from the file stays unless
-    /// `prune` is set.
+    /// Whether to remove an object of the stack. An object missing from the Compose file is kept
+    /// unless `prune` is set.
     fn should_remove(&self, kind: ObjectKind, name: &str) -> bool {
         let of_networks = || self.networks.iter().any(|spec| spec.name() == name);
         let is_wanted = match kind {
@@ -279,7 +279,8 @@ impl Planner<'_> {
             }
             pools
         });
-        // Ignore labels, which other clients may have written, and unset versus default values.
+        // Ignore labels, which other clients may have written. Treat an unset value as equal to its
+        // default.
         let settings = [
             ("driver", old.kind() != spec.kind()),
             ("enable_ipv4", old.no_ipv4 != spec.no_ipv4),
@@ -294,7 +295,7 @@ impl Planner<'_> {
                 "network {name} already exists with a different {setting}, which cannot be changed: give the new one another name, or remove the stack first"
             )));
         }
-        // A deployment must be undoable, but a subnet cannot be removed.
+        // Refuse to add a subnet: a deployment must be undoable, and subnets cannot be removed.
         if let Some(new) = wanted.iter().find(|pool| {
             !pool
                 .subnet
@@ -306,7 +307,7 @@ impl Planner<'_> {
                 new.subnet
             )));
         }
-        // A file without a policy keeps the network's current policy.
+        // If the Compose file sets no network policy, keep the current one.
         if spec.policy == old.policy || (spec.policy.is_none() && !self.is_undo) {
             self.step(StackAction::Keep, kind, name, String::new());
             return Ok(());
@@ -452,7 +453,8 @@ impl Planner<'_> {
         Ok(())
     }
 
-    /// Replaces the tasks of services outside the stack that use one of its changed files.
+    /// Replaces the tasks of services outside the stack that use a secret or config changed by this
+    /// deployment.
     fn renew_others(&mut self) -> Result<(), Status> {
         for id in std::mem::take(&mut self.renewed) {
             if let Some(old) = self.state.service(&id) {
@@ -518,7 +520,7 @@ impl Planner<'_> {
                 if wanted.services.is_empty() {
                     removed?;
                 } else if removed.is_err() {
-                    // The tasks on the network are about to be replaced.
+                    // The network is still used by tasks that this deployment is about to replace.
                     let detail = "still in use: the next deployment can remove it".to_owned();
                     self.step(StackAction::Keep, kind, old.name(), detail);
                 }
@@ -554,7 +556,7 @@ fn file_object(kind: ObjectKind, id: String, version: u64, spec: FileSpec) -> ob
     }
 }
 
-/// Returns the undo record of a file. A secret's data is never retained.
+/// Returns the undo record of a secret or config. A secret's data is never retained.
 fn before_file(kind: ObjectKind, mut spec: FileSpec) -> Before {
     if kind == ObjectKind::Secret {
         spec.data.clear();

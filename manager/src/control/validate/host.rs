@@ -1,5 +1,5 @@
-//! Validates a task's host options and log driver. [`super::super::privileges`] checks the options
-//! that the cluster must allow.
+//! Validates a task's host options and log driver. Options that require permission in the cluster
+//! settings are checked by [`super::super::privileges`].
 
 use swarm_proto::host::ULIMITS;
 use swarm_proto::log_driver::LogError;

@@ -6,7 +6,8 @@ use swarm_proto::v1::{ReplicatedMode, ServiceSpec, SilenceAction, SilencePolicy}
 
 use super::{Invalid, duration};
 
-/// Minimum delay of the stop action. With less, an election or a reconnect would stop tasks.
+/// Minimum delay of `--on-silence stop`. With a shorter delay, an election or a reconnect would
+/// stop tasks.
 const STOP_AFTER_MIN: Duration = Duration::from_secs(5);
 
 pub(super) fn autoscale(mode: &ReplicatedMode, most: u64) -> Result<(), Invalid> {

@@ -26,7 +26,8 @@ const PREDEFINED: [&str; 5] = ["bridge", "host", "none", "docker_gwbridge", GATE
 
 /// Validates a network spec. Returns the requested MTU, or 0 if none is set.
 ///
-/// Apply rejects overlaps with other networks and with the nodes' routes.
+/// Overlaps with other networks and with the nodes' routes are rejected later, by the state
+/// machine.
 ///
 /// # Errors
 /// Fails on the first invalid field.
@@ -245,7 +246,7 @@ fn usable(spec: &NetworkSpec, subnet: &IpNet) -> Result<(), Invalid> {
         IpAddr::V4(addr) => {
             addr.is_loopback() || addr.is_link_local() || matches!(addr.octets()[0], 0 | 224..)
         }
-        // Neither global (2000::/3) nor unique local.
+        // An IPv6 subnet is reserved unless it is global unicast (2000::/3) or unique local.
         IpAddr::V6(addr) => addr.octets()[0] >> 5 != 1 && !addr.is_unique_local(),
     };
     let why = match subnet {

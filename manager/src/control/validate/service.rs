@@ -33,7 +33,7 @@ const NETWORKS_MAX: usize = 64;
 const NANO_CPUS_MIN: i64 = 1_000_000;
 /// Swarm's minimum memory limit or reservation, in bytes.
 const MEMORY_MIN: i64 = 4 << 20;
-/// The nodes' minimum memory limit, in bytes. With less, a process cannot start.
+/// The lowest memory limit that nodes accept, in bytes. With less, a process cannot start.
 const MEMORY_LIMIT_MIN: i64 = 6 << 20;
 
 /// Validates a service spec. Does not check that its networks exist.
@@ -66,7 +66,7 @@ pub fn service_spec(spec: &ServiceSpec) -> Result<(), Invalid> {
         .iter()
         .try_for_each(|policy| load::silence(policy, spec))?;
     if spec.is_job() && (spec.update.is_some() || spec.rollback.is_some()) {
-        // Docker's message.
+        // The message is identical to Docker's.
         return Err(Invalid::argument(
             "UpdateConfig and RollbackConfig may not be specified for jobs",
         ));
@@ -105,7 +105,8 @@ fn schedule(spec: &ServiceSpec, schedule: &JobSchedule) -> Result<(), Invalid> {
     Overlap::try_from(schedule.overlap)
         .map_err(|_| Invalid::argument(format!("unknown overlap {}", schedule.overlap)))?;
     let timer = CronSchedule::parse(schedule).map_err(Invalid::argument)?;
-    // A schedule that fires at all also fires after this fixed time in 2023.
+    // Any schedule that ever fires also fires after this fixed time in 2023, so the check needs no
+    // clock.
     if timer.after(Duration::from_secs(1_700_000_000)).is_none() {
         let message = format!("the schedule {} never fires", text::quoted(&schedule.cron));
         return Err(Invalid::argument(message));
@@ -254,8 +255,8 @@ fn placement(placement: &Placement) -> Result<(), Invalid> {
     Ok(())
 }
 
-/// Validates per-slot addresses. An address belongs to one task at a time, so the tasks of a slot
-/// must not overlap.
+/// Validates the fixed IP addresses of replica slots. An address belongs to one task at a time, so
+/// two tasks of a slot must never run at once.
 fn slot_addresses(spec: &ServiceSpec, task: &TaskSpec) -> Result<(), Invalid> {
     let mode = spec.mode.and_then(|mode| mode.mode);
     let starts_first = spec

@@ -33,7 +33,8 @@ pub(super) fn merge(
     known.1.clone_from(new);
 }
 
-/// The key of a table row, or of the network itself. Changes are sent in this order.
+/// The key of a row in a network's table, or of the network object itself. Changes are sent in the
+/// order of these variants.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Row {
     Network,
@@ -59,7 +60,8 @@ pub struct Delta {
 }
 
 impl Delta {
-    /// Computes the delta of `changes`, which follow `prior`. Returns `None` if there are none.
+    /// Computes the delta of `changes`, which were applied to the state `prior`. Returns `None` if
+    /// `changes` is empty.
     #[must_use]
     pub fn new(prior: &State, changes: &[Change]) -> Option<Self> {
         let next = changes.last()?.state.clone();
@@ -141,7 +143,8 @@ impl Delta {
                 (Some(old), Some(new)) if old == new => {
                     by_node.entry(new).or_default().push((before, after));
                 }
-                // Tasks never move, but the ID may have been reused in between.
+                // A task never changes its node, but its ID may have been reused between the two
+                // states.
                 (Some(old), Some(new)) => {
                     by_node.entry(old).or_default().push((before, None));
                     by_node.entry(new).or_default().push((None, after));

@@ -14,8 +14,8 @@ const MESSAGE_BYTES: usize = 120 << 10;
 /// Maximum size of one part of shared changes before compression, unless a single change is larger.
 const PART_BYTES: usize = 60 << 10;
 
-/// Changes that several nodes receive, encoded only once: a network can have ten thousand rows,
-/// each of which goes to as many nodes.
+/// Changes that several nodes receive. They are encoded only once, because a network can have ten
+/// thousand rows and each row can go to ten thousand nodes.
 #[derive(Clone, Debug, Default)]
 pub struct CommonChanges {
     pub(super) parts: Arc<[Bytes]>,

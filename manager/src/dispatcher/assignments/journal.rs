@@ -1,4 +1,4 @@
-//! Lets a node that missed several deltas catch up with a single one.
+//! Lets a node that missed several assignment deltas catch up with one combined delta.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
@@ -23,7 +23,7 @@ pub struct Journal {
     /// The number of rows in `entries`.
     rows: usize,
     rows_max: usize,
-    /// The index after which `entries` is complete.
+    /// `entries` contains every change after this state index.
     since: u64,
     /// Cached table changes up to the newest state, by starting index and network.
     made: HashMap<(u64, NetworkId), Option<CommonChanges>>,
@@ -105,7 +105,7 @@ impl Journal {
             tasks,
             ingress: ingress.into_iter().collect(),
             tables,
-            // This delta is specific to one node and is never pushed.
+            // No row keys are needed: this delta is for one node and is never added to the journal.
             rows: Rows::new(),
         }
     }

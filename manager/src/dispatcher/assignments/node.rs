@@ -1,4 +1,4 @@
-//! One node's assignment set, and the cache of complete tables from which it is filled.
+//! One node's assignment set, and the cache of complete network tables from which sets are built.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
@@ -16,7 +16,7 @@ use super::{change, is_assigned, networks_of};
 /// Maximum number of cached tables.
 const TABLES_MAX: usize = 1024;
 
-/// A cache of complete tables. Each is encoded on first use and kept until it changes.
+/// A cache of complete network tables. Each is encoded on first use and kept until it changes.
 #[derive(Debug, Default)]
 pub struct Tables(HashMap<NetworkId, CommonChanges>);
 
@@ -96,7 +96,8 @@ impl NodeAssignments {
         }
     }
 
-    /// Returns the complete set as changes to an empty one. `state` must be the state it reflects.
+    /// Returns the complete assignment set, expressed as changes to an empty set. `state` must be
+    /// the state that this set reflects.
     pub fn complete(&self, state: &State, tables: &mut Tables) -> Advance {
         let tasks = state.tasks_on_node(&self.node_id);
         let tasks = tasks.filter(|task| is_assigned(task));
@@ -127,8 +128,8 @@ impl NodeAssignments {
         }
     }
 
-    /// Applies a delta that starts from the state that the set reflects. The delta must already
-    /// have been passed to [`Tables::forget`].
+    /// Advances the set by a delta, which must start at the set's current state. The delta must
+    /// already have been passed to [`Tables::forget`].
     pub fn advance(&mut self, delta: &Delta, tables: &mut Tables) -> Advance {
         let mut advance = Advance::default();
         let mut own = Vec::new();

@@ -218,7 +218,8 @@ pub(super) fn table(state: &State, network: &NetworkId) -> Vec<AssignmentChange>
         .collect()
 }
 
-/// Returns the nodes that may have their own endpoint on the network: all, for the ingress network.
+/// Returns the nodes that may have their own endpoint on the network: all nodes for the ingress
+/// network, and none for any other.
 pub(super) fn nodes_on<'a>(
     state: &'a State,
     network: &str,

@@ -5,7 +5,8 @@ use std::collections::VecDeque;
 use swarm_proto::NodeId;
 use tokio::time::Instant;
 
-/// Every n-th update goes to a node with only table changes, so that such nodes do not starve.
+/// One in this many updates goes to a node whose only changes are to network tables, so that such
+/// nodes do not starve.
 pub(super) const TABLES_EVERY: usize = 4;
 
 /// The nodes that wait for an update.
@@ -25,7 +26,7 @@ pub(super) enum ChangeKind {
     Tables,
 }
 
-/// The queues that a node is in. It is in each at most once.
+/// Records which queues a node is in. A node appears at most once in each queue.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Queued {
     pub(super) own: bool,

@@ -15,7 +15,8 @@ pub(super) const WINDOW: usize = 8 << 20;
 /// until it is acknowledged.
 pub(super) const UPDATE_OVERHEAD: usize = 16 << 10;
 
-/// The unacknowledged updates of all sessions. Each counts for at most [`UPDATE_MAX`].
+/// Tracks the bytes of all sessions' unacknowledged updates. An update stops counting after the
+/// timeout [`UPDATE_MAX`].
 #[derive(Debug, Default)]
 pub(super) struct Window {
     /// All reservations in time order, including those already released.

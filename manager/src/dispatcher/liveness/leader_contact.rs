@@ -4,18 +4,19 @@ use std::time::{Duration, Instant};
 
 /// Heartbeat periods without an accepted report after which contact is uncertain.
 pub(super) const UNCERTAIN_AFTER: f64 = 1.5;
-/// Periods after which contact is lost. Agents need the rest of the three-period grace to
-/// reconnect.
+/// Heartbeat periods without an accepted report after which contact counts as lost. This leaves
+/// agents the rest of the three-period grace time to reconnect.
 pub(super) const LOST_AFTER: f64 = 2.5;
 
-/// A manager's contact with the leader, on which its agents' heartbeats depend.
+/// The state of a manager's contact with the leader. Its agents' heartbeats reach the leader only
+/// through this contact.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum LeaderContact {
     /// The leader accepts the manager's reports.
     Connected,
-    /// No recent report was accepted. Only a few agents are told, and soon find another manager if
-    /// there is one. Most likely this manager or the leader is merely busy, and thousands of
-    /// reconnects would overload the others.
+    /// No recent report was accepted. Only a few agents are told to look for another manager. Most
+    /// likely this manager or the leader is merely busy, and thousands of reconnects would overload
+    /// the other managers.
     Uncertain,
     /// Contact is lost; all agents should use another manager.
     Lost,
@@ -57,7 +58,8 @@ impl ContactTracker {
     ) -> LeaderContact {
         let (since, led) = self.accepted.unwrap_or((self.began, false));
         let exceeds = |periods: f64| now >= since + period.mul_f64(periods);
-        // A leader that lost its quorum has already waited long enough before stepping down.
+        // A leader steps down only after a timeout without quorum, so it needs no further wait
+        // here.
         let deposed = led && !another_leads;
         match () {
             () if exceeds(LOST_AFTER) => LeaderContact::Lost,

@@ -19,11 +19,11 @@ pub fn heartbeat_period(state: &State) -> Duration {
         spec.and_then(|spec| spec.heartbeat_period.as_ref()),
         HEARTBEAT,
     );
-    // A shorter period only causes false alarms, and a longer one detects failures too late.
+    // Periods below this range cause false alarms; periods above it detect failures too late.
     period.clamp(Duration::from_millis(50), Duration::from_secs(3600))
 }
 
-/// Returns the time by which heartbeats are measured.
+/// Returns the current time on the clock that is used for heartbeat timeouts.
 pub(super) fn now() -> Instant {
     match Bug::LeaseByWallClock.enabled() {
         true => bug_injection::by_wall_clock(),

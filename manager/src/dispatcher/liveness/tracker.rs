@@ -15,9 +15,9 @@ use crate::timing::{AWAITED_MAX, PERIOD_CHANGE_MAX};
 /// Number of nodes that may be marked Down in one burst. A larger burst suggests overloaded
 /// managers, and rescheduling all the nodes' tasks would make that worse.
 pub(super) const DOWN_BURST: u32 = 50;
-/// Minimum rate, in nodes per second, at which the rest are marked Down.
+/// Minimum rate, in nodes per second, at which nodes are marked Down after the initial burst.
 pub(super) const DOWN_PER_SECOND: u32 = 10;
-/// The cluster size divided by this is the rate instead, if that is higher.
+/// In large clusters the rate is higher: the number of nodes divided by this value, per second.
 pub(super) const DOWN_PART_PER_SECOND: u32 = 200;
 /// The status message of a node that missed its heartbeats.
 pub(super) const HEARTBEAT_FAILURE: &str = "heartbeat failure";
@@ -31,7 +31,7 @@ pub struct Tracker {
     nodes: HashMap<NodeId, LastHeartbeat>,
     /// When each manager last reported, or was first seen in the state.
     managers: BTreeMap<NodeId, Instant>,
-    /// When the next pass was due.
+    /// The time for which the next evaluation was scheduled; used to detect a stalled leader.
     due: Option<Instant>,
     /// Extra grace for the nodes that exist when this leader's term begins.
     extra: Duration,
@@ -42,16 +42,18 @@ pub struct Tracker {
     shortened_at: Option<Instant>,
 }
 
-/// Limits the rate at which nodes are marked Down, which gives the others more time to recover.
+/// Limits the rate at which nodes are marked Down, which gives the remaining timed-out nodes more
+/// time to recover.
 #[derive(Debug, Default)]
 pub(super) struct DownLimiter {
-    /// When the nodes admitted so far would all have been marked Down at the steady rate.
+    /// The time at which all nodes marked Down so far would have been marked at the steady rate,
+    /// without any burst.
     pub(super) until: Option<Instant>,
 }
 
 impl DownLimiter {
-    /// Returns how many of the `silent` nodes may be marked Down now, in a cluster of `nodes`. If
-    /// that is not all, also returns when the next one may be.
+    /// Returns how many of the `silent` (timed-out) nodes may be marked Down now, in a cluster of
+    /// `nodes` nodes. If some must wait, also returns when the next one may be marked.
     pub(super) fn admit(
         &mut self,
         silent: usize,
@@ -86,7 +88,8 @@ pub(super) struct LastHeartbeat {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Seen {
-    /// No heartbeat in this term: the stored state holds until the grace period ends.
+    /// No heartbeat has arrived in this Raft term. The node keeps its stored state until the grace
+    /// period ends.
     NotYet,
     Alive,
     Left,
@@ -108,7 +111,8 @@ impl Tracker {
     /// that is unknown, as after a restart of all managers.
     #[must_use]
     pub fn after(leaderless: Option<Duration>, grace: Duration) -> Self {
-        // Agents that lost their sessions meanwhile may be in reconnect backoff.
+        // After a long time without a leader, agents may be in reconnect backoff and need extra
+        // time.
         let found_soon = leaderless.is_some_and(|gap| gap <= grace);
         Self {
             extra: match found_soon {
@@ -196,7 +200,8 @@ impl Tracker {
                 .status
                 .as_ref()
                 .map_or(NodeState::Unknown, NodeStatus::state);
-            // A node gets extra time if its manager is unreachable, unless it is that manager.
+            // A node gets extra time if the manager that it was connected to is unreachable, unless
+            // the node is itself that manager.
             let lost_manager = silent.iter().any(|manager| {
                 **manager != *node.id && known.by.as_ref().is_none_or(|by| by == manager)
             });
@@ -242,8 +247,8 @@ impl Tracker {
         verdict
     }
 
-    /// A longer period applies at once, a shorter one after the agents have had time to register
-    /// again.
+    /// Returns the heartbeat period to enforce. A longer period applies at once; a shorter one
+    /// applies only after the agents have had time to register again.
     fn period_in_force(&mut self, configured: Duration, now: Instant) -> Duration {
         if configured < self.period {
             let delay = grace(self.period).min(PERIOD_CHANGE_MAX);
@@ -256,8 +261,8 @@ impl Tracker {
         configured
     }
 
-    /// Returns the managers that have not reported for so long that, if they are still running,
-    /// they are sending their agents elsewhere.
+    /// Returns the managers whose liveness reports are overdue. If such a manager is still running,
+    /// it is redirecting its agents to other managers.
     pub(super) fn unreachable_managers(
         &mut self,
         state: &State,

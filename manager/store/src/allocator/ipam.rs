@@ -45,17 +45,18 @@ fn address(net: IpNet, number: u128) -> IpAddr {
 pub(crate) struct Ipam {
     /// The subnets of each network, in the order of its `subnets`.
     pools: OrdMap<NetworkId, Vec<Pool>>,
-    /// First address → last address and owner. They do not overlap.
+    /// Maps each subnet's first address to its last address and network. Subnets do not overlap.
     subnets: OrdMap<IpAddr, (IpAddr, NetworkId)>,
-    /// Destinations of the nodes' routes: (first address, prefix length) → nodes with that route.
+    /// Maps each route destination (first address, prefix length) to the nodes with that route.
     routes: OrdMap<(IpAddr, u8), OrdSet<NodeId>>,
     vnis: FreeRanges,
-    /// Static addresses of slots, with a reference count: the service plus its non-terminal tasks.
+    /// Static addresses of replica slots, each with a reference count. The service holds one
+    /// reference, and so does each non-terminal task in the slot.
     fixed: OrdMap<(NetworkId, IpAddr), (Slot, u32)>,
-    /// The queue of waiters for each network, ordered by turn number.
+    /// The tasks and services waiting for an address on each network, keyed by sequence number.
     waiting: OrdMap<NetworkId, OrdMap<u64, Waiter>>,
     turns: OrdMap<Waiter, (NetworkId, u64)>,
-    /// The last turn number assigned; incremented for each new waiter.
+    /// The last sequence number given to a waiting task or service.
     next_turn: u64,
 }
 
@@ -64,15 +65,15 @@ pub(crate) struct Ipam {
 struct Pool {
     subnet: IpNet,
     free: FreeRanges,
-    /// Where the next search starts.
+    /// The address at which the next search for a free address starts.
     next: u128,
-    /// The range for dynamic allocation. A slot's static address may be elsewhere in the subnet.
+    /// The range for dynamic allocation. Static addresses may be anywhere in the subnet.
     range: RangeInclusive<u128>,
     /// Addresses that are never allocated: network, broadcast, gateway and auxiliary addresses.
     reserved: OrdSet<u128>,
 }
 
-/// A service and the number of one of its replicas.
+/// A replica slot: the service ID and the replica number.
 pub(crate) type Slot<Id = ServiceId> = (Id, u64);
 
 /// A task or service that is waiting for a free address.
@@ -242,7 +243,8 @@ impl Ipam {
         self.subnets.insert(first, (last, id.clone()));
     }
 
-    /// Releases the network's subnets for reuse. Its VNIs keep it isolated from their new owners.
+    /// Releases the network's subnets for reuse. The network keeps its VNIs, so its traffic stays
+    /// isolated from networks that reuse the subnets.
     pub(crate) fn free_subnets(&mut self, network: &str) {
         for pool in self.pools.get(network).into_iter().flatten() {
             self.subnets.remove(&pool.subnet.network());
@@ -292,9 +294,9 @@ impl Ipam {
         Err(reject(Code::PoolExhausted, message))
     }
 
-    /// Chooses a subnet for the ingress network, where every node and published task has an
-    /// address: a sixteenth of a pool, at most a /16. Searches from the end of the pool, because
-    /// users expect their own subnets at its start.
+    /// Chooses a subnet for the ingress network, which needs an address for every node and every
+    /// task with ingress ports. Takes a sixteenth of an address pool, but no more than a /16.
+    /// Searches from the end of the pool, because users expect their own subnets at its start.
     fn choose_large_subnet(&self, cluster: Option<&Cluster>) -> Result<Option<IpNet>, Rejection> {
         for pool in address_pools(cluster)? {
             let prefix = (pool.prefix_len() + 4).max(16).min(subnet_prefix(cluster));
@@ -386,8 +388,8 @@ impl Ipam {
     }
 }
 
-/// Returns the prefix length of a subnet that doubles the network's size. The subnet is at most a
-/// /16 and at least as large as `usual`.
+/// Returns the prefix length of an additional subnet that would double the network's size. That
+/// subnet is no larger than a /16 and no smaller than the default prefix length `usual` gives.
 fn doubling(network: &Network, usual: u8) -> u8 {
     let subnets = network.cidrs().filter(|subnet| subnet.addr().is_ipv4());
     let size: u64 = subnets.map(|subnet| 1 << (32 - subnet.prefix_len())).sum();

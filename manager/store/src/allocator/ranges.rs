@@ -2,11 +2,11 @@
 
 use imbl::OrdMap;
 
-/// A set of free numbers (addresses of either family, or VNIs), kept as maximal runs: a /16 that is
-/// filled in order is one entry, and cloning is O(1) whatever it holds.
+/// A set of free numbers (IP addresses or VNIs), stored as runs of consecutive numbers. A /16 that
+/// is allocated in order needs only one entry. Cloning is O(1).
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct FreeRanges {
-    /// First number of each run → its last number. Runs are disjoint and never adjacent.
+    /// Maps the first number of each run to its last number. Runs are disjoint and never adjacent.
     runs: OrdMap<u128, u128>,
 }
 

@@ -35,8 +35,8 @@ impl Draft {
         }
     }
 
-    /// Allocates an address in each of the network's families: the slot's static address, the
-    /// requested address, or any free address.
+    /// Allocates one address for each IP version that the network uses. Takes the replica slot's
+    /// static address if there is one, else the requested address, else any free address.
     fn take_addresses(
         &mut self,
         wanted: &NetworkAttachmentConfig,
@@ -61,7 +61,7 @@ impl Draft {
         taken.collect()
     }
 
-    /// Releases the static slot addresses of `old` and reserves those of `new`.
+    /// Releases the static per-replica addresses of service `old` and reserves those of `new`.
     pub(crate) fn hold_slot_addresses(
         &mut self,
         old: Option<&Service>,
@@ -233,7 +233,8 @@ impl Draft {
         }
     }
 
-    /// Assigns the addresses freed by this transaction to the waiters, in queue order.
+    /// Assigns the addresses freed by this transaction to waiting tasks and services, in queue
+    /// order.
     pub(crate) fn serve_waiters(&mut self) {
         while let Some(network) = self.freed.pop_first() {
             if self.delete_network_if_unused(&network) {

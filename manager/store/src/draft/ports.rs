@@ -1,8 +1,8 @@
 //! Allocates published ports, and attaches nodes and tasks to the ingress network.
 //!
-//! A published port belongs to one service in the whole cluster. Every node and every task of a
-//! published service has an address on the ingress network, over which nodes forward the traffic
-//! that arrives at published ports.
+//! A published port belongs to one service in the whole cluster. Every node has an address on the
+//! ingress network, and so does every task of a service with ingress ports. Nodes use that network
+//! to forward the traffic that arrives at published ports.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -22,14 +22,15 @@ use crate::kinds::ingress_of;
 use crate::rejection::reject;
 use crate::state::State;
 
-/// The holders of each published port, keyed by protocol and port number.
+/// The services that publish each port, keyed by protocol and port number.
 pub(crate) type Ports = OrdMap<(i32, u32), OrdSet<Holder>>;
 
 /// A service that is published on a port.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Holder {
     service: ServiceId,
-    /// Host mode: published only on the nodes of its tasks. The scheduler prevents conflicts there.
+    /// Whether the port is published in host mode, that is, only on nodes that run the service's
+    /// tasks. The scheduler prevents conflicts between host-mode ports.
     host: bool,
     address: String,
 }
@@ -43,7 +44,7 @@ impl Holder {
         }
     }
 
-    /// Returns whether the two holders conflict on the same port.
+    /// Returns whether the two services cannot both publish the same port number.
     fn conflicts_with(&self, other: &Self) -> bool {
         let addresses = (
             self.address.parse::<IpAddr>(),
@@ -160,8 +161,8 @@ impl Draft {
         Ok(())
     }
 
-    /// Runs after a service is written. Attaches nodes and tasks to the ingress network as its
-    /// ports require, and updates the ports of the tasks that will not be replaced.
+    /// Attaches nodes and tasks to the ingress network as the service's ports require, and updates
+    /// the ports of tasks that will not be replaced. Runs after a service is created or updated.
     pub(crate) fn connect(&mut self, id: &str, old: Option<&Service>) {
         let Some(service) = self.state.service(id).cloned() else {
             return;
@@ -180,7 +181,7 @@ impl Draft {
         }
         let now: Vec<PortConfig> = published(&service).cloned().collect();
         let requested = service.spec.as_ref().and_then(|spec| spec.task.as_ref());
-        // Most tasks share one spec.
+        // Cache the last comparison, because most tasks share one spec.
         let mut compared: Option<(Shared<TaskSpec>, bool)> = None;
         let mut stays = |task: &Task| {
             let (Some(old), Some(new)) = (&task.spec, requested) else {
@@ -216,7 +217,7 @@ impl Draft {
     }
 
     /// Attaches a node to the ingress network if ports are published, and returns whether it did.
-    /// If the network is exhausted, the node stays unattached and serves no ingress ports.
+    /// If the network has no free address, the node stays unattached and serves no ingress ports.
     pub(crate) fn attach_to_ingress(&mut self, node: &mut Node) -> bool {
         if node.ingress.is_none() && self.state.publishes() {
             node.ingress = self.new_ingress_attachment();
@@ -260,8 +261,8 @@ fn ports_used_on_hosts(state: &State) -> BTreeSet<(i32, u32)> {
     taken.map(|taken| (taken.protocol, taken.port)).collect()
 }
 
-/// Returns whether a task that predates the publishing of its service still needs an ingress
-/// attachment, and its node can add one while it runs.
+/// Returns whether a task that was created before its service published ports still needs an
+/// ingress attachment, and whether its node can add that attachment to a running task.
 fn needs_ingress_attachment(state: &State, task: &Task) -> bool {
     !is_terminal(task.state())
         && task.state() != TaskState::New

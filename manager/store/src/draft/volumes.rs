@@ -1,4 +1,4 @@
-//! The restricted volumes that nodes report.
+//! Stores each node's restricted volumes: those reserved for admins or assigned by an admin.
 
 use std::sync::Arc;
 
@@ -7,7 +7,7 @@ use swarm_proto::v1::UsageReport;
 use super::Draft;
 
 impl Draft {
-    /// Replaces the node's list. As with usage, this creates no new node version and no event.
+    /// Replaces the node's list of restricted volumes. Creates no new node version and no event.
     pub(crate) fn record_restricted_volumes(&mut self, report: &UsageReport) {
         if let Some(node) = self.state.objects.nodes.get_mut(report.node_id.as_str()) {
             let known = &mut Arc::make_mut(node).restricted_volumes;

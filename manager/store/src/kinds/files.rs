@@ -135,8 +135,8 @@ impl State {
 }
 
 impl Draft {
-    /// Rejects new references to missing secrets or configs. References from the service's earlier
-    /// specs may be missing, so that a rollback remains possible.
+    /// Rejects new references to missing secrets or configs. A reference that appears in one of the
+    /// service's earlier specs is allowed even if its target is gone, so that rollbacks still work.
     pub(super) fn check_files(
         &self,
         new: &Service,

@@ -84,7 +84,8 @@ impl Kind for Network {
         for waiter in leaving.cloned().collect::<Vec<_>>() {
             draft.state.ipam.stop_waiting(&waiter);
         }
-        // Detach the nodes. No port is published, or the network would have been in use.
+        // Detach the nodes from this ingress network. No service publishes a port on it, or the
+        // in-use check above would have failed.
         let attached = draft.state.nodes().filter(|node| is_on(node, id));
         for node in attached.cloned().collect::<Vec<_>>() {
             draft.put(Node {
@@ -171,7 +172,7 @@ impl State {
         self.ipam.usage_of(id, false)
     }
 
-    /// Finds a node's route that has come to overlap a subnet of the network. Returns the subnet,
+    /// Finds a route on any node that overlaps one of the network's subnets. Returns the subnet,
     /// the route and the node's ID.
     #[must_use]
     pub fn overlapping_route(&self, network: &Network) -> Option<(IpNet, IpNet, &str)> {
@@ -288,8 +289,8 @@ fn mtu_of(network: &Network) -> Result<u32, Rejection> {
     })
 }
 
-/// Describes what blocks the network's removal: a service that references it, or else a task that
-/// should keep running on it. Tasks that are shutting down or whose service is gone do not block.
+/// Describes what blocks the network's removal: a service that references the network, or else a
+/// task that should keep running on it. Ignores tasks that are stopping or whose service is gone.
 fn user_of(state: &State, id: &str) -> Option<String> {
     let service = state.services_by_network.get(id).and_then(OrdSet::get_min);
     let service = service.map(|id| {

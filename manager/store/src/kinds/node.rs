@@ -16,7 +16,7 @@ impl Kind for Node {
         draft.check_new(&self)?;
         strip_observations(&mut self);
         self.meta = draft.created_meta();
-        // No certificate predates the node, so none is revoked.
+        // A new node has no earlier certificates to revoke.
         self.role_since = 0;
         self.ingress = None;
         draft.attach_to_ingress(&mut self);
@@ -108,8 +108,8 @@ impl State {
 }
 
 impl Draft {
-    /// Stores a node's resource usage. Reports are frequent, so they create no event and no new
-    /// version, which would make concurrent updates of the node fail as out of sequence.
+    /// Stores a node's resource usage without creating an event or a new node version. Reports are
+    /// frequent, and new versions would make concurrent node updates fail as out of sequence.
     pub(crate) fn record_usage(&mut self, report: &UsageReport) {
         if let Some(node) = self.state.objects.nodes.get_mut(report.node_id.as_str()) {
             Arc::make_mut(node).usage.clone_from(&report.usage);
@@ -126,7 +126,7 @@ impl Draft {
             let merged = new.status.get_or_insert_default();
             if status.state() != NodeState::Unknown {
                 merged.state = status.state;
-                // A message belongs to the state it came with.
+                // The message describes the state, so both are replaced together.
                 merged.message.clone_from(&status.message);
             }
             if !status.addr.is_empty() {

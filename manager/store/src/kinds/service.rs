@@ -67,7 +67,7 @@ impl Kind for Service {
             }
         }
         update_revision(&mut self, &old, draft.at());
-        // An empty list keeps the existing job runs: the proposer may not know about them.
+        // If the update lists no job runs, keep the existing ones: its proposer may not know them.
         if self.runs.is_empty() {
             self.runs.clone_from(&old.runs);
         }
@@ -200,9 +200,9 @@ fn check_spec(new: &Service, draft: &Draft) -> Result<(), Rejection> {
     Ok(())
 }
 
-/// Starts a job run when a job is created, changed or force-updated. A scheduled job starts here
-/// only when forced; the orchestrator starts its other runs. `changed` means that tasks created
-/// from the old spec are outdated.
+/// Starts a job run when a job is created, changed or force-updated. For a scheduled job, only a
+/// forced update starts a run here; the orchestrator starts the others. `changed` means that tasks
+/// created from the old spec are outdated.
 fn begin_run(new: &mut Service, old: Option<&Service>, changed: bool, at: Option<Timestamp>) {
     let forced = |service: &Service| {
         let task = service.spec.as_ref().and_then(|spec| spec.task.as_ref());
@@ -215,8 +215,8 @@ fn begin_run(new: &mut Service, old: Option<&Service>, changed: bool, at: Option
     }
 }
 
-/// Updates the revision number and history. A proposer marks a new spec with a higher revision
-/// number, and the spec of `old` then moves into the history.
+/// Updates the revision number and history. If `new` has a higher revision number than `old`, it
+/// counts as a new revision, and the spec of `old` is appended to the history.
 fn update_revision(new: &mut Service, old: &Service, at: Option<Timestamp>) {
     new.history.clone_from(&old.history);
     if new.revision <= old.revision {
@@ -224,7 +224,7 @@ fn update_revision(new: &mut Service, old: &Service, at: Option<Timestamp>) {
         new.revised_at = old.revised_at;
         return;
     }
-    // The old revision is 0 if its proposer did not number revisions.
+    // A service that was written without a revision number has 0, which counts as revision 1.
     let number = old.revision.max(1);
     new.revision = number + 1;
     new.revised_at = at;

@@ -1,5 +1,5 @@
-//! Store logic for stack revisions, which undo deployments, and for staged parts of transactions
-//! that exceed one log entry.
+//! Store logic for stack revisions and staged parts. A revision records what is needed to roll back
+//! a deployment. A staged part holds a portion of a transaction that exceeds one log entry.
 
 use std::sync::Arc;
 
@@ -106,8 +106,8 @@ fn last_revision(state: &State, stack: &str) -> u64 {
 }
 
 impl Draft {
-    /// Applies the actions of the staged parts and removes the parts. After a rejection the parts
-    /// remain, and their proposer must remove them.
+    /// Applies the actions of the staged parts and removes the parts. If an action is rejected, the
+    /// parts stay in the store, and the manager that proposed them must remove them.
     pub(crate) fn apply_staged(&mut self, staged: &ApplyStaged) -> Result<(), Rejection> {
         let parts: Result<Vec<Arc<StagedPart>>, _> = (staged.ids.iter())
             .map(|id| self.get_checked::<StagedPart>(id, None))

@@ -131,7 +131,7 @@ impl Kind for Task {
         false
     }
 
-    /// Leaves the task out of `tasks_by_service`; the caller indexes a service's tasks in bulk.
+    /// Restores the task without adding it to `tasks_by_service`; the caller does that in bulk.
     fn restore(self: Arc<Self>, state: &mut State) -> Result<(), String> {
         if holds_addresses(&self) {
             for attachment in &self.networks {
@@ -155,9 +155,10 @@ impl Kind for Task {
         state.insert_restored(self)
     }
 
-    /// Matches "service.slot" to the task that should be running, "service.slot.id" to any task.
+    /// Resolves a task name. "service.slot" matches the slot's task that should be running;
+    /// "service.slot.id" matches that task in any state.
     fn named(state: &State, name: &str) -> Vec<String> {
-        // A service's name may hold dots itself: try every split.
+        // A service name may itself contain dots, so try splitting at every dot.
         let splits = name
             .match_indices('.')
             .map(|(at, _)| (&name[..at], &name[at + 1..]));
@@ -228,7 +229,8 @@ impl State {
         ids.filter_map(|id| self.objects.tasks.get(id))
     }
 
-    /// Adds `task` to the node and network indexes that its previous version `old` is not in.
+    /// Adds `task` to the node and network indexes, skipping entries that its previous version
+    /// `old` already has.
     fn index_node_and_networks(&mut self, id: &TaskId, task: &Task, old: Option<&Task>) {
         if !task.node_id.is_empty() && old.is_none_or(|old| old.node_id.is_empty()) {
             add_to_index(&mut self.tasks_by_node, &task.node_id, id.clone());
@@ -248,7 +250,8 @@ impl State {
     }
 }
 
-/// Removes `old` from the indexes that `new` is not in, and releases addresses it no longer holds.
+/// Removes a changed or deleted task from the indexes that it no longer belongs in, and releases
+/// the addresses that it no longer holds.
 fn unindex(draft: &mut Draft, old: &Task, new: Option<&Task>) {
     let state = &mut draft.state;
     if new.is_none() {
@@ -272,7 +275,7 @@ impl Draft {
         let mut template = template
             .ok_or_else(|| reject(Code::Invalid, "the template of the tasks is missing"))?
             .clone();
-        // Share the spec once here, so that it is not compared again for each task.
+        // Make the template share the service's spec in memory, to avoid comparing specs per task.
         if let Some(service) = self.state.service(&template.service_id) {
             share_spec(&mut template.spec, service);
         }
@@ -383,7 +386,7 @@ pub(super) fn networks_of_task(task: &Task) -> impl Iterator<Item = &str> {
     networks.map(|network| network.target.as_str())
 }
 
-/// Returns whether the task holds its addresses. They are released when it terminates.
+/// Returns whether the task has allocated addresses. They are released when the task terminates.
 pub(crate) fn holds_addresses(task: &Task) -> bool {
     if Bug::ReleasedEarly.enabled() && task.desired_state > TaskState::Running as i32 {
         return false;
@@ -391,9 +394,9 @@ pub(crate) fn holds_addresses(task: &Task) -> bool {
     !task.networks.is_empty() && !is_terminal(task.state())
 }
 
-/// Returns whether a report for the same state is newer and differs in content. Compares `order`
-/// rather than timestamps: reports can be reordered when resent through another manager, and the
-/// node's clock can be set back.
+/// Returns whether a status report with an unchanged task state is newer than `old` and differs in
+/// content. Compares the `order` counter rather than timestamps: reports can be reordered when
+/// resent through another manager, and the node's clock can be set back.
 fn is_newer_report(old: Option<&TaskStatus>, new: &TaskStatus) -> bool {
     old.is_none_or(|old| new.order > old.order && !same_content(old, new))
 }

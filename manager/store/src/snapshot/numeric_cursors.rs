@@ -1,12 +1,12 @@
-//! Address cursors of snapshot formats 1 and 2, which store each as an IPv4 address in 32 bits.
-//! Format 3 stores text under the same field number.
+//! Reads and writes address cursors (the next address to try in each subnet) in snapshot formats 1
+//! and 2, which store them as 32-bit IPv4 addresses. Format 3 stores text in the same field.
 
 use std::net::Ipv4Addr;
 
 use prost::Message;
 use swarm_proto::v1::SnapshotCursors;
 
-/// The one field of a `SnapshotRecord` that differs from format 3.
+/// A `SnapshotRecord` reduced to the only field whose encoding differs in format 3.
 #[derive(Clone, PartialEq, Message)]
 struct Record {
     #[prost(message, optional, tag = "3")]
@@ -32,8 +32,8 @@ pub(super) fn decode(record: &[u8]) -> Result<Option<SnapshotCursors>, prost::De
     }))
 }
 
-/// Encodes a record with its length. All cursors are IPv4: IPv6 needs a feature level that implies
-/// format 3.
+/// Encodes a length-prefixed record. All cursors are IPv4, because a cluster that supports IPv6
+/// always uses format 3.
 pub(super) fn encode(cursors: SnapshotCursors) -> Vec<u8> {
     let next = cursors.next.iter();
     let next = next.map(|address| address.parse::<Ipv4Addr>().map_or(0, u32::from));

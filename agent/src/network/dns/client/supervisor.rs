@@ -37,8 +37,8 @@ pub(super) struct Supervisor {
 struct Connection {
     stream: UnixStream,
     process: Option<Handle>,
-    /// The server speaks another protocol version. It gets no updates, and is replaced as soon as
-    /// the agent has the complete state for a new server.
+    /// Whether the server speaks another protocol version. Such a server gets no updates, and is
+    /// replaced as soon as the agent has the complete state to send to a new one.
     is_other_version: bool,
 }
 
@@ -185,7 +185,7 @@ impl Supervisor {
                 }
             }
             if matches!(job.subject, Subject::End) {
-                // Wait for the exit: until then the server owns the socket file.
+                // Wait for the server to exit, because it owns the socket file until then.
                 let _ = timeout(
                     DNS_PROCESS_TIMEOUT,
                     wire::receive::<Reply>(&mut connection.stream),
@@ -198,8 +198,8 @@ impl Supervisor {
         }
     }
 
-    /// Returns how long to wait before checking again if a server of another version must keep
-    /// running, because the agent lacks some of its state. Returns `None` if it can be replaced.
+    /// Returns `None` if a server of another protocol version can be replaced now. If the agent
+    /// still lacks some of that server's state, returns how long to wait before checking again.
     fn old_server_needed_for(&self) -> Option<Duration> {
         let desired = self.desired.lock();
         if !desired
@@ -397,11 +397,11 @@ async fn exchange(stream: &mut UnixStream, request: &Request) -> io::Result<Repl
     .await?
 }
 
-/// Opens a handle to the peer process, which keeps the connection open as long as it lives.
+/// Opens a handle to the server process at the other end of `stream`; `None` if it has exited.
 fn server_of(stream: &UnixStream) -> Option<Handle> {
     let pid = stream.peer_cred().ok()?.pid().filter(|pid| *pid > 1)?;
     let process = Handle::open(pid).ok()??;
-    // Check the connection after opening the handle: had the peer exited, its PID could be reused.
+    // If the server is still connected, its PID was not reused before the handle was opened.
     match stream.try_read(&mut [0]) {
         Err(error) if error.kind() == io::ErrorKind::WouldBlock => Some(process),
         _ => None,

@@ -260,7 +260,7 @@ impl Rule<'_> {
         })
     }
 
-    /// Matches packets in the connection's original direction, or (`false`) its reply direction.
+    /// Matches the connection's original direction if `yes` is true, or else its reply direction.
     pub fn is_original_direction(&mut self, yes: bool) -> &mut Self {
         const DIRECTION: u32 = 1;
         self.connection(DIRECTION).compare(0, &[u8::from(!yes)])
@@ -301,7 +301,7 @@ impl Rule<'_> {
         })
     }
 
-    /// Sets the packet mark to the bytes of `mark`. Preserves a loaded address and port.
+    /// Sets the packet mark to the bytes of `mark`, without overwriting the loaded DNAT target.
     pub fn mark(&mut self, mark: IpAddr) -> &mut Self {
         const MARK: u32 = 3;
         self.expression("immediate", |e| {
@@ -324,7 +324,7 @@ impl Rule<'_> {
         .is_inside(net)
     }
 
-    /// Copies the connection mark to the packet mark if, read as an address, it is in `net`.
+    /// Copies the connection mark to the packet mark if its value, as an IPv4 address, is in `net`.
     pub fn restore_mark_in(&mut self, net: IpNet) -> &mut Self {
         const CONNECTION_MARK: u32 = 3;
         const PACKET_MARK: u32 = 3;
@@ -336,17 +336,17 @@ impl Rule<'_> {
             })
     }
 
-    /// Matches packets whose input interface is `link`, or (`false`) is not.
+    /// Matches packets whose input interface is `link`. `yes = false` inverts the match.
     pub fn arrives_by(&mut self, link: &str, yes: bool) -> &mut Self {
         self.meta(6).compare(u32::from(!yes), &link_name(link))
     }
 
-    /// Matches packets whose output interface is `link`, or (`false`) is not.
+    /// Matches packets whose output interface is `link`. `yes = false` inverts the match.
     pub fn leaves_by(&mut self, link: &str, yes: bool) -> &mut Self {
         self.meta(7).compare(u32::from(!yes), &link_name(link))
     }
 
-    /// Matches if the destination (or, with `false`, the source) is a local address.
+    /// Matches a local destination address, or a local source address if `destination` is false.
     pub fn is_local(&mut self, destination: bool) -> &mut Self {
         const ADDRESS_TYPE: u32 = 3;
         self.expression("fib", |e| {

@@ -133,7 +133,7 @@ impl Route {
         })
     }
 
-    /// Adds or (`false`) removes a proxy neighbour entry for `addr` on an interface.
+    /// Adds a proxy neighbour entry for `addr` on an interface, or removes it if `on` is false.
     pub fn set_proxy(&self, index: u32, addr: IpAddr, on: bool) -> io::Result<()> {
         let (kind, flags) = if on {
             (libc::RTM_NEWNEIGH, ACK | CREATE)

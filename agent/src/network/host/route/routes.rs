@@ -96,8 +96,8 @@ impl Route {
         }))
     }
 
-    /// Adds or (`false`) removes a high-metric `unreachable` route, so that packets for `subnet`
-    /// never fall through to the default route.
+    /// Adds a high-metric `unreachable` route, so that packets for `subnet` never fall through to
+    /// the default route. Removes the route if `on` is false.
     pub fn set_unreachable_route(&self, subnet: IpNet, on: bool) -> io::Result<()> {
         const LAST_RESORT: u32 = 4096;
         let (kind, flags) = if on {

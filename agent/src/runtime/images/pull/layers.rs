@@ -1,4 +1,5 @@
-//! Downloads layers, with resumption and a minimum rate, and unpacks them into the store.
+//! Downloads layers and unpacks them into the store. Resumes interrupted downloads and enforces a
+//! minimum download rate.
 
 use std::path::Path;
 use std::sync::{Arc, Weak};
@@ -127,12 +128,14 @@ impl Puller {
         unpacked.map_err(|err| truncated(chain(&err)))
     }
 
-    /// Returns the layers to mount for `layers`, adding a supplement layer if necessary.
+    /// Returns the layers to mount for `layers`. If necessary, adds a supplement: a top layer that
+    /// corrects directory ownership and cross-layer hard links.
     ///
     /// # Errors
     /// Fails if the layers cannot be stacked.
     pub async fn stack(&self, layers: Vec<String>) -> Result<Vec<String>, String> {
-        // Creating a supplement twice would replace it underneath a running container.
+        // Take a lock, because creating the same supplement layer twice would replace it while a
+        // running container uses it.
         let guard = self.lock("supplement").await;
         let store = self.store.clone();
         let made = tokio::task::spawn_blocking(move || {

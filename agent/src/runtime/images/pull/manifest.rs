@@ -1,4 +1,4 @@
-//! Parses image manifests and indexes, and matches their entries against a platform. Pure.
+//! Parses image manifests and indexes, and matches their entries against a platform. Does no I/O.
 
 use serde::Deserialize;
 use swarm_proto::v1::Platform;

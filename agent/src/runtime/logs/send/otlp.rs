@@ -12,11 +12,11 @@ use crate::runtime::http::HttpClient;
 
 const REDIRECTS_MAX: usize = 5;
 
-/// Shared by all containers.
+/// The HTTP client that all containers share.
 static CLIENT: HttpClient = HttpClient::new(configure);
 
-/// Follows redirects within the endpoint's origin only: that is the address the user was allowed to
-/// name.
+/// Restricts redirects to the origin of the configured endpoint, because the user was authorised to
+/// send logs only to that address.
 fn configure(builder: ClientBuilder) -> ClientBuilder {
     builder.redirect(redirect::Policy::custom(|attempt| {
         let origin = attempt.previous().first().map(reqwest::Url::origin);
@@ -68,7 +68,7 @@ impl Collector {
         if status.is_success() {
             return Ok(());
         }
-        // One chunk only: the body may be endless.
+        // Read only one chunk, because the body may be endless.
         let excerpt = response.chunk().await.ok().flatten().unwrap_or_default();
         let excerpt: String = String::from_utf8_lossy(&excerpt)
             .chars()

@@ -119,7 +119,7 @@ impl Server {
         Ok(())
     }
 
-    /// Returns whether messages are length-prefixed, as RFC 5425 requires over TLS.
+    /// Returns whether messages are length-prefixed, which RFC 5425 requires for syslog over TLS.
     fn counts_bytes(&self) -> bool {
         let is_new = matches!(
             self.to.format,
@@ -171,7 +171,8 @@ fn head(format: SyslogFormat, priority: u8, nanos: i128, hostname: &str, tag: &s
     head.into_bytes()
 }
 
-/// Returns `None` if the server has closed the connection, because further writes would be lost.
+/// Returns the stream, or `None` if the server has closed the connection and further writes would
+/// be lost.
 fn still_open(mut stream: Box<dyn Duplex>) -> Option<Box<dyn Duplex>> {
     // Poll the socket directly: the kernel sees a hang-up before the async runtime does.
     let mut socket = [PollFd::from_borrowed_fd(stream.socket(), PollFlags::RDHUP)];
@@ -235,7 +236,8 @@ async fn connect(address: &SyslogAddress) -> Result<Connection, SendError> {
     }
 }
 
-/// Connects to a Unix socket. Tries the more common datagram type first, then stream.
+/// Connects to a Unix socket, first as a datagram socket (the more common type), then as a stream
+/// socket.
 async fn unix(path: &str) -> Result<Connection, SendError> {
     let socket = UnixDatagram::unbound()?;
     if socket.connect(path).is_ok() {

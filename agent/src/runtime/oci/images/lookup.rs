@@ -1,4 +1,5 @@
-//! Finds images in the store by name or ID, and describes them in Docker's terms. Blocking.
+//! Finds images in the store by name or ID, and describes them in Docker's format. All functions
+//! block.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -13,7 +14,7 @@ use crate::runtime::images::store::{ImageRecord, ImageStore, digest_of, parse_di
 /// One image with the records of all its references.
 #[derive(Clone, Debug)]
 pub(super) struct NamedImage {
-    /// Digest of its configuration.
+    /// The digest of the image configuration.
     pub id: String,
     pub records: Vec<ImageRecord>,
 }
@@ -46,7 +47,7 @@ impl NamedImage {
     }
 }
 
-/// Returns all complete images, by ID.
+/// Returns all images whose configuration and layers are present, by ID.
 pub(super) fn all(store: &ImageStore) -> io::Result<BTreeMap<String, NamedImage>> {
     let mut images: BTreeMap<String, NamedImage> = BTreeMap::new();
     for record in store.records()?.into_values() {

@@ -41,7 +41,7 @@ impl OciRuntime {
         let (images, puller, store) =
             (self.images.clone(), self.puller.clone(), self.store.clone());
         let image = image.to_owned();
-        // Cancelled when the client disconnects.
+        // The pull is cancelled when the client disconnects.
         tokio::spawn(async move {
             let progress = ProgressSender(Some(sender.clone()));
             let pull = async {
@@ -126,7 +126,7 @@ impl OciRuntime {
         let archive = self.save(&[image.to_owned()]).await?;
         let (sender, receiver) = mpsc::channel(QUEUE);
         let (store, puller) = (self.store.clone(), self.puller.clone());
-        // Cancelled when the client disconnects.
+        // The push is cancelled when the client disconnects.
         tokio::spawn(async move {
             let progress = ProgressSender(Some(sender.clone()));
             let name = reference.whole();
@@ -181,7 +181,7 @@ impl OciRuntime {
         let (images, puller, store) =
             (self.images.clone(), self.puller.clone(), self.store.clone());
         let (dir, max_bytes) = (self.store.temporary(), self.config.images.unpacked_bytes);
-        // Spawned so that cleanup runs even if the client disconnects.
+        // Run in a separate task, so that cleanup happens even if the client disconnects.
         let importing = tokio::spawn(async move {
             let (layer, place) = (dir.join("layer"), dir.join("config"));
             let (feeder, source) = Source::new();

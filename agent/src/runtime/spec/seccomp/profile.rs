@@ -43,7 +43,8 @@ struct Condition {
     min_kernel: Option<String>,
 }
 
-/// The facts that `includes` and `excludes` conditions are evaluated against.
+/// The container and host properties against which `includes` and `excludes` conditions are
+/// evaluated.
 struct Environment<'a> {
     capabilities: &'a [&'a str],
     /// Docker's name for the architecture, such as "amd64".

@@ -9,8 +9,9 @@ use super::{Exhausted, Ipam, Pool, Slot, address, number};
 use crate::allocator::ranges::FreeRanges;
 
 impl Ipam {
-    /// Allocates an address, with prefix length, from the network's first subnet that has one.
-    /// While the network has waiters, only a waiter (`has_waited`) can get an address.
+    /// Allocates an address from the first subnet with a free one, and returns it in CIDR form.
+    /// While tasks or services are queued for the network, fails unless the request comes from that
+    /// queue (`has_waited`).
     pub(crate) fn take_address(
         &mut self,
         network: &str,
@@ -59,8 +60,8 @@ impl Ipam {
         self.with_pool(network, address, |pool, number| pool.free.take(number))
     }
 
-    /// Adds a reference to a slot's static address and returns it with its prefix length. Returns
-    /// `None` if the address has another owner or is outside the network.
+    /// Increments the reference count of a replica slot's static address, and returns the address
+    /// in CIDR form. Returns `None` if the address has another owner or is outside the network.
     pub(crate) fn hold(
         &mut self,
         network: &str,
@@ -81,7 +82,7 @@ impl Ipam {
         Some(format!("{address}/{}", pool.subnet.prefix_len()))
     }
 
-    /// Releases an address. A slot's static address becomes free with its last reference.
+    /// Releases an address. A static address becomes free only when its last reference is released.
     pub(crate) fn release_address(&mut self, network: &str, address: &str) {
         let Ok(parsed) = without_prefix(address).parse() else {
             return;

@@ -5,7 +5,7 @@ use swarm_proto::NetworkId;
 use super::{Ipam, Waiter};
 
 impl Ipam {
-    /// Queues `waiter` for an address of `network`. A waiter that is already queued keeps its turn.
+    /// Queues `waiter` for an address of `network`. If it is already queued, it keeps its position.
     pub(crate) fn wait(&mut self, waiter: Waiter, network: NetworkId) {
         let turn = match self.stop_waiting(&waiter) {
             Some(turn) => turn,
@@ -21,8 +21,8 @@ impl Ipam {
         );
     }
 
-    /// Restores a waiter from a snapshot. Returns false if it is already queued, or if its turn
-    /// number is taken or was never assigned.
+    /// Restores a waiter from a snapshot. `turn` is its sequence number in the queue. Returns false
+    /// if the waiter is already queued, or if `turn` is in use or was never assigned.
     pub(crate) fn restore_waiting(
         &mut self,
         waiter: Waiter,
@@ -35,7 +35,7 @@ impl Ipam {
         turn <= self.next_turn && before.is_none() && other.is_none()
     }
 
-    /// Restores the turn counter from a snapshot.
+    /// Restores the counter for queue sequence numbers from a snapshot.
     pub(crate) fn restore_next_turn(&mut self, turn: u64) {
         self.next_turn = turn;
     }
@@ -44,7 +44,7 @@ impl Ipam {
         self.next_turn
     }
 
-    /// Removes `waiter` from its queue. Returns its turn number if it was queued.
+    /// Removes `waiter` from its queue. Returns its sequence number if it was queued.
     pub(crate) fn stop_waiting(&mut self, waiter: &Waiter) -> Option<u64> {
         let (network, turn) = self.turns.remove(waiter)?;
         if let Some(queue) = self.waiting.get_mut(&network) {
@@ -67,7 +67,7 @@ impl Ipam {
         self.turns.get(waiter).map(|(network, _)| network)
     }
 
-    /// Returns all waiters with their network and turn number.
+    /// Returns all queued tasks and services, each with its network and sequence number.
     pub(crate) fn waiting(&self) -> impl Iterator<Item = (&Waiter, &NetworkId, u64)> {
         self.turns
             .iter()
