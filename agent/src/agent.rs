@@ -12,9 +12,19 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use swarm_disk::{Disk, Threads};
+use swarm_engine::attachments::Attachments;
+use swarm_engine::tasks::expanded::expand;
+use swarm_engine::tasks::spec::container_spec;
+use swarm_engine::tasks::view::TaskView;
+use swarm_engine::tasks::volumes::{TaskVolumes, unmounted};
+use swarm_network::{Dataplane, NetworkError};
 use swarm_proto::names::{task_name, task_short_name};
 use swarm_proto::v1::{Holdings, Network, NodeDescription, Task, TaskState, TaskStatus};
 use swarm_proto::{NetworkId, NodeId, TaskId};
+use swarm_runtime::{
+    Container, ExecConfig, ExecSession, LogOptions, LogStream, Runtime, RuntimeError,
+};
+use swarm_sys::owner::Owner;
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
@@ -25,23 +35,14 @@ use super::assignments::tables::{self, Goal, Programmed};
 use super::session::reporter::Reporter;
 use super::session::request::Request;
 use super::tasks::driver::Deps;
-pub use super::tasks::expanded::EnvTemplate;
-use super::tasks::expanded::expand;
 use super::tasks::fair_lock::FairLock;
-use super::tasks::spec::{container_spec, ingress_sandbox_spec, sandbox_spec};
+use super::tasks::spec::{ingress_sandbox_spec, sandbox_spec};
 use super::tasks::status_cache::StatusCache;
-pub use super::tasks::status_cache::TaskView;
 use super::tasks::supervisor::{Adopted, Runner, adopt, data_path_port};
-use crate::attachments::{self, Attachments};
-use crate::network::{Dataplane, NetworkError};
-use crate::owner::Owner;
+use crate::manager_link::ManagerLink;
 use crate::relay::Relay;
-use crate::runtime::{
-    Container, ExecConfig, ExecSession, LogOptions, LogStream, Runtime, RuntimeError,
-};
 use crate::session::{Connector, SessionLoop, SessionState};
 use crate::timing::GARBAGE_RETRY;
-use crate::volumes::{TaskVolumes, unmounted};
 
 /// Capacity of the worker's request queue: enough for an assignment set and a leave request.
 const REQUESTS: usize = 4;
@@ -250,7 +251,7 @@ impl Agent {
             ..Default::default()
         });
         let broken = local.broken();
-        let link = attachments::ManagerLink {
+        let link = ManagerLink {
             connector: config.connector.clone(),
             session: session.clone(),
             goal: goal_watch.clone(),
@@ -271,9 +272,14 @@ impl Agent {
             link: link.clone(),
             volumes: config.volumes.clone(),
         });
-        config.attachments.begin(link.clone());
-        let releaser =
-            attachments::release_unused(config.attachments.clone(), link, cancel.clone());
+        config.attachments.begin(Arc::new(link.clone()));
+        let releaser = {
+            let (attachments, cancel) = (config.attachments.clone(), cancel.clone());
+            async move {
+                let release = attachments.release_unused(&link);
+                cancel.run_until_cancelled(release).await;
+            }
+        };
         let worker = Runner::new(
             deps.clone(),
             stored,

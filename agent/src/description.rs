@@ -9,7 +9,10 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use ipnet::IpNet;
-use nix::net::if_::if_nametoindex;
+use swarm_network::Dataplane;
+use swarm_network::host::changes::HostChanges;
+use swarm_network::host::ports::Taken;
+use swarm_network::host::subnets::HostSubnets;
 use swarm_proto::level::LEVEL;
 use swarm_proto::v1::{GenericResource, NodeDescription, Platform, Resources};
 use tokio::sync::watch;
@@ -17,11 +20,6 @@ use tokio::task::JoinHandle;
 use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
 
-use super::network::host::changes::HostChanges;
-use super::network::host::family::address;
-use super::network::host::netlink::{DUMP, Request, Socket, as_u32, attribute};
-use super::network::host::ports::Taken;
-use crate::network::{Dataplane, OWN_LINKS};
 use crate::timing::PORTS_INTERVAL;
 
 /// Maximum tasks per node. A Linux bridge has 1023 ports; each task needs one, and a network's
@@ -36,7 +34,7 @@ pub enum DescriptionError {
     /// Opening a netlink socket or dumping a table failed.
     #[error("cannot read this node's {what} over netlink: {reason}")]
     Netlink {
-        /// The data being read: "routes", "addresses" or "route changes".
+        /// The data being read: "routes" or "route changes".
         what: &'static str,
         /// The kernel's error.
         reason: String,
@@ -88,7 +86,7 @@ impl HostDescription {
     ) -> Result<Self, DescriptionError> {
         // Subscribe before the first read, so that no change is missed.
         let mut changes = HostChanges::watch().map_err(netlink("route changes"))?;
-        let socket = Socket::open(libc::NETLINK_ROUTE).map_err(netlink("routes"))?;
+        let socket = HostSubnets::open().map_err(netlink("routes"))?;
         let socket = Arc::new(socket);
         let mut first = fixed(&config)?;
         first.routes = routes(&socket, dataplane.local_subnets()).await?;
@@ -258,31 +256,12 @@ fn mem_total(meminfo: &str) -> i64 {
         .map_or(0, |kib| kib.saturating_mul(1024))
 }
 
-async fn routes(socket: &Arc<Socket>, own: Vec<String>) -> Result<Vec<String>, DescriptionError> {
+async fn routes(
+    socket: &Arc<HostSubnets>,
+    own: Vec<String>,
+) -> Result<Vec<String>, DescriptionError> {
     let socket = Arc::clone(socket);
-    let reading = tokio::task::spawn_blocking(move || {
-        let mut found = BTreeSet::new();
-        let mut request = Request::default();
-        // Dump all address families.
-        request.message(libc::RTM_GETROUTE, DUMP, &[0; 12]);
-        // Exclude swarm's own interfaces by name: after a restart, their subnets are not known yet.
-        let ours = OWN_LINKS.map(|name| if_nametoindex(name).ok());
-        let is_foreign = |link: Option<&[u8]>| {
-            link.and_then(as_u32)
-                .is_none_or(|link| !ours.contains(&Some(link)))
-        };
-        let routes = socket.dump(&request, |route| {
-            destination(route).filter(|_| is_foreign(attribute(&route[12..], libc::RTA_OIF)))
-        });
-        found.extend(routes.map_err(netlink("routes"))?);
-        let mut request = Request::default();
-        request.message(libc::RTM_GETADDR, DUMP, &[0; 8]);
-        let subnets = socket.dump(&request, |address| {
-            subnet(address).filter(|_| is_foreign(address.get(4..8)))
-        });
-        found.extend(subnets.map_err(netlink("addresses"))?);
-        Ok(found)
-    });
+    let reading = tokio::task::spawn_blocking(move || socket.read().map_err(netlink("routes")));
     let found = reading.await.map_err(|error| DescriptionError::Netlink {
         what: "routes",
         reason: error.to_string(),
@@ -314,28 +293,11 @@ fn is_link_local(addr: IpAddr) -> bool {
     }
 }
 
-/// Returns the destination of an `RTM_NEWROUTE`, or `None` for a local or default route.
-fn destination(payload: &[u8]) -> Option<IpNet> {
-    let (table, kind) = (*payload.get(4)?, *payload.get(7)?);
-    if kind != libc::RTN_UNICAST || table == libc::RT_TABLE_LOCAL {
-        return None;
-    }
-    net(attribute(payload.get(12..)?, libc::RTA_DST)?, payload[1])
-}
-
-/// The subnet of an `RTM_NEWADDR`.
-fn subnet(payload: &[u8]) -> Option<IpNet> {
-    net(attribute(payload.get(8..)?, libc::IFA_ADDRESS)?, payload[1])
-}
-
-fn net(addr: &[u8], prefix: u8) -> Option<IpNet> {
-    Some(IpNet::new(address(addr)?, prefix).ok()?.trunc())
-}
-
 #[cfg(test)]
 mod tests {
+    use swarm_network::fake::FakeDataplane;
+
     use super::*;
-    use crate::network::fake::FakeDataplane;
 
     #[test]
     fn default_routes_own_bridge_and_local_scopes_are_left_out() {
@@ -354,34 +316,6 @@ mod tests {
         let own = "172.18.0.0/16".parse().unwrap();
         let left = select(found, &[own]);
         assert_eq!(left, ["10.1.0.0/16", "192.168.1.0/24", "fd00::/64"]);
-    }
-
-    #[test]
-    fn routes_and_addresses_of_both_families_are_read() {
-        let route = |table: u8, kind: u8, prefix: u8, addr: &[u8]| {
-            let mut payload = vec![0, prefix, 0, 0, table, 0, 0, kind, 0, 0, 0, 0];
-            payload.extend_from_slice(&(addr.len() as u16 + 4).to_ne_bytes());
-            payload.extend_from_slice(&libc::RTA_DST.to_ne_bytes());
-            payload.extend_from_slice(addr);
-            destination(&payload).map(|net| net.to_string())
-        };
-        let (main, unicast) = (libc::RT_TABLE_MAIN, libc::RTN_UNICAST);
-        let found = route(main, unicast, 16, &[10, 1, 0, 0]);
-        assert_eq!(found.as_deref(), Some("10.1.0.0/16"));
-        let mut v6 = [0; 16];
-        v6[0] = 0xfd;
-        let found = route(main, unicast, 64, &v6);
-        assert_eq!(found.as_deref(), Some("fd00::/64"));
-        assert_eq!(
-            route(libc::RT_TABLE_LOCAL, unicast, 32, &[10, 1, 0, 1]),
-            None
-        );
-        assert_eq!(route(main, libc::RTN_BLACKHOLE, 8, &[10, 0, 0, 0]), None);
-        // Invalid prefix length, invalid address length, truncated messages.
-        assert_eq!(route(main, unicast, 33, &[10, 1, 0, 0]), None);
-        assert_eq!(route(main, unicast, 8, &[10, 1]), None);
-        assert_eq!(destination(&[0; 5]), None);
-        assert_eq!(subnet(&[0; 8]), None);
     }
 
     #[test]

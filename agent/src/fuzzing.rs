@@ -6,6 +6,7 @@
 use std::net::Ipv4Addr;
 
 use prost::Message as _;
+use swarm_network::Sandbox;
 use swarm_proto::NodeId;
 use swarm_proto::v1::{
     Assignments, AssignmentsType, ContainerSpec, EndpointEntry, IpamPool, Network,
@@ -14,9 +15,7 @@ use swarm_proto::v1::{
 
 use super::assignments::state::{Assembler, AssignmentState, Plan, apply};
 use super::assignments::store::{self, WriteBatch};
-use super::tasks::spec;
-use crate::network::{self, Sandbox};
-use crate::runtime;
+use crate::tasks::spec;
 
 /// ID of the node that receives the assignments.
 pub const NODE: &str = "w1";
@@ -59,7 +58,7 @@ pub fn accept(messages: Vec<Assignments>) -> Result<(), String> {
     for task in held.tasks.values() {
         make(task)?;
     }
-    network::fuzzing::views(held.networks.values().map(|view| &**view))
+    swarm_network::fuzzing::views(held.networks.values().map(|view| &**view))
 }
 
 fn check(held: &AssignmentState) {
@@ -70,13 +69,13 @@ fn check(held: &AssignmentState) {
         let _ = spec::stop_grace(task);
     }
     for view in held.networks.values() {
-        let _ = network::fuzzing::views([&**view]);
+        let _ = swarm_network::fuzzing::views([&**view]);
     }
 }
 
 fn make(task: &Task) -> Result<(), String> {
     let spec = spec::sandbox_spec(task)?;
-    network::fuzzing::sandbox(&spec)?;
+    swarm_network::fuzzing::sandbox(&spec)?;
     let sandbox = Sandbox {
         netns: "/run/netns/x".into(),
         endpoints: Vec::new(),
@@ -86,7 +85,7 @@ fn make(task: &Task) -> Result<(), String> {
         resolver: Default::default(),
     };
     let config = spec::container_config(task, &sandbox)?;
-    runtime::fuzzing::build(&config)
+    swarm_runtime::fuzzing::build(&config)
 }
 
 /// Parses store records, given as keys and values with two-byte length prefixes. Checks that any

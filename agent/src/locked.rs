@@ -5,11 +5,11 @@ use std::sync::Arc;
 
 use futures::future::join_all;
 use swarm_disk::{Disk, Threads};
+use swarm_runtime::Runtime;
+use swarm_sys::owner::Owner;
 
 use crate::agent::AgentError;
 use crate::assignments::store::LocalStore;
-use crate::owner::Owner;
-use crate::runtime::Runtime;
 use crate::tasks::spec::stop_grace;
 
 /// Reads the stored assignments. The returned future stops each task that must not run without a

@@ -3,11 +3,10 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use swarm_engine::{ContainerView, Containers};
+use swarm_network::request_counter;
 use swarm_proto::v1::{ServiceUsage, Usage};
-
-use crate::containers::{ContainerView, Containers};
-use crate::network::request_counter;
-use crate::runtime::standalone::MemoryStats;
+use swarm_runtime::standalone::MemoryStats;
 
 #[derive(Clone, Copy, Debug)]
 struct Reading {

@@ -8,16 +8,15 @@ use std::os::fd::AsRawFd as _;
 use nix::fcntl::{OFlag, OpenHow, ResolveFlag, openat2};
 use nix::sys::statfs::{TMPFS_MAGIC, fstatfs};
 use nix::sys::statvfs::FsFlags;
-use swarm_proto::defaults::MESSAGE_MAX;
-use swarm_proto::defaults::STACK_LABEL;
+use swarm_proto::defaults::{MESSAGE_MAX, STACK_LABEL};
 use swarm_proto::names::file_path;
 use swarm_proto::v1::{
     Annotations, Config, FileSpec, HeldNetwork, Holdings, ObjectKind, Secret, Task,
 };
+use swarm_runtime::{Container, ContainerState};
+use swarm_sys::owner::Owner;
 
 use crate::assignments::state::AssignmentState;
-use crate::owner::Owner;
-use crate::runtime::{Container, ContainerState};
 use crate::tasks::status_cache::StatusCache;
 
 /// Collects the assignments, the latest statuses, and running containers' secrets and configs.

@@ -1,7 +1,6 @@
 //! The lifecycle of this node's tasks: state machine, driver and supervisor.
 
 pub(crate) mod driver;
-pub(crate) mod expanded;
 pub(crate) mod fair_lock;
 pub(crate) mod health;
 pub mod machine;

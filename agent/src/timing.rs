@@ -8,51 +8,13 @@ use swarm_proto::defaults::SESSION_BACKOFF_MAX;
 
 // Tasks.
 
-/// Initial delay before retrying a failed step; doubles with each failure. A shorter delay adds
-/// load to a host that is already short of resources.
-pub(crate) const RETRY: Duration = Duration::from_millis(500);
-/// Maximum delay between attempts of a step that is retried forever, such as removing a container.
-pub(crate) const RETRY_MAX: Duration = Duration::from_secs(30);
 /// How long a task with secrets, configs or a large environment waits for another such task to
 /// create its container. With a longer timeout, one hung mount delays these tasks more. With a
 /// shorter one, they all keep their data in memory at once on a slow node.
 pub(crate) const FILES_LOCK_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long to wait for a process to exit after SIGKILL. A process that is blocked on a failed disk
-/// can exceed this limit.
-pub(crate) const KILL_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long to wait for the managers to remove a task from load balancing. It exceeds the leader's
 /// own timeout for other nodes, so that it expires only when there is no leader.
 pub(crate) const WITHDRAWAL_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long a client may keep using an address from a DNS response: the TTL plus a margin.
-pub(crate) const DNS_CACHE_TIME: Duration = Duration::from_millis(1200);
-/// How long a drain runs before the task reports that it is waiting for connections to close.
-pub(crate) const DRAIN_REPORT_AFTER: Duration = Duration::from_millis(500);
-/// Idle time after which a connection with no pending response no longer delays a drain, because
-/// clients keep such connections in pools. A longer timeout slows every update. A shorter one cuts
-/// off sessions that pause between requests.
-pub(crate) const CONNECTION_IDLE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Minimum interval between checks of whether a draining task's connections have become idle.
-pub(crate) const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// After the grace period, a drain holds back responses and waits this long for every active client
-/// to be waiting for one. With a longer timeout, one slow request delays the other clients more.
-pub(crate) const QUIESCE_TIMEOUT: Duration = Duration::from_secs(1);
-/// Idle time after which a drain assumes that a client will send no further request. A longer time
-/// delays the responses that are being held back for faster clients.
-pub(crate) const CLIENT_PAUSE: Duration = Duration::from_millis(500);
-/// How long a drain holds back responses while the application gets its stop signal and closes its
-/// connections. It exceeds [`QUIESCE_TIMEOUT`]. TCP retransmits a blocked segment after 0.2, 0.6,
-/// 1.4 and 3 s, so a value above 1.4 s doubles the delay if the application closes no connection.
-pub(crate) const RESPONSE_HOLD: Duration = Duration::from_millis(1200);
-/// How long clients get to receive the data left in an exited container's sockets. If longer, a
-/// client that does not read delays the replacement task.
-pub(crate) const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
-/// Interval at which a drain polls the state of a sandbox's sockets.
-pub(crate) const SOCKET_POLL: Duration = Duration::from_millis(10);
-/// How long a stopping agent waits for kernel operations. The next start completes the rest.
-pub(crate) const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
-/// Health check interval until the first success, as in Docker. The regular interval applies if it
-/// is shorter. A longer value delays traffic; a shorter one keeps some programs from starting.
-pub(crate) const HEALTH_START_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Timeout for opening a relay connection. The manager stops waiting after the same time.
 pub(crate) const RELAY_TIMEOUT: Duration = Duration::from_secs(5);
@@ -61,23 +23,6 @@ pub(crate) const ATTACH_TIMEOUT: Duration = Duration::from_secs(20);
 
 // Containers and images.
 
-/// Timeout for a shim's response. A shim responds immediately unless it is stopped or hung.
-pub(crate) const SHIM_TIMEOUT: Duration = Duration::from_secs(30);
-/// Initial interval for polling whether a process handles its stop signal yet; doubles each time.
-pub(crate) const SIGNAL_READY_POLL: Duration = Duration::from_millis(5);
-/// Upper limit of [`SIGNAL_READY_POLL`]. A higher limit slows the stop of a starting container.
-pub(crate) const SIGNAL_READY_POLL_MAX: Duration = Duration::from_millis(100);
-/// CPU time after which a program counts as started, whether or not it handles its stop signal.
-pub(crate) const STARTUP_CPU_TIME: Duration = Duration::from_secs(1);
-/// Timeout for creating a container: several times what a loaded host needs.
-pub(crate) const CREATE_TIMEOUT: Duration = Duration::from_secs(120);
-/// Timeout for connecting to a registry.
-pub(crate) const REGISTRY_CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// Read timeout for a registry. If longer, a task keeps waiting for a dead transfer.
-pub(crate) const REGISTRY_READ_TIMEOUT: Duration = Duration::from_secs(60);
-/// Time after which an unused image is removed. If longer, the disk fills; if shorter, a returning
-/// task has to pull its image again.
-pub(crate) const UNUSED_IMAGE_TTL: Duration = Duration::from_secs(3600);
 /// Delay before the first image garbage collection, and before a retry after a failure.
 pub(crate) const GARBAGE_RETRY: Duration = Duration::from_secs(600);
 
@@ -102,83 +47,8 @@ pub(crate) const GOODBYE_TIMEOUT: Duration = Duration::from_secs(2);
 
 // The host's network.
 
-/// Debounce time for changes to the host's links, addresses and rules, which come in bursts. If
-/// longer, an outage caused by a firewall reload lasts longer.
-pub(crate) const CHANGES_DEBOUNCE: Duration = Duration::from_millis(100);
-/// Maximum pause after a repair of the host's network. Below this limit, the pause is four times as
-/// long as the repair took.
-pub(crate) const CHANGES_PAUSE_MAX: Duration = Duration::from_secs(1);
-/// Maximum backoff after passes that failed to repair the host's network.
-pub(crate) const REPAIR_RETRY_MAX: Duration = Duration::from_secs(5);
 /// Interval for polling the host's used ports, for which the kernel sends no notification. If
 /// longer, users learn of a port conflict only after publishing the port.
 pub(crate) const PORTS_INTERVAL: Duration = Duration::from_secs(5);
-/// Interval of periodic reconcile passes, for settings that change without a notification.
-pub(crate) const RECONCILE_INTERVAL: Duration = Duration::from_secs(60);
-
-// Between nodes.
-
-/// Interval between probe rounds. `network/mesh/path.rs` defines when a path counts as broken.
-pub(crate) const PROBE_INTERVAL: Duration = Duration::from_secs(1);
-/// Timeout for a probe's reply: more than a round trip around the world.
-pub(crate) const PROBE_TIMEOUT: Duration = Duration::from_millis(800);
-/// Connect timeout of `swarm net check`. Allows for one SYN retransmission, after a second.
-pub(crate) const TRIAL_TIMEOUT: Duration = Duration::from_millis(1500);
-/// Minimum interval between comparisons of the kernel state with the endpoint tables. With a longer
-/// interval, faults are reported later.
-pub(crate) const AUDIT_INTERVAL: Duration = Duration::from_secs(3);
-/// How long a repaired fault is still reported, so that an operator can see what happened.
-pub(crate) const REPAIR_REPORT_TIME: Duration = Duration::from_secs(600);
-/// Time without a handshake, plus up to 50 % jitter, before a tunnel tries its peer's next address.
-pub(crate) const HANDSHAKE_RETRY: Duration = Duration::from_secs(1);
-/// Time before a tunnel is reconnected if its handshake has completed but its probes get no reply.
-pub(crate) const STALLED_TUNNEL_RETRY: Duration = Duration::from_secs(5);
-/// How long a new container waits for WireGuard handshakes with new peers. With a longer timeout,
-/// an unreachable node delays container starts on the other nodes more.
-pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(4);
-/// Interval for polling the handshake state, because WireGuard sends no notification.
-pub(crate) const HANDSHAKE_POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// Keep-alive interval that preserves NAT mappings, as the WireGuard authors recommend.
-pub(crate) const TUNNEL_KEEPALIVE: Duration = Duration::from_secs(25);
-/// Lifetime of a node's WireGuard key, as for Docker's keys. Session keys rotate every two minutes.
-pub(crate) const TUNNEL_KEY_LIFETIME: Duration = Duration::from_secs(12 * 3600);
-/// Timeout for a response from the userspace WireGuard helper, after which it is replaced.
-pub(crate) const TUNNEL_HELPER_TIMEOUT: Duration = Duration::from_secs(3);
-
-// DNS.
-
-/// Timeout for a response from the DNS server process.
-pub(crate) const DNS_PROCESS_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long after the start of swarmd the DNS server waits for the node's list of tasks.
-pub(crate) const DNS_ADOPT_TIMEOUT: Duration = Duration::from_secs(10);
-/// Initial delay before restarting the DNS server process; doubles each time.
-pub(crate) const DNS_RESTART_DELAY: Duration = Duration::from_millis(20);
-/// Maximum delay before restarting the DNS server process.
-pub(crate) const DNS_RESTART_DELAY_MAX: Duration = Duration::from_secs(2);
-/// Time after which a TCP connection without a query is closed.
-pub(crate) const DNS_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Delay before a query is also sent to the next upstream server. If shorter, every query to a slow
-/// server is sent twice.
-pub(crate) const DNS_NEXT_SERVER: Duration = Duration::from_millis(800);
-/// Timeout for an upstream DNS server's response. Resolvers in containers use the same timeout.
-pub(crate) const DNS_UPSTREAM_TIMEOUT: Duration = Duration::from_secs(5);
-/// Delay before an upstream DNS query is retransmitted; doubles for the second retransmission.
-pub(crate) const DNS_RESEND: Duration = Duration::from_millis(1200);
-/// Interval for probing whether an unresponsive upstream server has recovered.
-pub(crate) const DNS_PROBE_INTERVAL: Duration = Duration::from_secs(5);
-/// Delay before retrying to open a socket when file descriptors are exhausted.
-pub(crate) const DNS_SOCKET_RETRY: Duration = Duration::from_millis(20);
 
 // Logs.
-
-/// Poll interval for following a log without inotify. If longer, followers get lines later.
-pub(crate) const LOG_POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// Timeout for sending a batch of lines to a log collector. If longer, a hang is noticed later.
-pub(crate) const LOG_SEND_TIMEOUT: Duration = Duration::from_secs(15);
-/// How long a removed container's unsent log lines are kept while the log collector is unreachable.
-/// During that time they use disk space that no command shows.
-pub(crate) const LOG_FLUSH_TIMEOUT: Duration = Duration::from_secs(60);
-
-/// How long the removal of a volume or container waits for its files to be deleted. After this
-/// time, deletion continues in the background.
-pub(crate) const DELETION_WAIT: Duration = Duration::from_secs(1);

@@ -5,7 +5,7 @@
 use std::net::{IpAddr, SocketAddr};
 
 use serde::{Deserialize, Serialize};
-use swarm_agent::network::bridges::DEFAULT_LINK;
+use swarm_network::bridges::DEFAULT_LINK;
 use swarm_proto::defaults::{API_PORT, GATEWAY_BRIDGE, INGRESS_LINK};
 
 /// How an address was selected. This determines how to find a replacement if the host loses it.

@@ -4,9 +4,9 @@ use std::path::Path;
 
 use anyhow::{Context as _, Result};
 use futures::future::join_all;
-use swarm_agent::containers::unmount_all;
-use swarm_agent::network::Dataplane;
-use swarm_agent::runtime::{ContainerState, Runtime};
+use swarm_engine::unmount_all;
+use swarm_network::Dataplane;
+use swarm_runtime::{ContainerState, Runtime};
 
 /// Stops all task containers and standalone containers, removes their networks and unmounts their
 /// volumes. Their data remains, and the next swarmd starts the containers that should run.
@@ -41,12 +41,12 @@ pub async fn take_down(
 mod tests {
     use std::time::Duration;
 
-    use swarm_agent::network::fake::FakeDataplane;
-    use swarm_agent::owner::Owner;
-    use swarm_agent::runtime::ContainerConfig;
-    use swarm_agent::runtime::fake::FakeRuntime;
+    use swarm_network::fake::FakeDataplane;
     use swarm_proto::defaults::STOP_GRACE;
     use swarm_proto::v1::ContainerSpec;
+    use swarm_runtime::ContainerConfig;
+    use swarm_runtime::fake::FakeRuntime;
+    use swarm_sys::owner::Owner;
 
     use super::*;
 

@@ -5,16 +5,16 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use swarm_agent::attachments::Attachments;
-use swarm_agent::containers::Containers;
-use swarm_agent::network::Dataplane;
 use swarm_agent::relay::Relay;
-use swarm_agent::runtime::Runtime;
-use swarm_agent::volumes::TaskVolumes;
 use swarm_disk::{Disk, Threads};
+use swarm_engine::Containers;
+use swarm_engine::attachments::Attachments;
+use swarm_engine::tasks::volumes::TaskVolumes;
 use swarm_identity::Net;
+use swarm_network::Dataplane;
 use swarm_proto::v1::GenericResource;
 use swarm_raft::RaftConfig;
+use swarm_runtime::Runtime;
 
 use crate::docker_tls::DockerTls;
 use crate::host::Host;

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use nix::sys::statvfs::statvfs;
 use swarm_agent::description::{DescriptionConfig, DescriptionError, HostDescription};
-use swarm_agent::network::Dataplane;
+use swarm_network::Dataplane;
 use swarm_proto::v1::DiskUse;
 
 use crate::address::{self, LocalAddress};

@@ -6,7 +6,6 @@ use std::pin::Pin;
 use std::sync::Arc;
 
 use futures::{Stream, StreamExt as _};
-use swarm_agent::runtime::{ExecConfig, ExecInput, ExecOutput, LogLine, LogOptions};
 use swarm_identity::principal_of;
 use swarm_proto::v1::node_local_server::NodeLocal;
 use swarm_proto::v1::{
@@ -17,6 +16,7 @@ use swarm_proto::v1::{
     LogsRequest, LogsResponse, OpenDashboardRequest, OpenDashboardResponse, ResolveImageRequest,
     ResolveImageResponse, exec_request, exec_response,
 };
+use swarm_runtime::{ExecConfig, ExecInput, ExecOutput, LogLine, LogOptions};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};

@@ -14,13 +14,7 @@ use std::sync::Arc;
 use anyhow::{Context as _, Result};
 use clap::Parser as _;
 use futures::stream::select;
-use swarm_agent::attachments::Attachments;
-use swarm_agent::containers::{Containers, ContainersConfig};
-use swarm_agent::network::config::DataplaneConfig;
-use swarm_agent::network::host::changes::HostChanges;
-use swarm_agent::network::kernel::KernelDataplane;
 use swarm_agent::relay::Relay;
-use swarm_agent::runtime::{OciEngine, OciRuntime, RuntimeConfig};
 use swarm_daemon::config::{Args, File, generic_resources};
 use swarm_daemon::docker_tls::DockerTls;
 use swarm_daemon::down::take_down;
@@ -34,7 +28,13 @@ use swarm_daemon::{Environment, ManagerSlot, Node, SystemHost, docker, local_ser
 use swarm_dashboard::{Dashboard, DashboardConfig};
 use swarm_disk::{SystemDisk, Threads};
 use swarm_docker::{Api, on_behalf_of, serve as serve_docker, serve_cluster};
+use swarm_engine::attachments::Attachments;
+use swarm_engine::{Containers, ContainersConfig};
 use swarm_identity::{AuthorizeLayer, LocalListener, Principal, Tcp, UnlockKey, grpc_server};
+use swarm_network::config::DataplaneConfig;
+use swarm_network::host::changes::HostChanges;
+use swarm_network::kernel::KernelDataplane;
+use swarm_runtime::{OciEngine, OciRuntime, RuntimeConfig};
 use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
@@ -424,5 +424,5 @@ fn current_binary() -> PathBuf {
 
 /// Runs the helper mode (`shim`, `exec-shim` or `names`) that this process was started for, if any.
 fn reexecuted() -> Option<ExitCode> {
-    swarm_agent::runtime::reexec().or_else(swarm_agent::network::reexec)
+    swarm_runtime::reexec().or_else(swarm_network::reexec)
 }

@@ -19,12 +19,12 @@ use std::sync::{Arc, OnceLock, Weak};
 
 use anyhow::Context as _;
 use parking_lot::Mutex;
-use swarm_agent::network::Dataplane;
-use swarm_agent::runtime::RuntimeError;
 use swarm_agent::session::SessionState;
 use swarm_dashboard::Dashboard;
 use swarm_identity::{DataKey, Identity, KeyStore, KeyStoreError, UnlockKey};
+use swarm_network::Dataplane;
 use swarm_proto::v1::NodeRole;
+use swarm_runtime::RuntimeError;
 use tokio::sync::{OwnedRwLockWriteGuard, RwLock, mpsc};
 use tonic::Status;
 

@@ -4,8 +4,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use swarm_agent::containers::Containers;
 use swarm_agent::meter::Meter;
+use swarm_engine::Containers;
 use swarm_proto::defaults::USAGE_INTERVAL;
 use swarm_proto::v1::UsageReport;
 use swarm_proto::v1::tasks_client::TasksClient;

@@ -8,19 +8,20 @@ use std::sync::Arc;
 use http::Request;
 use http_body_util::BodyExt as _;
 use hyper_util::rt::TokioIo;
-use swarm_agent::attachments::Attachments;
-use swarm_agent::containers::{Containers, ContainersConfig};
 use swarm_agent::description::{DescriptionConfig, DescriptionError, HostDescription};
-use swarm_agent::network::Dataplane;
-use swarm_agent::network::fake::FakeDataplane;
 use swarm_agent::relay::Relay;
-use swarm_agent::runtime::fake::{FakeRuntime, Fuse};
 use swarm_daemon::address::LocalAddress;
 use swarm_daemon::{Environment, Host, ManagerSlot, Node, docker, local_services};
 use swarm_disk::{SystemDisk, Threads};
 use swarm_docker::{Api, nodes, serve};
+use swarm_engine::attachments::Attachments;
+use swarm_engine::{Containers, ContainersConfig};
 use swarm_identity::Tcp;
+use swarm_network::Dataplane;
+use swarm_network::fake::FakeDataplane;
 use swarm_proto::v1::{NodeDescription, Platform, Resources};
+use swarm_runtime::fake::FakeRuntime;
+use swarm_sys::fuse::Fuse;
 use tempfile::TempDir;
 use tokio::io::AsyncReadExt as _;
 use tokio::process::Command;
@@ -108,7 +109,7 @@ impl Engine {
             journal_max: 1 << 20,
             runtime: runtime.clone(),
             dataplane,
-            volumes: Arc::new(swarm_agent::volumes::NoVolumes),
+            volumes: Arc::new(swarm_engine::tasks::volumes::NoVolumes),
             attachments,
             containers: Some(containers.clone()),
             docker_tls: Default::default(),

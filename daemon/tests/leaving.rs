@@ -3,16 +3,16 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use swarm_agent::containers::{Containers, ContainersConfig, NewContainer};
 use swarm_agent::description::{DescriptionConfig, DescriptionError, HostDescription};
-use swarm_agent::network::Dataplane;
-use swarm_agent::network::fake::FakeDataplane;
-use swarm_agent::runtime::fake::FakeRuntime;
 use swarm_daemon::address::LocalAddress;
 use swarm_daemon::{Environment, Host, ManagerSlot, Node};
 use swarm_disk::{SystemDisk, Threads};
+use swarm_engine::{Containers, ContainersConfig, NewContainer};
 use swarm_identity::Tcp;
+use swarm_network::Dataplane;
+use swarm_network::fake::FakeDataplane;
 use swarm_proto::v1::{InitRequest, LocalState, NodeDescription};
+use swarm_runtime::fake::FakeRuntime;
 use tokio::sync::mpsc;
 
 struct FakeHost;
@@ -60,7 +60,7 @@ async fn start_with(
         tune: Arc::new(|_| ()),
         journal_max: 0,
         runtime,
-        volumes: Arc::new(swarm_agent::volumes::NoVolumes),
+        volumes: Arc::new(swarm_engine::tasks::volumes::NoVolumes),
         attachments: Default::default(),
         containers: None,
         docker_tls: Default::default(),

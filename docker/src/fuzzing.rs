@@ -7,24 +7,22 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
+pub use attach::fuzzing::docker_stream;
 use http::{HeaderMap, Method};
 use serde_json::{Value, json};
-use swarm_agent::containers::ContainerView;
-use swarm_agent::owner::Owner;
+use swarm_engine::ContainerView;
 use swarm_proto::ContainerId;
 use swarm_proto::v1::{Container, ServiceSpec};
+use swarm_sys::owner::Owner;
 
 use crate::filters::Filters;
-use crate::node::attach;
-use crate::node::{create, show};
+use crate::node::{attach, create, show};
 use crate::request::Query;
 use crate::response::ApiError;
 use crate::swarm::logs::LogQuery;
 use crate::swarm::{read, registry_auth, write};
 use crate::version::ApiVersion;
 use crate::{router, routes};
-
-pub use attach::fuzzing::docker_stream;
 
 /// Fuzzes a request. The first byte selects a container, a service, or a path with its query.
 /// Accepted input must survive a round trip through its inspect output. Returns the spec of a

@@ -9,7 +9,6 @@
 
 mod cache;
 pub mod cluster;
-pub mod decode;
 pub mod fields;
 pub mod filters;
 #[cfg(feature = "fuzzing")]
@@ -30,7 +29,7 @@ use std::convert::Infallible;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use swarm_agent::containers::Containers;
+use swarm_engine::Containers;
 use swarm_identity::{ConnectionInfo, Principal};
 use swarm_proto::defaults::MESSAGE_MAX;
 use swarm_proto::v1::control_client::ControlClient;

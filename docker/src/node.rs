@@ -16,9 +16,9 @@ pub mod volumes;
 pub mod warnings;
 
 use http::StatusCode;
-use swarm_agent::containers::{ContainerError, Containers, ErrorKind};
-use swarm_agent::runtime::RuntimeError;
+use swarm_engine::{ContainerError, Containers, ErrorKind};
 use swarm_proto::image::ImageRef;
+use swarm_runtime::RuntimeError;
 
 use crate::Api;
 use crate::response::ApiError;

@@ -15,11 +15,11 @@ use hyper::body::{Body, Frame, Incoming, SizeHint};
 use hyper::upgrade::OnUpgrade;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
-use swarm_agent::runtime::standalone::ByteStream;
+use swarm_docker_api::decode::decode;
+use swarm_runtime::standalone::ByteStream;
 use tokio::runtime::Handle;
 
 use crate::Api;
-use crate::decode::decode;
 use crate::filters::Filters;
 use crate::response::ApiError;
 use crate::version::ApiVersion;

@@ -6,7 +6,7 @@ use nix::sys::sysinfo::sysinfo;
 use nix::sys::utsname::uname;
 use serde::Deserialize;
 use serde_json::{Value, json};
-use swarm_agent::containers::Containers;
+use swarm_engine::Containers;
 use swarm_proto::id::docker_id;
 use swarm_proto::v1::{
     ContainerPhase, GetClusterRequest, InfoRequest, InfoResponse, ListNodesRequest, LocalState,

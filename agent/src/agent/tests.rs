@@ -3,9 +3,9 @@
 use std::pin::Pin;
 use std::time::Duration;
 
-use futures::Stream;
-use futures::StreamExt as _;
+use futures::{Stream, StreamExt as _};
 use parking_lot::Mutex;
+use swarm_network::fake::FakeDataplane;
 use swarm_proto::v1::agent_message::Message as ToManager;
 use swarm_proto::v1::assignment_change::Change;
 use swarm_proto::v1::dispatcher_server::{Dispatcher, DispatcherServer};
@@ -15,12 +15,12 @@ use swarm_proto::v1::{
     EndpointEntry, HealthConfig, ManagerMessage, ManagerPeer, Meta, NetworkAttachment, Registered,
     SessionInfo, StatusAck, TaskSpec, TaskStatus, Version,
 };
+use swarm_runtime::ContainerState;
+use swarm_runtime::fake::FakeRuntime;
+use swarm_sys::fuse::Fuse;
 use tonic::{Request as Call, Response, Status, Streaming};
 
 use super::*;
-use crate::network::fake::FakeDataplane;
-use crate::runtime::ContainerState;
-use crate::runtime::fake::{FakeRuntime, Fuse};
 
 const NODE: &str = "node1";
 
@@ -224,7 +224,7 @@ impl Rig {
             connector: Arc::new(Plain),
             runtime: self.runtime.clone(),
             dataplane: self.dataplane.clone(),
-            volumes: Arc::new(crate::volumes::NoVolumes),
+            volumes: Arc::new(swarm_engine::tasks::volumes::NoVolumes),
             attachments: Default::default(),
             relay: Default::default(),
         }
@@ -700,7 +700,7 @@ async fn a_task_runs_only_once_it_is_healthy_and_fails_when_it_no_longer_is() {
     });
     rig.manager.offer(1, vec![network(), one("a", 1)]);
     let agent = rig.agent().await;
-    let probes = |s: &crate::runtime::fake::FakeRuntimeState| {
+    let probes = |s: &swarm_runtime::fake::FakeRuntimeState| {
         s.calls.iter().filter(|c| c.starts_with("exec a")).count()
     };
     rig.runtime.wait_for(|s| probes(s) >= 3).await;

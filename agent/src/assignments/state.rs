@@ -13,13 +13,12 @@ use std::sync::Arc;
 use imbl::OrdMap;
 use imbl::ordmap::DiffItem;
 use prost::Message as _;
+use swarm_network::NetworkView;
 use swarm_proto::bug_injection::Bug;
 use swarm_proto::level::LEVEL;
 use swarm_proto::v1::assignment_change::Change;
 use swarm_proto::v1::{AssignmentChange, Assignments, AssignmentsType, Task};
 use swarm_proto::{ChangesError, NetworkId, NodeId, ServiceId, TaskId};
-
-use crate::network::NetworkView;
 
 /// Maximum encoded size of an assignment set, in bytes.
 pub const SET_MAX: usize = 512 << 20;

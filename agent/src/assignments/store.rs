@@ -20,13 +20,13 @@ use imbl::ordmap::DiffItem;
 use prost::Message;
 use sha2::{Digest as _, Sha256};
 use swarm_disk::{Changes, Database, DatabaseError, Disk, File, Threads, Tree, WorkerHandle};
+use swarm_network::NetworkView;
 use swarm_proto::bug_injection::Bug;
 use swarm_proto::v1::{EndpointEntry, Network, ServiceEntry, SessionInfo, Task, TaskStatus};
 use swarm_proto::{NetworkId, ServiceId, TaskId};
 use tokio::sync::{mpsc, oneshot, watch};
 
 use super::state::AssignmentState;
-use crate::network::NetworkView;
 
 /// Format version, the first byte of every value. A higher version comes from a newer swarmd.
 const FORMAT: u8 = 1;

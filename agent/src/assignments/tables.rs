@@ -12,14 +12,14 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use imbl::OrdMap;
+use swarm_network::{Dataplane, NetworkView};
 use swarm_proto::NetworkId;
+use swarm_sys::retry::RETRY;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 
 use super::state::AssignmentState;
-use crate::network::{Dataplane, NetworkView};
-use crate::timing::RETRY;
 
 /// The desired state of the data plane.
 #[derive(Clone, Debug, Default)]
@@ -144,8 +144,9 @@ async fn forget(
 
 #[cfg(test)]
 mod tests {
+    use swarm_network::fake::FakeDataplane;
+
     use super::*;
-    use crate::network::fake::FakeDataplane;
 
     #[tokio::test(start_paused = true)]
     async fn a_revision_counts_once_older_dns_responses_have_expired() {

@@ -107,8 +107,9 @@ impl ManagerSelector {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use rand::SeedableRng as _;
+
+    use super::*;
 
     fn selector(addrs: &[&str]) -> ManagerSelector {
         let remotes: Vec<String> = addrs.iter().map(|&addr| addr.to_owned()).collect();

@@ -12,29 +12,33 @@ use futures::StreamExt as _;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use parking_lot::Mutex;
+use swarm_engine::tasks::expanded::{Expanded, expand};
+use swarm_engine::tasks::view::TaskView;
+use swarm_engine::tasks::volumes::TaskVolumes;
+use swarm_network::{Dataplane, Sandbox};
 use swarm_proto::v1::{NodeDescription, PortConfig, Task, TaskStatus};
 use swarm_proto::{NodeId, TaskId};
+use swarm_runtime::supervise::watch_exit;
+use swarm_runtime::timing::{KILL_TIMEOUT, SHUTDOWN_TIMEOUT};
+use swarm_runtime::{Runtime, RuntimeError};
+use swarm_sys::owner::Owner;
+use swarm_sys::retry::pause;
 use tokio::sync::{Notify, OwnedRwLockReadGuard, RwLock, mpsc, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use self::prepare::{create, pull, sandbox};
-use super::expanded::{Expanded, expand};
 use super::fair_lock::FairLock;
 use super::health;
 use super::machine::{Action, DesiredState, Event, Machine, Prepare, StepFailure};
 use super::spec::stop_grace;
-use super::status_cache::{StatusCache, TaskView};
+use super::status_cache::StatusCache;
 use crate::assignments::state::networks_of;
 use crate::assignments::store::{LocalStore, WriteBatch};
 use crate::assignments::tables::Programmed;
-use crate::attachments::ManagerLink;
-use crate::network::{Dataplane, Sandbox};
-use crate::owner::Owner;
-use crate::runtime::{Exit, Runtime, RuntimeError};
+use crate::manager_link::ManagerLink;
 use crate::session::reporter::Reporter;
-use crate::timing::{KILL_TIMEOUT, RETRY, RETRY_MAX, SHUTDOWN_TIMEOUT, WITHDRAWAL_TIMEOUT};
-use crate::volumes::TaskVolumes;
+use crate::timing::WITHDRAWAL_TIMEOUT;
 
 /// Mutual exclusion between pulls and image garbage collection.
 ///
@@ -534,20 +538,6 @@ fn log_owner(task: &Task, status: &TaskStatus) -> Task {
     }
 }
 
-/// Backs off before attempt number `attempt` (from 0). Returns false if `stop` is cancelled.
-pub(crate) async fn pause(attempt: u32, stop: &CancellationToken) -> bool {
-    if attempt == 0 {
-        return true;
-    }
-    let wait = RETRY
-        .saturating_mul(1 << (attempt - 1).min(10))
-        .min(RETRY_MAX);
-    tokio::select! {
-        () = stop.cancelled() => false,
-        () = tokio::time::sleep(wait) => true,
-    }
-}
-
 fn runtime_failure(code: &'static str, error: &RuntimeError) -> StepFailure {
     match error {
         // Docker's wording.
@@ -563,23 +553,5 @@ fn runtime_failure(code: &'static str, error: &RuntimeError) -> StepFailure {
             code,
             text: error.to_string(),
         },
-    }
-}
-
-/// Waits for the container to exit, retrying on runtime errors.
-pub(crate) async fn watch_exit(runtime: &dyn Runtime, owner: &Owner) -> Exit {
-    let never = CancellationToken::new();
-    for attempt in 0.. {
-        pause(attempt, &never).await;
-        match runtime.wait(owner).await {
-            Ok(exit) => return exit,
-            Err(RuntimeError::NotFound(_)) => break,
-            Err(error) => tracing::warn!(%error, "cannot watch the container, trying again"),
-        }
-    }
-    // The container was removed externally.
-    Exit {
-        code: 137,
-        oom_killed: false,
     }
 }

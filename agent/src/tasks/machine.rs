@@ -18,9 +18,10 @@ use swarm_proto::task_state::is_terminal;
 use swarm_proto::v1::{
     ContainerStatus, HealthResult, PortConfig, Reason, Task, TaskState, TaskStatus,
 };
+use swarm_runtime::health::NO_EXIT_CODE;
+use swarm_runtime::{ContainerState, Exit};
 
 use crate::assignments::store::TaskRecord;
-use crate::runtime::{ContainerState, Exit};
 
 /// The permanent failure of a step.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -758,9 +759,6 @@ fn describe_last_check(results: &[HealthResult]) -> Option<String> {
         },
     )
 }
-
-/// Pseudo exit code of a check that timed out or could not be started.
-pub(super) const NO_EXIT_CODE: i32 = -1;
 
 #[cfg(test)]
 mod tests;

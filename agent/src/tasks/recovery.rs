@@ -9,16 +9,18 @@ use std::time::SystemTime;
 use swarm_proto::TaskId;
 use swarm_proto::task_state::is_terminal;
 use swarm_proto::v1::{ContainerStatus, Reason, Task, TaskState, TaskStatus};
+use swarm_runtime::ContainerState;
+use swarm_runtime::supervise::stop_container;
+use swarm_sys::owner::Owner;
+use swarm_sys::panics::caught;
+use swarm_sys::retry::{pause, retried};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use super::driver::{Assignment, Deps, drive, pause};
+use super::driver::{Assignment, Deps, drive};
 use super::machine::{DesiredState, Machine};
 use super::spec::stop_grace;
 use crate::assignments::store::{TaskRecord, WriteBatch};
-use crate::owner::Owner;
-use crate::panics::{caught, retried, stop_container};
-use crate::runtime::ContainerState;
 
 /// Drives a task until it is gone (true) or the agent stops (false). After a panic the task is
 /// marked as failed, and a new loop cleans up its remaining resources.

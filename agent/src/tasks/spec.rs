@@ -2,40 +2,21 @@
 //!
 //! Pure functions. Errors are messages that name the invalid value.
 
-use std::fmt::Write as _;
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use swarm_engine::etc_files::{etc_hosts, resolv_conf};
+use swarm_engine::tasks::spec::{container_spec, labels};
+use swarm_network::{Sandbox, SandboxAttachment, SandboxSpec};
 use swarm_proto::defaults::STOP_GRACE;
 use swarm_proto::names::task_name;
-use swarm_proto::v1::{ContainerSpec, PortConfig, PublishMode, Task};
+use swarm_proto::v1::{PortConfig, PublishMode, Task};
 use swarm_proto::{NetworkId, NodeId};
+use swarm_runtime::ContainerConfig;
+use swarm_sys::owner::Owner;
 
 use crate::assignments::state::AssignmentState;
-use crate::network::dns::resolvconf::ResolvConf;
-use crate::network::{Sandbox, SandboxAttachment, SandboxSpec};
-use crate::owner::Owner;
-use crate::runtime::ContainerConfig;
-
-/// Placeholder in host entries for the address at which a container reaches its host.
-const HOST_GATEWAY: &str = "host-gateway";
-/// Address of the embedded DNS server in each sandbox.
-const DNS_SERVER: &str = "127.0.0.11";
-/// Resolver option that looks up a name as given before appending any search domain, so that
-/// service names take precedence.
-const NDOTS_ZERO: &str = "ndots:0";
-
-/// The part of the spec that describes the container.
-///
-/// # Errors
-/// Fails if the task has no container spec.
-pub fn container_spec(task: &Task) -> Result<&ContainerSpec, String> {
-    task.spec
-        .as_ref()
-        .and_then(|spec| spec.container.as_ref())
-        .ok_or_else(|| format!("task {} has no container", task.id))
-}
 
 /// The sandbox that the task needs.
 ///
@@ -155,21 +136,6 @@ pub fn container_config(task: &Task, sandbox: &Sandbox) -> Result<ContainerConfi
     })
 }
 
-/// Returns the labels by which Docker clients find a service's containers.
-pub(crate) fn labels(task: &Task) -> [(String, String); 6] {
-    let service = task.service_annotations.as_ref();
-    let service = service.map_or_else(String::new, |service| service.name.clone());
-    [
-        ("node.id", task.node_id.clone()),
-        ("service.id", task.service_id.clone()),
-        ("service.name", service),
-        ("task", String::new()),
-        ("task.id", task.id.clone()),
-        ("task.name", task_name(task)),
-    ]
-    .map(|(key, value)| (format!("com.docker.swarm.{key}"), value))
-}
-
 /// Returns the task's addresses outside the ingress network, without prefix lengths.
 fn own_addresses(task: &Task) -> Vec<String> {
     task.networks
@@ -178,96 +144,6 @@ fn own_addresses(task: &Task) -> Vec<String> {
         .flat_map(|attachment| &attachment.addresses)
         .map(|addr| addr.split('/').next().unwrap_or(addr).to_owned())
         .collect()
-}
-
-/// Renders /etc/hosts for a container with the addresses `own`.
-///
-/// # Errors
-/// Fails if a host entry is invalid.
-pub(crate) fn etc_hosts(
-    own: &[String],
-    spec: &ContainerSpec,
-    sandbox: &Sandbox,
-    hostname: &str,
-) -> Result<String, String> {
-    let mut text = String::from(
-        "127.0.0.1\tlocalhost\n::1\tlocalhost ip6-localhost ip6-loopback\n\
-         fe00::\tip6-localnet\nff00::\tip6-mcastprefix\nff02::1\tip6-allnodes\nff02::2\tip6-allrouters\n",
-    );
-    let by_bridge = sandbox
-        .endpoints
-        .iter()
-        .any(|place| place.gateway.is_some());
-    let has_egress = sandbox.gateway_addr.is_some() || by_bridge;
-    for line in &spec.hosts {
-        let parsed = line
-            .split_once(':')
-            .filter(|(name, _)| !name.is_empty() && !name.contains(char::is_whitespace))
-            .and_then(|(name, addr)| match addr {
-                HOST_GATEWAY => Some((name, sandbox.host_addr.filter(|_| has_egress))),
-                addr => Some((name, Some(addr.parse::<IpAddr>().ok()?))),
-            });
-        let (name, addr) =
-            parsed.ok_or_else(|| format!("host entry {line:?} is not \"name:address\""))?;
-        let addr = addr.ok_or_else(|| {
-            format!("host entry {line:?}: all networks are internal, so the host cannot be reached")
-        })?;
-        let _ = writeln!(text, "{addr}\t{name}");
-    }
-    let mut own = own.to_vec();
-    if own.is_empty() {
-        own.extend(sandbox.gateway_addr.map(|addr| addr.to_string()));
-    }
-    // Also list the hostname without its domain.
-    let short = hostname.split_once('.').map(|(short, _)| short);
-    let names = [Some(hostname), short].into_iter().flatten();
-    let names = names.collect::<Vec<_>>().join(" ");
-    for addr in own {
-        let _ = writeln!(text, "{addr}\t{names}");
-    }
-    Ok(text)
-}
-
-/// Renders /etc/resolv.conf. The spec's settings override the host's.
-///
-/// If `direct` is not empty, the container queries those servers instead of the embedded DNS
-/// server, and the host's `ndots` option is kept.
-pub(crate) fn resolv_conf(spec: &ContainerSpec, host: &ResolvConf, direct: &[String]) -> String {
-    let clean = |text: &&String| !text.is_empty() && !text.contains(char::is_whitespace);
-    let search: Vec<&String> = match spec.dns_search.as_slice() {
-        [] => host.search.iter().collect(),
-        own => own.iter().filter(clean).filter(|d| *d != ".").collect(),
-    };
-    let options: Vec<&String> = match spec.dns_options.as_slice() {
-        [] => {
-            let options = host.options.iter();
-            let kept = |o: &&String| !direct.is_empty() || !o.starts_with("ndots:");
-            options.filter(kept).collect()
-        }
-        own => own.iter().filter(clean).collect(),
-    };
-    let mut text = String::new();
-    if !search.is_empty() {
-        text.push_str("search");
-        for domain in search {
-            let _ = write!(text, " {domain}");
-        }
-        text.push('\n');
-    }
-    for server in direct {
-        let _ = writeln!(text, "nameserver {server}");
-    }
-    let mut options: Vec<&str> = options.into_iter().map(String::as_str).collect();
-    if direct.is_empty() {
-        let _ = writeln!(text, "nameserver {DNS_SERVER}");
-        if !options.iter().any(|option| option.starts_with("ndots:")) {
-            options.push(NDOTS_ZERO);
-        }
-    }
-    if !options.is_empty() {
-        let _ = writeln!(text, "options {}", options.join(" "));
-    }
-    text
 }
 
 /// Returns the time between the stop signal and SIGKILL.
@@ -282,7 +158,8 @@ pub fn stop_grace(task: &Task) -> Duration {
 
 #[cfg(test)]
 mod tests {
-    use swarm_proto::v1::{Annotations, Endpoint, NetworkAttachment, TaskSpec};
+    use swarm_network::dns::resolvconf::ResolvConf;
+    use swarm_proto::v1::{Annotations, ContainerSpec, Endpoint, NetworkAttachment, TaskSpec};
 
     use super::*;
 

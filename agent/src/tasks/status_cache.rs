@@ -1,26 +1,11 @@
 //! Cache of the current status of this node's tasks, for API requests.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
 use parking_lot::Mutex;
+use swarm_engine::tasks::view::TaskView;
 use swarm_proto::TaskId;
-use swarm_proto::v1::{Task, TaskStatus};
-
-use super::expanded::EnvTemplate;
-
-/// A snapshot of a task.
-#[derive(Clone, Debug)]
-pub struct TaskView {
-    /// The task as last assigned, with its hostname, mounts and volume claims expanded.
-    pub task: Arc<Task>,
-    /// The task's environment template, if its variables have placeholders.
-    pub env_template: Option<Arc<EnvTemplate>>,
-    /// The newest status.
-    pub status: TaskStatus,
-    /// Whether its container's main process is running.
-    pub running: bool,
-}
+use swarm_proto::v1::TaskStatus;
 
 /// The latest snapshot of each task.
 #[derive(Debug, Default)]

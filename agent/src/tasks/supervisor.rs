@@ -12,6 +12,8 @@ use swarm_proto::TaskId;
 use swarm_proto::defaults::DATA_PATH_PORT;
 use swarm_proto::names::is_attachment;
 use swarm_proto::v1::{SessionInfo, Task, TaskState};
+use swarm_runtime::Container;
+use swarm_sys::owner::Owner;
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -26,8 +28,6 @@ use crate::assignments::state::{
 };
 use crate::assignments::store::{LocalState, TaskRecord, WriteBatch};
 use crate::assignments::tables::Goal;
-use crate::owner::Owner;
-use crate::runtime::Container;
 use crate::session::SessionState;
 use crate::session::request::{ApplyError, Request};
 

@@ -1,9 +1,9 @@
 //! `swarm leave`: ends the membership and removes the swarm's containers, networks and keys.
 
 use anyhow::Context as _;
-use swarm_agent::owner::Owner;
-use swarm_agent::runtime::RuntimeError;
 use swarm_proto::v1::{LeaveClusterResponse, NodeRole};
+use swarm_runtime::RuntimeError;
+use swarm_sys::owner::Owner;
 use tonic::Status;
 
 use super::{Node, failed, not_in_swarm};

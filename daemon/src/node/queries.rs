@@ -6,13 +6,11 @@ use std::time::SystemTime;
 use sha2::{Digest as _, Sha256};
 use swarm_agent::agent::{Agent, AgentError};
 use swarm_agent::outbound_connections::of_process;
-use swarm_agent::owner::Owner;
-use swarm_agent::runtime::{
-    ContainerState, ExecConfig, ExecSession, LogOptions, LogStream, RuntimeError,
-};
 use swarm_proto::defaults::GATEWAY_BRIDGE;
 use swarm_proto::v1::{InfoResponse, LocalNetwork, LocalState, Platform, RegistryAuth, TaskCalls};
 use swarm_proto::{NetworkId, NodeId};
+use swarm_runtime::{ContainerState, ExecConfig, ExecSession, LogOptions, LogStream, RuntimeError};
+use swarm_sys::owner::Owner;
 use tonic::Status;
 
 use super::{Node, is_disconnected, not_in_swarm, runtime_status};

@@ -5,23 +5,23 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use swarm_agent::attachments::Attachments;
-use swarm_agent::containers::{Containers, ContainersConfig};
 use swarm_agent::description::{DescriptionConfig, DescriptionError, HostDescription};
-use swarm_agent::network::Dataplane;
-use swarm_agent::network::fake::FakeDataplane;
-use swarm_agent::runtime::ContainerState;
-use swarm_agent::runtime::fake::FakeRuntime;
 use swarm_daemon::address::LocalAddress;
 use swarm_daemon::metrics::MetricsServer;
 use swarm_daemon::{Environment, Host, ManagerSlot, Node, docker, local_services};
 use swarm_disk::{SystemDisk, Threads};
+use swarm_engine::attachments::Attachments;
+use swarm_engine::{Containers, ContainersConfig};
 use swarm_identity::Tcp;
+use swarm_network::Dataplane;
+use swarm_network::fake::FakeDataplane;
 use swarm_proto::v1::control_client::ControlClient;
 use swarm_proto::v1::{
     Annotations, ContainerSpec, CreateNetworkRequest, CreateServiceRequest, Denial, DiskUse,
     InitRequest, NetworkSpec, NodeDescription, RestartPolicy, ServiceSpec, TaskSpec,
 };
+use swarm_runtime::ContainerState;
+use swarm_runtime::fake::FakeRuntime;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
@@ -171,7 +171,7 @@ async fn start_manager(dir: &Path, runtime: &Arc<FakeRuntime>) -> SocketAddr {
         journal_max: 1 << 20,
         runtime: runtime.clone(),
         dataplane,
-        volumes: Arc::new(swarm_agent::volumes::NoVolumes),
+        volumes: Arc::new(swarm_engine::tasks::volumes::NoVolumes),
         attachments,
         containers: Some(containers.clone()),
         docker_tls: Default::default(),

@@ -5,8 +5,8 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use http::StatusCode;
 use serde_json::{Value, json};
-use swarm_agent::containers::NewExec;
-use swarm_agent::runtime::{ExecConfig, ExecInput, ExecOutput, ExecSession};
+use swarm_engine::NewExec;
+use swarm_runtime::{ExecConfig, ExecInput, ExecOutput, ExecSession};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::sync::mpsc;
 

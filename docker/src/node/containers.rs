@@ -9,14 +9,14 @@ use futures::{FutureExt as _, StreamExt as _};
 use http::StatusCode;
 use prost_types::Timestamp;
 use serde_json::{Value, json};
-use swarm_agent::containers::{
+use swarm_engine::{
     ContainerView, Containers, ErrorKind, Remove, StopOptions, UpdateContainer, WaitUntil,
 };
-use swarm_agent::runtime::LogOptions;
-use swarm_agent::runtime::standalone::ChangeKind;
 use swarm_proto::v1::{
     ContainerPhase, ListLocalNetworksRequest, LogLine, ResourceRequirements, Resources,
 };
+use swarm_runtime::LogOptions;
+use swarm_runtime::standalone::ChangeKind;
 
 use super::input::{Create, HostConfig};
 use super::show::{NetworkName, NetworkNames};

@@ -3,13 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Map, Value, json};
-use swarm_agent::containers::NewContainer;
-use swarm_agent::runtime::{MASKED_PATHS, READONLY_PATHS};
+use swarm_engine::NewContainer;
 use swarm_proto::v1::{
     Container, ContainerEndpoint, ContainerNetworking, ContainerSpec, CpuMemoryOptions, HostDevice,
     HostOptions, Mount, MountType, PortProtocol, PublishedBinding, ResourceRequirements, Resources,
     RestartRule, RestartWhen, Ulimit,
 };
+use swarm_runtime::{MASKED_PATHS, READONLY_PATHS};
 
 use super::input::{Create, DeviceRequest, Endpoint, HostConfig, RestartPolicy};
 use super::warnings;

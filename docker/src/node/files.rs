@@ -8,7 +8,7 @@ use futures::StreamExt as _;
 use http::StatusCode;
 use http::header::{HeaderName, HeaderValue};
 use serde_json::json;
-use swarm_agent::runtime::standalone::{ByteStream, PathStat, UnpackOptions};
+use swarm_runtime::standalone::{ByteStream, PathStat, UnpackOptions};
 
 use crate::request::ApiRequest;
 use crate::response::{self, ApiError, ApiResponse, ApiResult, empty};

@@ -6,9 +6,9 @@ use bytes::Bytes;
 use futures::StreamExt as _;
 use http::StatusCode;
 use serde_json::{Value, json};
-use swarm_agent::containers::{Containers, EventKind};
-use swarm_agent::runtime::RuntimeError;
-use swarm_agent::runtime::image_service::{
+use swarm_engine::{Containers, EventKind};
+use swarm_runtime::RuntimeError;
+use swarm_runtime::image_service::{
     Image, Progress, ProgressStream, PruneOptions, Removed, familiar,
 };
 

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use http::StatusCode;
 use serde_json::{Map, Value, json};
-use swarm_agent::containers::{ContainerView, NetworkDriver, NetworkView};
+use swarm_engine::{ContainerView, NetworkDriver, NetworkView};
 use swarm_proto::v1::{BridgeNetwork, IpamPool};
 
 use super::create::endpoint;

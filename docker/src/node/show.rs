@@ -5,13 +5,13 @@ use std::path::Path;
 
 use prost_types::Timestamp;
 use serde_json::{Map, Value, json};
-use swarm_agent::containers::ContainerView;
-use swarm_agent::network::mac_of;
-use swarm_agent::runtime::{MASKED_PATHS, READONLY_PATHS};
+use swarm_engine::ContainerView;
+use swarm_network::mac_of;
 use swarm_proto::id::docker_id;
 use swarm_proto::v1::{
     ContainerEndpoint, ContainerPhase, ContainerSpec, Mount, MountType, PublishedBinding,
 };
+use swarm_runtime::{MASKED_PATHS, READONLY_PATHS};
 
 use super::status;
 use crate::fields::{Fields, nanos, time};

@@ -5,8 +5,8 @@ use std::time::{Duration, UNIX_EPOCH};
 use bytes::Bytes;
 use futures::StreamExt as _;
 use serde_json::{Map, Value, json};
-use swarm_agent::containers::{ContainerView, Containers};
-use swarm_agent::runtime::standalone::{ContainerStats, CpuStats};
+use swarm_engine::{ContainerView, Containers};
+use swarm_runtime::standalone::{ContainerStats, CpuStats};
 
 use crate::request::ApiRequest;
 use crate::response::{self, ApiResult, ok};
@@ -59,7 +59,7 @@ fn to_json(
             "storage_stats": {}, "cpu_stats": empty, "precpu_stats": empty, "memory_stats": {},
         }),
         Some(stats) => {
-            let disks = |read: fn(&swarm_agent::runtime::standalone::DiskStats) -> (u64, u64)| {
+            let disks = |read: fn(&swarm_runtime::standalone::DiskStats) -> (u64, u64)| {
                 let entries = stats.disks.iter().flat_map(|disk| {
                     let (major, minor) = disk.device;
                     let (read, written) = read(disk);

@@ -2,7 +2,7 @@
 
 use http::StatusCode;
 use serde_json::{Value, json};
-use swarm_agent::containers::{Containers, VolumeView};
+use swarm_engine::{Containers, VolumeView};
 use swarm_proto::v1::Volume;
 
 use super::input;

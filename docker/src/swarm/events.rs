@@ -15,7 +15,7 @@ use futures::{FutureExt as _, StreamExt as _};
 use parking_lot::Mutex;
 use prost_types::Timestamp;
 use serde_json::{Value, json};
-use swarm_agent::containers::{self, Containers};
+use swarm_engine::Containers;
 use swarm_proto::v1::{
     EventsRequest, Happening, Meta, Node, ObjectKind, Service, ServiceSpec, UpdateState,
     WatchAction, WatchRequest, object, service_mode,
@@ -164,8 +164,8 @@ impl From<Happening> for Event {
 }
 
 /// Converts an event about a node-local object.
-impl From<&containers::Event> for Event {
-    fn from(event: &containers::Event) -> Self {
+impl From<&swarm_engine::Event> for Event {
+    fn from(event: &swarm_engine::Event) -> Self {
         Self {
             kind: event.kind.as_str(),
             action: event.action.clone(),

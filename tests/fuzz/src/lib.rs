@@ -34,15 +34,15 @@ macro_rules! targets {
 }
 
 use swarm_agent::fuzzing as agent;
-use swarm_agent::network::fuzzing as network;
-use swarm_agent::runtime::fuzzing as runtime;
 use swarm_cli::fuzzing as cli;
 use swarm_daemon::fuzzing as daemon;
 use swarm_docker::fuzzing as docker;
 use swarm_identity::fuzzing as identity;
 use swarm_manager::fuzzing as manager;
+use swarm_network::fuzzing as network;
 use swarm_proto::image::ImageRef;
 use swarm_raft::fuzzing as raft;
+use swarm_runtime::fuzzing as runtime;
 use swarm_store::fuzzing as store;
 
 targets! {

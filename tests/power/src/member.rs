@@ -16,9 +16,9 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 use swarm_agent::assignments::state::AssignmentState;
 use swarm_agent::assignments::store::{LocalState, LocalStore, StoredTask, TaskRecord, WriteBatch};
-use swarm_agent::network::NetworkView;
 use swarm_disk::{Disk as _, SystemDisk, Threads};
 use swarm_identity::{DataKey, Identity, KeyMaterial, KeyStore, Listener, Stored};
+use swarm_network::NetworkView;
 use swarm_proto::v1::{
     ContainerSpec, EndpointEntry, NodeRole, SessionInfo, Task, TaskSpec, Transaction,
 };

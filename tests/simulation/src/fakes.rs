@@ -4,13 +4,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use swarm_agent::owner::Owner;
-use swarm_agent::runtime::fake::FakeRuntime;
-use swarm_agent::runtime::{
+use swarm_proto::v1::{HealthConfig, Platform, RegistryAuth};
+use swarm_runtime::fake::FakeRuntime;
+use swarm_runtime::{
     Container, ContainerConfig, ExecConfig, ExecSession, Exit, LogOptions, LogStream, Runtime,
     RuntimeError,
 };
-use swarm_proto::v1::{HealthConfig, Platform, RegistryAuth};
+use swarm_sys::owner::Owner;
 
 use crate::check;
 use crate::rng::Rng;

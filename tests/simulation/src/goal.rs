@@ -5,13 +5,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use swarm_agent::runtime::{ContainerFile, ContainerState};
 use swarm_proto::task_state::is_terminal;
 use swarm_proto::v1::service_mode::Mode;
 use swarm_proto::v1::{
     Node, NodeAvailability, NodeState, Placement, RunState, Service, ServiceSpec, Task, TaskSpec,
     TaskState,
 };
+use swarm_runtime::{ContainerFile, ContainerState};
 use swarm_store::State;
 
 use crate::machine::{self, Machine};

@@ -2,22 +2,24 @@
 
 use std::net::{IpAddr, Ipv4Addr};
 
+use swarm_engine::host_files::HostFiles;
+use swarm_engine::tasks::expanded::Expanded;
+use swarm_engine::tasks::spec::container_spec;
+use swarm_engine::tasks::volumes::{make_source, unmounted};
+use swarm_network::{NetworkError, Sandbox};
 use swarm_proto::TaskId;
 use swarm_proto::defaults::FILE_MODE;
 use swarm_proto::names::file_path;
 use swarm_proto::v1::{GetTaskFileRequest, MountType, ObjectKind, Task};
+use swarm_runtime::ContainerFile;
+use swarm_sys::retry::pause;
 use tokio_util::sync::CancellationToken;
 use tonic::Code;
 
-use super::{Deps, pause, runtime_failure};
+use super::{Deps, runtime_failure};
 use crate::assignments::state::networks_of;
-use crate::host_files::HostFiles;
-use crate::network::{NetworkError, Sandbox};
-use crate::runtime::ContainerFile;
-use crate::tasks::expanded::Expanded;
 use crate::tasks::machine::StepFailure;
-use crate::tasks::spec::{container_config, container_spec, sandbox_spec};
-use crate::volumes::{make_source, unmounted};
+use crate::tasks::spec::{container_config, sandbox_spec};
 
 /// Number of attempts at a step that fails with a transient error.
 const ATTEMPTS: u32 = 3;

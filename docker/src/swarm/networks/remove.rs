@@ -2,7 +2,7 @@
 
 use http::StatusCode;
 use serde_json::json;
-use swarm_agent::containers::NetworkView;
+use swarm_engine::NetworkView;
 use swarm_proto::defaults::GATEWAY_BRIDGE;
 use swarm_proto::v1::{InfoRequest, ListNetworksRequest, RemoveNetworkRequest};
 use tonic::Code;

@@ -1,0 +1,85 @@
+//! Adopts the standalone containers of a previous swarmd process.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::SystemTime;
+
+use swarm_proto::ContainerId;
+use swarm_proto::v1::Container;
+use swarm_runtime::{ContainerState, deletion};
+use swarm_sys::owner::Owner;
+
+use super::driver::begin;
+use super::machine::Machine;
+use super::networks::network_error;
+use super::sandbox::{attachments_of, owner, sandbox_spec};
+use super::shared::{Shared, volumes_of};
+use super::steps::runtime_error;
+use super::{ContainerError, volume_removal};
+
+/// Matches the stored records with the runtime's containers and starts a loop for each record.
+pub(crate) async fn adopt(
+    shared: &Arc<Shared>,
+    containers: Vec<Container>,
+) -> Result<(), ContainerError> {
+    let mut found: BTreeMap<Owner, ContainerState> = BTreeMap::new();
+    for one in shared.runtime.list().await.map_err(runtime_error)? {
+        if matches!(one.owner, Owner::Container(_)) {
+            found.insert(one.owner, one.state);
+        }
+    }
+    let runs =
+        |one: &&Container| matches!(found.get(&owner(one)), Some(ContainerState::Running { .. }));
+    let mut sandboxes = Vec::new();
+    for container in containers.iter().filter(runs) {
+        sandboxes.extend(sandbox_spec(container)?);
+    }
+    let bridges = shared.networks.all();
+    let reconciled = shared
+        .dataplane
+        .reconcile_standalone(bridges, sandboxes)
+        .await;
+    reconciled.map_err(network_error)?;
+    let known: BTreeSet<Owner> = containers.iter().map(owner).collect();
+    for (left, state) in found.iter().filter(|(owner, _)| !known.contains(owner)) {
+        // A container's record is written before its first start, so a started container without a
+        // record has lost it. Keep such a container, because it may hold data.
+        if *state != ContainerState::Created {
+            tracing::error!(container = %left, "a container has no record and is left untouched; see docs/reference/deletion.md");
+            continue;
+        }
+        tracing::warn!(container = %left, "removing a container whose creation did not finish");
+        shared.runtime.remove(left).await.map_err(runtime_error)?;
+    }
+    if let Err(error) = volume_removal::refresh_users(shared).await {
+        tracing::warn!(%error, "cannot list the volumes in use; volumes cannot be removed");
+    }
+    deletion::start(shared.volumes.leftovers());
+    let mut begun = Vec::new();
+    for container in containers {
+        let owner = owner(&container);
+        let id = ContainerId::from(&container.id);
+        let state = found.get(&owner);
+        let running = matches!(state, Some(ContainerState::Running { .. }));
+        let paused = running && shared.runtime.is_paused(&owner).await.unwrap_or(false);
+        if running {
+            shared.attachments.hold(&id, attachments_of(&container));
+            for name in volumes_of(&container) {
+                if let Err(error) = shared.volumes.acquire(name, &id).await {
+                    tracing::warn!(%error, "cannot acquire a volume of a running container");
+                }
+            }
+        }
+        shared.registry.reserve(&container.name, &id)?;
+        begun.push(Machine::adopt(
+            container,
+            state,
+            paused,
+            SystemTime::now().into(),
+        ));
+    }
+    for (machine, first) in begun {
+        begin(shared, machine, first);
+    }
+    Ok(())
+}

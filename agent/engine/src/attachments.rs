@@ -1,0 +1,262 @@
+//! Attachments of standalone containers to cluster networks.
+//!
+//! Containers register the attachments that they use ("hold"), and the node's assignments list the
+//! attachments that the managers have granted. One loop ([`Attachments::release_unused`]) releases each granted
+//! attachment that no container holds. Attachments that the managers have lost, for example in a
+//! restore from backup, are requested again ([`Attachments::lost`]).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use futures::StreamExt as _;
+use futures::stream::BoxStream;
+use swarm_proto::v1::{AttachRequest, ContainerStatus, Network, TaskState, TaskStatus};
+use swarm_proto::{ContainerId, TaskId};
+use swarm_sys::retry::RETRY;
+use tokio::sync::watch;
+use tonic::Status;
+
+/// The cluster's managers, as seen by the engine. The agent implements this trait.
+#[async_trait::async_trait]
+pub trait Managers: Send + Sync + 'static {
+    /// Lists all cluster networks.
+    async fn networks(&self) -> Result<Vec<Network>, Status>;
+
+    /// Requests an attachment, and returns once the network's tables are programmed. Idempotent.
+    async fn attach(&self, request: AttachRequest) -> Result<Attached, Status>;
+
+    /// Releases an attachment.
+    async fn detach(&self, id: &TaskId) -> Result<(), Status>;
+
+    /// Queues a status report for an attachment.
+    fn report(&self, id: &TaskId, status: TaskStatus);
+
+    /// Returns the attachments in the node's current assignments.
+    fn granted(&self) -> Granted;
+
+    /// Yields once at the start and then whenever the result of [`Self::granted`] may have changed.
+    /// Ends when the agent stops.
+    fn changes(&self) -> BoxStream<'static, ()>;
+}
+
+/// The attachments that the managers have assigned to this node.
+#[derive(Clone, Debug, Default)]
+pub struct Granted {
+    /// The IDs of the attachments.
+    pub ids: BTreeSet<TaskId>,
+    /// False before the first assignments arrive and while the node is leaving. `ids` is then empty
+    /// even if the managers still have the attachments.
+    pub is_complete: bool,
+}
+
+/// The cluster network attachments of this node's standalone containers. Clones share state.
+#[derive(Clone, Default)]
+pub struct Attachments(Arc<Inner>);
+
+#[derive(Default)]
+struct Inner {
+    /// Each container's attachments, and whether the managers have granted each.
+    held: watch::Sender<BTreeMap<ContainerId, BTreeMap<TaskId, bool>>>,
+    /// The link to the managers; `None` while the node is not in a swarm.
+    managers: watch::Sender<Option<Arc<dyn Managers>>>,
+}
+
+/// A granted attachment: a network and the container's addresses on it.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Attached {
+    /// The network.
+    pub network: Network,
+    /// Primary address, with prefix length.
+    pub address: String,
+    /// IPv6 address on a dual-stack network; otherwise empty.
+    pub address6: String,
+}
+
+impl Attachments {
+    fn link(&self) -> Result<Arc<dyn Managers>, Status> {
+        let link = self.0.managers.borrow().clone();
+        link.ok_or_else(|| Status::unavailable("this node is not part of a swarm"))
+    }
+
+    /// Lists all cluster networks. The list is empty while the node is not in a swarm.
+    ///
+    /// # Errors
+    /// Fails if no manager responds in time.
+    pub async fn networks(&self) -> Result<Vec<Network>, Status> {
+        let Ok(link) = self.link() else {
+            return Ok(Vec::new());
+        };
+        link.networks().await
+    }
+
+    /// Attaches a container to a network. Returns once the network's tables are programmed.
+    ///
+    /// # Errors
+    /// Fails if the manager rejects the request or none responds in time. The caller must still
+    /// release the attachment with [`Self::keep`].
+    pub async fn attach(
+        &self,
+        container: &ContainerId,
+        request: AttachRequest,
+    ) -> Result<Attached, Status> {
+        let id = TaskId::from(&request.id);
+        self.0.held.send_modify(|held| {
+            let ids = held.entry(container.clone()).or_default();
+            ids.insert(id.clone(), false);
+        });
+        let attached = self.request(request).await?;
+        self.hold(container, [id]);
+        Ok(attached)
+    }
+
+    /// Requests an attachment from a manager; idempotent. The attachment is released again unless
+    /// a container has registered it.
+    ///
+    /// # Errors
+    /// Fails if the manager rejects the request or none responds in time.
+    pub(crate) async fn request(&self, request: AttachRequest) -> Result<Attached, Status> {
+        self.link()?.attach(request).await
+    }
+
+    /// Adds these granted attachments to the ones that the container uses.
+    pub fn hold(&self, container: &ContainerId, ids: impl IntoIterator<Item = TaskId>) {
+        let granted = ids.into_iter().map(|id| (id, true));
+        self.0.held.send_modify(|held| {
+            held.entry(container.clone()).or_default().extend(granted);
+        });
+    }
+
+    /// Releases all of the container's attachments except `ids`.
+    pub fn keep(&self, container: &ContainerId, ids: &BTreeSet<TaskId>) {
+        self.0
+            .held
+            .send_if_modified(|held| match held.get_mut(container) {
+                Some(known) if !known.keys().all(|id| ids.contains(id)) => {
+                    known.retain(|id, _| ids.contains(id));
+                    if known.is_empty() {
+                        held.remove(container);
+                    }
+                    true
+                }
+                _ => false,
+            });
+    }
+
+    /// Reports the container's attachments as running, so that DNS resolves the container's names.
+    pub fn report_running(&self, container: &ContainerId, pid: i32) {
+        let Ok(link) = self.link() else { return };
+        let held = self.0.held.borrow().get(container).cloned();
+        for id in held.into_iter().flat_map(BTreeMap::into_keys) {
+            let status = TaskStatus {
+                timestamp: Some(std::time::SystemTime::now().into()),
+                state: TaskState::Running.into(),
+                message: "started".to_owned(),
+                healthy: true,
+                container: Some(ContainerStatus {
+                    container_id: container.to_string(),
+                    pid,
+                    ..ContainerStatus::default()
+                }),
+                ..TaskStatus::default()
+            };
+            link.report(&id, status);
+        }
+    }
+
+    /// Starts sending requests to `managers`. Called when the agent starts.
+    pub fn begin(&self, managers: Arc<dyn Managers>) {
+        self.0.managers.send_replace(Some(managers));
+    }
+
+    /// Stops sending requests to the managers. Called when the agent stops.
+    pub fn end(&self) {
+        self.0.managers.send_replace(None);
+    }
+
+    /// Waits until the managers have lost attachments that containers still use, and returns them.
+    pub(crate) async fn lost(&self) -> BTreeMap<ContainerId, Vec<TaskId>> {
+        let mut current = self.0.managers.subscribe();
+        loop {
+            let managers = current.borrow_and_update().clone();
+            let found = async {
+                let managers = managers?;
+                let mut changes = managers.changes();
+                loop {
+                    changes.next().await?;
+                    let lost = self.missing(managers.as_ref());
+                    if !lost.is_empty() {
+                        return Some(lost);
+                    }
+                }
+            };
+            tokio::select! {
+                Some(lost) = found => return lost,
+                _ = current.changed() => {}
+            }
+        }
+    }
+
+    /// Returns the granted attachments that are missing from the assignments.
+    fn missing(&self, managers: &dyn Managers) -> BTreeMap<ContainerId, Vec<TaskId>> {
+        // Borrowed first: an attachment is in the assignments before it is marked as granted.
+        let held = self.0.held.borrow();
+        let granted = managers.granted();
+        let mut missing: BTreeMap<_, Vec<_>> = BTreeMap::new();
+        if !granted.is_complete {
+            return missing;
+        }
+        for (container, ids) in held.iter() {
+            for (id, is_granted) in ids {
+                if *is_granted && !granted.ids.contains(id) {
+                    missing
+                        .entry(container.clone())
+                        .or_default()
+                        .push(id.clone());
+                }
+            }
+        }
+        missing
+    }
+
+    /// Whether [`Self::release_unused`] has attachments to release.
+    pub(crate) fn has_surplus(&self) -> bool {
+        self.link()
+            .is_ok_and(|managers| !self.surplus(managers.as_ref()).is_empty())
+    }
+
+    /// Returns the assigned attachments that no container uses.
+    fn surplus(&self, managers: &dyn Managers) -> BTreeSet<TaskId> {
+        // Read first: a container holds an attachment before it requests it.
+        let mut surplus = managers.granted().ids;
+        let held = self.0.held.borrow();
+        surplus.retain(|id| !held.values().any(|ids| ids.contains_key(id)));
+        surplus
+    }
+
+    /// Releases attachments that no container uses, until the agent stops.
+    pub async fn release_unused(&self, managers: &dyn Managers) {
+        let mut held = self.0.held.subscribe();
+        let mut changes = managers.changes();
+        loop {
+            held.mark_unchanged();
+            let released = async {
+                for id in self.surplus(managers) {
+                    managers.detach(&id).await?;
+                }
+                Ok::<_, Status>(())
+            };
+            if let Err(status) = released.await {
+                tracing::warn!(
+                    error = status.message(),
+                    "cannot release an unused network attachment, trying again"
+                );
+                tokio::time::sleep(RETRY).await;
+                continue;
+            }
+            tokio::select! {
+                changed = changes.next() => if changed.is_none() { return },
+                changed = held.changed() => if changed.is_err() { return },
+            }
+        }
+    }
+}

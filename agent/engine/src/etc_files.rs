@@ -1,0 +1,108 @@
+//! Contents of a container's `/etc/hosts` and `/etc/resolv.conf`. Pure.
+
+use std::fmt::Write as _;
+use std::net::IpAddr;
+
+use swarm_network::Sandbox;
+use swarm_network::dns::resolvconf::ResolvConf;
+use swarm_proto::v1::ContainerSpec;
+
+/// Placeholder in host entries for the address at which a container reaches its host.
+const HOST_GATEWAY: &str = "host-gateway";
+
+/// Address of the embedded DNS server in each sandbox.
+const DNS_SERVER: &str = "127.0.0.11";
+
+/// Resolver option that looks up a name as given before appending any search domain, so that
+/// service names take precedence.
+const NDOTS_ZERO: &str = "ndots:0";
+
+/// Renders /etc/hosts for a container with the addresses `own`.
+///
+/// # Errors
+/// Fails if a host entry is invalid.
+pub fn etc_hosts(
+    own: &[String],
+    spec: &ContainerSpec,
+    sandbox: &Sandbox,
+    hostname: &str,
+) -> Result<String, String> {
+    let mut text = String::from(
+        "127.0.0.1\tlocalhost\n::1\tlocalhost ip6-localhost ip6-loopback\n\
+         fe00::\tip6-localnet\nff00::\tip6-mcastprefix\nff02::1\tip6-allnodes\nff02::2\tip6-allrouters\n",
+    );
+    let by_bridge = sandbox
+        .endpoints
+        .iter()
+        .any(|place| place.gateway.is_some());
+    let has_egress = sandbox.gateway_addr.is_some() || by_bridge;
+    for line in &spec.hosts {
+        let parsed = line
+            .split_once(':')
+            .filter(|(name, _)| !name.is_empty() && !name.contains(char::is_whitespace))
+            .and_then(|(name, addr)| match addr {
+                HOST_GATEWAY => Some((name, sandbox.host_addr.filter(|_| has_egress))),
+                addr => Some((name, Some(addr.parse::<IpAddr>().ok()?))),
+            });
+        let (name, addr) =
+            parsed.ok_or_else(|| format!("host entry {line:?} is not \"name:address\""))?;
+        let addr = addr.ok_or_else(|| {
+            format!("host entry {line:?}: all networks are internal, so the host cannot be reached")
+        })?;
+        let _ = writeln!(text, "{addr}\t{name}");
+    }
+    let mut own = own.to_vec();
+    if own.is_empty() {
+        own.extend(sandbox.gateway_addr.map(|addr| addr.to_string()));
+    }
+    // Also list the hostname without its domain.
+    let short = hostname.split_once('.').map(|(short, _)| short);
+    let names = [Some(hostname), short].into_iter().flatten();
+    let names = names.collect::<Vec<_>>().join(" ");
+    for addr in own {
+        let _ = writeln!(text, "{addr}\t{names}");
+    }
+    Ok(text)
+}
+
+/// Renders /etc/resolv.conf. The spec's settings override the host's.
+///
+/// If `direct` is not empty, the container queries those servers instead of the embedded DNS
+/// server, and the host's `ndots` option is kept.
+pub fn resolv_conf(spec: &ContainerSpec, host: &ResolvConf, direct: &[String]) -> String {
+    let clean = |text: &&String| !text.is_empty() && !text.contains(char::is_whitespace);
+    let search: Vec<&String> = match spec.dns_search.as_slice() {
+        [] => host.search.iter().collect(),
+        own => own.iter().filter(clean).filter(|d| *d != ".").collect(),
+    };
+    let options: Vec<&String> = match spec.dns_options.as_slice() {
+        [] => {
+            let options = host.options.iter();
+            let kept = |o: &&String| !direct.is_empty() || !o.starts_with("ndots:");
+            options.filter(kept).collect()
+        }
+        own => own.iter().filter(clean).collect(),
+    };
+    let mut text = String::new();
+    if !search.is_empty() {
+        text.push_str("search");
+        for domain in search {
+            let _ = write!(text, " {domain}");
+        }
+        text.push('\n');
+    }
+    for server in direct {
+        let _ = writeln!(text, "nameserver {server}");
+    }
+    let mut options: Vec<&str> = options.into_iter().map(String::as_str).collect();
+    if direct.is_empty() {
+        let _ = writeln!(text, "nameserver {DNS_SERVER}");
+        if !options.iter().any(|option| option.starts_with("ndots:")) {
+            options.push(NDOTS_ZERO);
+        }
+    }
+    if !options.is_empty() {
+        let _ = writeln!(text, "options {}", options.join(" "));
+    }
+    text
+}

@@ -1,0 +1,72 @@
+//! Hostname, `/etc/hosts` and `/etc/resolv.conf` for containers with host networking.
+
+use std::fmt::Write as _;
+
+use swarm_network::dns::resolvconf::ResolvConf;
+use swarm_proto::v1::ContainerSpec;
+
+use crate::etc_files::resolv_conf;
+
+/// The host's hostname and name resolution files.
+pub struct HostFiles {
+    hostname: String,
+    hosts: String,
+    resolver: ResolvConf,
+}
+
+/// The hostname, `/etc/hosts` and `/etc/resolv.conf` of one container.
+pub struct ContainerFiles {
+    /// The hostname.
+    pub hostname: String,
+    /// The contents of `/etc/hosts`.
+    pub etc_hosts: String,
+    /// The contents of `/etc/resolv.conf`.
+    pub resolv_conf: String,
+}
+
+impl HostFiles {
+    /// Reads the files of the host. A missing file counts as empty.
+    pub async fn read() -> Self {
+        let read = async |path| tokio::fs::read_to_string(path).await.unwrap_or_default();
+        let hostname = nix::unistd::gethostname().unwrap_or_default();
+        Self {
+            hostname: hostname.to_string_lossy().into_owned(),
+            hosts: read("/etc/hosts").await,
+            resolver: ResolvConf::parse(&read("/etc/resolv.conf").await),
+        }
+    }
+
+    /// Combines the host's files with the container's spec.
+    ///
+    /// # Errors
+    /// Fails if an entry for /etc/hosts is invalid.
+    pub fn of(&self, spec: &ContainerSpec) -> Result<ContainerFiles, String> {
+        let hostname = match spec.hostname.as_str() {
+            "" => self.hostname.clone(),
+            own => own.to_owned(),
+        };
+        let mut etc_hosts = self.hosts.clone();
+        for line in &spec.hosts {
+            let parts = line.split_once(':').filter(|(name, _)| !name.is_empty());
+            let (name, addr) = parts.ok_or_else(|| format!("bad format for add-host: {line:?}"))?;
+            let addr = match addr {
+                "host-gateway" => "127.0.0.1",
+                addr => addr,
+            };
+            let _ = writeln!(etc_hosts, "{addr}\t{name}");
+        }
+        let servers = self.resolver.nameservers.iter();
+        let mut direct = match spec.dns_nameservers.as_slice() {
+            [] => servers.map(|(addr, _)| addr.to_string()).collect(),
+            own => own.to_vec(),
+        };
+        if direct.is_empty() {
+            direct.push("127.0.0.1".to_owned());
+        }
+        Ok(ContainerFiles {
+            hostname,
+            etc_hosts,
+            resolv_conf: resolv_conf(spec, &self.resolver, &direct),
+        })
+    }
+}

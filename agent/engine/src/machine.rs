@@ -1,0 +1,824 @@
+//! The lifecycle state machine of a standalone container.
+//!
+//! Pure: requests and step results come in as [`Event`]s, and [`super::driver`] performs the
+//! resulting [`Action`]s. Reads no clock; events carry their timestamps.
+//!
+//! Steps that change resources (start, release, pause, connect, remove) run one at a time, and
+//! requests that arrive meanwhile are queued. Stopping is not such a step, so a container can be
+//! killed during its grace period. Each request gets exactly one response, after its changes are on
+//! disk.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use prost_types::Timestamp;
+use swarm_proto::id::docker_id;
+use swarm_proto::v1::{
+    Container, ContainerPhase, ContainerProgress, HealthResult, RestartRule, RestartWhen,
+};
+use swarm_runtime::health::health_check;
+use swarm_runtime::{ContainerState, Exit, parse_signal};
+
+use super::ContainerError;
+use super::request::Remove;
+
+/// Initial delay of the restart policy. Doubles with each restart, as in Docker.
+const DELAY: Duration = Duration::from_millis(100);
+/// Maximum restart delay, as in Docker.
+const DELAY_MAX: Duration = Duration::from_secs(60);
+/// How long a container must run for its restart delay to be reset, as in Docker.
+const DELAY_RESET_AFTER: Duration = Duration::from_secs(10);
+/// Number of health check results retained.
+const HEALTH_RESULTS: usize = 5;
+/// Exit code for a container whose exit was not observed, as after a host reboot.
+const UNOBSERVED_EXIT: i32 = 255;
+/// Exit code for a start failure that has no specific code.
+const NOT_STARTED: i32 = 128;
+
+/// Matches a response to its request.
+pub(crate) type RequestId = u64;
+
+/// The signal and grace period for stopping a container.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct StopParams {
+    /// The signal to send; `None` = the container's stop signal.
+    pub signal: Option<i32>,
+    /// Time until SIGKILL; `None` = the container's grace period.
+    pub grace: Option<Duration>,
+}
+
+impl StopParams {
+    /// Immediate SIGKILL.
+    const KILL: Self = Self {
+        signal: Some(libc::SIGKILL),
+        grace: Some(Duration::ZERO),
+    };
+}
+
+/// A client request.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) enum Request {
+    Start,
+    Stop(StopParams),
+    Restart(StopParams),
+    /// Send the signal with this number.
+    Kill(i32),
+    Pause,
+    Unpause,
+    /// A configuration change. The driver holds its payload.
+    Change,
+    Remove(Remove),
+}
+
+/// A request, or the result of a step.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) enum Event {
+    Request(RequestId, Request),
+    Started {
+        pid: i32,
+        at: Timestamp,
+    },
+    StartFailed {
+        /// Exit code: 126 or 127 as in Docker, or 0 if there is no specific code.
+        code: i32,
+        error: ContainerError,
+    },
+    Exited {
+        exit: Exit,
+        at: Timestamp,
+        /// How long the container ran.
+        ran: Duration,
+    },
+    /// The container did not exit, even after SIGKILL.
+    StopFailed(ContainerError),
+    Signalled(RequestId, i32, Result<(), ContainerError>),
+    Frozen(RequestId, bool, Result<(), ContainerError>),
+    /// A configuration change has finished. Carries the new record, whose `progress` is ignored.
+    Changed(RequestId, Result<Box<Container>, ContainerError>),
+    /// The sandbox and volumes have been released.
+    Released,
+    /// A restart delay has elapsed. The sequence number identifies it, so stale ones are ignored.
+    Due(u32),
+    Probed {
+        result: HealthResult,
+        /// Whether a failure counts toward `retries`; true after the start period.
+        counts: bool,
+        retries: u32,
+    },
+    Removed,
+    RemoveFailed(ContainerError),
+}
+
+/// A step to perform. Apart from responses and emitted events, each step ends in an [`Event`].
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) enum Action {
+    /// Respond to a request. `Ok(false)` means that nothing had to be done.
+    Respond(RequestId, Result<bool, ContainerError>),
+    Emit(LifecycleEvent),
+    /// Set up the sandbox, volumes and files, then start the container.
+    Launch,
+    /// Wait for the container to exit.
+    Watch,
+    /// Run the health check, if any, until the container exits.
+    CheckHealth,
+    /// Stop the container. If it is `paused`, unpause it after sending the signal.
+    Stop {
+        how: StopParams,
+        paused: bool,
+    },
+    Signal(RequestId, i32),
+    Freeze(RequestId, bool),
+    Change(RequestId),
+    Release,
+    Delay(Duration, u32),
+    Remove {
+        volumes: bool,
+    },
+    /// The container is removed; no further actions follow.
+    Forget,
+}
+
+/// A container event to emit for `docker events`.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) enum LifecycleEvent {
+    Start,
+    Restart,
+    Kill(i32),
+    Oom,
+    Die { code: i32, ran: Duration },
+    Stop,
+    Pause,
+    Unpause,
+    Health(String),
+    Destroy,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Busy {
+    Launching,
+    Freezing,
+    Changing,
+    Releasing { exit: Exit, ran: Duration },
+    Removing,
+}
+
+/// How to complete a request once the container has exited.
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Then {
+    Stopped,
+    Killed,
+    Restart,
+    Remove(Remove),
+}
+
+/// The lifecycle state of one container.
+#[derive(Clone, Debug)]
+pub(crate) struct Machine {
+    container: Container,
+    id: String,
+    busy: Option<Busy>,
+    queue: VecDeque<(RequestId, Request)>,
+    /// An exit that is not handled yet because another step is in flight.
+    ended: Option<(Exit, Timestamp, Duration)>,
+    /// Requests that wait for the exit.
+    ending: Vec<(RequestId, Then)>,
+    /// Requests that wait for the start, and whether each is a restart.
+    starting: Vec<(RequestId, bool)>,
+    /// Requests that wait for the removal.
+    removing: Vec<RequestId>,
+    delay: Duration,
+    waits: u32,
+    /// Whether the latest restart delay has elapsed.
+    due: bool,
+    gone: bool,
+}
+
+impl Machine {
+    /// Creates the machine for a newly created container.
+    pub fn new(container: Container) -> Self {
+        Self {
+            id: docker_id(&container.id),
+            container,
+            busy: None,
+            queue: VecDeque::new(),
+            ended: None,
+            ending: Vec::new(),
+            starting: Vec::new(),
+            removing: Vec::new(),
+            delay: Duration::ZERO,
+            waits: 0,
+            due: false,
+            gone: false,
+        }
+    }
+
+    /// Creates the machine for a container of a previous swarmd process, given its state in the
+    /// runtime. Also returns the first actions.
+    pub fn adopt(
+        container: Container,
+        found: Option<&ContainerState>,
+        paused: bool,
+        now: Timestamp,
+    ) -> (Self, Vec<Action>) {
+        let mut machine = Self::new(container);
+        let mut actions = Vec::new();
+        let before = machine.phase();
+        let ran = |machine: &Self| {
+            let started = machine.progress().started_at.unwrap_or(now);
+            Duration::from_secs(u64::try_from(now.seconds - started.seconds).unwrap_or(0))
+        };
+        match (found, before) {
+            (_, ContainerPhase::Removing | ContainerPhase::Dead) => {
+                let volumes = machine.container.auto_remove;
+                machine.remove(
+                    Remove {
+                        force: true,
+                        volumes,
+                    },
+                    &mut actions,
+                );
+            }
+            (Some(&ContainerState::Running { pid }), _) => {
+                let progress = machine.progress_mut();
+                progress.pid = pid;
+                progress.started_at.get_or_insert(now);
+                progress.set_phase(match paused {
+                    true => ContainerPhase::Paused,
+                    false => ContainerPhase::Running,
+                });
+                actions.extend([Action::Watch, Action::CheckHealth]);
+            }
+            (_, ContainerPhase::Running | ContainerPhase::Paused) => {
+                let exit = match found {
+                    Some(ContainerState::Exited(exit)) => *exit,
+                    _ => Exit {
+                        code: UNOBSERVED_EXIT,
+                        oom_killed: false,
+                    },
+                };
+                machine.ended = Some((exit, now, ran(&machine)));
+            }
+            (_, ContainerPhase::Restarting) => {
+                machine.wait_to_restart(Duration::ZERO, &mut actions)
+            }
+            (_, ContainerPhase::Exited) if machine.container.auto_remove => {
+                let how = Remove {
+                    force: true,
+                    volumes: true,
+                };
+                machine.remove(how, &mut actions);
+            }
+            (_, ContainerPhase::Created | ContainerPhase::Exited) => {
+                let by_hand = machine.progress().stopped_by_hand;
+                let starts = match machine.rule().when() {
+                    RestartWhen::Always => true,
+                    RestartWhen::UnlessStopped => !by_hand,
+                    RestartWhen::No | RestartWhen::OnFailure => false,
+                };
+                if starts && machine.progress().started_at.is_some() {
+                    machine.progress_mut().stopped_by_hand = false;
+                    machine.wait_to_restart(Duration::ZERO, &mut actions);
+                }
+            }
+        }
+        machine.advance(&mut actions);
+        (machine, actions)
+    }
+
+    /// Creates the machine for a container that was stopped and released after its loop panicked.
+    /// Treats this as a crash or failed start with `error` as the reason, and returns the first
+    /// actions.
+    pub fn after_panic(
+        container: Container,
+        exit: Option<Exit>,
+        error: ContainerError,
+        now: Timestamp,
+    ) -> (Self, Vec<Action>) {
+        let mut machine = Self::new(container);
+        let mut actions = Vec::new();
+        machine.progress_mut().error = error.to_string();
+        match machine.phase() {
+            ContainerPhase::Removing | ContainerPhase::Dead => {
+                machine.progress_mut().set_phase(ContainerPhase::Dead);
+            }
+            ContainerPhase::Running | ContainerPhase::Paused => {
+                let exit = exit.unwrap_or(Exit {
+                    code: UNOBSERVED_EXIT,
+                    oom_killed: false,
+                });
+                let ran = Duration::ZERO;
+                machine.progress_mut().finished_at = Some(now);
+                machine.busy = Some(Busy::Releasing { exit, ran });
+                machine.released(&mut actions);
+            }
+            _ => machine.start_failed(0, error, &mut actions),
+        }
+        (machine, actions)
+    }
+
+    /// Returns the record to persist.
+    pub fn container(&self) -> &Container {
+        &self.container
+    }
+
+    /// Returns the networking state, which holds the addresses and ports assigned at start.
+    pub fn networking_mut(&mut self) -> &mut swarm_proto::v1::ContainerNetworking {
+        self.container.networking.get_or_insert_default()
+    }
+
+    /// Whether the container has been removed.
+    pub fn is_gone(&self) -> bool {
+        self.gone
+    }
+
+    fn progress(&self) -> ContainerProgress {
+        self.container.progress.clone().unwrap_or_default()
+    }
+
+    fn progress_mut(&mut self) -> &mut ContainerProgress {
+        self.container.progress.get_or_insert_default()
+    }
+
+    fn phase(&self) -> ContainerPhase {
+        let progress = self.container.progress.as_ref();
+        progress.map_or(ContainerPhase::Created, ContainerProgress::phase)
+    }
+
+    fn rule(&self) -> RestartRule {
+        self.container.restart.unwrap_or_default()
+    }
+
+    /// Whether the main process exists: the container is running or paused.
+    fn runs(&self) -> bool {
+        matches!(
+            self.phase(),
+            ContainerPhase::Running | ContainerPhase::Paused
+        )
+    }
+
+    /// Handles an event and returns the resulting actions.
+    pub fn on(&mut self, event: Event) -> Vec<Action> {
+        let mut actions = Vec::new();
+        match event {
+            Event::Request(request_id, request) => self.ask(request_id, request, &mut actions),
+            Event::Started { pid, at } => self.started(pid, at, &mut actions),
+            Event::StartFailed { code, error } => self.start_failed(code, error, &mut actions),
+            Event::Exited { exit, at, ran } => self.ended = Some((exit, at, ran)),
+            Event::StopFailed(error) => {
+                for (request_id, _) in self.ending.drain(..) {
+                    actions.push(Action::Respond(request_id, Err(error.clone())));
+                }
+            }
+            Event::Signalled(request_id, signal, result) => {
+                if result.is_ok() {
+                    actions.push(Action::Emit(LifecycleEvent::Kill(signal)));
+                }
+                actions.push(Action::Respond(request_id, result.map(|()| true)));
+            }
+            Event::Frozen(request_id, frozen, result) => {
+                self.busy = None;
+                if result.is_ok() {
+                    let (phase, emitted) = match frozen {
+                        true => (ContainerPhase::Paused, LifecycleEvent::Pause),
+                        false => (ContainerPhase::Running, LifecycleEvent::Unpause),
+                    };
+                    self.progress_mut().set_phase(phase);
+                    actions.push(Action::Emit(emitted));
+                }
+                actions.push(Action::Respond(request_id, result.map(|()| true)));
+            }
+            Event::Changed(request_id, result) => {
+                self.busy = None;
+                let result = result.map(|changed| {
+                    self.container = Container {
+                        progress: self.container.progress.take(),
+                        ..*changed
+                    };
+                    true
+                });
+                actions.push(Action::Respond(request_id, result));
+            }
+            Event::Released => self.released(&mut actions),
+            // Only record that the restart is due, because another step may be in flight.
+            Event::Due(wait) => self.due |= wait == self.waits,
+            Event::Probed {
+                result,
+                counts,
+                retries,
+            } => {
+                self.probed(result, counts, retries, &mut actions);
+            }
+            Event::Removed => {
+                self.gone = true;
+                actions.push(Action::Emit(LifecycleEvent::Destroy));
+                for request_id in self.removing.drain(..) {
+                    actions.push(Action::Respond(request_id, Ok(true)));
+                }
+                for (request_id, request) in self.queue.drain(..) {
+                    // The container is gone, so a queued request to remove it succeeds.
+                    let response = match request {
+                        Request::Remove(_) => Ok(true),
+                        _ => Err(ContainerError::not_found(format!(
+                            "No such container: {}",
+                            self.id
+                        ))),
+                    };
+                    actions.push(Action::Respond(request_id, response));
+                }
+                actions.push(Action::Forget);
+                return actions;
+            }
+            Event::RemoveFailed(error) => {
+                self.busy = None;
+                let progress = self.progress_mut();
+                progress.set_phase(ContainerPhase::Dead);
+                progress.error = error.to_string();
+                for request_id in self.removing.drain(..) {
+                    actions.push(Action::Respond(request_id, Err(error.clone())));
+                }
+            }
+        }
+        self.advance(&mut actions);
+        actions
+    }
+
+    /// Handles a deferred exit, queued requests and a due restart, until one of them starts a step.
+    fn advance(&mut self, actions: &mut Vec<Action>) {
+        while self.busy.is_none() && !self.gone {
+            if let Some((exit, at, ran)) = self.ended.take() {
+                let progress = self.progress_mut();
+                progress.finished_at = Some(at);
+                self.busy = Some(Busy::Releasing { exit, ran });
+                actions.push(Action::Release);
+            } else if let Some((request_id, request)) = self.queue.pop_front() {
+                self.handle(request_id, request, actions);
+            } else if self.due && self.phase() == ContainerPhase::Restarting {
+                self.launch(actions);
+            } else {
+                return;
+            }
+        }
+    }
+
+    fn ask(&mut self, request_id: RequestId, request: Request, actions: &mut Vec<Action>) {
+        if self.busy == Some(Busy::Removing) && matches!(request, Request::Remove(_)) {
+            let text = format!("removal of container {} is already in progress", self.id);
+            actions.push(Action::Respond(
+                request_id,
+                Err(ContainerError::conflict(text)),
+            ));
+            return;
+        }
+        self.queue.push_back((request_id, request));
+    }
+
+    fn handle(&mut self, request_id: RequestId, request: Request, actions: &mut Vec<Action>) {
+        let phase = self.phase();
+        let refuse =
+            |text: String| Action::Respond(request_id, Err(ContainerError::conflict(text)));
+        let id = &self.id;
+        match (request, phase) {
+            (
+                Request::Start | Request::Restart(_),
+                ContainerPhase::Removing | ContainerPhase::Dead,
+            ) => {
+                let text = "container is marked for removal and cannot be started";
+                actions.push(refuse(text.to_owned()));
+            }
+            (Request::Start, ContainerPhase::Paused) => {
+                let text = "cannot start a paused container, try unpause instead";
+                actions.push(refuse(text.to_owned()));
+            }
+            (Request::Start, ContainerPhase::Running | ContainerPhase::Restarting) => {
+                actions.push(Action::Respond(request_id, Ok(false)));
+            }
+            (Request::Start, ContainerPhase::Created | ContainerPhase::Exited) => {
+                self.starting.push((request_id, false));
+                self.start_manually(actions);
+            }
+            (Request::Restart(how), ContainerPhase::Running | ContainerPhase::Paused) => {
+                self.end(request_id, Then::Restart, how, actions);
+            }
+            (Request::Restart(_), _) => {
+                self.starting.push((request_id, true));
+                self.start_manually(actions);
+            }
+            (Request::Stop(how), ContainerPhase::Running | ContainerPhase::Paused) => {
+                self.progress_mut().stopped_by_hand = true;
+                self.end(request_id, Then::Stopped, how, actions);
+            }
+            (Request::Stop(_), ContainerPhase::Restarting) => {
+                self.give_up_restart();
+                actions.push(Action::Emit(LifecycleEvent::Stop));
+                actions.push(Action::Respond(request_id, Ok(true)));
+                self.auto_remove_if_set(actions);
+            }
+            (Request::Stop(_), _) => actions.push(Action::Respond(request_id, Ok(false))),
+            (Request::Kill(signal), ContainerPhase::Running | ContainerPhase::Paused) => {
+                if signal == libc::SIGKILL {
+                    self.progress_mut().stopped_by_hand = true;
+                    self.end(request_id, Then::Killed, StopParams::KILL, actions);
+                } else {
+                    if self.is_stop_signal(signal) {
+                        self.progress_mut().stopped_by_hand = true;
+                    }
+                    actions.push(Action::Signal(request_id, signal));
+                }
+            }
+            (Request::Kill(_), ContainerPhase::Restarting) => {
+                self.give_up_restart();
+                actions.push(Action::Respond(request_id, Ok(true)));
+                self.auto_remove_if_set(actions);
+            }
+            (Request::Kill(_), _) => {
+                actions.push(refuse(format!("container {id} is not running")));
+            }
+            (Request::Pause, ContainerPhase::Running) => self.freeze(request_id, true, actions),
+            (Request::Pause, ContainerPhase::Paused) => {
+                actions.push(refuse(format!("container {id} is already paused")));
+            }
+            (Request::Pause, ContainerPhase::Restarting) => actions.push(refuse(format!(
+                "container {id} is restarting, wait until the container is running"
+            ))),
+            (Request::Pause, _) => actions.push(refuse(format!("container {id} is not running"))),
+            (Request::Unpause, ContainerPhase::Paused) => self.freeze(request_id, false, actions),
+            (Request::Unpause, _) => actions.push(refuse(format!("container {id} is not paused"))),
+            (Request::Change, ContainerPhase::Removing | ContainerPhase::Dead) => {
+                let text = format!("container {id} is marked for removal and cannot be \"update\"");
+                actions.push(refuse(text));
+            }
+            (Request::Change, _) => {
+                self.busy = Some(Busy::Changing);
+                actions.push(Action::Change(request_id));
+            }
+            (Request::Remove(how), ContainerPhase::Running | ContainerPhase::Paused)
+                if how.force =>
+            {
+                self.progress_mut().stopped_by_hand = true;
+                self.end(request_id, Then::Remove(how), StopParams::KILL, actions);
+            }
+            (
+                Request::Remove(how),
+                ContainerPhase::Running | ContainerPhase::Paused | ContainerPhase::Restarting,
+            ) if !how.force => {
+                let why = match phase {
+                    ContainerPhase::Paused => "container is paused and must be unpaused first",
+                    ContainerPhase::Restarting => {
+                        "container is restarting: stop the container before removing or force remove"
+                    }
+                    _ => "container is running: stop the container before removing or force remove",
+                };
+                actions.push(refuse(why.to_owned()));
+            }
+            (Request::Remove(how), _) => {
+                self.removing.push(request_id);
+                self.remove(how, actions);
+            }
+        }
+    }
+
+    fn start_manually(&mut self, actions: &mut Vec<Action>) {
+        self.delay = Duration::ZERO;
+        let progress = self.progress_mut();
+        progress.restarts = 0;
+        progress.stopped_by_hand = false;
+        self.launch(actions);
+    }
+
+    fn launch(&mut self, actions: &mut Vec<Action>) {
+        self.busy = Some(Busy::Launching);
+        self.cancel_delay();
+        actions.push(Action::Launch);
+    }
+
+    fn end(
+        &mut self,
+        request_id: RequestId,
+        then: Then,
+        how: StopParams,
+        actions: &mut Vec<Action>,
+    ) {
+        self.ending.push((request_id, then));
+        let signal = how
+            .signal
+            .or_else(|| self.stop_signal())
+            .unwrap_or(libc::SIGTERM);
+        actions.push(Action::Emit(LifecycleEvent::Kill(signal)));
+        let paused = self.phase() == ContainerPhase::Paused;
+        if paused {
+            self.progress_mut().set_phase(ContainerPhase::Running);
+        }
+        actions.push(Action::Stop { how, paused });
+    }
+
+    fn stop_signal(&self) -> Option<i32> {
+        let spec = self.container.spec.as_ref();
+        spec.and_then(|spec| parse_signal(&spec.stop_signal))
+    }
+
+    /// Whether sending this signal counts as a manual stop, which disables the restart policy.
+    fn is_stop_signal(&self, signal: i32) -> bool {
+        match self.stop_signal() {
+            Some(own) => signal == own,
+            None => matches!(signal, libc::SIGTERM | libc::SIGINT | libc::SIGQUIT),
+        }
+    }
+
+    fn freeze(&mut self, request_id: RequestId, frozen: bool, actions: &mut Vec<Action>) {
+        self.busy = Some(Busy::Freezing);
+        actions.push(Action::Freeze(request_id, frozen));
+    }
+
+    fn started(&mut self, pid: i32, at: Timestamp, actions: &mut Vec<Action>) {
+        self.busy = None;
+        let spec = self.container.spec.as_ref();
+        let checked = health_check(spec.and_then(|spec| spec.healthcheck.as_ref()), None).is_some();
+        let progress = self.progress_mut();
+        *progress = ContainerProgress {
+            health: if checked {
+                "starting".to_owned()
+            } else {
+                String::new()
+            },
+            pid,
+            started_at: Some(at),
+            finished_at: progress.finished_at,
+            restarts: progress.restarts,
+            ..ContainerProgress::default()
+        };
+        progress.set_phase(ContainerPhase::Running);
+        actions.extend([
+            Action::Emit(LifecycleEvent::Start),
+            Action::Watch,
+            Action::CheckHealth,
+        ]);
+        for (request_id, again) in self.starting.drain(..) {
+            if again {
+                actions.push(Action::Emit(LifecycleEvent::Restart));
+            }
+            actions.push(Action::Respond(request_id, Ok(true)));
+        }
+    }
+
+    fn start_failed(&mut self, code: i32, error: ContainerError, actions: &mut Vec<Action>) {
+        self.busy = None;
+        let progress = self.progress_mut();
+        progress.pid = 0;
+        progress.exit_code = if code == 0 { NOT_STARTED } else { code };
+        progress.error = error.to_string();
+        progress.set_phase(match progress.started_at {
+            Some(_) => ContainerPhase::Exited,
+            None => ContainerPhase::Created,
+        });
+        for (request_id, _) in self.starting.drain(..) {
+            actions.push(Action::Respond(request_id, Err(error.clone())));
+        }
+        self.auto_remove_if_set(actions);
+    }
+
+    /// Emits the exit events once resources are released, and decides whether to restart.
+    fn released(&mut self, actions: &mut Vec<Action>) {
+        let Some(Busy::Releasing { exit, ran }) = self.busy.take() else {
+            return;
+        };
+        let ending = std::mem::take(&mut self.ending);
+        let rule = self.rule();
+        let progress = self.progress_mut();
+        progress.pid = 0;
+        progress.exit_code = exit.code;
+        progress.oom_killed = exit.oom_killed;
+        progress.set_phase(ContainerPhase::Exited);
+        let by_rule = !progress.stopped_by_hand
+            && ending.is_empty()
+            && match rule.when() {
+                RestartWhen::No => false,
+                RestartWhen::Always | RestartWhen::UnlessStopped => true,
+                RestartWhen::OnFailure => {
+                    let left = rule.max_retries == 0 || progress.restarts < rule.max_retries;
+                    exit.code != 0 && left
+                }
+            };
+        if exit.oom_killed {
+            actions.push(Action::Emit(LifecycleEvent::Oom));
+        }
+        actions.push(Action::Emit(LifecycleEvent::Die {
+            code: exit.code,
+            ran,
+        }));
+        let mut remove: Option<Remove> = None;
+        for (request_id, then) in ending {
+            match then {
+                Then::Stopped => {
+                    actions.push(Action::Emit(LifecycleEvent::Stop));
+                    actions.push(Action::Respond(request_id, Ok(true)));
+                }
+                Then::Killed => actions.push(Action::Respond(request_id, Ok(true))),
+                Then::Restart => self.starting.push((request_id, true)),
+                Then::Remove(how) => {
+                    self.removing.push(request_id);
+                    let volumes = how.volumes || remove.is_some_and(|other| other.volumes);
+                    remove = Some(Remove {
+                        force: true,
+                        volumes,
+                    });
+                }
+            }
+        }
+        if let Some(how) = remove {
+            let text = "container is marked for removal and cannot be started";
+            for (request_id, _) in self.starting.drain(..) {
+                actions.push(Action::Respond(
+                    request_id,
+                    Err(ContainerError::conflict(text)),
+                ));
+            }
+            self.remove(how, actions);
+        } else if !self.starting.is_empty() {
+            actions.push(Action::Emit(LifecycleEvent::Stop));
+            self.start_manually(actions);
+        } else if by_rule {
+            self.delay = match self.delay {
+                _ if ran >= DELAY_RESET_AFTER => DELAY,
+                Duration::ZERO => DELAY,
+                delay => (delay * 2).min(DELAY_MAX),
+            };
+            self.progress_mut().restarts += 1;
+            self.wait_to_restart(self.delay, actions);
+        } else {
+            self.auto_remove_if_set(actions);
+        }
+    }
+
+    fn wait_to_restart(&mut self, delay: Duration, actions: &mut Vec<Action>) {
+        self.progress_mut().set_phase(ContainerPhase::Restarting);
+        self.cancel_delay();
+        actions.push(Action::Delay(delay, self.waits));
+    }
+
+    /// Invalidates the pending restart delay, if any.
+    fn cancel_delay(&mut self) {
+        self.waits = self.waits.wrapping_add(1);
+        self.due = false;
+    }
+
+    fn give_up_restart(&mut self) {
+        self.cancel_delay();
+        let progress = self.progress_mut();
+        progress.stopped_by_hand = true;
+        progress.set_phase(ContainerPhase::Exited);
+    }
+
+    fn auto_remove_if_set(&mut self, actions: &mut Vec<Action>) {
+        if self.container.auto_remove {
+            let how = Remove {
+                force: true,
+                volumes: true,
+            };
+            self.remove(how, actions);
+        }
+    }
+
+    fn remove(&mut self, how: Remove, actions: &mut Vec<Action>) {
+        self.cancel_delay();
+        self.progress_mut().set_phase(ContainerPhase::Removing);
+        self.busy = Some(Busy::Removing);
+        actions.push(Action::Remove {
+            volumes: how.volumes,
+        });
+    }
+
+    fn probed(
+        &mut self,
+        result: HealthResult,
+        counts: bool,
+        retries: u32,
+        actions: &mut Vec<Action>,
+    ) {
+        if !self.runs() {
+            return;
+        }
+        let passed = result.exit_code == 0;
+        let progress = self.progress_mut();
+        if progress.health_results.len() >= HEALTH_RESULTS {
+            progress.health_results.remove(0);
+        }
+        progress.health_results.push(result);
+        let before = progress.health.clone();
+        if passed {
+            progress.failing_streak = 0;
+            "healthy".clone_into(&mut progress.health);
+        } else if counts || before == "healthy" {
+            progress.failing_streak += 1;
+            if progress.failing_streak >= retries {
+                "unhealthy".clone_into(&mut progress.health);
+            }
+        }
+        if progress.health != before && progress.health != "starting" {
+            let health = progress.health.clone();
+            actions.push(Action::Emit(LifecycleEvent::Health(health)));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

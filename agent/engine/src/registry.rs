@@ -1,0 +1,239 @@
+//! In-memory registry of this node's containers and their names.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use swarm_proto::ContainerId;
+use swarm_proto::id::docker_id;
+use swarm_proto::names::is_container_name;
+use swarm_proto::v1::Container;
+use swarm_sys::owner::Owner;
+use tokio::sync::{mpsc, watch};
+
+use super::pending_request::PendingRequest;
+use super::{ContainerError, ContainerView};
+use crate::tasks::view::{TaskView, view_of_task};
+
+/// A callback that returns this node's tasks.
+pub(crate) type TaskSource = Arc<dyn Fn() -> Vec<TaskView> + Send + Sync>;
+
+/// A container's state as published by its loop, after it was persisted.
+#[derive(Clone, Debug)]
+pub(crate) struct Snapshot {
+    pub container: Arc<Container>,
+    /// Number of exits observed by this swarmd process.
+    pub ends: u64,
+    pub gone: bool,
+}
+
+/// The channels to and from a container's loop.
+#[derive(Clone)]
+pub(crate) struct Entry {
+    pub requests: mpsc::Sender<PendingRequest>,
+    pub snapshot: watch::Receiver<Snapshot>,
+}
+
+/// All containers of this node.
+#[derive(Default)]
+pub(crate) struct Registry {
+    inner: Mutex<Inner>,
+    tasks: Mutex<Option<TaskSource>>,
+}
+
+#[derive(Default)]
+struct Inner {
+    entries: BTreeMap<ContainerId, Entry>,
+    /// Containers by name, including names reserved for a creation or rename in progress.
+    names: BTreeMap<String, ContainerId>,
+}
+
+impl Registry {
+    /// Reserves a name for a container and returns it. Generates a name if `name` is empty.
+    pub fn reserve(&self, name: &str, id: &ContainerId) -> Result<String, ContainerError> {
+        let mut inner = self.inner.lock();
+        let name = match name.strip_prefix('/').unwrap_or(name) {
+            "" => loop {
+                let made_up = petname::petname(2, "_").unwrap_or_else(|| id.to_string());
+                if !inner.names.contains_key(&made_up) {
+                    break made_up;
+                }
+            },
+            name => name.to_owned(),
+        };
+        if !is_container_name(&name) {
+            return Err(ContainerError::invalid(format!(
+                "Invalid container name ({name}), only [a-zA-Z0-9][a-zA-Z0-9_.-] are allowed"
+            )));
+        }
+        if let Some(holder) = inner.names.get(&name) {
+            return Err(ContainerError::conflict(format!(
+                "Conflict. The container name \"/{name}\" is already in use by container \"{}\". You have to remove (or rename) that container to be able to reuse that name.",
+                docker_id(holder)
+            )));
+        }
+        inner.names.insert(name.clone(), id.clone());
+        Ok(name)
+    }
+
+    /// Releases a name.
+    pub fn free(&self, name: &str) {
+        self.inner.lock().names.remove(name);
+    }
+
+    pub fn add(&self, id: ContainerId, entry: Entry) {
+        self.inner.lock().entries.insert(id, entry);
+    }
+
+    /// Unregisters a container and releases its names.
+    pub fn remove(&self, id: &ContainerId) {
+        let mut inner = self.inner.lock();
+        inner.entries.remove(id);
+        inner.names.retain(|_, holder| holder != id);
+    }
+
+    pub fn entry(&self, id: &ContainerId) -> Option<Entry> {
+        self.inner.lock().entries.get(id).cloned()
+    }
+
+    /// Returns the standalone containers.
+    pub fn standalone(&self) -> Vec<Arc<Container>> {
+        let inner = self.inner.lock();
+        let snapshot = inner
+            .entries
+            .values()
+            .map(|entry| entry.snapshot.borrow().container.clone());
+        snapshot.collect()
+    }
+
+    pub fn show_tasks(&self, tasks: TaskSource) {
+        *self.tasks.lock() = Some(tasks);
+    }
+
+    /// Returns this node's tasks, including those without a container. Empty if no agent runs.
+    pub fn tasks(&self) -> Vec<TaskView> {
+        let tasks = self.tasks.lock().clone();
+        tasks.map_or_else(Vec::new, |tasks| tasks())
+    }
+
+    /// Returns all standalone containers and task containers.
+    pub fn all(&self) -> Vec<ContainerView> {
+        let tasks = self.tasks();
+        let tasks = tasks.iter().filter_map(view_of_task);
+        self.standalone()
+            .into_iter()
+            .map(view)
+            .chain(tasks)
+            .collect()
+    }
+
+    /// Finds a container by name, ID or a unique prefix of its `docker_id`.
+    pub fn find(&self, reference: &str) -> Result<ContainerView, ContainerError> {
+        let missing = || ContainerError::not_found(format!("No such container: {reference}"));
+        let wanted = reference.strip_prefix('/').unwrap_or(reference);
+        if wanted.is_empty() {
+            return Err(missing());
+        }
+        let all = self.all();
+        let exactly = |view: &&ContainerView| {
+            view.docker_id == wanted || view.container.name == wanted || view.container.id == wanted
+        };
+        // A full ID takes precedence over a name that looks like one.
+        let exact = all.iter().filter(exactly);
+        if let Some(found) = exact.max_by_key(|view| view.docker_id == wanted) {
+            return Ok(found.clone());
+        }
+        let mut begin = all
+            .into_iter()
+            .filter(|view| view.docker_id.starts_with(wanted));
+        match (begin.next(), begin.next()) {
+            (Some(found), None) => Ok(found),
+            (None, _) => Err(missing()),
+            (Some(_), Some(_)) => Err(ContainerError::invalid(format!(
+                "multiple IDs found with provided prefix: {wanted}"
+            ))),
+        }
+    }
+}
+
+/// Builds the view of a standalone container.
+pub(crate) fn view(container: Arc<Container>) -> ContainerView {
+    ContainerView {
+        owner: Owner::Container(ContainerId::from(&container.id)),
+        docker_id: docker_id(&container.id),
+        container,
+        task: None,
+        env_template: None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn add(registry: &Registry, id: &str, name: &str) -> ContainerId {
+        let id = ContainerId::from(id);
+        let container = Container {
+            id: id.to_string(),
+            name: registry.reserve(name, &id).unwrap(),
+            ..Container::default()
+        };
+        let snapshot = Snapshot {
+            container: Arc::new(container),
+            ends: 0,
+            gone: false,
+        };
+        let (requests, _) = mpsc::channel(1);
+        let (_, snapshot) = watch::channel(snapshot);
+        registry.add(id.clone(), Entry { requests, snapshot });
+        id
+    }
+
+    #[test]
+    fn a_container_is_found_by_name_id_and_the_first_digits_of_it() {
+        let registry = Registry::default();
+        let one = add(&registry, "one", "web");
+        add(&registry, "two", "");
+        let docker = docker_id(&one);
+        for reference in ["web", "/web", "one", &docker, &docker[..12]] {
+            assert_eq!(
+                registry.find(reference).unwrap().docker_id,
+                docker,
+                "{reference}"
+            );
+        }
+        for reference in ["", "/", "we", "xyz"] {
+            let error = registry.find(reference).unwrap_err().to_string();
+            assert_eq!(error, format!("No such container: {reference}"));
+        }
+    }
+
+    #[test]
+    fn a_name_is_reserved_until_its_container_is_removed() {
+        let registry = Registry::default();
+        let one = add(&registry, "one", "web");
+        let error = registry
+            .reserve("/web", &"two".into())
+            .unwrap_err()
+            .to_string();
+        assert!(
+            error.contains(&format!(
+                "already in use by container \"{}\"",
+                docker_id(&one)
+            )),
+            "{error}"
+        );
+        registry.remove(&one);
+        assert_eq!(registry.reserve("web", &"two".into()).unwrap(), "web");
+    }
+
+    #[test]
+    fn container_names_follow_dockers_rules() {
+        for good in ["ab", "0.x", "web_1-a"] {
+            assert!(is_container_name(good), "{good}");
+        }
+        for bad in ["", "a", "-a", "_a", "a b", "a/b", "é1"] {
+            assert!(!is_container_name(bad), "{bad}");
+        }
+    }
+}

@@ -1,0 +1,119 @@
+//! State shared between the `Containers` API and all container loops.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use swarm_network::Dataplane;
+use swarm_proto::id::docker_id;
+use swarm_proto::v1::{BridgeNetwork, Container, ContainerEndpoint, MountType};
+use swarm_runtime::image_service::Images;
+use swarm_runtime::standalone::StandaloneRuntime;
+use tokio::sync::RwLock;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+
+use super::events::{EventKind, EventLog};
+use super::execs::Execs;
+use super::networks::Networks;
+use super::registry::Registry;
+use super::store::RecordStore;
+use super::volumes::{LOCAL, Users, Volumes};
+use crate::attachments::Attachments;
+
+pub(crate) struct Shared {
+    pub runtime: Arc<dyn StandaloneRuntime>,
+    pub images: Arc<dyn Images>,
+    pub dataplane: Arc<dyn Dataplane>,
+    pub attachments: Attachments,
+    pub store: RecordStore<Container>,
+    pub registry: Registry,
+    pub volumes: Volumes,
+    /// The containers that mounted each volume when the runtime was last queried.
+    pub mounted_by_runtime: Mutex<Users>,
+    pub networks: Networks,
+    pub execs: Execs,
+    pub events: EventLog,
+    /// Read-locked while creating a container that uses volumes or networks; write-locked while
+    /// removing a volume or network. A holder must not wait for a container's loop, because the
+    /// loops take this lock too.
+    pub uses: RwLock<()>,
+    /// Stops all loops. Containers keep running.
+    pub cancel: CancellationToken,
+    pub loops: TaskTracker,
+}
+
+impl Shared {
+    /// Emits a container event.
+    pub fn emit(&self, container: &Container, action: impl Into<String>, more: &[(&str, String)]) {
+        let spec = container.spec.as_ref();
+        let mut attributes = spec.map(|spec| spec.labels.clone()).unwrap_or_default();
+        let image = spec.map_or_else(String::new, |spec| spec.image.clone());
+        attributes.insert("image".to_owned(), image);
+        attributes.insert("name".to_owned(), container.name.clone());
+        attributes.extend(
+            more.iter()
+                .map(|(key, value)| ((*key).to_owned(), value.clone())),
+        );
+        self.events.emit(
+            EventKind::Container,
+            action,
+            docker_id(&container.id),
+            attributes,
+        );
+    }
+
+    /// Emits a network's "connect" or "disconnect" event for a container.
+    pub fn emit_endpoint_event(
+        &self,
+        container: &Container,
+        action: &str,
+        endpoint: &ContainerEndpoint,
+    ) {
+        let network = self.networks.get(&endpoint.network_id);
+        let attributes = BTreeMap::from([
+            ("container".to_owned(), docker_id(&container.id)),
+            (
+                "name".to_owned(),
+                network.map_or_else(String::new, |network| network.name),
+            ),
+            ("type".to_owned(), "bridge".to_owned()),
+        ]);
+        self.events.emit(
+            EventKind::Network,
+            action,
+            docker_id(&endpoint.network_id),
+            attributes,
+        );
+    }
+
+    /// Emits a volume's "create" or "destroy" event.
+    pub fn emit_volume_event(&self, name: &str, action: &str) {
+        let attributes = BTreeMap::from([("driver".to_owned(), LOCAL.to_owned())]);
+        self.events
+            .emit(EventKind::Volume, action, name, attributes);
+    }
+
+    /// Emits a network's "create" or "destroy" event.
+    pub fn emit_network_event(&self, network: &BridgeNetwork, action: &str) {
+        let attributes = BTreeMap::from([
+            ("name".to_owned(), network.name.clone()),
+            ("type".to_owned(), "bridge".to_owned()),
+        ]);
+        self.events.emit(
+            EventKind::Network,
+            action,
+            docker_id(&network.id),
+            attributes,
+        );
+    }
+}
+
+/// Returns the names of the container's volumes.
+pub(crate) fn volumes_of(container: &Container) -> impl Iterator<Item = &str> {
+    let mounts = container.spec.as_ref().map_or(&[][..], |spec| &spec.mounts);
+    let volumes = mounts
+        .iter()
+        .filter(|mount| mount.r#type() == MountType::Volume);
+    volumes.map(|mount| mount.source.as_str())
+}

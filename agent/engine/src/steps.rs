@@ -1,0 +1,426 @@
+//! The lifecycle steps of a standalone container that touch volumes, data plane and runtime.
+
+use std::collections::BTreeSet;
+
+use swarm_network::{NetworkError, Sandbox, bridges};
+use swarm_proto::ContainerId;
+use swarm_proto::id::{docker_id, random_id};
+use swarm_proto::v1::{Container, ContainerNetworking, Mount, MountType};
+use swarm_runtime::RuntimeError;
+use swarm_runtime::timing::KILL_TIMEOUT;
+use swarm_sys::owner::Owner;
+use swarm_sys::retry::pause;
+use tokio_util::sync::CancellationToken;
+
+use super::create::not_attached;
+use super::machine::StopParams;
+use super::networks::network_error;
+use super::sandbox::{
+    Mode, attach_request, container_config, link_names, mode, owner, record_sandbox, sandbox_spec,
+    stop_grace,
+};
+use super::shared::Shared;
+use super::{ContainerError, volume_removal};
+use crate::host_files::HostFiles;
+use crate::tasks::volumes::make_source;
+
+/// Number of attempts to remove a sandbox or container.
+const ATTEMPTS: u32 = 4;
+
+/// Converts a runtime error to the matching Docker API error.
+pub(crate) fn runtime_error(error: RuntimeError) -> ContainerError {
+    let text = error.to_string();
+    match error {
+        RuntimeError::NoSuchImage { image } => {
+            ContainerError::not_found(format!("No such image: {image}"))
+        }
+        RuntimeError::InvalidConfig(_) => ContainerError::invalid(text),
+        RuntimeError::NotFound(_) | RuntimeError::NoSuchPath(_) => ContainerError::not_found(text),
+        RuntimeError::Conflict(_) => ContainerError::conflict(text),
+        RuntimeError::Pull { .. } | RuntimeError::Failed { .. } => ContainerError::failed(text),
+    }
+}
+
+/// Prepares and starts a container. Returns its networking state and PID.
+///
+/// # Errors
+/// Releases all resources and returns Docker's exit code for the failure (0 if none) and the error.
+pub(crate) async fn launch(
+    shared: &Shared,
+    container: &Container,
+) -> Result<(ContainerNetworking, i32), (i32, ContainerError)> {
+    let launched = try_launch(shared, container).await;
+    if launched.is_err() {
+        let id = ContainerId::from(&container.id);
+        release(shared, &owner(container), &id).await;
+    }
+    launched
+}
+
+async fn try_launch(
+    shared: &Shared,
+    container: &Container,
+) -> Result<(ContainerNetworking, i32), (i32, ContainerError)> {
+    let own = |error| (0, error);
+    let mounts = ready_mounts(shared, container).await.map_err(own)?;
+    let mut networking = container.networking.clone().unwrap_or_default();
+    let config = match mode(Some(&networking)) {
+        Mode::Own => {
+            let mut placed = container.clone();
+            attach(shared, &mut placed).await.map_err(own)?;
+            let sandbox = sandbox_of(shared, &placed).await.map_err(own)?;
+            networking = placed.networking.clone().unwrap_or_default();
+            record_sandbox(&mut networking, &sandbox);
+            let linked = linked(shared, &placed, true).map_err(own)?;
+            container_config(&linked, mounts, Ok((&linked, &sandbox)))
+        }
+        Mode::Host => container_config(container, mounts, Err(&HostFiles::read().await)),
+        Mode::Of(other) => {
+            let (other, sandbox) = sandbox_of_other(shared, &other).await.map_err(own)?;
+            match &sandbox {
+                Some(sandbox) => container_config(container, mounts, Ok((&other, sandbox))),
+                None => container_config(container, mounts, Err(&HostFiles::read().await)),
+            }
+        }
+    };
+    let config = config.map_err(own)?;
+    shared
+        .runtime
+        .prepare_start(&config)
+        .await
+        .map_err(start_error)?;
+    let pid = shared
+        .runtime
+        .start(&config.owner)
+        .await
+        .map_err(start_error)?;
+    let id = ContainerId::from(&container.id);
+    shared.attachments.report_running(&id, pid);
+    Ok((networking, pid))
+}
+
+/// Requests an attachment for each of the container's cluster networks that has none.
+pub(crate) async fn attach(
+    shared: &Shared,
+    container: &mut Container,
+) -> Result<(), ContainerError> {
+    let (id, named) = (ContainerId::from(&container.id), container.clone());
+    let networking = container.networking.get_or_insert_default();
+    for endpoint in &mut networking.endpoints {
+        if endpoint.network_name.is_empty() || !endpoint.attachment.is_empty() {
+            continue;
+        }
+        endpoint.attachment = random_id();
+        let request = attach_request(&named, endpoint);
+        let attached = shared.attachments.attach(&id, request).await;
+        let attached =
+            attached.map_err(|status| not_attached(&endpoint.network_name, status.message()))?;
+        endpoint.address = attached.address;
+        endpoint.address6 = attached.address6;
+    }
+    Ok(())
+}
+
+/// Returns the container's address on a network, without the prefix length.
+fn address_on<'a>(container: &'a Container, network: &str) -> Option<&'a str> {
+    let mut places = container.networking.iter().flat_map(|one| &one.endpoints);
+    let place = places.find(|place| place.network_id == network)?;
+    let address = place.address.split('/').next()?;
+    Some(address).filter(|address| !address.is_empty())
+}
+
+/// Returns the container with `/etc/hosts` entries and environment variables for its links on the
+/// default bridge. On other networks, DNS resolves links.
+///
+/// # Errors
+/// With `all`, fails if a linked container does not exist on this node or is not running.
+pub(crate) fn linked(
+    shared: &Shared,
+    container: &Container,
+    all: bool,
+) -> Result<Container, ContainerError> {
+    let mut linked = container.clone();
+    let mut variables = Vec::new();
+    let endpoints = container.networking.iter().flat_map(|one| &one.endpoints);
+    for endpoint in endpoints.filter(|endpoint| endpoint.network_id == bridges::DEFAULT) {
+        for (alias, other) in endpoint.links.iter().map(|link| link_names(link)) {
+            let found = shared.registry.find(other);
+            let address = found
+                .as_ref()
+                .ok()
+                .and_then(|found| address_on(&found.container, &endpoint.network_id));
+            let Some(address) = address else {
+                if !all {
+                    continue;
+                }
+                return Err(ContainerError::invalid(match found {
+                    Err(_) => format!("could not get container for {other}"),
+                    Ok(_) => format!(
+                        "Cannot link to a non running container: /{other} AS /{}/{alias}",
+                        container.name
+                    ),
+                }));
+            };
+            let spec = linked.spec.get_or_insert_default();
+            spec.hosts.push(format!("{alias}:{address}"));
+            if let Ok(found) = &found {
+                let of_link = link_variables(&container.name, alias, &found.container, address);
+                variables.extend(of_link);
+            }
+        }
+    }
+    let env = &mut linked.spec.get_or_insert_default().env;
+    // Prepended, so that the container's own variables take precedence.
+    env.splice(..0, variables);
+    Ok(linked)
+}
+
+/// Returns Docker's legacy link variables: the linked container's ports, name and environment.
+fn link_variables(container: &str, alias: &str, other: &Container, address: &str) -> Vec<String> {
+    let prefix = alias.to_uppercase().replace('-', "_");
+    let config: serde_json::Value = serde_json::from_str(&other.docker_config).unwrap_or_default();
+    let exposed = config["Config"]["ExposedPorts"].as_object();
+    let ports = exposed.into_iter().flat_map(|ports| ports.keys());
+    let mut ports: Vec<(u16, &str)> = (ports.filter_map(|port| port.split_once('/')))
+        .filter_map(|(port, protocol)| Some((port.parse().ok()?, protocol)))
+        .collect();
+    // The first TCP port also provides the plain `_PORT` variable.
+    ports.sort_by_key(|(port, protocol)| (*protocol != "tcp", *port));
+    let mut variables = Vec::new();
+    if let Some((port, protocol)) = ports.first() {
+        variables.push(format!("{prefix}_PORT={protocol}://{address}:{port}"));
+    }
+    for (port, protocol) in ports {
+        let one = format!("{prefix}_PORT_{port}_{}", protocol.to_uppercase());
+        variables.extend([
+            format!("{one}={protocol}://{address}:{port}"),
+            format!("{one}_ADDR={address}"),
+            format!("{one}_PORT={port}"),
+            format!("{one}_PROTO={protocol}"),
+        ]);
+    }
+    variables.push(format!("{prefix}_NAME=/{container}/{alias}"));
+    let env = other.spec.iter().flat_map(|spec| &spec.env);
+    let env = env.filter(|variable| {
+        let name = variable.split('=').next();
+        variable.contains('=') && !matches!(name, Some("HOME" | "PATH"))
+    });
+    variables.extend(env.map(|variable| format!("{prefix}_ENV_{variable}")));
+    variables
+}
+
+/// Returns the container's own sandbox, creating it if necessary.
+async fn sandbox_of(shared: &Shared, container: &Container) -> Result<Sandbox, ContainerError> {
+    let networking = container.networking.as_ref();
+    let endpoints = networking.map_or(&[][..], |networking| &networking.endpoints);
+    if let Some(lost) = endpoints
+        .iter()
+        .find(|one| one.attachment.is_empty() && shared.networks.get(&one.network_id).is_none())
+    {
+        let text = format!(
+            "failed to set up container networking: network {} not found",
+            lost.network_id
+        );
+        return Err(ContainerError::not_found(text));
+    }
+    let spec = sandbox_spec(container)?.ok_or_else(|| {
+        ContainerError::failed("the container has no network namespace of its own")
+    })?;
+    shared
+        .dataplane
+        .ensure_sandbox(&spec)
+        .await
+        .map_err(|error| {
+            if let NetworkError::PortTaken { port, program } = &error {
+                return port_taken(container, *port, program);
+            }
+            let ContainerError { kind, message } = network_error(error);
+            let message = format!("failed to set up container networking: {message}");
+            ContainerError { kind, message }
+        })
+}
+
+/// Returns the port conflict error in Docker's wording, because clients look for "port is already
+/// allocated". Appends the program that holds the port, if known.
+fn port_taken(container: &Container, port: u32, program: &str) -> ContainerError {
+    let ports = container
+        .networking
+        .iter()
+        .flat_map(|networking| &networking.ports);
+    let address = (ports.filter(|one| one.host_port == port))
+        .map(|one| one.host_address.as_str())
+        .find(|address| !address.is_empty());
+    let owner = match program {
+        "" => String::new(),
+        program => format!(" to {program}"),
+    };
+    ContainerError::failed(format!(
+        "failed to set up container networking: driver failed programming external connectivity on endpoint {} ({}): Bind for {}:{port} failed: port is already allocated{owner}",
+        container.name,
+        docker_id(&container.id),
+        address.unwrap_or("0.0.0.0"),
+    ))
+}
+
+/// Looks up the container `other`, whose network namespace is to be joined. Returns it with its
+/// sandbox, which is `None` if it uses host networking.
+async fn sandbox_of_other(
+    shared: &Shared,
+    other: &ContainerId,
+) -> Result<(Container, Option<Sandbox>), ContainerError> {
+    let found = shared.registry.find(other)?;
+    if !found.is_running() {
+        return Err(ContainerError::conflict(format!(
+            "cannot join network of a non running container: {}",
+            found.docker_id
+        )));
+    }
+    let other = (*found.container).clone();
+    let sandbox = match mode(other.networking.as_ref()) {
+        Mode::Own => Some(sandbox_of(shared, &other).await?),
+        Mode::Host => None,
+        Mode::Of(_) => {
+            let text = "cannot join the network of a container that itself uses another container's network";
+            return Err(ContainerError::invalid(text));
+        }
+    };
+    Ok((other, sandbox))
+}
+
+/// Prepares all mounts for the runtime, turning volumes into bind mounts.
+async fn ready_mounts(
+    shared: &Shared,
+    container: &Container,
+) -> Result<Vec<Mount>, ContainerError> {
+    let id = ContainerId::from(&container.id);
+    let mut mounts = container.spec.clone().unwrap_or_default().mounts;
+    for mount in &mut mounts {
+        match mount.r#type() {
+            MountType::Volume => {
+                let path = shared.volumes.acquire(&mount.source, &id).await?;
+                mount.source = path.to_string_lossy().into_owned();
+                mount.set_type(MountType::Bind);
+            }
+            MountType::Bind => make_source(mount).await.map_err(ContainerError::failed)?,
+            MountType::Tmpfs => {}
+        }
+    }
+    Ok(mounts)
+}
+
+/// Maps a start failure to the exit code and message that Docker clients expect.
+fn start_error(error: RuntimeError) -> (i32, ContainerError) {
+    let ContainerError { kind, message } = runtime_error(error);
+    let lower = message.to_lowercase();
+    let has = |text: &str| lower.contains(text);
+    let code = if has("executable file not found") || has("no such file or directory") {
+        127
+    } else if has("permission denied") || has("is a directory") {
+        126
+    } else if has("not a directory") {
+        127
+    } else {
+        0
+    };
+    let message = format!("failed to create task for container: {message}");
+    let error = match code {
+        0 => ContainerError { kind, message },
+        _ => ContainerError::invalid(message),
+    };
+    (code, error)
+}
+
+/// Stops a container. Returns only if it does not exit; on its exit the driver cancels this step.
+pub(crate) async fn stop(
+    shared: &Shared,
+    container: &Container,
+    how: StopParams,
+    paused: bool,
+) -> ContainerError {
+    let owner = owner(container);
+    let grace = how.grace.unwrap_or_else(|| stop_grace(container));
+    if how.signal.is_none() && !paused {
+        match shared.runtime.stop(&owner, grace).await {
+            // The watch step reports the exit.
+            Ok(_) => return std::future::pending().await,
+            Err(error) => tracing::warn!(%error, "cannot stop the container gracefully"),
+        }
+    } else {
+        let spec = container.spec.as_ref();
+        let own = spec.and_then(|spec| swarm_runtime::parse_signal(&spec.stop_signal));
+        let signal = how.signal.or(own).unwrap_or(libc::SIGTERM);
+        let sent = shared.runtime.kill(&owner, signal).await;
+        if paused && let Err(error) = shared.runtime.unpause(&owner).await {
+            tracing::warn!(%error, "cannot unpause the container to stop it");
+        }
+        match sent {
+            // A duration beyond the timer's range sleeps forever.
+            Ok(()) => tokio::time::sleep(grace).await,
+            Err(error) => tracing::debug!(%error, "cannot send the stop signal"),
+        }
+    }
+    let killed = shared.runtime.kill(&owner, libc::SIGKILL).await;
+    tokio::time::sleep(KILL_TIMEOUT).await;
+    let why = killed
+        .err()
+        .map_or_else(String::new, |error| format!(": {error}"));
+    ContainerError::failed(format!(
+        "tried to kill container, but did not receive an exit event within {} seconds{why}",
+        KILL_TIMEOUT.as_secs()
+    ))
+}
+
+/// Releases the resources of a running container: sandbox, attachments and volume mounts.
+pub(crate) async fn release(shared: &Shared, owner: &Owner, id: &ContainerId) {
+    if let Err(error) = remove_sandbox(shared, owner).await {
+        tracing::warn!(%error, "cannot remove the sandbox of an exited container");
+    }
+    shared.attachments.keep(id, &BTreeSet::new());
+    shared.volumes.release(id).await;
+}
+
+async fn remove_sandbox(shared: &Shared, owner: &Owner) -> Result<(), ContainerError> {
+    let never = CancellationToken::new();
+    let mut attempt = 0;
+    loop {
+        let removed = shared.dataplane.remove_sandbox(owner).await;
+        attempt += 1;
+        match removed {
+            Err(error) if attempt < ATTEMPTS => {
+                tracing::info!(%error, "cannot remove sandbox, trying again")
+            }
+            removed => return removed.map_err(network_error),
+        }
+        pause(attempt, &never).await;
+    }
+}
+
+/// Removes a container with its files and record, and its anonymous volumes if `volumes` is set.
+pub(crate) async fn remove(
+    shared: &Shared,
+    container: &Container,
+    volumes: bool,
+) -> Result<(), ContainerError> {
+    let owner = owner(container);
+    remove_sandbox(shared, &owner).await?;
+    let id = ContainerId::from(&container.id);
+    let never = CancellationToken::new();
+    let mut attempt = 0;
+    loop {
+        attempt += 1;
+        match shared.runtime.remove(&owner).await {
+            Ok(()) | Err(RuntimeError::NotFound(_)) => break,
+            Err(error) if attempt < ATTEMPTS => {
+                tracing::info!(%error, "cannot remove container, trying again")
+            }
+            Err(error) => return Err(runtime_error(error)),
+        }
+        pause(attempt, &never).await;
+    }
+    volume_removal::release(shared, &id).await;
+    if volumes {
+        let unnamed = volume_removal::unnamed_volumes(container);
+        volume_removal::remove_anonymous(shared, &unnamed, &id).await;
+    }
+    shared.store.remove(&id).await
+}

@@ -1,0 +1,39 @@
+//! The container spec, labels and volume names of a task. Pure.
+
+use sha2::{Digest as _, Sha256};
+use swarm_proto::names::task_name;
+use swarm_proto::v1::{ContainerSpec, Mount, Task};
+
+/// The part of the spec that describes the container.
+///
+/// # Errors
+/// Fails if the task has no container spec.
+pub fn container_spec(task: &Task) -> Result<&ContainerSpec, String> {
+    task.spec
+        .as_ref()
+        .and_then(|spec| spec.container.as_ref())
+        .ok_or_else(|| format!("task {} has no container", task.id))
+}
+
+/// Returns the labels by which Docker clients find a service's containers.
+pub fn labels(task: &Task) -> [(String, String); 6] {
+    let service = task.service_annotations.as_ref();
+    let service = service.map_or_else(String::new, |service| service.name.clone());
+    [
+        ("node.id", task.node_id.clone()),
+        ("service.id", task.service_id.clone()),
+        ("service.name", service),
+        ("task", String::new()),
+        ("task.id", task.id.clone()),
+        ("task.name", task_name(task)),
+    ]
+    .map(|(key, value)| (format!("com.docker.swarm.{key}"), value))
+}
+
+/// Returns the name of a mount's volume. An anonymous volume gets a name unique to the task.
+pub(crate) fn volume_name(task: &Task, mount: &Mount) -> String {
+    match mount.source.as_str() {
+        "" => hex::encode(Sha256::digest(format!("{} {}", task.id, mount.target))),
+        name => name.to_owned(),
+    }
+}

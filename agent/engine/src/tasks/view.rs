@@ -1,0 +1,178 @@
+//! Presents a task's container like a standalone container, for listings and events.
+
+use std::sync::Arc;
+
+use swarm_proto::id::docker_id;
+use swarm_proto::names::task_name;
+use swarm_proto::v1::{
+    Container, ContainerEndpoint, ContainerNetworking, ContainerPhase, ContainerProgress,
+    MountType, PublishMode, PublishedBinding, Task, TaskState, TaskStatus,
+};
+
+use super::expanded::EnvTemplate;
+use super::spec::{labels, volume_name};
+use crate::view::ContainerView;
+
+/// A snapshot of a task.
+#[derive(Clone, Debug)]
+pub struct TaskView {
+    /// The task as last assigned, with its hostname, mounts and volume claims expanded.
+    pub task: Arc<Task>,
+    /// The task's environment template, if its variables have placeholders.
+    pub env_template: Option<Arc<EnvTemplate>>,
+    /// The newest status.
+    pub status: TaskStatus,
+    /// Whether its container's main process is running.
+    pub running: bool,
+}
+
+/// Returns the phase of the task's container, or `None` if it has no container.
+pub(crate) fn phase(view: &TaskView) -> Option<ContainerPhase> {
+    match (view.running, view.status.state()) {
+        (true, _) => Some(ContainerPhase::Running),
+        (false, TaskState::Ready | TaskState::Starting) => Some(ContainerPhase::Created),
+        (false, TaskState::Complete | TaskState::Shutdown | TaskState::Failed)
+            if view.status.container.is_some() =>
+        {
+            Some(ContainerPhase::Exited)
+        }
+        _ => None,
+    }
+}
+
+/// Returns the Docker event actions for a transition between two phases.
+pub(crate) fn event_actions(
+    before: Option<ContainerPhase>,
+    now: Option<ContainerPhase>,
+) -> &'static [&'static str] {
+    use ContainerPhase::{Created, Exited, Running};
+    match (before, now) {
+        (None, Some(Created)) => &["create"],
+        (None, Some(Running)) => &["create", "start"],
+        (None, Some(Exited)) => &["create", "start", "die"],
+        (Some(Created), Some(Running)) => &["start"],
+        (Some(Created), Some(Exited)) => &["start", "die"],
+        (Some(Running), Some(Exited)) => &["die"],
+        (Some(Running), None) => &["die", "destroy"],
+        (Some(_), None) => &["destroy"],
+        _ => &[],
+    }
+}
+
+/// Builds the view of the task's container, or `None` if it has no container.
+pub(crate) fn view_of_task(view: &TaskView) -> Option<ContainerView> {
+    let phase = phase(view)?;
+    let task = &view.task;
+    let status = view.status.container.as_ref();
+    let meta = task.meta.as_ref();
+    let at = view.status.timestamp;
+    let mut progress = ContainerProgress {
+        pid: status.map_or(0, |status| status.pid),
+        exit_code: status.map_or(0, |status| status.exit_code),
+        oom_killed: status.is_some_and(|status| status.oom_killed),
+        // The status timestamp changes when the agent restarts, so prefer `running_since`.
+        started_at: task.running_since.or(at),
+        ..ContainerProgress::default()
+    };
+    if phase == ContainerPhase::Exited {
+        (progress.finished_at, progress.pid) = (at, 0);
+    }
+    progress.set_phase(phase);
+    let task_spec = task.spec.as_ref();
+    let mut spec = task_spec.and_then(|spec| spec.container.clone())?;
+    // Do not expose registry credentials.
+    spec.pull_auth = None;
+    for mount in &mut spec.mounts {
+        if mount.r#type() == MountType::Volume {
+            mount.source = volume_name(task, mount);
+        }
+    }
+    spec.labels.extend(labels(task));
+    let endpoints = task.networks.iter().map(|place| ContainerEndpoint {
+        network_id: place.network_id.clone(),
+        aliases: place.aliases.clone(),
+        address: place.addresses.first().cloned().unwrap_or_default(),
+        address6: place.addresses.get(1).cloned().unwrap_or_default(),
+        ..ContainerEndpoint::default()
+    });
+    let ports = view.status.ports.iter();
+    let ports = ports.filter(|port| port.publish_mode() == PublishMode::Host);
+    let ports = ports.map(|port| PublishedBinding {
+        target_port: port.target_port,
+        protocol: port.protocol,
+        host_address: port.address.clone(),
+        host_port: port.published_port,
+        bound_port: port.published_port,
+    });
+    let container = Container {
+        id: task.id.clone(),
+        name: task_name(task),
+        created_at: meta.and_then(|meta| meta.created_at),
+        resources: task_spec.and_then(|spec| spec.resources),
+        networking: Some(ContainerNetworking {
+            mode: task
+                .networks
+                .first()
+                .map_or_else(String::new, |place| place.network_id.clone()),
+            endpoints: endpoints.collect(),
+            ports: ports.collect(),
+        }),
+        spec: Some(spec),
+        progress: Some(progress),
+        ..Container::default()
+    };
+    Some(ContainerView {
+        owner: (&**task).into(),
+        docker_id: docker_id(&task.id),
+        container: Arc::new(container),
+        task: Some(task.clone()),
+        env_template: view.env_template.clone(),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use swarm_proto::NodeId;
+    use swarm_proto::v1::{NodeDescription, Task, TaskStatus};
+
+    use super::*;
+    use crate::tasks::expanded::expand;
+
+    #[test]
+    fn a_task_emits_the_events_of_a_container() {
+        use ContainerPhase::{Created, Exited, Running};
+        let phases = [None, Some(Created), Some(Running), Some(Exited), None];
+        let all = phases
+            .windows(2)
+            .flat_map(|pair| event_actions(pair[0], pair[1]));
+        assert!(all.eq(&["create", "start", "die", "destroy"]));
+        // Skipped phases still produce their events.
+        assert_eq!(
+            event_actions(None, Some(Exited)),
+            ["create", "start", "die"]
+        );
+        assert!(event_actions(Some(Running), Some(Running)).is_empty());
+    }
+
+    #[test]
+    fn a_view_expands_the_environment_only_on_request() {
+        let env = ["A={{.Node.Hostname}} {{.Node.ID}}", "B={{\"{{\"}}"];
+        let mut task = Task::default();
+        let spec = task.spec.get_or_insert_default();
+        spec.container.get_or_insert_default().env = env.map(str::to_owned).to_vec();
+        let node = NodeDescription {
+            hostname: "host".to_owned(),
+            ..NodeDescription::default()
+        };
+        let expanded = expand(&NodeId::from("n1"), &node, &Arc::new(task)).unwrap();
+        let view = view_of_task(&TaskView {
+            task: expanded.task,
+            env_template: expanded.env,
+            status: TaskStatus::default(),
+            running: true,
+        });
+        let view = view.unwrap();
+        assert_eq!(view.container.spec.as_ref().unwrap().env, env);
+        assert_eq!(view.env(), ["A=host n1", "B={{"]);
+    }
+}

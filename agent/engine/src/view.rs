@@ -1,0 +1,129 @@
+//! Read-only views of containers, exec instances, volumes and networks, for API responses.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use swarm_proto::ContainerId;
+use swarm_proto::v1::{BridgeNetwork, Container, ContainerPhase, Task, Volume};
+use swarm_sys::owner::Owner;
+
+use crate::tasks::expanded::EnvTemplate;
+
+/// A snapshot of a container.
+#[derive(Clone, Debug)]
+pub struct ContainerView {
+    /// The container's owner, which identifies it in the runtime.
+    pub owner: Owner,
+    /// Docker ID: 64 hex digits.
+    pub docker_id: String,
+    /// The record. Its spec's mounts include volumes and mounts inherited from other containers.
+    pub container: Arc<Container>,
+    /// The container's task; `None` for a standalone container.
+    pub task: Option<Arc<Task>>,
+    /// The task's environment template, if its variables have placeholders: see [`Self::env`].
+    pub env_template: Option<Arc<EnvTemplate>>,
+}
+
+impl ContainerView {
+    /// Returns the environment variables, with a task's templates expanded (2 MiB at most).
+    #[must_use]
+    pub fn env(&self) -> Vec<String> {
+        let expanded = self.env_template.as_ref().and_then(|env| env.expand().ok());
+        let stored = || self.container.spec.as_ref().map(|spec| spec.env.clone());
+        expanded.or_else(stored).unwrap_or_default()
+    }
+
+    /// Returns the lifecycle phase.
+    #[must_use]
+    pub fn phase(&self) -> ContainerPhase {
+        self.container
+            .progress
+            .as_ref()
+            .map_or(ContainerPhase::Created, |progress| progress.phase())
+    }
+
+    /// Whether the main process exists: the container is running or paused.
+    #[must_use]
+    pub fn is_running(&self) -> bool {
+        matches!(
+            self.phase(),
+            ContainerPhase::Running | ContainerPhase::Paused
+        )
+    }
+}
+
+/// How a container ended.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Ended {
+    /// Its exit code.
+    pub code: i32,
+    /// The reason why the wait was aborted; empty if the container exited.
+    pub error: String,
+}
+
+/// A snapshot of an exec instance, which may have ended.
+#[derive(Clone, Debug, PartialEq)]
+pub struct ExecView {
+    /// Exec ID: 64 hex digits.
+    pub id: String,
+    /// `docker_id` of its container.
+    pub container: String,
+    /// The client's request as JSON.
+    pub docker_config: String,
+    /// Program and arguments.
+    pub command: Vec<String>,
+    /// Whether the process has a terminal.
+    pub tty: bool,
+    /// The user to run as; empty = the container's user.
+    pub user: String,
+    /// Whether the process is running.
+    pub running: bool,
+    /// Exit code; `None` until the process has ended.
+    pub exit_code: Option<i32>,
+    /// PID; 0 until known.
+    pub pid: i32,
+}
+
+/// A volume.
+#[derive(Clone, Debug, PartialEq)]
+pub struct VolumeView {
+    /// The stored record.
+    pub volume: Volume,
+    /// Path of its data on this node.
+    pub path: PathBuf,
+    /// Containers that use it, running or not.
+    pub used_by: Vec<ContainerId>,
+}
+
+/// The driver of a node-local network.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum NetworkDriver {
+    /// A Linux bridge: "bridge".
+    Bridge,
+    /// Host networking: "host".
+    Host,
+    /// No networking: driver "null" of the network "none".
+    Null,
+}
+
+/// A node-local network.
+#[derive(Clone, Debug)]
+pub struct NetworkView {
+    /// The driver.
+    pub driver: NetworkDriver,
+    /// Docker ID: 64 hex digits.
+    pub docker_id: String,
+    /// The stored record, including its address pool.
+    pub network: BridgeNetwork,
+    /// The running containers that are connected to it.
+    pub containers: Vec<ContainerView>,
+}
+
+/// The result of a prune request.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Pruned {
+    /// The `docker_id`s or names of the removed objects.
+    pub removed: Vec<String>,
+    /// Disk space reclaimed, in bytes.
+    pub reclaimed: u64,
+}

@@ -1,0 +1,127 @@
+//! The only code path that removes a volume, and the in-use check that guards it.
+//!
+//! A volume is in use while a standalone container or a task names it, while a container that is
+//! being created has acquired it, and while the runtime has a container that mounts it. The last
+//! check also works when the agent is not running, as on a locked manager, and when a templated
+//! name would now expand differently.
+
+use std::collections::BTreeSet;
+
+use swarm_proto::ContainerId;
+use swarm_proto::v1::{Container, MountType, TaskState};
+use swarm_runtime::deletion;
+
+use super::ContainerError;
+use super::shared::{Shared, volumes_of};
+use super::volumes::{Users, in_use};
+use crate::tasks::view::TaskView;
+
+/// Returns, for each volume in use, the containers that use it.
+pub(crate) fn users(shared: &Shared) -> Users {
+    let mut users = shared.volumes.taken();
+    let mut add = |name: &str, id: &str| {
+        users.entry(name.to_owned()).or_default().insert(id.into());
+    };
+    for view in shared.registry.all() {
+        volumes_of(&view.container).for_each(|name| add(name, &view.container.id));
+    }
+    for view in shared.registry.tasks() {
+        wanted_by(&view).for_each(|name| add(name, &view.task.id));
+    }
+    for (name, ids) in shared.mounted_by_runtime.lock().iter() {
+        ids.iter().for_each(|id| add(name, id));
+    }
+    users
+}
+
+/// Returns the named volumes of a task whose container is not created yet.
+fn wanted_by(view: &TaskView) -> impl Iterator<Item = &str> {
+    let is_starting = view.status.state() < TaskState::Ready;
+    let spec = view.task.spec.as_ref().filter(|_| is_starting);
+    let containers = spec.into_iter().flat_map(|spec| &spec.container);
+    let mounts = containers.flat_map(|container| &container.mounts);
+    let volumes = mounts.filter(|mount| mount.r#type() == MountType::Volume);
+    volumes.map(|mount| mount.source.as_str())
+}
+
+/// Reads from the runtime which containers mount which volumes.
+///
+/// # Errors
+/// Fails if the runtime cannot list its containers' mounts.
+pub(crate) async fn refresh_users(shared: &Shared) -> Result<(), ContainerError> {
+    let sources = shared.runtime.bind_sources().await;
+    let mut users = Users::new();
+    for (owner, paths) in sources.map_err(|error| ContainerError::failed(error.to_string()))? {
+        for name in paths.iter().filter_map(|path| shared.volumes.name_at(path)) {
+            let ids = users.entry(name.to_owned()).or_default();
+            ids.insert(owner.as_str().into());
+        }
+    }
+    *shared.mounted_by_runtime.lock() = users;
+    Ok(())
+}
+
+/// Records that the runtime has removed a container, and unmounts those of its volumes that no
+/// other container uses.
+pub(crate) async fn release(shared: &Shared, id: &ContainerId) {
+    shared.mounted_by_runtime.lock().retain(|_, users| {
+        users.remove(id);
+        !users.is_empty()
+    });
+    shared.volumes.release(id).await;
+}
+
+/// Removes a volume with its data. `leaving` is a container that is being removed, and whose record
+/// does not count as a use.
+///
+/// The volume's name can be reused on return. A slow file deletion finishes in the background.
+///
+/// # Errors
+/// Fails if the volume does not exist, is in use (`Conflict`), or its files cannot be deleted.
+pub(crate) async fn remove(
+    shared: &Shared,
+    name: &str,
+    leaving: Option<&ContainerId>,
+) -> Result<(), ContainerError> {
+    let uses = shared.uses.write().await;
+    shared.volumes.get(name)?;
+    refresh_users(shared).await?;
+    let mut users = users(shared).remove(name).unwrap_or_default();
+    users.retain(|user| Some(user) != leaving);
+    if !users.is_empty() {
+        return Err(in_use(name, &users));
+    }
+    let removed = shared.volumes.detach(name).await?;
+    drop(uses);
+    shared.emit_volume_event(name, "destroy");
+    deletion::delete(removed).await.map_err(|error| {
+        ContainerError::failed(format!(
+            "remove {name}: the volume is removed, but some of its files are left: {error}"
+        ))
+    })
+}
+
+/// Removes a removed container's anonymous volumes, except those that are still in use.
+pub(crate) async fn remove_anonymous(shared: &Shared, names: &[String], container: &ContainerId) {
+    for name in names {
+        if !shared
+            .volumes
+            .get(name)
+            .is_ok_and(|volume| volume.anonymous)
+        {
+            continue;
+        }
+        if let Err(error) = remove(shared, name, Some(container)).await {
+            tracing::info!(volume = %name, %error, "an anonymous volume was not removed with its container");
+        }
+    }
+}
+
+/// Returns the container's volumes that the user did not specify by name.
+pub(crate) fn unnamed_volumes(container: &Container) -> Vec<String> {
+    let named: BTreeSet<&str> = container.named_volumes.iter().map(String::as_str).collect();
+    // Records written at feature level 7 lack `named_volumes`, so also search the create request.
+    let is_named = |name: &str| named.contains(name) || container.docker_config.contains(name);
+    let unnamed = volumes_of(container).filter(|name| !is_named(name));
+    unnamed.map(str::to_owned).collect()
+}

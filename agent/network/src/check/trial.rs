@@ -1,0 +1,224 @@
+//! Tests a connection from inside a container's namespace: DNS lookup, load balancer, ping and TCP.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::net::{IpAddr, TcpStream};
+use std::os::fd::AsFd as _;
+
+use hickory_proto::op::{Message, Query};
+use hickory_proto::rr::{Name, RecordType};
+use swarm_proto::v1::{CheckedPath, Hop, HopKind, Trial};
+use swarm_sys::owner::Owner;
+
+use crate::host::netns::run_in;
+use crate::host::ping::{SMALL, ping};
+use crate::inner::Inner;
+use crate::lb::{Balance, DNS_ADDR};
+use crate::timing::TRIAL_TIMEOUT;
+
+/// Runs a test connection. Returns the results of the checks that must run on the client's node.
+pub fn run(inner: &Inner, trial: &Trial) -> CheckedPath {
+    let behind = |error: io::Error| {
+        vec![HopKind::Table.broken(
+            error.to_string(),
+            "retry; if it persists, check the manager connection with `swarm info` on this node",
+        )]
+    };
+    CheckedPath {
+        hops: hops(inner, trial).unwrap_or_else(behind),
+        ..CheckedPath::default()
+    }
+}
+
+fn hops(inner: &Inner, trial: &Trial) -> io::Result<Vec<Hop>> {
+    let parsed = |texts: &[String]| -> BTreeSet<IpAddr> {
+        texts.iter().filter_map(|text| text.parse().ok()).collect()
+    };
+    let (answers, addrs) = (parsed(&trial.answers), parsed(&trial.addrs));
+    let out_of_date = |what: &str| {
+        io::Error::other(format!(
+            "this node's state of {what} is missing or out of date"
+        ))
+    };
+    let network = (&trial.network_id).into();
+    let view = inner
+        .view(&network)
+        .ok_or_else(|| out_of_date("the network"))?;
+    let row = view
+        .endpoints
+        .get(trial.to_task_id.as_str())
+        .filter(|row| row.addrs().eq(addrs.iter().copied()));
+    let row = row.ok_or_else(|| out_of_date("the target task"))?;
+    let slot = inner
+        .sandboxes
+        .lock()
+        .get(&Owner::Task((&trial.from_task_id).into()))
+        .cloned()
+        .unwrap_or_default();
+    let (netns, balance, size) = {
+        let slot = slot.lock();
+        let live = slot
+            .as_ref()
+            .ok_or_else(|| out_of_date("the client task"))?;
+        let size = live.routed.get(&network).map_or(SMALL, |routed| {
+            routed.mtu.min(routed.path_mtu.unwrap_or(u32::MAX))
+        });
+        (
+            live.netns.fd().try_clone_to_owned()?,
+            live.balance.clone().unwrap_or_default(),
+            size,
+        )
+    };
+    let target = view.short_name(row);
+    run_in(Some(netns.as_fd()), || {
+        let mut hops = Vec::new();
+        // Until its node completes a WireGuard handshake, the target task is deliberately left out
+        // of DNS and load balancing. Skip both checks: the encryption check reports the cause.
+        if !inner.reach.lock().without_handshake.contains(&row.vtep) {
+            hops.push(name(&trial.name, &answers));
+            hops.extend(
+                answers
+                    .iter()
+                    .filter_map(|vip| balancer(&balance, *vip, &addrs, &target)),
+            );
+        }
+        for addr in addrs.iter().filter(|_| !trial.denied) {
+            hops.push(test_connection(*addr, size, trial.port as u16, &target)?);
+        }
+        Ok(hops)
+    })
+}
+
+fn listed(addrs: &BTreeSet<IpAddr>) -> String {
+    let texts: Vec<String> = addrs.iter().take(8).map(ToString::to_string).collect();
+    if texts.is_empty() {
+        "no address".to_owned()
+    } else {
+        texts.join(", ")
+    }
+}
+
+fn name(name: &str, expected: &BTreeSet<IpAddr>) -> Hop {
+    match resolve(name) {
+        Ok(found) if found.is_superset(expected) => {
+            HopKind::Name.healthy(format!("{name} resolves to {}", listed(&found)))
+        }
+        Ok(found) => HopKind::Name.broken(
+            format!(
+                "{name} resolves to {}, expected {}",
+                listed(&found),
+                listed(expected)
+            ),
+            "an alias on another network of the client may shadow it: use NAME.NETWORK",
+        ),
+        Err(error) => HopKind::Name.broken(
+            format!("the DNS server does not respond to a query for {name}: {error}"),
+            "retry in a few seconds: swarmd restarts an unresponsive DNS server",
+        ),
+    }
+}
+
+/// Resolves `name` over TCP, so that the response is not truncated.
+fn resolve(name: &str) -> io::Result<BTreeSet<IpAddr>> {
+    use io::{Read as _, Write as _};
+    let mut query = Message::query();
+    query.add_query(Query::query(
+        Name::from_ascii(name).map_err(io::Error::other)?,
+        RecordType::ANY,
+    ));
+    let query = query.to_vec().map_err(io::Error::other)?;
+    let mut stream = TcpStream::connect_timeout(&(DNS_ADDR, 53).into(), TRIAL_TIMEOUT)?;
+    // Close with a reset, to leave no TIME_WAIT socket in the container.
+    rustix::net::sockopt::set_socket_linger(&stream, Some(std::time::Duration::ZERO))?;
+    stream.set_read_timeout(Some(TRIAL_TIMEOUT))?;
+    stream.write_all(&[&(query.len() as u16).to_be_bytes(), &query[..]].concat())?;
+    let mut length = [0; 2];
+    stream
+        .read_exact(&mut length)
+        .map_err(|_| io::ErrorKind::TimedOut)?;
+    let mut answer = vec![0; u16::from_be_bytes(length).into()];
+    stream.read_exact(&mut answer)?;
+    let answer = Message::from_vec(&answer).map_err(io::Error::other)?;
+    Ok(answer
+        .answers
+        .iter()
+        .filter_map(|record| record.data.ip_addr())
+        .collect())
+}
+
+/// Checks that `vip` balances to the target task. Returns `None` if it is not a virtual IP.
+fn balancer(balance: &Balance, vip: IpAddr, addrs: &BTreeSet<IpAddr>, target: &str) -> Option<Hop> {
+    let backends: BTreeSet<IpAddr> = balance.get(&vip)?.iter().copied().collect();
+    let text = format!("{vip} balances to {}", listed(&backends));
+    Some(match backends.is_disjoint(addrs) {
+        false => HopKind::Balancer.healthy(text),
+        true => HopKind::Balancer.broken(
+            format!("{text}, not to {target}"),
+            format!("`swarm why {target}`"),
+        ),
+    })
+}
+
+/// Measures packet loss. Returns (lost, sent) if more than one packet was lost.
+fn losses(addr: IpAddr) -> io::Result<Option<(usize, usize)>> {
+    /// Pings per round. The number is small because many tests run concurrently. All rounds
+    /// together detect 30% packet loss with 99% probability.
+    const AT_ONCE: usize = 4;
+    const ROUNDS: usize = 5;
+    let mut lost = 0;
+    for round in 1..=ROUNDS {
+        let answers = ping(&[(addr, SMALL); AT_ONCE], TRIAL_TIMEOUT)?;
+        lost += answers.iter().filter(|answer| answer.is_none()).count();
+        if lost > 1 {
+            return Ok(Some((lost, round * AT_ONCE)));
+        }
+    }
+    Ok(None)
+}
+
+fn test_connection(addr: IpAddr, size: u32, port: u16, target: &str) -> io::Result<Hop> {
+    let answers = ping(
+        &[SMALL, size, SMALL, size].map(|size| (addr, size)),
+        TRIAL_TIMEOUT,
+    )?;
+    let (small, large) = (answers[0].or(answers[2]), answers[1].or(answers[3]));
+    if let Some((lost, sent)) = small.map(|_| losses(addr)).transpose()?.flatten() {
+        return Ok(HopKind::Path.broken(
+            format!("{addr} responds, but {lost} of {sent} small packets were lost"),
+            "look for a congested or faulty link between the nodes: `ip -s link` on both",
+        ));
+    }
+    let filter = format!(
+        "check for firewall rules in {target} and in the client: `nft list ruleset` in their \
+                 namespaces"
+    );
+    let connected =
+        (port != 0).then(|| TcpStream::connect_timeout(&(addr, port).into(), TRIAL_TIMEOUT));
+    let probe = HopKind::Probe;
+    Ok(match (small, large, connected) {
+        (Some(_), None, _) => HopKind::Mtu.broken(
+            format!("{addr} responds to small packets, but not to packets of {size} bytes"),
+            format!("check whether the interface MTU in {target} or in the client was changed"),
+        ),
+        (.., Some(Ok(_))) => probe.healthy(format!("{addr} accepts connections on port {port}")),
+        (.., Some(Err(error))) if error.kind() == io::ErrorKind::ConnectionRefused => probe.broken(
+            format!("{addr} is reachable, but nothing listens on port {port}"),
+            format!(
+                "make the application in {target} listen on that port, at {}",
+                if addr.is_ipv4() { "0.0.0.0" } else { "[::]" }
+            ),
+        ),
+        (_, Some(_), Some(Err(error))) => probe.broken(
+            format!("{addr} responds to ping, but connecting to port {port} failed: {error}"),
+            format!(
+                "{filter}. If there are none, a NIC may corrupt checksums (VMware's does): `ethtool \
+                 -K LINK tx-checksum-ip-generic off` on both nodes"
+            ),
+        ),
+        (_, Some(took), None) => probe.healthy(format!(
+            "{addr} responds to a {size}-byte ping in {:.1} ms",
+            took.as_secs_f64() * 1e3
+        )),
+        (None, None, _) => probe.broken(format!("{addr} does not respond"), filter),
+    })
+}

@@ -1,0 +1,287 @@
+//! The agent's client of the DNS helper process.
+//!
+//! The desired DNS state is kept here, so that any server, old or new, can be brought up to date.
+//! One background loop ([`supervisor`]) owns the connection.
+
+mod supervisor;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use swarm_proto::NetworkId;
+use swarm_sys::owner::Owner;
+use tokio::sync::{mpsc, oneshot};
+use tokio::task::JoinHandle;
+use tokio::time::timeout;
+use tokio_util::sync::CancellationToken;
+
+use self::supervisor::Supervisor;
+use super::wire::{NetworkRecords, Request, SandboxDns, ServiceRecord, TaskRecord};
+use crate::config::DataplaneConfig;
+use crate::sandbox::{STANDALONE_PREFIX, SandboxPlan, label};
+use crate::timing::TRIAL_TIMEOUT;
+use crate::{NetworkError, NetworkView};
+
+/// Capacity of the job queue. Callers wait for their job anyway, so a larger queue would not help.
+const QUEUE: usize = 64;
+
+/// The part of the state that a job sends. It is read at send time, so it is always the newest.
+#[derive(Clone, Debug)]
+enum Subject {
+    /// A liveness check.
+    Ping,
+    Everything,
+    Sandbox(String),
+    Network(String),
+    End,
+}
+
+struct Job {
+    subject: Subject,
+    done: oneshot::Sender<Result<Duration, String>>,
+}
+
+#[derive(Debug, Default)]
+struct Desired {
+    sandboxes: BTreeMap<String, Option<SandboxDns>>,
+    /// Records by network ID. `None` means the server keeps the records that a previous agent sent.
+    networks: BTreeMap<String, Option<NetworkRecords>>,
+    /// Whether all task sandboxes are listed here, so that the server may drop unlisted entries.
+    complete: bool,
+    /// Sandboxes that a previous agent registered with the server.
+    adopted: BTreeSet<String>,
+}
+
+/// A handle for sending the desired state to the DNS server.
+#[derive(Debug)]
+pub struct DnsClient {
+    desired: Arc<Mutex<Desired>>,
+    queue: mpsc::Sender<Job>,
+    cancel: CancellationToken,
+    supervisor: Mutex<Option<JoinHandle<()>>>,
+}
+
+impl DnsClient {
+    /// Starts the supervisor loop. The server itself starts with the first sandbox.
+    pub fn new(config: &DataplaneConfig) -> Self {
+        let (queue, jobs) = mpsc::channel(QUEUE);
+        let desired = Arc::new(Mutex::new(Desired::default()));
+        let cancel = CancellationToken::new();
+        let supervisor = Supervisor {
+            config: config.clone(),
+            desired: Arc::clone(&desired),
+            jobs,
+            cancel: cancel.clone(),
+            started: Instant::now(),
+        };
+        Self {
+            desired,
+            queue,
+            cancel,
+            supervisor: Mutex::new(Some(tokio::spawn(supervisor.run()))),
+        }
+    }
+
+    async fn submit(&self, subject: Subject) -> Result<Duration, NetworkError> {
+        let failed = |reason: String| NetworkError::Kernel {
+            step: "update the DNS server".to_owned(),
+            reason,
+        };
+        let (done, answer) = oneshot::channel();
+        self.queue
+            .send(Job { subject, done })
+            .await
+            .map_err(|_| failed("the DNS client has shut down".to_owned()))?;
+        answer
+            .await
+            .map_err(|_| failed("the DNS client has shut down".to_owned()))?
+            .map_err(failed)
+    }
+
+    /// Tells a running server to keep these sandboxes and their networks. Removes all other
+    /// standalone sandboxes if `standalone` is set, and all other task sandboxes if it is not.
+    pub async fn retain(
+        &self,
+        plans: &[SandboxPlan],
+        standalone: bool,
+    ) -> Result<(), NetworkError> {
+        {
+            let mut desired = self.desired.lock();
+            let listed: BTreeMap<String, Option<SandboxDns>> = plans
+                .iter()
+                .map(|plan| {
+                    let id = label(&plan.spec.owner);
+                    let known = desired.sandboxes.remove(&id).flatten();
+                    (id, known)
+                })
+                .collect();
+            desired
+                .sandboxes
+                .retain(|id, _| id.starts_with(STANDALONE_PREFIX) != standalone);
+            desired.adopted.extend(listed.keys().cloned());
+            desired.sandboxes.extend(listed);
+            for attachment in plans.iter().flat_map(|plan| &plan.spec.attachments) {
+                let network = attachment.network_id.to_string();
+                desired.networks.entry(network).or_default();
+            }
+            desired.complete |= !standalone;
+        }
+        self.submit(Subject::Everything).await.map(drop)
+    }
+
+    /// Starts serving DNS in a sandbox, or updates its configuration.
+    pub async fn set_sandbox(&self, names: SandboxDns) -> Result<(), NetworkError> {
+        let id = names.id.clone();
+        self.desired
+            .lock()
+            .sandboxes
+            .insert(id.clone(), Some(names));
+        self.submit(Subject::Sandbox(id)).await.map(drop)
+    }
+
+    /// Stops serving DNS in a sandbox.
+    pub async fn remove_sandbox(&self, owner: &Owner) -> Result<(), NetworkError> {
+        let id = label(owner);
+        let known = self.desired.lock().sandboxes.remove(&id);
+        match known {
+            Some(_) => self.submit(Subject::Sandbox(id)).await.map(drop),
+            None => Ok(()),
+        }
+    }
+
+    /// Updates a network's records. Returns how long clients may still cache withdrawn addresses.
+    pub async fn set_network(&self, names: NetworkRecords) -> Result<Duration, NetworkError> {
+        let id = names.id.clone();
+        {
+            let mut desired = self.desired.lock();
+            let entry = desired.networks.entry(id.clone()).or_default();
+            if entry.as_ref() == Some(&names) {
+                return Ok(Duration::ZERO);
+            }
+            *entry = Some(names);
+        }
+        self.submit(Subject::Network(id)).await
+    }
+
+    /// Removes a network's records.
+    pub async fn remove_network(&self, network: &NetworkId) -> Result<(), NetworkError> {
+        let known = self.desired.lock().networks.remove(network.as_str());
+        match known {
+            Some(_) => self
+                .submit(Subject::Network(network.to_string()))
+                .await
+                .map(drop),
+            None => Ok(()),
+        }
+    }
+
+    /// Whether the server responds within a container's DNS timeout. A server that stays
+    /// unresponsive is replaced.
+    pub async fn is_responsive(&self) -> bool {
+        let is_needed = !self.desired.lock().sandboxes.is_empty();
+        !is_needed
+            || matches!(
+                timeout(TRIAL_TIMEOUT, self.submit(Subject::Ping)).await,
+                Ok(Ok(_))
+            )
+    }
+
+    /// Stops the server, unless a standalone container still needs it.
+    pub async fn end(&self) {
+        if !self.desired.lock().sandboxes.is_empty() {
+            return;
+        }
+        *self.desired.lock() = Desired::default();
+        if let Err(error) = self.submit(Subject::End).await {
+            tracing::warn!(%error, "cannot stop the DNS server");
+        }
+    }
+
+    /// Stops the supervisor loop; the server keeps running.
+    pub async fn close(&self) {
+        self.cancel.cancel();
+        let supervisor = self.supervisor.lock().take();
+        if let Some(supervisor) = supervisor
+            && let Err(error) = supervisor.await
+        {
+            tracing::error!(%error, "the DNS supervisor loop failed");
+        }
+    }
+}
+
+impl Drop for DnsClient {
+    fn drop(&mut self) {
+        self.cancel.cancel();
+    }
+}
+
+/// Converts a network's endpoint table into DNS records.
+pub fn network_records(view: &NetworkView) -> NetworkRecords {
+    let services = view.services.values().flat_map(|service| {
+        let vips = service
+            .vips()
+            .map(Some)
+            .chain(service.vip.is_empty().then_some(None));
+        vips.map(|vip| ServiceRecord {
+            id: service.service_id.clone(),
+            names: std::iter::once(&service.name)
+                .chain(&service.aliases)
+                .cloned()
+                .collect(),
+            vip,
+        })
+    });
+    let tasks = view.endpoints.values().flat_map(|endpoint| {
+        endpoint.addrs().map(|addr| TaskRecord {
+            id: endpoint.task_id.clone(),
+            service: endpoint.service_id.clone(),
+            slot: match endpoint.slot {
+                0 => endpoint.node_id.clone(),
+                slot => slot.to_string(),
+            },
+            addr,
+            aliases: endpoint.aliases.clone(),
+            ready: endpoint.ready && !endpoint.draining,
+        })
+    });
+    let name = view
+        .network
+        .spec
+        .as_ref()
+        .and_then(|spec| spec.annotations.as_ref())
+        .map(|annotations| annotations.name.clone());
+    NetworkRecords {
+        id: view.network.id.clone(),
+        name: name.unwrap_or_default(),
+        services: services.collect(),
+        tasks: tasks.collect(),
+    }
+}
+
+impl Desired {
+    fn requests(&self) -> Vec<Request> {
+        let retain = self.complete.then(|| Request::Retain {
+            sandboxes: self.sandboxes.keys().cloned().collect(),
+            networks: self.networks.keys().cloned().collect(),
+        });
+        let networks = self
+            .networks
+            .values()
+            .flatten()
+            .cloned()
+            .map(Request::Network);
+        let sandboxes = self
+            .sandboxes
+            .values()
+            .flatten()
+            .cloned()
+            .map(Request::Sandbox);
+        retain
+            .into_iter()
+            .chain(networks)
+            .chain(sandboxes)
+            .collect()
+    }
+}

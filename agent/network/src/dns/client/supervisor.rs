@@ -1,0 +1,421 @@
+//! The loop that starts the DNS helper process, sends it updates, and restarts or upgrades it.
+//!
+//! The helper's exit closes the connection, which wakes the loop at once.
+
+use std::io;
+use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::process::Stdio;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use swarm_sys::process::Handle;
+use tokio::net::UnixStream;
+use tokio::process::Command;
+use tokio::sync::mpsc;
+use tokio::time::timeout;
+use tokio_util::sync::CancellationToken;
+
+use super::{Desired, Job, Subject};
+use crate::config::DataplaneConfig;
+use crate::dns::wire::{Reply, Request, VERSION};
+use crate::dns::{handover, wire};
+use crate::timing::{
+    DNS_ADOPT_TIMEOUT, DNS_PROCESS_TIMEOUT, DNS_RESTART_DELAY, DNS_RESTART_DELAY_MAX,
+};
+
+/// The state of the supervisor loop.
+pub(super) struct Supervisor {
+    pub(super) config: DataplaneConfig,
+    pub(super) desired: Arc<Mutex<Desired>>,
+    pub(super) jobs: mpsc::Receiver<Job>,
+    pub(super) cancel: CancellationToken,
+    pub(super) started: Instant,
+}
+
+struct Connection {
+    stream: UnixStream,
+    process: Option<Handle>,
+    /// Whether the server speaks another protocol version. Such a server gets no updates, and is
+    /// replaced as soon as the agent has the complete state to send to a new one.
+    is_other_version: bool,
+}
+
+impl Connection {
+    /// Duplicates the server's DNS sockets for its successor.
+    fn sockets(&self) -> Vec<OwnedFd> {
+        let pid = self.stream.peer_cred().ok().and_then(|peer| peer.pid());
+        let sockets = match (pid, &self.process) {
+            (Some(pid), Some(process)) => handover::sockets_of(pid, process),
+            _ => Ok(Vec::new()),
+        };
+        sockets.unwrap_or_else(|error| {
+            tracing::warn!(%error, "DNS queries may be lost while the server is replaced");
+            Vec::new()
+        })
+    }
+
+    async fn end(mut self) {
+        kill_server(self.process.as_ref());
+        // The connection closes when the process exits.
+        let _ = timeout(
+            DNS_PROCESS_TIMEOUT,
+            wire::receive::<Reply>(&mut self.stream),
+        )
+        .await;
+    }
+}
+
+impl Supervisor {
+    /// Sends jobs to the server and restarts it when needed, until cancelled.
+    pub(super) async fn run(mut self) {
+        let mut pending: Option<Job> = None;
+        let mut backoff = Duration::ZERO;
+        let mut wanted = false;
+        loop {
+            if pending.is_none() {
+                // Restart a dead server after the backoff, or at once if a job arrives.
+                tokio::select! {
+                    () = self.cancel.cancelled() => return,
+                    job = self.jobs.recv() => match job {
+                        Some(job) => pending = Some(job),
+                        None => return,
+                    },
+                    () = tokio::time::sleep(backoff), if wanted => {}
+                }
+            }
+            let connected = tokio::select! {
+                () = self.cancel.cancelled() => return,
+                connected = self.connect() => connected,
+            };
+            wanted = !self.desired.lock().sandboxes.is_empty();
+            match connected {
+                Ok(Some(connection)) => {
+                    let since = Instant::now();
+                    match self.serve_jobs(connection, &mut pending).await {
+                        Disconnect::Closed => return,
+                        Disconnect::Outdated => (wanted, backoff) = (true, Duration::ZERO),
+                        Disconnect::Lost => {
+                            wanted = !self.desired.lock().sandboxes.is_empty();
+                            // Restart at once, because containers have no DNS meanwhile. Back off
+                            // only if the server keeps crashing.
+                            backoff = if since.elapsed() > DNS_RESTART_DELAY_MAX {
+                                Duration::ZERO
+                            } else {
+                                (backoff * 2).clamp(DNS_RESTART_DELAY, DNS_RESTART_DELAY_MAX)
+                            };
+                            if wanted {
+                                tracing::warn!("the DNS server exited");
+                            }
+                        }
+                    }
+                }
+                Ok(None) => {
+                    if let Some(job) = pending.take() {
+                        let _ = job.done.send(Ok(Duration::ZERO));
+                    }
+                }
+                Err(error) => {
+                    backoff = (backoff * 2).clamp(DNS_RESTART_DELAY, DNS_RESTART_DELAY_MAX);
+                    tracing::warn!(%error, "cannot connect to the DNS server");
+                    if let Some(job) = pending.take() {
+                        let _ = job.done.send(Err(error.to_string()));
+                    }
+                }
+            }
+        }
+    }
+
+    /// Serves jobs until the connection ends.
+    async fn serve_jobs(
+        &mut self,
+        mut connection: Connection,
+        pending: &mut Option<Job>,
+    ) -> Disconnect {
+        loop {
+            let needed = self.old_server_needed_for();
+            if connection.is_other_version && needed.is_none() {
+                return Disconnect::Outdated;
+            }
+            let job = match pending.take() {
+                Some(job) => job,
+                None => tokio::select! {
+                    () = self.cancel.cancelled() => return Disconnect::Closed,
+                    // The server only sends replies, so a readable socket means that it has exited.
+                    () = ended(&connection.stream) => return Disconnect::Lost,
+                    () = tokio::time::sleep(needed.unwrap_or_default()), if connection.is_other_version => continue,
+                    job = self.jobs.recv() => match job {
+                        Some(job) => job,
+                        None => return Disconnect::Closed,
+                    },
+                },
+            };
+            if connection.is_other_version {
+                if matches!(job.subject, Subject::End) {
+                    connection.end().await;
+                    let _ = job.done.send(Ok(Duration::ZERO));
+                    return Disconnect::Lost;
+                }
+                if self.old_server_needed_for().is_none() {
+                    *pending = Some(job);
+                    return Disconnect::Outdated;
+                }
+                let _ = job.done.send(Ok(Duration::ZERO));
+                continue;
+            }
+            let mut result = Ok(Duration::ZERO);
+            for request in self.requests(&job.subject) {
+                match exchange(&mut connection.stream, &request).await {
+                    Ok(Reply::Failed(reason)) => result = Err(reason),
+                    Ok(Reply::Done(cache_lifetime)) => {
+                        result = result.map(|longest: Duration| longest.max(cache_lifetime))
+                    }
+                    Ok(Reply::Hello(_)) => {}
+                    Err(error) => {
+                        if matches!(job.subject, Subject::End) {
+                            let _ = job.done.send(Ok(Duration::ZERO));
+                        } else {
+                            tracing::warn!(%error, "the DNS server does not respond");
+                            kill_server(connection.process.as_ref());
+                            *pending = Some(job);
+                        }
+                        return Disconnect::Lost;
+                    }
+                }
+            }
+            if matches!(job.subject, Subject::End) {
+                // Wait for the server to exit, because it owns the socket file until then.
+                let _ = timeout(
+                    DNS_PROCESS_TIMEOUT,
+                    wire::receive::<Reply>(&mut connection.stream),
+                )
+                .await;
+                let _ = job.done.send(result);
+                return Disconnect::Lost;
+            }
+            let _ = job.done.send(result);
+        }
+    }
+
+    /// Returns `None` if a server of another protocol version can be replaced now. If the agent
+    /// still lacks some of that server's state, returns how long to wait before checking again.
+    fn old_server_needed_for(&self) -> Option<Duration> {
+        let desired = self.desired.lock();
+        if !desired
+            .sandboxes
+            .keys()
+            .all(|id| desired.adopted.contains(id))
+        {
+            return None;
+        }
+        if desired.complete {
+            let awaits_tables = desired.networks.values().any(Option::is_none);
+            return awaits_tables.then_some(Duration::MAX);
+        }
+        // A node outside a swarm never gets a task list, so limit the wait.
+        DNS_ADOPT_TIMEOUT.checked_sub(self.started.elapsed())
+    }
+
+    fn requests(&self, subject: &Subject) -> Vec<Request> {
+        let desired = self.desired.lock();
+        match subject {
+            Subject::Ping => vec![Request::Hello(VERSION)],
+            Subject::Everything => desired.requests(),
+            Subject::Sandbox(id) => match desired.sandboxes.get(id) {
+                Some(Some(names)) => vec![Request::Sandbox(names.clone())],
+                Some(None) => Vec::new(),
+                None => vec![Request::RemoveSandbox(id.clone())],
+            },
+            Subject::Network(id) => match desired.networks.get(id) {
+                Some(Some(names)) => vec![Request::Network(names.clone())],
+                Some(None) => Vec::new(),
+                None => vec![Request::RemoveNetwork(id.clone())],
+            },
+            Subject::End => vec![Request::End],
+        }
+    }
+
+    /// Connects to the running server, or starts one if a sandbox needs it, and sends the full
+    /// state.
+    async fn connect(&self) -> io::Result<Option<Connection>> {
+        let found = self.find().await;
+        let is_idle = self.desired.lock().sandboxes.is_empty();
+        let mut connection = match found {
+            Some(other) if other.is_other_version => {
+                if self.old_server_needed_for().is_some() {
+                    return Ok(Some(other));
+                }
+                tracing::info!("replacing the DNS server");
+                let sockets = other.sockets();
+                other.end().await;
+                match is_idle {
+                    true => return Ok(None),
+                    false => self.start(&sockets).await?,
+                }
+            }
+            Some(connection) => connection,
+            None if is_idle => return Ok(None),
+            None => self.start(&[]).await?,
+        };
+        let requests = self.desired.lock().requests();
+        for request in requests {
+            if let Reply::Failed(reason) = exchange(&mut connection.stream, &request).await? {
+                // A vanished sandbox must not prevent serving the others.
+                tracing::warn!(reason, "the DNS server rejected an update");
+            }
+        }
+        Ok(Some(connection))
+    }
+
+    /// Connects to the running server, if any. Kills it if the handshake fails.
+    async fn find(&self) -> Option<Connection> {
+        let mut stream = UnixStream::connect(self.config.run_dir.join("names.sock"))
+            .await
+            .ok()?;
+        let process = server_of(&stream);
+        let reply = exchange(&mut stream, &Request::Hello(VERSION)).await;
+        let connection = Connection {
+            stream,
+            process,
+            is_other_version: !matches!(reply, Ok(Reply::Hello(VERSION))),
+        };
+        if matches!(reply, Ok(Reply::Hello(_))) {
+            return Some(connection);
+        }
+        connection.end().await;
+        None
+    }
+
+    /// Starts a server that inherits these sockets from its predecessor.
+    async fn start(&self, sockets: &[OwnedFd]) -> io::Result<Connection> {
+        let (ours, theirs) = std::os::unix::net::UnixStream::pair()?;
+        // Only root may read the log, which can contain container names and queries.
+        let log = std::fs::File::options()
+            .mode(0o600)
+            .create(true)
+            .write(true)
+            .truncate(true)
+            .open(self.config.run_dir.join("names.log"))?;
+        let numbers: Vec<i32> = sockets.iter().map(AsRawFd::as_raw_fd).collect();
+        let mut command = Command::new(&self.config.helper_exe);
+        command
+            .arg("names")
+            .arg("--run-dir")
+            .arg(&self.config.run_dir)
+            .arg("--resolv-conf")
+            .arg(&self.config.resolv_conf)
+            .args(
+                numbers
+                    .iter()
+                    .flat_map(|number| ["--socket".to_owned(), number.to_string()]),
+            )
+            .current_dir("/")
+            .stdin(Stdio::from(OwnedFd::from(theirs)))
+            .stdout(Stdio::null())
+            .stderr(log)
+            .kill_on_drop(false);
+        let netns = match &self.config.host_netns {
+            Some(path) => Some(std::fs::File::open(path)?),
+            None => None,
+        };
+        // SAFETY: between fork and exec only the system calls setns, setsid and fcntl are made;
+        // they allocate nothing.
+        unsafe {
+            command.pre_exec(move || {
+                if let Some(netns) = &netns
+                    && libc::setns(netns.as_raw_fd(), libc::CLONE_NEWNET) != 0
+                {
+                    return Err(io::Error::last_os_error());
+                }
+                libc::setsid();
+                for number in &numbers {
+                    libc::fcntl(*number, libc::F_SETFD, 0);
+                }
+                Ok(())
+            });
+        }
+        let child = command.spawn().map_err(|error| {
+            io::Error::new(
+                error.kind(),
+                format!("start {}: {error}", self.config.helper_exe.display()),
+            )
+        })?;
+        // The child has not been reaped, so its PID cannot have been reused.
+        let pid = child.id().and_then(|pid| i32::try_from(pid).ok());
+        let process = pid.and_then(|pid| Handle::open(pid).ok().flatten());
+        // Close our copy of the child's end, or we would not see EOF when it exits.
+        drop(command);
+        ours.set_nonblocking(true)?;
+        let mut stream = UnixStream::from_std(ours)?;
+        match exchange(&mut stream, &Request::Hello(VERSION)).await {
+            Ok(Reply::Hello(VERSION)) => Ok(Connection {
+                stream,
+                process,
+                is_other_version: false,
+            }),
+            Ok(other) => Err(io::Error::other(format!(
+                "unexpected handshake reply {other:?}"
+            ))),
+            Err(error) => {
+                kill_server(process.as_ref());
+                Err(error)
+            }
+        }
+    }
+}
+
+/// The reason why a connection to the server ended.
+enum Disconnect {
+    Closed,
+    Lost,
+    /// The server must be replaced by one of this version.
+    Outdated,
+}
+
+/// Returns when the server closes the connection or sends unsolicited data.
+async fn ended(stream: &UnixStream) {
+    loop {
+        // Readiness can be stale after a reply was read to its last byte, so confirm with a read.
+        if stream.readable().await.is_err() {
+            return;
+        }
+        match stream.try_read(&mut [0]) {
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
+            _ => return,
+        }
+    }
+}
+
+async fn exchange(stream: &mut UnixStream, request: &Request) -> io::Result<Reply> {
+    timeout(DNS_PROCESS_TIMEOUT, async {
+        wire::send(stream, request).await?;
+        wire::receive(stream)
+            .await?
+            .ok_or_else(|| io::Error::from(io::ErrorKind::UnexpectedEof))
+    })
+    .await?
+}
+
+/// Opens a handle to the server process at the other end of `stream`; `None` if it has exited.
+fn server_of(stream: &UnixStream) -> Option<Handle> {
+    let pid = stream.peer_cred().ok()?.pid().filter(|pid| *pid > 1)?;
+    let process = Handle::open(pid).ok()??;
+    // If the server is still connected, its PID was not reused before the handle was opened.
+    match stream.try_read(&mut [0]) {
+        Err(error) if error.kind() == io::ErrorKind::WouldBlock => Some(process),
+        _ => None,
+    }
+}
+
+/// Kills an unresponsive or outdated server.
+fn kill_server(process: Option<&Handle>) {
+    if let Some(process) = process
+        && let Err(error) = process.signal(libc::SIGKILL)
+    {
+        tracing::warn!(%error, "cannot kill the DNS server");
+    }
+}
+
+#[cfg(test)]
+mod tests;

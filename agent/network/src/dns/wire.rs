@@ -1,0 +1,154 @@
+//! The control protocol between the agent and the DNS server, over a Unix socket.
+//!
+//! A frame is a 4-byte big-endian length and a postcard message. The agent starts with
+//! [`Request::Hello`], and each request gets one [`Reply`], in order. Requests carry complete
+//! state, so they are idempotent. A server with a different [`VERSION`] is replaced.
+
+use std::io;
+use std::net::IpAddr;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+
+/// The protocol version.
+pub const VERSION: u32 = 7;
+/// Maximum frame size in bytes: enough for several hundred thousand endpoints.
+const FRAME_MAX: u32 = 32 << 20;
+
+/// A message from the agent.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Request {
+    /// The first request, with the agent's version. Its encoding must never change.
+    Hello(u32),
+    /// Forget all sandboxes and networks except the listed ones.
+    Retain {
+        /// The IDs of the sandboxes to keep.
+        sandboxes: Vec<String>,
+        /// The IDs of the networks to keep.
+        networks: Vec<String>,
+    },
+    /// Add or replace a sandbox.
+    Sandbox(SandboxDns),
+    /// Forget a sandbox; its sockets are closed before the reply.
+    RemoveSandbox(String),
+    /// Add or replace a network's table.
+    Network(NetworkRecords),
+    /// Forget a network.
+    RemoveNetwork(String),
+    /// Exit the process.
+    End,
+}
+
+/// A message from the DNS server.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Reply {
+    /// The server's version. Its encoding must never change.
+    Hello(u32),
+    /// The request succeeded. Clients may cache the addresses that it removed for this long.
+    Done(Duration),
+    /// Failure, with the reason.
+    Failed(String),
+}
+
+/// The DNS configuration of one sandbox.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SandboxDns {
+    /// The sandbox's label, derived from its owner's ID.
+    pub id: String,
+    /// Namespace file.
+    pub netns: PathBuf,
+    /// The networks whose records the sandbox can resolve, in lookup order.
+    pub networks: Vec<String>,
+    /// The sandbox's own names, which resolve to its first address.
+    pub own: Vec<String>,
+    /// Docker links, as (alias, DNS name of the target). Only this sandbox can resolve the aliases.
+    pub links: Vec<(String, String)>,
+    /// The sandbox's addresses.
+    pub addrs: Vec<IpAddr>,
+    /// Whether queries for external names are forwarded.
+    pub external: bool,
+    /// Upstream servers, queried from inside the sandbox. If empty, the host's servers are used.
+    pub nameservers: Vec<IpAddr>,
+    /// Search domains. If empty, the host's domains are used.
+    pub search: Vec<String>,
+}
+
+/// The DNS records of one network.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NetworkRecords {
+    /// The network's ID.
+    pub id: String,
+    /// The network's name, which is an optional suffix of every record.
+    pub name: String,
+    /// The services on the network.
+    pub services: Vec<ServiceRecord>,
+    /// The tasks and standalone containers on the network.
+    pub tasks: Vec<TaskRecord>,
+}
+
+/// The DNS record of a service on a network. A service has one record per virtual IP.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ServiceRecord {
+    /// The service's ID.
+    pub id: String,
+    /// Name and aliases.
+    pub names: Vec<String>,
+    /// The virtual IP; `None` in dnsrr mode, where the name resolves to the tasks.
+    pub vip: Option<IpAddr>,
+}
+
+/// The DNS record of a task or standalone container on a network. Each has one record per address.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TaskRecord {
+    /// The task's or container's ID.
+    pub id: String,
+    /// The service's ID; empty for a standalone container.
+    pub service: String,
+    /// The task's slot number, or its node's ID if the service is global.
+    pub slot: String,
+    /// The endpoint's address.
+    pub addr: IpAddr,
+    /// Additional DNS names of the endpoint.
+    pub aliases: Vec<String>,
+    /// Whether responses for the service include this task.
+    pub ready: bool,
+}
+
+/// Writes one frame.
+pub async fn send<T: Serialize>(to: &mut (impl AsyncWrite + Unpin), message: &T) -> io::Result<()> {
+    let body = postcard::to_stdvec(message).map_err(io::Error::other)?;
+    let length = u32::try_from(body.len())
+        .ok()
+        .filter(|length| *length <= FRAME_MAX)
+        .ok_or_else(|| io::Error::other("a message for the DNS server is too large"))?;
+    let mut frame = length.to_be_bytes().to_vec();
+    frame.extend(body);
+    to.write_all(&frame).await?;
+    to.flush().await
+}
+
+/// Reads one frame; `None` at the end of the stream.
+pub async fn receive<T: DeserializeOwned>(
+    from: &mut (impl AsyncRead + Unpin),
+) -> io::Result<Option<T>> {
+    let mut length = [0; 4];
+    match from.read_exact(&mut length).await {
+        Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(None),
+        other => other?,
+    };
+    let length = u32::from_be_bytes(length);
+    if length > FRAME_MAX {
+        return Err(io::Error::other(format!(
+            "a frame of {length} bytes is too large"
+        )));
+    }
+    // Grow the buffer as data arrives, instead of trusting the announced length.
+    let mut body = Vec::new();
+    from.take(u64::from(length)).read_to_end(&mut body).await?;
+    postcard::from_bytes(&body)
+        .map(Some)
+        .map_err(io::Error::other)
+}

@@ -1,0 +1,185 @@
+//! Connection draining: ends the inbound TCP connections of a task without losing a request.
+//!
+//! 1. Before the stop signal, wait until no connection is in use, for at most the grace period.
+//! 2. A keep-alive client never closes its connection, and the application cannot close it safely
+//!    either: a request sent while the FIN is in flight is lost. So after the grace period, hold
+//!    back responses in the kernel. Each active client then waits for a response and sends nothing.
+//!    When the application closes the connection, the kernel adds the FIN to the delayed segment,
+//!    and the client receives its response and the end of the connection together.
+//! 3. After the container has exited, keep the sandbox until the kernel has flushed its sockets.
+
+use std::collections::{BTreeSet, HashMap};
+use std::fs::File;
+use std::io;
+use std::os::fd::AsFd as _;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use swarm_sys::owner::Owner;
+use tokio::io::Interest;
+use tokio::io::unix::AsyncFd;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::host::family::Family;
+use super::host::netns::run_in;
+use super::host::nft::{Batch, Hook, Nft, TYPE_PORT, Value};
+use super::host::sockets::{Connections, watch_closed_sockets};
+use crate::timing::{
+    CLIENT_PAUSE, CONNECTION_IDLE_TIMEOUT, DRAIN_REPORT_AFTER, FLUSH_TIMEOUT, IDLE_POLL_INTERVAL,
+    QUIESCE_TIMEOUT, RESPONSE_HOLD, SOCKET_POLL,
+};
+
+const TABLE: &str = "swarm-drain";
+/// Name of the chain and of the port set in [`TABLE`].
+const HELD: &str = "held";
+
+/// The listening ports of the sandboxes that are being drained. They are saved here because the
+/// listening sockets disappear when the container exits.
+#[derive(Debug, Default)]
+pub(super) struct Drains(Mutex<HashMap<Owner, BTreeSet<u16>>>);
+
+impl Drains {
+    /// Waits for the connections in `netns` to go idle; after `grace`, holds back their responses.
+    pub(super) async fn drain(
+        &self,
+        owner: &Owner,
+        netns: &Path,
+        grace: Duration,
+        on_wait: &(dyn Fn(usize) + Sync),
+    ) -> io::Result<()> {
+        let netns = Namespace::open(netns)?;
+        let connections = netns.run(Connections::list).await?;
+        let ports = connections.listening_ports();
+        self.0.lock().insert(owner.clone(), ports.clone());
+        if connections
+            .in_use(&ports, CONNECTION_IDLE_TIMEOUT)
+            .is_empty()
+        {
+            return Ok(());
+        }
+        match timeout(grace, until_unused(&netns, &ports, on_wait)).await {
+            Ok(unused) => unused,
+            Err(_) => hold_responses(&netns, &ports).await,
+        }
+    }
+
+    /// Waits at most [`FLUSH_TIMEOUT`] for a drained sandbox's sockets to deliver their last data.
+    /// Returns at once if the sandbox was not drained.
+    pub(super) async fn flush(&self, owner: &Owner, netns: &Path) -> io::Result<()> {
+        let Some(ports) = self.0.lock().remove(owner) else {
+            return Ok(());
+        };
+        let flushing = |connections: Connections| connections.are_flushing(&ports);
+        Namespace::open(netns)?.wait(FLUSH_TIMEOUT, flushing).await
+    }
+}
+
+/// The network namespace of a sandbox.
+struct Namespace(Arc<File>);
+
+impl Namespace {
+    fn open(path: &Path) -> io::Result<Self> {
+        Ok(Self(Arc::new(File::open(path)?)))
+    }
+
+    async fn run<T: Send + 'static>(
+        &self,
+        inside: impl FnOnce() -> io::Result<T> + Send + 'static,
+    ) -> io::Result<T> {
+        let file = Arc::clone(&self.0);
+        let done = tokio::task::spawn_blocking(move || run_in(Some(file.as_fd()), inside));
+        done.await.map_err(io::Error::other)?
+    }
+
+    /// Polls the sockets while `pending` returns true, for at most `limit`. Polling is needed
+    /// because the kernel sends no event when a socket's queues change.
+    async fn wait(&self, limit: Duration, pending: impl Fn(Connections) -> bool) -> io::Result<()> {
+        let poll = async {
+            while pending(self.run(Connections::list).await?) {
+                sleep(SOCKET_POLL).await;
+            }
+            Ok(())
+        };
+        timeout(limit, poll).await.unwrap_or(Ok(()))
+    }
+}
+
+async fn until_unused(
+    netns: &Namespace,
+    ports: &BTreeSet<u16>,
+    on_wait: &(dyn Fn(usize) + Sync),
+) -> io::Result<()> {
+    let ended = netns.run(watch_closed_sockets).await?;
+    // SAFETY: the socket owns its descriptor, which stays the same until the socket is dropped.
+    let ended = unsafe { AsyncFd::register_with_interest(ended, Interest::READABLE) }?;
+    let begin = Instant::now();
+    let mut reported = false;
+    loop {
+        // List the connections only after subscribing to close events, so that no event is missed.
+        let connections = netns.run(Connections::list).await?;
+        let in_use = connections.in_use(ports, CONNECTION_IDLE_TIMEOUT);
+        let Some(&until) = in_use.iter().min() else {
+            return Ok(());
+        };
+        if !reported && begin.elapsed() >= DRAIN_REPORT_AFTER {
+            reported = true;
+            on_wait(in_use.len());
+        }
+        let explain = DRAIN_REPORT_AFTER.saturating_sub(begin.elapsed());
+        tokio::select! {
+            ready = ended.readable() => {
+                let mut ready = ready?;
+                let _ = ready.try_io(|socket| socket.get_ref().discard(&mut [0; 4096]));
+            }
+            () = sleep(explain), if !reported => {}
+            // The kernel has no event for a connection becoming idle, so poll.
+            () = sleep(until.max(IDLE_POLL_INTERVAL)) => {}
+        }
+    }
+}
+
+/// Holds back the responses from `ports`. Returns once every active client is waiting for one, or
+/// after [`QUIESCE_TIMEOUT`]. The responses are then delayed for another [`RESPONSE_HOLD`].
+async fn hold_responses(netns: &Namespace, ports: &BTreeSet<u16>) -> io::Result<()> {
+    let hold = || {
+        let [v4, v6] = Family::BOTH.map(|family| hold_rules(family, ports));
+        netns.run(move || {
+            let nft = Nft::open()?;
+            // The kernel may have no IPv6.
+            let _ = nft.commit(v6);
+            nft.commit(v4)
+        })
+    };
+    hold().await?;
+    let active = |connections: Connections| connections.expect_requests(ports, CLIENT_PAUSE);
+    netns.wait(QUIESCE_TIMEOUT, active).await?;
+    hold().await
+}
+
+/// Returns rules that drop the last segment of each write from `ports`, unless it carries a FIN.
+/// TCP keeps a locally dropped segment in its send queue and retries. The entries of the port set
+/// expire in the kernel, so responses resume soon even if the agent crashes.
+fn hold_rules(family: Family, ports: &BTreeSet<u16>) -> Batch {
+    let mut batch = Batch::of(family, TABLE);
+    batch.replace_table();
+    batch.add_expiring_set(HELD, (TYPE_PORT, 2), RESPONSE_HOLD);
+    let element = |port: &u16| (port.to_be_bytes().to_vec(), Value::None);
+    batch.add_elements(HELD, &ports.iter().map(element).collect::<Vec<_>>());
+    let before_conntrack = Hook {
+        kind: "filter",
+        hook: libc::NF_INET_LOCAL_OUT as u32,
+        priority: -300,
+    };
+    batch.add_chain(HELD, Some(before_conntrack));
+    batch.add_rule(HELD, |rule| {
+        rule.leaves_by("lo", false)
+            .is_pushed()
+            .is_not_closing()
+            .load_source_port()
+            .is_in(HELD)
+            .drop();
+    });
+    batch
+}

@@ -1,0 +1,210 @@
+//! The host's nftables rules for all bridges: isolation, DNAT of published ports, and masquerading.
+//!
+//! From outside a bridge, its containers are reachable only through published ports, regardless of
+//! the sender's routes.
+
+use ipnet::IpNet;
+
+use super::Gateway;
+use crate::bridges::{BridgePlan, FAMILY};
+use crate::host::family::Family;
+use crate::host::nft::{
+    Batch, Hook, TYPE_LINK, TYPE_PROTO_PORT, address_and_port, address_protocol_and_port,
+};
+use crate::host::settings::OPENED;
+use crate::host_port::{Binding, PORTS, PORTS_AT};
+use crate::ingress::LINK as INGRESS;
+
+impl Gateway {
+    /// Returns a batch that replaces our IPv4 table on the host.
+    pub(crate) fn rules(&self) -> Batch {
+        let mut batch = table(FAMILY);
+        let bindings = self.bindings.values().flatten().map(Binding::element);
+        for (map, element) in bindings.chain(self.unclaimed.iter().cloned()) {
+            batch.add_elements(map, &[element]);
+        }
+        batch.add_set(OPENED, (TYPE_LINK, 16), None);
+        batch.add_elements(OPENED, &self.settings.opened());
+        for bridge in self.bridges.values() {
+            of_bridge(
+                &mut batch,
+                &bridge.plan,
+                bridge.plan.addr.trunc().into(),
+                self.vxlan_port,
+            );
+        }
+        for bridge in self.settings.bridges() {
+            batch.add_rule("separate", |rule| {
+                rule.arrives_by(bridge, true)
+                    .leaves_by(bridge, true)
+                    .accept();
+            });
+        }
+        // On interfaces where we enabled forwarding, drop packets that are not for a container, so
+        // that the host does not become an open router.
+        batch.add_rule("separate", |rule| {
+            let rule = rule.arrives_by_one_of(OPENED).leaves_by(INGRESS, false);
+            let links = self.links();
+            let others = links
+                .iter()
+                .fold(rule, |rule, link| rule.leaves_by(link, false));
+            others.drop();
+        });
+        batch
+    }
+}
+
+/// Returns a batch with a new table, and the chains and empty maps common to both address families.
+pub(crate) fn table(family: Family) -> Batch {
+    let hook = |kind, hook, priority| {
+        Some(Hook {
+            kind,
+            hook,
+            priority,
+        })
+    };
+    let mut batch = Batch::new(family);
+    batch.replace_table();
+    let value = Some(address_and_port(family));
+    batch.add_set(PORTS, (TYPE_PROTO_PORT, 8), value);
+    batch.add_set(PORTS_AT, address_protocol_and_port(family), value);
+    batch.add_chain("guard", hook("filter", 0, -300));
+    for (chain, number) in [("publish", 0), ("publish-local", 3)] {
+        batch.add_chain(chain, hook("nat", number, -100));
+        batch.exempt_ipv6_loopback(chain);
+        batch.add_rule(chain, |rule| {
+            rule.is_local(true)
+                .load_address_protocol_and_port()
+                .look_up((PORTS_AT, None))
+                .dnat(true);
+        });
+        batch.add_rule(chain, |rule| {
+            rule.is_local(true)
+                .load_protocol_and_port()
+                .look_up((PORTS, None))
+                .dnat(true);
+        });
+    }
+    batch.add_chain("separate", hook("filter", 2, 0));
+    batch.add_chain("leave", hook("nat", 4, 100));
+    batch.add_chain("translated", hook("filter", 4, 200));
+    batch
+}
+
+/// Adds the rules of a bridge whose containers have addresses in `net`.
+pub(crate) fn of_bridge(
+    batch: &mut Batch,
+    bridge: &BridgePlan,
+    net: IpNet,
+    vxlan_port: Option<u16>,
+) {
+    // Block the VXLAN port: a container could inject spoofed frames into an unencrypted overlay.
+    if let Some(port) = vxlan_port {
+        for chain in ["guard", "separate"] {
+            batch.add_rule(chain, |rule| {
+                rule.arrives_by(&bridge.link, true)
+                    .protocol(libc::IPPROTO_UDP as u8)
+                    .destination_port(port);
+                match chain {
+                    "guard" => rule.is_local(true).drop(),
+                    _ => rule.leaves_by(&bridge.link, false).drop(),
+                };
+            });
+        }
+        // Also block it as a source port, or conntrack would deliver other nodes' VXLAN packets to
+        // the container as replies.
+        batch.add_rule("translated", |rule| {
+            rule.protocol(libc::IPPROTO_UDP as u8)
+                .source_port(port)
+                .arrives_by(&bridge.link, true)
+                .leaves_by(&bridge.link, false)
+                .drop();
+        });
+    }
+    guard(batch, bridge, net);
+    separate(batch, bridge);
+    leave(batch, bridge, net);
+}
+
+fn guard(batch: &mut Batch, bridge: &BridgePlan, net: IpNet) {
+    let loopback = batch.family.loopback();
+    // Containers must not reach the host's loopback addresses.
+    batch.add_rule("guard", |rule| {
+        rule.arrives_by(&bridge.link, true)
+            .destination_in(loopback)
+            .drop();
+    });
+    // External hosts must not address the bridge's subnet directly, including the bridge itself.
+    batch.add_rule("guard", |rule| {
+        rule.arrives_by(&bridge.link, false)
+            .arrives_by("lo", false)
+            .destination_in(net)
+            .drop();
+    });
+}
+
+fn separate(batch: &mut Batch, bridge: &BridgePlan) {
+    let link = bridge.link.as_str();
+    if bridge.icc_disabled {
+        // This rule matters only with br_netfilter on. With it off, the bridge ports are isolated.
+        batch.add_rule("separate", |rule| {
+            rule.arrives_by(link, true)
+                .leaves_by(link, true)
+                .is_new_and_direct()
+                .drop();
+        });
+    }
+    if bridge.internal {
+        for leaves in [true, false] {
+            batch.add_rule("separate", |rule| {
+                rule.arrives_by(link, !leaves)
+                    .leaves_by(link, leaves)
+                    .drop();
+            });
+        }
+        return;
+    }
+    batch.add_rule("separate", |rule| {
+        rule.arrives_by(link, false)
+            .leaves_by(link, true)
+            .is_unsolicited()
+            .drop();
+    });
+    // Drop invalid packets: they would skip NAT and leave with the container's address.
+    batch.add_rule("separate", |rule| {
+        let rule = rule.arrives_by(link, true);
+        // Traffic within a bridge network is not NATed, so it is exempt.
+        let rule = match bridge.is_gateway() {
+            true => rule,
+            false => rule.leaves_by(link, false),
+        };
+        rule.is_invalid().drop();
+    });
+}
+
+/// Adds the masquerade rules: for egress, for connections from the host (including 127.0.0.1), and
+/// for hairpin connections to a container's published port.
+fn leave(batch: &mut Batch, bridge: &BridgePlan, net: IpNet) {
+    let loopback = batch.family.loopback();
+    let link = bridge.link.as_str();
+    if bridge.masquerade && !bridge.internal {
+        batch.add_rule("leave", |rule| {
+            rule.source_in(net).leaves_by(link, false).masquerade();
+        });
+    }
+    batch.add_rule("leave", |rule| {
+        let rule = rule.leaves_by(link, true);
+        // Like Docker, keep the host's source address on bridge networks unless it is loopback.
+        let rule = match bridge.is_gateway() {
+            true => rule.is_local(false),
+            false => rule.source_in(loopback),
+        };
+        rule.masquerade();
+    });
+    batch.add_rule("leave", |rule| {
+        rule.source_in(net)
+            .leaves_by(link, true)
+            .is_dnat()
+            .masquerade();
+    });
+}

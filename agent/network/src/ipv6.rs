@@ -1,0 +1,306 @@
+//! IPv6 on the gateway bridge: egress and published ports for containers with IPv6.
+//!
+//! IPv6 is set up when the first such container starts. Addresses are derived from the IPv4 leases
+//! ([`GATEWAY_IPV6`]), so they need no allocation. Linux enables IPv6 forwarding only host-wide.
+//! If forwarding is off, this module enables it, keeps accepting router advertisements, and drops
+//! forwarded packets that are neither from nor for a container.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::path::PathBuf;
+use std::{fs, io};
+
+use ipnet::IpNet;
+use swarm_proto::network::{GATEWAY_IPV6, embed};
+use swarm_sys::owner::Owner;
+
+use super::BRIDGE;
+use super::gateway::{Bridge, Gateway, port_settings, rules};
+use super::host::Host;
+use super::host::family::Family;
+use super::host::firewall::Rule;
+use super::host::netns::{self, Netns};
+use super::host::nft::{Batch, TABLE, Value};
+use super::host::route::{Link, NewRoute};
+use super::host::settings::uplinks;
+use super::host_port::{PORTS, encode_target, key};
+use super::ingress::LINK as INGRESS;
+
+const FORWARDING: &str = "ipv6/conf/all/forwarding";
+
+/// The inputs of the IPv6 nftables rules.
+#[derive(Debug, Default, PartialEq, Eq)]
+struct Wanted {
+    /// Elements of the map of published ports.
+    ports: Vec<(Vec<u8>, Value)>,
+    /// The published ports of routed (not NATed) container addresses: (address, protocol, port).
+    direct: Vec<(IpAddr, u8, u16)>,
+    /// `Some` if we enabled IPv6 forwarding, which is then limited to containers. Lists the host's
+    /// bridges, whose bridged traffic must still pass.
+    only_for_us: Option<Vec<String>>,
+    vxlan_port: Option<u16>,
+}
+
+/// The host's IPv6 state for containers.
+#[derive(Debug)]
+pub(super) struct Ipv6Gateway {
+    /// The containers with IPv6: their addresses, and whether each is routed rather than NATed.
+    pub users: BTreeMap<Owner, BTreeMap<IpAddr, bool>>,
+    /// The file with the original values of the sysctls we changed. It exists while IPv6 is on.
+    file: PathBuf,
+    written: Option<(Wanted, Vec<Rule>)>,
+}
+
+impl Ipv6Gateway {
+    /// Creates the state. An existing `file` means that a previous process enabled IPv6.
+    pub fn new(file: PathBuf) -> Self {
+        Self {
+            users: BTreeMap::new(),
+            file,
+            written: None,
+        }
+    }
+
+    /// Whether IPv6 has been enabled for a container.
+    pub fn is_on(&self) -> bool {
+        self.file.exists()
+    }
+
+    fn changed_settings(&self) -> BTreeMap<String, String> {
+        let text = fs::read(&self.file).unwrap_or_default();
+        serde_json::from_slice(&text).unwrap_or_default()
+    }
+
+    /// Enables IPv6 and configures the host for the containers in `users`. `uplink` is the
+    /// interface on which routers send neighbour solicitations for routed container addresses.
+    pub fn sync(&mut self, host: &Host, gateway: &Gateway, uplink: Option<u32>) -> io::Result<()> {
+        let Some(bridge) = gateway
+            .bridges
+            .get(BRIDGE)
+            .filter(|bridge| bridge.is_claimed())
+        else {
+            return Ok(());
+        };
+        let links = host.route.links()?;
+        let mut changed = self.changed_settings();
+        let only_for_us =
+            changed.contains_key(FORWARDING) || host.run(|| netns::read_sysctl(FORWARDING))? == "0";
+        let wanted = self.wanted(gateway, only_for_us.then_some(&links));
+        let look = || host.nft.rules(Family::V6.number(), TABLE);
+        let found = look()?;
+        // Install the rules before enabling forwarding.
+        if self
+            .written
+            .as_ref()
+            .is_none_or(|written| (&written.0, &written.1) != (&wanted, &found))
+        {
+            host.nft.commit(rules(bridge, &wanted))?;
+            self.written = Some((wanted, look()?));
+        }
+        // Entries are (path, from, to); a sysctl is changed only if its value is `from`.
+        let mut settings = Vec::new();
+        if only_for_us {
+            settings.extend(
+                uplinks(&links, &gateway.links())
+                    .map(|link| (format!("ipv6/conf/{link}/accept_ra"), "1", "2")),
+            );
+            settings.push((FORWARDING.to_owned(), "0", "1"));
+        }
+        let is_routed = self.users.values().flatten().any(|(_, routed)| *routed);
+        if let Some(link) = links
+            .iter()
+            .find(|link| is_routed && Some(link.index) == uplink)
+        {
+            settings.push((format!("ipv6/conf/{}/proxy_ndp", link.name), "0", "1"));
+            // Without this, a router's unicast neighbour solicitations get no reply.
+            settings.push(("ipv6/conf/all/proxy_ndp".to_owned(), "0", "1"));
+        }
+        host.run(|| {
+            settings
+                .retain(|(path, from, _)| netns::read_sysctl(path).is_ok_and(|now| now == *from));
+            if !settings.is_empty() || !self.is_on() {
+                changed.extend(
+                    settings
+                        .iter()
+                        .map(|(path, from, _)| (path.clone(), (*from).to_owned())),
+                );
+                fs::write(&self.file, serde_json::to_vec(&changed)?)?;
+            }
+            settings
+                .iter()
+                .try_for_each(|(path, _, to)| netns::sysctl(path, to))?;
+            netns::allow_ipv6(BRIDGE)
+        })?;
+        let own = embed(GATEWAY_IPV6, bridge.plan.addr.addr().into());
+        if !host.route.addresses()?.contains(&(bridge.index, own)) {
+            // If bridge ports are not isolated, only nftables separates the containers.
+            if let (false, _) = port_settings(host, true)? {
+                host.route.filter_bridged_ipv6(bridge.index)?;
+            }
+            host.route.add_address(bridge.index, own)?;
+        }
+        uplink.map_or(Ok(()), |uplink| self.route(host, bridge, uplink))
+    }
+
+    fn wanted(&self, gateway: &Gateway, only_for_us: Option<&Vec<Link>>) -> Wanted {
+        let bridges = |links: &Vec<Link>| {
+            links
+                .iter()
+                .filter(|link| link.kind == "bridge")
+                .map(|link| link.name.clone())
+                .collect()
+        };
+        let mut wanted = Wanted {
+            only_for_us: only_for_us.map(bridges),
+            vxlan_port: gateway.vxlan_port,
+            ..Wanted::default()
+        };
+        for (owner, addrs) in &self.users {
+            for binding in gateway
+                .bindings
+                .get(owner)
+                .into_iter()
+                .flatten()
+                .filter(|binding| binding.at.is_none())
+            {
+                let (addr, port) = binding.target;
+                let target = encode_target((embed(GATEWAY_IPV6, addr).addr(), port));
+                wanted.ports.push((
+                    key(None, binding.protocol, binding.host_port),
+                    Value::Data(target),
+                ));
+                let routed = addrs.iter().filter(|(_, routed)| **routed);
+                wanted
+                    .direct
+                    .extend(routed.map(|(addr, _)| (*addr, binding.protocol, port)));
+            }
+        }
+        wanted
+    }
+
+    /// Syncs the host route and the proxy NDP entry of each routed address.
+    fn route(&self, host: &Host, bridge: &Bridge, uplink: u32) -> io::Result<()> {
+        let is_containers = |to: &IpNet| match to {
+            IpNet::V6(to) => {
+                to.prefix_len() == 128
+                    && !GATEWAY_IPV6.contains(to)
+                    && !to.addr().is_unicast_link_local()
+            }
+            IpNet::V4(_) => false,
+        };
+        let routes = host
+            .route
+            .routes()?
+            .into_iter()
+            .filter(|(link, to)| *link == bridge.index && is_containers(to));
+        let mut others: BTreeSet<IpAddr> = routes.map(|(_, to)| to.addr()).collect();
+        for (owner, addrs) in &self.users {
+            let Some(lease) = bridge.leases.get(owner) else {
+                continue;
+            };
+            for (addr, routed) in addrs {
+                if !others.remove(addr) && *routed {
+                    host.route.set_route(
+                        bridge.index,
+                        (*addr).into(),
+                        Some(embed(GATEWAY_IPV6, lease.addr.into()).addr()),
+                    )?;
+                }
+                if *routed {
+                    host.route.set_proxy(uplink, *addr, true)?;
+                }
+            }
+        }
+        others.into_iter().try_for_each(|addr| {
+            host.route.set_proxy(uplink, addr, false)?;
+            host.route.remove_route(bridge.index, addr.into())
+        })
+    }
+
+    /// Restores the host's sysctls and removes the IPv6 rules.
+    pub fn withdraw(&mut self, host: &Host) -> io::Result<()> {
+        if !self.is_on() {
+            return Ok(());
+        }
+        let mut changed = self.changed_settings();
+        host.run(|| {
+            if let Some(before) = changed.remove(FORWARDING) {
+                netns::sysctl(FORWARDING, &before)?;
+            }
+            for (path, before) in &changed {
+                // The interface may be gone.
+                let _ = netns::sysctl(path, before);
+            }
+            Ok(())
+        })?;
+        let mut batch = Batch::new(Family::V6);
+        batch.add_table();
+        batch.remove_table();
+        host.nft.commit(batch)?;
+        fs::remove_file(&self.file)
+    }
+}
+
+fn rules(bridge: &Bridge, wanted: &Wanted) -> Batch {
+    let mut batch = rules::table(Family::V6);
+    batch.add_elements(PORTS, &wanted.ports);
+    for (addr, protocol, port) in &wanted.direct {
+        batch.add_rule("separate", |rule| {
+            rule.destination(*addr)
+                .protocol(*protocol)
+                .destination_port(*port)
+                .accept();
+        });
+    }
+    rules::of_bridge(
+        &mut batch,
+        &bridge.plan,
+        GATEWAY_IPV6.into(),
+        wanted.vxlan_port,
+    );
+    if let Some(bridges) = &wanted.only_for_us {
+        for bridge in bridges {
+            batch.add_rule("separate", |rule| {
+                rule.arrives_by(bridge, true)
+                    .leaves_by(bridge, true)
+                    .accept();
+            });
+        }
+        batch.add_rule("separate", |rule| {
+            for ours in [BRIDGE, INGRESS] {
+                rule.arrives_by(ours, false).leaves_by(ours, false);
+            }
+            rule.drop();
+        });
+    }
+    batch
+}
+
+/// Adds a sandbox's IPv6 address and default route on `link`. `own` and `host` are the IPv4
+/// addresses on the gateway bridge; `source` is the routed address to use for outbound traffic.
+pub(super) fn set_default_route(
+    sandbox: &Netns,
+    link: &str,
+    own: IpAddr,
+    host: IpAddr,
+    source: Option<IpAddr>,
+) -> io::Result<()> {
+    sandbox.allow_ipv6(&[link])?;
+    let link = sandbox
+        .route
+        .link(link)?
+        .ok_or(io::ErrorKind::NotFound)?
+        .index;
+    sandbox.route.add_address(link, embed(GATEWAY_IPV6, own))?;
+    let gateway = Some(embed(GATEWAY_IPV6, host).addr());
+    sandbox.route.write_route(
+        NewRoute {
+            link,
+            destination: Family::V6.all(),
+            gateway,
+            source,
+            ..NewRoute::default()
+        },
+        true,
+    )
+}

@@ -1,0 +1,132 @@
+//! Turns the probe results for a peer into the messages and advice of `swarm net check`.
+
+use std::net::{IpAddr, SocketAddr};
+
+use base64::prelude::{BASE64_STANDARD, Engine as _};
+use swarm_proto::network::{TUNNEL_ENDPOINT, tunnel_port};
+use swarm_proto::v1::{Hop, HopKind};
+
+use super::path::Path;
+use super::peers::Peer;
+use crate::overlay::Underlay;
+
+/// Reports the latency and MTU of a working path.
+fn measured(hostname: &str, path: &Path, full: u32) -> Vec<Hop> {
+    let Some(mtu) = path.mtu else {
+        return Vec::new();
+    };
+    let size = match mtu < full {
+        true => HopKind::Mtu.repaired(
+            format!(
+                "packets of more than {mtu} bytes are lost on the way to {hostname}, although \
+                 this node's interface carries {full}: the containers' route MTU was lowered (for \
+                 IPv6, not below 1280)"
+            ),
+            "no action needed if this MTU is intended; otherwise check each link on the path",
+        ),
+        false => HopKind::Mtu.healthy(format!("{mtu} bytes reach {hostname}")),
+    };
+    vec![
+        HopKind::Path.healthy(format!(
+            "{hostname} responds in {:.1} ms",
+            path.round_trip.as_secs_f64() * 1e3
+        )),
+        size,
+    ]
+}
+
+/// Reports a VXLAN path. `lookup_route` returns the host's interface and next hop for the peer.
+pub fn plain(
+    peer: &Peer,
+    path: &Path,
+    underlay: Underlay,
+    lookup_route: impl FnOnce() -> Option<(u32, Option<IpAddr>)>,
+) -> Vec<Hop> {
+    if !path.is_broken() {
+        return measured(&peer.hostname, path, underlay.max_payload());
+    }
+    let (Peer { hostname, vtep, .. }, Underlay { addr, port, .. }) = (peer, underlay);
+    let route_advice = format!("`ip route get {vtep}` on this node shows the route");
+    let open =
+        format!("let UDP port {port} through every firewall between {addr} and {vtep}, both ways");
+    vec![match lookup_route() {
+        _ if vtep.is_ipv4() != addr.is_ipv4() => HopKind::Path.broken(
+            format!(
+                "{hostname} has the data-path address {vtep}, but this node's {addr} is of the other \
+                 address family"
+            ),
+            "rejoin one of the two nodes with another --data-path-addr",
+        ),
+        None => HopKind::Route.broken(
+            format!("this node has no route to {hostname} ({vtep})"),
+            route_advice,
+        ),
+        Some((link, _)) if link != underlay.link => HopKind::Route.broken(
+            format!(
+                "{hostname} ({vtep}) does not respond, and the route to it does not use the \
+                 interface of {addr}"
+            ),
+            format!("{route_advice}; if it is right, {open}"),
+        ),
+        Some((_, Some(gateway))) => HopKind::Path.broken(
+            format!(
+                "{hostname} ({vtep}) does not respond on UDP port {port}; the route to it goes via \
+                 {gateway}"
+            ),
+            format!("if that route is right, {open}. Only encrypted networks work through NAT"),
+        ),
+        Some((_, None)) => HopKind::Path.broken(
+            format!("{hostname} ({vtep}) does not respond on UDP port {port}"),
+            open,
+        ),
+    }]
+}
+
+/// Reports a WireGuard path.
+pub fn encrypted(
+    peer: &Peer,
+    path: &Path,
+    underlay: Underlay,
+    last_endpoint: Option<SocketAddr>,
+    in_kernel: bool,
+) -> Vec<Hop> {
+    let (hostname, port) = (&peer.hostname, tunnel_port(underlay.port));
+    let advice = format!(
+        "let UDP port {port} through the firewall of at least one of the two nodes. If {hostname} \
+         is reached at another address: `swarm node update --label-add \
+         {TUNNEL_ENDPOINT}=ADDRESS:PORT {hostname}`"
+    );
+    match (last_endpoint, path.is_broken()) {
+        (None, false) => Vec::new(),
+        (None, true) => {
+            let tried: Vec<String> = peer.endpoints.iter().map(ToString::to_string).collect();
+            let text = format!(
+                "no WireGuard handshake with {hostname} at UDP {}: its tasks get no requests from \
+                 here",
+                tried.join(" or ")
+            );
+            vec![HopKind::Encryption.broken(text, advice)]
+        }
+        (Some(at), true) => vec![HopKind::Encryption.broken(
+            format!("{hostname} no longer responds through WireGuard, at UDP {at}"),
+            advice,
+        )],
+        (Some(at), false) => {
+            let backend = if in_kernel {
+                "the kernel"
+            } else {
+                "a helper process"
+            };
+            let key = BASE64_STANDARD.encode(&peer.key.unwrap_or_default()[..6]);
+            let mut hops = vec![HopKind::Encryption.healthy(format!(
+                "WireGuard in {backend} completed a handshake with {hostname} at {at}, key {key}…"
+            ))];
+            hops.extend(measured(
+                &format!("{hostname} (encrypted)"),
+                path,
+                underlay.in_tunnel().max_payload(),
+            ));
+            hops
+        }
+    }
+}

@@ -1,0 +1,78 @@
+//! Counts the requests that reach a container, with nftables counters in its network namespace.
+//!
+//! A request is one write by a client: a TCP segment with the PSH flag, or a UDP datagram. So
+//! requests on keep-alive connections count too, whatever the application protocol. Responses to
+//! the container's outbound requests do not count, because they arrive on ephemeral ports.
+
+use std::fs::{self, File};
+use std::io;
+use std::ops::RangeInclusive;
+use std::os::fd::AsFd as _;
+use std::os::unix::fs::MetadataExt as _;
+use std::time::Duration;
+
+use super::host::family::Family;
+use super::host::netns::run_in;
+use super::host::nft::{Batch, Hook, Nft, TYPE_PROTO_PORT};
+
+const TABLE: &str = "swarm-requests";
+/// The name of the chain and of the counter set.
+const NAME: &str = "requests";
+/// The ports that are counted: those below the default `ip_local_port_range`.
+const SERVED: RangeInclusive<u16> = 1..=32767;
+/// Maximum number of port counters. A counter expires after [`IDLE_MAX`] without requests.
+const PORTS_MAX: u32 = 1024;
+const IDLE_MAX: Duration = Duration::from_secs(3600);
+
+fn rules(family: Family) -> Batch {
+    let mut batch = Batch::of(family, TABLE);
+    batch.add_table();
+    batch.add_counters(NAME, (TYPE_PROTO_PORT, 8), PORTS_MAX, IDLE_MAX);
+    // Run after the network policy, so that denied packets are not counted.
+    batch.add_chain(
+        NAME,
+        Some(Hook {
+            kind: "filter",
+            hook: libc::NF_INET_LOCAL_IN as u32,
+            priority: 10,
+        }),
+    );
+    batch.add_rule(NAME, |rule| {
+        rule.arrives_by("lo", true).accept();
+    });
+    batch.add_rule(NAME, |rule| {
+        rule.is_pushed()
+            .destination_ports(&SERVED)
+            .load_protocol_and_port()
+            .count_in(NAME);
+    });
+    batch.add_rule(NAME, |rule| {
+        rule.protocol(libc::IPPROTO_UDP as u8)
+            .destination_ports(&SERVED)
+            .load_protocol_and_port()
+            .count_in(NAME);
+    });
+    batch
+}
+
+/// Returns the number of requests to the network namespace of `pid` since the first call. This
+/// function blocks. The counters are removed with the namespace.
+pub fn count(pid: i32) -> io::Result<u64> {
+    let netns = File::open(format!("/proc/{pid}/ns/net"))?;
+    if netns.metadata()?.ino() == fs::metadata("/proc/self/ns/net")?.ino() {
+        return Err(io::Error::other("the container uses host networking"));
+    }
+    let nft = run_in(Some(netns.as_fd()), Nft::open)?;
+    let of = |family, number| -> io::Result<u64> {
+        if nft.rules(number as u8, TABLE)?.is_empty() {
+            nft.commit(rules(family))?;
+        }
+        Ok(nft
+            .counts(family, TABLE, NAME)?
+            .iter()
+            .map(|(_, count)| count)
+            .sum())
+    };
+    // A kernel may have no IPv6.
+    Ok(of(Family::V4, libc::NFPROTO_IPV4)? + of(Family::V6, libc::NFPROTO_IPV6).unwrap_or(0))
+}

@@ -1,0 +1,101 @@
+//! The data plane's timeouts and intervals, with the trade-off behind each value.
+//!
+//! The defaults of configurable durations are in `swarm_proto::defaults`.
+
+use std::time::Duration;
+
+// Connection draining.
+
+/// How long a client may keep using an address from a DNS response: the TTL plus a margin.
+pub(crate) const DNS_CACHE_TIME: Duration = Duration::from_millis(1200);
+/// How long a drain runs before the task reports that it is waiting for connections to close.
+pub(crate) const DRAIN_REPORT_AFTER: Duration = Duration::from_millis(500);
+/// Idle time after which a connection with no pending response no longer delays a drain, because
+/// clients keep such connections in pools. A longer timeout slows every update. A shorter one cuts
+/// off sessions that pause between requests.
+pub(crate) const CONNECTION_IDLE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Minimum interval between checks of whether a draining task's connections have become idle.
+pub(crate) const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// After the grace period, a drain holds back responses and waits this long for every active client
+/// to be waiting for one. With a longer timeout, one slow request delays the other clients more.
+pub(crate) const QUIESCE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Idle time after which a drain assumes that a client will send no further request. A longer time
+/// delays the responses that are being held back for faster clients.
+pub(crate) const CLIENT_PAUSE: Duration = Duration::from_millis(500);
+/// How long a drain holds back responses while the application gets its stop signal and closes its
+/// connections. It exceeds [`QUIESCE_TIMEOUT`]. TCP retransmits a blocked segment after 0.2, 0.6,
+/// 1.4 and 3 s, so a value above 1.4 s doubles the delay if the application closes no connection.
+pub(crate) const RESPONSE_HOLD: Duration = Duration::from_millis(1200);
+/// How long clients get to receive the data left in an exited container's sockets. If longer, a
+/// client that does not read delays the replacement task.
+pub(crate) const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
+/// Interval at which a drain polls the state of a sandbox's sockets.
+pub(crate) const SOCKET_POLL: Duration = Duration::from_millis(10);
+
+// The host's network.
+
+/// Debounce time for changes to the host's links, addresses and rules, which come in bursts. If
+/// longer, an outage caused by a firewall reload lasts longer.
+pub(crate) const CHANGES_DEBOUNCE: Duration = Duration::from_millis(100);
+/// Maximum pause after a repair of the host's network. Below this limit, the pause is four times as
+/// long as the repair took.
+pub(crate) const CHANGES_PAUSE_MAX: Duration = Duration::from_secs(1);
+/// Maximum backoff after passes that failed to repair the host's network.
+pub(crate) const REPAIR_RETRY_MAX: Duration = Duration::from_secs(5);
+/// Interval of periodic reconcile passes, for settings that change without a notification.
+pub(crate) const RECONCILE_INTERVAL: Duration = Duration::from_secs(60);
+
+// Between nodes.
+
+/// Interval between probe rounds. `network/mesh/path.rs` defines when a path counts as broken.
+pub(crate) const PROBE_INTERVAL: Duration = Duration::from_secs(1);
+/// Timeout for a probe's reply: more than a round trip around the world.
+pub(crate) const PROBE_TIMEOUT: Duration = Duration::from_millis(800);
+/// Connect timeout of `swarm net check`. Allows for one SYN retransmission, after a second.
+pub(crate) const TRIAL_TIMEOUT: Duration = Duration::from_millis(1500);
+/// Minimum interval between comparisons of the kernel state with the endpoint tables. With a longer
+/// interval, faults are reported later.
+pub(crate) const AUDIT_INTERVAL: Duration = Duration::from_secs(3);
+/// How long a repaired fault is still reported, so that an operator can see what happened.
+pub(crate) const REPAIR_REPORT_TIME: Duration = Duration::from_secs(600);
+/// Time without a handshake, plus up to 50 % jitter, before a tunnel tries its peer's next address.
+pub(crate) const HANDSHAKE_RETRY: Duration = Duration::from_secs(1);
+/// Time before a tunnel is reconnected if its handshake has completed but its probes get no reply.
+pub(crate) const STALLED_TUNNEL_RETRY: Duration = Duration::from_secs(5);
+/// How long a new container waits for WireGuard handshakes with new peers. With a longer timeout,
+/// an unreachable node delays container starts on the other nodes more.
+pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(4);
+/// Interval for polling the handshake state, because WireGuard sends no notification.
+pub(crate) const HANDSHAKE_POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// Keep-alive interval that preserves NAT mappings, as the WireGuard authors recommend.
+pub(crate) const TUNNEL_KEEPALIVE: Duration = Duration::from_secs(25);
+/// Lifetime of a node's WireGuard key, as for Docker's keys. Session keys rotate every two minutes.
+pub(crate) const TUNNEL_KEY_LIFETIME: Duration = Duration::from_secs(12 * 3600);
+/// Timeout for a response from the userspace WireGuard helper, after which it is replaced.
+pub(crate) const TUNNEL_HELPER_TIMEOUT: Duration = Duration::from_secs(3);
+
+// DNS.
+
+/// Timeout for a response from the DNS server process.
+pub(crate) const DNS_PROCESS_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long after the start of swarmd the DNS server waits for the node's list of tasks.
+pub(crate) const DNS_ADOPT_TIMEOUT: Duration = Duration::from_secs(10);
+/// Initial delay before restarting the DNS server process; doubles each time.
+pub(crate) const DNS_RESTART_DELAY: Duration = Duration::from_millis(20);
+/// Maximum delay before restarting the DNS server process.
+pub(crate) const DNS_RESTART_DELAY_MAX: Duration = Duration::from_secs(2);
+/// Time after which a TCP connection without a query is closed.
+pub(crate) const DNS_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Delay before a query is also sent to the next upstream server. If shorter, every query to a slow
+/// server is sent twice.
+pub(crate) const DNS_NEXT_SERVER: Duration = Duration::from_millis(800);
+/// Timeout for an upstream DNS server's response. Resolvers in containers use the same timeout.
+pub(crate) const DNS_UPSTREAM_TIMEOUT: Duration = Duration::from_secs(5);
+/// Delay before an upstream DNS query is retransmitted; doubles for the second retransmission.
+pub(crate) const DNS_RESEND: Duration = Duration::from_millis(1200);
+/// Interval for probing whether an unresponsive upstream server has recovered.
+pub(crate) const DNS_PROBE_INTERVAL: Duration = Duration::from_secs(5);
+/// Delay before retrying to open a socket when file descriptors are exhausted.
+pub(crate) const DNS_SOCKET_RETRY: Duration = Duration::from_millis(20);
+
+// Logs.

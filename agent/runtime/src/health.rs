@@ -1,0 +1,141 @@
+//! Health checks: the effective check of a container, and one run of it.
+
+use std::time::{Duration, SystemTime};
+
+use swarm_proto::v1::{HealthConfig, HealthResult};
+use swarm_sys::owner::Owner;
+
+use crate::timing::HEALTH_START_INTERVAL;
+use crate::{ExecConfig, ExecOutput, Runtime};
+
+/// Pseudo exit code of a check that timed out or could not be started.
+pub const NO_EXIT_CODE: i32 = -1;
+/// Maximum bytes of output retained per result, as in Docker.
+const OUTPUT_MAX: usize = 4096;
+
+/// A health check with all defaults applied.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct HealthCheck {
+    /// Program and arguments.
+    pub command: Vec<String>,
+    /// Time between checks.
+    pub interval: Duration,
+    /// Time after which a check counts as failed.
+    pub timeout: Duration,
+    /// Number of consecutive failures that make the container unhealthy.
+    pub retries: u32,
+    /// Time after the container's start during which failures do not count.
+    pub start_period: Duration,
+    /// Time between checks until the first success.
+    pub start_interval: Duration,
+}
+
+/// Merges the spec's health check over the image's. Returns `None` if there is no check.
+#[must_use]
+pub fn health_check(
+    spec: Option<&HealthConfig>,
+    image: Option<&HealthConfig>,
+) -> Option<HealthCheck> {
+    let test = [spec, image]
+        .into_iter()
+        .flatten()
+        .map(|config| &config.test)
+        .find(|test| !test.is_empty())?;
+    let command = match test[0].as_str() {
+        "CMD" if test.len() > 1 => test[1..].to_vec(),
+        "CMD-SHELL" if test.len() > 1 => {
+            vec!["/bin/sh".to_owned(), "-c".to_owned(), test[1].clone()]
+        }
+        _ => return None,
+    };
+    let period = |field: fn(&HealthConfig) -> Option<prost_types::Duration>| {
+        [spec, image]
+            .into_iter()
+            .flatten()
+            .filter_map(field)
+            .filter_map(|period| Duration::try_from(period).ok())
+            .find(|period| !period.is_zero())
+    };
+    let retries = [spec, image]
+        .into_iter()
+        .flatten()
+        .map(|config| config.retries)
+        .find(|&retries| retries > 0);
+    let interval = period(|c| c.interval).unwrap_or(Duration::from_secs(30));
+    Some(HealthCheck {
+        command,
+        interval,
+        timeout: period(|c| c.timeout).unwrap_or(Duration::from_secs(30)),
+        retries: retries.unwrap_or(3),
+        start_period: period(|c| c.start_period).unwrap_or_default(),
+        start_interval: period(|c| c.start_interval).unwrap_or(interval.min(HEALTH_START_INTERVAL)),
+    })
+}
+
+/// Runs the check once.
+pub async fn probe(runtime: &dyn Runtime, owner: &Owner, check: &HealthCheck) -> HealthResult {
+    let start = SystemTime::now();
+    let mut captured = Vec::new();
+    let run = async {
+        let config = ExecConfig {
+            command: check.command.clone(),
+            ..Default::default()
+        };
+        // Drop the input, so that a check that reads stdin gets EOF.
+        let mut output = match runtime.exec(owner, config).await {
+            Ok(session) => session.output,
+            Err(error) => {
+                captured.extend(error.to_string().bytes().take(OUTPUT_MAX));
+                return NO_EXIT_CODE;
+            }
+        };
+        while let Some(next) = output.recv().await {
+            match next {
+                ExecOutput::Exit(code) => return code,
+                ExecOutput::Stdout(bytes) | ExecOutput::Stderr(bytes) => {
+                    let room = OUTPUT_MAX - captured.len();
+                    captured.extend(bytes.iter().take(room));
+                }
+            }
+        }
+        NO_EXIT_CODE
+    };
+    // On timeout the exec session is dropped, which kills the check's process.
+    let exit_code = tokio::time::timeout(check.timeout, run).await;
+    HealthResult {
+        start: Some(start.into()),
+        end: Some(SystemTime::now().into()),
+        exit_code: exit_code.unwrap_or(NO_EXIT_CODE),
+        output: String::from_utf8_lossy(&captured).into_owned(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_specs_check_overrides_the_images_and_none_disables_it() {
+        let image = HealthConfig {
+            test: vec!["CMD-SHELL".to_owned(), "curl -f /".to_owned()],
+            retries: 7,
+            ..Default::default()
+        };
+        let spec = HealthConfig {
+            interval: Some(prost_types::Duration {
+                seconds: 2,
+                nanos: 0,
+            }),
+            ..Default::default()
+        };
+        let check = health_check(Some(&spec), Some(&image)).unwrap();
+        assert_eq!(check.command, ["/bin/sh", "-c", "curl -f /"]);
+        assert_eq!((check.interval.as_secs(), check.retries), (2, 7));
+        let none = HealthConfig {
+            test: vec!["NONE".to_owned()],
+            ..Default::default()
+        };
+        assert_eq!(health_check(Some(&none), Some(&image)), None);
+        assert_eq!(health_check(None, None), None);
+    }
+}

@@ -1,0 +1,170 @@
+//! Streams a container's log, optionally following it until the container exits.
+//!
+//! Watches the log directory and the container directory with inotify. The stream has no background
+//! task and reads only when polled, so a slow client causes no buffering.
+
+use std::io;
+use std::os::fd::{AsFd, AsRawFd, RawFd};
+use std::path::{Path, PathBuf};
+
+use futures::{StreamExt, TryStreamExt, stream};
+use nix::errno::Errno;
+use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify};
+use tokio::io::Interest;
+use tokio::io::unix::AsyncFd;
+
+use super::file::{LogReader, Position};
+use crate::shim::record::{names, read_exit};
+use crate::timing::LOG_POLL_INTERVAL;
+use crate::{LogLine, LogOptions, LogStream, RuntimeError};
+
+/// Maximum number of lines read per call to the blocking thread pool.
+const BATCH: usize = 1024;
+
+struct Watch(Inotify);
+
+impl AsRawFd for Watch {
+    fn as_raw_fd(&self) -> RawFd {
+        self.0.as_fd().as_raw_fd()
+    }
+}
+
+/// What the reader does when it reaches the current end of the log.
+enum AtEnd {
+    Stop,
+    Watch(AsyncFd<Watch>),
+    /// Poll, because no inotify instance or watch is available. Most systems allow 128 instances
+    /// per user.
+    Poll,
+}
+
+/// The position at which to start reading.
+pub(crate) enum Start {
+    /// Start the given number of lines before the end; `None` starts at the oldest line.
+    Tail(Option<u64>),
+    At(Position),
+}
+
+/// A reader that returns a log in batches and can follow it until the container exits.
+pub(crate) struct Follower {
+    dir: PathBuf,
+    reader: Option<LogReader>,
+    at_end: AtEnd,
+}
+
+fn failed(err: impl std::fmt::Display) -> RuntimeError {
+    RuntimeError::Failed {
+        step: "read log",
+        reason: err.to_string(),
+    }
+}
+
+/// Watches the log directory and the container directory.
+fn watch(dir: &Path) -> io::Result<AtEnd> {
+    let watch = match Inotify::init(InitFlags::IN_CLOEXEC | InitFlags::IN_NONBLOCK) {
+        Ok(watch) => watch,
+        Err(Errno::EMFILE) => return Ok(AtEnd::Poll),
+        Err(err) => return Err(err.into()),
+    };
+    let events = AddWatchFlags::IN_MODIFY
+        | AddWatchFlags::IN_CREATE
+        | AddWatchFlags::IN_MOVED_TO
+        | AddWatchFlags::IN_DELETE_SELF
+        | AddWatchFlags::IN_MOVE_SELF;
+    for dir in [&dir.join(names::LOG), dir] {
+        match watch.add_watch(dir, events) {
+            Ok(_) => {}
+            Err(Errno::ENOSPC) => return Ok(AtEnd::Poll),
+            Err(err) => return Err(err.into()),
+        }
+    }
+    // SAFETY: the watch owns one open descriptor for as long as it lives.
+    let watch = unsafe { AsyncFd::register_with_interest(Watch(watch), Interest::READABLE) };
+    Ok(AtEnd::Watch(watch?))
+}
+
+pub(crate) async fn stream(dir: PathBuf, options: LogOptions) -> Result<LogStream, RuntimeError> {
+    let follower = Follower::open(dir, options.follow, Start::Tail(options.tail)).await?;
+    let batches = stream::try_unfold(follower, |mut follower| async move {
+        let lines = follower.next().await?;
+        Ok::<_, RuntimeError>(lines.map(|lines| (lines, follower)))
+    });
+    let lines = batches
+        .map_ok(|lines| stream::iter(lines.into_iter().map(Ok)))
+        .try_flatten();
+    let (since, until) = (options.since_nanos, options.until_nanos);
+    let is_before_end = move |line: &Result<LogLine, RuntimeError>| {
+        let is_late = |line: &LogLine| until.is_some_and(|until| line.time_nanos >= until);
+        std::future::ready(!line.as_ref().is_ok_and(is_late))
+    };
+    let is_wanted = move |line: &LogLine| {
+        std::future::ready(since.is_none_or(|since| line.time_nanos >= since))
+    };
+    Ok(Box::pin(
+        lines.take_while(is_before_end).try_filter(is_wanted),
+    ))
+}
+
+impl Follower {
+    pub async fn open(dir: PathBuf, follow: bool, start: Start) -> Result<Self, RuntimeError> {
+        // Set up the watch before the first read, so that no write is missed.
+        let at_end = match follow {
+            true => watch(&dir).map_err(failed)?,
+            false => AtEnd::Stop,
+        };
+        let log = dir.join(names::LOG);
+        let reader = tokio::task::spawn_blocking(move || match start {
+            Start::Tail(tail) => LogReader::open(&log, tail),
+            Start::At(position) => LogReader::open_at(&log, position),
+        });
+        let reader = reader.await.expect("reading files does not panic");
+        Ok(Self {
+            dir,
+            reader: Some(reader.map_err(failed)?),
+            at_end,
+        })
+    }
+
+    /// Returns the position after the last returned line.
+    pub fn position(&mut self) -> Option<Position> {
+        self.reader.as_mut()?.position().ok()
+    }
+
+    /// Returns the next non-empty batch of lines, or `None` at the end.
+    pub async fn next(&mut self) -> Result<Option<Vec<LogLine>>, RuntimeError> {
+        loop {
+            // Check for exit before reading, so that everything written before the exit is read.
+            let ended = read_exit(&self.dir).is_some() || !self.dir.exists();
+            let mut reader = self
+                .reader
+                .take()
+                .ok_or_else(|| failed("an earlier read of the log failed"))?;
+            let (reader, lines) = tokio::task::spawn_blocking(move || {
+                let mut lines = Vec::new();
+                while lines.len() < BATCH
+                    && let Some(line) = reader.next()?
+                {
+                    lines.push(line);
+                }
+                std::io::Result::Ok((reader, lines))
+            })
+            .await
+            .expect("reading files does not panic")
+            .map_err(failed)?;
+            self.reader = Some(reader);
+            if !lines.is_empty() {
+                return Ok(Some(lines));
+            }
+            match &mut self.at_end {
+                _ if ended => return Ok(None),
+                AtEnd::Stop => return Ok(None),
+                AtEnd::Poll => tokio::time::sleep(LOG_POLL_INTERVAL).await,
+                AtEnd::Watch(watch) => {
+                    let mut guard = watch.readable_mut().await.map_err(failed)?;
+                    while guard.get_inner().0.read_events().is_ok() {}
+                    guard.clear_ready();
+                }
+            }
+        }
+    }
+}

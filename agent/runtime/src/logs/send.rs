@@ -1,0 +1,228 @@
+//! Forwards container output to the destination of its log driver.
+//!
+//! One loop per container follows the log files and saves its read position in the container's
+//! directory, so that a restarted agent resumes there. A slow or unreachable receiver never blocks
+//! the container: lines stay in the files, and are lost only if rotation deletes them before they
+//! are sent. After a crash, some lines may be sent twice.
+
+mod journald;
+mod otlp;
+mod syslog;
+
+use std::collections::HashMap;
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use parking_lot::Mutex;
+use swarm_proto::log_driver::Destination;
+use swarm_sys::owner::Owner;
+use swarm_sys::panics::caught;
+use swarm_sys::retry::{RETRY, RETRY_MAX};
+use tokio::time::Instant;
+use tokio_util::task::AbortOnDropHandle;
+
+use super::file::Position;
+use super::follow::{Follower, Start};
+use super::metadata::LogMetadata;
+use crate::timing::{LOG_FLUSH_TIMEOUT, LOG_SEND_TIMEOUT};
+use crate::{LogLine, RuntimeError};
+
+/// Name of the file in the container's directory that stores the position of the last line sent.
+const POSITION: &str = "sent";
+
+/// An error from sending log lines.
+#[derive(Debug, thiserror::Error)]
+enum SendError {
+    /// A temporary failure; the lines should be retried.
+    #[error("{0}")]
+    Unavailable(String),
+    /// A permanent failure; the lines are dropped.
+    #[error("{0}")]
+    Refused(String),
+}
+
+impl From<std::io::Error> for SendError {
+    fn from(err: std::io::Error) -> Self {
+        Self::Unavailable(err.to_string())
+    }
+}
+
+/// A client for one log driver's destination.
+enum Receiver {
+    Journald(journald::Journal),
+    Syslog(Box<syslog::Server>),
+    Otlp(otlp::Collector),
+}
+
+impl Receiver {
+    fn new(to: Destination, metadata: &LogMetadata) -> Option<Self> {
+        Some(match to {
+            Destination::Files => return None,
+            Destination::Journald => Self::Journald(journald::Journal::default()),
+            Destination::Syslog(to) => Self::Syslog(Box::new(syslog::Server::new(to))),
+            Destination::Otlp(to) => Self::Otlp(otlp::Collector::new(to, metadata)),
+        })
+    }
+
+    /// Sends the lines from index `done` onwards. May advance `done`, so that a retry skips lines
+    /// that were already sent.
+    async fn send(
+        &mut self,
+        metadata: &LogMetadata,
+        lines: &[LogLine],
+        done: &mut usize,
+    ) -> Result<(), SendError> {
+        match self {
+            Self::Journald(journal) => journal.send(metadata, lines, done).await,
+            Self::Syslog(server) => server.send(metadata, lines, done).await,
+            Self::Otlp(collector) => collector.send(&lines[*done..]).await,
+        }
+    }
+}
+
+fn read_position(dir: &Path) -> Position {
+    let text = fs::read_to_string(dir.join(POSITION)).unwrap_or_default();
+    let mut numbers = text.split_whitespace().filter_map(|word| word.parse().ok());
+    match (numbers.next(), numbers.next()) {
+        (Some(inode), Some(offset)) => Position { inode, offset },
+        _ => Position::default(),
+    }
+}
+
+/// Saves the position. Errors are ignored, because the container may have been removed.
+fn write_position(dir: &Path, at: Position) {
+    let new = dir.join("sent.new");
+    if fs::write(&new, format!("{} {}\n", at.inode, at.offset)).is_ok() {
+        let _ = fs::rename(new, dir.join(POSITION));
+    }
+}
+
+/// The agent's log forwarding loops, by container ID.
+#[derive(Default)]
+pub(crate) struct Senders(Mutex<HashMap<String, AbortOnDropHandle<()>>>);
+
+impl Senders {
+    /// Starts forwarding the container's unsent and future output. Does nothing if the log driver
+    /// only writes local files.
+    pub fn begin(&self, owner: &Owner, dir: PathBuf, metadata: LogMetadata) {
+        let mut senders = self.0.lock();
+        senders.retain(|_, sender| !sender.is_finished());
+        // The driver options were validated before the container was created.
+        let destination = metadata.driver().destination().ok();
+        let Some(to) = destination.filter(|to| *to != Destination::Files) else {
+            return;
+        };
+        // Stop any loop that is still sending lines from the container's previous run. The new loop
+        // sends the remaining lines.
+        drop(senders.remove(owner.as_str()));
+        let sender = tokio::spawn(async move {
+            let attempt = || async {
+                match Receiver::new(to.clone(), &metadata) {
+                    Some(mut receiver) => follow_and_send(&dir, &metadata, &mut receiver).await,
+                    None => Ok(()),
+                }
+            };
+            keep_sending(&dir, &metadata, attempt).await;
+        });
+        senders.insert(owner.to_string(), AbortOnDropHandle::new(sender));
+    }
+}
+
+/// Repeats `attempt` after an error or a panic, until it succeeds or the container is removed.
+async fn keep_sending<F>(dir: &Path, metadata: &LogMetadata, attempt: impl Fn() -> F)
+where
+    F: Future<Output = Result<(), String>>,
+{
+    let mut wait = RETRY;
+    while let Ok(Err(reason)) | Err(reason) = caught(attempt()).await {
+        let (container, driver) = (&metadata.name, &metadata.driver);
+        tracing::warn!(container, driver, reason, "log forwarding failed");
+        if !dir.exists() {
+            return;
+        }
+        tokio::time::sleep(wait).await;
+        wait = (wait * 2).min(RETRY_MAX);
+    }
+}
+
+/// Forwards the log until the container has exited and all its lines are sent or abandoned.
+async fn follow_and_send(
+    dir: &Path,
+    metadata: &LogMetadata,
+    receiver: &mut Receiver,
+) -> Result<(), String> {
+    let text = |err: RuntimeError| err.to_string();
+    let start = Start::At(read_position(dir));
+    let log = Follower::open(dir.to_owned(), true, start).await;
+    let mut log = log.map_err(text)?;
+    while let Some(lines) = log.next().await.map_err(text)? {
+        send_all(dir, metadata, receiver, &lines).await?;
+        if let Some(position) = log.position() {
+            let dir = dir.to_owned();
+            let written = tokio::task::spawn_blocking(move || write_position(&dir, position));
+            written.await.map_err(|err| err.to_string())?;
+        }
+    }
+    Ok(())
+}
+
+/// Retries until the receiver accepts or rejects the lines. Gives up [`LOG_FLUSH_TIMEOUT`] after
+/// the container is removed.
+async fn send_all(
+    dir: &Path,
+    metadata: &LogMetadata,
+    receiver: &mut Receiver,
+    lines: &[LogLine],
+) -> Result<(), String> {
+    let (mut done, mut wait, mut removed) = (0, RETRY, None);
+    while done < lines.len() {
+        let sending = receiver.send(metadata, lines, &mut done);
+        let result = tokio::time::timeout(LOG_SEND_TIMEOUT, sending).await;
+        let late = |_| Err(SendError::Unavailable("timed out".to_owned()));
+        let reason = match result.unwrap_or_else(late) {
+            Ok(()) => return Ok(()),
+            Err(SendError::Refused(reason)) => {
+                tracing::warn!(
+                    container = metadata.name,
+                    driver = metadata.driver,
+                    reason,
+                    "the log receiver rejected lines; dropping them"
+                );
+                return Ok(());
+            }
+            Err(SendError::Unavailable(reason)) => reason,
+        };
+        if wait == RETRY {
+            let (container, driver) = (&metadata.name, &metadata.driver);
+            tracing::warn!(
+                container,
+                driver,
+                reason,
+                "the log receiver is unavailable; retrying"
+            );
+        }
+        if !dir.exists() {
+            let since: &mut Instant = removed.get_or_insert_with(Instant::now);
+            if since.elapsed() > LOG_FLUSH_TIMEOUT {
+                return Err(reason);
+            }
+        }
+        tokio::time::sleep(wait).await;
+        wait = (wait * 2).min(RETRY_MAX);
+    }
+    Ok(())
+}
+
+/// Returns the line without its trailing LF, or CRLF from a terminal.
+fn text(line: &LogLine) -> &[u8] {
+    let data = line.data.strip_suffix(b"\n").unwrap_or(&line.data);
+    data.strip_suffix(b"\r").unwrap_or(data)
+}
+
+/// Returns whether this is a partial line.
+fn is_partial(line: &LogLine) -> bool {
+    !line.data.ends_with(b"\n")
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,111 @@
+//! The journald log driver. Uses the native protocol, with one datagram per entry and Docker's
+//! field names.
+
+use std::path::{Path, PathBuf};
+
+use tokio::net::UnixDatagram;
+
+use super::{LogMetadata, SendError, is_partial, text};
+use crate::LogLine;
+use crate::logs::metadata::JOURNAL;
+
+pub(super) struct Journal {
+    pub path: PathBuf,
+    pub socket: Option<UnixDatagram>,
+}
+
+impl Default for Journal {
+    fn default() -> Self {
+        Self {
+            path: JOURNAL.into(),
+            socket: None,
+        }
+    }
+}
+
+impl Journal {
+    pub async fn send(
+        &mut self,
+        metadata: &LogMetadata,
+        lines: &[LogLine],
+        done: &mut usize,
+    ) -> Result<(), SendError> {
+        let socket = match &mut self.socket {
+            Some(socket) => socket,
+            none => none.insert(UnixDatagram::unbound()?),
+        };
+        let common = common(metadata);
+        while let Some(line) = lines.get(*done) {
+            // Send by path each time, because journald creates a new socket when it restarts.
+            let entry = entry(&common, line);
+            let result = socket.send_to(&entry, &self.path).await;
+            result.map_err(|err| SendError::Unavailable(at(&self.path, &err)))?;
+            *done += 1;
+        }
+        Ok(())
+    }
+}
+
+pub(super) fn at(path: &Path, err: &std::io::Error) -> String {
+    format!("{}: {err}", path.display())
+}
+
+/// Encodes the fields common to all entries of a container.
+fn common(metadata: &LogMetadata) -> Vec<u8> {
+    let mut entry = Vec::new();
+    for (name, value) in [
+        ("CONTAINER_ID", metadata.short_id()),
+        ("CONTAINER_ID_FULL", &metadata.id),
+        ("CONTAINER_NAME", &metadata.name),
+        ("CONTAINER_TAG", &metadata.tag),
+        ("IMAGE_NAME", &metadata.image),
+        ("SYSLOG_IDENTIFIER", &metadata.tag),
+    ] {
+        field(&mut entry, name, value.as_bytes());
+    }
+    for (name, value) in &metadata.fields {
+        // Field names allow only A-Z, digits and underscores, and a leading underscore is reserved
+        // for journald.
+        let name = name.to_ascii_uppercase();
+        let name = name.replace(|c: char| !c.is_ascii_alphanumeric(), "_");
+        let name = name.trim_start_matches(|c: char| !c.is_ascii_uppercase());
+        if !name.is_empty() {
+            field(&mut entry, &name[..name.len().min(64)], value.as_bytes());
+        }
+    }
+    entry
+}
+
+fn entry(common: &[u8], line: &LogLine) -> Vec<u8> {
+    let mut entry = common.to_vec();
+    // Syslog severities: 3 is error, 6 is informational.
+    field(
+        &mut entry,
+        "PRIORITY",
+        if line.stderr { b"3" } else { b"6" },
+    );
+    let micros = line.time_nanos / 1000;
+    field(
+        &mut entry,
+        "SYSLOG_TIMESTAMP",
+        micros.to_string().as_bytes(),
+    );
+    if is_partial(line) {
+        field(&mut entry, "CONTAINER_PARTIAL_MESSAGE", b"true");
+    }
+    field(&mut entry, "MESSAGE", text(line));
+    entry
+}
+
+/// Appends a field. A value that contains a newline is length-prefixed.
+fn field(entry: &mut Vec<u8>, name: &str, value: &[u8]) {
+    entry.extend_from_slice(name.as_bytes());
+    if value.contains(&b'\n') {
+        entry.push(b'\n');
+        entry.extend_from_slice(&(value.len() as u64).to_le_bytes());
+    } else {
+        entry.push(b'=');
+    }
+    entry.extend_from_slice(value);
+    entry.push(b'\n');
+}

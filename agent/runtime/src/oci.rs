@@ -1,0 +1,539 @@
+//! The built-in runtime: images from registries, overlayfs, and one shim per container.
+//!
+//! All container state lives in files and in the shims, so it survives a restart of the agent. Each
+//! container has a directory `containers/ID/` under `root` (configuration, writable layer, log,
+//! exit status) and a directory `ID/` under `run` (sockets and PIDs, lost on reboot).
+
+mod byte_stream;
+mod create;
+mod etc;
+mod images;
+mod in_use;
+mod remove;
+mod shims;
+mod standalone;
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use swarm_proto::defaults::STOP_GRACE;
+use swarm_proto::v1::{HealthConfig, Platform, RegistryAuth, Task};
+use swarm_sys::owner::Owner;
+
+use self::create::private_dir;
+use super::attach::Attachment;
+use super::images::pull::{ImageLimits, Puller, blocking, parse};
+use super::images::store::ImageStore;
+use super::logs::file::LogLimits;
+use super::logs::follow;
+use super::logs::retained::RetainedLogs;
+use super::logs::send::Senders;
+use super::shim::record::{self, names, read_exit};
+use super::spec::cdi;
+use super::spec::host::HostFacts;
+use super::spec::seccomp::Compiled;
+use super::tree::remove_tree;
+use super::{
+    Container, ContainerConfig, ContainerState, ExecConfig, ExecSession, Exit, LogOptions,
+    LogStream, Runtime, RuntimeError, exec,
+};
+use crate::timing::{CREATE_TIMEOUT, REGISTRY_READ_TIMEOUT, UNUSED_IMAGE_TTL};
+
+/// The exit status reported when the shim was killed and the real status is unknown.
+const UNKNOWN_EXIT: Exit = Exit {
+    code: 255,
+    oom_killed: false,
+};
+/// Fraction of free disk space below which unused images are deleted immediately.
+const FREE_DISK_MIN: f64 = 0.15;
+/// Delay before retrying a garbage collection that was skipped because an image was being pulled or
+/// read.
+const GC_RETRY: Duration = Duration::from_secs(60);
+
+/// The low-level OCI runtime that sets up namespaces, cgroups and the root file system.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum OciEngine {
+    /// libcontainer, linked in.
+    Builtin,
+    /// A program with the command line of `runc`: `/usr/bin/crun`, `/usr/bin/runc`.
+    Path(PathBuf),
+}
+
+/// The runtime's directories, registry settings and limits.
+#[derive(Clone, Debug)]
+pub struct RuntimeConfig {
+    /// Persistent directory for images and containers. Must not be on overlayfs or a network file
+    /// system.
+    pub root: PathBuf,
+    /// Directory for sockets and PID files, lost on reboot. At most 60 bytes long, because socket
+    /// paths are limited.
+    pub run: PathBuf,
+    /// The "host:port" of each registry that uses plain HTTP.
+    pub insecure_registries: Vec<String>,
+    /// Docker Hub mirrors, such as "http://host:port", which are tried first.
+    pub registry_mirrors: Vec<String>,
+    /// Credential helpers by registry "host:port". Each is a path, or the NAME in
+    /// `docker-credential-NAME`.
+    pub credential_helpers: BTreeMap<String, String>,
+    /// Directories with Container Device Interface (CDI) spec files.
+    pub device_descriptions: Vec<PathBuf>,
+    /// The low-level OCI runtime.
+    pub oci_runtime: OciEngine,
+    /// The binary to run as `shim` and `exec-shim`. It must call [`super::reexec`].
+    pub shim_exe: PathBuf,
+    /// Default log limits for each container.
+    pub log: LogLimits,
+    /// Size limits and timeouts for images.
+    pub images: ImageLimits,
+    /// Timeout for creating one container, which may access paths on a network file system.
+    pub create_timeout: Duration,
+    /// The parent cgroup of all containers, relative to the hierarchy's root, such as "swarm".
+    pub cgroup_parent: String,
+}
+
+impl RuntimeConfig {
+    /// Returns the default configuration for the given directories.
+    #[must_use]
+    pub fn new(root: PathBuf, run: PathBuf) -> Self {
+        Self {
+            root,
+            run,
+            insecure_registries: Vec::new(),
+            registry_mirrors: Vec::new(),
+            credential_helpers: BTreeMap::new(),
+            device_descriptions: cdi::DIRS.map(PathBuf::from).to_vec(),
+            oci_runtime: OciEngine::Builtin,
+            shim_exe: PathBuf::from("/proc/self/exe"),
+            log: LogLimits {
+                max_bytes: 10 << 20,
+                max_files: 5,
+            },
+            images: ImageLimits {
+                layer_bytes: 16 << 30,
+                unpacked_bytes: 64 << 30,
+                unused_for: UNUSED_IMAGE_TTL,
+                registry_timeout: REGISTRY_READ_TIMEOUT,
+            },
+            create_timeout: CREATE_TIMEOUT,
+            cgroup_parent: "swarm".to_owned(),
+        }
+    }
+}
+
+/// The runtime that pulls images and runs containers on this host. Share it in an `Arc`.
+pub struct OciRuntime {
+    config: RuntimeConfig,
+    store: ImageStore,
+    puller: Arc<Puller>,
+    /// The image store lock. Deleting images takes the write lock. Pulling images and creating
+    /// containers take the read lock.
+    images: Arc<tokio::sync::RwLock<()>>,
+    /// Mutexes that serialise the operations on each container, by container ID.
+    steps: Mutex<HashMap<String, Weak<tokio::sync::Mutex<()>>>>,
+    /// Attach sessions waiting for the container's next start, by container ID.
+    attachments: Mutex<HashMap<String, Vec<Attachment>>>,
+    host: HostFacts,
+    /// Whether the warning about a missing AppArmor profile has been logged.
+    warned_no_apparmor: AtomicBool,
+    filters: Arc<Compiled>,
+    logs: Arc<RetainedLogs>,
+    senders: Senders,
+}
+
+impl OciRuntime {
+    /// Opens the directories, creating them if necessary, and adopts the containers in them.
+    pub fn new(config: RuntimeConfig) -> Result<Self, RuntimeError> {
+        let failed = |path: &Path, err: &dyn std::fmt::Display| RuntimeError::Failed {
+            step: "open runtime",
+            reason: format!("{}: {err}", path.display()),
+        };
+        for path in [&config.root, &config.run] {
+            if !path.is_absolute() {
+                return Err(failed(path, &"must be an absolute path"));
+            }
+            // Both paths are used in overlayfs mount options.
+            if path.to_string_lossy().contains([',', ':', '\\']) {
+                return Err(failed(
+                    path,
+                    &"must not contain a comma, colon or backslash",
+                ));
+            }
+        }
+        if config.run.as_os_str().len() > 60 {
+            return Err(failed(&config.run, &"is too long for sockets (60 bytes)"));
+        }
+        // Fails harmlessly if the process has already installed a crypto provider.
+        let _ = rustls::crypto::ring::default_provider().install_default();
+        let store = ImageStore::open(&config.root).map_err(|err| failed(&config.root, &err))?;
+        let logs = RetainedLogs::open(&config.root).map_err(|err| failed(&config.root, &err))?;
+        // Hide the environment, files and setuid programs of containers from the host's users.
+        for dir in [
+            config.root.join("containers"),
+            config.run.clone(),
+            config.run.join("engine"),
+        ] {
+            private_dir(&dir).map_err(|err| failed(&dir, &err))?;
+        }
+        Ok(Self {
+            puller: Arc::new(Puller::new(
+                store.clone(),
+                config.insecure_registries.clone(),
+                config.registry_mirrors.clone(),
+                config.credential_helpers.clone(),
+                config.images,
+            )?),
+            store,
+            config,
+            images: Arc::default(),
+            steps: Mutex::default(),
+            attachments: Mutex::default(),
+            host: HostFacts::read()?,
+            warned_no_apparmor: AtomicBool::new(false),
+            filters: Arc::default(),
+            logs: Arc::new(logs),
+            senders: Senders::default(),
+        })
+    }
+
+    /// Resumes log forwarding for existing containers. Call once, inside a tokio runtime, before
+    /// starting any container.
+    pub fn send_logs(&self) {
+        let entries = fs::read_dir(self.config.root.join("containers"));
+        for entry in entries.into_iter().flatten().flatten() {
+            if let Ok(shim) = record::load(&entry.path()) {
+                self.send_log(&shim.owner(), &entry.path());
+            }
+        }
+    }
+
+    fn send_log(&self, owner: &Owner, dir: &Path) {
+        if let Some(sent) = record::load(dir).ok().and_then(|shim| shim.sent) {
+            self.senders.begin(owner, dir.to_owned(), sent);
+        }
+    }
+
+    fn dir(&self, owner: &Owner) -> PathBuf {
+        self.config.root.join("containers").join(owner.as_str())
+    }
+
+    fn run_dir(&self, owner: &Owner) -> PathBuf {
+        self.config.run.join(owner.as_str())
+    }
+
+    fn cgroup(&self, owner: &Owner) -> String {
+        format!("/{}/{owner}", self.config.cgroup_parent.trim_matches('/'))
+    }
+
+    fn step_lock(&self, owner: &Owner) -> Arc<tokio::sync::Mutex<()>> {
+        let mut steps = self.steps.lock();
+        steps.retain(|_, lock| lock.strong_count() > 0);
+        let found = steps.get(owner.as_str()).and_then(Weak::upgrade);
+        found.unwrap_or_else(|| {
+            let lock = Arc::new(tokio::sync::Mutex::new(()));
+            steps.insert(owner.to_string(), Arc::downgrade(&lock));
+            lock
+        })
+    }
+
+    /// Returns the container's directory if the container was created completely.
+    fn existing(&self, owner: &Owner) -> Result<PathBuf, RuntimeError> {
+        let dir = self.dir(owner);
+        match swarm_proto::id::is_id(owner.as_str()) && in_use::is_complete(&dir) {
+            true => Ok(dir),
+            false => Err(RuntimeError::NotFound(owner.clone())),
+        }
+    }
+
+    fn state(&self, owner: &Owner, dir: &Path) -> ContainerState {
+        if let Some(exit) = read_exit(dir) {
+            return ContainerState::Exited(exit);
+        }
+        let started = self.run_dir(owner).join(names::STARTED).exists();
+        let pid = engine_pid(&self.run_dir(owner));
+        if self.process(owner, names::SHIM).is_some() {
+            // While the shim is alive and has recorded no exit status, the container has not
+            // exited.
+            return match pid {
+                Some(pid) if started => ContainerState::Running { pid },
+                _ => ContainerState::Created,
+            };
+        }
+        match self.init(owner) {
+            Some(init) if started => ContainerState::Running { pid: init.pid },
+            _ if never_started(dir) => ContainerState::Created,
+            // Without a shim, the container can never start, so report it as exited. Read the exit
+            // status again, because the shim may have just written it.
+            _ => ContainerState::Exited(read_exit(dir).unwrap_or(UNKNOWN_EXIT)),
+        }
+    }
+}
+
+/// Returns whether this is a standalone container that was created but never started.
+fn never_started(dir: &Path) -> bool {
+    standalone::has_rootfs(dir) && !dir.join(names::EVER_STARTED).exists()
+}
+
+/// Reads the PID of the container's init process, which may have exited.
+fn engine_pid(run_dir: &Path) -> Option<i32> {
+    fs::read_to_string(run_dir.join(names::INIT_PID))
+        .ok()?
+        .trim()
+        .parse()
+        .ok()
+}
+
+#[async_trait::async_trait]
+impl Runtime for OciRuntime {
+    async fn resolve(
+        &self,
+        image: &str,
+        auth: Option<&RegistryAuth>,
+    ) -> Result<(String, Vec<Platform>), RuntimeError> {
+        self.puller.resolve(image, auth).await
+    }
+
+    async fn pull(&self, image: &str, auth: Option<&RegistryAuth>) -> Result<String, RuntimeError> {
+        let _images = self.images.read().await;
+        Ok(self.puller.pull(image, auth).await?.config)
+    }
+
+    async fn image_health(&self, image: &str) -> Result<Option<HealthConfig>, RuntimeError> {
+        let (_, image) = self.image(image).await?;
+        Ok(image.config.health())
+    }
+
+    async fn create(&self, config: &ContainerConfig) -> Result<(), RuntimeError> {
+        let owner = &config.owner;
+        if !swarm_proto::id::is_id(owner.as_str()) {
+            return Err(RuntimeError::InvalidConfig(format!(
+                "invalid container ID: {owner}"
+            )));
+        }
+        let lock = self.step_lock(owner);
+        let _step = lock.lock().await;
+        if self.existing(owner).is_ok() {
+            return Ok(());
+        }
+        // Clean up after an interrupted attempt.
+        self.erase(owner).await?;
+        let made = match self.prepare(config, None).await {
+            Ok((dir, run_dir)) => match self.fill_all(&dir, &config.filled).await {
+                Ok(()) => self.spawn_shim(config, &dir, &run_dir).await,
+                Err(err) => Err(err),
+            },
+            Err(err) => Err(err),
+        };
+        if made.is_err()
+            && let Err(err) = self.erase(owner).await
+        {
+            tracing::warn!(%owner, %err, "cannot clean up after failing to create a container");
+        }
+        made
+    }
+
+    async fn start(&self, owner: &Owner) -> Result<i32, RuntimeError> {
+        let lock = self.step_lock(owner);
+        let _step = lock.lock().await;
+        let dir = self.existing(owner)?;
+        let started = self.command(owner, "start").await;
+        // Forward logs only after the start, because the exit status of the previous run would end
+        // the forwarding loop.
+        self.send_log(owner, &dir);
+        match started? {
+            Some(pid) => pid.parse().map_err(|_| RuntimeError::Failed {
+                step: "start container",
+                reason: format!("the shim returned the invalid PID {pid:?}"),
+            }),
+            // The container started, but exited so quickly that its shim is already gone.
+            None if self.run_dir(owner).join(names::STARTED).exists() => {
+                let bytes = fs::read_to_string(self.run_dir(owner).join(names::INIT_PID));
+                Ok(bytes
+                    .ok()
+                    .and_then(|pid| pid.trim().parse().ok())
+                    .unwrap_or(0))
+            }
+            None => Err(RuntimeError::Failed {
+                step: "start container",
+                reason: format!("the container's shim has exited ({})", dir.display()),
+            }),
+        }
+    }
+
+    async fn wait(&self, owner: &Owner) -> Result<Exit, RuntimeError> {
+        let dir = self.existing(owner)?;
+        self.ended(owner, &dir).await
+    }
+
+    async fn stop(&self, owner: &Owner, grace: Duration) -> Result<Exit, RuntimeError> {
+        let dir = self.existing(owner)?;
+        if let Some(exit) = read_exit(&dir) {
+            return Ok(exit);
+        }
+        // Before the container starts, its PID 1 ignores every signal except SIGKILL.
+        if self.run_dir(owner).join(names::STARTED).exists() {
+            let deadline = tokio::time::Instant::now() + grace;
+            let signal = record::load(&dir).map_or(libc::SIGTERM, |shim| shim.stop_signal);
+            self.thaw(owner).await?;
+            // Send the signal only once, because a second one makes some programs abort. A process
+            // that is still starting can miss it, so wait until the process is ready. Readiness is
+            // estimated from CPU time, which accrues slowly on a busy host, so limit that wait to
+            // half the grace period and leave the other half for shutdown.
+            let ready = self.wait_until_signal_ready(owner, signal, grace / 2);
+            let _ = tokio::time::timeout_at(deadline, ready).await;
+            if let Err(err) = self.signal(owner, signal).await {
+                tracing::warn!(%owner, %err, "stop signal not delivered");
+            }
+            if let Ok(exit) = tokio::time::timeout_at(deadline, self.ended(owner, &dir)).await {
+                return exit;
+            }
+        }
+        self.signal(owner, libc::SIGKILL).await?;
+        self.ended(owner, &dir).await
+    }
+
+    async fn remove(&self, owner: &Owner) -> Result<(), RuntimeError> {
+        if !swarm_proto::id::is_id(owner.as_str()) {
+            return Ok(());
+        }
+        let lock = self.step_lock(owner);
+        let _step = lock.lock().await;
+        self.attachments.lock().remove(owner.as_str());
+        self.erase(owner).await
+    }
+
+    async fn list(&self) -> Result<Vec<Container>, RuntimeError> {
+        let (dir, run) = (self.config.root.join("containers"), self.config.run.clone());
+        let found = blocking(move || {
+            let mut found = BTreeSet::new();
+            for entry in fs::read_dir(dir)?.chain(fs::read_dir(run)?) {
+                let name = entry?.file_name();
+                let id = name.to_str().filter(|id| swarm_proto::id::is_id(id));
+                // Assume a task for now. The shim configuration, read below, shows whether it is a
+                // standalone container.
+                found.extend(id.map(|id| Owner::Task(id.into())));
+            }
+            Ok(found)
+        })
+        .await?;
+        let mut containers = Vec::new();
+        for owner in found {
+            if let Ok(dir) = self.existing(&owner) {
+                let state = self.state(&owner, &dir);
+                let shim = record::load(&dir);
+                let stop_grace = shim.as_ref().ok().and_then(|shim| shim.stop_grace);
+                let owner = match shim {
+                    Ok(shim) => shim.owner(),
+                    // Report it as a standalone container despite the unreadable configuration,
+                    // because the agent removes the containers of unknown tasks.
+                    Err(_) if standalone::has_rootfs(&dir) => {
+                        Owner::Container(owner.as_str().into())
+                    }
+                    Err(_) => owner,
+                };
+                containers.push(Container {
+                    owner,
+                    state,
+                    stop_grace: stop_grace.unwrap_or(STOP_GRACE),
+                });
+                continue;
+            }
+            // The container is incomplete, because the agent was killed or the disk was wiped.
+            // Remove it, unless another call is creating it right now.
+            let lock = self.step_lock(&owner);
+            if let Ok(_step) = lock.try_lock()
+                && self.existing(&owner).is_err()
+                && let Err(err) = self.erase(&owner).await
+            {
+                tracing::warn!(%owner, %err, "cannot remove an incompletely created container");
+            }
+        }
+        Ok(containers)
+    }
+
+    async fn exec(&self, owner: &Owner, config: ExecConfig) -> Result<ExecSession, RuntimeError> {
+        let dir = self.existing(owner)?;
+        if !matches!(self.state(owner, &dir), ContainerState::Running { .. }) {
+            return Err(RuntimeError::Failed {
+                step: "exec",
+                reason: "the container is not running".to_owned(),
+            });
+        }
+        let (run_dir, group) = (self.run_dir(owner), self.cgroup(owner));
+        exec::start(&self.config.shim_exe, &dir, &run_dir, group, config).await
+    }
+
+    async fn logs(&self, owner: &Owner, options: LogOptions) -> Result<LogStream, RuntimeError> {
+        if let Ok(dir) = self.existing(owner)
+            && let Ok(log) = follow::stream(dir, options).await
+        {
+            return Ok(log);
+        }
+        // Look for a retained log, because the container's log may have just been moved.
+        let retained = match owner {
+            Owner::Task(task) => self.logs.find(task),
+            _ => None,
+        };
+        match retained {
+            Some(dir) => {
+                let follow = false;
+                follow::stream(dir, LogOptions { follow, ..options }).await
+            }
+            None => follow::stream(self.existing(owner)?, options).await,
+        }
+    }
+
+    async fn retain_log(&self, task: &Task) -> Result<(), RuntimeError> {
+        let Ok(dir) = self.existing(&task.into()) else {
+            return Ok(());
+        };
+        let (logs, task) = (self.logs.clone(), task.clone());
+        blocking(move || logs.retain(&dir, &task)).await
+    }
+
+    fn retained_logs(&self) -> Vec<Task> {
+        self.logs.tasks()
+    }
+
+    async fn drop_logs(&self, tasks: &[String]) -> Result<(), RuntimeError> {
+        let (logs, tasks) = (self.logs.clone(), tasks.to_vec());
+        blocking(move || logs.remove_tasks(&tasks)).await
+    }
+
+    async fn collect_garbage(&self, keep: &[String]) -> Result<Option<Duration>, RuntimeError> {
+        let mut references = BTreeSet::new();
+        for image in keep {
+            references.insert(parse(image)?.whole());
+        }
+        // Do not wait for the write lock: a queued writer blocks all new readers, and a
+        // `docker save` client may hold a read lock for hours.
+        let Ok(images) = self.images.try_write() else {
+            return Ok(Some(GC_RETRY));
+        };
+        let (store, dir) = (self.store.clone(), self.config.root.join("containers"));
+        let (root, unused_for) = (self.config.root.clone(), self.config.images.unused_for);
+        let swept = blocking(move || {
+            let used_now = in_use::InUse::read(&dir)?;
+            let disk = nix::sys::statvfs::statvfs(&root)?;
+            // Like `df`, exclude the file system's reserved blocks.
+            let left = disk.blocks_available() as f64;
+            let used = disk.blocks().saturating_sub(disk.blocks_free()) as f64;
+            let unused_for = match left < FREE_DISK_MIN * (used + left) {
+                true => Duration::ZERO,
+                false => unused_for,
+            };
+            store.sweep(&references, &used_now.configs, &used_now.layers, unused_for)
+        })
+        .await?;
+        // Release the lock before deleting, because a layer may have a hundred thousand files.
+        drop(images);
+        let doomed = swept.layers.clone();
+        blocking(move || doomed.iter().try_for_each(|layer| remove_tree(layer))).await?;
+        tracing::debug!(?swept, "image garbage collection finished");
+        Ok(swept.next)
+    }
+}

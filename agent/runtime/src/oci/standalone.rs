@@ -1,0 +1,522 @@
+//! The operations of [`OciRuntime`] on standalone containers: restart, attach, pause, stats and
+//! file access.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io;
+use std::os::fd::AsFd;
+use std::path::{Path, PathBuf};
+
+use swarm_proto::id::docker_id;
+use swarm_proto::v1::{CpuMemoryOptions, ResourceRequirements};
+use swarm_sys::owner::Owner;
+use tokio::sync::{OwnedMutexGuard, mpsc, oneshot};
+
+use super::byte_stream::{QUEUE, Source, feed, write_pieces};
+use super::in_use::InUse;
+use super::{OciRuntime, etc};
+use crate::attach::Attachment;
+use crate::files::view::View;
+use crate::files::{changes, pack, view};
+use crate::images::layer;
+use crate::images::layer::{LayerError, LiveTreeOptions};
+use crate::images::store::sync_dir;
+use crate::shim::record::names;
+use crate::shim::{record, rootfs};
+use crate::spec::options;
+use crate::standalone::{
+    ByteStream, Change, ContainerStats, PathStat, ProcessTable, StandaloneRuntime, UnpackOptions,
+};
+use crate::tree::remove_tree;
+use crate::{
+    ContainerConfig, ContainerState, ExecSession, RuntimeError, cgroup, limits, stats, tree,
+};
+
+fn failed(step: &'static str) -> impl Fn(io::Error) -> RuntimeError {
+    move |err| RuntimeError::Failed {
+        step,
+        reason: err.to_string(),
+    }
+}
+
+fn not_running(owner: &Owner) -> RuntimeError {
+    RuntimeError::Conflict(format!(
+        "container {} is not running",
+        docker_id(owner.as_str())
+    ))
+}
+
+/// Runs `work` on the blocking thread pool.
+async fn blocking<T: Send + 'static>(
+    step: &'static str,
+    work: impl FnOnce() -> io::Result<T> + Send + 'static,
+) -> Result<T, RuntimeError> {
+    let done = tokio::task::spawn_blocking(work).await;
+    done.expect("file work does not panic")
+        .map_err(failed(step))
+}
+
+impl OciRuntime {
+    /// Returns the init PID of a running container.
+    fn running(&self, owner: &Owner) -> Result<i32, RuntimeError> {
+        let dir = self.existing(owner)?;
+        match self.state(owner, &dir) {
+            ContainerState::Running { pid } => Ok(pid),
+            _ => Err(not_running(owner)),
+        }
+    }
+
+    /// Unfreezes the container if it is paused, so that it can handle pending signals.
+    pub(super) async fn thaw(&self, owner: &Owner) -> Result<(), RuntimeError> {
+        let group = self.cgroup(owner);
+        blocking("signal container", move || {
+            match cgroup::is_frozen(&group) {
+                true => cgroup::freeze(&group, false),
+                false => Ok(()),
+            }
+        })
+        .await
+    }
+
+    /// Connects the pending attach sessions to the container's shim, if the shim is running.
+    async fn connect_attachments(&self, owner: &Owner) {
+        let waiting = self.attachments.lock().remove(owner.as_str());
+        let mut left = Vec::new();
+        for one in waiting.into_iter().flatten() {
+            match self.connect(owner).await {
+                _ if one.is_closed() => {}
+                Err(_) => left.push(one),
+                Ok(stream) => {
+                    let scratch = self.config.root.join("tmp");
+                    if let Err(err) = one.join(stream, scratch).await {
+                        tracing::warn!(%owner, %err, "cannot attach a client to the container");
+                    }
+                }
+            }
+        }
+        if !left.is_empty() {
+            let mut attachments = self.attachments.lock();
+            attachments
+                .entry(owner.to_string())
+                .or_default()
+                .extend(left);
+        }
+    }
+
+    /// Returns a view of the container's files. A stopped container cannot start until the returned
+    /// guard is dropped.
+    async fn view(
+        &self,
+        owner: &Owner,
+    ) -> Result<(View, Option<OwnedMutexGuard<()>>), RuntimeError> {
+        if let Ok(pid) = self.running(owner) {
+            return Ok((View::Running(pid), None));
+        }
+        let guard = self.step_lock(owner).lock_owned().await;
+        let dir = self.existing(owner)?;
+        // The container was prepared or started while this call waited for the lock.
+        if let Some(init) = self.init(owner) {
+            return Ok((View::Running(init.pid), None));
+        }
+        let config = record::load(&dir)
+            .map_err(|reason| failed("access container files")(io::Error::other(reason)))?;
+        Ok((View::Stopped(Box::new(config), dir), Some(guard)))
+    }
+}
+
+/// Returns Docker's error for a path that does not exist in the container.
+fn no_such_path(path: &str, owner: &Owner) -> RuntimeError {
+    let id = docker_id(owner.as_str());
+    RuntimeError::NoSuchPath(format!("Could not find the file {path} in container {id}"))
+}
+
+#[async_trait::async_trait]
+impl StandaloneRuntime for OciRuntime {
+    async fn create_rootfs(&self, config: &ContainerConfig) -> Result<(), RuntimeError> {
+        let owner = &config.owner;
+        if !matches!(owner, Owner::Container(id) if swarm_proto::id::is_id(id)) {
+            return Err(RuntimeError::InvalidConfig(format!(
+                "invalid container ID: {owner}"
+            )));
+        }
+        let _step = self.step_lock(owner).lock_owned().await;
+        if self.existing(owner).is_ok() {
+            return Ok(());
+        }
+        // Clean up after an interrupted attempt.
+        self.erase(owner).await?;
+        let mut config = config.clone();
+        if config.netns.as_os_str().is_empty() {
+            // The network namespace is not known yet, so use a placeholder.
+            config.netns = "/proc/self/ns/net".into();
+        }
+        let made = match self.prepare(&config, None).await {
+            Ok((dir, run_dir)) => {
+                blocking("create container root file system", move || {
+                    remove_tree(&run_dir)?;
+                    // Sync before writing the marker, so that after a power failure the container
+                    // is either complete or absent.
+                    let handle = File::open(&dir)?;
+                    nix::unistd::syncfs(&handle)?;
+                    File::create(dir.join(names::ROOTFS_CREATED))?.sync_all()?;
+                    sync_dir(&dir)
+                })
+                .await
+            }
+            Err(err) => Err(err),
+        };
+        if made.is_err()
+            && let Err(err) = self.erase(owner).await
+        {
+            tracing::warn!(%owner, %err, "cannot clean up after failing to create a container");
+        }
+        made
+    }
+
+    async fn prepare_start(&self, config: &ContainerConfig) -> Result<(), RuntimeError> {
+        let owner = &config.owner;
+        let _step = self.step_lock(owner).lock_owned().await;
+        let dir = self.existing(owner)?;
+        if let ContainerState::Running { .. } = self.state(owner, &dir) {
+            let id = docker_id(owner.as_str());
+            return Err(RuntimeError::Conflict(format!("container {id} is running")));
+        }
+        let known = record::load(&dir);
+        let known =
+            known.map_err(|reason| failed("prepare container start")(io::Error::other(reason)))?;
+        // Kill the shim first, or it would overwrite the container's last exit status.
+        if let Some(shim) = self.process(owner, names::SHIM) {
+            shim.kill().map_err(failed("prepare container start"))?;
+        }
+        remove_tree(&dir.join(names::READY)).map_err(failed("prepare container start"))?;
+        self.end(owner).await?;
+        let (dir, run_dir) = self.prepare(config, Some(known)).await?;
+        if let Err(err) = self.spawn_shim(config, &dir, &run_dir).await {
+            if let Err(err) = self.end(owner).await {
+                tracing::warn!(%owner, %err, "cannot clean up after failing to prepare a container");
+            }
+            return Err(err);
+        }
+        self.connect_attachments(owner).await;
+        Ok(())
+    }
+
+    async fn attach(&self, owner: &Owner, stdin: bool) -> Result<ExecSession, RuntimeError> {
+        self.existing(owner)?;
+        let (mut session, attachment) = Attachment::new(stdin);
+        session.pid = self.running(owner).unwrap_or(0);
+        {
+            let mut all = self.attachments.lock();
+            all.retain(|_, waiting| {
+                waiting.retain(|one| !one.is_closed());
+                !waiting.is_empty()
+            });
+            all.entry(owner.to_string()).or_default().push(attachment);
+        }
+        self.connect_attachments(owner).await;
+        Ok(session)
+    }
+
+    async fn resize(&self, owner: &Owner, rows: u16, columns: u16) -> Result<(), RuntimeError> {
+        self.existing(owner)?;
+        let line = format!("resize {rows} {columns}");
+        match self.command(owner, &line).await? {
+            Some(_) => Ok(()),
+            None => Err(not_running(owner)),
+        }
+    }
+
+    async fn kill(&self, owner: &Owner, signal: i32) -> Result<(), RuntimeError> {
+        self.running(owner)?;
+        self.signal(owner, signal).await?;
+        let stops = record::load(&self.dir(owner)).map_or(libc::SIGTERM, |shim| shim.stop_signal);
+        match signal == libc::SIGKILL || signal == stops {
+            true => self.thaw(owner).await,
+            false => Ok(()),
+        }
+    }
+
+    async fn pause(&self, owner: &Owner) -> Result<(), RuntimeError> {
+        self.running(owner)?;
+        let group = self.cgroup(owner);
+        blocking("pause container", move || cgroup::freeze(&group, true)).await
+    }
+
+    async fn unpause(&self, owner: &Owner) -> Result<(), RuntimeError> {
+        self.running(owner)?;
+        let group = self.cgroup(owner);
+        blocking("unpause container", move || cgroup::freeze(&group, false)).await
+    }
+
+    async fn is_paused(&self, owner: &Owner) -> Result<bool, RuntimeError> {
+        self.existing(owner)?;
+        let group = self.cgroup(owner);
+        blocking("read container state", move || {
+            Ok(cgroup::is_frozen(&group))
+        })
+        .await
+    }
+
+    async fn update(
+        &self,
+        owner: &Owner,
+        resources: &ResourceRequirements,
+        more: &CpuMemoryOptions,
+    ) -> Result<(), RuntimeError> {
+        self.existing(owner)?;
+        let basic = resources.limits.as_ref();
+        let mut all = options::resources(more, basic)?;
+        let swap = options::swap(Some(more), basic)?;
+        let usual = crate::spec::bundle::limits(resources)?;
+        for (kind, values) in usual.as_object().into_iter().flatten() {
+            for (name, value) in values.as_object().into_iter().flatten() {
+                all[kind][name] = value.clone();
+            }
+        }
+        if self.running(owner).is_err() {
+            return Ok(());
+        }
+        let group = self.cgroup(owner);
+        blocking("update container", move || {
+            limits::update(&group, &all, swap)
+        })
+        .await
+    }
+
+    async fn stats(&self, owner: &Owner) -> Result<ContainerStats, RuntimeError> {
+        let (pid, group) = (self.running(owner)?, self.cgroup(owner));
+        blocking("read container stats", move || stats::read(&group, pid)).await
+    }
+
+    async fn top(&self, owner: &Owner, arguments: &[String]) -> Result<ProcessTable, RuntimeError> {
+        self.running(owner)?;
+        let (group, arguments) = (self.cgroup(owner), arguments.to_vec());
+        let listed = tokio::task::spawn_blocking(move || stats::processes(&group, &arguments));
+        let listed = listed.await.expect("reading processes does not panic");
+        listed.map_err(RuntimeError::InvalidConfig)
+    }
+
+    async fn changes(&self, owner: &Owner) -> Result<Vec<Change>, RuntimeError> {
+        let dir = self.existing(owner)?;
+        let store = self.store.clone();
+        blocking("list changes", move || {
+            let config = record::load(&dir).map_err(io::Error::other)?;
+            let layers = store.open_layers(&config.diff_ids)?;
+            let upper = File::open(dir.join("upper"))?;
+            changes::changes(&layers, &upper.into())
+        })
+        .await
+    }
+
+    async fn update_dns_files(
+        &self,
+        owner: &Owner,
+        hosts: String,
+        resolv_conf: String,
+    ) -> Result<(), RuntimeError> {
+        let dir = self.existing(owner)?;
+        blocking("update hosts and resolv.conf", move || {
+            etc::update(&dir, etc::HOSTS, &hosts)?;
+            etc::update(&dir, etc::RESOLV_CONF, &resolv_conf)
+        })
+        .await
+    }
+
+    async fn sizes(&self, owner: &Owner) -> Result<(u64, u64), RuntimeError> {
+        let dir = self.existing(owner)?;
+        let store = self.store.clone();
+        blocking("compute container size", move || {
+            let config = record::load(&dir).map_err(io::Error::other)?;
+            let own = tree::size(&dir.join("upper"))?;
+            // Exclude the `/etc/mtab` symlink that the runtime adds to every container.
+            let given = fs::symlink_metadata(dir.join("upper/etc/mtab"));
+            let own = own.saturating_sub(given.map_or(0, |link| link.len()));
+            let mut whole = own;
+            for layer in &config.diff_ids {
+                whole += store.layer_size(layer)?;
+            }
+            Ok((own, whole))
+        })
+        .await
+    }
+
+    async fn bind_sources(&self) -> Result<BTreeMap<Owner, Vec<PathBuf>>, RuntimeError> {
+        let containers = self.config.root.join("containers");
+        let read = move || Ok(InUse::read(&containers)?.bind_sources);
+        blocking("list the mounts of containers", read).await
+    }
+
+    async fn stat(&self, owner: &Owner, path: &str) -> Result<PathStat, RuntimeError> {
+        let (view, _guard) = self.view(owner).await?;
+        let wanted = path.to_owned();
+        let found = view.with_root(move |root| {
+            let found = view::find(root, &wanted)?;
+            found.map(|found| view::describe(root, &found)).transpose()
+        });
+        let found = found.await.map_err(failed("access container files"))?;
+        found.ok_or_else(|| no_such_path(path, owner))
+    }
+
+    async fn read_archive(
+        &self,
+        owner: &Owner,
+        path: &str,
+    ) -> Result<(PathStat, ByteStream), RuntimeError> {
+        let (view, guard) = self.view(owner).await?;
+        let (sender, receiver) = mpsc::channel(QUEUE);
+        let (stat_sender, stat_receiver) = oneshot::channel();
+        let wanted = path.to_owned();
+        // The spawned task keeps running while the client reads the archive.
+        let read = tokio::spawn(view.with_root(move |root| {
+            let _guard = guard;
+            let Some(found) = view::find(root, &wanted)? else {
+                return Ok(());
+            };
+            let _ = stat_sender.send(view::describe(root, &found)?);
+            write_pieces(sender, |mut packer| {
+                packer.add(root, &found.place, &found.name)?;
+                packer.finish().map(drop)
+            });
+            Ok(())
+        }));
+        match stat_receiver.await {
+            Ok(stat) => {
+                let stream = tokio_stream::wrappers::ReceiverStream::new(receiver);
+                Ok((stat, Box::pin(stream)))
+            }
+            Err(_) => {
+                let done = read.await.expect("reading container files does not panic");
+                done.map_err(failed("access container files"))?;
+                Err(no_such_path(path, owner))
+            }
+        }
+    }
+
+    async fn write_archive(
+        &self,
+        owner: &Owner,
+        path: &str,
+        options: UnpackOptions,
+        archive: ByteStream,
+    ) -> Result<(), RuntimeError> {
+        let dir = self.existing(owner)?;
+        let config = record::load(&dir);
+        let config = config.map_err(|err| failed("copy into container")(io::Error::other(err)))?;
+        let path_in = format!("{}/", path.trim_end_matches('/'));
+        let in_mount = (config.mounts.iter())
+            .any(|mount| path_in.starts_with(&format!("{}/", mount.trim_end_matches('/'))));
+        if config.read_only && !in_mount {
+            return Err(RuntimeError::InvalidConfig(
+                "container rootfs is marked read-only".into(),
+            ));
+        }
+        let (view, guard) = self.view(owner).await?;
+        let max_bytes = self.config.images.unpacked_bytes;
+        let (sender, source) = Source::new();
+        // Append a slash, so that a symlink in the last path component is followed too.
+        let wanted = format!("{}/", path.trim_end_matches('/'));
+        let (requested, id) = (path.to_owned(), owner.clone());
+        let unpack = view.with_root(move |root| {
+            let _guard = guard;
+            let Some(found) = view::find(root, &wanted)? else {
+                return Ok(Err(match view::find(root, &requested)? {
+                    Some(_) => {
+                        RuntimeError::InvalidConfig("extraction point is not a directory".into())
+                    }
+                    None => no_such_path(&requested, &id),
+                }));
+            };
+            let mut rules = LiveTreeOptions {
+                prefix: found.place,
+                keep_kinds: options.keep_kinds,
+                owner: None,
+                upload: true,
+            };
+            if options.as_user {
+                let user = rootfs::resolve_user_in(root, &config.user).map_err(io::Error::other)?;
+                rules.owner = Some((user.uid, user.gid));
+            }
+            Ok(
+                layer::unpack_into(source, root.as_fd(), rules, max_bytes).map_err(
+                    |err| match err {
+                        LayerError::Refused { why, .. } if why.starts_with("cannot overwrite") => {
+                            RuntimeError::InvalidConfig(why)
+                        }
+                        err @ (LayerError::Refused { .. } | LayerError::Damaged { .. }) => {
+                            RuntimeError::InvalidConfig(err.to_string())
+                        }
+                        err => failed("copy into container")(io::Error::other(err)),
+                    },
+                ),
+            )
+        });
+        let ((), unpacked) = tokio::join!(feed(archive, sender), unpack);
+        unpacked.map_err(failed("copy into container"))?
+    }
+
+    async fn export(&self, owner: &Owner) -> Result<ByteStream, RuntimeError> {
+        let (view, guard) = self.view(owner).await?;
+        let (sender, receiver) = mpsc::channel(QUEUE);
+        let end = sender.clone();
+        tokio::spawn(async move {
+            let outcome = view.with_root(move |root| {
+                let _guard = guard;
+                write_pieces(sender, |mut packer| {
+                    packer.add_contents(root)?;
+                    packer.finish().map(drop)
+                });
+                Ok(())
+            });
+            if let Err(err) = outcome.await {
+                let _ = end.send(Err(err)).await;
+            }
+        });
+        Ok(Box::pin(tokio_stream::wrappers::ReceiverStream::new(
+            receiver,
+        )))
+    }
+
+    async fn fill_volume(
+        &self,
+        owner: &Owner,
+        path: &str,
+        volume: &Path,
+    ) -> Result<(), RuntimeError> {
+        let _guard = self.step_lock(owner).lock_owned().await;
+        let dir = self.existing(owner)?;
+        self.fill(dir, path, volume).await
+    }
+}
+
+impl OciRuntime {
+    /// For each (path, volume) pair, copies the image's files at the path into the volume if the
+    /// volume is empty.
+    pub(super) async fn fill_all(
+        &self,
+        dir: &Path,
+        wanted: &[(String, PathBuf)],
+    ) -> Result<(), RuntimeError> {
+        for (path, volume) in wanted {
+            self.fill(dir.to_owned(), path, volume).await?;
+        }
+        Ok(())
+    }
+
+    async fn fill(&self, dir: PathBuf, path: &str, volume: &Path) -> Result<(), RuntimeError> {
+        let config = record::load(&dir);
+        let config = config.map_err(|err| failed("populate volume")(io::Error::other(err)))?;
+        // Mount the root without volumes, because they would hide the image's files.
+        let view = View::Bare(Box::new(config), dir);
+        let (wanted, volume): (String, PathBuf) = (format!("{path}/"), volume.to_owned());
+        let copied = view.with_root(move |root| match view::find(root, &wanted)? {
+            Some(found) if pack::is_empty(&volume)? => pack::copy(root, &found.place, &volume),
+            _ => Ok(()),
+        });
+        copied.await.map_err(failed("populate volume"))
+    }
+}
+
+/// Returns whether `dir` holds a completely created standalone container.
+pub(super) fn has_rootfs(dir: &Path) -> bool {
+    fs::exists(dir.join(names::ROOTFS_CREATED)).unwrap_or(false)
+}

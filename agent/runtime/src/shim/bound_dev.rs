@@ -1,0 +1,95 @@
+//! Prevents libcontainer from modifying a host directory that the user bind-mounts at `/dev`.
+//!
+//! libcontainer always creates device nodes and links in `/dev` and replaces `/dev/ptmx`, which
+//! would change the host's directory. The spec therefore gives libcontainer the default tmpfs at
+//! `/dev` and moves the user's mounts to [`STAGING`]. Afterwards, the user's mounts are
+//! bind-mounted over `/dev`. `runc` and `crun` handle this case themselves.
+
+use std::path::Path;
+
+use libcontainer::oci_spec::runtime::Spec;
+use nix::mount::{MsFlags, mount};
+use serde_json::{Value, json};
+
+use crate::spec::mounts::default_at;
+
+const DEV: &str = "/dev";
+/// The temporary mount point of the user's `/dev`, until [`reveal`] mounts it at `/dev`.
+const STAGING: &str = "/dev/.bound";
+
+/// Redirects a bind mount at `/dev`, and the mounts inside it, to [`STAGING`] in an OCI runtime
+/// configuration.
+pub(crate) fn stage(spec: &mut Value) {
+    let Some(mounts) = spec["mounts"].as_array_mut() else {
+        return;
+    };
+    let is_bound = |mount: &Value| mount["destination"] == DEV && mount["type"] == "bind";
+    let Some(at) = mounts.iter().position(is_bound) else {
+        return;
+    };
+    // The container's terminal must come from the `devpts` that the container will see.
+    let pts = Path::new(mounts[at]["source"].as_str().unwrap_or_default()).join("pts");
+    let pts = match pts.join("ptmx").exists() && !pts.is_symlink() {
+        true => Some(
+            json!({ "destination": "/dev/pts", "type": "bind", "source": pts, "options": ["bind", "private"] }),
+        ),
+        false => default_at("/dev/pts"),
+    };
+    for mount in &mut mounts[at..] {
+        let target = Path::new(mount["destination"].as_str().unwrap_or_default());
+        if let Ok(inside) = target.strip_prefix(DEV) {
+            let staged = Path::new(STAGING).iter().chain(inside);
+            mount["destination"] = json!(staged.collect::<std::path::PathBuf>());
+        }
+    }
+    mounts.splice(at..at, default_at(DEV).into_iter().chain(pts));
+}
+
+/// Mounts the user's directory from [`STAGING`] over `/dev`, inside the container. Returns `false`
+/// if the user has no bind mount at `/dev`.
+pub(crate) fn reveal(spec: &Spec) -> Result<bool, String> {
+    let mut mounts = spec.mounts().iter().flatten();
+    if !mounts.any(|mount| mount.destination() == Path::new(STAGING)) {
+        return Ok(false);
+    }
+    // Leave the staging mounts hidden under the new `/dev`, because unmounting a shared mount would
+    // also unmount it on the host.
+    let (none, flags) = (None::<&str>, MsFlags::MS_BIND | MsFlags::MS_REC);
+    mount(Some(STAGING), DEV, none, flags, none)
+        .map_err(|err| format!("mount {DEV}: {}", err.desc()))?;
+    Ok(true)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn staged(mounts: &[(&str, &str)]) -> Vec<String> {
+        let mounts = mounts.iter().map(
+            |(kind, target)| json!({ "type": kind, "destination": target, "source": "/none" }),
+        );
+        let mut spec = json!({ "mounts": mounts.collect::<Vec<_>>() });
+        stage(&mut spec);
+        let mounts = spec["mounts"].as_array().unwrap().iter();
+        let targets = mounts.map(|mount| mount["destination"].as_str().unwrap().to_owned());
+        targets.collect()
+    }
+
+    #[test]
+    fn only_a_bound_dev_and_what_is_inside_it_are_staged() {
+        assert_eq!(
+            staged(&[("bind", "/dev"), ("bind", "/devel"), ("tmpfs", "/dev/shm")]),
+            [
+                "/dev",
+                "/dev/pts",
+                "/dev/.bound",
+                "/devel",
+                "/dev/.bound/shm"
+            ]
+        );
+        assert_eq!(
+            staged(&[("tmpfs", "/dev"), ("bind", "/dev/shm")]),
+            ["/dev", "/dev/shm"]
+        );
+    }
+}

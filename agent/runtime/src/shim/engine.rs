@@ -1,0 +1,546 @@
+//! Creates, starts and enters containers, using libcontainer or an external OCI runtime such as
+//! `runc`.
+//!
+//! libcontainer forks and clones, so this code runs only in single-threaded processes (the shims).
+//! This module adds three features to libcontainer: cached seccomp filters (also applied to `exec`
+//! processes), Docker's exit codes, and a minimal init.
+
+use std::ffi::CString;
+use std::fs::{self};
+use std::os::fd::OwnedFd;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+
+use libcontainer::container::Container;
+use libcontainer::container::builder::ContainerBuilder;
+use libcontainer::oci_spec::runtime::{LinuxCapabilities, Process, Spec};
+use libcontainer::syscall::syscall::SyscallType;
+use libcontainer::workload::{Executor, ExecutorError, ExecutorValidationError};
+use nix::NixPath as _;
+use nix::sys::signal::{SigSet, SigmaskHow};
+use nix::sys::wait::WaitPidFlag;
+use nix::unistd::{ForkResult, Pid, fork};
+use serde::Deserialize as _;
+use serde_json::{Value, json};
+use swarm_proto::errors::chain;
+
+use super::bound_dev;
+use super::children::{exit_now, reap};
+use super::entry::{self, DeferredSetup, Entry};
+use super::error_reports::{self, Reports};
+use super::record::{ShimConfig, names};
+use super::stdio::resize;
+use crate::spec::capabilities::capabilities;
+use crate::spec::host;
+use crate::spec::seccomp::{Filter, UNCONFINED};
+use crate::spec::user::Credentials;
+use crate::tree::remove_tree;
+
+/// The standard streams of a process: three pipes, or the console socket that receives its
+/// terminal.
+pub(crate) enum Stdio3 {
+    Pipes {
+        stdin: OwnedFd,
+        stdout: OwnedFd,
+        stderr: OwnedFd,
+    },
+    Console(PathBuf),
+}
+
+/// Creates the container without starting its program, and writes its PID to `pid_file`.
+pub(crate) fn create(
+    config: &ShimConfig,
+    dir: &Path,
+    identity: Credentials,
+    pid_file: &Path,
+    stdio: Stdio3,
+) -> Result<(), String> {
+    if let Some(program) = &config.engine {
+        let mut command = engine_command(program, config);
+        command
+            .args(["create", "--bundle"])
+            .arg(dir)
+            .arg("--pid-file")
+            .arg(pid_file);
+        attach(&mut command, stdio);
+        return run(command.arg(&config.id), config);
+    }
+    let (entry, aside) = entry(config, dir, identity, None)?;
+    let reports = Reports::collect()?;
+    let builder = builder(config, &config.engine_root)?
+        .with_pid_file(Some(pid_file))
+        .map_err(|err| chain(&err))?
+        .with_executor(Launcher {
+            small_init: config.init,
+            entry,
+            first: Some(aside.read_only),
+        });
+    attach_builder(builder, stdio)
+        .as_init(dir)
+        .with_systemd(false)
+        .with_detach(true)
+        .build()
+        .map(drop)
+        .map_err(|err| reports.explain(&chain(&err)))
+}
+
+/// Starts the program of a created container.
+pub(crate) fn start(config: &ShimConfig) -> Result<(), String> {
+    if let Some(program) = &config.engine {
+        let mut command = engine_command(program, config);
+        command
+            .stdin(Stdio::null())
+            .stdout(Stdio::null())
+            .stderr(Stdio::null());
+        return run(command.arg("start").arg(&config.id), config);
+    }
+    let mut container =
+        Container::load(config.engine_root.join(&config.id)).map_err(|err| chain(&err))?;
+    container.start().map_err(|err| chain(&err))
+}
+
+/// Starts a process inside a running container and returns its PID. `process` is an OCI process
+/// derived from the spec in `dir`, and runs as `identity`. `scratch` is a path for a temporary
+/// file. A `privileged` process keeps its capabilities and has no seccomp filter.
+pub(crate) fn enter(
+    config: &ShimConfig,
+    dir: &Path,
+    mut process: Value,
+    identity: &Credentials,
+    scratch: &Path,
+    stdio: Stdio3,
+    privileged: bool,
+) -> Result<i32, String> {
+    let pid_file = scratch.with_extension("pid");
+    let result = if let Some(program) = &config.engine {
+        process["user"] = identity.to_json();
+        write_json(scratch, &process)?;
+        let mut command = engine_command(program, config);
+        command.args(["exec", "--detach", "--process"]).arg(scratch);
+        command.arg("--pid-file").arg(&pid_file);
+        attach(&mut command, stdio);
+        run(command.arg(&config.id), config).and_then(|()| read_pid(&pid_file))
+    } else {
+        process["user"] = json!({ "uid": 0, "gid": 0 });
+        let cwd = process["cwd"].as_str().unwrap_or("/").into();
+        process["cwd"] = json!("/");
+        let own = LinuxCapabilities::deserialize(&process["capabilities"]);
+        add_setup_capabilities(&mut process)?;
+        write_json(scratch, &process)?;
+        let (mut entry, _) = entry(config, dir, identity.clone(), Some(cwd))?;
+        if privileged {
+            entry.filter = UNCONFINED.to_vec();
+            entry.capabilities = own.map_err(|err| format!("capabilities: {err}"))?;
+        }
+        let reports = Reports::collect()?;
+        // Give libcontainer a temporary copy of the state file, because it leaves sockets in that
+        // file's directory.
+        let root = scratch.with_extension("engine");
+        let state = |root: &Path| root.join(&config.id).join("state.json");
+        let copied = fs::create_dir_all(root.join(&config.id))
+            .and_then(|()| fs::copy(state(&config.engine_root), state(&root)));
+        let entered = copied
+            .map_err(|err| format!("copy the container's state: {err}"))
+            .and_then(|_| builder(config, &root))
+            .and_then(|builder| {
+                let builder = builder.with_executor(Launcher {
+                    small_init: false,
+                    entry,
+                    first: None,
+                });
+                attach_builder(builder, stdio)
+                    .as_tenant()
+                    .with_process(Some(scratch))
+                    .with_detach(true)
+                    .build()
+                    .map(|pid| pid.as_raw())
+                    .map_err(|err| reports.explain(&chain(&err)))
+            });
+        let _ = remove_tree(&root);
+        entered
+    };
+    let _ = fs::remove_file(scratch);
+    let _ = fs::remove_file(&pid_file);
+    result
+}
+
+pub(crate) fn read_pid(file: &Path) -> Result<i32, String> {
+    let text = fs::read_to_string(file).map_err(|err| format!("read PID: {err}"))?;
+    text.trim().parse().map_err(|_| format!("bad PID {text:?}"))
+}
+
+fn write_json(path: &Path, value: &Value) -> Result<(), String> {
+    fs::write(path, value.to_string()).map_err(|err| format!("write {}: {err}", path.display()))
+}
+
+fn builder(config: &ShimConfig, root: &Path) -> Result<ContainerBuilder, String> {
+    ContainerBuilder::new(config.id.clone(), SyscallType::default())
+        .with_root_path(root)
+        .map_err(|err| chain(&err))
+}
+
+fn attach_builder(builder: ContainerBuilder, stdio: Stdio3) -> ContainerBuilder {
+    match stdio {
+        Stdio3::Pipes {
+            stdin,
+            stdout,
+            stderr,
+        } => builder
+            .with_stdin(stdin)
+            .with_stdout(stdout)
+            .with_stderr(stderr),
+        Stdio3::Console(path) => builder.with_console_socket(Some(path)),
+    }
+}
+
+fn engine_command(program: &Path, config: &ShimConfig) -> Command {
+    use std::os::unix::process::CommandExt;
+    let mut command = Command::new(program);
+    command.arg("--root").arg(&config.engine_root);
+    command.arg("--log").arg(engine_log(config));
+    // SAFETY: only async-signal-safe calls, in a single-threaded process.
+    unsafe {
+        command.pre_exec(|| {
+            reset_signals();
+            Ok(())
+        });
+    }
+    command
+}
+
+/// Unmounts the cgroup v2 hierarchy in the shim's mount namespace on a hybrid host. Containers use
+/// v1 there, and crun otherwise fails with "cgroups in hybrid mode not supported".
+pub(crate) fn hide_hybrid_cgroups() -> Result<(), String> {
+    use nix::mount::{MntFlags, umount2};
+    use nix::sys::statfs::{CGROUP2_SUPER_MAGIC, statfs};
+    let unified = "/sys/fs/cgroup/unified";
+    let is_unified =
+        |path: &str| statfs(path).is_ok_and(|fs| fs.filesystem_type() == CGROUP2_SUPER_MAGIC);
+    if is_unified("/sys/fs/cgroup") || !is_unified(unified) {
+        return Ok(());
+    }
+    umount2(unified, MntFlags::MNT_DETACH).map_err(|err| format!("hide {unified}: {err}"))
+}
+
+fn engine_log(config: &ShimConfig) -> PathBuf {
+    config
+        .run_dir
+        .join(format!("engine-{}.log", std::process::id()))
+}
+
+fn attach(command: &mut Command, stdio: Stdio3) {
+    match stdio {
+        Stdio3::Pipes {
+            stdin,
+            stdout,
+            stderr,
+        } => {
+            command.stdin(stdin).stdout(stdout).stderr(stderr);
+        }
+        Stdio3::Console(path) => {
+            command
+                .stdin(Stdio::null())
+                .stdout(Stdio::null())
+                .stderr(Stdio::null());
+            command.arg("--console-socket").arg(path);
+        }
+    }
+}
+
+fn run(command: &mut Command, config: &ShimConfig) -> Result<(), String> {
+    let status = command
+        .status()
+        .map_err(|err| format!("{:?}: {err}", command.get_program()))?;
+    let log = engine_log(config);
+    let output = fs::read_to_string(&log).unwrap_or_default();
+    let _ = fs::remove_file(&log);
+    if status.success() {
+        return Ok(());
+    }
+    let last = output
+        .lines()
+        .rfind(|line| !line.trim().is_empty())
+        .unwrap_or("no reason given");
+    Err(format!(
+        "{:?} failed ({status}): {last}",
+        command.get_program()
+    ))
+}
+
+/// Resets all signal actions and the signal mask, so that programs do not inherit swarmd's.
+fn reset_signals() {
+    // Use the raw syscall, because libc hides two of the signals. An all-zero struct selects the
+    // default action.
+    let default = [0u64; 8];
+    for signal in 1..=64 {
+        // SAFETY: the default action runs none of our code. The call fails harmlessly for SIGKILL
+        // and SIGSTOP.
+        unsafe {
+            let none = std::ptr::null_mut::<u64>();
+            libc::syscall(libc::SYS_rt_sigaction, signal, default.as_ptr(), none, 8);
+        }
+    }
+    let _ = nix::sys::signal::sigprocmask(SigmaskHow::SIG_SETMASK, Some(&SigSet::empty()), None);
+}
+
+/// Removes from the OCI spec the settings that [`Entry`] applies instead of libcontainer, and
+/// returns them. Unlike libcontainer, `Entry` also applies them to `exec` processes, reports clear
+/// errors, and uses a cached seccomp filter. If the returned filter is `None`, all system calls are
+/// allowed.
+pub(crate) fn take_deferred_setup(
+    spec: &mut Value,
+) -> Result<(Option<Filter>, DeferredSetup), String> {
+    let bad = |err: serde_json::Error| format!("runtime configuration: {err}");
+    let filter = serde_json::from_value(spec["linux"]["seccomp"].take()).map_err(bad)?;
+    let process = &mut spec["process"];
+    let kept = LinuxCapabilities::deserialize(&process["capabilities"]).map_err(bad)?;
+    add_setup_capabilities(process)?;
+    let dir = process["cwd"].take();
+    process["cwd"] = json!("/");
+    let read_only = spec["root"]["readonly"].take() == json!(true);
+    spec["root"]["readonly"] = json!(false);
+    let aside = DeferredSetup {
+        capabilities: kept,
+        dir: dir.as_str().unwrap_or("/").into(),
+        read_only,
+    };
+    Ok((filter, aside))
+}
+
+/// Capabilities that [`Entry`] needs during setup. They are dropped before the container's program
+/// runs, unless the container has them anyway.
+const NEEDED: [&str; 7] = [
+    "CAP_CHOWN",
+    "CAP_DAC_OVERRIDE",
+    "CAP_FOWNER",
+    "CAP_SETGID",
+    "CAP_SETPCAP",
+    "CAP_SETUID",
+    "CAP_SYS_ADMIN",
+];
+
+/// Returns all capabilities of this process, in the format of an OCI spec's `process.capabilities`.
+pub(crate) fn all_capabilities() -> Result<Value, String> {
+    let all = capabilities(&["ALL".to_owned()], &[], host::capabilities()?);
+    let all: Vec<&str> = all.map_err(|err| err.to_string())?.into_iter().collect();
+    Ok(json!({ "bounding": all, "effective": all, "permitted": all }))
+}
+
+/// Adds the [`NEEDED`] capabilities to an OCI process.
+fn add_setup_capabilities(process: &mut Value) -> Result<(), String> {
+    for set in ["bounding", "effective", "permitted"] {
+        let names = process["capabilities"][set].as_array_mut();
+        let names = names.ok_or("no capabilities")?;
+        for name in NEEDED {
+            if !names.iter().any(|known| known == name) {
+                names.push(json!(name));
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Builds the [`Entry`] for a process that runs as `identity` in `dir`, or in the container's
+/// working directory if `dir` is `None`.
+fn entry(
+    config: &ShimConfig,
+    container: &Path,
+    identity: Credentials,
+    dir: Option<PathBuf>,
+) -> Result<(Entry, DeferredSetup), String> {
+    let aside = config.aside.clone();
+    let aside = aside.ok_or("the container was created by an earlier version of swarmd and its record is incomplete: recreate the container")?;
+    let path = container.join(names::FILTER);
+    let filter = fs::read(&path).map_err(|err| format!("read {}: {err}", path.display()))?;
+    let entry = Entry {
+        identity,
+        dir: dir.unwrap_or_else(|| aside.dir.clone()),
+        filter,
+        capabilities: aside.capabilities.clone(),
+    };
+    Ok((entry, aside))
+}
+
+/// The libcontainer executor: finishes the setup and executes the container's program.
+#[derive(Clone)]
+struct Launcher {
+    /// Whether to stay as PID 1 and run the program as a child (`--init`).
+    small_init: bool,
+    entry: Entry,
+    /// For the init process, holds whether the root file system is read-only. `None` for an `exec`
+    /// process.
+    first: Option<bool>,
+}
+
+impl Launcher {
+    /// Sets up the init process just before its program runs, while a failure can still be reported
+    /// as a failure to create the container.
+    fn prepare(&self, spec: &Spec, read_only: bool) -> Result<(), String> {
+        let mut entered = self.entry.enter_dir(true);
+        entry::finish_mounts(spec, read_only)?;
+        if bound_dev::reveal(spec)? {
+            // Enter the working directory again, because it may be inside the `/dev` that was just
+            // replaced.
+            entered = self.entry.enter_dir(true);
+        }
+        let process = spec.process().as_ref();
+        let name = process
+            .and_then(|process| process.args().as_ref())
+            .and_then(|args| args.first())
+            .ok_or("no command")?;
+        let path = process
+            .and_then(|process| process.env().as_ref())
+            .and_then(|env| env.iter().find_map(|entry| entry.strip_prefix("PATH=")))
+            .unwrap_or_default();
+        if entered.is_ok() && find_program(name, path).is_none() {
+            // Docker clients derive their exit code from this wording.
+            return Err(match Path::new(name).metadata() {
+                Ok(meta) if name.contains('/') && meta.is_dir() => {
+                    format!("exec: {name:?}: is a directory")
+                }
+                Ok(_) if name.contains('/') => format!("exec: {name:?}: permission denied"),
+                _ => format!("exec: {name:?}: executable file not found in $PATH"),
+            });
+        }
+        self.entry.confine(entered)
+    }
+}
+
+/// Finds an executable in `path`, or relative to the current directory if `name` contains a slash.
+fn find_program(name: &str, path: &str) -> Option<PathBuf> {
+    let is_program = |path: &PathBuf| {
+        use std::os::unix::fs::PermissionsExt;
+        path.metadata()
+            .is_ok_and(|meta| meta.is_file() && meta.permissions().mode() & 0o111 != 0)
+    };
+    match name.contains('/') {
+        true => Some(name.into()).filter(is_program),
+        false => path
+            .split(':')
+            .map(|dir| Path::new(dir).join(name))
+            .find(is_program),
+    }
+}
+
+impl Executor for Launcher {
+    fn validate(&self, spec: &Spec) -> Result<(), ExecutorValidationError> {
+        let Some(read_only) = self.first else {
+            // For `exec`, failures are reported later as exit code 126.
+            return Ok(());
+        };
+        self.prepare(spec, read_only).map_err(|reason| {
+            error_reports::report(&reason);
+            ExecutorValidationError::ArgValidationError(reason)
+        })
+    }
+
+    fn exec(&self, spec: &Spec) -> Result<(), ExecutorError> {
+        let args = spec
+            .process()
+            .as_ref()
+            .and_then(|process| process.args().clone());
+        let args: Vec<CString> = args
+            .unwrap_or_default()
+            .into_iter()
+            .filter_map(|arg| CString::new(arg).ok())
+            .collect();
+        if args.is_empty() {
+            return Err(ExecutorError::InvalidArg);
+        }
+        let process = spec.process().as_ref();
+        if let Some(size) = process.and_then(Process::console_size) {
+            // Resize before the program starts, so that it never sees another size.
+            let fits = |length: u64| u16::try_from(length).unwrap_or(u16::MAX);
+            resize(&std::io::stdin(), fits(size.height()), fits(size.width()));
+        }
+        // libcontainer has set `HOME` for root, because this process was root until now.
+        let has_home = |env: &Vec<String>| {
+            let mut homes = env.iter().filter_map(|entry| entry.strip_prefix("HOME="));
+            homes.any(|home| !home.is_empty())
+        };
+        if !process.is_some_and(|process| process.env().as_ref().is_some_and(has_home)) {
+            // SAFETY: this process has one thread.
+            unsafe { std::env::set_var("HOME", &self.entry.identity.home) };
+        }
+        // Do not leak the shim's descriptors into the container.
+        // SAFETY: descriptors above 2 are not used by this process any more.
+        unsafe { libc::close_range(3, u32::MAX, 0) };
+        if self.first.is_none()
+            && let Err(reason) = self.entry.confine(self.entry.enter_dir(false))
+        {
+            eprintln!("cannot enter the container: {reason}");
+            exit_now(126);
+        }
+        if self.small_init {
+            run_init(&args)
+        }
+        run_program(&args, self.first.is_some())
+    }
+}
+
+/// Executes the program. On failure, exits with 255 for the init process and 126 otherwise, as
+/// Docker does.
+fn run_program(args: &[CString], is_first: bool) -> ! {
+    reset_signals();
+    let name = args[0].to_string_lossy();
+    let path = std::env::var("PATH").unwrap_or_default();
+    let program = match find_program(&name, &path) {
+        None if !name.contains('/') => Err(nix::Error::ENOENT),
+        found => Ok(found.unwrap_or_else(|| name.as_ref().into())),
+    };
+    // Avoid `execvp`, which passes files of unknown format, such as binaries for other
+    // architectures, to a shell.
+    let run = |path: PathBuf| path.with_nix_path(|path| nix::unistd::execv(path, args))?;
+    let err = match program.and_then(run) {
+        Err(err) => err,
+        Ok(never) => match never {},
+    };
+    // Use Docker's wording, because users search for this message.
+    eprintln!("exec {name}: {}", err.desc().to_lowercase());
+    exit_now(match err {
+        _ if is_first => 255,
+        _ => 126,
+    })
+}
+
+/// Runs as PID 1: forwards signals, reaps orphans, and exits with the exit code of its child.
+fn run_init(args: &[CString]) -> ! {
+    // Use the process name that Docker users expect to see in `ps`.
+    let _ = nix::sys::prctl::set_name(c"docker-init");
+    reset_signals();
+    let all = SigSet::all();
+    let _ = all.thread_block();
+    // SAFETY: this process has one thread.
+    let child = match unsafe { fork() } {
+        Ok(ForkResult::Child) => {
+            // Like Docker's init, put the program in its own foreground process group, so that
+            // Ctrl-C reaches the program but not init. `tcsetpgrp` fails harmlessly without a
+            // terminal.
+            let _ = nix::unistd::setpgid(Pid::from_raw(0), Pid::from_raw(0));
+            let _ = nix::unistd::tcsetpgrp(std::io::stdin(), nix::unistd::getpid());
+            run_program(args, true)
+        }
+        Ok(ForkResult::Parent { child }) => child,
+        Err(err) => {
+            eprintln!("init cannot fork: {}", err.desc());
+            exit_now(126)
+        }
+    };
+    loop {
+        let mut number = 0;
+        // SAFETY: both pointers are to live values.
+        if unsafe { libc::sigwait(std::ptr::from_ref(all.as_ref()), &raw mut number) } != 0 {
+            continue;
+        }
+        if number != libc::SIGCHLD {
+            // SAFETY: sends a signal to our own child, which is not reaped yet.
+            unsafe { libc::kill(child.as_raw(), number) };
+            continue;
+        }
+        while let Some((pid, code)) = reap(WaitPidFlag::WNOHANG) {
+            if pid == child.as_raw() {
+                exit_now(code);
+            }
+        }
+    }
+}

@@ -1,0 +1,362 @@
+//! The exec shim: the process that supervises one `exec` process in a container.
+//!
+//! Its standard input is a socket to the agent. Both sides send frames: a type letter, a 4-byte
+//! big-endian length, and the payload. The agent sends one `s` frame with the request (JSON). The
+//! shim sends `p` with the process ID (JSON) and the descriptors of its streams, then `x` with its
+//! exit code (4 bytes); or it sends `f` with the reason why the process could not start. Stream
+//! data flows directly between the agent and the process.
+//!
+//! If the agent disconnects, the shim kills the process and its descendants, unless the process is
+//! detached. If the shim dies, the agent kills them.
+
+use std::fs;
+use std::io::{self, IoSlice, Read, Write};
+use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+use std::os::unix::net::UnixStream;
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+
+use nix::fcntl::{FcntlArg, fcntl};
+use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
+use nix::sys::signalfd::SignalFd;
+use nix::sys::socket::{ControlMessage, MsgFlags, sendmsg};
+use nix::sys::wait::WaitPidFlag;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+use swarm_sys::process::{Process, kill_family};
+
+use super::engine::{self, Stdio3};
+use super::record::{self, names};
+use super::{children, rootfs, stdio};
+use crate::cgroup;
+use crate::spec::bundle::merge_env;
+use crate::tree::remove_tree;
+
+/// Maximum payload of a frame, in bytes.
+pub(crate) const MAX_FRAME: usize = 1 << 20;
+/// Pipe capacity in bytes. Larger than the default 64 KiB, so that both ends run concurrently with
+/// fewer wake-ups.
+const PIPE_SIZE: i32 = 256 << 10;
+
+/// The process that the agent wants the exec shim to run.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct ExecRequest {
+    pub command: Vec<String>,
+    pub env: Vec<String>,
+    pub user: String,
+    pub dir: String,
+    pub tty: Option<(u16, u16)>,
+    #[serde(default)]
+    pub privileged: bool,
+    /// Whether the process has no streams and keeps running without the agent.
+    #[serde(default)]
+    pub detached: bool,
+}
+
+/// Encodes one frame.
+pub(crate) fn frame(kind: u8, data: &[u8]) -> Vec<u8> {
+    let mut bytes = Vec::with_capacity(5 + data.len());
+    bytes.push(kind);
+    bytes.extend_from_slice(&u32::try_from(data.len()).unwrap_or(u32::MAX).to_be_bytes());
+    bytes.extend_from_slice(data);
+    bytes
+}
+
+/// Removes and returns the first complete frame in `bytes`. Fails if the frame exceeds
+/// [`MAX_FRAME`].
+pub(crate) fn take_frame(bytes: &mut Vec<u8>) -> Result<Option<(u8, Vec<u8>)>, &'static str> {
+    let Some(header) = bytes.get(..5) else {
+        return Ok(None);
+    };
+    let kind = header[0];
+    let length = u32::from_be_bytes([header[1], header[2], header[3], header[4]]) as usize;
+    if length > MAX_FRAME {
+        return Err("a frame is too long");
+    }
+    if bytes.len() < 5 + length {
+        return Ok(None);
+    }
+    let data = bytes[5..5 + length].to_vec();
+    bytes.drain(..5 + length);
+    Ok(Some((kind, data)))
+}
+
+/// Returns the socket to the agent, which is this process's standard input.
+fn agent() -> io::Result<UnixStream> {
+    let agent = io::stdin().as_fd().try_clone_to_owned()?;
+    Ok(UnixStream::from(agent))
+}
+
+/// Reports to the agent why the process cannot start. Ignores errors, because the agent may have
+/// exited.
+pub(crate) fn refuse(reason: &str) {
+    if let Ok(mut agent) = agent() {
+        let _ = agent.write_all(&failure_frame(reason));
+    }
+}
+
+fn failure_frame(reason: &str) -> Vec<u8> {
+    frame(b'f', &reason.as_bytes()[..reason.floor_char_boundary(4096)])
+}
+
+pub(crate) fn run(dir: &Path) -> ExitCode {
+    let Ok(mut agent) = agent() else {
+        return ExitCode::FAILURE;
+    };
+    if stdio::null_stdio().is_err() {
+        return ExitCode::FAILURE;
+    }
+    match ExecProcess::start(dir, &mut agent) {
+        Ok((entered, streams)) => {
+            // Ignore a send error: if the agent has exited, `serve` detects the closed socket.
+            let _ = entered.hand_over(&agent, streams);
+            if let Some(code) = entered.serve(&agent) {
+                let _ = agent.write_all(&frame(b'x', &code.to_be_bytes()));
+            }
+            ExitCode::SUCCESS
+        }
+        Err(reason) => {
+            let _ = agent.write_all(&failure_frame(&reason));
+            ExitCode::FAILURE
+        }
+    }
+}
+
+/// Kills an `exec` process and all its descendants in the container.
+pub(crate) fn kill(group: &str, process: Process) -> io::Result<()> {
+    kill_family(process, || cgroup::processes(group))
+}
+
+/// An `exec` process, which is a child of this shim.
+struct ExecProcess {
+    pid: i32,
+    detached: bool,
+    group: String,
+    signals: SignalFd,
+}
+
+/// Reads the request, which is the agent's first frame.
+fn request(agent: &mut UnixStream) -> Result<ExecRequest, String> {
+    let mut received = Vec::new();
+    loop {
+        if let Some((kind, data)) = take_frame(&mut received)? {
+            if kind != b's' {
+                return Err("no request".into());
+            }
+            return serde_json::from_slice(&data).map_err(|err| format!("bad request: {err}"));
+        }
+        let mut buffer = [0; 4096];
+        match agent.read(&mut buffer) {
+            Ok(0) => return Err("no request".into()),
+            Ok(n) => received.extend_from_slice(&buffer[..n]),
+            Err(err) => return Err(format!("read request: {err}")),
+        }
+    }
+}
+
+impl ExecProcess {
+    /// Starts the process. Returns it with the shim's ends of its streams: stdin, stdout and
+    /// stderr, or its terminal.
+    fn start(dir: &Path, agent: &mut UnixStream) -> Result<(Self, Vec<OwnedFd>), String> {
+        let step = |what: &'static str| move |err: io::Error| format!("{what}: {err}");
+        nix::unistd::setsid().map_err(|err| format!("start session: {err}"))?;
+        let signals = children::become_reaper()?;
+        let request = request(agent)?;
+        let config = record::load(dir)?;
+        if config.engine.is_some() {
+            engine::hide_hybrid_cgroups()?;
+        }
+        let spec_path = dir.join("config.json");
+        let text = fs::read(&spec_path).map_err(step("read config.json"))?;
+        let raw: Value = serde_json::from_slice(&text).map_err(|err| err.to_string())?;
+        let init: Process = fs::read(config.run_dir.join(names::INIT))
+            .ok()
+            .and_then(|bytes| serde_json::from_slice(&bytes).ok())
+            .filter(Process::is_alive)
+            .ok_or("the container is not running")?;
+
+        let mut user = config.user.clone();
+        if !request.user.is_empty() {
+            user.user.clone_from(&request.user);
+        }
+        let root = PathBuf::from(format!("/proc/{}/root", init.pid));
+        let identity = rootfs::resolve_user(&root, &user)?;
+        let mut process = raw["process"].clone();
+        let mut env: Vec<String> =
+            serde_json::from_value(process["env"].take()).map_err(|err| err.to_string())?;
+        if request.tty.is_some() && !env.iter().any(|entry| entry.starts_with("TERM=")) {
+            env.push("TERM=xterm".to_owned());
+        }
+        for entry in &request.env {
+            merge_env(&mut env, entry).map_err(|err| err.to_string())?;
+        }
+        process["env"] = env.into();
+        process["args"] = request.command.into();
+        if request.privileged {
+            process["capabilities"] = engine::all_capabilities()?;
+            process["apparmorProfile"] = Value::Null;
+        }
+        if let Some((rows, columns)) = request.tty
+            && !request.detached
+        {
+            process["terminal"] = true.into();
+            process["consoleSize"] = json!({ "height": rows, "width": columns });
+        } else {
+            process["terminal"] = false.into();
+        }
+        if !request.dir.is_empty() {
+            process["cwd"] = request.dir.into();
+        } else if let Some(aside) = &config.aside {
+            process["cwd"] = aside.dir.to_string_lossy().into();
+        }
+
+        let privileged = request.privileged;
+        let own = std::process::id();
+        let scratch = config.run_dir.join(format!("exec-{own}.json"));
+        let console_path = config.run_dir.join(format!("exec-{own}.sock"));
+        let detached = request.detached;
+        let entered = |pid| Self {
+            pid,
+            detached,
+            group: config.cgroup.clone(),
+            signals,
+        };
+        if request.tty.is_some() && !detached {
+            let console = stdio::listen(&console_path).map_err(step("create console socket"))?;
+            let stdio = Stdio3::Console(console_path.clone());
+            let pid = engine::enter(
+                &config, dir, process, &identity, &scratch, stdio, privileged,
+            );
+            let _ = remove_tree(&console_path);
+            let entered = entered(pid?);
+            let terminal = stdio::receive_terminal(&console).map_err(step("get terminal"))?;
+            stdio::set_nonblocking(&terminal).map_err(step("set up terminal"))?;
+            return Ok((entered, vec![terminal.into()]));
+        }
+        if detached {
+            let null = || -> io::Result<OwnedFd> {
+                let null = fs::File::options().read(true).write(true).open("/dev/null");
+                Ok(null?.into())
+            };
+            let stdio = Stdio3::Pipes {
+                stdin: null().map_err(step("open /dev/null"))?,
+                stdout: null().map_err(step("open /dev/null"))?,
+                stderr: null().map_err(step("open /dev/null"))?,
+            };
+            let pid = engine::enter(
+                &config, dir, process, &identity, &scratch, stdio, privileged,
+            )?;
+            return Ok((entered(pid), Vec::new()));
+        }
+        let pipe = || -> io::Result<(OwnedFd, OwnedFd)> {
+            let (read, write) = stdio::pipe()?;
+            // The kernel may refuse to enlarge the pipe if the user has many pipes. The pipe still
+            // works, but more slowly.
+            let _ = fcntl(&write, FcntlArg::F_SETPIPE_SZ(PIPE_SIZE));
+            Ok((read, write))
+        };
+        let (stdin_end, stdin) = pipe().map_err(step("create pipe"))?;
+        let (stdout, stdout_end) = pipe().map_err(step("create pipe"))?;
+        let (stderr, stderr_end) = pipe().map_err(step("create pipe"))?;
+        for end in [&stdin, &stdout, &stderr] {
+            stdio::set_nonblocking(end).map_err(step("set up pipe"))?;
+        }
+        let stdio = Stdio3::Pipes {
+            stdin: stdin_end,
+            stdout: stdout_end,
+            stderr: stderr_end,
+        };
+        let pid = engine::enter(
+            &config, dir, process, &identity, &scratch, stdio, privileged,
+        )?;
+        Ok((entered(pid), vec![stdin, stdout, stderr]))
+    }
+
+    /// Sends the process's streams to the agent and closes the shim's copies.
+    fn hand_over(&self, agent: &UnixStream, streams: Vec<OwnedFd>) -> io::Result<()> {
+        // `Process::find` returns `None` if the process has already exited.
+        let process = serde_json::to_vec(&Process::find(self.pid))?;
+        let raw: Vec<i32> = streams.iter().map(AsRawFd::as_raw_fd).collect();
+        let frame = frame(b'p', &process);
+        let bytes = [IoSlice::new(&frame)];
+        let rights = [ControlMessage::ScmRights(&raw)];
+        let rights = if raw.is_empty() { &[][..] } else { &rights };
+        let flags = MsgFlags::MSG_NOSIGNAL;
+        sendmsg::<()>(agent.as_raw_fd(), &bytes, rights, flags, None)?;
+        Ok(())
+    }
+
+    /// Waits for the process and returns its exit code, or `None` if the agent disconnects first.
+    fn serve(&self, agent: &UnixStream) -> Option<i32> {
+        let mut alone = false;
+        loop {
+            let mut fds = vec![PollFd::new(self.signals.as_fd(), PollFlags::POLLIN)];
+            if !alone {
+                fds.push(PollFd::new(agent.as_fd(), PollFlags::POLLIN));
+            }
+            if poll(&mut fds, PollTimeout::NONE).is_err() {
+                continue;
+            }
+            let ready = |fd: &PollFd<'_>| fd.revents().is_none_or(|events| !events.is_empty());
+            let (signal, gone) = (ready(&fds[0]), fds.get(1).is_some_and(ready));
+            if signal && let Some(code) = self.reap() {
+                return Some(code);
+            }
+            if gone && self.detached {
+                alone = true;
+            } else if gone {
+                // The agent sends nothing after its request, so a readable socket means EOF.
+                self.abandon();
+                return None;
+            }
+        }
+    }
+
+    fn reap(&self) -> Option<i32> {
+        while let Ok(Some(_)) = self.signals.read_signal() {}
+        let mut code = None;
+        while let Some((pid, ended)) = children::reap(WaitPidFlag::WNOHANG) {
+            if pid == self.pid {
+                code = Some(ended);
+            }
+        }
+        code
+    }
+
+    /// Kills the process after the agent has disconnected. It is an unreaped child, so its PID
+    /// cannot have been reused.
+    fn abandon(&self) {
+        let process = Process::find(self.pid).unwrap_or(Process {
+            pid: self.pid,
+            start: 0,
+        });
+        let _ = kill(&self.group, process);
+        // Reap the killed process here, because no process in the container would reap it.
+        while let Some((pid, _)) = children::reap(WaitPidFlag::empty()) {
+            if pid == self.pid {
+                break;
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn frames_are_taken_whole_and_in_order() {
+        let mut bytes = [frame(b'i', b"abc"), frame(b'c', b""), frame(b'i', b"x")].concat();
+        bytes.pop();
+        assert_eq!(take_frame(&mut bytes), Ok(Some((b'i', b"abc".to_vec()))));
+        assert_eq!(take_frame(&mut bytes), Ok(Some((b'c', Vec::new()))));
+        assert_eq!(take_frame(&mut bytes), Ok(None));
+        bytes.push(b'x');
+        assert_eq!(take_frame(&mut bytes), Ok(Some((b'i', b"x".to_vec()))));
+    }
+
+    #[test]
+    fn an_endless_frame_is_refused() {
+        assert!(take_frame(&mut vec![b'i', 0xff, 0, 0, 0]).is_err());
+    }
+}

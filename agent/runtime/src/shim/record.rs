@@ -1,0 +1,230 @@
+//! A container's on-disk record: the shim's configuration, the names of its files, and its exit
+//! status.
+
+use std::fs::{self, File};
+use std::io::{self, Write};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use libcontainer::oci_spec::runtime::LinuxCapabilities;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use swarm_sys::owner::Owner;
+
+use super::entry::DeferredSetup;
+use crate::Exit;
+use crate::logs::metadata::LogMetadata;
+use crate::spec::user::UserSpec;
+
+/// The shim's configuration, which the agent writes to `shim.json` in the container's directory.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct ShimConfig {
+    pub id: String,
+    /// Whether this is a standalone container rather than a task's.
+    #[serde(default, rename = "personal")]
+    pub standalone: bool,
+    /// The directory for this container's sockets and PID files.
+    pub run_dir: PathBuf,
+    /// The directory that holds the image layers.
+    pub layers_dir: PathBuf,
+    /// Names under `layers_dir`, lowest first.
+    pub layers: Vec<String>,
+    /// Path of an external OCI runtime such as `runc`; `None` for libcontainer.
+    pub engine: Option<PathBuf>,
+    /// The state directory of the OCI runtime.
+    pub engine_root: PathBuf,
+    pub cgroup: String,
+    pub tty: bool,
+    /// Whether attached clients may write to the container's standard input or terminal.
+    #[serde(default)]
+    pub open_stdin: bool,
+    /// Whether standard input closes as soon as a client that is attached to it disconnects. Does
+    /// not apply to a terminal.
+    #[serde(default)]
+    pub stdin_once: bool,
+    /// Whether the container shares a PID namespace, so that its other processes outlive its init
+    /// process.
+    #[serde(default)]
+    pub shared_pids: bool,
+    /// The init PID of the container whose `/dev/shm` this container shares.
+    #[serde(default)]
+    pub shm_of: Option<i32>,
+    /// Whether the root file system is read-only.
+    #[serde(default)]
+    pub read_only: bool,
+    pub init: bool,
+    /// Whether the shim receives secrets and configs on standard input.
+    #[serde(default)]
+    pub has_files: bool,
+    pub user: UserSpec,
+    /// The settings that the shim applies itself instead of passing them to libcontainer.
+    pub aside: Option<DeferredSetup>,
+    /// Swap limit in bytes; `None` means unlimited.
+    pub swap: Option<i64>,
+    pub stop_signal: i32,
+    /// Time from the stop signal to SIGKILL, used by `swarmd --down`. `None` for containers created
+    /// by earlier releases.
+    #[serde(default)]
+    pub stop_grace: Option<Duration>,
+    /// Bind mount sources that must exist. The shim checks them, so that a hung file system does
+    /// not block the agent.
+    #[serde(default)]
+    pub binds: Vec<String>,
+    /// The target paths of the user's mounts in the container.
+    #[serde(default)]
+    pub mounts: Vec<String>,
+    /// Volume subpath mounts, as (volume directory, subpath).
+    #[serde(default)]
+    pub parts: Vec<(String, String)>,
+    /// Bind mounts with shared propagation, as (host path, staging path).
+    #[serde(default)]
+    pub shared: Vec<(String, PathBuf)>,
+    pub log_max_bytes: u64,
+    pub log_max_files: u32,
+    /// The log driver and its metadata, if the output is also forwarded.
+    #[serde(default)]
+    pub sent: Option<LogMetadata>,
+    /// Digest of the image configuration, which garbage collection must keep.
+    pub image_config: String,
+    /// Full digests of the layers, which garbage collection must keep.
+    pub diff_ids: Vec<String>,
+}
+
+impl ShimConfig {
+    pub fn owner(&self) -> Owner {
+        match self.standalone {
+            true => Owner::Container(self.id.as_str().into()),
+            false => Owner::Task(self.id.as_str().into()),
+        }
+    }
+}
+
+/// File names in a container's directory and its run directory.
+pub(crate) mod names {
+    pub const CONFIG: &str = "shim.json";
+    pub const FILTER: &str = "seccomp.bpf";
+    pub const EXIT: &str = "exit";
+    pub const READY: &str = "ready";
+    /// Marks a completely created standalone container, which stays until the user removes it.
+    pub const ROOTFS_CREATED: &str = "laid-out";
+    /// Marks a container that was started at least once.
+    pub const EVER_STARTED: &str = "begun";
+    pub const LOG: &str = "log";
+    /// Staging mount point for the `/dev/shm` of another container.
+    pub const SHM: &str = "shm";
+    /// Staging directory for volume subpaths and shared bind mounts.
+    pub const PARTS: &str = "parts";
+    /// Mount point of the secrets and configs, visible only to the shim.
+    pub const FILES: &str = "files";
+    pub const ROOTFS: &str = "rootfs";
+    pub const SOCKET: &str = "shim.sock";
+    pub const SHIM: &str = "shim.pid";
+    pub const INIT: &str = "init.json";
+    pub const INIT_PID: &str = "init.pid";
+    pub const STARTED: &str = "started";
+    pub const EXE: &str = "exe";
+}
+
+/// Reads the shim configuration of the container in `dir`. Also accepts the formats of earlier
+/// releases.
+pub(crate) fn load(dir: &Path) -> Result<ShimConfig, String> {
+    let mut config: ShimConfig = read_json(dir, names::CONFIG)?;
+    if config.engine.is_none() && config.aside.is_none() {
+        // Tolerate a failed migration, because only `exec` needs these settings. The rest of the
+        // configuration still protects the image from garbage collection and provides the stop
+        // signal.
+        config.aside = migrate_deferred_setup(dir)
+            .inspect_err(
+                |err| tracing::warn!(dir = %dir.display(), %err, "incomplete container record"),
+            )
+            .ok();
+    }
+    Ok(config)
+}
+
+/// Builds the [`DeferredSetup`] for a container created by the first swarmd release. That release
+/// stored the capabilities at the top level of `shim.json` and the other settings in the OCI
+/// configuration.
+fn migrate_deferred_setup(dir: &Path) -> Result<DeferredSetup, String> {
+    #[derive(Deserialize)]
+    struct FirstRelease {
+        capabilities: LinuxCapabilities,
+    }
+    // Ignore the capabilities in the OCI spec: they include CAP_SYS_ADMIN, which the container's
+    // processes do not keep.
+    let FirstRelease { capabilities } = read_json(dir, names::CONFIG)?;
+    let spec: Value = read_json(dir, "config.json")?;
+    Ok(DeferredSetup {
+        capabilities,
+        dir: spec["process"]["cwd"].as_str().unwrap_or("/").into(),
+        read_only: spec["root"]["readonly"] == true,
+    })
+}
+
+fn read_json<T: serde::de::DeserializeOwned>(dir: &Path, name: &str) -> Result<T, String> {
+    let bytes = fs::read(dir.join(name)).map_err(|err| format!("read {name}: {err}"))?;
+    serde_json::from_slice(&bytes).map_err(|err| format!("read {name}: {err}"))
+}
+
+pub(crate) fn write_json(path: &Path, value: &impl Serialize) -> io::Result<()> {
+    let temporary = path.with_extension("tmp");
+    fs::write(
+        &temporary,
+        serde_json::to_vec(value).map_err(io::Error::other)?,
+    )?;
+    fs::rename(temporary, path)
+}
+
+/// Atomically records the container's exit status.
+pub(crate) fn write_exit(dir: &Path, exit: Exit) -> io::Result<()> {
+    let temporary = dir.join(format!("exit.{}.tmp", std::process::id()));
+    let mut file = File::create(&temporary)?;
+    writeln!(file, "{} {}", exit.code, u8::from(exit.oom_killed))?;
+    drop(file);
+    fs::rename(temporary, dir.join(names::EXIT))
+}
+
+pub(crate) fn read_exit(dir: &Path) -> Option<Exit> {
+    let text = fs::read_to_string(dir.join(names::EXIT)).ok()?;
+    let (code, oom) = text.trim().split_once(' ')?;
+    Some(Exit {
+        code: code.parse().ok()?,
+        oom_killed: oom == "1",
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_container_of_the_first_release_keeps_its_capabilities_and_working_directory() {
+        let dir = tempfile::tempdir().unwrap();
+        let kept = json!({ "bounding": ["CAP_KILL"], "effective": ["CAP_KILL"] });
+        let record = json!({
+            "id": "t", "run_dir": "/run/t", "layers_dir": "/layers", "layers": ["a"], "engine": null,
+            "engine_root": "/run/engine", "cgroup": "/swarm/t", "tty": false, "init": false,
+            "user": { "user": "", "groups": [] }, "capabilities": kept, "stop_signal": 3,
+            "log_max_bytes": 65536, "log_max_files": 5, "image_config": "sha256:c", "diff_ids": ["sha256:a"],
+        });
+        write_json(&dir.path().join(names::CONFIG), &record).unwrap();
+        let damaged = load(dir.path()).unwrap();
+        assert!(damaged.aside.is_none() && damaged.stop_signal == 3);
+        assert_eq!(damaged.stop_grace, None);
+
+        let spec = json!({
+            "root": { "readonly": true },
+            "process": { "cwd": "/srv", "capabilities": { "bounding": ["CAP_KILL", "CAP_SYS_ADMIN"] } },
+        });
+        write_json(&dir.path().join("config.json"), &spec).unwrap();
+        let aside = load(dir.path()).unwrap().aside.unwrap();
+        assert_eq!(
+            aside.capabilities,
+            LinuxCapabilities::deserialize(&kept).unwrap()
+        );
+        assert_eq!(aside.dir, Path::new("/srv"));
+        assert!(aside.read_only);
+    }
+}

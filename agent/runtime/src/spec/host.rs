@@ -1,0 +1,229 @@
+//! Host properties that affect containers: limits, capabilities and devices.
+
+use std::collections::BTreeSet;
+use std::os::unix::fs::{FileTypeExt, MetadataExt};
+use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
+use std::{fs, io};
+
+use nix::sys::resource::{Resource, getrlimit, setrlimit};
+use serde_json::{Value, json};
+use swarm_proto::v1::{HostDevice, HostOptions};
+
+use super::cdi::{self, Edits};
+use crate::RuntimeError;
+
+/// Properties of the host and of this process, read once when the runtime opens.
+#[derive(Clone, Debug)]
+pub(crate) struct HostFacts {
+    /// The soft and hard `RLIMIT_NOFILE` that swarmd was started with. Containers get the same
+    /// limits.
+    pub open_files: (u64, u64),
+    /// The effective capabilities of this process, as a bit mask.
+    pub capabilities: u64,
+    /// The OOM score adjustment for containers, normally 0. If swarmd's own value is higher and
+    /// swarmd lacks the privilege to lower it, containers get that value.
+    pub oom_score_adj: i32,
+    /// Host-specific paths under /sys to mask, because they could leak CPU activity.
+    pub masked: Vec<String>,
+}
+
+impl HostFacts {
+    pub fn read() -> Result<Self, RuntimeError> {
+        let failed = |reason: String| RuntimeError::Failed {
+            step: "open runtime",
+            reason,
+        };
+        let capabilities = capabilities().map_err(failed)?;
+        Ok(Self {
+            open_files: open_files()
+                .map_err(|err| failed(format!("raise the open file limit: {err}")))?,
+            capabilities,
+            oom_score_adj: oom_score_adj(capabilities),
+            masked: thermal_paths(),
+        })
+    }
+}
+
+/// Resolves the host devices that a container requests. Returns them in OCI format with an extra
+/// `access` field, together with the container edits that CDI devices require. `descriptions` lists
+/// the CDI spec directories. Uses blocking I/O.
+///
+/// # Errors
+/// Fails if a device does not exist or is not a device node.
+pub(crate) fn devices(
+    options: &HostOptions,
+    descriptions: &[PathBuf],
+) -> Result<(Vec<Value>, Edits), RuntimeError> {
+    let mut found = Vec::new();
+    let (named, paths): (Vec<_>, Vec<_>) =
+        (options.devices.iter()).partition(|device| device.has_name());
+    let named = by_name(&named, descriptions, &mut found)?;
+    if options.privileged {
+        devices_below(Path::new("/dev"), Path::new("/dev"), "rwm", 0, &mut found);
+    }
+    for wanted in paths {
+        let refused = |why: String| {
+            RuntimeError::InvalidConfig(format!(
+                "error gathering device information while adding custom device {:?}: {why}",
+                wanted.path_on_host
+            ))
+        };
+        let from = Path::new(&wanted.path_on_host);
+        let to = match wanted.path_in_container.as_str() {
+            "" => from,
+            path => Path::new(path),
+        };
+        let access = match wanted.access.as_str() {
+            "" => "rwm",
+            access if access.chars().all(|letter| "rwm".contains(letter)) => access,
+            access => return Err(refused(format!("invalid device mode: {access}"))),
+        };
+        if !from.is_absolute() || !to.is_absolute() {
+            return Err(refused("not an absolute path".into()));
+        }
+        let meta = fs::metadata(from).map_err(|err| {
+            refused(match err.kind() {
+                io::ErrorKind::NotFound => "no such file or directory".into(),
+                _ => err.to_string(),
+            })
+        })?;
+        let before = found.len();
+        match meta.is_dir() {
+            true => devices_below(from, to, access, 0, &mut found),
+            false => found.extend(device(to, &meta, access)),
+        }
+        if found.len() == before {
+            return Err(refused("not a device node".into()));
+        }
+    }
+    // If several devices have the same path, the last one wins.
+    let mut seen = BTreeSet::new();
+    found.reverse();
+    found.retain(|device: &Value| seen.insert(device["path"].as_str().map(str::to_owned)));
+    found.reverse();
+    Ok((found, named))
+}
+
+/// Resolves CDI devices, appends their device nodes to `found`, and returns the container edits
+/// that they require.
+fn by_name(
+    wanted: &[&HostDevice],
+    descriptions: &[PathBuf],
+    found: &mut Vec<Value>,
+) -> Result<Edits, RuntimeError> {
+    let mut edits = Edits::default();
+    if wanted.is_empty() {
+        return Ok(edits);
+    }
+    let descriptions = cdi::read(descriptions);
+    let refused =
+        |name: &str, why: String| RuntimeError::InvalidConfig(format!("no device {name}: {why}"));
+    let mut kinds = BTreeSet::new();
+    for name in wanted.iter().map(|device| &device.path_on_host) {
+        let (common, own) = cdi::find(&descriptions, name).map_err(|why| refused(name, why))?;
+        if kinds.insert(name.split('=').next()) {
+            edits.extend(common);
+        }
+        edits.extend(own);
+    }
+    for node in &edits.device_nodes {
+        let on_host = match node.host_path.as_str() {
+            "" => &node.path,
+            path => path,
+        };
+        let access = match node.permissions.as_str() {
+            "" => "rwm",
+            access => access,
+        };
+        let meta = fs::metadata(on_host).map_err(|err| refused(on_host, err.to_string()))?;
+        let device = device(Path::new(&node.path), &meta, access);
+        found.push(device.ok_or_else(|| refused(on_host, "not a device node".to_owned()))?);
+    }
+    Ok(edits)
+}
+
+/// Collects the devices below `from` recursively, except for the standard ones that every container
+/// gets.
+fn devices_below(from: &Path, to: &Path, access: &str, depth: u32, found: &mut Vec<Value>) {
+    const OWN: [&str; 15] = [
+        "pts", "shm", "fd", "mqueue", "console", "null", "zero", "full", "random", "urandom",
+        "tty", "ptmx", "stdin", "stdout", "stderr",
+    ];
+    for entry in fs::read_dir(from).into_iter().flatten().flatten() {
+        let name = entry.file_name();
+        if OWN.iter().any(|own| name == *own) {
+            continue;
+        }
+        let (from, to) = (entry.path(), to.join(&name));
+        match fs::symlink_metadata(&from) {
+            Ok(meta) if meta.is_dir() && depth < 8 => {
+                devices_below(&from, &to, access, depth + 1, found);
+            }
+            Ok(meta) => found.extend(device(&to, &meta, access)),
+            Err(_) => {}
+        }
+    }
+}
+
+fn device(path: &Path, meta: &fs::Metadata, access: &str) -> Option<Value> {
+    let kind = match meta.file_type() {
+        kind if kind.is_block_device() => "b",
+        kind if kind.is_char_device() => "c",
+        _ => return None,
+    };
+    Some(json!({
+        "path": path,
+        "type": kind,
+        "major": nix::sys::stat::major(meta.rdev()),
+        "minor": nix::sys::stat::minor(meta.rdev()),
+        "fileMode": meta.mode() & 0o7777,
+        "uid": meta.uid(),
+        "gid": meta.gid(),
+        "access": access,
+    }))
+}
+
+/// Returns the process's original open-file limits. The first call also raises the soft limit to
+/// the hard limit.
+fn open_files() -> nix::Result<(u64, u64)> {
+    static FIRST: OnceLock<(u64, u64)> = OnceLock::new();
+    if let Some(first) = FIRST.get() {
+        return Ok(*first);
+    }
+    let now = getrlimit(Resource::RLIMIT_NOFILE)?;
+    let first = *FIRST.get_or_init(|| now);
+    setrlimit(Resource::RLIMIT_NOFILE, first.1, first.1)?;
+    Ok(first)
+}
+
+/// Returns the effective capabilities of this process, as a bit mask.
+pub(crate) fn capabilities() -> Result<u64, String> {
+    let path = "/proc/self/status";
+    let status = fs::read_to_string(path).map_err(|err| format!("read {path}: {err}"))?;
+    let line = status.lines().find_map(|line| line.strip_prefix("CapEff:"));
+    let bits = line.and_then(|bits| u64::from_str_radix(bits.trim(), 16).ok());
+    bits.ok_or_else(|| format!("{path} has no valid CapEff line"))
+}
+
+fn oom_score_adj(capabilities: u64) -> i32 {
+    const CAP_SYS_RESOURCE: u32 = 24;
+    let own = fs::read_to_string("/proc/self/oom_score_adj").unwrap_or_default();
+    match own.trim().parse() {
+        Ok(own) if own > 0 && capabilities >> CAP_SYS_RESOURCE & 1 == 0 => own,
+        _ => 0,
+    }
+}
+
+fn thermal_paths() -> Vec<String> {
+    let processors = fs::read_dir("/sys/devices/system/cpu")
+        .into_iter()
+        .flatten();
+    let paths = processors
+        .flatten()
+        .map(|entry| entry.path().join("thermal_throttle"));
+    let there = paths.filter(|path| path.exists());
+    there
+        .map(|path| path.to_string_lossy().into_owned())
+        .collect()
+}

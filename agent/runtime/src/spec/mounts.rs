@@ -1,0 +1,281 @@
+//! Builds the mount list of a container's OCI spec. Does no I/O.
+
+use std::path::{Component, Path, PathBuf};
+
+use serde_json::{Value, json};
+use swarm_proto::v1::{Mount, MountType};
+
+use crate::RuntimeError;
+
+/// The default mounts of every container, as (target, type, source, options).
+const DEFAULT: [(&str, &str, &str, &[&str]); 7] = [
+    ("/proc", "proc", "proc", &["nosuid", "noexec", "nodev"]),
+    (
+        "/dev",
+        "tmpfs",
+        "tmpfs",
+        &["nosuid", "strictatime", "mode=755", "size=65536k"],
+    ),
+    (
+        "/dev/pts",
+        "devpts",
+        "devpts",
+        &[
+            "nosuid",
+            "noexec",
+            "newinstance",
+            "ptmxmode=0666",
+            "mode=0620",
+            "gid=5",
+        ],
+    ),
+    (
+        "/sys",
+        "sysfs",
+        "sysfs",
+        &["nosuid", "noexec", "nodev", "ro"],
+    ),
+    (
+        "/sys/fs/cgroup",
+        "cgroup",
+        "cgroup",
+        &["nosuid", "noexec", "nodev", "relatime", "ro"],
+    ),
+    (
+        "/dev/mqueue",
+        "mqueue",
+        "mqueue",
+        &["nosuid", "noexec", "nodev"],
+    ),
+    (
+        "/dev/shm",
+        "tmpfs",
+        "shm",
+        &["nosuid", "noexec", "nodev", "mode=1777", "size=65536k"],
+    ),
+];
+
+/// Returns the default mount at `target`.
+pub(crate) fn default_at(target: &str) -> Option<Value> {
+    let (target, kind, source, options) = DEFAULT.into_iter().find(|mount| mount.0 == target)?;
+    Some(json!({ "destination": target, "type": kind, "source": source, "options": options }))
+}
+
+/// Returns the mount for a secret or config that the shim stores at `source`.
+pub(crate) fn file(source: &Path, target: &str) -> Value {
+    json!({
+        "destination": target,
+        "type": "bind",
+        "source": source,
+        "options": ["bind", "ro", "rprivate", "nosuid", "nodev"],
+    })
+}
+
+/// Returns the container's mounts in mount order. `dir` holds `hosts`, `resolv.conf` and
+/// `hostname`, which are mounted read-only if the container's root is read-only.
+pub(crate) fn build(
+    wanted: &[Mount],
+    dir: &Path,
+    read_only: bool,
+) -> Result<Vec<Value>, RuntimeError> {
+    let mut mounts: Vec<(PathBuf, Value)> = Vec::new();
+    let mut add = |target: &Path, kind: &str, source: &str, options: &[&str]| {
+        // A user's mount replaces a default mount at the same target.
+        mounts.retain(|(other, _)| other != target);
+        let mount =
+            json!({ "destination": target, "type": kind, "source": source, "options": options });
+        mounts.push((target.to_owned(), mount));
+    };
+    // A directory bind-mounted at /dev has its own contents, so create no mount points in it.
+    let is_dev = |mount: &Mount| Path::new(&mount.target) == Path::new("/dev");
+    let binds_dev = (wanted.iter()).any(|mount| mount.r#type() == MountType::Bind && is_dev(mount));
+    for (target, kind, source, options) in DEFAULT {
+        if !(binds_dev && target.starts_with("/dev")) {
+            add(Path::new(target), kind, source, options);
+        }
+    }
+    for name in ["resolv.conf", "hostname", "hosts"] {
+        let source = dir.join(name).to_string_lossy().into_owned();
+        add(
+            &Path::new("/etc").join(name),
+            "bind",
+            &source,
+            &["rbind", "rprivate", if read_only { "ro" } else { "rw" }],
+        );
+    }
+    let mut targets: Vec<PathBuf> = Vec::new();
+    for wanted in wanted {
+        let Some(target) = plain_absolute(&wanted.target).filter(|path| path != Path::new("/"))
+        else {
+            return Err(RuntimeError::InvalidConfig(format!(
+                "invalid mount target {:?}: must be an absolute path other than / without ..",
+                wanted.target
+            )));
+        };
+        if targets.contains(&target) {
+            return Err(RuntimeError::InvalidConfig(format!(
+                "two mounts have the target {}",
+                target.display()
+            )));
+        }
+        match wanted.r#type() {
+            MountType::Bind => {
+                let options = bind_options(wanted)?;
+                add(&target, "bind", &wanted.source, &options);
+            }
+            MountType::Tmpfs => {
+                let options = tmpfs_options(wanted);
+                let options: Vec<&str> = options.iter().map(String::as_str).collect();
+                add(&target, "tmpfs", "tmpfs", &options);
+            }
+            other => {
+                return Err(RuntimeError::InvalidConfig(format!(
+                    "mounts of type {} are not supported on this node",
+                    other.as_str_name()
+                )));
+            }
+        }
+        targets.push(target);
+    }
+    // Mount parents before children, so that a user's /etc does not hide the runtime's /etc/hosts.
+    mounts.sort_by_key(|(target, _)| target.components().count());
+    Ok(mounts.into_iter().map(|(_, mount)| mount).collect())
+}
+
+fn bind_options(wanted: &Mount) -> Result<[&str; 3], RuntimeError> {
+    if plain_absolute(&wanted.source).is_none() {
+        return Err(RuntimeError::InvalidConfig(format!(
+            "invalid mount source {:?}: must be an absolute path",
+            wanted.source
+        )));
+    }
+    let propagation = match wanted.bind_propagation.as_str() {
+        "" => "rprivate",
+        one @ ("private" | "rprivate" | "slave" | "rslave" | "shared" | "rshared") => one,
+        other => {
+            return Err(RuntimeError::InvalidConfig(format!(
+                "unknown bind propagation {other:?}"
+            )));
+        }
+    };
+    // By default, include the mounts below the source.
+    let bind = match wanted.bind_recursive.as_str() {
+        "disabled" => "bind",
+        _ => "rbind",
+    };
+    let access = match (wanted.read_only, wanted.bind_recursive.as_str()) {
+        (false, _) => "rw",
+        (true, "disabled" | "writable") => "ro",
+        (true, _) => "rro",
+    };
+    Ok([bind, propagation, access])
+}
+
+fn tmpfs_options(wanted: &Mount) -> Vec<String> {
+    let mode = match wanted.tmpfs_mode {
+        0 => 0o1777,
+        mode => mode & 0o7777,
+    };
+    let mut options = ["nosuid", "nodev", "noexec"].map(str::to_owned).to_vec();
+    options.push(format!("mode={mode:o}"));
+    if wanted.read_only {
+        options.push("ro".to_owned());
+    }
+    if wanted.tmpfs_size_bytes > 0 {
+        options.push(format!("size={}", wanted.tmpfs_size_bytes));
+    }
+    options
+}
+
+/// Removes duplicate and trailing slashes. Returns `None` if the path is relative or contains `..`
+/// or NUL.
+fn plain_absolute(path: &str) -> Option<PathBuf> {
+    let climbs = |part: Component<'_>| part == Component::ParentDir;
+    let bad = !path.starts_with('/') || path.contains('\0');
+    let parts = Path::new(path).components();
+    (!bad && !parts.clone().any(climbs)).then(|| parts.collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn mount(kind: MountType, target: &str) -> Mount {
+        Mount {
+            r#type: kind.into(),
+            source: "/srv".into(),
+            target: target.into(),
+            read_only: true,
+            ..Mount::default()
+        }
+    }
+
+    fn targets(wanted: &[Mount]) -> Vec<String> {
+        let mounts = build(wanted, Path::new("/c"), false).unwrap();
+        let target = |mount: &Value| mount["destination"].as_str().unwrap().to_owned();
+        mounts.iter().map(target).collect()
+    }
+
+    #[test]
+    fn an_outer_mount_comes_before_the_one_inside_it_and_replaces_a_default() {
+        let targets = targets(&[
+            mount(MountType::Bind, "/data/sub"),
+            mount(MountType::Tmpfs, "/data"),
+            mount(MountType::Bind, "/dev//shm/"),
+            mount(MountType::Bind, "/etc"),
+        ]);
+        let at = |target: &str| targets.iter().position(|other| other == target).unwrap();
+        assert!(at("/data") < at("/data/sub") && at("/dev") < at("/dev/shm"));
+        assert!(at("/etc") < at("/etc/hosts") && at("/sys") < at("/sys/fs/cgroup"));
+        assert_eq!(
+            targets
+                .iter()
+                .filter(|target| *target == "/dev/shm")
+                .count(),
+            1
+        );
+    }
+
+    #[test]
+    fn a_bind_at_dev_replaces_the_defaults_below_it() {
+        let in_dev = |kind| {
+            let all = targets(&[mount(kind, "/dev/"), mount(MountType::Tmpfs, "/dev/own")]);
+            let all = all.into_iter().filter(|target| target.starts_with("/dev"));
+            all.collect::<Vec<_>>()
+        };
+        assert_eq!(in_dev(MountType::Bind), ["/dev", "/dev/own"]);
+        assert!(in_dev(MountType::Tmpfs).contains(&"/dev/pts".to_owned()));
+    }
+
+    #[test]
+    fn invalid_mount_targets_are_refused() {
+        for bad in ["", "relative", "/", "//", "/a/../b", "/a\0"] {
+            let refused = build(&[mount(MountType::Tmpfs, bad)], Path::new("/c"), false);
+            assert!(refused.unwrap_err().is_fatal(), "{bad}");
+        }
+        let twice = ["/a", "/a/"].map(|target| mount(MountType::Tmpfs, target));
+        let refused = build(&twice, Path::new("/c"), false)
+            .unwrap_err()
+            .to_string();
+        assert!(refused.contains("/a"), "{refused}");
+    }
+
+    #[test]
+    fn etc_hosts_is_read_only_if_the_root_is() {
+        for (read_only, option) in [(false, "rw"), (true, "ro")] {
+            let mounts = build(&[], Path::new("/c"), read_only).unwrap();
+            let hosts = mounts.iter().find(|m| m["destination"] == "/etc/hosts");
+            assert_eq!(hosts.unwrap()["options"][2], option);
+        }
+    }
+
+    #[test]
+    fn a_read_only_bind_is_recursively_read_only() {
+        let mounts = build(&[mount(MountType::Bind, "/data")], Path::new("/c"), false).unwrap();
+        let data = mounts.iter().find(|mount| mount["destination"] == "/data");
+        assert_eq!(
+            data.unwrap()["options"],
+            json!(["rbind", "rprivate", "rro"])
+        );
+    }
+}

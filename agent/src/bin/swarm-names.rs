@@ -1,7 +1,0 @@
-//! A test binary with only the DNS and WireGuard helpers (`swarmd names`, `swarmd tunnel`).
-
-use std::process::ExitCode;
-
-fn main() -> ExitCode {
-    swarm_agent::network::reexec().unwrap_or(ExitCode::FAILURE)
-}

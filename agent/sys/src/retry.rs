@@ -1,0 +1,48 @@
+//! Retries with exponential backoff.
+
+use std::time::Duration;
+
+use tokio_util::sync::CancellationToken;
+
+use crate::panics::caught;
+
+/// Initial delay before retrying a failed step; doubles with each failure. A shorter delay adds
+/// load to a host that is already short of resources.
+pub const RETRY: Duration = Duration::from_millis(500);
+/// Maximum delay between attempts of a step that is retried forever, such as removing a container.
+pub const RETRY_MAX: Duration = Duration::from_secs(30);
+
+/// Backs off before attempt number `attempt` (from 0). Returns false if `stop` is cancelled.
+pub async fn pause(attempt: u32, stop: &CancellationToken) -> bool {
+    if attempt == 0 {
+        return true;
+    }
+    let wait = RETRY
+        .saturating_mul(1 << (attempt - 1).min(10))
+        .min(RETRY_MAX);
+    tokio::select! {
+        () = stop.cancelled() => false,
+        () = tokio::time::sleep(wait) => true,
+    }
+}
+
+/// Retries a cleanup step, passing the attempt number, until it neither fails nor panics. Returns
+/// `None` if cancelled.
+pub async fn retried<T, F>(
+    what: &str,
+    cancel: &CancellationToken,
+    step: impl Fn(u32) -> F,
+) -> Option<T>
+where
+    F: Future<Output = Result<T, String>>,
+{
+    let mut attempt = 0;
+    while pause(attempt, cancel).await {
+        match cancel.run_until_cancelled(caught(step(attempt))).await? {
+            Ok(Ok(done)) => return Some(done),
+            Ok(Err(error)) | Err(error) => tracing::warn!(error, "cannot {what}, trying again"),
+        }
+        attempt += 1;
+    }
+    None
+}

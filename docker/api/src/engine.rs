@@ -1,0 +1,1 @@
+//! Objects of a single engine: containers, images, volumes, networks and system information.

@@ -1,0 +1,1 @@
+//! Swarm-mode objects: services, tasks, nodes, networks, secrets, configs and the cluster.
