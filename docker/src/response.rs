@@ -10,6 +10,7 @@ use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyExt as _, Empty, Full, StreamBody};
 use hyper::body::Frame;
 use serde_json::{Value, json};
+use swarm_docker_api::common::ConvertError;
 use tonic::{Code, Status};
 use tower::BoxError;
 
@@ -79,6 +80,15 @@ impl ApiError {
         Self {
             message: format!("rpc error: code = {code} desc = {}", error.message),
             ..error
+        }
+    }
+}
+
+impl From<ConvertError> for ApiError {
+    fn from(error: ConvertError) -> Self {
+        match error {
+            ConvertError::Invalid(message) => Self::bad_request(message),
+            ConvertError::Unsupported(_) => Self::unsupported(error.to_string()),
         }
     }
 }

@@ -6,6 +6,7 @@
 //! lack fields that clients of older ones read, such as `NetworkSettings.IPAddress` and a network's
 //! `Containers`. They also cannot write `null`, sort keys as Docker does, or carry extra fields.
 
+pub mod common;
 pub mod decode;
 pub mod engine;
 pub mod serialize;

@@ -4,3 +4,8 @@
 pub fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }
+
+/// Returns `None` for an empty or zero value, where Go has a nil pointer, slice or map.
+pub fn non_default<T: Default + PartialEq>(value: T) -> Option<T> {
+    (!is_default(&value)).then_some(value)
+}
