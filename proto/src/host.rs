@@ -1,4 +1,4 @@
-//! Interpretation of a container's host options, shared by managers and agents.
+//! Interpretation of a container's host options, shared by the CLI, managers and agents.
 
 use crate::v1::HostDevice;
 
@@ -27,5 +27,100 @@ impl HostDevice {
     #[must_use]
     pub fn has_name(&self) -> bool {
         !self.path_on_host.starts_with('/') && self.path_on_host.contains('=')
+    }
+}
+
+/// Whether `text` has only the device permissions "r", "w" and "m". An empty text grants all three.
+#[must_use]
+pub fn is_device_access(text: &str) -> bool {
+    text.chars().all(|letter| "rwm".contains(letter))
+}
+
+/// An entry of `HostOptions.security_options`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SecurityOption<'a> {
+    /// Whether processes are barred from gaining privileges, such as through setuid programs.
+    NoNewPrivileges(bool),
+    /// The default seccomp filter.
+    SeccompBuiltin,
+    /// No seccomp filter.
+    SeccompUnconfined,
+    /// A seccomp profile in Docker's JSON format.
+    SeccompProfile(&'a str),
+    /// No masked or read-only paths in `/proc` and `/sys`.
+    SystemPathsUnconfined,
+    /// The name of an AppArmor profile.
+    AppArmor(&'a str),
+    /// An SELinux label option.
+    Label(&'a str),
+}
+
+impl<'a> SecurityOption<'a> {
+    /// Parses "NAME", "NAME=VALUE" or "NAME:VALUE".
+    #[must_use]
+    pub fn parse(text: &'a str) -> Option<Self> {
+        Some(match text.split_once(['=', ':']).unwrap_or((text, "")) {
+            ("no-new-privileges", "" | "true") => Self::NoNewPrivileges(true),
+            ("no-new-privileges", "false") => Self::NoNewPrivileges(false),
+            (_, "") => return None,
+            ("seccomp", "builtin") => Self::SeccompBuiltin,
+            ("seccomp", "unconfined") => Self::SeccompUnconfined,
+            ("seccomp", profile) => Self::SeccompProfile(profile),
+            ("systempaths", "unconfined") => Self::SystemPathsUnconfined,
+            ("apparmor", profile) => Self::AppArmor(profile),
+            ("label", label) => Self::Label(label),
+            _ => return None,
+        })
+    }
+}
+
+/// The kernel namespace that confines the effect of a sysctl.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SysctlNamespace {
+    /// The network namespace.
+    Network,
+    /// The IPC namespace.
+    Ipc,
+}
+
+impl SysctlNamespace {
+    /// Returns the namespace of a sysctl, or `None` if setting it would affect the host.
+    #[must_use]
+    pub fn of(name: &str) -> Option<Self> {
+        const IPC: [&str; 3] = ["fs.mqueue.", "kernel.msg", "kernel.shm"];
+        if name.starts_with("net.") {
+            return Some(Self::Network);
+        }
+        let is_ipc = name == "kernel.sem" || IPC.iter().any(|prefix| name.starts_with(prefix));
+        is_ipc.then_some(Self::Ipc)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn security_options_take_either_separator() {
+        use SecurityOption::{Label, NoNewPrivileges, SeccompProfile};
+        for (text, option) in [
+            ("no-new-privileges", Some(NoNewPrivileges(true))),
+            ("no-new-privileges:false", Some(NoNewPrivileges(false))),
+            ("seccomp={\"a\":1}", Some(SeccompProfile("{\"a\":1}"))),
+            ("label:type:spc_t", Some(Label("type:spc_t"))),
+            ("no-new-privileges=maybe", None),
+            ("apparmor=", None),
+            ("systempaths=confined", None),
+        ] {
+            assert_eq!(SecurityOption::parse(text), option, "{text}");
+        }
+    }
+
+    #[test]
+    fn only_network_and_ipc_sysctls_are_namespaced() {
+        let of = SysctlNamespace::of;
+        assert_eq!(of("net.core.somaxconn"), Some(SysctlNamespace::Network));
+        assert_eq!(of("kernel.shmmax"), Some(SysctlNamespace::Ipc));
+        assert_eq!(of("vm.max_map_count"), None);
     }
 }

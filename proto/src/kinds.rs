@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use crate::v1::{
     Cluster, ClusterContainer, Config, Meta, Network, Node, NodeState, Object, ObjectKind,
-    PortConfig, PortProtocol, Secret, Service, StackRevision, StagedPart, TakenPort, Task,
-    TaskState, TaskStatus, object,
+    PortConfig, Secret, Service, StackRevision, StagedPart, TakenPort, Task, TaskState, TaskStatus,
+    object,
 };
 
 /// Calls the macro `$make` with every kind of object, in dependency order.
@@ -148,18 +148,6 @@ impl TakenPort {
         match self.program.as_str() {
             "" => "another program",
             program => program,
-        }
-    }
-}
-
-impl PortProtocol {
-    /// The lowercase name, such as "tcp".
-    #[must_use]
-    pub fn word(self) -> &'static str {
-        match self {
-            Self::Tcp => "tcp",
-            Self::Udp => "udp",
-            Self::Sctp => "sctp",
         }
     }
 }

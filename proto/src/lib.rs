@@ -5,30 +5,37 @@
 
 mod assignments;
 pub mod bug_injection;
+pub mod capability;
 pub mod codec;
 pub mod cron;
 pub mod defaults;
 pub mod errors;
+pub mod extra_host;
 mod hop;
 pub mod host;
 pub mod id;
 pub mod image;
 pub mod jobs;
+pub mod keyword;
 mod kinds;
 pub mod level;
 pub mod log_driver;
+pub mod mount;
 pub mod names;
 pub mod network;
 pub mod policy;
 pub mod privileges;
 mod redaction;
 pub mod replace;
+mod restart;
 mod rights;
 mod shared;
+pub mod signal;
 pub mod size;
 pub mod task_state;
 pub mod template;
 mod usage;
+pub mod validate;
 pub mod volumes;
 
 /// Messages and services generated from `proto/swarm/v1/*.proto`.

@@ -1,5 +1,6 @@
 //! The host privileges that a task's spec requests. Pure; shared by managers and agents.
 
+use crate::host::SecurityOption;
 use crate::v1::{Cluster, HostDevice, HostOptions, LogDriver, MountType, ServiceSpec, TaskSpec};
 
 /// The values of `swarm cluster update --allow`.
@@ -19,15 +20,12 @@ pub fn needed(options: &HostOptions) -> Vec<&'static str> {
         options.privileged,
         !options.device_cgroup_rules.is_empty() || devices.clone().any(|device| !device.has_name()),
         devices.any(HostDevice::has_name),
-        // The options in `harmless` need no permission: they drop privileges or change nothing.
+        // Two options need no permission: one drops privileges, and the other changes nothing.
         (options.security_options.iter()).any(|option| {
-            let option = option.replacen(':', "=", 1);
-            let harmless = [
-                "no-new-privileges",
-                "no-new-privileges=true",
-                "seccomp=builtin",
-            ];
-            !harmless.contains(&option.as_str())
+            !matches!(
+                SecurityOption::parse(option),
+                Some(SecurityOption::NoNewPrivileges(true) | SecurityOption::SeccompBuiltin)
+            )
         }),
         [
             &options.pid_mode,

@@ -4,16 +4,18 @@
 use std::collections::BTreeMap;
 
 use swarm_proto::defaults::UPDATE_PARALLELISM;
+use swarm_proto::keyword::Keyword as _;
+use swarm_proto::v1::service_mode::Mode;
 use swarm_proto::v1::{
     Autoscale, EndpointMode, FailureAction, GlobalJob, GlobalMode, HostDevice, JobSchedule,
     Overlap, Placement, PlacementPreference, ReplicatedJob, ReplicatedMode, ResourceRequirements,
-    Resources, RestartCondition, RestartPolicy, ServiceMode, SilencePolicy, SpreadOver,
-    UpdateConfig, UpdateOrder, Usage, placement_preference, service_mode::Mode,
+    Resources, RestartCondition, RestartPolicy, RestartRule, RestartWhen, ServiceMode,
+    SilencePolicy, SpreadOver, UpdateConfig, UpdateOrder, Usage, placement_preference,
 };
 
 use super::fields::{Field, Fields};
+use crate::flag_values::{gpus, restart_policy};
 use crate::service::autoscale::silence;
-use crate::service::host::gpus;
 
 /// The keys of `deploy`. `autoscale`, `on_silence` and `schedule` are not in the Compose spec.
 pub const KEYS: [&str; 12] = [
@@ -160,9 +162,7 @@ impl<'a> Deploy<'a> {
 
     pub fn endpoint_mode(&self) -> EndpointMode {
         let mode = self.deploy.get("endpoint_mode");
-        let mode = mode.and_then(|mode| {
-            mode.keyword(&[("vip", EndpointMode::Vip), ("dnsrr", EndpointMode::Dnsrr)])
-        });
+        let mode = mode.and_then(|mode| mode.keyword(EndpointMode::WORDS));
         mode.unwrap_or_default()
     }
 
@@ -249,22 +249,22 @@ impl<'a> Deploy<'a> {
         }
         let field = self.service.get("restart")?;
         let text = field.text()?;
-        let (word, attempts) = text.split_once(':').unwrap_or((text, "0"));
-        let (condition, attempts) = match (word, attempts.parse()) {
-            ("no", Ok(0)) => (RestartCondition::None, 0),
-            ("always" | "unless-stopped", Ok(0)) => {
-                self.check_condition(&field, RestartCondition::Any);
-                (RestartCondition::Any, 0)
-            }
-            ("on-failure", Ok(attempts)) => (RestartCondition::OnFailure, attempts),
-            _ => {
-                field.invalid("must be no, always, unless-stopped or on-failure:3");
-                return None;
-            }
+        let parsed = restart_policy(text)
+            .ok()
+            .filter(|(name, _)| !name.is_empty());
+        let Some(rule) = parsed.and_then(|(name, count)| RestartRule::new(name, count).ok()) else {
+            field.invalid("must be no, always, unless-stopped or on-failure:3");
+            return None;
         };
+        let condition = match rule.when() {
+            RestartWhen::No => RestartCondition::None,
+            RestartWhen::Always | RestartWhen::UnlessStopped => RestartCondition::Any,
+            RestartWhen::OnFailure => RestartCondition::OnFailure,
+        };
+        self.check_condition(&field, condition);
         Some(RestartPolicy {
             condition: condition.into(),
-            max_attempts: attempts,
+            max_attempts: rule.max_retries.into(),
             ..RestartPolicy::default()
         })
     }
@@ -278,11 +278,7 @@ impl<'a> Deploy<'a> {
     fn policy(&self, field: &Field<'_>) -> RestartPolicy {
         let fields = field.map(&["condition", "delay", "max_attempts", "window"]);
         let condition = fields.get("condition").and_then(|field| {
-            let condition = field.keyword(&[
-                ("any", RestartCondition::Any),
-                ("none", RestartCondition::None),
-                ("on-failure", RestartCondition::OnFailure),
-            ])?;
+            let condition = field.keyword(RestartCondition::WORDS)?;
             self.check_condition(&field, condition);
             Some(condition)
         });
@@ -347,21 +343,16 @@ impl<'a> Deploy<'a> {
             "order",
             "parallelism",
         ]);
-        let mut actions = vec![
-            ("pause", FailureAction::Pause),
-            ("continue", FailureAction::Continue),
-        ];
-        if key == "update_config" {
-            actions.push(("rollback", FailureAction::Rollback));
-        }
-        let orders = [
-            ("stop-first", UpdateOrder::StopFirst),
-            ("start-first", UpdateOrder::StartFirst),
-        ];
+        let actions = match key {
+            "update_config" => FailureAction::WORDS,
+            _ => FailureAction::ROLLBACK_WORDS,
+        };
         let action = fields
             .get("failure_action")
-            .and_then(|field| field.keyword(&actions));
-        let order = fields.get("order").and_then(|field| field.keyword(&orders));
+            .and_then(|field| field.keyword(actions));
+        let order = fields
+            .get("order")
+            .and_then(|field| field.keyword(UpdateOrder::WORDS));
         let parallelism = fields.get("parallelism").and_then(|field| field.integer());
         let ratio = fields.get("max_failure_ratio").and_then(|field| {
             field.read("must be a number from 0 to 1, e.g. 0.25", |text| {
@@ -392,13 +383,9 @@ impl<'a> Deploy<'a> {
             false => (Some(field.clone()), String::new(), None),
             true => {
                 let fields = field.map(&["cron", "overlap", "time_zone"]);
-                let overlap = fields.get("overlap").and_then(|field| {
-                    field.keyword(&[
-                        ("skip", Overlap::Skip),
-                        ("replace", Overlap::Replace),
-                        ("allow", Overlap::Allow),
-                    ])
-                });
+                let overlap = fields
+                    .get("overlap")
+                    .and_then(|field| field.keyword(Overlap::WORDS));
                 (fields.get("cron"), fields.text("time_zone"), overlap)
             }
         };

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::interpolate::Interpolator;
+use crate::flag_values;
 
 /// Maximum total size of the values in one file after interpolation, in bytes.
 const VALUES_BYTES_MAX: usize = 16 << 20;
@@ -40,13 +41,11 @@ pub fn read(text: &str, outer: &dyn Fn(&str) -> Option<String>) -> Result<Variab
 
 /// Parses `KEY=value` lines without quoting or interpolation (`format: raw`).
 pub fn raw(text: &str) -> Variables {
-    let lines = text.lines().map(str::trim_start);
-    let lines = lines.filter(|line| !line.is_empty() && !line.starts_with('#'));
     let pair = |line: &str| match line.split_once('=') {
         Some((key, value)) => (key.to_owned(), Some(value.to_owned())),
         None => (line.to_owned(), None),
     };
-    lines.map(pair).collect()
+    flag_values::lines(text).map(pair).collect()
 }
 
 type ParsedLine<'t> = (Option<(String, Option<String>)>, &'t str);

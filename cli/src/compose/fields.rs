@@ -4,12 +4,17 @@
 use std::collections::BTreeMap;
 use std::str::FromStr;
 
+use swarm_proto::validate::Invalid;
+
 use super::context::Context;
 use super::yaml::{Map, Node, Value};
 use crate::output::human;
 
 /// Maximum number of characters of a value quoted in a message.
 const SHOWN: usize = 60;
+
+/// A function of [`swarm_proto::validate`] that checks a string.
+type Validator = fn(&str) -> Result<(), Invalid>;
 
 /// A YAML value with its key path.
 #[derive(Clone)]
@@ -48,6 +53,20 @@ impl<'a> Field<'a> {
 
     pub fn warn(&self, message: impl Into<String>) {
         self.context.warn(self.node.location, &self.key, message);
+    }
+
+    /// Reports the error of a validator, if any, at this value's location.
+    pub fn check(&self, result: Result<(), Invalid>) {
+        if let Err(error) = result {
+            self.problem(error.to_string());
+        }
+    }
+
+    /// Returns the value as a string, and reports it if `validate` rejects it.
+    fn validated(&self, validate: Validator) -> Option<String> {
+        let text = self.text()?;
+        self.check(validate(text));
+        Some(text.to_owned())
     }
 
     /// Reports that the value violates `rule`, quoting the value.
@@ -324,6 +343,19 @@ impl<'a> Fields<'a> {
     pub fn text(&self, name: &str) -> String {
         let text = self.get(name).and_then(|field| field.text());
         text.unwrap_or_default().to_owned()
+    }
+
+    /// Like [`Self::text`], but also reports a string that `validate` rejects.
+    pub fn validated_text(&self, name: &str, validate: Validator) -> String {
+        let text = self.get(name).and_then(|field| field.validated(validate));
+        text.unwrap_or_default()
+    }
+
+    /// Like [`Self::texts`], but also reports each string that `validate` rejects.
+    pub fn validated_texts(&self, name: &str, validate: Validator) -> Vec<String> {
+        let items = self.get(name).map(|field| field.one_or_more());
+        let items = items.iter().flatten();
+        items.filter_map(|item| item.validated(validate)).collect()
     }
 
     pub fn boolean(&self, name: &str) -> bool {

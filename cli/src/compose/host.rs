@@ -2,15 +2,22 @@
 
 use std::collections::BTreeMap;
 
+use swarm_proto::host::{SecurityOption, is_device_access};
 use swarm_proto::log_driver::{self, LogError};
 use swarm_proto::v1::{CpuMemoryOptions, HostDevice, HostOptions, LogDriver, Ulimit};
+use swarm_proto::validate::host as validate;
 
 use super::fields::{Field, Fields};
+use crate::flag_values;
 use crate::output::human;
 
 pub fn host(service: &Fields<'_>) -> HostOptions {
     let oom_score = service.get("oom_score_adj");
-    let oom_score = oom_score.and_then(|field| field.integer());
+    let oom_score = oom_score.and_then(|field| {
+        let score = field.integer()?;
+        field.check(validate::oom_score_adj(score));
+        Some(score)
+    });
     let size = service.get("shm_size").and_then(|field| field.size());
     let limits = limits(service);
     HostOptions {
@@ -24,7 +31,7 @@ pub fn host(service: &Fields<'_>) -> HostOptions {
         shm_size: size.unwrap_or_default(),
         security_options: security(service),
         ulimits: ulimits(service),
-        sysctls: service.labels("sysctls"),
+        sysctls: sysctls(service),
         oom_score_adj: oom_score.unwrap_or_default(),
         limits: (limits != CpuMemoryOptions::default()).then_some(limits),
         open_stdin: service.boolean("stdin_open"),
@@ -62,10 +69,7 @@ fn limits(service: &Fields<'_>) -> CpuMemoryOptions {
     let weight = blkio.get("weight").and_then(|field| field.integer());
     let swap = service
         .get("memswap_limit")
-        .and_then(|field| match field.node.text() {
-            Some("-1") => Some(-1),
-            _ => field.size(),
-        });
+        .and_then(|field| field.read("must be a size, e.g. 512M", flag_values::memory_swap));
     CpuMemoryOptions {
         cpu_shares: integer("cpu_shares"),
         cpu_period: microseconds(service, "cpu_period"),
@@ -96,58 +100,46 @@ fn microseconds(service: &Fields<'_>, key: &str) -> i64 {
 
 /// Reads a device mapping, e.g. "/dev/ttyUSB0:/dev/serial:rw".
 fn device(field: &Field<'_>) -> Option<HostDevice> {
-    let (source, target, access) = match field.is_map() {
+    let device = match field.is_map() {
         true => {
             let fields = field.map(&["permissions", "source", "target"]);
-            (
-                fields.text("source"),
-                fields.text("target"),
-                fields.text("permissions"),
-            )
+            let given = |key| Some(fields.text(key)).filter(|text| !text.is_empty());
+            let source = fields.text("source");
+            Some(HostDevice {
+                path_in_container: given("target").unwrap_or_else(|| source.clone()),
+                path_on_host: source,
+                access: given("permissions").unwrap_or_else(|| "rwm".to_owned()),
+            })
         }
-        false => {
-            let parts: Vec<&str> = field.text()?.split(':').collect();
-            let (source, target, access) = match parts[..] {
-                [source] => (source, "", ""),
-                [source, next] if next.starts_with('/') => (source, next, ""),
-                [source, access] => (source, "", access),
-                [source, target, access] => (source, target, access),
-                _ => ("", "", ""),
-            };
-            (source.to_owned(), target.to_owned(), access.to_owned())
-        }
+        false => flag_values::device(field.text()?).ok(),
     };
-    let or = |text: String, other: &str| {
-        if text.is_empty() {
-            other.to_owned()
-        } else {
-            text
-        }
-    };
-    let access = or(access, "rwm");
-    if !source.starts_with('/') || !access.chars().all(|letter| "rwm".contains(letter)) {
+    let device = device.filter(|device| {
+        let paths = [&device.path_on_host, &device.path_in_container];
+        paths.iter().all(|path| path.starts_with('/')) && is_device_access(&device.access)
+    });
+    if device.is_none() {
         field.invalid("must be the path of a device, e.g. /dev/ttyUSB0:/dev/ttyUSB0:rw");
-        return None;
     }
-    Some(HostDevice {
-        path_in_container: or(target, &source),
-        path_on_host: source,
-        access,
-    })
+    device
+}
+
+fn sysctls(service: &Fields<'_>) -> BTreeMap<String, String> {
+    let pairs = service.get("sysctls").map(|field| field.pairs());
+    let mut sysctls = BTreeMap::new();
+    for pair in pairs.unwrap_or_default() {
+        let value = pair.value.unwrap_or_default();
+        pair.field.check(validate::sysctl(&pair.name, &value));
+        sysctls.insert(pair.name, value);
+    }
+    sysctls
 }
 
 fn security(service: &Fields<'_>) -> Vec<String> {
     let fields = service.items("security_opt");
     let option = |field: Field<'_>| {
         let text = field.text()?;
-        let is_known = match text.split_once([':', '=']).unwrap_or((text, "")) {
-            ("no-new-privileges", value) => matches!(value, "" | "true" | "false"),
-            ("seccomp", value) => matches!(value, "unconfined" | "builtin"),
-            ("systempaths", value) => value == "unconfined",
-            ("apparmor" | "label", value) => !value.is_empty(),
-            _ => false,
-        };
-        if !is_known {
+        // In a Compose file, a seccomp profile is the path of a file, which the loader does not read.
+        if let None | Some(SecurityOption::SeccompProfile(_)) = SecurityOption::parse(text) {
             field.invalid(
                 "must be a supported security option, e.g. no-new-privileges:true or seccomp=unconfined",
             );
@@ -172,17 +164,13 @@ fn ulimits(service: &Fields<'_>) -> Vec<Ulimit> {
                 (both, both)
             }
         };
-        // -1 means no limit.
-        if hard != -1 && (soft == -1 || soft > hard) {
-            field.problem(format!(
-                "the soft limit must not exceed the hard limit (given: {soft} and {hard})"
-            ));
-        }
-        Some(Ulimit {
+        let limit = Ulimit {
             name: name.to_owned(),
             soft,
             hard,
-        })
+        };
+        field.check(validate::ulimit(&limit));
+        Some(limit)
     };
     limits
         .unwrap_or_default()

@@ -2,14 +2,13 @@
 
 use std::collections::BTreeMap;
 
+use swarm_proto::keyword::Keyword as _;
+use swarm_proto::mount::{self, PROPAGATIONS, RECURSIVE_MODES};
 use swarm_proto::v1::{Mount, MountType};
+use swarm_proto::validate;
 
 use super::fields::{Field, Fields};
 use super::objects::Volume;
-
-const PROPAGATIONS: [&str; 6] = [
-    "rprivate", "private", "rshared", "shared", "rslave", "slave",
-];
 
 type Volumes = BTreeMap<String, Volume>;
 
@@ -21,52 +20,37 @@ pub fn mounts(service: &Fields<'_>, volumes: &Volumes) -> Vec<Mount> {
             true => long(&field, volumes),
             false => short(&field, volumes),
         };
-        all.extend(mount.filter(|mount| has_target(&field, mount)));
+        all.extend(mount.inspect(|mount| check(&field, mount)));
     }
     let tmpfs_fields = service.get("tmpfs").map(|field| field.one_or_more());
     for field in tmpfs_fields.unwrap_or_default() {
-        all.extend(tmpfs(&field).filter(|mount| has_target(&field, mount)));
+        all.extend(tmpfs(&field).inspect(|mount| check(&field, mount)));
     }
     all
 }
 
-fn has_target(field: &Field<'_>, mount: &Mount) -> bool {
-    let is_good = mount.target.starts_with('/') && !mount.target.trim_end_matches('/').is_empty();
-    if !is_good {
+/// Reports an invalid mount. A mount with templates is left to the manager, which expands them first.
+fn check(field: &Field<'_>, mount: &Mount) {
+    if mount::target(&mount.target).is_none() {
         field.invalid("must have an absolute path in the container, e.g. data:/var/lib/data");
+    } else if !mount.source.contains("{{") && !mount.target.contains("{{") {
+        field.check(validate::container::mount(mount));
     }
-    is_good
 }
 
 /// Reads the short syntax: "data:/var/lib/data:ro", "./conf:/etc/app" or "/cache".
 fn short(field: &Field<'_>, volumes: &Volumes) -> Option<Mount> {
-    let parts: Vec<&str> = field.text()?.split(':').collect();
-    let (source, target, options) = match parts[..] {
-        [target] => ("", target, ""),
-        [source, target] => (source, target, ""),
-        [source, target, options] => (source, target, options),
-        _ => {
-            field.invalid("must be SOURCE:TARGET or SOURCE:TARGET:ro, e.g. data:/var/lib/data:ro");
-            return None;
-        }
+    let Some((source, target, options)) = mount::split_volume(field.text()?) else {
+        field.invalid("must be SOURCE:TARGET or SOURCE:TARGET:ro, e.g. data:/var/lib/data:ro");
+        return None;
     };
     let mut mount = match source.starts_with(['/', '.', '~']) {
         true => bind(field, source)?,
         false => volume(field, source, volumes)?,
     };
     target.clone_into(&mut mount.target);
-    for option in options.split(',').filter(|option| !option.is_empty()) {
-        match option {
-            "ro" => mount.read_only = true,
-            "nocopy" => mount.no_copy = true,
-            // Ignore the default "rw", SELinux relabelling and Docker Desktop's consistency modes.
-            "rw" | "z" | "Z" | "consistent" | "cached" | "delegated" => {}
-            option if PROPAGATIONS.contains(&option) => {
-                option.clone_into(&mut mount.bind_propagation)
-            }
-            _ => field
-                .invalid("has an unknown option: valid options include ro, rw, nocopy and rslave"),
-        }
+    if mount.apply_options(options).is_err() {
+        field.invalid("has an unknown option: valid options include ro, rw, nocopy and rslave");
     }
     Some(mount)
 }
@@ -119,11 +103,7 @@ fn long(field: &Field<'_>, volumes: &Volumes) -> Option<Mount> {
         field.problem("must have a type, e.g. type: volume");
         return None;
     };
-    let kind = kind.keyword(&[
-        ("bind", MountType::Bind),
-        ("volume", MountType::Volume),
-        ("tmpfs", MountType::Tmpfs),
-    ])?;
+    let kind = kind.keyword(MountType::WORDS)?;
     let source = fields.text("source");
     let mut mount = match kind {
         MountType::Bind if source.is_empty() => {
@@ -143,11 +123,7 @@ fn long(field: &Field<'_>, volumes: &Volumes) -> Option<Mount> {
     };
     mount.target = fields.text("target");
     mount.read_only = fields.boolean("read_only");
-    for (key, of) in [
-        ("bind", MountType::Bind),
-        ("volume", MountType::Volume),
-        ("tmpfs", MountType::Tmpfs),
-    ] {
+    for &(key, of) in MountType::WORDS {
         let Some(options) = fields.get(key).filter(|field| !field.is_empty_or_false()) else {
             continue;
         };
@@ -169,8 +145,7 @@ fn options(field: &Field<'_>, kind: MountType, mount: &mut Mount) {
                 mount.bind_propagation = given.keyword(&words).unwrap_or_default().to_owned();
             }
             if let Some(given) = fields.get("recursive") {
-                let words =
-                    ["enabled", "disabled", "writable", "readonly"].map(|word| (word, word));
+                let words = RECURSIVE_MODES.map(|word| (word, word));
                 mount.bind_recursive = given.keyword(&words).unwrap_or_default().to_owned();
             }
         }
@@ -194,28 +169,12 @@ fn options(field: &Field<'_>, kind: MountType, mount: &mut Mount) {
 fn tmpfs(field: &Field<'_>) -> Option<Mount> {
     let text = field.text()?;
     let (target, options) = text.split_once(':').unwrap_or((text, ""));
-    let mut mount = Mount {
-        r#type: MountType::Tmpfs.into(),
-        target: target.to_owned(),
-        ..Mount::default()
+    let report = |option: &str| {
+        field.invalid(match option.split('=').next() {
+            Some("size") => "must have a size like size=64m",
+            Some("mode") => "must have an octal mode like mode=1777",
+            _ => "has an unknown option: valid options are size, mode and ro, e.g. /run:size=64m",
+        });
     };
-    for option in options.split(',').filter(|option| !option.is_empty()) {
-        match option.split_once('=').unwrap_or((option, "")) {
-            ("size", size) => match crate::output::human::parse_size(size) {
-                Ok(size) => mount.tmpfs_size_bytes = size,
-                Err(_) => field.invalid("must have a size like size=64m"),
-            },
-            ("mode", mode) => match u32::from_str_radix(mode, 8) {
-                Ok(mode) if mode <= 0o7777 => mount.tmpfs_mode = mode,
-                _ => field.invalid("must have an octal mode like mode=1777"),
-            },
-            ("ro", "") => mount.read_only = true,
-            // Ignore these options: every container tmpfs has them by default.
-            ("rw" | "nosuid" | "nodev" | "noexec", "") => {}
-            _ => field.invalid(
-                "has an unknown option: valid options are size, mode and ro, e.g. /run:size=64m",
-            ),
-        }
-    }
-    Some(mount)
+    Mount::tmpfs(target, options).map_err(report).ok()
 }

@@ -7,6 +7,7 @@ use swarm_proto::v1::{
     Annotations, ContainerSpec, EndpointMode, EndpointSpec, FileReference, HealthConfig,
     HostOptions, ObjectKind, ServiceSpec, TaskSpec,
 };
+use swarm_proto::validate::container as validate;
 
 use super::depends::{self, PendingService};
 use super::deploy::Deploy;
@@ -14,7 +15,6 @@ use super::fields::{Field, Fields};
 use super::objects::{File, HOST, Objects, is_name, with_stack};
 use super::{dotenv, host, keys, mounts, ports};
 use crate::flag_values;
-use crate::service::spec;
 
 /// The label that records the image reference as written in the file, without a resolved digest.
 const IMAGE_LABEL: &str = "com.docker.stack.image";
@@ -129,7 +129,10 @@ fn container(fields: &Fields<'_>, image: String, objects: &Objects<'_>) -> Conta
     }
     let context = fields.field.context;
     let (command, args) = program(fields);
-    let (add, drop) = spec::capabilities(&fields.texts("cap_add"), &fields.texts("cap_drop"));
+    let (add, drop) = flag_values::capabilities(
+        &fields.validated_texts("cap_add", validate::capability),
+        &fields.validated_texts("cap_drop", validate::capability),
+    );
     let mut labels = BTreeMap::new();
     for (name, value) in files_of_variables(fields, "label_file") {
         labels.insert(name, value.unwrap_or_default());
@@ -145,22 +148,22 @@ fn container(fields: &Fields<'_>, image: String, objects: &Objects<'_>) -> Conta
         args,
         hostname: fields.text("hostname"),
         env: environment(fields),
-        dir: fields.text("working_dir"),
+        dir: fields.validated_text("working_dir", validate::working_dir),
         user: fields.text("user"),
         groups: fields.texts("group_add"),
         tty: fields.boolean("tty"),
         read_only: fields.boolean("read_only"),
         mounts: mounts::mounts(fields, &objects.volumes),
-        stop_signal: fields.text("stop_signal"),
+        stop_signal: fields.validated_text("stop_signal", validate::stop_signal),
         stop_grace_period: grace,
         healthcheck: fields.get("healthcheck").and_then(|field| health(&field)),
         init: fields.boolean("init"),
         capability_add: add,
         capability_drop: drop,
         hosts: hosts(fields),
-        dns_nameservers: fields.texts("dns"),
-        dns_search: fields.texts("dns_search"),
-        dns_options: fields.texts("dns_opt"),
+        dns_nameservers: fields.validated_texts("dns", validate::name_server),
+        dns_search: fields.validated_texts("dns_search", validate::search_domain),
+        dns_options: fields.validated_texts("dns_opt", validate::resolver_option),
         secrets: references(fields, "secrets", &objects.secrets),
         configs: references(fields, "configs", &objects.configs),
         ..ContainerSpec::default()
@@ -297,13 +300,7 @@ fn health(field: &Field<'_>) -> Option<HealthConfig> {
         Some(line) => vec!["CMD-SHELL".to_owned(), line.to_owned()],
         None => {
             let words = test.texts();
-            let is_good = match words.first().map(String::as_str) {
-                Some("NONE") => words.len() == 1,
-                Some("CMD") => words.len() > 1,
-                Some("CMD-SHELL") => words.len() == 2,
-                _ => false,
-            };
-            if !is_good {
+            if words.is_empty() || validate::health_test(&words).is_err() {
                 test.problem("must begin with CMD, CMD-SHELL or NONE, e.g. [CMD, curl, -f, http://localhost]");
             }
             words
@@ -333,13 +330,15 @@ fn hosts(fields: &Fields<'_>) -> Vec<String> {
     if !given.is_map() {
         let lines = given.items().into_iter();
         return lines
-            .filter_map(|line| line.read(rule, spec::host))
+            .filter_map(|line| line.read(rule, flag_values::extra_host))
             .collect();
     }
     let mut all = Vec::new();
     for (name, field) in given.entries() {
         for address in field.one_or_more() {
-            all.extend(address.read(rule, |address| spec::host(&format!("{name}={address}"))));
+            all.extend(address.read(rule, |address| {
+                flag_values::extra_host(&format!("{name}={address}"))
+            }));
         }
     }
     all

@@ -9,8 +9,7 @@ use serde_json::{Map, Value, json};
 use swarm_proto::v1::{Mount, MountType};
 
 use super::flags::{Create, Limits, Networking, Process};
-use crate::flag_values;
-use crate::service::flags::Health;
+use crate::flag_values::{self, Health};
 use crate::terminal;
 
 /// Builds the body of `POST /containers/create`.

@@ -1,7 +1,7 @@
 //! The flags of `run` and `create`. [`super::body`] converts them into a request.
 
+use crate::flag_values::Health;
 use crate::output::human;
-use crate::service::flags::Health;
 
 /// The flags that `run` and `create` share.
 #[derive(clap::Args, Clone, Debug, Default)]

@@ -1,4 +1,5 @@
 use proptest::prelude::*;
+use swarm_proto::v1::{MountType, PortProtocol, PublishMode, UpdateOrder};
 
 use super::*;
 
@@ -143,6 +144,48 @@ fn an_unset_bare_variable_stays_bare() {
     assert!(env("=x").is_err());
 }
 
+#[test]
+fn limits_and_devices_are_read_as_docker_reads_them() {
+    let limit = ulimit("nofile=10:20").unwrap();
+    assert_eq!(
+        (limit.name.as_str(), limit.soft, limit.hard),
+        ("nofile", 10, 20)
+    );
+    assert_eq!(ulimit("core=-1").unwrap().hard, -1);
+    assert!(ulimit("nofile").unwrap_err().contains("nofile=1024:2048"));
+    let read = |text: &str| {
+        let device = device(text).unwrap();
+        (device.path_on_host, device.path_in_container, device.access)
+    };
+    let three = |a: &str, b: &str, c: &str| (a.to_owned(), b.to_owned(), c.to_owned());
+    assert_eq!(read("/dev/a"), three("/dev/a", "/dev/a", "rwm"));
+    assert_eq!(read("/dev/a:r"), three("/dev/a", "/dev/a", "r"));
+    assert_eq!(read("/dev/a:/dev/b:rw"), three("/dev/a", "/dev/b", "rw"));
+    for invalid in ["/dev/a:/dev/b:x", "/dev/a:/dev/b:r:w"] {
+        let error = format!("invalid device specification: {invalid}");
+        assert_eq!(device(invalid), Err(error));
+    }
+    assert_eq!(service_device("/dev/a:/dev/b:r:w").access, "r");
+    assert_eq!(gpus("all").path_on_host, "nvidia.com/gpu=all");
+}
+
+#[test]
+fn errors_list_every_valid_keyword() {
+    assert_eq!(
+        publish("80/smtp").unwrap_err(),
+        r#"invalid protocol value smtp: must be "tcp", "udp" or "sctp""#
+    );
+    assert_eq!(
+        keyword::<UpdateOrder>("update order", "first").unwrap_err(),
+        r#"invalid update order "first": it must be "start-first" or "stop-first""#
+    );
+}
+
+#[test]
+fn a_command_line_has_no_comments_and_drops_backslashes_in_double_quotes() {
+    assert_eq!(words(r#"echo #1 "a\b""#).unwrap(), ["echo", "#1", "ab"]);
+}
+
 proptest! {
     #[test]
     fn parsing_never_panics(text in "[a-z0-9=,:/\\-'\" ]{0,40}") {
@@ -151,5 +194,10 @@ proptest! {
         let _ = network(&text);
         let _ = words(&text);
         let _ = preference(&text);
+        let _ = device(&text);
+        let _ = ulimit(&text);
+        let _ = extra_host(&text);
+        let _ = restart_policy(&text);
+        let _ = file_reference(&text);
     }
 }

@@ -3,12 +3,13 @@
 use std::time::Duration;
 
 use swarm_proto::defaults::UPDATE_PARALLELISM;
+use swarm_proto::keyword::Keyword as _;
 use swarm_proto::v1::{
-    ContainerSpec, EndpointMode, FailureAction, HealthConfig, RestartCondition, ServiceSpec,
-    TaskSpec, UpdateConfig, UpdateOrder, service_mode,
+    ContainerSpec, EndpointMode, FailureAction, RestartCondition, ServiceSpec, TaskSpec,
+    UpdateConfig, UpdateOrder, service_mode,
 };
 
-use super::flags::{Common, Health, RollbackConfigFlags, UpdateConfigFlags};
+use super::flags::{Common, RollbackConfigFlags, UpdateConfigFlags};
 use super::{autoscale, host, host_flags};
 use crate::flag_values;
 
@@ -23,15 +24,7 @@ pub(super) fn common(spec: &mut ServiceSpec, flags: &Common) -> Result<(), Strin
     host::set(spec, &flags.host_options, fixed)?;
     autoscale::set(spec, &flags.autoscale, flags.replicas)?;
     if let Some(mode) = &flags.endpoint_mode {
-        let mode = match mode.as_str() {
-            "vip" => EndpointMode::Vip,
-            "dnsrr" => EndpointMode::Dnsrr,
-            other => {
-                return Err(format!(
-                    "invalid endpoint mode {other:?}: it must be \"vip\" or \"dnsrr\""
-                ));
-            }
-        };
+        let mode: EndpointMode = flag_values::keyword("endpoint mode", mode)?;
         spec.endpoint.get_or_insert_default().mode = mode.into();
     }
     Rolling::update(&flags.update).apply(&mut spec.update)?;
@@ -75,54 +68,7 @@ fn container(container: &mut ContainerSpec, flags: &Common) -> Result<(), String
     if let Some(grace) = flags.stop_grace_period {
         container.stop_grace_period = Some(span(grace));
     }
-    health(container, &flags.health)
-}
-
-fn health(container: &mut ContainerSpec, flags: &Health) -> Result<(), String> {
-    let times = [
-        flags.health_interval,
-        flags.health_timeout,
-        flags.health_start_period,
-        flags.health_start_interval,
-    ];
-    let given = flags.health_cmd.is_some()
-        || flags.health_retries.is_some()
-        || times.iter().any(Option::is_some);
-    if flags.no_healthcheck {
-        if given {
-            return Err("--no-healthcheck conflicts with --health-* options".to_owned());
-        }
-        container.healthcheck = Some(HealthConfig {
-            test: vec!["NONE".to_owned()],
-            ..HealthConfig::default()
-        });
-        return Ok(());
-    }
-    if !given {
-        return Ok(());
-    }
-    let config = container.healthcheck.get_or_insert_default();
-    if config.test == ["NONE"] {
-        config.test.clear();
-    }
-    if let Some(command) = &flags.health_cmd {
-        config.test = vec!["CMD-SHELL".to_owned(), command.clone()];
-    }
-    let [interval, timeout, start, start_interval] = times;
-    for (given, field) in [
-        (interval, &mut config.interval),
-        (timeout, &mut config.timeout),
-        (start, &mut config.start_period),
-        (start_interval, &mut config.start_interval),
-    ] {
-        if let Some(given) = given {
-            *field = Some(span(given));
-        }
-    }
-    if let Some(retries) = flags.health_retries {
-        config.retries = retries;
-    }
-    Ok(())
+    flags.health.apply(&mut container.healthcheck)
 }
 
 fn resources(task: &mut TaskSpec, flags: &Common) {
@@ -148,16 +94,7 @@ fn resources(task: &mut TaskSpec, flags: &Common) {
 
 fn restart(task: &mut TaskSpec, flags: &Common) -> Result<(), String> {
     if let Some(condition) = &flags.restart_condition {
-        let condition = match condition.as_str() {
-            "any" => RestartCondition::Any,
-            "none" => RestartCondition::None,
-            "on-failure" => RestartCondition::OnFailure,
-            other => {
-                return Err(format!(
-                    "invalid restart condition {other:?}: it must be \"none\", \"on-failure\" or \"any\""
-                ));
-            }
-        };
+        let condition: RestartCondition = flag_values::keyword("restart condition", condition)?;
         task.restart.get_or_insert_default().condition = condition.into();
     }
     if let Some(delay) = flags.restart_delay {
@@ -175,6 +112,8 @@ fn restart(task: &mut TaskSpec, flags: &Common) -> Result<(), String> {
 /// The values of either the `--update-*` or the `--rollback-*` flags, which have the same form.
 struct Rolling<'a> {
     what: &'static str,
+    /// The valid values of `failure_action`.
+    failure_actions: &'static [(&'static str, FailureAction)],
     parallelism: Option<u64>,
     delay: Option<Duration>,
     order: &'a Option<String>,
@@ -187,6 +126,7 @@ impl<'a> Rolling<'a> {
     fn update(flags: &'a UpdateConfigFlags) -> Self {
         Self {
             what: "update",
+            failure_actions: FailureAction::WORDS,
             parallelism: flags.update_parallelism,
             delay: flags.update_delay,
             order: &flags.update_order,
@@ -199,6 +139,7 @@ impl<'a> Rolling<'a> {
     fn rollback(flags: &'a RollbackConfigFlags) -> Self {
         Self {
             what: "rollback",
+            failure_actions: FailureAction::ROLLBACK_WORDS,
             parallelism: flags.rollback_parallelism,
             delay: flags.rollback_delay,
             order: &flags.rollback_order,
@@ -223,33 +164,12 @@ impl<'a> Rolling<'a> {
             config.get_or_insert_with(default).delay = Some(span(delay));
         }
         if let Some(order) = self.order {
-            let order = match order.as_str() {
-                "start-first" => UpdateOrder::StartFirst,
-                "stop-first" => UpdateOrder::StopFirst,
-                other => {
-                    return Err(format!(
-                        "invalid {what} order {other:?}: it must be \"start-first\" or \"stop-first\""
-                    ));
-                }
-            };
+            let order: UpdateOrder = flag_values::keyword(&format!("{what} order"), order)?;
             config.get_or_insert_with(default).order = order.into();
         }
         if let Some(action) = self.failure_action {
-            let action = match action.as_str() {
-                "pause" => FailureAction::Pause,
-                "continue" => FailureAction::Continue,
-                "rollback" if what == "update" => FailureAction::Rollback,
-                other => {
-                    let more = if what == "update" {
-                        ", \"rollback\""
-                    } else {
-                        ""
-                    };
-                    return Err(format!(
-                        "invalid {what} failure action {other:?}: it must be one of \"pause\", \"continue\"{more}"
-                    ));
-                }
-            };
+            let what = format!("{what} failure action");
+            let action = flag_values::one_of(&what, action, self.failure_actions)?;
             config.get_or_insert_with(default).failure_action = action.into();
         }
         // As in Docker, a zero `monitor` period selects the default period. A period of zero could

@@ -1,58 +1,15 @@
-//! Parses the `--secret` and `--config` flags of services. No I/O.
+//! Applies the `--secret` and `--config` flags to the file references of a service. No I/O.
 
 use std::collections::HashSet;
 
 use swarm_proto::v1::FileReference;
 
-/// Parses "password" or "source=password,target=/etc/key,uid=1000,gid=1000,mode=0400".
-pub fn reference(text: &str) -> Result<FileReference, String> {
-    let mut file = FileReference::default();
-    if !text.contains(['=', ',']) {
-        text.clone_into(&mut file.id);
-    } else {
-        for field in text.split(',') {
-            let (key, value) = field
-                .split_once('=')
-                .ok_or_else(|| format!("invalid field '{field}' must be a key=value pair"))?;
-            let number = || {
-                value.parse().map_err(|_| {
-                    format!(
-                        "invalid {key} {value:?} in {text:?}: it must be a number, as in {key}=1000"
-                    )
-                })
-            };
-            match key.to_lowercase().as_str() {
-                "source" | "src" => value.clone_into(&mut file.id),
-                "target" => value.clone_into(&mut file.target),
-                "uid" => file.uid = number()?,
-                "gid" => file.gid = number()?,
-                "mode" => {
-                    let mode = u32::from_str_radix(value, 8);
-                    let mode = mode.map_err(|_| {
-                        format!(
-                            "invalid mode {value:?} in {text:?}: it must be octal, as in mode=0400"
-                        )
-                    })?;
-                    file.mode = Some(mode);
-                }
-                _ => {
-                    return Err(format!(
-                        "invalid field {key:?} in {text:?}: valid fields are source, target, uid, gid and mode"
-                    ));
-                }
-            }
-        }
-    }
-    match file.id.is_empty() {
-        true => Err(format!("source is required in {text:?}")),
-        false => Ok(file),
-    }
-}
+use crate::flag_values::file_reference;
 
 /// Parses the `--secret` or `--config` values of a new service, and rejects duplicate target paths.
 /// `kind` is "secret" or "config".
 pub fn references(texts: &[String], kind: &str) -> Result<Vec<FileReference>, String> {
-    let files: Result<Vec<_>, _> = texts.iter().map(|text| reference(text)).collect();
+    let files: Result<Vec<_>, _> = texts.iter().map(|text| file_reference(text)).collect();
     let files = files?;
     let mut targets = HashSet::new();
     let target = |file: &FileReference| match file.target.as_str() {
@@ -76,7 +33,7 @@ pub fn change(
 ) -> Result<(), String> {
     files.retain(|file| !gone.contains(&file.name) && !gone.contains(&file.id));
     for text in add {
-        files.push(reference(text)?);
+        files.push(file_reference(text)?);
     }
     Ok(())
 }
@@ -87,12 +44,12 @@ mod tests {
 
     #[test]
     fn files_are_names_or_fields() {
-        let plain = reference("password").unwrap();
+        let plain = file_reference("password").unwrap();
         assert_eq!(
             (plain.id.as_str(), plain.target.as_str(), plain.mode),
             ("password", "", None)
         );
-        let full = reference("source=key,target=/etc/key,uid=5,gid=6,mode=0400").unwrap();
+        let full = file_reference("source=key,target=/etc/key,uid=5,gid=6,mode=0400").unwrap();
         assert_eq!((full.uid, full.gid, full.mode), (5, 6, Some(0o400)));
         for (invalid, what) in [
             ("target=/a", "source"),
@@ -102,7 +59,7 @@ mod tests {
             ("a,b", "key=value"),
             ("", "source"),
         ] {
-            let error = reference(invalid).unwrap_err();
+            let error = file_reference(invalid).unwrap_err();
             assert!(error.contains(what), "{error}");
         }
         let twice = ["key".to_owned(), "source=a,target=key".to_owned()];

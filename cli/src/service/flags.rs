@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use super::autoscale::{AutoscaleFlags, Replicas};
 use super::host_flags::Host;
+use crate::flag_values::Health;
 use crate::output::human;
 
 /// The flags that `create` and `update` share. An omitted flag leaves its setting unchanged.
@@ -94,32 +95,6 @@ pub struct Common {
     /// Do not query the registry to resolve image digest and supported platforms
     #[arg(long)]
     pub no_resolve_image: bool,
-}
-
-/// The health check flags, shared with `run`.
-#[derive(clap::Args, Clone, Debug, Default, PartialEq)]
-pub struct Health {
-    /// Command to run to check health
-    #[arg(long)]
-    pub health_cmd: Option<String>,
-    /// Time between running the check (ms|s|m|h)
-    #[arg(long, value_parser = human::parse_duration)]
-    pub health_interval: Option<Duration>,
-    /// Maximum time to allow one check to run (ms|s|m|h)
-    #[arg(long, value_parser = human::parse_duration)]
-    pub health_timeout: Option<Duration>,
-    /// Consecutive failures needed to report unhealthy
-    #[arg(long)]
-    pub health_retries: Option<u32>,
-    /// Start period for the container to initialize before counting retries (ms|s|m|h)
-    #[arg(long, value_parser = human::parse_duration)]
-    pub health_start_period: Option<Duration>,
-    /// Time between running the check during the start period (ms|s|m|h)
-    #[arg(long, value_parser = human::parse_duration)]
-    pub health_start_interval: Option<Duration>,
-    /// Disable any container-specified HEALTHCHECK
-    #[arg(long)]
-    pub no_healthcheck: bool,
 }
 
 /// The `--update-*` flags.

@@ -1,18 +1,16 @@
 //! Applies the flags for host options (devices, ulimits, logging …) and for jobs to a spec. No I/O.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use swarm_proto::cron::CronSchedule;
 use swarm_proto::v1::service_mode::Mode;
 use swarm_proto::v1::{
-    HostDevice, HostOptions, JobSchedule, LogDriver, Overlap, ReplicatedJob, ServiceMode,
-    ServiceSpec, TaskSpec, Ulimit,
+    HostOptions, JobSchedule, LogDriver, ReplicatedJob, ServiceMode, ServiceSpec, TaskSpec,
 };
 
 use super::flags::{Create, Update};
 use super::host_flags::Host;
-use crate::flag_values::key_value;
+use crate::flag_values::{generic_resources, gpus, key_value, keyword, service_device, ulimit};
 use crate::output::human;
 
 /// Applies the flags that `create` and `update` share. `replicas` is a fixed `--replicas` value.
@@ -132,21 +130,9 @@ fn schedule(spec: &mut ServiceSpec, flags: &Host) -> Result<(), String> {
         schedule.time_zone.clone_from(zone);
     }
     if let Some(text) = &flags.schedule_overlap {
-        schedule.set_overlap(overlap(text)?);
+        schedule.set_overlap(keyword("overlap", text)?);
     }
     Ok(())
-}
-
-/// Parses "skip", "replace" or "allow".
-pub(crate) fn overlap(text: &str) -> Result<Overlap, String> {
-    match text {
-        "skip" => Ok(Overlap::Skip),
-        "replace" => Ok(Overlap::Replace),
-        "allow" => Ok(Overlap::Allow),
-        other => Err(format!(
-            "invalid overlap {other:?}: it must be \"skip\", \"replace\" or \"allow\""
-        )),
-    }
 }
 
 /// Formats a schedule, e.g. "*/5 * * * * (Europe/Berlin)".
@@ -182,7 +168,11 @@ pub(super) fn create(task: &mut TaskSpec, flags: &Create) -> Result<(), String> 
             .iter()
             .map(|text| ulimit(text))
             .collect::<Result<_, _>>()?;
-        host.devices = flags.device.iter().map(|text| device(text)).collect();
+        host.devices = flags
+            .device
+            .iter()
+            .map(|text| service_device(text))
+            .collect();
         host.devices
             .extend(flags.gpus.iter().map(|text| gpus(text)));
         Ok(())
@@ -212,87 +202,14 @@ pub(super) fn update(task: &mut TaskSpec, flags: &Update) -> Result<(), String> 
         host.devices
             .retain(|device| !flags.device_rm.contains(&device.path_on_host));
         host.devices
-            .extend(flags.device_add.iter().map(|text| device(text)));
+            .extend(flags.device_add.iter().map(|text| service_device(text)));
         Ok(())
     })
-}
-
-/// Parses generic resources such as "gpu=2". A value may list several, separated by commas.
-pub(crate) fn generic_resources(texts: &[String]) -> Result<BTreeMap<String, u64>, String> {
-    let mut counts = BTreeMap::new();
-    for text in texts.iter().flat_map(|text| text.split(',')) {
-        let read = text.split_once('=').and_then(|(kind, count)| {
-            let count = count.parse().ok().filter(|count| *count > 0)?;
-            (!kind.is_empty()).then(|| (kind.to_owned(), count))
-        });
-        let (kind, count) = read.ok_or_else(|| {
-            format!("invalid generic resource {text:?}: expected KIND=COUNT, as in \"gpu=2\"")
-        })?;
-        counts.insert(kind, count);
-    }
-    Ok(counts)
-}
-
-/// Parses "nofile=1024:2048" or "nofile=1024".
-pub(crate) fn ulimit(text: &str) -> Result<Ulimit, String> {
-    let invalid = || format!("invalid ulimit argument: {text}, as in \"nofile=1024:2048\"");
-    let (name, values) = text.split_once('=').ok_or_else(invalid)?;
-    let (soft, hard) = values.split_once(':').unwrap_or((values, values));
-    Ok(Ulimit {
-        name: name.to_owned(),
-        soft: soft.parse().map_err(|_| invalid())?,
-        hard: hard.parse().map_err(|_| invalid())?,
-    })
-}
-
-/// Parses "/dev/sda:/dev/xvda:r" or a CDI device name ("nvidia.com/gpu=all").
-pub(crate) fn device(text: &str) -> HostDevice {
-    let mut parts = text.split(':');
-    let path = parts.next().unwrap_or_default().to_owned();
-    let (second, third) = (parts.next(), parts.next());
-    let is_access = |part: &str| !part.is_empty() && part.chars().all(|c| "rwm".contains(c));
-    let (inside, access) = match (second, third) {
-        (Some(part), None) if is_access(part) => (None, Some(part)),
-        both => both,
-    };
-    HostDevice {
-        path_in_container: inside.unwrap_or(&path).to_owned(),
-        access: access.unwrap_or("rwm").to_owned(),
-        path_on_host: path,
-    }
-}
-
-/// Parses `--gpus`. "all" and "0" select NVIDIA GPUs; other vendors need a full CDI device name.
-pub(crate) fn gpus(text: &str) -> HostDevice {
-    match text.contains('=') {
-        true => device(text),
-        false => device(&format!("nvidia.com/gpu={text}")),
-    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn limits_and_devices_are_read_as_docker_reads_them() {
-        let limit = ulimit("nofile=10:20").unwrap();
-        assert_eq!(
-            (limit.name.as_str(), limit.soft, limit.hard),
-            ("nofile", 10, 20)
-        );
-        assert_eq!(ulimit("core=-1").unwrap().hard, -1);
-        assert!(ulimit("nofile").unwrap_err().contains("nofile=1024:2048"));
-        let read = |text: &str| {
-            let device = device(text);
-            (device.path_on_host, device.path_in_container, device.access)
-        };
-        let three = |a: &str, b: &str, c: &str| (a.to_owned(), b.to_owned(), c.to_owned());
-        assert_eq!(read("/dev/a"), three("/dev/a", "/dev/a", "rwm"));
-        assert_eq!(read("/dev/a:r"), three("/dev/a", "/dev/a", "r"));
-        assert_eq!(read("/dev/a:/dev/b:rw"), three("/dev/a", "/dev/b", "rw"));
-        assert_eq!(gpus("all").path_on_host, "nvidia.com/gpu=all");
-    }
 
     #[test]
     fn job_concurrency_defaults_to_the_replica_count() {

@@ -1,5 +1,6 @@
 //! The service flags for host options (logging, memory, privileges) and for jobs.
 
+use crate::flag_values;
 use crate::output::human;
 
 /// The host and job flags that `create` and `update` share.
@@ -27,7 +28,7 @@ pub struct Host {
     #[arg(long, allow_hyphen_values = true)]
     pub oom_score_adj: Option<i32>,
     /// Swap limit equal to memory plus swap: "-1" to enable unlimited swap
-    #[arg(long, allow_hyphen_values = true, value_parser = swap)]
+    #[arg(long, allow_hyphen_values = true, value_parser = flag_values::memory_swap)]
     pub memory_swap: Option<i64>,
     /// Tune memory swappiness (0 to 100)
     #[arg(long)]
@@ -49,12 +50,4 @@ pub struct Host {
     /// Credential spec for managed service account (Windows only)
     #[arg(long)]
     pub credential_spec: Option<String>,
-}
-
-/// Parses `--memory-swap`: a size, or -1 for unlimited.
-fn swap(text: &str) -> Result<i64, String> {
-    match text {
-        "-1" => Ok(-1),
-        text => human::parse_size(text),
-    }
 }

@@ -1,6 +1,6 @@
 //! Builds a service spec from flags. The caller resolves network names beforehand.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use swarm_proto::v1::{
     Annotations, ContainerSpec, EndpointSpec, GlobalJob, GlobalMode, PortConfig, PortProtocol,
@@ -25,7 +25,7 @@ pub fn create(flags: &Create) -> Result<ServiceSpec, String> {
         "global-job" => service_mode::Mode::GlobalJob(GlobalJob {}),
         other => {
             return Err(format!(
-                "Unknown mode: {other}, only replicated and global supported"
+                "Unknown mode: {other}, only replicated, global, replicated-job and global-job supported"
             ));
         }
     };
@@ -34,7 +34,7 @@ pub fn create(flags: &Create) -> Result<ServiceSpec, String> {
         env.extend(flag_values::env_file(file)?);
     }
     env.extend(each(&flags.env, flag_values::env)?);
-    let (add, drop) = capabilities(&flags.cap_add, &flags.cap_drop);
+    let (add, drop) = flag_values::capabilities(&flags.cap_add, &flags.cap_drop);
     let mut ports = Vec::new();
     for text in &flags.publish {
         ports.extend(flag_values::publish(text)?);
@@ -48,7 +48,7 @@ pub fn create(flags: &Create) -> Result<ServiceSpec, String> {
         mounts: each(&flags.mount, flag_values::mount)?,
         secrets: files::references(&flags.secret, "secret")?,
         configs: files::references(&flags.config, "config")?,
-        hosts: each(&flags.host, host)?,
+        hosts: each(&flags.host, flag_values::extra_host)?,
         dns_nameservers: flags.dns.clone(),
         dns_search: flags.dns_search.clone(),
         dns_options: flags.dns_option.clone(),
@@ -118,12 +118,16 @@ pub fn update(old: &ServiceSpec, flags: &Update) -> Result<ServiceSpec, String> 
     change(&mut container.groups, flags.group_add.clone(), |group| {
         flags.group_rm.contains(group)
     });
-    change(&mut container.hosts, each(&flags.host_add, host)?, |line| {
-        flags
-            .host_rm
-            .iter()
-            .any(|gone| gone == line || line.split(':').next() == Some(gone))
-    });
+    change(
+        &mut container.hosts,
+        each(&flags.host_add, flag_values::extra_host)?,
+        |line| {
+            flags
+                .host_rm
+                .iter()
+                .any(|gone| gone == line || line.split(':').next() == Some(gone))
+        },
+    );
     change(
         &mut container.dns_nameservers,
         flags.dns_add.clone(),
@@ -148,7 +152,7 @@ pub fn update(old: &ServiceSpec, flags: &Update) -> Result<ServiceSpec, String> 
     files::change(&mut container.secrets, &flags.secret_add, &flags.secret_rm)?;
     files::change(&mut container.configs, &flags.config_add, &flags.config_rm)?;
     // Adding a capability cancels an earlier drop, and vice versa.
-    let (add, drop) = capabilities(&flags.cap_add, &flags.cap_drop);
+    let (add, drop) = flag_values::capabilities(&flags.cap_add, &flags.cap_drop);
     container.capability_add.retain(|cap| !drop.contains(cap));
     container.capability_drop.retain(|cap| !add.contains(cap));
     change(&mut container.capability_add, add, |_| false);
@@ -260,12 +264,7 @@ fn removed(text: &str) -> Result<Removed, String> {
         });
     }
     let (port, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
-    let protocol = match protocol {
-        "tcp" => PortProtocol::Tcp,
-        "udp" => PortProtocol::Udp,
-        "sctp" => PortProtocol::Sctp,
-        other => return Err(format!("invalid protocol value {other}")),
-    };
+    let protocol = flag_values::protocol(protocol)?;
     let port: u16 = port.parse().ok().filter(|port| *port > 0).ok_or_else(|| {
         format!("invalid port {text:?}: it must be a target port from 1 to 65535")
     })?;
@@ -324,43 +323,6 @@ fn unique_env(env: Vec<String>) -> Vec<String> {
         }
     }
     unique
-}
-
-/// Normalises capability names ("net_admin" to "CAP_NET_ADMIN"). A capability that is in both lists
-/// is added, not dropped.
-pub(crate) fn capabilities(add: &[String], drop: &[String]) -> (Vec<String>, Vec<String>) {
-    let normal = |caps: &[String]| -> BTreeSet<String> {
-        caps.iter()
-            .map(|cap| {
-                let cap = cap.to_uppercase();
-                if cap == "ALL" || cap.starts_with("CAP_") {
-                    cap
-                } else {
-                    format!("CAP_{cap}")
-                }
-            })
-            .collect()
-    };
-    let add = normal(add);
-    let drop = normal(drop).difference(&add).cloned().collect();
-    (add.into_iter().collect(), drop)
-}
-
-/// Parses "name:address" or "name=address". The address may be "host-gateway" or in brackets.
-pub(crate) fn host(text: &str) -> Result<String, String> {
-    let (name, address) = text
-        .split_once(['=', ':'])
-        .filter(|(name, _)| !name.is_empty())
-        .ok_or_else(|| format!("bad format for add-host: {text:?}"))?;
-    if address == "host-gateway" {
-        return Ok(format!("{name}:{address}"));
-    }
-    let bare = address.strip_prefix('[').and_then(|a| a.strip_suffix(']'));
-    let address = bare.unwrap_or(address);
-    address.parse::<std::net::IpAddr>().map_err(|_| {
-        format!("invalid IP address in add-host: {address:?}; \"host-gateway\" stands for the host of each task")
-    })?;
-    Ok(format!("{name}:{address}"))
 }
 
 #[cfg(test)]

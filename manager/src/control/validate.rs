@@ -3,85 +3,34 @@
 //! Pure. Each function takes an untrusted message and returns either the parsed values or an error
 //! that names the invalid part. Sizes and counts are bounded here, so later code need not check
 //! them again. Checks that need the cluster state are in each object kind's file, or in the state
-//! machine.
+//! machine. The rules for container options are in [`swarm_proto::validate`].
 
-mod container;
 mod file;
-mod host;
 mod load;
 mod network;
 mod service;
-mod text;
+
+use std::time::Duration;
 
 pub use file::file;
 pub use network::{network_spec, pools, rule};
 pub use service::{attachment, ignored_options, service_spec};
-
-use std::time::Duration;
-
-use super::privileges::NAMES as PRIVILEGES;
 use swarm_proto::defaults::{HEARTBEAT_MIN, NODE_CERT_LIFE_MIN};
 use swarm_proto::v1::{
     BackupSchedule, ClusterSpec, NodeAvailability, NodeRole, NodeSpec, PersonRole, Rights,
 };
+pub use swarm_proto::validate::Invalid;
+use swarm_proto::validate::{duration, text};
 
-/// A validation error, with a one-sentence message for the user.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Invalid {
-    /// A value that is never accepted.
-    #[error("{0}")]
-    Argument(String),
-    /// A well-formed value that this version does not support.
-    #[error("{0}")]
-    Unsupported(String),
-}
+use super::privileges::NAMES as PRIVILEGES;
 
-impl Invalid {
-    fn argument(message: impl Into<String>) -> Self {
-        Self::Argument(message.into())
-    }
-
-    fn unsupported(message: impl Into<String>) -> Self {
-        Self::Unsupported(message.into())
-    }
-}
-
-/// Maximum length of a list of cheap values (arguments, environment variables).
-const VALUES_MAX: usize = 4096;
-/// Maximum length of a list in which each entry needs a kernel object or a rule.
-const PARTS_MAX: usize = 256;
 /// Maximum encoded size of a spec. A service's spec is copied into each of its tasks, and a
 /// network's spec is sent to each node on the network.
 const SPEC_MAX: usize = 960 << 10;
-/// Maximum duration in a spec: ten years.
-const DURATION_MAX: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
 /// Maximum heartbeat period.
 const HEARTBEAT_MAX: Duration = Duration::from_secs(3600);
 /// Largest number of old tasks kept per slot.
 const TASK_HISTORY_MAX: u64 = 1000;
-
-/// Parses an optional duration; `what` names it in errors.
-fn duration(
-    what: &str,
-    value: Option<&prost_types::Duration>,
-) -> Result<Option<Duration>, Invalid> {
-    let Some(value) = value else { return Ok(None) };
-    let parts = (u64::try_from(value.seconds), u32::try_from(value.nanos));
-    match parts {
-        (Ok(seconds), Ok(nanos)) if nanos < 1_000_000_000 => {
-            let parsed = Duration::new(seconds, nanos);
-            if parsed > DURATION_MAX {
-                return Err(Invalid::argument(format!(
-                    "{what} is longer than ten years"
-                )));
-            }
-            Ok(Some(parsed))
-        }
-        _ => Err(Invalid::argument(format!(
-            "{what} must not be negative and its nanoseconds must be below one second"
-        ))),
-    }
-}
 
 /// Checks that the spec leaves room in a transaction for the rest of its object.
 fn bounded(whose: &str, spec: &impl prost::Message) -> Result<(), Invalid> {

@@ -113,6 +113,40 @@ fn invalid_service_keys_give_exact_messages() {
             "env_file: none.env",
             "env_file: the file none.env does not exist",
         ),
+        ("cap_add: [FLY]", "cap_add: unknown capability \"FLY\""),
+        (
+            "stop_signal: NOPE",
+            "stop_signal: unknown stop signal \"NOPE\"",
+        ),
+        ("dns: [db]", "dns: name server \"db\" is not an IP address"),
+        (
+            "working_dir: app",
+            "working_dir: working directory \"app\" must be an absolute path",
+        ),
+        (
+            "oom_score_adj: 1001",
+            "oom_score_adj: Invalid value 1001, range for oom score adj is [-1000, 1000]",
+        ),
+        (
+            "ulimits: {nofile: {soft: 2, hard: 1}}",
+            "ulimits.nofile: ulimit soft limit must be less than or equal to hard limit: 2 > 1",
+        ),
+        (
+            "sysctls: [vm.swappiness=1]",
+            "sysctls: sysctl \"vm.swappiness\" is not namespaced: a container can set only net.*, fs.mqueue.*, kernel.msg*, kernel.shm* and kernel.sem",
+        ),
+        (
+            "tmpfs: '/t:mode=17777'",
+            "tmpfs: tmpfs mode 17777 is more than 7777",
+        ),
+        (
+            "tmpfs: '/t:size=big'",
+            "tmpfs: must have a size like size=64m (given: \"/t:size=big\")",
+        ),
+        (
+            "devices: ['/dev/a:x']",
+            "devices: must be the path of a device, e.g. /dev/ttyUSB0:/dev/ttyUSB0:rw (given: \"/dev/a:x\")",
+        ),
         ("build: .", ""),
     ] {
         let keys = format!(

@@ -162,7 +162,10 @@ fn bad_flags_are_named() {
             "--mode global --replicas-max-per-node 2 nginx",
             "replicas-max-per-node can only",
         ),
-        ("--mode several nginx", "Unknown mode: several"),
+        (
+            "--mode several nginx",
+            "Unknown mode: several, only replicated, global, replicated-job and global-job",
+        ),
         ("--endpoint-mode magic nginx", "magic"),
         ("--publish 8080:eighty nginx", "eighty"),
         ("--restart-condition maybe nginx", "maybe"),

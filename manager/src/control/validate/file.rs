@@ -2,8 +2,9 @@
 
 use swarm_proto::template;
 use swarm_proto::v1::{FileSpec, ObjectKind};
+use swarm_proto::validate::{Invalid, text};
 
-use super::{Invalid, bounded, text};
+use super::bounded;
 
 /// Exclusive size limit of a secret in bytes, as in Docker.
 const SECRET_MAX: usize = 500 << 10;

@@ -3,8 +3,7 @@
 use std::time::Duration;
 
 use swarm_proto::v1::{ReplicatedMode, ServiceSpec, SilenceAction, SilencePolicy};
-
-use super::{Invalid, duration};
+use swarm_proto::validate::{Invalid, duration};
 
 /// Minimum delay of `--on-silence stop`. With a shorter delay, an election or a reconnect would
 /// stop tasks.

@@ -7,8 +7,9 @@ use swarm_proto::defaults::{GATEWAY_BRIDGE, SUBNETS_MAX};
 use swarm_proto::network::{Driver, IPV6_MTU_MIN, is_ipv6, option};
 use swarm_proto::policy::Rule;
 use swarm_proto::v1::{IpamPool, NetworkSpec};
+use swarm_proto::validate::{Invalid, text};
 
-use super::{Invalid, bounded, text};
+use super::bounded;
 
 /// Maximum number of policy rules per network.
 const RULES_MAX: usize = 1024;

@@ -15,10 +15,11 @@ use swarm_proto::v1::{
     ServiceMode, ServiceSpec, TaskSpec, UpdateConfig, UpdateOrder, placement_preference,
     service_mode,
 };
+use swarm_proto::validate::container::container_spec;
+use swarm_proto::validate::host::{host_options, log_driver};
+use swarm_proto::validate::{Invalid, PARTS_MAX, duration, text};
 
-use super::container::container_spec;
-use super::host::{host_options, log_driver};
-use super::{Invalid, PARTS_MAX, bounded, duration, load, text};
+use super::{bounded, load};
 use crate::scheduler::Spread;
 use crate::scheduler::constraint::Constraint;
 

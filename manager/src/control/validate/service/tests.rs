@@ -6,9 +6,9 @@ use swarm_proto::v1::{
     Annotations, GlobalMode, HealthConfig, Mount, MountType, PlacementPreference, PortConfig,
     RegistryAuth, ReplicatedMode, SpreadOver,
 };
+use swarm_proto::validate::VALUES_MAX;
+use swarm_proto::validate::container::{self, health, mounts, resolver};
 
-use super::super::VALUES_MAX;
-use super::super::container::{absolute, health, is_capability, is_signal, mounts, resolver};
 use super::*;
 
 fn spec() -> ServiceSpec {
@@ -293,7 +293,7 @@ fn names_of_signals_capabilities_and_variables_are_known() {
     assert!(text(with_container(|c| c.capability_add = vec!["FLY".to_owned()])).contains("FLY"));
     assert!(text(with_container(|c| c.env = vec!["=x".to_owned()])).contains("=x"));
     for good in ["TERM", "sigterm", "15", "SIGRTMAX-1", "WINCH"] {
-        assert!(is_signal(good), "{good}");
+        assert_eq!(container::stop_signal(good), Ok(()));
     }
 }
 
@@ -368,9 +368,9 @@ proptest! {
             let _ = resolver(&container(image));
             let _ = mounts(&container(image).mounts);
             let _ = health(container(image).healthcheck.as_ref().unwrap());
-            let _ = is_signal(&texts[7]);
-            let _ = is_capability(&texts[8]);
-            let _ = absolute(&texts[5]);
+            let _ = container::stop_signal(&texts[7]);
+            let _ = container::capability(&texts[8]);
+            let _ = swarm_proto::mount::absolute(&texts[5]);
         }
         let _ = resources(&Resources { nano_cpus: wide, memory_bytes: seconds });
         let _ = placement(&Placement { constraints: one(3), ..Default::default() });

@@ -1,13 +1,13 @@
 //! Validates a task's host options and log driver. Options that require permission in the cluster
-//! settings are checked by [`super::super::privileges`].
-
-use swarm_proto::host::ULIMITS;
-use swarm_proto::log_driver::LogError;
-use swarm_proto::v1::{HostOptions, LogDriver, Ulimit};
+//! settings are checked by [`crate::privileges`].
 
 use super::{Invalid, PARTS_MAX, text};
+use crate::host::{SysctlNamespace, ULIMITS, is_device_access};
+use crate::log_driver::LogError;
+use crate::v1::{HostOptions, LogDriver, Ulimit};
 
-pub(super) fn host_options(options: &HostOptions) -> Result<(), Invalid> {
+/// Validates the host options of a service.
+pub fn host_options(options: &HostOptions) -> Result<(), Invalid> {
     for (what, value) in [
         ("network", &options.network_mode),
         ("pid", &options.pid_mode),
@@ -29,8 +29,7 @@ pub(super) fn host_options(options: &HostOptions) -> Result<(), Invalid> {
     for device in &options.devices {
         text::line("device", &device.path_on_host)?;
         text::line("device", &device.path_in_container)?;
-        let access = device.access.chars();
-        if device.path_on_host.is_empty() || !access.clone().all(|letter| "rwm".contains(letter)) {
+        if device.path_on_host.is_empty() || !is_device_access(&device.access) {
             return Err(Invalid::argument(format!(
                 "invalid device {}: expected a path of the node, as in /dev/fuse or /dev/sda:/dev/xvda:r",
                 text::quoted(&device.path_on_host)
@@ -46,29 +45,10 @@ pub(super) fn host_options(options: &HostOptions) -> Result<(), Invalid> {
     options.ulimits.iter().try_for_each(ulimit)?;
     text::count("sysctl", options.sysctls.len(), PARTS_MAX)?;
     for (name, value) in &options.sysctls {
-        text::line("sysctl", name)?;
-        text::line("sysctl", value)?;
-        let is_own = name.starts_with("net.")
-            || name.starts_with("fs.mqueue.")
-            || name.starts_with("kernel.msg")
-            || name.starts_with("kernel.shm")
-            || name == "kernel.sem";
-        if !is_own {
-            return Err(Invalid::argument(format!(
-                "sysctl {} is not namespaced: a container can set only net.*, fs.mqueue.*, kernel.msg*, kernel.shm* and kernel.sem",
-                text::quoted(name)
-            )));
-        }
+        sysctl(name, value)?;
     }
-    if !(-1000..=1000).contains(&options.oom_score_adj) {
-        return Err(Invalid::argument(format!(
-            "Invalid value {}, range for oom score adj is [-1000, 1000]",
-            options.oom_score_adj
-        )));
-    }
-    if options.shm_size < 0 {
-        return Err(Invalid::argument("SHM size can not be less than 0"));
-    }
+    oom_score_adj(options.oom_score_adj)?;
+    shm_size(options.shm_size)?;
     if let Some(limits) = &options.limits
         && limits
             .memory_swappiness
@@ -81,7 +61,39 @@ pub(super) fn host_options(options: &HostOptions) -> Result<(), Invalid> {
     Ok(())
 }
 
-fn ulimit(limit: &Ulimit) -> Result<(), Invalid> {
+/// Validates a sysctl, which must be namespaced.
+pub fn sysctl(name: &str, value: &str) -> Result<(), Invalid> {
+    text::line("sysctl", name)?;
+    text::line("sysctl", value)?;
+    if SysctlNamespace::of(name).is_none() {
+        return Err(Invalid::argument(format!(
+            "sysctl {} is not namespaced: a container can set only net.*, fs.mqueue.*, kernel.msg*, kernel.shm* and kernel.sem",
+            text::quoted(name)
+        )));
+    }
+    Ok(())
+}
+
+/// Validates the range of an OOM score adjustment.
+pub fn oom_score_adj(score: i32) -> Result<(), Invalid> {
+    if !(-1000..=1000).contains(&score) {
+        return Err(Invalid::argument(format!(
+            "Invalid value {score}, range for oom score adj is [-1000, 1000]"
+        )));
+    }
+    Ok(())
+}
+
+/// Validates the size of `/dev/shm`, in bytes.
+pub fn shm_size(bytes: i64) -> Result<(), Invalid> {
+    match bytes {
+        0.. => Ok(()),
+        _ => Err(Invalid::argument("SHM size can not be less than 0")),
+    }
+}
+
+/// Validates a ulimit's name, and that the soft limit does not exceed the hard limit.
+pub fn ulimit(limit: &Ulimit) -> Result<(), Invalid> {
     if !ULIMITS.contains(&limit.name.as_str()) {
         return Err(Invalid::argument(format!(
             "invalid ulimit type: {}: one of {}",
@@ -89,7 +101,8 @@ fn ulimit(limit: &Ulimit) -> Result<(), Invalid> {
             ULIMITS.join(", ")
         )));
     }
-    if limit.hard != -1 && (limit.soft == -1 || limit.soft > limit.hard) {
+    // -1 means no limit. The kernel reads other negative hard limits as very large numbers.
+    if limit.hard >= 0 && (limit.soft == -1 || limit.soft > limit.hard) {
         return Err(Invalid::argument(format!(
             "ulimit soft limit must be less than or equal to hard limit: {} > {}",
             limit.soft, limit.hard
@@ -98,7 +111,8 @@ fn ulimit(limit: &Ulimit) -> Result<(), Invalid> {
     Ok(())
 }
 
-pub(super) fn log_driver(driver: &LogDriver) -> Result<(), Invalid> {
+/// Validates a log driver's name and options.
+pub fn log_driver(driver: &LogDriver) -> Result<(), Invalid> {
     for value in driver.options.values() {
         text::line("log option", value)?;
     }

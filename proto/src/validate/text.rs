@@ -17,7 +17,7 @@ const TEXT_MAX: usize = 128 << 10;
 
 /// Validates an object name by Swarm's rule: `^[a-zA-Z0-9](?:[-_]*[A-Za-z0-9]+)*$`, at most 63
 /// characters.
-pub(super) fn name(name: &str) -> Result<(), Invalid> {
+pub fn name(name: &str) -> Result<(), Invalid> {
     if name.is_empty() {
         return Err(Invalid::argument("name must be provided"));
     }
@@ -43,7 +43,7 @@ fn is_dns_label(text: &str) -> bool {
 }
 
 /// Validates a dotted DNS name: a host, an alias or a search domain.
-pub(super) fn domain(what: &str, text: &str) -> Result<(), Invalid> {
+pub fn domain(what: &str, text: &str) -> Result<(), Invalid> {
     let well_formed = text.len() <= DOMAIN_MAX
         && text
             .split('.')
@@ -59,7 +59,7 @@ pub(super) fn domain(what: &str, text: &str) -> Result<(), Invalid> {
 }
 
 /// Validates the number and size of labels. Keys must have no spaces or control characters.
-pub(super) fn labels(what: &str, labels: &BTreeMap<String, String>) -> Result<(), Invalid> {
+pub fn labels(what: &str, labels: &BTreeMap<String, String>) -> Result<(), Invalid> {
     count(what, labels.len(), LABELS_MAX)?;
     for (key, value) in labels {
         if key.is_empty() {
@@ -77,7 +77,7 @@ pub(super) fn labels(what: &str, labels: &BTreeMap<String, String>) -> Result<()
 }
 
 /// Validates an environment variable: `KEY=value` or `KEY`.
-pub(super) fn variable(text: &str) -> Result<(), Invalid> {
+pub fn variable(text: &str) -> Result<(), Invalid> {
     let key = text.split_once('=').map_or(text, |(key, _)| key);
     if key.is_empty() || key.len() > KEY_MAX || key.chars().any(|c| c.is_control()) {
         return Err(Invalid::argument(format!(
@@ -89,7 +89,7 @@ pub(super) fn variable(text: &str) -> Result<(), Invalid> {
 }
 
 /// Checks that the string can be passed to the kernel: bounded in size, without NUL bytes.
-pub(super) fn short(what: &str, text: &str) -> Result<(), Invalid> {
+pub fn short(what: &str, text: &str) -> Result<(), Invalid> {
     if text.len() > TEXT_MAX {
         return Err(Invalid::argument(format!(
             "{what} has {} bytes, more than {TEXT_MAX}",
@@ -106,7 +106,7 @@ pub(super) fn short(what: &str, text: &str) -> Result<(), Invalid> {
 }
 
 /// Checks that the string is one line of at most 256 bytes, fit for a line-based file or a lookup.
-pub(super) fn line(what: &str, text: &str) -> Result<(), Invalid> {
+pub fn line(what: &str, text: &str) -> Result<(), Invalid> {
     if text.len() > KEY_MAX || text.chars().any(char::is_control) {
         return Err(Invalid::argument(format!(
             "{what} {} must be one line of at most {KEY_MAX} bytes",
@@ -117,7 +117,7 @@ pub(super) fn line(what: &str, text: &str) -> Result<(), Invalid> {
 }
 
 /// Checks that `number` is at most `limit`.
-pub(super) fn count(what: &str, number: usize, limit: usize) -> Result<(), Invalid> {
+pub fn count(what: &str, number: usize, limit: usize) -> Result<(), Invalid> {
     if number > limit {
         return Err(Invalid::argument(format!(
             "{what} has {number} values, more than {limit}"
@@ -127,7 +127,8 @@ pub(super) fn count(what: &str, number: usize, limit: usize) -> Result<(), Inval
 }
 
 /// Quotes and escapes user input for an error message, truncated to 80 characters.
-pub(super) fn quoted(text: &str) -> String {
+#[must_use]
+pub fn quoted(text: &str) -> String {
     const SHOWN: usize = 80;
     match text.char_indices().nth(SHOWN) {
         Some((at, _)) => format!("{:?}…", &text[..at]),

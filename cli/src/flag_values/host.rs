@@ -1,0 +1,77 @@
+//! Parses the options that give a container access to its host: ulimits, devices, capabilities and
+//! swap.
+
+use std::collections::BTreeSet;
+
+use swarm_proto::capability;
+use swarm_proto::host::is_device_access;
+use swarm_proto::v1::{HostDevice, Ulimit};
+
+use crate::output::human;
+
+/// Parses "nofile=1024:2048" or "nofile=1024".
+pub fn ulimit(text: &str) -> Result<Ulimit, String> {
+    let invalid = || format!("invalid ulimit argument: {text}, as in \"nofile=1024:2048\"");
+    let (name, values) = text.split_once('=').ok_or_else(invalid)?;
+    let (soft, hard) = values.split_once(':').unwrap_or((values, values));
+    Ok(Ulimit {
+        name: name.to_owned(),
+        soft: soft.parse().map_err(|_| invalid())?,
+        hard: hard.parse().map_err(|_| invalid())?,
+    })
+}
+
+/// Parses "SOURCE[:TARGET][:PERMISSIONS]", such as "/dev/sda:/dev/xvda:r". The source may be a CDI
+/// device name ("nvidia.com/gpu=all").
+pub fn device(text: &str) -> Result<HostDevice, String> {
+    let device = service_device(text);
+    match text.split(':').count() <= 3 && is_device_access(&device.access) {
+        true => Ok(device),
+        false => Err(format!("invalid device specification: {text}")),
+    }
+}
+
+/// Like [`device`], but ignores anything after the permissions and leaves their validation to the
+/// manager.
+pub fn service_device(text: &str) -> HostDevice {
+    let mut parts = text.split(':');
+    let source = parts.next().unwrap_or_default();
+    let (target, access) = match (parts.next(), parts.next()) {
+        (Some(access), None) if is_device_access(access) => (None, Some(access)),
+        both => both,
+    };
+    let given = |part: &&str| !part.is_empty();
+    HostDevice {
+        path_on_host: source.to_owned(),
+        path_in_container: target.filter(given).unwrap_or(source).to_owned(),
+        access: access.filter(given).unwrap_or("rwm").to_owned(),
+    }
+}
+
+/// Parses `--gpus`. "all" and "0" select NVIDIA GPUs; other vendors need a full CDI device name.
+pub fn gpus(text: &str) -> HostDevice {
+    match text.contains('=') {
+        true => service_device(text),
+        false => service_device(&format!("nvidia.com/gpu={text}")),
+    }
+}
+
+/// Parses `--memory-swap`: a size, or -1 for unlimited.
+pub fn memory_swap(text: &str) -> Result<i64, String> {
+    match text {
+        "-1" => Ok(-1),
+        text => human::parse_size(text),
+    }
+}
+
+/// Normalizes capability names ("net_admin" to "CAP_NET_ADMIN"); unknown names are kept for the
+/// validator to report. A capability that is in both lists is added, not dropped.
+pub fn capabilities(add: &[String], drop: &[String]) -> (Vec<String>, Vec<String>) {
+    let normalize = |names: &[String]| -> BTreeSet<String> {
+        let canonical = |name: &String| capability::parse(name).unwrap_or(name).to_owned();
+        names.iter().map(canonical).collect()
+    };
+    let add = normalize(add);
+    let drop = normalize(drop).difference(&add).cloned().collect();
+    (add.into_iter().collect(), drop)
+}

@@ -1,0 +1,99 @@
+//! Parses `--mount`.
+
+use swarm_proto::keyword::Keyword as _;
+use swarm_proto::v1::{Mount, MountType};
+
+use super::pairs::key_value;
+use crate::output::human;
+
+/// Parses a mount, e.g. "type=bind,source=/a,target=/b,readonly".
+pub fn mount(text: &str) -> Result<Mount, String> {
+    let mut mount = Mount {
+        r#type: MountType::Volume.into(),
+        ..Mount::default()
+    };
+    for field in text.split(',') {
+        let (key, value) = match field.split_once('=') {
+            Some((key, value)) => (key.trim(), Some(value)),
+            None => (field.trim(), None),
+        };
+        let key = key.to_lowercase();
+        if value.is_none() {
+            match key.as_str() {
+                "volume-nocopy" => mount.no_copy = true,
+                "bind-create-src" => mount.create_source = true,
+                "bind-nonrecursive" => "disabled".clone_into(&mut mount.bind_recursive),
+                "readonly" | "ro" => mount.read_only = true,
+                _ => return Err(format!("invalid field '{field}' must be a key=value pair")),
+            }
+            continue;
+        }
+        let value = value.unwrap_or_default().to_owned();
+        match key.as_str() {
+            "readonly" | "ro" => mount.read_only = truth(&key, &value)?,
+            "type" => {
+                let word = value.to_lowercase();
+                let kind = MountType::from_word(&word);
+                mount.set_type(kind.ok_or_else(|| format!("invalid mount type: {word}"))?);
+            }
+            "source" | "src" => mount.source = value,
+            "target" | "dst" | "destination" => mount.target = value,
+            "volume-nocopy" => {
+                mount.no_copy = truth(&key, &value)?;
+            }
+            "bind-create-src" => mount.create_source = truth(&key, &value)?,
+            "bind-nonrecursive" if truth(&key, &value)? => {
+                "disabled".clone_into(&mut mount.bind_recursive);
+            }
+            "bind-nonrecursive" => {}
+            "bind-recursive" => mount.bind_recursive = value,
+            "volume-subpath" => mount.sub_path = value,
+            "volume-driver" => mount.volume_driver = value,
+            "volume-label" => mount.volume_labels.extend([key_value(&value)?]),
+            "volume-opt" => mount.volume_options.extend([key_value(&value)?]),
+            "bind-propagation" => mount.bind_propagation = value.to_lowercase(),
+            "tmpfs-size" => {
+                mount.tmpfs_size_bytes = human::parse_size(&value)
+                    .map_err(|_| format!("invalid value for {key}: {value}"))?;
+            }
+            "tmpfs-mode" => {
+                mount.tmpfs_mode = u32::from_str_radix(&value, 8)
+                    .map_err(|_| format!("invalid value for {key}: {value}"))?;
+            }
+            _ => return Err(format!("unexpected key '{key}' in '{field}'")),
+        }
+    }
+    if mount.target.is_empty() {
+        return Err("target is required".to_owned());
+    }
+    if mount.r#type() == MountType::Bind && mount.source.is_empty() {
+        return Err("source is required when specifying a bind mount".to_owned());
+    }
+    let of_bind = mount.create_source
+        || !mount.bind_recursive.is_empty()
+        || !mount.bind_propagation.is_empty();
+    if mount.r#type() != MountType::Bind && of_bind {
+        return Err("bind options are only for mounts of type bind".to_owned());
+    }
+    let of_volume = mount.no_copy
+        || !mount.sub_path.is_empty()
+        || !mount.volume_driver.is_empty()
+        || !mount.volume_labels.is_empty()
+        || !mount.volume_options.is_empty();
+    if mount.r#type() != MountType::Volume && of_volume {
+        return Err("volume options are only for mounts of type volume".to_owned());
+    }
+    if mount.r#type() != MountType::Tmpfs && (mount.tmpfs_size_bytes != 0 || mount.tmpfs_mode != 0)
+    {
+        return Err("tmpfs options are only for mounts of type tmpfs".to_owned());
+    }
+    Ok(mount)
+}
+
+fn truth(key: &str, value: &str) -> Result<bool, String> {
+    match value {
+        "true" | "1" => Ok(true),
+        "false" | "0" => Ok(false),
+        _ => Err(format!("invalid value for {key}: {value}")),
+    }
+}

@@ -1,0 +1,86 @@
+//! Parses `--network` and the entries for `/etc/hosts`.
+
+use swarm_proto::extra_host::Address;
+use swarm_proto::v1::NetworkAttachmentConfig;
+
+use super::pairs::key_value;
+
+/// A field of `--network`, other than the network's name.
+pub enum NetworkField<'a> {
+    Alias(&'a str),
+    Ip(&'a str),
+    Ip6(&'a str),
+    MacAddress(&'a str),
+    DriverOpt(String, String),
+}
+
+/// Splits "name" or "name=net,alias=a,ip=10.0.1.5,driver-opt=k=v" into the network's name and the
+/// other fields, in the order given.
+pub fn network_fields(text: &str) -> Result<(&str, Vec<NetworkField<'_>>), String> {
+    if !text.contains('=') {
+        return Ok((text, Vec::new()));
+    }
+    let (mut name, mut fields) = ("", Vec::new());
+    for field in text.split(',') {
+        let (key, value) = field
+            .split_once('=')
+            .ok_or_else(|| format!("invalid field {field:?} of network {text:?}"))?;
+        match key.trim().to_lowercase().as_str() {
+            "name" => name = value,
+            "alias" => fields.push(NetworkField::Alias(value)),
+            "ip" => fields.push(NetworkField::Ip(value)),
+            "ip6" => fields.push(NetworkField::Ip6(value)),
+            "mac-address" => fields.push(NetworkField::MacAddress(value)),
+            "driver-opt" => {
+                let (key, value) = key_value(value)?;
+                fields.push(NetworkField::DriverOpt(key, value));
+            }
+            other => return Err(format!("invalid field key {other} of network {text:?}")),
+        }
+    }
+    match name {
+        "" => Err(format!("network name/id is not specified in {text:?}")),
+        name => Ok((name, fields)),
+    }
+}
+
+/// Parses `--network` for a service. Each `ip` or `ip6` field is the address of the next slot.
+pub fn network(text: &str) -> Result<NetworkAttachmentConfig, String> {
+    let (name, fields) = network_fields(text)?;
+    let mut attachment = NetworkAttachmentConfig {
+        target: name.to_owned(),
+        ..NetworkAttachmentConfig::default()
+    };
+    for field in fields {
+        match field {
+            NetworkField::Alias(alias) => attachment.aliases.push(alias.to_lowercase()),
+            NetworkField::Ip(address) | NetworkField::Ip6(address) => {
+                attachment.add_slot_address(address);
+            }
+            NetworkField::MacAddress(address) => {
+                return Err(format!(
+                    "invalid field key mac-address of network {text:?}: the tasks of a service cannot all have the address {address}"
+                ));
+            }
+            NetworkField::DriverOpt(key, value) => attachment.driver_opts.extend([(key, value)]),
+        }
+    }
+    Ok(attachment)
+}
+
+/// Parses "name:address" or "name=address" into an entry of `ContainerSpec.hosts`. The address is
+/// "host-gateway" or an IP address, which may be in brackets.
+pub fn extra_host(text: &str) -> Result<String, String> {
+    let (name, address) = text
+        .split_once(['=', ':'])
+        .filter(|(name, _)| !name.is_empty())
+        .ok_or_else(|| format!("bad format for add-host: {text:?}"))?;
+    let bare = address.strip_prefix('[').and_then(|a| a.strip_suffix(']'));
+    let address = bare.unwrap_or(address);
+    match Address::parse(address) {
+        Some(_) => Ok(format!("{name}:{address}")),
+        None => Err(format!(
+            "invalid IP address in add-host: {address:?}; \"host-gateway\" stands for the host of each task"
+        )),
+    }
+}

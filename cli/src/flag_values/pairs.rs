@@ -1,0 +1,33 @@
+//! Parses labels, environment variables and the files that list them.
+
+/// Parses "key=value" or "key".
+pub fn key_value(text: &str) -> Result<(String, String), String> {
+    let (key, value) = text.split_once('=').unwrap_or((text, ""));
+    if key.is_empty() {
+        return Err(format!("invalid argument {text:?}: the key is empty"));
+    }
+    Ok((key.to_owned(), value.to_owned()))
+}
+
+/// Parses an environment variable. A bare name takes its value from the local environment, if set.
+pub fn env(text: &str) -> Result<String, String> {
+    if text.is_empty() || text.starts_with('=') {
+        return Err(format!("invalid environment variable: {text}"));
+    }
+    if text.contains('=') {
+        return Ok(text.to_owned());
+    }
+    Ok(std::env::var(text).map_or_else(|_| text.to_owned(), |value| format!("{text}={value}")))
+}
+
+/// Reads the variables of an `--env-file`.
+pub fn env_file(path: &str) -> Result<Vec<String>, String> {
+    let text = std::fs::read_to_string(path).map_err(|error| format!("open {path}: {error}"))?;
+    lines(&text).map(env).collect()
+}
+
+/// Returns the lines of an environment or label file, without indentation, comments and blank lines.
+pub fn lines(text: &str) -> impl Iterator<Item = &str> {
+    let lines = text.lines().map(str::trim_start);
+    lines.filter(|line| !line.is_empty() && !line.starts_with('#'))
+}
