@@ -269,7 +269,7 @@ impl Dashboard {
         };
         let explanation = self.insight().explain(request).await?.into_inner();
         let parts = explanation.parts.iter().map(|part| {
-            json!({"subject": part.subject, "well": part.well, "text": part.text, "lines": part.lines})
+            json!({"subject": part.title(), "well": part.well, "text": part.text, "lines": part.lines})
         });
         Ok(json!({
             "name": explanation.name,

@@ -124,24 +124,24 @@ pub fn forecast(
             "cannot simulate {tasks} tasks: whatif simulates at most {TASKS_MAX}"
         ));
     }
-    let mut rehearsal = DryRun::new(state.clone(), now);
+    let mut dry_run = DryRun::new(state.clone(), now);
     // Let pending scheduling and updates finish first, so that they are not reported as effects of
     // the simulated changes.
-    rehearsal.settle_for(SPAN, &healthy_agent)?;
-    let before = slots(rehearsal.state());
+    dry_run.settle_for(SPAN, &healthy_agent)?;
+    let before = slots(dry_run.state());
     let lost = changes.iter().filter_map(|change| match change {
         Change::Down(id) => Some(id.as_str()),
         _ => None,
     });
     let quorum = quorum(state, &lost.collect::<Vec<_>>());
     for (at, change) in changes.iter().enumerate() {
-        let action = action(rehearsal.state(), change, at)?;
-        rehearsal.write([action])?;
+        let action = action(dry_run.state(), change, at)?;
+        dry_run.write([action])?;
     }
     if quorum.is_none() {
-        rehearsal.settle_for(SPAN, &healthy_agent)?;
+        dry_run.settle_for(SPAN, &healthy_agent)?;
     }
-    let after = rehearsal.state();
+    let after = dry_run.state();
     Ok(ForecastResponse {
         services: compare(after, &before, &slots(after)),
         quorum: quorum.unwrap_or_default(),
@@ -393,9 +393,9 @@ mod tests {
         let made = [create(cluster("c"))].into_iter().chain(nodes);
         let made = made.chain([create(web)]);
         let state = State::default().apply(1, &transaction(made)).unwrap().state;
-        let mut rehearsal = DryRun::new(state, NOW);
-        rehearsal.settle(&healthy_agent).unwrap();
-        rehearsal.state().clone()
+        let mut dry_run = DryRun::new(state, NOW);
+        dry_run.settle(&healthy_agent).unwrap();
+        dry_run.state().clone()
     }
 
     #[test]

@@ -10,6 +10,7 @@ pub mod codec;
 pub mod cron;
 pub mod defaults;
 pub mod errors;
+mod explanation;
 pub mod extra_host;
 mod hop;
 pub mod host;

@@ -59,14 +59,14 @@ fn text(explanation: &Explanation) -> Text {
     let width = explanation
         .parts
         .iter()
-        .map(|part| escape(&part.subject).chars().count());
+        .map(|part| escape(part.title()).chars().count());
     let width = width.max().unwrap_or(0).min(24);
     let mut text = Text::from_iter([explanation.summary.as_str(), ""]);
     for part in &explanation.parts {
         let mark = if part.well { ' ' } else { '!' };
         text.line(&format!(
             "{mark} {:width$}  {}",
-            escape(&part.subject),
+            escape(part.title()),
             part.text
         ));
         for line in &part.lines {
@@ -100,7 +100,7 @@ mod tests {
         let explanation = Explanation {
             summary: "web waits".to_owned(),
             parts: vec![
-                part("wanted", true, &[]),
+                part(ExplanationPart::DESIRED, true, &[]),
                 part("web.1", false, &["h1 is full"]),
             ],
             advice: vec!["add a node".to_owned()],
@@ -108,7 +108,8 @@ mod tests {
         };
         assert_eq!(
             text(&explanation),
-            "web waits\n\n  wanted  text\n! web.1   text\n            h1 is full\n\nTo do: add a node\n"
+            "web waits\n\n  desired  text\n! web.1    text\n             h1 is full\n\nTo do: add a node\n"
         );
+        assert_eq!(as_json(&explanation)["Parts"][0]["Subject"], "wanted");
     }
 }

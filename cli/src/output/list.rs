@@ -29,6 +29,8 @@ pub type Columns = &'static [(&'static str, &'static str)];
 pub struct Row {
     fields: Map<String, Value>,
     labels: BTreeMap<String, String>,
+    /// The cells of the default table that differ from the fields of the same name.
+    cells: BTreeMap<&'static str, String>,
 }
 
 impl Row {
@@ -40,6 +42,7 @@ impl Row {
                 .map(|(name, value)| (name.to_owned(), Value::String(value)))
                 .collect(),
             labels: BTreeMap::new(),
+            cells: BTreeMap::new(),
         }
     }
 
@@ -59,6 +62,17 @@ impl Row {
     pub fn with(mut self, name: &str, value: Value) -> Self {
         self.fields.insert(name.to_owned(), value);
         self
+    }
+
+    /// Sets the text that the default table shows for a field. JSON and templates still get the
+    /// field's value, which scripts compare and which therefore must not change between releases.
+    pub fn displayed_as(mut self, name: &'static str, text: String) -> Self {
+        self.cells.insert(name, text);
+        self
+    }
+
+    fn cell(&self, name: &str) -> &str {
+        self.cells.get(name).map_or(self.text(name), String::as_str)
     }
 
     fn text(&self, name: &str) -> &str {
@@ -101,7 +115,7 @@ pub fn render(
                             Some(_) if *field == "ID" => "  ",
                             _ => "",
                         };
-                        format!("{}{mark}", row.text(field))
+                        format!("{}{mark}", row.cell(field))
                     })
                     .collect()
             });
@@ -140,6 +154,16 @@ pub fn render(
             }
         },
     }
+}
+
+/// Returns the output for `rows` with the given `--format`.
+#[cfg(test)]
+pub fn rendered(format: &str, columns: Columns, rows: &[Row]) -> String {
+    let format = Format {
+        quiet: false,
+        format: Some(format.to_owned()),
+    };
+    render(&format, columns, rows).unwrap().to_string()
 }
 
 /// Formats a table with left-aligned columns, three spaces apart.

@@ -57,18 +57,23 @@ fn rows(revisions: &[ServiceRevision]) -> Vec<Row> {
         let image = container.map_or("", |container| &container.image);
         let same = specs[..at]
             .iter()
-            .rposition(|earlier| *earlier == specs[at]);
+            .rposition(|earlier| *earlier == specs[at])
+            .map(|same| revisions[same].number);
         let changes = match (same, at.checked_sub(1)) {
-            (Some(same), _) => format!("same as version {}", revisions[same].number),
+            (Some(same), _) => format!("as version {same}"),
             (None, Some(before)) => named(&specs[before], &specs[at]),
             (None, None) => String::new(),
         };
-        rows.push(Row::new([
+        let row = Row::new([
             ("Version", revision.number.to_string()),
             ("Since", human::ago(revision.since.as_ref(), human::now())),
             ("Image", shown_image(image, false)),
             ("Changes", changes),
-        ]));
+        ]);
+        rows.push(match same {
+            Some(same) => row.displayed_as("Changes", format!("same as version {same}")),
+            None => row,
+        });
     }
     rows.reverse();
     rows
@@ -87,7 +92,6 @@ fn named(old: &Value, new: &Value) -> String {
 #[cfg(test)]
 mod tests {
     use serde_json::json;
-
     use swarm_proto::v1::{ContainerSpec, ServiceSpec, TaskSpec};
 
     use super::*;
@@ -132,7 +136,9 @@ mod tests {
             revision(4, "web:2"),
             revision(5, "web:1"),
         ]);
-        let shown = format!("{rows:?}");
+        let formatted = list::rendered("{{.Changes}}", COLUMNS, &rows);
+        assert!(formatted.starts_with("as version 3\n"), "{formatted}");
+        let shown = list::rendered("table", COLUMNS, &rows);
         assert!(shown.contains("same as version 3"), "{shown}");
         assert!(shown.contains("Image web:1 → web:2"), "{shown}");
     }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use prost_types::Timestamp;
 use swarm_proto::task_state::is_terminal;
-use swarm_proto::v1::{JobRun, ListTasksRequest, RunState, Task};
+use swarm_proto::v1::{JobRun, JobSchedule, ListTasksRequest, RunState, Task};
 
 use super::host;
 use crate::daemon::Daemon;
@@ -48,17 +48,7 @@ pub async fn run(flags: Runs, daemon: &Daemon) -> Result {
         ..ListTasksRequest::default()
     };
     let tasks = daemon.tasks(request).await?;
-    let next = spec.schedule.as_ref().map(|schedule| {
-        Row::new([
-            ("Run", "-".to_owned()),
-            ("Began", host::next(schedule, now())),
-            ("Took", String::new()),
-            ("State", "due".to_owned()),
-            ("Completed", "0".to_owned()),
-            ("Cause", format!("scheduled by {}", host::show(schedule))),
-            ("Error", String::new()),
-        ])
-    });
+    let next = spec.schedule.as_ref().map(next_run);
     let runs = service.runs.iter().rev();
     let runs = runs.map(|run| row(run, schedule.as_deref().unwrap_or_default(), &tasks));
     let rows: Vec<Row> = next.into_iter().chain(runs).collect();
@@ -76,6 +66,32 @@ pub(super) fn state(state: RunState) -> &'static str {
     }
 }
 
+/// Builds the table row for the next run of a schedule.
+fn next_run(schedule: &JobSchedule) -> Row {
+    let row = Row::new([
+        ("Run", "-".to_owned()),
+        ("Began", host::next(schedule, now())),
+        ("Took", String::new()),
+        ("State", "due".to_owned()),
+        ("Completed", "0".to_owned()),
+        ("Cause", String::new()),
+        ("Error", String::new()),
+    ]);
+    with_cause(row, Some(&host::show(schedule)))
+}
+
+/// Sets the `Cause` field. `schedule` is `None` for a run that a user started.
+fn with_cause(row: Row, schedule: Option<&str>) -> Row {
+    let (value, text) = match schedule {
+        Some(schedule) => (
+            format!("due by {schedule}"),
+            format!("scheduled by {schedule}"),
+        ),
+        None => ("asked for".to_owned(), "manual".to_owned()),
+    };
+    row.with("Cause", value.into()).displayed_as("Cause", text)
+}
+
 /// Builds the table row for one run of a job. `tasks` holds the job's tasks that still exist.
 fn row(run: &JobRun, schedule: &str, tasks: &[Task]) -> Row {
     let since_epoch = |at: &Timestamp| {
@@ -89,10 +105,6 @@ fn row(run: &JobRun, schedule: &str, tasks: &[Task]) -> Row {
         show_duration(Duration::from_secs(took.as_secs()))
     });
     let began = start.or(run.due_at.as_ref());
-    let cause = match run.due_at {
-        Some(_) => format!("scheduled by {schedule}"),
-        None => "manual".to_owned(),
-    };
     // Show the error of the last failed task, unless the run completed in the end.
     let failed = tasks
         .iter()
@@ -105,7 +117,7 @@ fn row(run: &JobRun, schedule: &str, tasks: &[Task]) -> Row {
     });
     let error = last.and_then(|task| task.status.as_ref());
     let error = error.map_or_else(String::new, |status| status.err.clone());
-    Row::new([
+    let row = Row::new([
         (
             "Run",
             match run.number {
@@ -117,7 +129,38 @@ fn row(run: &JobRun, schedule: &str, tasks: &[Task]) -> Row {
         ("Took", took.unwrap_or_default()),
         ("State", state(run.state()).to_owned()),
         ("Completed", run.completed.to_string()),
-        ("Cause", cause),
+        ("Cause", String::new()),
         ("Error", error),
-    ])
+    ]);
+    with_cause(row, run.due_at.map(|_| schedule))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_cause_keeps_its_released_values_in_formatted_output() {
+        let schedule = JobSchedule {
+            cron: "0 3 * * *".to_owned(),
+            ..JobSchedule::default()
+        };
+        let due = JobRun {
+            due_at: Some(Timestamp::default()),
+            ..JobRun::default()
+        };
+        let run = |run: &JobRun| row(run, &schedule.cron, &[]);
+        let rows = [next_run(&schedule), run(&due), run(&JobRun::default())];
+        assert_eq!(
+            list::rendered("{{.State}}: {{.Cause}}", COLUMNS, &rows),
+            "due: due by 0 3 * * *\nrunning: due by 0 3 * * *\nrunning: asked for\n"
+        );
+        let json = list::rendered("json", COLUMNS, &rows);
+        assert!(json.contains(r#""Cause":"asked for""#), "{json}");
+        let table = list::rendered("table", COLUMNS, &rows);
+        assert!(
+            table.contains("scheduled by 0 3") && table.contains("manual"),
+            "{table}"
+        );
+    }
 }

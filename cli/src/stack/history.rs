@@ -44,10 +44,10 @@ fn row(one: &StackDeployment, all: &[StackDeployment]) -> Row {
         changed.push(format!("{} more", more + 1));
     }
     let undone = all.iter().find(|other| other.undoes == one.number);
-    let note = match (one.undoes, undone) {
-        (0, None) => String::new(),
-        (0, Some(by)) => format!("reverted by {}", by.number),
-        (undoes, _) => format!("reverts {undoes}"),
+    let (note, text) = match (one.undoes, undone.map(|by| by.number)) {
+        (0, None) => (String::new(), String::new()),
+        (0, Some(by)) => (format!("taken back by {by}"), format!("reverted by {by}")),
+        (undoes, _) => (format!("takes back {undoes}"), format!("reverts {undoes}")),
     };
     Row::new([
         ("Deployment", one.number.to_string()),
@@ -55,4 +55,27 @@ fn row(one: &StackDeployment, all: &[StackDeployment]) -> Row {
         ("Changed", changed.join(", ")),
         ("Note", note),
     ])
+    .displayed_as("Note", text)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_note_keeps_its_released_values_in_formatted_output() {
+        let all = [(1, 0), (2, 1)].map(|(number, undoes)| StackDeployment {
+            number,
+            undoes,
+            ..StackDeployment::default()
+        });
+        let rows: Vec<Row> = all.iter().map(|one| row(one, &all)).collect();
+        let formatted = list::rendered("{{.Note}}", COLUMNS, &rows);
+        assert_eq!(formatted, "taken back by 2\ntakes back 1\n");
+        let table = list::rendered("table", COLUMNS, &rows);
+        assert!(
+            table.contains("reverted by 2") && table.contains("reverts 1"),
+            "{table}"
+        );
+    }
 }

@@ -31,5 +31,8 @@ pub(super) fn summary(view: &View<'_>, service: &Service) -> ExplanationPart {
     let since = service.revised_at.as_ref().map_or_else(String::new, |at| {
         format!(", deployed {}", display::ago(at, view.now))
     });
-    good("desired", format!("{what}, image {image}{version}{since}"))
+    good(
+        ExplanationPart::DESIRED,
+        format!("{what}, image {image}{version}{since}"),
+    )
 }

@@ -94,7 +94,7 @@ fn stack_starts_in_order_and_is_updated_and_undone_as_a_whole() -> Result<()> {
     ensure!(env.contains("PAGES=10"), "{env}");
     let (_, history) = stack("history --format '{{.Deployment}} {{.Note}}' shop")?;
     ensure!(
-        history == "3 reverts 2\n2 reverted by 3\n1 \n",
+        history == "3 takes back 2\n2 taken back by 3\n1 \n",
         "{history:?}"
     );
 
