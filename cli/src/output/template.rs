@@ -6,10 +6,9 @@
 mod functions;
 mod parse;
 
+use functions::{call, show, truth};
 use serde_json::Value;
 use swarm_text::escape;
-
-use functions::{call, show, truth};
 
 /// A parsed template.
 #[derive(Debug)]
@@ -22,8 +21,10 @@ pub struct Template {
 enum Node {
     Text(String),
     Show(Pipeline),
-    /// A declaration `{{$a := …}}` or an assignment `{{$a = …}}`.
-    Set(String, Pipeline),
+    /// `{{$a := …}}`, which shadows an earlier `$a` until the end of the block.
+    Declare(String, Pipeline),
+    /// `{{$a = …}}`, which changes the innermost `$a`, or declares it if there is none.
+    Assign(String, Pipeline),
     /// The declared variables, the condition, the `if` branch and the `else` branch.
     If(Vec<String>, Pipeline, Vec<Node>, Vec<Node>),
     With(Vec<String>, Pipeline, Vec<Node>, Vec<Node>),
@@ -104,12 +105,18 @@ impl Template {
                     let text = show(&self.evaluate(pipeline, dot, scope, self.for_list)?);
                     scope.out.push_str(&text);
                 }
-                Node::Set(name, pipeline) => {
+                Node::Declare(name, pipeline) | Node::Assign(name, pipeline) => {
                     let value = self.value(pipeline, dot, scope)?;
                     if value.as_str().is_some_and(|text| text.len() > TEXT_MAX) {
                         return Err("template: a variable is too long".to_owned());
                     }
-                    let known = scope.variables.iter_mut().rev().find(|(is, _)| is == name);
+                    // A declaration reuses only a variable of this block, so that repeating it does
+                    // not use more memory.
+                    let visible = match node {
+                        Node::Declare(..) => &mut scope.variables[outside..],
+                        _ => &mut scope.variables[..],
+                    };
+                    let known = visible.iter_mut().rev().find(|(is, _)| is == name);
                     match known {
                         Some((_, old)) => *old = value,
                         None => scope.variables.push((name.clone(), value)),
@@ -344,6 +351,11 @@ mod tests {
                 "a=b",
             ),
             ("{{range $i, $v := .VIPs}}{{$i}}{{end}}", "01"),
+            ("{{$n := 1}}{{if .N}}{{$n := 2}}{{$n}}{{end}}{{$n}}", "21"),
+            (
+                "{{$n := 1}}{{range .VIPs}}{{$n}}{{$n := 2}}{{$n = 3}}{{$n}}{{end}}{{$n}}",
+                "13131",
+            ),
             ("{{$id := .ID}}{{range .VIPs}}{{$id}}{{end}}", "abcabc"),
             (
                 "{{$n := 0}}{{range .VIPs}}{{$n = .Addr}}{{end}}{{$n}}",
