@@ -1,5 +1,7 @@
 //! Parses the command line as the `docker` CLI does, which is more lenient than `clap`. No I/O.
 
+mod help;
+
 use std::ffi::OsString;
 
 use clap::builder::BoolishValueParser;
@@ -43,7 +45,7 @@ const COMMANDS: [(&str, &str); 2] = [
 /// repeated, the last value wins. Boolean flags accept an explicit value (`--force=true`).
 pub fn parse(words: impl IntoIterator<Item = OsString>) -> Result<Cli, clap::Error> {
     let words: Vec<OsString> = words.into_iter().collect();
-    let plain = adapted(Cli::command(), &next_word_is_the_value);
+    let plain = adapted(program(), &next_word_is_the_value);
     let matches = plain.try_get_matches_from(&words).or_else(|error| {
         if error.kind() != ErrorKind::TooManyValues {
             return Err(error);
@@ -51,9 +53,13 @@ pub fn parse(words: impl IntoIterator<Item = OsString>) -> Result<Cli, clap::Err
         // Accept `--flag=value` only in this second attempt: otherwise the help would show a value
         // for every boolean flag.
         let adapt = |arg| allow_explicit_bool(next_word_is_the_value(arg));
-        adapted(Cli::command(), &adapt).try_get_matches_from(&words)
+        adapted(program(), &adapt).try_get_matches_from(&words)
     })?;
     Cli::from_arg_matches(&matches)
+}
+
+fn program() -> Command {
+    help::grouped(Cli::command())
 }
 
 fn adapted(command: Command, adapt: &dyn Fn(Arg) -> Arg) -> Command {
