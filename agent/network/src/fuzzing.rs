@@ -122,20 +122,16 @@ fn question(name: &str, kind: RecordType) -> Vec<u8> {
 
 /// Fuzzes every netlink parser with one datagram. No parser may read out of bounds or loop forever.
 pub fn netlink_reply(data: &[u8]) {
+    route::fuzzing::reply(data);
     let mut messages = 0;
     for reply in netlink::replies(data) {
         messages += 1;
         assert!(reply.payload.len() + 16 <= data.len());
         let payload = reply.payload;
-        let _ = netlink::code(&netlink::kernel_error(-2, payload));
-        let _ = route::parse_link(payload);
-        let _ = route::parse_neighbour(payload);
-        for (_, net) in [route::parse_address(payload), route::parse_route(payload)]
-            .into_iter()
-            .flatten()
-        {
-            assert!(net.prefix_len() <= net.max_prefix_len());
-        }
+        let _ = netlink::code(&netlink::error_reply(
+            -2,
+            payload.get(4..).unwrap_or_default(),
+        ));
         if let Some(elements) = nft::parse_elements(payload) {
             let bytes: usize = elements.iter().map(|(k, v)| k.len() + v.len()).sum();
             assert!(bytes <= payload.len());
@@ -274,31 +270,6 @@ pub mod seeds {
     /// Returns seeds for [`super::netlink_reply`].
     #[must_use]
     pub fn netlink_reply() -> Vec<Vec<u8>> {
-        let mut link = Request::default();
-        link.message(16, 0, &[0; 16])
-            .text(libc::IFLA_IFNAME, "vx001000")
-            .u32(libc::IFLA_MTU, 1450)
-            .attr(libc::IFLA_ADDRESS, &[2, 0x42, 10, 0, 0, 1])
-            .nest(libc::IFLA_LINKINFO, |info| {
-                info.text(1, "vxlan").nest(2, |data| {
-                    data.u32(1, 4096)
-                        .attr(4, &[192, 0, 2, 1])
-                        .attr(15, &4789u16.to_be_bytes());
-                });
-            });
-        let mut addr = Request::default();
-        addr.message(20, 0, &[2, 24, 0, 0, 1, 0, 0, 0])
-            .attr(libc::IFA_LOCAL, &[10, 0, 0, 1]);
-        let mut route_message = Request::default();
-        route_message
-            .message(24, 0, &[2, 24, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0])
-            .attr(libc::RTA_DST, &[10, 0, 0, 0])
-            .u32(libc::RTA_OIF, 3);
-        let mut neighbour = Request::default();
-        neighbour
-            .message(28, 0, &[2, 0, 0, 0, 1, 0, 0, 0, 0x80, 0, 0, 0])
-            .attr(1, &[10, 0, 0, 9])
-            .attr(2, &[2, 0x42, 10, 0, 0, 9]);
         let mut elements = Request::default();
         elements.message(0xa0c, 0, &[2, 0, 0, 0]).nest(3, |list| {
             list.nest(1, |element| {
@@ -326,18 +297,9 @@ pub mod seeds {
         }
         let mut error_reply = Request::default();
         error_reply.message(2, 0, &[0; 20]).text(1, "no such thing");
-        [
-            link,
-            addr,
-            route_message,
-            neighbour,
-            elements,
-            tracked,
-            error_reply,
-        ]
-        .iter()
-        .map(|request| request.bytes().to_vec())
-        .collect()
+        let mut seeds = route::fuzzing::seeds();
+        seeds.extend([elements, tracked, error_reply].map(|request| request.bytes().to_vec()));
+        seeds
     }
 
     /// Returns seeds for [`super::names_frame`].

@@ -7,9 +7,10 @@
 
 use std::collections::BTreeMap;
 
+use swarm_proto::defaults::INGRESS_LINK as INGRESS;
+
 use super::family::Family;
 use super::netlink::{as_text, attribute, attributes};
-use crate::ingress::LINK as INGRESS;
 
 /// `NF_INET_FORWARD`
 const FORWARD: u32 = 2;

@@ -5,22 +5,30 @@ use std::fs::File;
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd};
 
+use rtnetlink::MulticastGroup;
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
 use super::netlink::Socket;
 use super::netns;
+use super::route::Monitor;
 
-/// `RTNLGRP_LINK`, `_IPV4_IFADDR`, `_IPV4_ROUTE`, `_IPV4_RULE`, `_IPV6_IFADDR`, `_IPV4_NETCONF`,
-/// `_IPV6_NETCONF`
-const ROUTING: [u32; 7] = [1, 5, 7, 8, 9, 24, 25];
+const ROUTING: [MulticastGroup; 7] = [
+    MulticastGroup::Link,
+    MulticastGroup::Ipv4Ifaddr,
+    MulticastGroup::Ipv4Route,
+    MulticastGroup::Ipv4Rule,
+    MulticastGroup::Ipv4Netconf,
+    MulticastGroup::Ipv6Ifaddr,
+    MulticastGroup::Ipv6Netconf,
+];
 /// `NFNLGRP_NFTABLES`
 const PACKET_RULES: [u32; 1] = [7];
 
 /// Subscriptions to rtnetlink, nftables and mount table notifications.
 #[derive(Debug)]
 pub struct HostWatcher {
-    routing: AsyncFd<Socket>,
+    routing: Monitor,
     packet_rules: AsyncFd<Socket>,
     mounts: AsyncFd<File>,
 }
@@ -28,14 +36,16 @@ pub struct HostWatcher {
 impl HostWatcher {
     /// Subscribes to changes in `netns` (`None` = this process's namespace). Needs a tokio runtime.
     pub fn open(netns: Option<BorrowedFd<'_>>) -> io::Result<Self> {
+        let runtime = tokio::runtime::Handle::current();
         let (routing, packet_rules) = netns::run_in(netns, || {
+            let _runtime = runtime.enter();
             Ok((
-                Socket::listen(libc::NETLINK_ROUTE, &ROUTING)?,
+                Monitor::open(&ROUTING)?,
                 Socket::listen(libc::NETLINK_NETFILTER, &PACKET_RULES)?,
             ))
         })?;
         Ok(Self {
-            routing: register(routing, Interest::READABLE)?,
+            routing,
             packet_rules: register(packet_rules, Interest::READABLE)?,
             mounts: register(File::open("/proc/self/mountinfo")?, Interest::PRIORITY)?,
         })
@@ -44,7 +54,7 @@ impl HostWatcher {
     /// Returns when something has changed since the last call.
     pub async fn changed(&self) -> io::Result<()> {
         tokio::select! {
-            result = drain(&self.routing) => result,
+            result = self.routing.changed() => result,
             result = drain(&self.packet_rules) => result,
             ready = self.mounts.ready(Interest::PRIORITY) => {
                 ready?.clear_ready();

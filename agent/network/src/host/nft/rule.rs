@@ -5,9 +5,9 @@ use std::ops::RangeInclusive;
 
 use ipnet::IpNet;
 
-use super::super::family::{Family, octets};
-use super::super::netlink::Request;
-use super::{LIST_ELEMENT, UNNAMED_SET, link_name};
+use super::protocol::{LIST_ELEMENT, UNNAMED_SET, link_name};
+use crate::host::family::{Family, octets};
+use crate::host::netlink::Request;
 
 /// The first 16-byte register, which overlaps the first four 4-byte registers.
 const REG: u32 = 1;

@@ -3,163 +3,186 @@
 use std::io;
 use std::net::IpAddr;
 
-use super::super::family::{Family, octets};
-use super::super::netlink::{ACK, CREATE, DUMP, REPLACE, Request, attribute, ignore_gone};
-use super::{
-    AF_BRIDGE, BOTH, Mac, NDA_DST, NDA_LLADDR, Route, neighbour_in, parse_neighbour,
-    parse_neighbour_in,
+use libc::{NUD_NOARP, NUD_PERMANENT};
+use rtnetlink::packet_route::AddressFamily;
+use rtnetlink::packet_route::neighbour::{
+    NeighbourAddress, NeighbourAttribute, NeighbourFlags, NeighbourMessage, NeighbourState,
 };
+use rtnetlink::{NeighbourAddRequest, NeighbourHandle};
 
-fn neighbour_header(family: u8, index: u32, state: u16, flags: u8) -> [u8; 12] {
-    let mut header = [0; 12];
-    header[0] = family;
-    header[4..8].copy_from_slice(&index.to_ne_bytes());
-    header[8..10].copy_from_slice(&state.to_ne_bytes());
-    header[10] = flags;
-    header
+use super::connection::Route;
+use super::links::Mac;
+use crate::host::family::{Family, address};
+use crate::host::netlink::ignore_gone;
+
+/// A neighbour or FDB entry, as listed by the kernel.
+pub(super) struct Entry {
+    index: u32,
+    /// A set of `NUD_*` bits.
+    state: u16,
+    mac: Mac,
+    /// The neighbour's IP address, or the VTEP of a VXLAN FDB entry.
+    addr: Option<IpAddr>,
+    /// Whether the entry is in the FDB of the interface's bridge, instead of the interface's own.
+    in_bridge: bool,
 }
 
 impl Route {
+    /// Lists the permanent neighbours as (interface index, IP address, MAC address).
+    pub fn neighbours(&self) -> io::Result<Vec<(u32, IpAddr, Mac)>> {
+        self.entries(AddressFamily::Unspec, NUD_PERMANENT, |entry| {
+            Some((entry.index, entry.addr?, entry.mac))
+        })
+    }
+
+    /// Lists the permanent and learned neighbours as (interface index, IP address, MAC address).
+    pub fn known_neighbours(&self) -> io::Result<Vec<(u32, IpAddr, Mac)>> {
+        self.entries(AddressFamily::Unspec, !NUD_NOARP, |entry| {
+            Some((entry.index, entry.addr?, entry.mac))
+        })
+    }
+
     /// Adds or replaces a permanent neighbour.
     pub fn set_neighbour(&self, index: u32, addr: IpAddr, mac: Mac) -> io::Result<()> {
-        let family = Family::of(addr).number();
-        self.call(|request| {
-            request
-                .message(
-                    libc::RTM_NEWNEIGH,
-                    ACK | CREATE | REPLACE,
-                    &neighbour_header(family, index, libc::NUD_PERMANENT, 0),
-                )
-                .attr(NDA_DST, &octets(addr))
-                .attr(NDA_LLADDR, &mac);
-        })
+        self.set_entry(|table| table.add(index, addr).link_layer_address(&mac))
     }
 
     /// Removes a neighbour. Succeeds if it is already gone.
     pub fn remove_neighbour(&self, index: u32, addr: IpAddr) -> io::Result<()> {
-        let family = Family::of(addr).number();
-        ignore_gone(self.call(|request| {
-            request
-                .message(
-                    libc::RTM_DELNEIGH,
-                    ACK,
-                    &neighbour_header(family, index, 0, 0),
-                )
-                .attr(NDA_DST, &octets(addr));
-        }))
+        self.delete_entry(neighbour_key(index, addr, NeighbourFlags::empty()))
+    }
+
+    /// Adds a proxy neighbour entry for `addr` on an interface, or removes it if `on` is false.
+    pub fn set_proxy(&self, index: u32, addr: IpAddr, on: bool) -> io::Result<()> {
+        let flags = NeighbourFlags::Proxy;
+        if on {
+            ignore_gone(self.set_entry(|table| table.add(index, addr).flags(flags)))
+        } else {
+            self.delete_entry(neighbour_key(index, addr, flags))
+        }
+    }
+
+    /// Lists the FDB entries of all VXLAN devices as (interface index, MAC address, VTEP).
+    pub fn forwarding(&self) -> io::Result<Vec<(u32, Mac, IpAddr)>> {
+        self.entries(AddressFamily::Bridge, NUD_PERMANENT, |entry| {
+            Some((entry.index, entry.mac, entry.addr?))
+        })
     }
 
     /// Adds or replaces the FDB entry of a VXLAN device that maps `mac` to `vtep`.
     pub fn set_forwarding(&self, index: u32, mac: Mac, vtep: IpAddr) -> io::Result<()> {
-        self.call(|request| {
-            request
-                .message(
-                    libc::RTM_NEWNEIGH,
-                    ACK | CREATE | REPLACE,
-                    &neighbour_header(AF_BRIDGE, index, libc::NUD_PERMANENT, libc::NTF_SELF),
-                )
-                .attr(NDA_LLADDR, &mac)
-                .attr(NDA_DST, &octets(vtep));
+        self.set_entry(|table| {
+            let entry = table.add_bridge(index, &mac);
+            entry.flags(NeighbourFlags::Own).destination(vtep)
         })
     }
 
     /// Removes an FDB entry of a VXLAN device. Succeeds if it is already gone.
     pub fn remove_forwarding(&self, index: u32, mac: Mac) -> io::Result<()> {
-        ignore_gone(self.call(|request| {
-            request
-                .message(
-                    libc::RTM_DELNEIGH,
-                    ACK,
-                    &neighbour_header(AF_BRIDGE, index, 0, libc::NTF_SELF),
-                )
-                .attr(NDA_LLADDR, &mac);
-        }))
+        self.delete_entry(fdb_key(index, mac, NeighbourFlags::Own))
+    }
+
+    /// Lists the static FDB entries of all bridges as (MAC address, port index).
+    pub fn bridge_fdb(&self) -> io::Result<Vec<(Mac, u32)>> {
+        self.entries(AddressFamily::Bridge, NUD_NOARP, |entry| {
+            entry.in_bridge.then_some((entry.mac, entry.index))
+        })
     }
 
     /// Adds or replaces the static FDB entry of a bridge that maps `mac` to `port`.
     pub fn set_bridge_fdb(&self, port: u32, mac: Mac) -> io::Result<()> {
-        self.call(|request| {
-            request
-                .message(
-                    libc::RTM_NEWNEIGH,
-                    ACK | CREATE | REPLACE,
-                    &neighbour_header(AF_BRIDGE, port, libc::NUD_NOARP, libc::NTF_MASTER),
-                )
-                .attr(NDA_LLADDR, &mac);
+        self.set_entry(|table| {
+            let entry = table.add_bridge(port, &mac).state(NeighbourState::Noarp);
+            entry.flags(NeighbourFlags::Controller)
         })
     }
 
     /// Removes a bridge's FDB entry for `mac` if it points to `port`. Succeeds if there is none.
     pub fn remove_bridge_fdb(&self, port: u32, mac: Mac) -> io::Result<()> {
-        ignore_gone(self.call(|request| {
-            request
-                .message(
-                    libc::RTM_DELNEIGH,
-                    ACK,
-                    &neighbour_header(AF_BRIDGE, port, 0, libc::NTF_MASTER),
-                )
-                .attr(NDA_LLADDR, &mac);
-        }))
+        self.delete_entry(fdb_key(port, mac, NeighbourFlags::Controller))
     }
 
-    /// Lists the permanent neighbours as (interface index, IP address, MAC address).
-    pub fn neighbours(&self) -> io::Result<Vec<(u32, IpAddr, Mac)>> {
-        self.neighbour_dump(BOTH, parse_neighbour)
-    }
-
-    /// Lists the FDB entries of all VXLAN devices as (interface index, MAC address, VTEP).
-    pub fn forwarding(&self) -> io::Result<Vec<(u32, Mac, IpAddr)>> {
-        let found = self.neighbour_dump(AF_BRIDGE, parse_neighbour)?;
-        Ok(found
-            .into_iter()
-            .map(|(index, vtep, mac)| (index, mac, vtep))
-            .collect())
-    }
-
-    /// Lists the permanent and learned neighbours as (interface index, IP address, MAC address).
-    pub fn known_neighbours(&self) -> io::Result<Vec<(u32, IpAddr, Mac)>> {
-        self.neighbour_dump(BOTH, |payload| {
-            parse_neighbour_in(!libc::NUD_NOARP, payload)
-        })
-    }
-
-    /// Lists the static FDB entries of all bridges as (MAC address, port index).
-    pub fn bridge_fdb(&self) -> io::Result<Vec<(Mac, u32)>> {
-        const NDA_MASTER: u16 = 9;
-        self.neighbour_dump(AF_BRIDGE, |payload| {
-            let (port, body) = neighbour_in(libc::NUD_NOARP, payload)?;
-            attribute(body, NDA_MASTER)?;
-            Some((attribute(body, NDA_LLADDR)?.try_into().ok()?, port))
-        })
-    }
-
-    /// Adds a proxy neighbour entry for `addr` on an interface, or removes it if `on` is false.
-    pub fn set_proxy(&self, index: u32, addr: IpAddr, on: bool) -> io::Result<()> {
-        let (kind, flags) = if on {
-            (libc::RTM_NEWNEIGH, ACK | CREATE)
-        } else {
-            (libc::RTM_DELNEIGH, ACK)
-        };
-        let header = neighbour_header(
-            Family::of(addr).number(),
-            index,
-            libc::NUD_PERMANENT,
-            libc::NTF_PROXY,
-        );
-        ignore_gone(self.call(|request| {
-            request
-                .message(kind, flags, &header)
-                .attr(NDA_DST, &octets(addr));
-        }))
-    }
-
-    fn neighbour_dump<T>(
+    /// Lists the entries of a family that are in one of `states`. `Unspec` selects IPv4 and IPv6.
+    fn entries<T>(
         &self,
-        family: u8,
-        parse: impl Fn(&[u8]) -> Option<T>,
+        family: AddressFamily,
+        states: u16,
+        select: impl Fn(Entry) -> Option<T>,
     ) -> io::Result<Vec<T>> {
-        let mut request = Request::default();
-        request.message(libc::RTM_GETNEIGH, DUMP, &neighbour_header(family, 0, 0, 0));
-        self.socket.dump(&request, parse)
+        self.query(
+            |handle| {
+                let query = handle.neighbours().get();
+                query.set_address_family(family).execute()
+            },
+            |message| select(parse(&message).filter(|entry| entry.state & states != 0)?),
+        )
+    }
+
+    fn set_entry(
+        &self,
+        entry: impl FnOnce(NeighbourHandle) -> NeighbourAddRequest,
+    ) -> io::Result<()> {
+        self.request(|handle| entry(handle.neighbours()).replace().execute())
+    }
+
+    fn delete_entry(&self, key: NeighbourMessage) -> io::Result<()> {
+        ignore_gone(self.request(|handle| handle.neighbours().del(key).execute()))
+    }
+}
+
+fn neighbour_key(index: u32, addr: IpAddr, flags: NeighbourFlags) -> NeighbourMessage {
+    let family = Family::of(addr).number().into();
+    let addr = NeighbourAttribute::Destination(addr.into());
+    key(family, index, flags, addr)
+}
+
+fn fdb_key(index: u32, mac: Mac, flags: NeighbourFlags) -> NeighbourMessage {
+    let mac = NeighbourAttribute::LinkLayerAddress(mac.into());
+    key(AddressFamily::Bridge, index, flags, mac)
+}
+
+/// Returns the message that identifies an entry to delete.
+fn key(
+    family: AddressFamily,
+    index: u32,
+    flags: NeighbourFlags,
+    address: NeighbourAttribute,
+) -> NeighbourMessage {
+    let mut message = NeighbourMessage::default();
+    message.header.family = family;
+    message.header.ifindex = index;
+    message.header.state = NeighbourState::None;
+    message.header.flags = flags;
+    message.attributes.push(address);
+    message
+}
+
+/// Returns `None` for an entry without a MAC address, such as an unresolved neighbour.
+pub(super) fn parse(message: &NeighbourMessage) -> Option<Entry> {
+    let (mut mac, mut addr, mut in_bridge) = (None, None, false);
+    for attribute in &message.attributes {
+        match attribute {
+            NeighbourAttribute::LinkLayerAddress(bytes) => mac = bytes[..].try_into().ok(),
+            NeighbourAttribute::Destination(destination) => addr = ip(destination),
+            NeighbourAttribute::Controller(_) => in_bridge = true,
+            _ => {}
+        }
+    }
+    Some(Entry {
+        index: message.header.ifindex,
+        state: message.header.state.into(),
+        mac: mac?,
+        addr,
+        in_bridge,
+    })
+}
+
+fn ip(addr: &NeighbourAddress) -> Option<IpAddr> {
+    match addr {
+        NeighbourAddress::Inet(addr) => Some((*addr).into()),
+        NeighbourAddress::Inet6(addr) => Some((*addr).into()),
+        // An FDB entry's family is `Bridge`, so only the length tells the family of its VTEP.
+        NeighbourAddress::Other(bytes) => address(bytes),
+        _ => None,
     }
 }

@@ -1,15 +1,22 @@
-//! Adds, removes and looks up routes in the main routing table.
+//! Lists, adds, removes and looks up routes.
 
 use std::io;
 use std::net::IpAddr;
 
 use ipnet::IpNet;
-
-use super::super::family::{Family, address, octets};
-use super::super::netlink::{
-    ACK, CREATE, EXCL, REPLACE, Request, as_u32, attribute, ignore_exists, ignore_gone,
+use rtnetlink::RouteMessageBuilder;
+use rtnetlink::packet_route::route::{
+    RouteAddress, RouteAttribute, RouteMessage, RouteMetric, RouteProtocol, RouteScope, RouteType,
 };
-use super::Route;
+
+use super::connection::Route;
+use crate::host::family::Family;
+use crate::host::netlink::{ignore_exists, ignore_gone};
+
+/// The metric of a route that applies only if no other route to its destination exists.
+const FALLBACK_METRIC: u32 = 4096;
+/// The metric of the connected route that the kernel adds with an IPv6 address.
+const CONNECTED_IPV6_METRIC: u32 = 256;
 
 /// The parameters of a route to add.
 #[derive(Clone, Copy, Debug, Default)]
@@ -28,15 +35,60 @@ pub struct NewRoute {
     pub connected: bool,
 }
 
-fn header(destination: IpNet, protocol: u8, scope: u8) -> [u8; 12] {
-    let mut header = [0; 12];
-    header[0] = Family::of(destination.addr()).number();
-    header[1] = destination.prefix_len();
-    header[4..8].copy_from_slice(&[libc::RT_TABLE_MAIN, protocol, scope, libc::RTN_UNICAST]);
-    header
+impl NewRoute {
+    fn builder(self) -> io::Result<RouteMessageBuilder> {
+        let mut route = route_to(self.destination)?.output_interface(self.link);
+        route = match self.gateway {
+            Some(gateway) => route.gateway(gateway).map_err(invalid)?,
+            None => route.scope(RouteScope::Link),
+        };
+        if let Some(source) = self.source {
+            route = route.pref_source(source).map_err(invalid)?;
+        }
+        if self.connected {
+            route = route.protocol(RouteProtocol::Kernel);
+            if self.destination.addr().is_ipv6() {
+                route = route.priority(CONNECTED_IPV6_METRIC);
+            }
+        }
+        if self.mtu > 0 {
+            let metrics = RouteAttribute::Metrics(vec![RouteMetric::Mtu(self.mtu)]);
+            route.get_mut().attributes.push(metrics);
+        }
+        Ok(route)
+    }
 }
 
 impl Route {
+    /// Lists the output interface and destination of all routes except default routes. The
+    /// interface is 0 for a route that has none, or several.
+    pub fn routes(&self) -> io::Result<Vec<(u32, IpNet)>> {
+        self.dump_routes(destination)
+    }
+
+    /// Like [`Self::routes`], but without local, broadcast, multicast and rejecting routes.
+    pub fn unicast_routes(&self) -> io::Result<Vec<(u32, IpNet)>> {
+        self.dump_routes(unicast_destination)
+    }
+
+    /// Returns the default gateway, preferring IPv4 if both families have one.
+    pub fn default_gateway(&self) -> io::Result<Option<IpAddr>> {
+        let gateways = self.dump_routes(|route| {
+            gateway(route).filter(|_| route.header.destination_prefix_length == 0)
+        })?;
+        Ok(gateways.first().copied())
+    }
+
+    /// Returns the output interface and next hop for `addr` (`ip route get`); `None` if unroutable.
+    pub fn lookup_route(&self, addr: IpAddr) -> Option<(u32, Option<IpAddr>)> {
+        let query = route_to(addr.into()).ok()?.build();
+        let found = self.query(
+            |handle| handle.route().get(query.clone()).execute(),
+            |route| Some((output_interface(&route)?, gateway(&route))),
+        );
+        found.ok()?.pop()
+    }
+
     /// Adds or replaces a route via `gateway`, or a directly connected one.
     pub fn set_route(
         &self,
@@ -44,104 +96,130 @@ impl Route {
         destination: IpNet,
         gateway: Option<IpAddr>,
     ) -> io::Result<()> {
-        self.write_route(
-            NewRoute {
-                link,
-                destination,
-                gateway,
-                ..NewRoute::default()
-            },
-            true,
-        )
+        let route = NewRoute {
+            link,
+            destination,
+            gateway,
+            ..NewRoute::default()
+        };
+        self.write_route(route, true)
     }
 
     /// Adds a route. An existing route is overwritten only if `replace` is true.
     pub fn write_route(&self, route: NewRoute, replace: bool) -> io::Result<()> {
-        const RTAX_MTU: u16 = 2;
-        const CONNECTED_IPV6: u32 = 256;
-        let scope = route
-            .gateway
-            .map_or(libc::RT_SCOPE_LINK, |_| libc::RT_SCOPE_UNIVERSE);
-        let protocol = if route.connected {
-            libc::RTPROT_KERNEL
-        } else {
-            libc::RTPROT_STATIC
+        self.add_route(route.builder()?, replace)
+    }
+
+    /// Adds a directly connected route to `table`. Succeeds if it already exists.
+    pub fn set_route_in(&self, table: u8, link: u32, destination: IpNet) -> io::Result<()> {
+        let route = route_to(destination)?.output_interface(link);
+        self.add_route(route.scope(RouteScope::Link).table_id(table.into()), false)
+    }
+
+    /// Adds an `onlink` default route via `gateway` to `table`. With `None`, adds it to the main
+    /// table with a high metric, as a fallback.
+    pub fn add_onlink_default_route(
+        &self,
+        link: u32,
+        gateway: IpAddr,
+        table: Option<u8>,
+    ) -> io::Result<()> {
+        let route = route_to(Family::of(gateway).all())?.output_interface(link);
+        let route = route.gateway(gateway).map_err(invalid)?.onlink();
+        let route = match table {
+            Some(table) => route.table_id(table.into()),
+            None => route.priority(FALLBACK_METRIC),
         };
-        let flags = ACK | CREATE | if replace { REPLACE } else { EXCL };
-        ignore_exists(self.call(|request| {
-            request
-                .message(
-                    libc::RTM_NEWROUTE,
-                    flags,
-                    &header(route.destination, protocol, scope),
-                )
-                .attr(libc::RTA_DST, &octets(route.destination.network()))
-                .u32(libc::RTA_OIF, route.link);
-            for (kind, addr) in [
-                (libc::RTA_GATEWAY, route.gateway),
-                (libc::RTA_PREFSRC, route.source),
-            ] {
-                if let Some(addr) = addr {
-                    request.attr(kind, &octets(addr));
-                }
-            }
-            if route.connected && route.destination.addr().is_ipv6() {
-                request.u32(libc::RTA_PRIORITY, CONNECTED_IPV6);
-            }
-            if route.mtu > 0 {
-                request.nest(libc::RTA_METRICS, |metrics| {
-                    metrics.u32(RTAX_MTU, route.mtu);
-                });
-            }
-        }))
+        self.add_route(route, false)
     }
 
     /// Adds a high-metric `unreachable` route, so that packets for `subnet` never fall through to
     /// the default route. Removes the route if `on` is false.
     pub fn set_unreachable_route(&self, subnet: IpNet, on: bool) -> io::Result<()> {
-        const LAST_RESORT: u32 = 4096;
-        let (kind, flags) = if on {
-            (libc::RTM_NEWROUTE, ACK | CREATE | REPLACE)
+        let route = route_to(subnet)?
+            .kind(RouteType::Unreachable)
+            .priority(FALLBACK_METRIC);
+        if on {
+            ignore_gone(self.add_route(route, true))
         } else {
-            (libc::RTM_DELROUTE, ACK)
-        };
-        let mut header = header(subnet, libc::RTPROT_STATIC, libc::RT_SCOPE_UNIVERSE);
-        header[7] = libc::RTN_UNREACHABLE;
-        ignore_gone(self.call(|request| {
-            request
-                .message(kind, flags, &header)
-                .attr(libc::RTA_DST, &octets(subnet.network()))
-                .u32(libc::RTA_PRIORITY, LAST_RESORT);
-        }))
+            self.delete_route(route)
+        }
     }
 
     /// Removes a route. Succeeds if it is already gone.
     pub fn remove_route(&self, link: u32, destination: IpNet) -> io::Result<()> {
-        ignore_gone(self.call(|request| {
-            request
-                .message(
-                    libc::RTM_DELROUTE,
-                    ACK,
-                    &header(destination, 0, libc::RT_SCOPE_NOWHERE),
-                )
-                .attr(libc::RTA_DST, &octets(destination.network()))
-                .u32(libc::RTA_OIF, link);
+        // In a delete request, these values match any protocol and any scope.
+        let route = route_to(destination)?
+            .protocol(RouteProtocol::Unspec)
+            .scope(RouteScope::NoWhere);
+        self.delete_route(route.output_interface(link))
+    }
+
+    fn add_route(&self, route: RouteMessageBuilder, replace: bool) -> io::Result<()> {
+        ignore_exists(self.request(|handle| {
+            let request = handle.route().add(route.build());
+            if replace { request.replace() } else { request }.execute()
         }))
     }
 
-    /// Returns the output interface and next hop for `addr` (`ip route get`); `None` if unroutable.
-    pub fn lookup_route(&self, addr: IpAddr) -> Option<(u32, Option<IpAddr>)> {
-        let mut request = Request::default();
-        request
-            .message(libc::RTM_GETROUTE, ACK, &header(addr.into(), 0, 0))
-            .attr(libc::RTA_DST, &octets(addr));
-        let found = self.socket.dump(&request, |payload| {
-            let body = payload.get(12..)?;
-            Some((
-                as_u32(attribute(body, libc::RTA_OIF)?)?,
-                attribute(body, libc::RTA_GATEWAY).and_then(address),
-            ))
-        });
-        found.ok()?.pop()
+    fn delete_route(&self, route: RouteMessageBuilder) -> io::Result<()> {
+        ignore_gone(self.request(|handle| handle.route().del(route.build()).execute()))
+    }
+
+    /// Dumps all routing tables, IPv4 first.
+    fn dump_routes<T>(&self, parse: impl Fn(&RouteMessage) -> Option<T>) -> io::Result<Vec<T>> {
+        self.query(
+            |handle| handle.route().get(RouteMessage::default()).execute(),
+            |route| parse(&route),
+        )
+    }
+}
+
+/// Starts a static unicast route in the main table.
+fn route_to(destination: IpNet) -> io::Result<RouteMessageBuilder> {
+    RouteMessageBuilder::<IpAddr>::new()
+        .destination_prefix(destination.network(), destination.prefix_len())
+        .map_err(invalid)
+}
+
+fn invalid(error: impl std::error::Error + Send + Sync + 'static) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidInput, error)
+}
+
+/// Returns the output interface (0 if there is none) and destination; `None` for a default route.
+pub(super) fn destination(route: &RouteMessage) -> Option<(u32, IpNet)> {
+    let addr = route.attributes.iter().find_map(|it| match it {
+        RouteAttribute::Destination(addr) => ip(addr),
+        _ => None,
+    })?;
+    let net = IpNet::new(addr, route.header.destination_prefix_length).ok()?;
+    Some((output_interface(route).unwrap_or(0), net))
+}
+
+pub(super) fn unicast_destination(route: &RouteMessage) -> Option<(u32, IpNet)> {
+    let header = &route.header;
+    destination(route)
+        .filter(|_| header.kind == RouteType::Unicast && header.table != libc::RT_TABLE_LOCAL)
+}
+
+fn output_interface(route: &RouteMessage) -> Option<u32> {
+    route.attributes.iter().find_map(|it| match it {
+        RouteAttribute::Oif(index) => Some(*index),
+        _ => None,
+    })
+}
+
+fn gateway(route: &RouteMessage) -> Option<IpAddr> {
+    route.attributes.iter().find_map(|it| match it {
+        RouteAttribute::Gateway(addr) => ip(addr),
+        _ => None,
+    })
+}
+
+fn ip(addr: &RouteAddress) -> Option<IpAddr> {
+    match *addr {
+        RouteAddress::Inet(addr) => Some(addr.into()),
+        RouteAddress::Inet6(addr) => Some(addr.into()),
+        _ => None,
     }
 }

@@ -1,0 +1,131 @@
+//! Removes the attributes that this crate does not read from rtnetlink replies.
+//!
+//! `netlink-packet-route` parses every attribute of a message, and `rtnetlink` drops the whole
+//! message if one is invalid. An interface whose alias is not UTF-8, or a statistics structure of an
+//! unexpected size, would make that interface invisible. Trimming first prevents this, and skips
+//! most of the parsing: we read about 100 of the 1,500 bytes that describe an interface.
+//!
+//! An attribute must be listed here before the other modules can read it.
+
+use libc::{
+    IFA_ADDRESS, IFA_LOCAL, IFLA_ADDRESS, IFLA_GROUP, IFLA_IFNAME, IFLA_INFO_DATA, IFLA_INFO_KIND,
+    IFLA_INFO_SLAVE_DATA, IFLA_INFO_SLAVE_KIND, IFLA_LINKINFO, IFLA_MASTER, IFLA_MTU, NDA_DST,
+    NDA_LLADDR, RTA_DST, RTA_GATEWAY, RTA_OIF,
+};
+use rtnetlink::packet_core::{NLA_ALIGNTO, NLA_HEADER_SIZE, NetlinkBuffer, NlaBuffer};
+
+use crate::host::netlink::{HEADER, as_text, attribute, attributes};
+
+const NDA_MASTER: u16 = 9;
+const IFLA_BRPORT_MODE: u16 = 4;
+const IFLA_BRPORT_ISOLATED: u16 = 33;
+const IFLA_VXLAN_ID: u16 = 1;
+const IFLA_VXLAN_LOCAL: u16 = 4;
+const IFLA_VXLAN_PORT: u16 = 15;
+const IFLA_VXLAN_LOCAL6: u16 = 17;
+
+const ADDRESS: &[u16] = &[IFA_ADDRESS, IFA_LOCAL];
+const ROUTE: &[u16] = &[RTA_DST, RTA_OIF, RTA_GATEWAY];
+const NEIGHBOUR: &[u16] = &[NDA_DST, NDA_LLADDR, NDA_MASTER];
+const BRIDGE_PORT: &[u16] = &[IFLA_BRPORT_MODE, IFLA_BRPORT_ISOLATED];
+const VXLAN: &[u16] = &[
+    IFLA_VXLAN_ID,
+    IFLA_VXLAN_LOCAL,
+    IFLA_VXLAN_LOCAL6,
+    IFLA_VXLAN_PORT,
+];
+
+/// Appends the wanted ones among a message's attributes to a buffer.
+type Trim = fn(out: &mut Vec<u8>, body: &[u8]);
+
+/// Splits a datagram into messages, stopping at the first malformed one.
+pub(super) fn messages(mut datagram: &[u8]) -> impl Iterator<Item = NetlinkBuffer<&[u8]>> {
+    std::iter::from_fn(move || {
+        let length = NetlinkBuffer::new_checked(datagram).ok()?.length() as usize;
+        let message = NetlinkBuffer::new(&datagram[..length]);
+        let next = length.next_multiple_of(NLA_ALIGNTO);
+        datagram = datagram.get(next..).unwrap_or_default();
+        Some(message)
+    })
+}
+
+/// Appends the trimmed form of `message` to `out`. Omits addresses and routes that are not IP, such
+/// as MPLS routes, and copies acknowledgements and errors unchanged.
+pub(super) fn append(out: &mut Vec<u8>, message: NetlinkBuffer<&[u8]>) {
+    let family = message.payload().first().copied().map(i32::from);
+    let is_ip = matches!(family, Some(libc::AF_INET | libc::AF_INET6));
+    // The size of the fixed header that precedes the attributes, and how to trim the attributes.
+    let (fixed, trim): (usize, Trim) = match message.message_type() {
+        libc::RTM_NEWADDR | libc::RTM_NEWROUTE if !is_ip => return,
+        libc::RTM_NEWLINK => (16, link),
+        libc::RTM_NEWADDR => (8, |out, body| keep(out, body, ADDRESS)),
+        libc::RTM_NEWROUTE => (12, |out, body| keep(out, body, ROUTE)),
+        libc::RTM_NEWNEIGH => (12, |out, body| keep(out, body, NEIGHBOUR)),
+        _ => (0, Vec::extend_from_slice),
+    };
+    let Some((headers, body)) = message.into_inner().split_at_checked(HEADER + fixed) else {
+        return;
+    };
+    let start = out.len();
+    out.extend_from_slice(headers);
+    trim(out, body);
+    let length = (out.len() - start) as u32;
+    NetlinkBuffer::new(&mut out[start..]).set_length(length);
+}
+
+fn link(out: &mut Vec<u8>, body: &[u8]) {
+    for (kind, value) in attributes(body) {
+        match kind {
+            IFLA_MTU | IFLA_ADDRESS | IFLA_MASTER | IFLA_GROUP => put(out, kind, value),
+            // The kernel allows names that are not UTF-8.
+            IFLA_IFNAME => put(out, kind, as_text(value).as_bytes()),
+            IFLA_LINKINFO => nest(out, kind, |out| link_info(out, value)),
+            _ => {}
+        }
+    }
+}
+
+/// Keeps the interface type, and the settings of VXLAN devices and bridge ports.
+fn link_info(out: &mut Vec<u8>, info: &[u8]) {
+    for (kind, data, name, wanted) in [
+        (IFLA_INFO_KIND, IFLA_INFO_DATA, c"vxlan", VXLAN),
+        (
+            IFLA_INFO_SLAVE_KIND,
+            IFLA_INFO_SLAVE_DATA,
+            c"bridge",
+            BRIDGE_PORT,
+        ),
+    ] {
+        let Some(found) = attribute(info, kind) else {
+            continue;
+        };
+        put(out, kind, found);
+        if found == name.to_bytes_with_nul()
+            && let Some(settings) = attribute(info, data)
+        {
+            nest(out, data, |out| keep(out, settings, wanted));
+        }
+    }
+}
+
+fn keep(out: &mut Vec<u8>, body: &[u8], wanted: &[u16]) {
+    for (kind, value) in attributes(body).filter(|(kind, _)| wanted.contains(kind)) {
+        put(out, kind, value);
+    }
+}
+
+fn put(out: &mut Vec<u8>, kind: u16, value: &[u8]) {
+    nest(out, kind, |out| out.extend_from_slice(value));
+}
+
+/// Appends an attribute whose value is what `write` appends.
+fn nest(out: &mut Vec<u8>, kind: u16, write: impl FnOnce(&mut Vec<u8>)) {
+    let start = out.len();
+    out.extend_from_slice(&[0; NLA_HEADER_SIZE]);
+    write(out);
+    let length = out.len() - start;
+    let mut header = NlaBuffer::new(&mut out[start..]);
+    header.set_kind(kind);
+    header.set_length(length as u16);
+    out.resize(start + length.next_multiple_of(NLA_ALIGNTO), 0);
+}
