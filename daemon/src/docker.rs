@@ -7,10 +7,9 @@ use std::sync::{Arc, Weak};
 use futures::future::BoxFuture;
 use futures::stream::{Stream, StreamExt as _, select};
 use nix::unistd::{Group, chown};
-use swarm_docker::hijack::Io;
-use swarm_docker::nodes::Nodes;
-use swarm_docker::response::ApiError;
-use swarm_docker::{Client, EngineInfo, Services, on_behalf_of};
+use swarm_docker::{Client, EngineInfo};
+use swarm_docker_http::nodes::{Io, Nodes};
+use swarm_docker_http::{Services, on_behalf_of};
 use swarm_identity::{AuthorizeLayer, Connection, LocalListener, Principal, Tunnel};
 use swarm_proto::NodeId;
 use tokio::io::DuplexStream;
@@ -87,7 +86,7 @@ impl NodeConnector {
     }
 
     /// Opens an in-memory connection to this node.
-    async fn connect_local(&self) -> Result<Box<dyn Io>, ApiError> {
+    async fn connect_local(&self) -> Result<Box<dyn Io>, Status> {
         let (near, far) = tokio::io::duplex(BUFFER);
         let sent = self.own.send_timeout(far, LOCAL_CONNECT_TIMEOUT).await;
         sent.map_err(|_| Status::unavailable("this node is too busy, or is stopping: try again"))?;
@@ -96,7 +95,7 @@ impl NodeConnector {
 }
 
 impl Nodes for NodeConnector {
-    fn connect(&self, node_id: &str) -> BoxFuture<'_, Result<Box<dyn Io>, ApiError>> {
+    fn connect(&self, node_id: &str) -> BoxFuture<'_, Result<Box<dyn Io>, Status>> {
         let node_id = NodeId::from(node_id);
         Box::pin(async move {
             let refused = || Status::unavailable(self.slot.unavailable_reason());
@@ -115,12 +114,12 @@ impl Nodes for NodeConnector {
 /// Accepts Docker API clients on a unix socket.
 pub fn local(socket: LocalListener) -> impl Stream<Item = io::Result<Client>> {
     let client = |connection: Connection| {
-        let person = connection.info().principal.clone();
+        let principal = connection.info().principal.clone();
         let client = match connection.hung_up() {
             Some(gone) => Client::with_disconnect_signal(connection, gone),
             None => Client::new(connection),
         };
-        client.with_principal(person)
+        client.with_principal(principal)
     };
     socket
         .incoming()

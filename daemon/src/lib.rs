@@ -32,7 +32,7 @@ pub mod usage;
 use std::sync::Arc;
 
 use anyhow::Result;
-use swarm_docker::nodes::Nodes;
+use swarm_docker_http::nodes::Nodes;
 use swarm_insight::InsightService;
 use swarm_manager::clock::system_clock;
 use swarm_proto::defaults::MESSAGE_MAX;

@@ -4,7 +4,7 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use swarm_docker::nodes::{Nodes, local};
+use swarm_docker_http::nodes::{Nodes, local};
 use swarm_insight::{ClusterAccess, QueryContext};
 use swarm_proto::v1::{
     CheckNodeRequest, CheckNodeResponse, InfoRequest, InfoResponse, LogsRequest, Trial,
@@ -53,7 +53,7 @@ impl ClusterAccess for NodeQueryContext {
     async fn info(&self, node_id: &str) -> Result<InfoResponse, String> {
         let mut node = local(&*self.nodes, node_id)
             .await
-            .map_err(|error| error.message)?;
+            .map_err(|status| status.message().to_owned())?;
         let response = node.info(InfoRequest {}).await;
         response
             .map(tonic::Response::into_inner)
@@ -63,7 +63,7 @@ impl ClusterAccess for NodeQueryContext {
     async fn check(&self, node_id: &str, trials: Vec<Trial>) -> Result<CheckNodeResponse, String> {
         let mut node = local(&*self.nodes, node_id)
             .await
-            .map_err(|error| error.message)?;
+            .map_err(|status| status.message().to_owned())?;
         match node.check_node(CheckNodeRequest { trials }).await {
             Ok(response) => Ok(response.into_inner()),
             Err(status) => Err(status.message().to_owned()),
@@ -78,7 +78,7 @@ impl ClusterAccess for NodeQueryContext {
     ) -> Result<Vec<String>, String> {
         let mut node = local(&*self.nodes, node_id)
             .await
-            .map_err(|error| error.message)?;
+            .map_err(|status| status.message().to_owned())?;
         let request = LogsRequest {
             task: task_id.to_owned(),
             tail: Some(count),

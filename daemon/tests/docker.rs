@@ -13,7 +13,9 @@ use swarm_agent::relay::Relay;
 use swarm_daemon::address::LocalAddress;
 use swarm_daemon::{Environment, Host, ManagerSlot, Node, docker, local_services};
 use swarm_disk::{SystemDisk, Threads};
-use swarm_docker::{Api, nodes, serve};
+use swarm_docker::{Api, serve};
+use swarm_docker_http::nodes;
+use swarm_docker_http::response::http_status;
 use swarm_engine::attachments::Attachments;
 use swarm_engine::{Containers, ContainersConfig};
 use swarm_identity::Tcp;
@@ -652,9 +654,9 @@ async fn a_manager_reaches_the_api_of_every_node() {
 
     let refused = nodes::send_request(&*h2.nodes, &ids[0], get("/info")).await;
     let refused = refused.unwrap_err();
-    assert_eq!(refused.status, 503);
+    assert_eq!(http_status(refused.code()), 503);
     assert!(
-        refused.message.contains("not a swarm manager"),
+        refused.message().contains("not a swarm manager"),
         "{refused:?}"
     );
     tokio::join!(h1.stop(), h2.stop());

@@ -1,7 +1,6 @@
 //! Changes made from the dashboard. They use the same requests and checks as the CLI.
 
-use swarm_docker::Services;
-use swarm_docker::response::ApiError;
+use swarm_docker_http::Services;
 use swarm_proto::defaults::MESSAGE_MAX;
 use swarm_proto::v1::control_client::ControlClient;
 use swarm_proto::v1::node_local_client::NodeLocalClient;
@@ -10,6 +9,7 @@ use swarm_proto::v1::{
     GetNodeRequest, GetServiceRequest, NodeAvailability, ReplicatedMode, ResolveImageRequest,
     RollbackServiceRequest, ServiceMode, ServiceSpec, UpdateNodeRequest, UpdateServiceRequest,
 };
+use tonic::Status;
 
 /// Returns a client of the managers' Control API.
 pub fn control(services: &Services) -> ControlClient<Services> {
@@ -19,8 +19,8 @@ pub fn control(services: &Services) -> ControlClient<Services> {
 async fn change(
     services: &Services,
     id: &str,
-    change: impl FnOnce(&mut ServiceSpec) -> Result<(), ApiError>,
-) -> Result<(), ApiError> {
+    change: impl FnOnce(&mut ServiceSpec) -> Result<(), Status>,
+) -> Result<(), Status> {
     let mut control = control(services);
     let request = GetServiceRequest {
         r#ref: id.to_owned(),
@@ -39,11 +39,11 @@ async fn change(
 }
 
 /// Sets a fixed number of replicas, which turns autoscaling off.
-pub async fn scale(services: &Services, id: &str, replicas: u64) -> Result<(), ApiError> {
+pub async fn scale(services: &Services, id: &str, replicas: u64) -> Result<(), Status> {
     change(services, id, |spec| {
         let mode = spec.mode.and_then(|mode| mode.mode);
         if !matches!(mode, None | Some(Mode::Replicated(_))) {
-            return Err(ApiError::bad_request(
+            return Err(Status::invalid_argument(
                 "scale can only be used with replicated mode",
             ));
         }
@@ -59,9 +59,9 @@ pub async fn scale(services: &Services, id: &str, replicas: u64) -> Result<(), A
 }
 
 /// Sets a service's image, pinned to the registry's current digest.
-pub async fn update(services: &Services, id: &str, image: &str) -> Result<(), ApiError> {
+pub async fn update(services: &Services, id: &str, image: &str) -> Result<(), Status> {
     if image.is_empty() {
-        return Err(ApiError::bad_request("an image name is required"));
+        return Err(Status::invalid_argument("an image name is required"));
     }
     let request = ResolveImageRequest {
         image: image.to_owned(),
@@ -70,7 +70,7 @@ pub async fn update(services: &Services, id: &str, image: &str) -> Result<(), Ap
     let mut local = NodeLocalClient::new(services.clone());
     let resolved = match local.resolve_image(request).await {
         Ok(resolved) => resolved.into_inner(),
-        Err(status) if status.code() == tonic::Code::NotFound => return Err(status.into()),
+        Err(status) if status.code() == tonic::Code::NotFound => return Err(status),
         // As in the CLI, leave the image unpinned: each node resolves the tag itself.
         Err(_) => Default::default(),
     };
@@ -90,7 +90,7 @@ pub async fn update(services: &Services, id: &str, image: &str) -> Result<(), Ap
 }
 
 /// Replaces a service's tasks without changing their configuration.
-pub async fn restart(services: &Services, id: &str) -> Result<(), ApiError> {
+pub async fn restart(services: &Services, id: &str) -> Result<(), Status> {
     change(services, id, |spec| {
         spec.task.get_or_insert_default().force_update += 1;
         Ok(())
@@ -99,7 +99,7 @@ pub async fn restart(services: &Services, id: &str) -> Result<(), ApiError> {
 }
 
 /// Rolls a service back to its previous version.
-pub async fn roll_back(services: &Services, id: &str) -> Result<(), ApiError> {
+pub async fn roll_back(services: &Services, id: &str) -> Result<(), Status> {
     let request = RollbackServiceRequest {
         r#ref: id.to_owned(),
         ..RollbackServiceRequest::default()
@@ -113,13 +113,13 @@ pub async fn set_availability(
     services: &Services,
     id: &str,
     availability: &str,
-) -> Result<(), ApiError> {
+) -> Result<(), Status> {
     let availability = match availability {
         "active" => NodeAvailability::Active,
         "pause" => NodeAvailability::Pause,
         "drain" => NodeAvailability::Drain,
         _ => {
-            return Err(ApiError::bad_request(
+            return Err(Status::invalid_argument(
                 "availability must be active, pause or drain",
             ));
         }

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use futures::{StreamExt as _, stream};
 use serde_json::{Value, json};
-use swarm_docker::nodes::{Nodes, local};
+use swarm_docker_http::nodes::{Nodes, local};
 use swarm_manager::orchestrator::view::is_lost;
 use swarm_proto::v1::{ListCallsRequest, TaskCalls};
 use swarm_store::State;

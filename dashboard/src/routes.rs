@@ -9,12 +9,13 @@ use http::{Method, Request, StatusCode};
 use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
 use serde_json::{Value, json};
-use swarm_docker::request::Query;
-use swarm_docker::response::{self, ApiError, ApiResponse, ApiResult, ok};
+use swarm_docker_http::response::{self, ApiResponse};
+use swarm_docker_http::{Query, Services};
 use swarm_proto::defaults::MESSAGE_MAX;
 use swarm_proto::v1::exec_request::Message as Input;
 use swarm_proto::v1::insight_client::InsightClient;
 use swarm_proto::v1::{EventsRequest, ExecResize, ExplainRequest, ObjectKind};
+use tonic::Status;
 
 use crate::{Admission, Dashboard, actions, auth, terminal};
 
@@ -66,6 +67,12 @@ const FILES: [(&str, &str, &str); 6] = [
     ),
 ];
 
+type ApiResult = Result<ApiResponse, Status>;
+
+fn ok(value: &Value) -> ApiResult {
+    Ok(response::json(StatusCode::OK, value))
+}
+
 fn done() -> ApiResult {
     Ok(response::empty(StatusCode::NO_CONTENT))
 }
@@ -79,7 +86,7 @@ impl Dashboard {
     ) -> ApiResponse {
         let mut response = match self.dispatch(request, admission).await {
             Ok(response) => response,
-            Err(error) => error.into(),
+            Err(status) => response::error(response::http_status(status.code()), status.message()),
         };
         let headers = response.headers_mut();
         for (name, value) in [
@@ -120,14 +127,16 @@ impl Dashboard {
         };
         if !self.auth.lock().is_valid_session(session, Instant::now()) {
             let message = "log in with the link that `swarm dashboard` prints on this node";
-            return Err(ApiError::new(StatusCode::UNAUTHORIZED, message));
+            return Err(Status::unauthenticated(message));
         }
         if admission.session.get().is_none() {
-            let permit = self.sessions.acquire(&auth::session_id(session));
-            let permit = permit.map_err(|exceeded| {
-                let message = format!("too many connections: {exceeded}; close some tabs");
-                ApiError::new(StatusCode::TOO_MANY_REQUESTS, message)
-            })?;
+            let permit = match self.sessions.acquire(&auth::session_id(session)) {
+                Ok(permit) => permit,
+                Err(exceeded) => {
+                    let message = format!("too many connections: {exceeded}; close some tabs");
+                    return Ok(response::error(StatusCode::TOO_MANY_REQUESTS, &message));
+                }
+            };
             // `set` fails harmlessly if another request on this connection already set a permit.
             let _ = admission.session.set(permit);
             admission.ticket.authenticated();
@@ -142,20 +151,20 @@ impl Dashboard {
     fn log_in(&self, key: &str) -> ApiResult {
         let session = self.auth.lock().redeem(key, Instant::now());
         let session = session.ok_or_else(|| {
-            let message = "this link has been used, or is older than ten minutes: `swarm dashboard` prints another one";
-            ApiError::new(StatusCode::UNAUTHORIZED, message)
+            let message = "this login link has been used or has expired after ten minutes; run `swarm dashboard` for a new one";
+            Status::unauthenticated(message)
         })?;
         // Pass the session secret in the URL fragment, which browsers never send to a server. The
         // page's script reads and stores it.
         let page = HeaderValue::from_str(&format!("/#{session}"));
-        let page = page.map_err(|error| ApiError::internal(error.to_string()))?;
+        let page = page.map_err(|error| Status::internal(error.to_string()))?;
         let mut response = response::empty(StatusCode::SEE_OTHER);
         response.headers_mut().insert(LOCATION, page);
         Ok(response)
     }
 
     /// Returns the ID of the node that a task is assigned to.
-    async fn node_of(&self, task: &str) -> Result<String, ApiError> {
+    async fn node_of(&self, task: &str) -> Result<String, Status> {
         let state = self
             .config
             .access
@@ -166,7 +175,7 @@ impl Dashboard {
             .state();
         let node = state.task(task).map(|task| task.node_id.clone());
         node.filter(|node| !node.is_empty()).ok_or_else(|| {
-            ApiError::not_found(
+            Status::not_found(
                 "this task has no container: it was removed or is not assigned to a node yet",
             )
         })
@@ -205,13 +214,13 @@ impl Dashboard {
                 let log = terminal::log(&*self.config.nodes, &node, task).await?;
                 Ok(response::stream("text/plain; charset=utf-8", log))
             }
-            _ => Err(ApiError::not_found("page not found")),
+            _ => Err(Status::not_found("page not found")),
         }
     }
 
     async fn handle_post(&self, parts: &[&str], query: &Query, body: Incoming) -> ApiResult {
         let services = &self.config.services;
-        let size = || -> Result<ExecResize, ApiError> {
+        let size = || -> Result<ExecResize, Status> {
             Ok(ExecResize {
                 rows: query.number("rows")?.unwrap_or_default(),
                 columns: query.number("columns")?.unwrap_or_default(),
@@ -220,8 +229,9 @@ impl Dashboard {
         match parts {
             ["services", id, "scale"] => {
                 let replicas = query.number("replicas")?;
-                let replicas = replicas
-                    .ok_or_else(|| ApiError::bad_request("the number of replicas is required"))?;
+                let replicas = replicas.ok_or_else(|| {
+                    Status::invalid_argument("the number of replicas is required")
+                })?;
                 actions::scale(services, id, replicas).await?;
             }
             ["services", id, "update"] => actions::update(services, id, query.get("image")).await?,
@@ -239,29 +249,32 @@ impl Dashboard {
                 return Ok(response::stream("application/octet-stream", output));
             }
             ["terminals", name, "keys"] => {
-                let typed = read_body(body, INPUT_MAX).await?;
+                let Some(typed) = read_body(body, INPUT_MAX).await? else {
+                    let message = format!("the request body is larger than {INPUT_MAX} bytes");
+                    return Ok(response::error(StatusCode::PAYLOAD_TOO_LARGE, &message));
+                };
                 self.terminals.send(name, Input::Stdin(typed)).await?;
             }
             ["terminals", name, "size"] => {
                 self.terminals.send(name, Input::Resize(size()?)).await?
             }
-            _ => return Err(ApiError::not_found("page not found")),
+            _ => return Err(Status::not_found("page not found")),
         }
         done()
     }
 
-    fn insight(&self) -> InsightClient<swarm_docker::Services> {
+    fn insight(&self) -> InsightClient<Services> {
         InsightClient::new(self.config.services.clone()).max_decoding_message_size(MESSAGE_MAX)
     }
 
     /// Returns the explanation that `swarm why` prints.
-    async fn why(&self, kind: &str, id: &str) -> Result<Value, ApiError> {
+    async fn why(&self, kind: &str, id: &str) -> Result<Value, Status> {
         let kind = match kind {
             "services" => ObjectKind::Service,
             "tasks" => ObjectKind::Task,
             "nodes" => ObjectKind::Node,
             "networks" => ObjectKind::Network,
-            _ => return Err(ApiError::not_found("page not found")),
+            _ => return Err(Status::not_found("page not found")),
         };
         let request = ExplainRequest {
             kind: kind.into(),
@@ -281,7 +294,7 @@ impl Dashboard {
     }
 
     /// Returns all events of the last hour. Every browser polls this, so it is cached briefly.
-    async fn last_hour(&self) -> Result<Value, ApiError> {
+    async fn last_hour(&self) -> Result<Value, Status> {
         let mut last = self.events.lock().await;
         if let Some((at, known)) = &*last
             && at.elapsed() < CACHE_TTL
@@ -294,7 +307,7 @@ impl Dashboard {
     }
 
     /// Returns the last hour's events for `reference` (empty for all objects), newest first.
-    async fn events(&self, reference: &str) -> Result<Value, ApiError> {
+    async fn events(&self, reference: &str) -> Result<Value, Status> {
         let now = SystemTime::now()
             .duration_since(UNIX_EPOCH)
             .unwrap_or_default();
@@ -330,17 +343,15 @@ impl Dashboard {
     }
 }
 
-async fn read_body(mut body: Incoming, max: usize) -> Result<Bytes, ApiError> {
+/// Reads a request body. Returns `None` if it exceeds `max` bytes.
+async fn read_body(mut body: Incoming, max: usize) -> Result<Option<Bytes>, Status> {
     let mut all = BytesMut::new();
     while let Some(frame) = body.frame().await {
-        let frame = frame.map_err(|error| ApiError::bad_request(error.to_string()))?;
+        let frame = frame.map_err(|error| Status::invalid_argument(error.to_string()))?;
         all.extend_from_slice(&frame.into_data().unwrap_or_default());
         if all.len() > max {
-            return Err(ApiError::new(
-                StatusCode::PAYLOAD_TOO_LARGE,
-                format!("the request body is larger than {max} bytes"),
-            ));
+            return Ok(None);
         }
     }
-    Ok(all.freeze())
+    Ok(Some(all.freeze()))
 }

@@ -7,13 +7,13 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures::{Stream, StreamExt as _};
 use parking_lot::Mutex;
-use swarm_docker::nodes::{Nodes, local};
-use swarm_docker::response::ApiError;
+use swarm_docker_http::nodes::{Nodes, local};
 use swarm_proto::v1::exec_request::Message as Input;
 use swarm_proto::v1::exec_response::Message as Output;
 use swarm_proto::v1::{ExecRequest, ExecResize, ExecStart, LogsRequest};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
+use tonic::Status;
 
 /// Maximum number of input messages queued for a program that is not reading.
 const QUEUE_MAX: usize = 64;
@@ -54,12 +54,12 @@ impl Terminals {
         task: &str,
         name: &str,
         size: ExecResize,
-    ) -> Result<impl Stream<Item = Bytes> + Send + use<>, ApiError> {
+    ) -> Result<impl Stream<Item = Bytes> + Send + use<>, Status> {
         let (keys, typed) = mpsc::channel(QUEUE_MAX);
         {
             let mut open = self.0.lock();
             if name.is_empty() || open.contains_key(name) || open.len() >= TERMINALS_MAX {
-                return Err(ApiError::bad_request(
+                return Err(Status::invalid_argument(
                     "cannot open a terminal: the name is empty or in use, or too many are open",
                 ));
             }
@@ -77,7 +77,7 @@ impl Terminals {
         let first = ExecRequest {
             message: Some(Input::Start(start)),
         };
-        let ended = |_| ApiError::internal("the terminal has ended");
+        let ended = |_| Status::internal("the terminal has ended");
         keys.send(first).await.map_err(ended)?;
         let mut node = local(nodes, node).await?;
         let output = node.exec(ReceiverStream::new(typed)).await?.into_inner();
@@ -96,8 +96,8 @@ impl Terminals {
     }
 
     /// Forwards input or a resize to the named terminal.
-    pub async fn send(&self, name: &str, message: Input) -> Result<(), ApiError> {
-        let missing = || ApiError::not_found("this terminal has ended");
+    pub async fn send(&self, name: &str, message: Input) -> Result<(), Status> {
+        let missing = || Status::not_found("this terminal has ended");
         let keys = self.0.lock().get(name).cloned().ok_or_else(missing)?;
         let message = ExecRequest {
             message: Some(message),
@@ -111,7 +111,7 @@ pub async fn log(
     nodes: &dyn Nodes,
     node: &str,
     task: &str,
-) -> Result<impl Stream<Item = Bytes> + Send + use<>, ApiError> {
+) -> Result<impl Stream<Item = Bytes> + Send + use<>, Status> {
     let request = LogsRequest {
         task: task.to_owned(),
         follow: true,

@@ -15,12 +15,12 @@ use futures::future::{BoxFuture, Shared};
 use http::{Response, StatusCode};
 use http_body_util::BodyExt as _;
 use parking_lot::Mutex;
+use swarm_docker_http::Services;
+use swarm_proto::v1::control_client::ControlClient;
 use swarm_proto::v1::{GetStateMarkRequest, StateMark};
 use tokio::time::Instant;
 
-use crate::request::ApiRequest;
 use crate::response::{ApiError, ApiResult, full, raw_json};
-use crate::router::Route;
 
 /// Maximum cache size in bytes. The whole cache is cleared when it would be exceeded.
 const BYTES_MAX: usize = 16 << 20;
@@ -83,6 +83,42 @@ impl MarkQuery {
 }
 
 impl ResponseCache {
+    /// Returns the current response cached under `key`, or calls `handler` and caches its response.
+    ///
+    /// # Errors
+    /// Fails if the handler fails.
+    pub(crate) async fn respond<F: Future<Output = ApiResult>>(
+        &self,
+        mut control: ControlClient<Services>,
+        key: String,
+        handler: impl FnOnce() -> F,
+    ) -> ApiResult {
+        let pending = self.mark_query.join(async move {
+            // Only `/nodes` responses depend on manager reachability, but the cache uses one state
+            // version for all routes, so that version always includes reachability.
+            let with_members = true;
+            let pending = control.get_state_mark(GetStateMarkRequest { with_members });
+            pending.await.ok().map(tonic::Response::into_inner)
+        });
+        // If the state version cannot be read, bypass the cache and return the handler's result.
+        let Some(mark) = pending.await else {
+            return handler().await;
+        };
+        if let Some(response) = self.get(&key, &mark) {
+            return Ok(raw_json(response));
+        }
+        let (parts, body) = handler().await?.into_parts();
+        let body = body.collect().await;
+        let body = body
+            .map_err(|error| ApiError::internal(error.to_string()))?
+            .to_bytes();
+        if parts.status == StatusCode::OK {
+            self.put(key, mark, body.clone());
+        }
+        let body = full(StatusCode::OK, body).into_body();
+        Ok(Response::from_parts(parts, body))
+    }
+
     fn get(&self, key: &str, mark: &StateMark) -> Option<Bytes> {
         let entries = self.entries.lock();
         let (of, response) = entries.get(key)?;
@@ -102,43 +138,6 @@ impl ResponseCache {
             entries.insert(key, (mark, response));
         }
     }
-}
-
-/// Serves a request from the cache, or calls the route and caches its response.
-///
-/// # Errors
-/// Fails if the route fails.
-pub(crate) async fn respond(route: &Route, req: ApiRequest) -> ApiResult {
-    let api = req.api.clone();
-    let mut control = api.control();
-    let mark_query = &api.cache().mark_query;
-    let pending = mark_query.join(async move {
-        // Only `/nodes` responses depend on manager reachability, but the cache uses one state
-        // version for all routes, so that version always includes reachability.
-        let with_members = true;
-        let pending = control.get_state_mark(GetStateMarkRequest { with_members });
-        pending.await.ok().map(tonic::Response::into_inner)
-    });
-    // If the state version cannot be read, bypass the cache and return the handler's own result.
-    let Some(mark) = pending.await else {
-        return route.call(req).await;
-    };
-    let key = format!("{} {}?{}", req.version, req.path, req.query.text());
-    if let Some(response) = api.cache().get(&key, &mark) {
-        return Ok(raw_json(response));
-    }
-    let (parts, body) = route.call(req).await?.into_parts();
-    let body = body.collect().await;
-    let body = body
-        .map_err(|error| ApiError::internal(error.to_string()))?
-        .to_bytes();
-    if parts.status == StatusCode::OK {
-        api.cache().put(key, mark, body.clone());
-    }
-    Ok(Response::from_parts(
-        parts,
-        full(StatusCode::OK, body).into_body(),
-    ))
 }
 
 #[cfg(test)]

@@ -1,12 +1,12 @@
 //! The route tables, with one line per endpoint. The first match wins.
 
-use crate::cluster;
+use crate::cluster::containers::{forward_container, forward_exec};
 use crate::node::{
     self, attach, containers, files as archive, images, stats, volume_owners, volumes,
 };
 use crate::router::{Route, delete, get, head, post, put};
 use crate::swarm::{self, events, files, logs, networks, nodes, services, tasks, unsupported};
-use crate::system;
+use crate::{cluster, system};
 
 /// Returns the routes of `docker.sock`.
 pub fn of_node() -> Vec<Route> {
@@ -96,89 +96,28 @@ pub fn of_cluster() -> Vec<Route> {
         get("/containers/{id*}/json", cluster::containers::inspect),
         post("/containers/{id*}/rename", cluster::containers::rename),
         delete("/containers/{id*}", cluster::containers::remove),
-        post(
-            "/containers/{id*}/start",
-            cluster::containers::forward_container,
-        ),
-        post(
-            "/containers/{id*}/stop",
-            cluster::containers::forward_container,
-        ),
-        post(
-            "/containers/{id*}/restart",
-            cluster::containers::forward_container,
-        ),
-        post(
-            "/containers/{id*}/kill",
-            cluster::containers::forward_container,
-        ),
-        post(
-            "/containers/{id*}/pause",
-            cluster::containers::forward_container,
-        ),
-        post(
-            "/containers/{id*}/unpause",
-            cluster::containers::forward_container,
-        ),
-        post(
-            "/containers/{id*}/update",
-            cluster::containers::forward_container,
-        ),
-        post(
-            "/containers/{id*}/wait",
-            cluster::containers::forward_container,
-        ),
-        post(
-            "/containers/{id*}/attach",
-            cluster::containers::forward_container,
-        ),
-        post(
-            "/containers/{id*}/resize",
-            cluster::containers::forward_container,
-        ),
-        post(
-            "/containers/{id*}/exec",
-            cluster::containers::forward_container,
-        ),
-        get(
-            "/containers/{id*}/logs",
-            cluster::containers::forward_container,
-        ),
-        get(
-            "/containers/{id*}/top",
-            cluster::containers::forward_container,
-        )
-        .for_admins(),
-        get(
-            "/containers/{id*}/stats",
-            cluster::containers::forward_container,
-        ),
-        get(
-            "/containers/{id*}/changes",
-            cluster::containers::forward_container,
-        ),
-        get(
-            "/containers/{id*}/export",
-            cluster::containers::forward_container,
-        )
-        .for_admins(),
-        get(
-            "/containers/{id*}/archive",
-            cluster::containers::forward_container,
-        )
-        .for_admins(),
-        head(
-            "/containers/{id*}/archive",
-            cluster::containers::forward_container,
-        )
-        .for_admins(),
-        put(
-            "/containers/{id*}/archive",
-            cluster::containers::forward_container,
-        ),
-        post("/exec/{id}/start", cluster::containers::forward_exec),
-        post("/exec/{id}/resize", cluster::containers::forward_exec),
-        get("/exec/{id}/json", cluster::containers::forward_exec),
+        post("/containers/{id*}/start", forward_container),
+        post("/containers/{id*}/stop", forward_container),
+        post("/containers/{id*}/restart", forward_container),
+        post("/containers/{id*}/kill", forward_container),
+        post("/containers/{id*}/pause", forward_container),
+        post("/containers/{id*}/unpause", forward_container),
+        post("/containers/{id*}/update", forward_container),
+        post("/containers/{id*}/wait", forward_container),
+        post("/containers/{id*}/attach", forward_container),
+        post("/containers/{id*}/resize", forward_container),
+        post("/containers/{id*}/exec", forward_container),
+        get("/containers/{id*}/logs", forward_container),
+        get("/containers/{id*}/top", forward_container).for_admins(),
+        get("/containers/{id*}/stats", forward_container),
+        get("/containers/{id*}/changes", forward_container),
+        get("/containers/{id*}/export", forward_container).for_admins(),
+        get("/containers/{id*}/archive", forward_container).for_admins(),
+        head("/containers/{id*}/archive", forward_container).for_admins(),
+        put("/containers/{id*}/archive", forward_container),
+        post("/exec/{id}/start", forward_exec),
+        post("/exec/{id}/resize", forward_exec),
+        get("/exec/{id}/json", forward_exec),
         get("/images/json", cluster::images::list),
         post("/images/create", cluster::images::pull),
         post("/images/load", cluster::images::load),

@@ -1,11 +1,10 @@
 //! The HTTP server: one accept loop, and one loop per connection.
 
 use std::convert::Infallible;
-use std::fmt;
-use std::io;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
+use std::{fmt, io};
 
 use futures::future::BoxFuture;
 use futures::{FutureExt as _, Stream, StreamExt as _};
@@ -21,14 +20,14 @@ use swarm_identity::principal::Permission;
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
-use crate::Api;
+use crate::api::Api;
 use crate::hijack::Io;
 use crate::request::{ApiRequest, Query, RequestBody};
 use crate::response::{ApiError, ApiResponse, ApiResult};
 use crate::router::{self, Route};
+use crate::routes;
 use crate::swarm::events;
 use crate::version::{ApiVersion, NEWEST};
-use crate::{cache, routes};
 
 /// Maximum number of concurrent connections. Further clients wait.
 const CONNECTIONS_MAX: usize = 4096;
@@ -225,9 +224,17 @@ async fn dispatch(
         upgrade,
     };
     match route.is_cached && principal.is_none_or(|principal| principal.has(Permission::ReadAll)) {
-        true => cache::respond(route, req).await,
+        true => call_cached(route, req).await,
         false => route.call(req).await,
     }
+}
+
+/// Calls a route through the response cache.
+async fn call_cached(route: &Route, req: ApiRequest) -> ApiResult {
+    let api = Arc::clone(&req.api);
+    let key = format!("{} {}?{}", req.version, req.path, req.query.text());
+    let handler = || route.call(req);
+    api.cache().respond(api.control(), key, handler).await
 }
 
 /// Authorizes and audits a request. Returns an `Api` that acts as `principal`.

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use futures::{StreamExt as _, stream};
 use sha2::{Digest as _, Sha256};
-use swarm_docker::nodes::{Nodes, channel};
+use swarm_docker_http::nodes::{Nodes, channel};
 use swarm_identity::principal_of;
 use swarm_proto::level;
 use swarm_proto::v1::upgrade_client::UpgradeClient;
@@ -75,9 +75,9 @@ impl Service {
             return Ok(None);
         }
         let reached = channel(&*self.nodes, &std::mem::take(node_id)).await;
-        Ok(Some(UpgradeClient::new(
-            reached.map_err(|error| Status::unavailable(error.message))?,
-        )))
+        Ok(Some(UpgradeClient::new(reached.map_err(|status| {
+            Status::unavailable(status.message())
+        })?)))
     }
 
     fn status(&self) -> BuildStatus {

@@ -206,7 +206,7 @@ async fn start_manager(dir: &Path, runtime: &Arc<FakeRuntime>) -> SocketAddr {
     addr
 }
 
-async fn create_workload(mut control: ControlClient<swarm_docker::Services>) {
+async fn create_workload(mut control: ControlClient<swarm_docker_http::Services>) {
     let named = |name: &str| {
         Some(Annotations {
             name: name.to_owned(),

@@ -42,7 +42,7 @@ pub async fn forward(mut req: ApiRequest, member: &Member, path: &str) -> ApiRes
         headers.insert(UPGRADE, HeaderValue::from_static("tcp"));
     }
     let response = send_request(req.api.connections()?, &member.node.id, request).await;
-    let response = response.map_err(|error| unreachable(member, error))?;
+    let response = response.map_err(|status| unreachable(member, status.into()))?;
     Ok(match (response.status(), upgrade) {
         (StatusCode::SWITCHING_PROTOCOLS, Some(client)) => splice(response, client),
         _ => relay_response(response),

@@ -247,7 +247,7 @@ where
     let requests = send_request(api.connections()?, &member.node.id, request);
     let response = tokio::time::timeout(within, requests).await;
     let response = response.map_err(|_| timed_out(member))?;
-    let response = response.map_err(|error| unreachable(member, error))?;
+    let response = response.map_err(|status| unreachable(member, status.into()))?;
     match response.status() {
         status if status.is_client_error() || status.is_server_error() => {
             let reply = tokio::time::timeout(within, json(response)).await;

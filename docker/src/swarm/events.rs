@@ -5,14 +5,13 @@
 //! events come from the manager's journal. Docker has no task events, so they are sent only to
 //! clients that filter by `type=task` or `task=NAME`.
 
-use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::stream::BoxStream;
 use futures::{FutureExt as _, StreamExt as _};
-use parking_lot::Mutex;
 use prost_types::Timestamp;
 use serde_json::{Value, json};
 use swarm_engine::Containers;
@@ -20,20 +19,17 @@ use swarm_proto::v1::{
     EventsRequest, Happening, Meta, Node, ObjectKind, Service, ServiceSpec, UpdateState,
     WatchAction, WatchRequest, object, service_mode,
 };
-use tokio::sync::{Notify, broadcast};
+use tokio::sync::broadcast;
 use tonic::Status;
 
 use super::{nodes, write};
 use crate::Api;
+pub use crate::event_log::Event;
 use crate::fields::{Fields, parse_time};
 use crate::filters::Filters;
 use crate::request::ApiRequest;
 use crate::response::{self, ApiError, ApiResult};
 
-/// Number of events retained for `since` queries; the same as in dockerd.
-const RETAINED_MAX: usize = 256;
-/// Number of events buffered for a slow client.
-const QUEUE_MAX: usize = 1024;
 /// Delay before the watch is retried, for example on a node that is not a manager.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
@@ -45,23 +41,6 @@ const KINDS: [ObjectKind; 5] = [
     ObjectKind::Secret,
     ObjectKind::Config,
 ];
-
-/// An event in Docker's model.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Event {
-    /// The object type, such as "service" or "container".
-    pub kind: &'static str,
-    /// The action, such as "create", "update" or "remove".
-    pub action: String,
-    /// The object's ID.
-    pub id: String,
-    /// The object's name and changed values.
-    pub attributes: BTreeMap<String, String>,
-    /// "swarm", or "local" for node-local objects.
-    pub scope: &'static str,
-    /// The time in nanoseconds since the Unix epoch.
-    pub nanos: i128,
-}
 
 impl Event {
     /// Converts the event to Docker's JSON.
@@ -177,50 +156,6 @@ impl From<&swarm_engine::Event> for Event {
     }
 }
 
-/// Recent cluster events and a broadcast channel for new ones.
-pub struct EventLog {
-    last: Mutex<VecDeque<Arc<Event>>>,
-    new: broadcast::Sender<Arc<Event>>,
-    joined: Notify,
-}
-
-impl Default for EventLog {
-    fn default() -> Self {
-        Self {
-            last: Mutex::default(),
-            new: broadcast::channel(QUEUE_MAX).0,
-            joined: Notify::new(),
-        }
-    }
-}
-
-impl EventLog {
-    /// Retains an event and broadcasts it.
-    pub fn publish(&self, event: Event) {
-        let event = Arc::new(event);
-        let mut last = self.last.lock();
-        if last.len() == RETAINED_MAX {
-            last.pop_front();
-        }
-        last.push_back(Arc::clone(&event));
-        // Fails only without subscribers. Sending under the lock ensures that a new subscriber
-        // neither misses an event nor gets it twice.
-        let _ = self.new.send(event);
-    }
-
-    /// Wakes the event loop to retry its store watch now. Call it after this node joins or creates
-    /// a swarm, because the node may have become a manager.
-    pub fn joined(&self) {
-        self.joined.notify_one();
-    }
-
-    /// Returns the retained events and a receiver for all later ones.
-    fn listen(&self) -> (Vec<Arc<Event>>, broadcast::Receiver<Arc<Event>>) {
-        let last = self.last.lock();
-        (last.iter().cloned().collect(), self.new.subscribe())
-    }
-}
-
 /// Records cluster events until the future is dropped.
 pub async fn follow(api: &Api) {
     loop {
@@ -229,7 +164,7 @@ pub async fn follow(api: &Api) {
         }
         tokio::select! {
             () = tokio::time::sleep(RETRY_DELAY) => {}
-            () = api.events().joined.notified() => {}
+            () = api.events().wait_for_join() => {}
         }
     }
 }
@@ -582,22 +517,5 @@ mod tests {
         });
         assert_eq!((down.kind, down.action.as_str()), ("node", "update"));
         assert_eq!(down.attributes["state.new"], "down");
-    }
-
-    #[test]
-    fn only_the_latest_events_are_retained() {
-        let log = EventLog::default();
-        let event = docker_event(WatchAction::Create, &service(1), None).unwrap();
-        for number in 0..RETAINED_MAX + 10 {
-            log.publish(Event {
-                id: number.to_string(),
-                ..event.clone()
-            });
-        }
-        let (last, mut new) = log.listen();
-        assert_eq!(last.len(), RETAINED_MAX);
-        assert_eq!(last[0].id, "10");
-        log.publish(event);
-        assert_eq!(new.try_recv().unwrap().id, "s1");
     }
 }

@@ -192,7 +192,8 @@ impl Readers {
 
     async fn of(&self, node: &str) -> Reader {
         let reader = Arc::clone(self.nodes.lock().entry(node.to_owned()).or_default());
-        let connected = reader.get_or_init(async || local(self.api.connections()?, node).await);
+        let connected =
+            reader.get_or_init(async || Ok(local(self.api.connections()?, node).await?));
         connected.await.clone()
     }
 

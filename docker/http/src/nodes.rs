@@ -1,0 +1,119 @@
+//! A manager's connections and requests to the APIs of the cluster's nodes.
+//!
+//! Each request spawns a task that drives its connection. The task ends when the response is
+//! complete or the connection is upgraded.
+
+use std::io;
+
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use http::header::{CONNECTION, HOST, HeaderValue, UPGRADE};
+use http::{Request, Response, StatusCode, Uri};
+use http_body_util::Empty;
+use hyper::body::{Body, Incoming};
+use hyper::client::conn::http1;
+use hyper_util::rt::TokioIo;
+use swarm_proto::defaults::MESSAGE_MAX;
+use swarm_proto::v1::node_local_client::NodeLocalClient;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tonic::Status;
+use tonic::transport::{Channel, Endpoint};
+
+/// A bidirectional byte stream.
+pub trait Io: AsyncRead + AsyncWrite + Send + Unpin {}
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> Io for T {}
+
+/// Connections to the API of the cluster's nodes.
+pub trait Nodes: Send + Sync + 'static {
+    /// Opens a new HTTP/1.1 connection to a node's API.
+    ///
+    /// # Errors
+    /// Fails with `NotFound` if the node does not exist, `Unimplemented` if its version is too old
+    /// to be reached, and `Unavailable` if it does not respond.
+    fn connect(&self, node_id: &str) -> BoxFuture<'_, Result<Box<dyn Io>, Status>>;
+}
+
+/// Sends one request to a node on a new connection. The URI must have no scheme or host.
+///
+/// Returns the node's response unchanged, including error statuses. After status 101, use
+/// [`hyper::upgrade::on`] to get the connection. Dropping the response closes the connection.
+///
+/// # Errors
+/// Fails like [`Nodes::connect`], or if the connection closes before the response arrives.
+pub async fn send_request<B>(
+    nodes: &dyn Nodes,
+    node_id: &str,
+    mut request: Request<B>,
+) -> Result<Response<Incoming>, Status>
+where
+    B: Body<Data = Bytes> + Send + 'static,
+    B::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
+{
+    let lost = |error: hyper::Error| connection_lost(node_id, &error);
+    let connection = TokioIo::new(nodes.connect(node_id).await?);
+    let (mut requests, connection) = http1::handshake(connection).await.map_err(lost)?;
+    tokio::spawn(async move {
+        if let Err(error) = connection.with_upgrades().await {
+            // Only log the error: the code that reads the response body receives it too.
+            tracing::debug!(%error, "a connection to a node's API has ended");
+        }
+    });
+    let host = HeaderValue::from_static("docker");
+    request.headers_mut().entry(HOST).or_insert(host);
+    requests.send_request(request).await.map_err(lost)
+}
+
+/// The path that upgrades a connection to the node's gRPC services.
+pub const GRPC: &str = "/swarm/grpc";
+/// HTTP/2 flow control window per stream, in bytes.
+const STREAM_WINDOW: u32 = 64 << 10;
+/// The largest possible connection window, so that unread streams cannot block other streams.
+const CONNECTION_WINDOW: u32 = (1 << 31) - 1;
+
+/// Connects to a node's `NodeLocal` API. The connection closes once the client and its streams are
+/// dropped.
+///
+/// # Errors
+/// Fails like [`send_request`].
+pub async fn local(nodes: &dyn Nodes, node_id: &str) -> Result<NodeLocalClient<Channel>, Status> {
+    Ok(NodeLocalClient::new(channel(nodes, node_id).await?).max_decoding_message_size(MESSAGE_MAX))
+}
+
+/// Opens a gRPC channel to a node. [`local`] uses it for `NodeLocal`; callers can use it for the
+/// node's other gRPC services.
+///
+/// # Errors
+/// Fails like [`send_request`].
+pub async fn channel(nodes: &dyn Nodes, node_id: &str) -> Result<Channel, Status> {
+    let request = Request::post(GRPC)
+        .header(CONNECTION, "Upgrade")
+        .header(UPGRADE, "h2c")
+        .body(Empty::<Bytes>::new())
+        .map_err(|error| Status::internal(error.to_string()))?;
+    let response = send_request(nodes, node_id, request).await?;
+    if response.status() != StatusCode::SWITCHING_PROTOCOLS {
+        let message = format!(
+            "node {node_id} refused the gRPC upgrade: status {}",
+            response.status()
+        );
+        return Err(Status::unavailable(message));
+    }
+    let upgraded = hyper::upgrade::on(response).await;
+    let mut connection = Some(upgraded.map_err(|error| connection_lost(node_id, &error))?);
+    let connector = tower::service_fn(move |_: Uri| {
+        let ended = || io::Error::other("the connection has ended");
+        std::future::ready(connection.take().ok_or_else(ended))
+    });
+    // The host name is unused: the connector already has the connection.
+    let endpoint = Endpoint::from_static("http://node")
+        .initial_stream_window_size(STREAM_WINDOW)
+        .initial_connection_window_size(CONNECTION_WINDOW);
+    let channel = endpoint.connect_with_connector(connector).await;
+    channel.map_err(|error| connection_lost(node_id, &error))
+}
+
+fn connection_lost(node_id: &str, error: &dyn std::error::Error) -> Status {
+    Status::unavailable(format!(
+        "the connection to node {node_id} has ended: {error}"
+    ))
+}

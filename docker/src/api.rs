@@ -1,0 +1,145 @@
+//! The state that request handlers share: gRPC clients, the engine, and connections to nodes.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use swarm_docker_http::nodes::Nodes;
+use swarm_docker_http::{Services, on_behalf_of};
+use swarm_engine::Containers;
+use swarm_identity::Principal;
+use swarm_proto::defaults::MESSAGE_MAX;
+use swarm_proto::v1::control_client::ControlClient;
+use swarm_proto::v1::insight_client::InsightClient;
+use swarm_proto::v1::node_local_client::NodeLocalClient;
+use swarm_proto::v1::recovery_client::RecoveryClient;
+
+use crate::cache::ResponseCache;
+use crate::event_log::EventLog;
+use crate::response::ApiError;
+
+/// The state shared by all request handlers.
+#[derive(Clone)]
+pub struct Api {
+    services: Services,
+    containers: Option<Containers>,
+    info: EngineInfo,
+    events: Arc<EventLog>,
+    nodes: Option<Arc<dyn Nodes>>,
+    placing: Arc<tokio::sync::Mutex<()>>,
+    cache: Arc<ResponseCache>,
+}
+
+/// Static information about the engine.
+#[derive(Clone, Debug, Default)]
+pub struct EngineInfo {
+    /// swarmd's version.
+    pub version: String,
+    /// The directory that holds images and containers.
+    pub data_dir: PathBuf,
+}
+
+impl Api {
+    /// Creates the API. Without `containers`, it serves only swarm requests.
+    #[must_use]
+    pub fn new(services: Services, containers: Option<Containers>, info: EngineInfo) -> Self {
+        Self {
+            services,
+            containers,
+            info,
+            events: Arc::default(),
+            nodes: None,
+            placing: Arc::default(),
+            cache: Arc::default(),
+        }
+    }
+
+    /// Enables connections to the other nodes' APIs. They work only while this node is a manager.
+    #[must_use]
+    pub fn with_nodes(self, nodes: Arc<dyn Nodes>) -> Self {
+        let nodes = Some(nodes);
+        Self { nodes, ..self }
+    }
+
+    /// Returns a copy of the API that acts as `principal`. If `containers` is false, the copy has
+    /// no access to this node's containers, images, volumes and bridges.
+    pub(crate) fn for_principal(&self, principal: &Arc<Principal>, containers: bool) -> Self {
+        let api = self.clone();
+        Self {
+            services: on_behalf_of(Arc::clone(principal), api.services),
+            containers: api.containers.filter(|_| containers),
+            ..api
+        }
+    }
+
+    /// Returns this node's gRPC services.
+    pub(crate) fn grpc_services(&self) -> Services {
+        self.services.clone()
+    }
+
+    /// Returns a client of the Recovery API, for quorum recovery and unlocking.
+    #[must_use]
+    pub fn recovery(&self) -> RecoveryClient<Services> {
+        RecoveryClient::new(self.services.clone())
+    }
+
+    /// Returns the connections to the nodes' APIs.
+    ///
+    /// # Errors
+    /// Fails if [`Api::with_nodes`] was not called.
+    pub fn connections(&self) -> Result<&dyn Nodes, ApiError> {
+        let nodes = self.nodes.as_deref();
+        nodes.ok_or_else(|| ApiError::unsupported("this engine cannot connect to other nodes"))
+    }
+
+    /// Returns the mutex that serialises placement, so that each decision sees the previous one.
+    pub(crate) fn placing(&self) -> &tokio::sync::Mutex<()> {
+        &self.placing
+    }
+
+    pub(crate) fn cache(&self) -> &ResponseCache {
+        &self.cache
+    }
+
+    /// Returns swarmd's version.
+    #[must_use]
+    pub fn version(&self) -> &str {
+        &self.info.version
+    }
+
+    /// Returns the handle for the node's containers, images, volumes and bridges.
+    #[must_use]
+    pub fn containers(&self) -> Option<&Containers> {
+        self.containers.as_ref()
+    }
+
+    /// Returns the directory that holds images and containers.
+    #[must_use]
+    pub fn data_dir(&self) -> &Path {
+        &self.info.data_dir
+    }
+
+    /// Returns a client of the Control API. If this node is not a manager, requests fail with an
+    /// error that says so.
+    #[must_use]
+    pub fn control(&self) -> ControlClient<Services> {
+        ControlClient::new(self.services.clone()).max_decoding_message_size(MESSAGE_MAX)
+    }
+
+    /// Returns a client of this node's `NodeLocal` API.
+    #[must_use]
+    pub fn local(&self) -> NodeLocalClient<Services> {
+        NodeLocalClient::new(self.services.clone()).max_decoding_message_size(MESSAGE_MAX)
+    }
+
+    /// Returns a client of the Insight API, which only managers serve.
+    #[must_use]
+    pub fn insight(&self) -> InsightClient<Services> {
+        InsightClient::new(self.services.clone()).max_decoding_message_size(MESSAGE_MAX)
+    }
+
+    /// Returns the log of recent cluster events.
+    #[must_use]
+    pub fn events(&self) -> &EventLog {
+        &self.events
+    }
+}

@@ -1,0 +1,107 @@
+//! The log of recent cluster events, which `docker events` replays and then follows.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use tokio::sync::{Notify, broadcast};
+
+/// Number of events retained for `since` queries; the same as in dockerd.
+const RETAINED_MAX: usize = 256;
+/// Number of events buffered for a slow client.
+const QUEUE_MAX: usize = 1024;
+
+/// An event in Docker's model.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Event {
+    /// The object type, such as "service" or "container".
+    pub kind: &'static str,
+    /// The action, such as "create", "update" or "remove".
+    pub action: String,
+    /// The object's ID.
+    pub id: String,
+    /// The object's name and changed values.
+    pub attributes: BTreeMap<String, String>,
+    /// "swarm", or "local" for node-local objects.
+    pub scope: &'static str,
+    /// The time in nanoseconds since the Unix epoch.
+    pub nanos: i128,
+}
+
+/// Recent cluster events and a broadcast channel for new ones.
+pub struct EventLog {
+    last: Mutex<VecDeque<Arc<Event>>>,
+    new: broadcast::Sender<Arc<Event>>,
+    joined: Notify,
+}
+
+impl Default for EventLog {
+    fn default() -> Self {
+        Self {
+            last: Mutex::default(),
+            new: broadcast::channel(QUEUE_MAX).0,
+            joined: Notify::new(),
+        }
+    }
+}
+
+impl EventLog {
+    /// Retains an event and broadcasts it.
+    pub fn publish(&self, event: Event) {
+        let event = Arc::new(event);
+        let mut last = self.last.lock();
+        if last.len() == RETAINED_MAX {
+            last.pop_front();
+        }
+        last.push_back(Arc::clone(&event));
+        // Fails only without subscribers. Sending under the lock ensures that a new subscriber
+        // neither misses an event nor gets it twice.
+        let _ = self.new.send(event);
+    }
+
+    /// Wakes the event loop to retry its store watch now. Call it after this node joins or creates
+    /// a swarm, because the node may have become a manager.
+    pub fn joined(&self) {
+        self.joined.notify_one();
+    }
+
+    /// Waits for a call of [`EventLog::joined`].
+    pub async fn wait_for_join(&self) {
+        self.joined.notified().await;
+    }
+
+    /// Returns the retained events and a receiver for all later ones.
+    pub fn listen(&self) -> (Vec<Arc<Event>>, broadcast::Receiver<Arc<Event>>) {
+        let last = self.last.lock();
+        (last.iter().cloned().collect(), self.new.subscribe())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_latest_events_are_retained() {
+        let log = EventLog::default();
+        let event = Event {
+            kind: "service",
+            action: "create".to_owned(),
+            id: "s1".to_owned(),
+            attributes: BTreeMap::new(),
+            scope: "swarm",
+            nanos: 0,
+        };
+        for number in 0..RETAINED_MAX + 10 {
+            log.publish(Event {
+                id: number.to_string(),
+                ..event.clone()
+            });
+        }
+        let (last, mut new) = log.listen();
+        assert_eq!(last.len(), RETAINED_MAX);
+        assert_eq!(last[0].id, "10");
+        log.publish(event);
+        assert_eq!(new.try_recv().unwrap().id, "s1");
+    }
+}
