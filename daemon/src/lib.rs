@@ -15,6 +15,7 @@ pub mod fuzzing;
 pub mod host;
 mod init;
 mod local_service;
+pub mod log_filter;
 pub mod manager;
 pub mod member;
 pub mod metrics;

@@ -7,7 +7,7 @@ use std::os::linux::net::SocketAddrExt as _;
 use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::Arc;
 
@@ -22,16 +22,21 @@ use swarm_daemon::metrics::MetricsServer;
 use swarm_daemon::query_context::NodeQueryContext;
 use swarm_daemon::timing::SHUTDOWN_TIMEOUT;
 use swarm_daemon::upgrade::builds::Builds;
-use swarm_daemon::upgrade::process::{Handover, ProcessRole, reap_inherited};
+use swarm_daemon::upgrade::process::{Handover, ProcessRole, Trial, reap_inherited};
 use swarm_daemon::upgrade::service::Service as Upgrade;
-use swarm_daemon::{Environment, ManagerSlot, Node, SystemHost, docker, local_services, usage};
+use swarm_daemon::{
+    Environment, LocalRouter, ManagerSlot, Node, SystemHost, docker, local_services, log_filter,
+    usage,
+};
 use swarm_dashboard::{Dashboard, DashboardConfig};
 use swarm_disk::{SystemDisk, Threads};
 use swarm_docker::{Api, serve as serve_docker, serve_cluster};
 use swarm_docker_http::on_behalf_of;
 use swarm_engine::attachments::Attachments;
 use swarm_engine::{Containers, ContainersConfig};
-use swarm_identity::{AuthorizeLayer, LocalListener, Principal, Tcp, UnlockKey, grpc_server};
+use swarm_identity::{
+    AuthorizeLayer, LocalListener, Principal, Tcp, Tunnel, UnlockKey, grpc_server,
+};
 use swarm_network::config::DataplaneConfig;
 use swarm_network::host::changes::HostChanges;
 use swarm_network::kernel::KernelDataplane;
@@ -39,7 +44,9 @@ use swarm_runtime::{OciEngine, OciRuntime, RuntimeConfig};
 use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
+use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
+use tracing_subscriber::EnvFilter;
 
 /// HTTP/2 frame size limit on the local socket. Large, because `exec` can carry gigabytes and
 /// shares its connection with no other client.
@@ -132,8 +139,10 @@ fn release_large_buffers() {
 }
 
 fn start_log(args: &Args) {
-    let filter = tracing_subscriber::EnvFilter::try_from_default_env()
-        .unwrap_or_else(|_| tracing_subscriber::EnvFilter::new(DEFAULT_LOG_FILTER));
+    let filter = std::env::var(EnvFilter::DEFAULT_ENV)
+        .ok()
+        .and_then(|filter| EnvFilter::builder().parse(log_filter::expand(&filter)).ok())
+        .unwrap_or_else(|| EnvFilter::new(DEFAULT_LOG_FILTER));
     let log = tracing_subscriber::fmt()
         .with_env_filter(filter)
         // A failed write would be reported with `eprintln!`, which panics when stderr is full or closed.
@@ -171,6 +180,7 @@ fn run(args: Args) -> Result<()> {
         })
 }
 
+/// Runs the node until a signal, a fatal error or an upgrade stops it.
 async fn serve(args: Args, file: File, mut process: Handover) -> Result<()> {
     tokio::spawn(reap_inherited());
     for dir in [&args.data_dir, &args.run_dir] {
@@ -184,67 +194,14 @@ async fn serve(args: Args, file: File, mut process: Handover) -> Result<()> {
         let config = DataplaneConfig::new(args.run_dir, current_binary());
         return take_down(&runtime, &KernelDataplane::new(config)?, &args.data_dir).await;
     }
-    let hostname = nix::unistd::gethostname()
-        .context("reading the hostname")?
-        .to_string_lossy()
-        .into_owned();
-    let listener = LocalListener::bind(&args.run_dir.join("swarm.sock")).await?;
-    let docker_listener = docker::listen(&args.run_dir.join(docker::NODE_SOCKET)).await?;
-    let cluster_listener = docker::listen(&args.run_dir.join(docker::CLUSTER_SOCKET)).await?;
-    let remote_docker = listen("docker-listen", file.docker_listen).await?;
-    let remote_cluster = listen("cluster-listen", file.cluster_listen).await?;
-    let metrics_listener = listen("metrics-listen", file.metrics_listen).await?;
-    let docker_tls = match remote_docker.is_some() || remote_cluster.is_some() {
+    let listeners = Listeners::bind(&args.run_dir, &file).await?;
+    let docker_tls = match listeners.remote_docker.is_some() || listeners.remote_cluster.is_some() {
         true => DockerTls::new(file.docker_names.clone()),
         false => DockerTls::default(),
     };
-    let slot = ManagerSlot::default();
     let (fatal, mut fatal_reason) = mpsc::channel(1);
-    let runtime = Arc::new(OciRuntime::new(runtime_config(&args, &file))?);
-    runtime.send_logs();
-    let dataplane = Arc::new(KernelDataplane::new(DataplaneConfig::new(
-        args.run_dir.clone(),
-        current_binary(),
-    ))?);
-    let attachments = Attachments::default();
-    // Standalone containers do not depend on swarm membership, so restore them before the node
-    // restores its membership.
-    let containers = Containers::open(ContainersConfig {
-        data_dir: args.data_dir.clone(),
-        runtime: runtime.clone(),
-        images: runtime.clone(),
-        dataplane: dataplane.clone(),
-        attachments: attachments.clone(),
-        disk: SystemDisk::shared(),
-        threads: Threads::Dedicated,
-    })
-    .await
-    .context("restoring the containers of this node")?;
-    let about = docker::about(&args.data_dir);
-    let (relay, managers) = Relay::new();
-    let data_dir = args.data_dir.clone();
-    let environment = Environment {
-        hostname,
-        data_dir: args.data_dir,
-        engine_labels: file.engine_labels.into_iter().collect(),
-        generic_resources: generic_resources(&file.generic_resources),
-        host: Arc::new(SystemHost {
-            feature_level: process.feature_level(),
-        }),
-        net: Tcp::shared(),
-        disk: SystemDisk::shared(),
-        threads: Threads::Dedicated,
-        tune: Arc::new(|_| ()),
-        journal_max: swarm_insight::journal::BYTES_MAX,
-        runtime,
-        volumes: Arc::new(containers.clone()),
-        containers: Some(containers.clone()),
-        dataplane,
-        attachments,
-        relay,
-        docker_tls: docker_tls.clone(),
-    };
-    let node = Node::new(environment, slot.clone(), fatal);
+    let (local, tunnels) = Components::open(&args, &file, &process, docker_tls, fatal).await?;
+    let node = &local.node;
     if let Some(key) = process
         .unlock_key
         .take()
@@ -253,68 +210,11 @@ async fn serve(args: Args, file: File, mut process: Handover) -> Result<()> {
     {
         tracing::warn!(%error, "cannot unlock with the key passed by the previous build");
     }
-    containers.show_tasks({
-        let node = Arc::downgrade(&node);
-        move || {
-            let node = node.upgrade();
-            let tasks = node.and_then(|node| node.with_membership(|member| member.agent.tasks()));
-            tasks.unwrap_or_default()
-        }
-    });
 
-    let stop = CancellationToken::new();
+    // Hold the lock until the membership is restored, so that early requests wait for it.
     let guard = node.lock().await;
-    let (nodes, own) = docker::NodeConnector::new(&node, slot.clone());
     let (restart, mut restarts) = mpsc::channel(1);
-    let upgrade = Upgrade::server(
-        Arc::clone(&node),
-        nodes.clone(),
-        process.clone(),
-        args.config,
-        restart,
-    );
-    let services =
-        local_services(&node, slot.clone(), nodes.clone())?.with(|own| own.add_service(upgrade));
-    let dashboard = Dashboard::new(DashboardConfig {
-        access: Arc::new(NodeQueryContext::new(&node, slot, nodes.clone())),
-        services: on_behalf_of(
-            Arc::new(Principal::admin("the web page")),
-            docker::services(services.clone()),
-        ),
-        nodes: nodes.clone(),
-        data_dir: data_dir.clone(),
-        certificate: file.dashboard_certificate.zip(file.dashboard_key),
-    });
-    node.set_dashboard(&dashboard);
-    dashboard.resume().await;
-    let docker_api = Api::new(
-        docker::services(services.clone()),
-        Some(containers.clone()),
-        about,
-    );
-    let docker_api = Arc::new(docker_api.with_nodes(nodes));
-    let clients = docker::incoming(docker_listener, managers, own);
-    let clients = select(clients, docker_tls.clone().incoming(remote_docker));
-    let docker_server = tokio::spawn(serve_docker(clients, Arc::clone(&docker_api)));
-    let clients = docker::local(cluster_listener);
-    let clients = select(clients, docker_tls.clone().incoming(remote_cluster));
-    let cluster_server = tokio::spawn(serve_cluster(clients, docker_api));
-    let metrics = MetricsServer::new(Arc::clone(&node), containers.clone());
-    let metrics = tokio::spawn(metrics.serve(metrics_listener));
-    let usage = tokio::spawn(usage::report(Arc::clone(&node), containers.clone()));
-    let server = tokio::spawn({
-        let stop = stop.clone();
-        async move {
-            grpc_server()
-                .max_frame_size(LOCAL_FRAME_MAX)
-                // A unix socket detects disconnects by itself. Pings would time out on a client
-                // that is suspended or blocked on a pager.
-                .http2_keepalive_interval(None)
-                .layer(AuthorizeLayer::new())
-                .serve_with_incoming_shutdown(services, listener.incoming(), stop.cancelled())
-                .await
-        }
-    });
+    let servers = Servers::start(&local, listeners, tunnels, args, file, &process, restart).await?;
     if let Err(error) = notify_ready() {
         tracing::warn!(%error, "cannot notify systemd that swarmd is ready");
     }
@@ -325,7 +225,7 @@ async fn serve(args: Args, file: File, mut process: Handover) -> Result<()> {
     node.resume(guard).await?;
     let following = async {
         while changes.next().await.is_ok() {
-            docker_tls.addresses_changed();
+            local.docker_tls.addresses_changed();
             node.follow_addresses().await?;
         }
         tracing::warn!("the netlink watch has ended; address changes will not be detected");
@@ -340,18 +240,8 @@ async fn serve(args: Args, file: File, mut process: Handover) -> Result<()> {
         Some(reason) = fatal_reason.recv() => Err(anyhow::anyhow!("{reason}")),
     };
     tracing::info!("shutting down; containers keep running");
-    usage.abort();
-    let stopping = async {
-        tokio::join!(node.stop(), containers.close());
-        stop.cancel();
-        docker_server.abort();
-        metrics.abort();
-        cluster_server.abort();
-        // Do not wait for clients' streaming calls to end; they are closed when the process exits.
-        drop(server);
-    };
     tokio::select! {
-        () = stopping => {}
+        () = servers.stop(&local) => {}
         () = tokio::time::sleep(SHUTDOWN_TIMEOUT) => tracing::warn!("graceful shutdown timed out after {SHUTDOWN_TIMEOUT:?}"),
         _ = terminate.recv() => {
             tracing::warn!("received SIGTERM during shutdown; exiting immediately");
@@ -362,6 +252,217 @@ async fn serve(args: Args, file: File, mut process: Handover) -> Result<()> {
     process.role = ProcessRole::Supervisor(trial);
     process.unlock_key = node.keys().unlock_key().as_ref().map(UnlockKey::text);
     Err(process.exec())
+}
+
+/// The sockets that swarmd listens on. The TCP listeners exist only if they are configured.
+struct Listeners {
+    grpc: LocalListener,
+    docker: LocalListener,
+    cluster: LocalListener,
+    remote_docker: Option<TcpListener>,
+    remote_cluster: Option<TcpListener>,
+    metrics: Option<TcpListener>,
+}
+
+impl Listeners {
+    async fn bind(run_dir: &Path, file: &File) -> Result<Self> {
+        Ok(Self {
+            grpc: LocalListener::bind(&run_dir.join("swarm.sock")).await?,
+            docker: docker::listen(&run_dir.join(docker::NODE_SOCKET)).await?,
+            cluster: docker::listen(&run_dir.join(docker::CLUSTER_SOCKET)).await?,
+            remote_docker: listen("docker-listen", file.docker_listen).await?,
+            remote_cluster: listen("cluster-listen", file.cluster_listen).await?,
+            metrics: listen("metrics-listen", file.metrics_listen).await?,
+        })
+    }
+}
+
+/// The node, and the parts of it that the servers use directly.
+struct Components {
+    node: Arc<Node>,
+    slot: ManagerSlot,
+    containers: Containers,
+    docker_tls: DockerTls,
+}
+
+impl Components {
+    /// Builds the node on the real host and restores its standalone containers. Also returns the
+    /// tunnels that managers open to this node's Docker API.
+    async fn open(
+        args: &Args,
+        file: &File,
+        process: &Handover,
+        docker_tls: DockerTls,
+        fatal: mpsc::Sender<String>,
+    ) -> Result<(Self, mpsc::Receiver<Tunnel>)> {
+        let hostname = nix::unistd::gethostname()
+            .context("reading the hostname")?
+            .to_string_lossy()
+            .into_owned();
+        let runtime = Arc::new(OciRuntime::new(runtime_config(args, file))?);
+        runtime.send_logs();
+        let dataplane = Arc::new(KernelDataplane::new(DataplaneConfig::new(
+            args.run_dir.clone(),
+            current_binary(),
+        ))?);
+        let attachments = Attachments::default();
+        // Standalone containers do not depend on swarm membership, so restore them before the node
+        // restores its membership.
+        let containers = Containers::open(ContainersConfig {
+            data_dir: args.data_dir.clone(),
+            runtime: runtime.clone(),
+            images: runtime.clone(),
+            dataplane: dataplane.clone(),
+            attachments: attachments.clone(),
+            disk: SystemDisk::shared(),
+            threads: Threads::Dedicated,
+        })
+        .await
+        .context("restoring the containers of this node")?;
+        let (relay, tunnels) = Relay::new();
+        let environment = Environment {
+            hostname,
+            data_dir: args.data_dir.clone(),
+            engine_labels: file.engine_labels.clone().into_iter().collect(),
+            generic_resources: generic_resources(&file.generic_resources),
+            host: Arc::new(SystemHost {
+                feature_level: process.feature_level(),
+            }),
+            net: Tcp::shared(),
+            disk: SystemDisk::shared(),
+            threads: Threads::Dedicated,
+            tune: Arc::new(|_| ()),
+            journal_max: swarm_insight::journal::BYTES_MAX,
+            runtime,
+            volumes: Arc::new(containers.clone()),
+            containers: Some(containers.clone()),
+            dataplane,
+            attachments,
+            relay,
+            docker_tls: docker_tls.clone(),
+        };
+        let slot = ManagerSlot::default();
+        let node = Node::new(environment, slot.clone(), fatal);
+        containers.show_tasks({
+            let node = Arc::downgrade(&node);
+            move || {
+                let node = node.upgrade();
+                let tasks =
+                    node.and_then(|node| node.with_membership(|member| member.agent.tasks()));
+                tasks.unwrap_or_default()
+            }
+        });
+        let components = Self {
+            node,
+            slot,
+            containers,
+            docker_tls,
+        };
+        Ok((components, tunnels))
+    }
+}
+
+/// The running servers: gRPC, the Docker API, metrics and the dashboard.
+struct Servers {
+    stop_grpc: CancellationToken,
+    http: [JoinHandle<()>; 3],
+    usage_reporter: JoinHandle<()>,
+    /// Keeps the dashboard alive; the node has only a weak reference to it.
+    _dashboard: Arc<Dashboard>,
+}
+
+impl Servers {
+    /// Starts serving on `listeners`. The upgrade service requests a restart through `restart`.
+    async fn start(
+        local: &Components,
+        listeners: Listeners,
+        tunnels: mpsc::Receiver<Tunnel>,
+        args: Args,
+        file: File,
+        process: &Handover,
+        restart: mpsc::Sender<Option<Trial>>,
+    ) -> Result<Self> {
+        let Components {
+            node,
+            slot,
+            containers,
+            docker_tls,
+        } = local;
+        let (nodes, own) = docker::NodeConnector::new(node, slot.clone());
+        let upgrade = Upgrade::server(
+            Arc::clone(node),
+            nodes.clone(),
+            process.clone(),
+            args.config,
+            restart,
+        );
+        let services =
+            local_services(node, slot.clone(), nodes.clone())?.with(|own| own.add_service(upgrade));
+        let dashboard = Dashboard::new(DashboardConfig {
+            access: Arc::new(NodeQueryContext::new(node, slot.clone(), nodes.clone())),
+            services: on_behalf_of(
+                Arc::new(Principal::admin("the dashboard")),
+                docker::services(services.clone()),
+            ),
+            nodes: nodes.clone(),
+            data_dir: args.data_dir.clone(),
+            certificate: file.dashboard_certificate.zip(file.dashboard_key),
+        });
+        node.set_dashboard(&dashboard);
+        dashboard.resume().await;
+
+        let api = Api::new(
+            docker::services(services.clone()),
+            Some(containers.clone()),
+            docker::about(&args.data_dir),
+        );
+        let api = Arc::new(api.with_nodes(nodes));
+        let docker_clients = select(
+            docker::incoming(listeners.docker, tunnels, own),
+            docker_tls.clone().incoming(listeners.remote_docker),
+        );
+        let cluster_clients = select(
+            docker::local(listeners.cluster),
+            docker_tls.clone().incoming(listeners.remote_cluster),
+        );
+        let metrics = MetricsServer::new(Arc::clone(node), containers.clone());
+        let stop_grpc = CancellationToken::new();
+        tokio::spawn(serve_grpc(listeners.grpc, services, stop_grpc.clone()));
+        Ok(Self {
+            stop_grpc,
+            http: [
+                tokio::spawn(serve_docker(docker_clients, Arc::clone(&api))),
+                tokio::spawn(serve_cluster(cluster_clients, api)),
+                tokio::spawn(metrics.serve(listeners.metrics)),
+            ],
+            usage_reporter: tokio::spawn(usage::report(Arc::clone(node), containers.clone())),
+            _dashboard: dashboard,
+        })
+    }
+
+    /// Stops the node, and then the servers. Does not wait for clients' streaming calls to end;
+    /// they are closed when the process exits.
+    async fn stop(&self, local: &Components) {
+        self.usage_reporter.abort();
+        tokio::join!(local.node.stop(), local.containers.close());
+        self.stop_grpc.cancel();
+        self.http.iter().for_each(JoinHandle::abort);
+    }
+}
+
+/// Serves gRPC on the local socket until `stop` is cancelled.
+async fn serve_grpc(listener: LocalListener, services: LocalRouter, stop: CancellationToken) {
+    let served = grpc_server()
+        .max_frame_size(LOCAL_FRAME_MAX)
+        // A unix socket detects disconnects by itself. Pings would time out on a client
+        // that is suspended or blocked on a pager.
+        .http2_keepalive_interval(None)
+        .layer(AuthorizeLayer::new())
+        .serve_with_incoming_shutdown(services, listener.incoming(), stop.cancelled())
+        .await;
+    if let Err(error) = served {
+        tracing::error!(%error, "the gRPC server on the local socket failed");
+    }
 }
 
 /// Binds a TCP listener if `addr` is set. `setting` is the configuration key to name in errors.

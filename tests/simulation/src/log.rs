@@ -28,7 +28,7 @@ impl FormatTime for SimTime {
 pub fn start(filter: Option<&str>) {
     let Some(filter) = filter else { return };
     tracing_subscriber::fmt()
-        .with_env_filter(EnvFilter::new(filter))
+        .with_env_filter(EnvFilter::new(swarm_daemon::log_filter::expand(filter)))
         .with_timer(SimTime)
         .with_ansi(false)
         .with_writer(std::io::stderr)

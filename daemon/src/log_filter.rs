@@ -1,0 +1,113 @@
+//! Makes `swarm_agent` in a log filter cover the crates that the agent is built from. Pure.
+
+const AGENT: &str = "swarm_agent";
+
+/// Aliases for log targets, as (alias, crate).
+const ALIASES: [(&str, &str); 5] = [
+    ("swarm_agent::sys", "swarm_sys"),
+    ("swarm_agent::network", "swarm_network"),
+    ("swarm_agent::runtime", "swarm_runtime"),
+    ("swarm_agent::runtime::images", "swarm_image"),
+    ("swarm_agent::containers", "swarm_engine"),
+];
+
+/// Adds a directive for each crate that a `swarm_agent` directive in `filter` refers to. `filter`
+/// has the syntax of `RUST_LOG`.
+///
+/// For example, `swarm_agent::network::dns=debug` also sets `swarm_network::dns=debug`.
+#[must_use]
+pub fn expand(filter: &str) -> String {
+    // Of two directives for one target, the later one applies. Put the more specific aliases after
+    // the general ones, and the user's own directives last.
+    let mut directives: Vec<_> = filter.split(',').map(split_target).collect();
+    directives.sort_by_key(|(target, _)| target.len());
+    let mut expanded = String::new();
+    for (target, rest) in directives {
+        for resolved in resolve(target) {
+            expanded.extend([&resolved, rest, ","]);
+        }
+    }
+    expanded + filter
+}
+
+/// Splits a directive into its target and the rest: the span and the level.
+fn split_target(directive: &str) -> (&str, &str) {
+    let directive = directive.trim();
+    directive.split_at(directive.find(['[', '=']).unwrap_or(directive.len()))
+}
+
+/// Returns the targets in other crates that `target` covers. Targets match by prefix.
+fn resolve(target: &str) -> impl Iterator<Item = String> {
+    let aliases = ALIASES.iter().filter(|_| target.starts_with(AGENT));
+    aliases.filter_map(move |(alias, name)| match target.strip_prefix(alias) {
+        Some(module) => Some(format!("{name}{module}")),
+        None => alias.starts_with(target).then(|| (*name).to_owned()),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use tracing::Level;
+    use tracing_subscriber::EnvFilter;
+    use tracing_subscriber::layer::SubscriberExt as _;
+
+    use super::*;
+
+    /// Returns the sample targets for which `filter` enables debug messages.
+    fn enabled(filter: &str) -> String {
+        macro_rules! probe {
+            ($($target:literal)*) => {
+                [$(tracing::enabled!(target: $target, Level::DEBUG).then_some($target)),*]
+            };
+        }
+        let filter = EnvFilter::builder().parse(expand(filter)).unwrap();
+        let subscriber = tracing_subscriber::registry().with(filter);
+        let targets = tracing::subscriber::with_default(subscriber, || {
+            probe!("swarm_agent::tasks" "swarm_sys" "swarm_network::dns" "swarm_network::lb"
+                "swarm_runtime" "swarm_image::pull" "swarm_engine" "swarm_manager")
+        });
+        let targets: Vec<_> = targets.into_iter().flatten().collect();
+        targets.join(" ").replace("swarm_", "")
+    }
+
+    #[test]
+    fn agent_directives_enable_the_crates_of_the_agent() {
+        let all = "agent::tasks sys network::dns network::lb runtime image::pull engine";
+        for (filter, expected) in [
+            ("swarm_agent=debug", all),
+            ("info,swarm_agent", all),
+            ("swarm_agent::tasks=debug", "agent::tasks"),
+            ("swarm_agent::network=debug", "network::dns network::lb"),
+            ("swarm_agent::network::dns=debug", "network::dns"),
+            ("swarm_agent::runtime=debug", "runtime image::pull"),
+            ("swarm_agent::runtime::images::pull=debug", "image::pull"),
+            ("swarm_agent::containers=debug", "engine"),
+            // The more specific directive applies, wherever it is in the filter.
+            ("swarm_agent::containers=debug,swarm_agent=warn", "engine"),
+            ("swarm_engine=debug,swarm_agent=warn", "engine"),
+        ] {
+            assert_eq!(enabled(filter), expected, "{filter}");
+        }
+    }
+
+    #[test]
+    fn spans_are_kept() {
+        assert_eq!(
+            expand("swarm_agent::network[task{id=a}]=trace"),
+            "swarm_network[task{id=a}]=trace,swarm_agent::network[task{id=a}]=trace"
+        );
+    }
+
+    #[test]
+    fn other_filters_are_unchanged() {
+        for filter in [
+            "",
+            "info,openraft=warn",
+            "swarm=debug",
+            "[task]=debug",
+            "=,é[",
+        ] {
+            assert_eq!(expand(filter), filter);
+        }
+    }
+}
