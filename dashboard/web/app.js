@@ -44,7 +44,7 @@ function follow() {
     const answer = await fetch("/api/events", { headers: { "x-swarm": session } }).catch(() => null);
     // It may be there again by now.
     if (connected) return;
-    trouble = answer && !answer.ok ? (await answer.json()).message : "No connection to the manager. It is tried again.";
+    trouble = answer && !answer.ok ? (await answer.json()).message : "Cannot connect to the manager. Retrying …";
     // The browser tries again by itself, unless it was refused.
     if (stream.readyState === EventSource.CLOSED && answer?.status !== 401) setTimeout(follow, 2000);
     show();
@@ -113,8 +113,8 @@ function drainQuestion(node) {
   const names = all("tasks").filter((task) => task.node === node.id && task.runs).sort(byName).map((task) => task.name);
   const listed = names.slice(0, NAMED_MAX).join(", ") + (names.length > NAMED_MAX ? ", …" : "");
   return { title: `Drain ${node.name}?`, verb: "Drain", effects: [
-    names.length ? `This stops its ${counted(names.length, "task")} (${listed}), and it takes no new ones.` : "It runs no task, and takes no new ones.",
-    "Replicas move one after the other, as with swarm node drain; one that fits on no other node keeps running. Tasks of global services and jobs stop at once.",
+    names.length ? `This stops its ${counted(names.length, "task")} (${listed}), and no new tasks are scheduled on it.` : "The node has no running tasks. No new tasks are scheduled on it.",
+    "Replicas move one at a time, as with swarm node drain; one that fits on no other node keeps running. Tasks of global services and jobs stop immediately.",
     LOST_FILES] };
 }
 
@@ -146,11 +146,11 @@ function Header({ filter, setFilter }) {
   return html`<header class="top">
     <h1>swarm</h1>
     <p class="headline" role="status">
-      ${nodes.length === 0 ? "Loading the cluster …" : html`<b class=${errors ? "bad" : "good"}>${errors ? `${errors} ${errors > 1 ? "things do" : "thing does"} not work` : "All is well"}</b>
+      ${nodes.length === 0 ? "Loading the cluster …" : html`<b class=${errors ? "bad" : "good"}>${errors ? counted(errors, "error") : "Healthy"}</b>
       ${" · "}${up} of ${nodes.length} nodes · ${cluster.services.size} services · ${running} tasks running`}
     </p>
-    <input type="search" placeholder="Find (press /)" aria-label="Find services, tasks and nodes" value=${filter} onInput=${(event) => setFilter(event.target.value)} />
-    <button onClick=${theme} title="Dark or light">◐</button>
+    <input type="search" placeholder="Search (press /)" aria-label="Search services, tasks and nodes" value=${filter} onInput=${(event) => setFilter(event.target.value)} />
+    <button onClick=${theme} title="Toggle dark mode">◐</button>
   </header>`;
 }
 
@@ -167,7 +167,7 @@ function Findings({ open }) {
     const found = all("services").find((service) => subject === `service ${service.name}`);
     return found?.trouble ?? text;
   };
-  return html`<section class="card" aria-labelledby="findings"><h2 id="findings">What needs somebody</h2>
+  return html`<section class="card" aria-labelledby="findings"><h2 id="findings">Problems</h2>
     <ul class="findings">${findings.map((finding) => html`<li key=${finding.id} class=${finding.error ? "error" : ""}>
       <h3>${target(finding) ? html`<button class="plain" onClick=${() => open(target(finding))}>${finding.subject}</button>` : finding.subject}</h3>
       <p>${cause(finding)}</p><p class="soft">${finding.advice}</p></li>`)}</ul></section>`;
@@ -183,13 +183,13 @@ function Nodes({ open, has }) {
     aria-label="${task.name}, ${task.text || task.state}" onClick=${() => open({ section: "tasks", id: task.id })}>${task.name}</button>`;
   const tiles = (list) => html`<div class="tiles">${list.map((task) => tile(task, list.length > NAMED_MAX))}</div>`;
   const homeless = tasks.get("") ?? [];
-  return html`<section class="card" aria-labelledby="nodes"><h2 id="nodes">Nodes and what runs on them</h2>
+  return html`<section class="card" aria-labelledby="nodes"><h2 id="nodes">Nodes and tasks</h2>
     <div class="nodes">${all("nodes").sort(byName).map((node) => html`<div key=${node.id} class="node ${node.up ? "" : "down"}">
       <h3><button class="plain" onClick=${() => open({ section: "nodes", id: node.id })}>${node.name}</button></h3>
       <p class="soft">${[node.up ? "" : "down", node.leader ? "leader" : node.manager ? "manager" : "", node.availability === "active" ? "" : node.availability,
         `${node.cpus} CPUs`, `${(node.memory / 2 ** 30).toFixed(0)} GiB`].filter(Boolean).join(" · ")}</p>
       ${tiles(tasks.get(node.id) ?? [])}</div>`)}
-      ${homeless.length > 0 && html`<div class="node down"><h3>No node yet</h3>${tiles(homeless)}</div>`}
+      ${homeless.length > 0 && html`<div class="node down"><h3>Unassigned tasks</h3>${tiles(homeless)}</div>`}
     </div></section>`;
 }
 
@@ -202,8 +202,8 @@ function Service({ service, open, say }) {
   return html`<div class="service">
     <h3><span class=${serviceMood(service)} aria-hidden="true">● </span><button class="plain" onClick=${() => open({ section: "services", id: service.id })}>${service.name}</button></h3>
     <div class="scale">${service.running} / ${service.wanted}
-      ${service.mode === "replicated" && html`<button disabled=${busy || service.wanted === 0} aria-label="One replica less of ${service.name}" onClick=${() => scale(-1)}>−</button>
-      <button disabled=${busy} aria-label="One replica more of ${service.name}" onClick=${() => scale(1)}>+</button>`}</div>
+      ${service.mode === "replicated" && html`<button disabled=${busy || service.wanted === 0} aria-label="Scale down ${service.name}" onClick=${() => scale(-1)}>−</button>
+      <button disabled=${busy} aria-label="Scale up ${service.name}" onClick=${() => scale(1)}>+</button>`}</div>
     <div class="more soft">${service.image} ${service.ports.join(" ")} ${service.range ? `· autoscaling ${service.range}` : ""} ${service.updating ? "· updating" : ""}</div>
     ${service.trouble && html`<div class="more ${serviceMood(service)}">${service.trouble}</div>`}</div>`;
 }
@@ -240,7 +240,7 @@ function Talk({ open }) {
     return [service.id, { x: 300 + 200 * Math.cos(angle), y: 170 + 130 * Math.sin(angle), service }];
   }));
   const lines = calls.filter((call) => place.has(call.from) && place.has(call.to));
-  return html`<section class="card" aria-labelledby="talk"><h2 id="talk">Who talks to whom</h2>
+  return html`<section class="card" aria-labelledby="talk"><h2 id="talk">Connections between services</h2>
     <svg class="talk" viewBox="0 0 600 340" role="img" aria-label=${lines.map((call) => `${place.get(call.from).service.name} to ${place.get(call.to).service.name}`).join(", ") || "no connections"}>
       <defs><marker id="to" viewBox="0 0 8 8" refX="14" refY="4" markerWidth="7" markerHeight="7" orient="auto"><path d="M0 0L8 4L0 8z" fill="currentColor" /></marker></defs>
       ${lines.map((call) => { const [a, b] = [place.get(call.from), place.get(call.to)];
@@ -248,7 +248,7 @@ function Talk({ open }) {
       ${[...place.values()].map(({ x, y, service }) => html`<g key=${service.id} onClick=${() => open({ section: "services", id: service.id })} style="cursor:pointer">
         <circle cx=${x} cy=${y} r="8" class=${serviceMood(service)} /><text x=${x} y=${y + (y > 170 ? 24 : -14)} text-anchor="middle">${service.name}</text></g>`)}
     </svg>
-    <p class="soft">${lines.length ? lines.map((call) => `${place.get(call.from).service.name} → ${place.get(call.to).service.name} (${call.count})`).join(", ") : "No task has a connection to another service now."}</p></section>`;
+    <p class="soft">${lines.length ? lines.map((call) => `${place.get(call.from).service.name} → ${place.get(call.to).service.name} (${call.count})`).join(", ") : "No open connections between services."}</p></section>`;
 }
 
 function Events({ of }) {
@@ -259,7 +259,7 @@ function Events({ of }) {
   }, [of]);
   const time = (event) => new Date(event.at * 1000).toLocaleTimeString([], { hour12: false });
   if (trouble) return html`<p class="soft">${trouble}</p>`;
-  return html`<ul class="events" tabindex="0" aria-label="Events of the last hour">${events === null ? html`<li>…</li>` : events.length === 0 ? html`<li><span></span><span class="soft">Nothing in the last hour.</span></li>` : events.map((event, at) => html`<li key="${event.at} ${event.id} ${at}">
+  return html`<ul class="events" tabindex="0" aria-label="Events of the last hour">${events === null ? html`<li>…</li>` : events.length === 0 ? html`<li><span></span><span class="soft">No events in the last hour.</span></li>` : events.map((event, at) => html`<li key="${event.at} ${event.id} ${at}">
     <span class="soft">${time(event)}</span><span>${event.kind} <b>${event.name}</b> ${event.action}${event.node && ` on ${event.node}`}${event.detail && event.detail !== `on ${event.node}` ? `: ${event.detail}` : ""}</span></li>`)}</ul>`;
 }
 
@@ -357,14 +357,14 @@ function CloseUp({ what, open, close, say }) {
   const tab = (name, text) => html`<button aria-pressed=${view === name} onClick=${() => open({ section, id, view: name })}>${text}</button>`;
   const tasks = all("tasks").filter((task) => (section === "services" ? task.service : task.node) === id).sort(byName);
   return html`<aside role="dialog" aria-labelledby="title">
-    <div class="row"><h2 id="title" class="grow" tabindex="-1" ref=${title}>${object?.name ?? "It is gone"}</h2><button onClick=${close} aria-label="Close">✕</button></div>
-    ${section === "tasks" && html`<div class="row">${tab("why", "Why")}${tab("log", "Log")}${tab("terminal", "Terminal")}
-      ${object && html`<button class="plain" onClick=${() => open({ section: "services", id: object.service })}>its service</button>`}</div>`}
+    <div class="row"><h2 id="title" class="grow" tabindex="-1" ref=${title}>${object?.name ?? "Removed"}</h2><button onClick=${close} aria-label="Close">✕</button></div>
+    ${section === "tasks" && html`<div class="row">${tab("why", "Diagnostics")}${tab("log", "Log")}${tab("terminal", "Terminal")}
+      ${object && html`<button class="plain" onClick=${() => open({ section: "services", id: object.service })}>View service</button>`}</div>`}
     ${section === "services" && object && html`<${ServiceActions} key=${id} service=${object} say=${say} />`}
     ${section === "nodes" && object && html`<${NodeActions} node=${object} say=${say} />`}
     ${view === "log" ? html`<${Log} key=${id} task=${id} />` : view === "terminal" ? html`<${Screen} key=${id} task=${id} />` : html`<${Why} key=${id} section=${section} id=${id} />`}
     ${view === "why" && section !== "tasks" && tasks.length > 0 && html`<div class="tiles">${tasks.map((task) => html`<button key=${task.id} class="tile ${mood(task)}" onClick=${() => open({ section: "tasks", id: task.id })}>${task.name}</button>`)}</div>`}
-    ${view === "why" && html`<h3>The last hour</h3><${Events} of=${section === "tasks" ? id : object?.name ?? id} />`}
+    ${view === "why" && html`<h3>Events (last hour)</h3><${Events} of=${section === "tasks" ? id : object?.name ?? id} />`}
   </aside>`;
 }
 
@@ -394,10 +394,10 @@ function App() {
       <${Findings} open=${setWhat} />
       <${Nodes} open=${setWhat} has=${has} />
       <div class="two">
-        <section class="card" aria-labelledby="services"><h2 id="services">Services</h2>${services.length ? services.map((service) => html`<${Service} key=${service.id} service=${service} open=${setWhat} say=${say} />`) : html`<p class="soft">${word ? "None of this name." : "None yet: swarm service create --name web nginx"}</p>`}</section>
+        <section class="card" aria-labelledby="services"><h2 id="services">Services</h2>${services.length ? services.map((service) => html`<${Service} key=${service.id} service=${service} open=${setWhat} say=${say} />`) : html`<p class="soft">${word ? "No matching services." : "No services. Create one with: swarm service create --name web nginx"}</p>`}</section>
         <div class="two" style="grid-template-columns:1fr;align-content:start"><${Talk} open=${setWhat} />
           <${Networks} open=${setWhat} has=${has} />
-          <section class="card" aria-labelledby="events"><h2 id="events">The last hour</h2><${Events} /></section></div>
+          <section class="card" aria-labelledby="events"><h2 id="events">Events (last hour)</h2><${Events} /></section></div>
       </div></main>`}
     ${what && html`<${CloseUp} what=${what} open=${setWhat} close=${() => setWhat(null)} say=${say} />`}
     ${question && html`<${Confirmation} ...${question} />`}`;

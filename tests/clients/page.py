@@ -48,7 +48,7 @@ def confirmations(page, image):
         return lambda: click(page, "aside button", f"button.textContent === '{label}'")
 
     def more():
-        click(page, ".scale button", "button.ariaLabel === 'One replica more of db'")
+        click(page, ".scale button", "button.ariaLabel === 'Scale up db'")
 
     swarm("service", "create", "--quiet", "--name", "db", "--replicas", "1..4", "--constraint", "node.hostname==h3", image)
     page.wait("document.body.textContent.includes('autoscaling 1..4')")
@@ -85,7 +85,7 @@ def main():
     button = "[...document.querySelectorAll('{}')].find(button => {}).click()"
     with Browser() as page:
         page.open(link)
-        page.wait("document.querySelector('.headline')?.textContent.includes('All is well')")
+        page.wait("document.querySelector('.headline')?.textContent.includes('Healthy')")
         paint = statistics.median(page.first_paint() for _ in range(5))
         print(f"first paint after {paint:.0f} ms")
         assert page.wait(f"{tiles} === 3")
@@ -96,7 +96,7 @@ def main():
         page.wait(f"{tiles} === 5")
         print(f"new tasks shown after {time.monotonic() - begun:.2f} s")
         # The page scales: the command says so.
-        asks(page, lambda: click(page, ".scale button", f"button.ariaLabel === 'One replica less of {service}'"),
+        asks(page, lambda: click(page, ".scale button", f"button.ariaLabel === 'Scale down {service}'"),
              lambda: swarm("service", "inspect", "--format", "{{.Spec.Mode.Replicated.Replicas}}", service), "from 5 to 4", "stops 1 task")
         page.until(lambda: swarm("service", "inspect", "--format", "{{.Spec.Mode.Replicated.Replicas}}", service).strip() == "4", "4 replicas")
 
