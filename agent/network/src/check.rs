@@ -1,206 +1,266 @@
 //! Network diagnostics of this node, run in the background and for `swarm net check`.
 //!
-//! Probes measure the paths to other nodes ([`super::mesh`]). The [`audit`] compares kernel state
+//! Probes measure the paths to other nodes ([`crate::mesh`]). The [`audit`] compares kernel state
 //! with the endpoint tables. A [`trial`] tests one connection between two tasks. Each check reports
 //! a [`swarm_proto::v1::Hop`], the state of one step on a packet's path.
 
 mod audit;
-pub(super) mod findings;
+mod findings;
 mod trial;
 
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::try_join_all;
-use swarm_proto::v1::{CheckNodeResponse, Denial, HopKind, Trial};
+use parking_lot::Mutex;
+use rustix::time::{ClockId, clock_gettime};
+use swarm_proto::v1::{CheckNodeResponse, Denial, Hop, HopKind, Trial};
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 
-use super::inner::Inner;
-use super::{NetworkError, failed_to, policy};
+use self::findings::Findings;
+use crate::dns::client::DnsClient;
+use crate::error::{NetworkError, failed_to};
+use crate::mesh::Meshes;
+use crate::overlay::Overlays;
+use crate::reconcile::Updater;
+use crate::sandbox::{Sandboxes, policy};
+use crate::sync::blocking;
+use crate::tables::Tables;
 use crate::timing::{AUDIT_INTERVAL, PROBE_INTERVAL};
+use crate::underlay::DataPath;
 
 /// The pause after an audit, as a multiple of the CPU time that the audit took.
 const AUDIT_REST: u32 = 100;
+
 /// Maximum number of test connections in one request.
 const TRIALS_MAX: usize = 64;
+
 /// Maximum probe rounds of an on-demand check: enough to detect a broken path or find its MTU.
 const ROUNDS_MAX: usize = 5;
 
-/// Runs the checks until cancelled.
-pub(super) async fn run(inner: Arc<Inner>, cancel: CancellationToken) {
-    let inner = &inner;
-    tokio::join!(
-        repeat(inner, &cancel, || async {
-            inner.await_handshakes().await.map(|()| PROBE_INTERVAL)
-        }),
-        repeat(inner, &cancel, || async {
-            probe(inner, false).await.map(|_| PROBE_INTERVAL)
-        }),
-        repeat(inner, &cancel, || async {
-            audit(inner)
-                .await
-                .map(|cost| AUDIT_INTERVAL.max(cost * AUDIT_REST))
-        }),
-    );
+/// Maximum number of denials to report, because a port scan causes thousands.
+const DENIALS_MAX: usize = 256;
+
+/// The parts that are checked.
+#[derive(Debug)]
+pub struct Subjects {
+    pub meshes: Arc<Meshes>,
+    pub overlays: Arc<Overlays>,
+    pub sandboxes: Arc<Sandboxes>,
+    pub dns: Arc<DnsClient>,
 }
 
-/// Runs `step` repeatedly, waiting between runs for the interval that `step` returns. Cancellation
-/// never interrupts a running step.
-async fn repeat<F: Future<Output = Result<Duration, NetworkError>>>(
-    inner: &Inner,
-    cancel: &CancellationToken,
-    step: impl Fn() -> F,
-) {
-    let mut next = Instant::now() + PROBE_INTERVAL;
-    while cancel
-        .run_until_cancelled(sleep_until(next))
-        .await
-        .is_some()
-    {
-        next = Instant::now();
-        let is_idle = inner.views.lock().is_empty() && inner.sandboxes.lock().is_empty();
-        if is_idle {
-            *inner.findings.lock() = Default::default();
+/// Runs the checks and keeps their latest results.
+#[derive(Debug)]
+pub struct Checker {
+    /// Serialises probe rounds.
+    probing: tokio::sync::Mutex<()>,
+    findings: Mutex<Findings>,
+    /// The DNS server's log file, which messages refer to.
+    dns_log: PathBuf,
+    tables: Arc<Tables>,
+    data_path: Arc<DataPath>,
+    updater: Arc<Updater>,
+    subjects: Subjects,
+}
+
+impl Checker {
+    pub fn new(
+        run_dir: &Path,
+        tables: Arc<Tables>,
+        data_path: Arc<DataPath>,
+        updater: Arc<Updater>,
+        subjects: Subjects,
+    ) -> Self {
+        Self {
+            probing: tokio::sync::Mutex::default(),
+            findings: Mutex::default(),
+            dns_log: run_dir.join("names.log"),
+            tables,
+            data_path,
+            updater,
+            subjects,
         }
-        let pause = if is_idle {
-            Ok(PROBE_INTERVAL)
-        } else {
-            step().await
-        };
-        next += pause
-            .inspect_err(|error| tracing::warn!(%error, "network check failed"))
-            .unwrap_or(AUDIT_INTERVAL);
     }
-}
 
-/// Runs one probe round. Returns true if some path needs more rounds for a result.
-async fn probe(inner: &Arc<Inner>, probe_now: bool) -> Result<bool, NetworkError> {
-    let _guard = inner.probing.lock().await;
-    let Some(underlay) = *inner.underlay.lock() else {
-        return Ok(false);
-    };
-    let failed = || failed_to("probe the other nodes");
-    let rounds = inner
-        .blocking(move |inner| {
-            inner
-                .meshes
-                .lock()
-                .begin_round(underlay, probe_now)
-                .map_err(failed())
+    /// Returns the current and the recently repaired faults.
+    pub fn faults(&self) -> Vec<Hop> {
+        self.findings.lock().faults()
+    }
+
+    /// Forgets all results.
+    pub fn clear(&self) {
+        *self.findings.lock() = Findings::default();
+    }
+
+    /// Runs the checks until cancelled.
+    pub async fn run(self: Arc<Self>, cancel: CancellationToken) {
+        tokio::join!(
+            self.repeat(&cancel, || async {
+                self.updater.await_handshakes().await?;
+                Ok(PROBE_INTERVAL)
+            }),
+            self.repeat(&cancel, || async {
+                self.probe(false).await?;
+                Ok(PROBE_INTERVAL)
+            }),
+            self.repeat(&cancel, || async {
+                let cost = self.audit().await?;
+                Ok(AUDIT_INTERVAL.max(cost * AUDIT_REST))
+            }),
+        );
+    }
+
+    /// See [`Dataplane::check`](crate::Dataplane::check).
+    pub async fn check(
+        self: &Arc<Self>,
+        trials: Vec<Trial>,
+    ) -> Result<CheckNodeResponse, NetworkError> {
+        if trials.len() > TRIALS_MAX {
+            return Err(NetworkError::Invalid(format!(
+                "a check can test at most {TRIALS_MAX} connections"
+            )));
+        }
+        let probed = async {
+            for round in 0..ROUNDS_MAX {
+                if !self.probe(round == 0).await? {
+                    break;
+                }
+            }
+            Ok(())
+        };
+        tokio::try_join!(self.audit(), probed)?;
+        let hops = self.findings.lock().all();
+        let trials = trials.into_iter().map(|wanted| {
+            blocking(self, move |this| {
+                Ok(trial::run(&this.tables, &this.subjects.sandboxes, &wanted))
+            })
+        });
+        Ok(CheckNodeResponse {
+            hops,
+            trials: try_join_all(trials).await?,
+            denials: self.denials().await?,
         })
-        .await?;
-    let rounds = try_join_all(
-        rounds
-            .into_iter()
-            .map(|round| inner.blocking(move |_| round.run().map_err(failed()))),
-    )
-    .await?;
-    let undecided = inner.blocking(move |inner| {
-        let mut meshes = inner.meshes.lock();
-        rounds.into_iter().for_each(|round| meshes.end_round(round));
-        inner.findings.lock().set_paths(meshes.hops(underlay));
-        let mut reach = inner.reach.lock();
-        for (network, mtu) in meshes.mtus(underlay) {
-            if reach.mtus.insert(network.clone(), mtu) != Some(mtu) {
-                reach.stale.insert(network);
+    }
+
+    /// Returns the connections that network policies have denied, sorted by descending count.
+    pub async fn denials(self: &Arc<Self>) -> Result<Vec<Denial>, NetworkError> {
+        blocking(self, Self::read_denials).await
+    }
+
+    fn read_denials(&self) -> Result<Vec<Denial>, NetworkError> {
+        let mut all = Vec::new();
+        let read = self.subjects.sandboxes.try_for_each(|live| {
+            for network in live.plan.networks() {
+                let view = self.tables.view(network);
+                let Some(view) = view.filter(|view| view.network.policy().is_some()) else {
+                    continue;
+                };
+                for own in live.plan.addrs(network) {
+                    all.extend(policy::denials(&live.netns.nft, &view, own.addr())?);
+                }
             }
-        }
-        Ok(meshes.is_undecided())
-    });
-    let undecided = undecided.await?;
-    // Ignore errors: the loop that runs `Inner::await_handshakes` retries and logs them.
-    let _ = inner.apply_stale().await;
-    Ok(undecided)
-}
+            std::io::Result::Ok(())
+        });
+        read.map_err(failed_to("read the network policy's denial counters"))?;
+        let mut all = Denial::sum(all);
+        all.truncate(DENIALS_MAX);
+        Ok(all)
+    }
 
-/// Runs one audit and returns the CPU time it took.
-async fn audit(inner: &Arc<Inner>) -> Result<Duration, NetworkError> {
-    let audited = inner.blocking(|inner| {
-        let spent = || {
-            rustix::time::clock_gettime(rustix::time::ClockId::ThreadCPUTime)
-                .try_into()
-                .unwrap_or(Duration::ZERO)
-        };
-        let begin = spent();
-        Ok((audit::all(inner), spent().saturating_sub(begin)))
-    });
-    let (mut found, cost) = audited.await?;
-    let log = format!(
-        "if it happens again: see {}, and find out what stalls or kills that process",
-        inner.config.run_dir.join("names.log").display()
-    );
-    let is_unresponsive = !inner.dns.is_responsive().await;
-    if is_unresponsive {
-        found.push(HopKind::Name.broken(
-            "the DNS server (`swarmd names`) does not respond",
-            "wait a few seconds: swarmd restarts it",
-        ));
-    }
-    let mut findings = inner.findings.lock();
-    if findings.dns_is_unresponsive() && !is_unresponsive {
-        found.push(HopKind::Name.repaired(
-            "the DNS server (`swarmd names`) was unresponsive for a few seconds",
-            log,
-        ));
-    }
-    findings.set_audited(found);
-    Ok(cost)
-}
-
-/// See [`super::Dataplane::check`].
-pub(super) async fn now(
-    inner: &Arc<Inner>,
-    trials: Vec<Trial>,
-) -> Result<CheckNodeResponse, NetworkError> {
-    if trials.len() > TRIALS_MAX {
-        return Err(NetworkError::Invalid(format!(
-            "a check can test at most {TRIALS_MAX} connections"
-        )));
-    }
-    let probed = async {
-        for round in 0..ROUNDS_MAX {
-            if !probe(inner, round == 0).await? {
-                break;
+    /// Runs `step` repeatedly, waiting between runs for the interval that `step` returns. Cancellation
+    /// never interrupts a running step.
+    async fn repeat<F: Future<Output = Result<Duration, NetworkError>>>(
+        &self,
+        cancel: &CancellationToken,
+        step: impl Fn() -> F,
+    ) {
+        let mut next = Instant::now() + PROBE_INTERVAL;
+        while cancel
+            .run_until_cancelled(sleep_until(next))
+            .await
+            .is_some()
+        {
+            next = Instant::now();
+            let is_idle = self.tables.is_empty() && self.subjects.sandboxes.is_empty();
+            if is_idle {
+                self.clear();
             }
-        }
-        Ok(())
-    };
-    tokio::try_join!(audit(inner), probed)?;
-    let hops = inner.findings.lock().all();
-    let trials = trials
-        .into_iter()
-        .map(|wanted| inner.blocking(move |inner| Ok(trial::run(inner, &wanted))));
-    Ok(CheckNodeResponse {
-        hops,
-        trials: try_join_all(trials).await?,
-        denials: inner.blocking(denials).await?,
-    })
-}
-
-/// Implements [`super::Dataplane::denials`]. The result is sorted by descending count.
-pub(super) fn denials(inner: &Inner) -> Result<Vec<Denial>, NetworkError> {
-    /// Limits the report, because a port scan causes thousands of denials.
-    const REPORTED_MAX: usize = 256;
-    let mut all = Vec::new();
-    for slot in inner.all_sandboxes() {
-        let Some(live) = &*slot.lock() else { continue };
-        for (network, _) in &live.plan.attachments {
-            let Some(view) = inner
-                .view(network)
-                .filter(|view| view.network.policy().is_some())
-            else {
-                continue;
+            let pause = if is_idle {
+                Ok(PROBE_INTERVAL)
+            } else {
+                step().await
             };
-            for own in live.plan.addrs(network) {
-                all.extend(
-                    policy::denials(&live.netns.nft, &view, own.addr())
-                        .map_err(failed_to("read the network policy's denial counters"))?,
-                );
-            }
+            next += pause
+                .inspect_err(|error| tracing::warn!(%error, "network check failed"))
+                .unwrap_or(AUDIT_INTERVAL);
         }
     }
-    let mut all = Denial::sum(all);
-    all.truncate(REPORTED_MAX);
-    Ok(all)
+
+    /// Runs one probe round. Returns true if some path needs more rounds for a result.
+    async fn probe(self: &Arc<Self>, probe_now: bool) -> Result<bool, NetworkError> {
+        let _guard = self.probing.lock().await;
+        let Some(underlay) = self.data_path.underlay() else {
+            return Ok(false);
+        };
+        let meshes = &self.subjects.meshes;
+        let failed = || failed_to("probe the other nodes");
+        let begin =
+            move |meshes: &Meshes| meshes.begin_rounds(underlay, probe_now).map_err(failed());
+        let rounds = blocking(meshes, begin).await?.into_iter();
+        let running = rounds.map(|round| blocking(meshes, move |_| round.run().map_err(failed())));
+        let rounds = try_join_all(running).await?;
+        let results = blocking(
+            meshes,
+            move |meshes| Ok(meshes.end_rounds(rounds, underlay)),
+        )
+        .await?;
+        self.findings.lock().set_paths(results.hops);
+        // Ignore errors: the loop that runs `Updater::await_handshakes` retries and logs them.
+        let _ = self.updater.apply_stale().await;
+        Ok(results.undecided)
+    }
+
+    /// Runs one audit and returns the CPU time it took.
+    async fn audit(self: &Arc<Self>) -> Result<Duration, NetworkError> {
+        let audited = blocking(self, |this| {
+            let begin = thread_cpu_time();
+            let mut found = audit::overlays(&this.subjects.overlays);
+            found.extend(audit::sandboxes(
+                &this.subjects.sandboxes,
+                &this.tables,
+                &this.data_path,
+            ));
+            Ok((found, thread_cpu_time().saturating_sub(begin)))
+        });
+        let (mut found, cost) = audited.await?;
+        let log = format!(
+            "if it happens again: see {}, and find out what stalls or kills that process",
+            self.dns_log.display()
+        );
+        let is_unresponsive = !self.subjects.dns.is_responsive().await;
+        if is_unresponsive {
+            found.push(HopKind::Name.broken(
+                "the DNS server (`swarmd names`) does not respond",
+                "wait a few seconds: swarmd restarts it",
+            ));
+        }
+        let mut findings = self.findings.lock();
+        if findings.dns_is_unresponsive() && !is_unresponsive {
+            found.push(HopKind::Name.repaired(
+                "the DNS server (`swarmd names`) was unresponsive for a few seconds",
+                log,
+            ));
+        }
+        findings.set_audited(found);
+        Ok(cost)
+    }
+}
+
+fn thread_cpu_time() -> Duration {
+    clock_gettime(ClockId::ThreadCPUTime)
+        .try_into()
+        .unwrap_or(Duration::ZERO)
 }

@@ -18,7 +18,9 @@ use super::dns::wire::{
 use super::dns::{client, upstream};
 use super::host::netlink::{self, Request};
 use super::host::{firewall, nft, route};
-use super::{NetworkView, SandboxSpec, lb, overlay, sandbox};
+use super::sandbox::{self, lb};
+use super::underlay::Underlay;
+use super::{NetworkView, SandboxSpec, overlay};
 
 fn network() -> NetworkRecords {
     let task = |n: u8, ready| TaskRecord {
@@ -170,7 +172,7 @@ pub fn sandbox(spec: &SandboxSpec) -> Result<(), String> {
 /// # Errors
 /// Fails if a network is invalid.
 pub fn views<'a>(views: impl IntoIterator<Item = &'a NetworkView>) -> Result<(), String> {
-    let underlay = overlay::Underlay {
+    let underlay = Underlay {
         link: 2,
         mesh: [9, 9, 9, 9].into(),
         addr: IpAddr::from([192, 0, 2, 1]),

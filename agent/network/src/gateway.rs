@@ -6,514 +6,434 @@
 //! published ports ([`publish`]). Nothing is stored on disk: addresses and ports are read back from
 //! the kernel ([`adopt`]). Changes made by other programs are reverted ([`repair`]).
 
-pub(super) mod adopt;
+mod adopt;
+mod bridge;
+mod host_port;
+mod ipv6;
+mod plan;
 mod publish;
-pub(super) mod repair;
-pub(super) mod rules;
+mod repair;
+mod rules;
+mod state;
 
-use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet};
-use std::io;
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::IpAddr;
+use std::sync::Arc;
 
 use ipnet::{IpNet, Ipv4Net};
+use parking_lot::Mutex;
 use swarm_proto::NetworkId;
-use swarm_proto::id::docker_id;
+use swarm_proto::defaults::INGRESS_LINK as INGRESS;
+use swarm_proto::v1::BridgeNetwork;
 use swarm_sys::owner::Owner;
 
-use super::bridges::{BridgePlan, FAMILY, check_subnet};
-use super::host::Host;
-use super::host::family::Family;
-use super::host::netns::{self, Netns};
-use super::host::nft::Value;
-use super::host::route::{Link, Mac, VethEnd};
-use super::host::settings::{self, HostSettings};
-use super::host_port::{Binding, Target};
-use super::ingress::LINK as INGRESS;
-use super::overlay::{SANDBOX_LINKS, mac_of, short};
-use super::sandbox::BridgeAttachment;
-use super::{BRIDGE, NetworkError, failed_to};
+pub use self::bridge::BridgeUser;
+use self::bridge::Lease;
+pub use self::host_port::PublishedPort;
+pub use self::ipv6::Ipv6Addrs;
+use self::ipv6::Ipv6Gateway;
+pub use self::plan::{BridgeAttachment, BridgePlan};
+use self::plan::{free_subnet, gateway_addr, gateway_id, overlap};
+pub use self::repair::RepairReport;
+use self::repair::open_firewall;
+pub use self::state::GatewayState;
+use crate::config::DataplaneConfig;
+use crate::dns::wire::{NetworkRecords, TaskRecord};
+use crate::error::{NetworkError, failed_to};
+use crate::host::Host;
+use crate::host::family::Family;
+use crate::host::netns::Netns;
+use crate::interfaces::InterfaceNames;
+use crate::naming::is_standalone;
+use crate::tables::Tables;
+use crate::underlay::DataPath;
+use crate::{BRIDGE, bridges};
 
-/// Interface group (`IFLA_GROUP`) that marks the bridges of bridge networks.
-const BRIDGE_NETWORK_GROUP: u32 = 43;
-/// Name prefix of the host-side veth interfaces of standalone containers.
-const STANDALONE_VETH_PREFIX: &str = "swb";
-/// Name prefix of the host-side veth interfaces of tasks.
-const TASK_VETH_PREFIX: &str = "swg";
+/// The MTU of the gateway bridge while the underlay is unknown.
+const ETHERNET_MTU: u32 = 1500;
 
-/// A sandbox's addresses and names on a bridge.
+/// A sandbox's request for egress through the gateway bridge.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Lease {
-    pub(super) addr: Ipv4Addr,
-    pub(super) mac: Mac,
-    /// The sandbox's DNS names on this bridge.
-    pub(super) names: Vec<String>,
+pub struct EgressRequest {
+    /// The subnets of the sandbox's cluster networks, which the bridge must not overlap.
+    pub subnets: Vec<IpNet>,
+    pub ipv6: Ipv6Addrs,
 }
 
-/// A host bridge and its address leases.
+/// What a sandbox holds on the host.
+#[derive(Clone, Debug, Default)]
+pub struct Granted {
+    /// The address on the gateway bridge.
+    pub gateway_addr: Option<IpAddr>,
+    /// The bound host ports, in the order of the request.
+    pub ports: Vec<u16>,
+}
+
+/// The host's side of container networking: bridges, egress and host-mode ports.
+///
+/// Methods that take a [`Host`] are for callers that already hold its lock.
 #[derive(Debug)]
-pub(super) struct Bridge {
-    pub(super) plan: BridgePlan,
-    /// The interface index; 0 while the interface is missing.
-    pub(super) index: u32,
-    pub(super) leases: BTreeMap<Owner, Lease>,
-    /// Addresses of tasks from a previous process, reserved until `reconcile` adopts those tasks.
-    reserved: BTreeSet<Ipv4Addr>,
-    /// Offset in the range at which the search for a free address starts.
-    next: u32,
-}
-
-impl Bridge {
-    fn new(plan: BridgePlan, index: u32) -> Self {
-        Self {
-            plan,
-            index,
-            leases: BTreeMap::new(),
-            reserved: BTreeSet::new(),
-            next: 0,
-        }
-    }
-
-    /// Returns or allocates a sandbox's lease. Unless an address is requested, allocation is
-    /// round-robin, so that a released address is not reused immediately.
-    fn lease(&mut self, owner: &Owner, wanted: &BridgeAttachment) -> Result<Lease, NetworkError> {
-        let net = self.plan.addr;
-        let known = self.leases.get(owner).map(|lease| lease.addr);
-        let addr = match (wanted.addr, known) {
-            (Some(addr), known) if known == Some(addr) => addr,
-            (None, Some(addr)) => addr,
-            (Some(addr), _) => {
-                if !net.contains(&addr) || addr == net.network() || addr == net.broadcast() {
-                    return Err(NetworkError::Invalid(format!(
-                        "invalid address {addr}: it does not belong to any of this network's subnets"
-                    )));
-                }
-                if addr == net.addr() || self.is_taken(addr) {
-                    return Err(NetworkError::AddressTaken);
-                }
-                addr
-            }
-            (None, None) => self.free().ok_or_else(|| {
-                NetworkError::Invalid(format!(
-                    "no address left on {} ({})",
-                    self.plan.link,
-                    net.trunc()
-                ))
-            })?,
-        };
-        let lease = Lease {
-            addr,
-            mac: wanted.mac.unwrap_or_else(|| mac_of(addr.into())),
-            names: wanted.names.clone(),
-        };
-        self.leases.insert(owner.clone(), lease.clone());
-        Ok(lease)
-    }
-
-    /// Whether no address is still reserved for a task that has not been adopted yet.
-    pub(super) fn is_claimed(&self) -> bool {
-        self.reserved.is_empty()
-    }
-
-    fn is_reserved(&self, addr: Ipv4Addr) -> bool {
-        self.reserved.contains(&addr) || self.plan.reserved.contains(&addr)
-    }
-
-    fn is_taken(&self, addr: Ipv4Addr) -> bool {
-        self.is_reserved(addr) || self.leases.values().any(|lease| lease.addr == addr)
-    }
-
-    fn free(&mut self) -> Option<Ipv4Addr> {
-        let (net, range) = (self.plan.addr, self.plan.range);
-        let taken: BTreeSet<Ipv4Addr> = self.leases.values().map(|lease| lease.addr).collect();
-        let first = u32::from(range.network());
-        let count = u32::from(range.broadcast()) - first + 1;
-        for step in 0..count {
-            let number = (self.next + step) % count;
-            let addr = Ipv4Addr::from(first + number);
-            let special = [net.network(), net.broadcast(), net.addr()].contains(&addr);
-            if !special && !taken.contains(&addr) && !self.is_reserved(addr) {
-                self.next = (number + 1) % count;
-                return Some(addr);
-            }
-        }
-        None
-    }
-}
-
-/// The host's bridges, their published ports, and the host settings they need.
-#[derive(Debug, Default)]
 pub struct Gateway {
-    pub(super) bridges: BTreeMap<NetworkId, Bridge>,
-    pub(super) bindings: BTreeMap<Owner, Vec<Binding>>,
-    /// Published ports (nftables map elements) of tasks that `reconcile` has not adopted yet.
-    pub(super) unclaimed: Vec<(&'static str, (Vec<u8>, Value))>,
-    pub(super) settings: HostSettings,
-    /// UDP port of the overlays, once it is known.
-    pub(super) vxlan_port: Option<u16>,
-}
-
-/// Returns the pseudo network ID of the gateway bridge.
-pub(super) fn gateway_id() -> NetworkId {
-    BRIDGE.into()
-}
-
-/// Returns the name of the host-side veth interface that connects a sandbox to a bridge.
-pub(super) fn port_name(bridge: &NetworkId, owner: &Owner) -> String {
-    match owner {
-        Owner::Container(_) => {
-            let attachment = docker_id(&format!("{owner} on {bridge}"));
-            format!("{STANDALONE_VETH_PREFIX}{}", short(&attachment))
-        }
-        _ => format!("{TASK_VETH_PREFIX}{}", short(owner.as_str())),
-    }
+    state: Mutex<GatewayState>,
+    ipv6: Mutex<Ipv6Gateway>,
+    /// Candidate subnets for the gateway bridge.
+    pools: Vec<Ipv4Net>,
+    host: Arc<Mutex<Host>>,
+    tables: Arc<Tables>,
+    data_path: Arc<DataPath>,
 }
 
 impl Gateway {
+    /// `vxlan_port` is the port of a previous process's overlays, if there are any.
+    pub fn new(
+        config: &DataplaneConfig,
+        vxlan_port: Option<u16>,
+        host: Arc<Mutex<Host>>,
+        tables: Arc<Tables>,
+        data_path: Arc<DataPath>,
+    ) -> Self {
+        Self {
+            state: Mutex::new(GatewayState::new(vxlan_port)),
+            ipv6: Mutex::new(Ipv6Gateway::new(config.run_dir.join("ipv6-settings"))),
+            pools: config.gateway_pools.clone(),
+            host,
+            tables,
+            data_path,
+        }
+    }
+
+    /// Runs `query` on a consistent view of the bridges and their leases.
+    pub fn read<T>(&self, query: impl FnOnce(&GatewayState) -> T) -> T {
+        query(&self.state.lock())
+    }
+
     /// Returns the subnet of the gateway bridge, if the bridge exists.
-    #[must_use]
     pub fn subnet(&self) -> Option<IpNet> {
-        let bridge = self.bridges.get(BRIDGE)?;
-        Some(IpNet::V4(bridge.plan.addr.trunc()))
+        self.state.lock().subnet_of(&gateway_id())
     }
 
-    /// Returns the subnets of all bridges.
-    pub(super) fn subnets(&self) -> Vec<IpNet> {
-        let bridges = self.bridges.values();
-        bridges
-            .map(|bridge| IpNet::V4(bridge.plan.addr.trunc()))
-            .collect()
-    }
-
-    /// Returns the subnet of a bridge, if the bridge exists.
-    pub(super) fn subnet_of(&self, bridge: &NetworkId) -> Option<IpNet> {
-        let bridge = self.bridges.get(bridge)?;
-        Some(IpNet::V4(bridge.plan.addr.trunc()))
-    }
-
-    /// Chooses a sandbox's egress bridge as Docker does: by highest priority, then by name.
-    /// Returns `None` if all its bridges are internal.
-    pub(super) fn egress_bridge<'a>(
-        &self,
-        attachments: &'a [BridgeAttachment],
-    ) -> Option<&'a NetworkId> {
-        let open = attachments.iter().filter_map(|attachment| {
-            let plan = &self.bridges.get(&attachment.network)?.plan;
-            let order = (Reverse(attachment.priority), plan.name.as_str());
-            (!plan.internal).then_some((order, &attachment.network))
+    /// Returns the DNS records of a user-defined bridge; `None` if the bridge was removed.
+    pub fn dns_records(&self, bridge: &NetworkId) -> Option<NetworkRecords> {
+        let state = self.state.lock();
+        let bridge = state.bridge(bridge)?;
+        let containers = bridge.leases.iter().map(|(owner, lease)| TaskRecord {
+            id: owner.to_string(),
+            service: String::new(),
+            slot: String::new(),
+            addr: IpAddr::V4(lease.addr),
+            aliases: lease.names.clone(),
+            ready: true,
         });
-        open.min().map(|(_, bridge)| bridge)
-    }
-
-    /// Returns the host's address on a bridge, if the bridge exists.
-    pub(super) fn host_addr(&self, bridge: &NetworkId) -> Option<IpAddr> {
-        let bridge = self.bridges.get(bridge)?;
-        Some(bridge.plan.addr.addr().into())
-    }
-
-    /// Returns the interface names of all bridges.
-    pub(super) fn links(&self) -> Vec<String> {
-        let bridges = self.bridges.values();
-        bridges.map(|bridge| bridge.plan.link.clone()).collect()
-    }
-
-    /// Returns a sandbox's lease on a bridge.
-    pub(super) fn lease(&self, bridge: &NetworkId, owner: &Owner) -> Option<&Lease> {
-        self.bridges.get(bridge)?.leases.get(owner)
-    }
-
-    /// Creates the gateway bridge if it does not exist.
-    pub(super) fn ensure_bridge(
-        &mut self,
-        host: &Host,
-        pools: &[Ipv4Net],
-        mtu: u32,
-    ) -> Result<(), NetworkError> {
-        if let Some(bridge) = self.bridges.get_mut(BRIDGE) {
-            bridge.plan.mtu = mtu;
-            return Ok(());
-        }
-        let routes = host
-            .route
-            .routes()
-            .map_err(failed_to("list the host's routes"))?;
-        let free = |pool: &&Ipv4Net| {
-            let pool = IpNet::V4(**pool);
-            !routes.iter().any(|(_, route)| {
-                route.contains(&pool.network()) || pool.contains(&route.network())
-            })
-        };
-        let pool = pools.iter().find(free).ok_or_else(|| {
-            NetworkError::Invalid(
-                "no subnet for the gateway bridge: routes of this host overlap all of them"
-                    .to_owned(),
-            )
-        })?;
-        let own = Ipv4Addr::from(u32::from(pool.network()) + 1);
-        let addr = Ipv4Net::new(own, pool.prefix_len())
-            .map_err(|error| NetworkError::Invalid(error.to_string()))?;
-        self.add(host, BridgePlan::gateway(addr, mtu))
-    }
-
-    /// Creates a bridge with its host settings and rules. Succeeds if an identical one exists.
-    pub(super) fn add(&mut self, host: &Host, plan: BridgePlan) -> Result<(), NetworkError> {
-        let id = plan.id.clone();
-        if let Some(there) = self.bridges.get_mut(&id) {
-            if there.plan == plan {
-                return Ok(());
-            }
-            return Err(NetworkError::Invalid(format!(
-                "network {} already exists with a different configuration",
-                plan.name
-            )));
-        }
-        check_subnet(plan.addr.trunc(), &self.subnets())?;
-        if self.links().contains(&plan.link) {
-            return Err(NetworkError::Invalid(format!(
-                "cannot create network {}: another network has the bridge {}",
-                plan.name, plan.link
-            )));
-        }
-        let what = match plan.is_gateway() {
-            true => "the gateway bridge".to_owned(),
-            false => format!("the bridge {}", plan.link),
-        };
-        let there = host
-            .route
-            .link(&plan.link)
-            .map_err(failed_to(format!("look for {what}")))?;
-        check_bridge(&plan, there.as_ref())?;
-        let link = plan.link.clone();
-        let made = create_bridge(host, &plan)
-            .map_err(failed_to(format!("create {what}")))
-            .and_then(|index| {
-                self.bridges.insert(id.clone(), Bridge::new(plan, index));
-                self.prepare_host(host)
-            });
-        if made.is_err() {
-            self.bridges.remove(&id);
-            let _ = self.sync_host_after_removal(host, &[&link]);
-            let _ = host.route.remove_link(&link);
-        }
-        made
-    }
-
-    /// Removes a bridge that has no sandboxes. Succeeds if it is already gone.
-    pub(super) fn remove(&mut self, host: &Host, id: &NetworkId) -> Result<(), NetworkError> {
-        let Some(bridge) = self.bridges.get(id) else {
-            return Ok(());
-        };
-        if !bridge.leases.is_empty() {
-            return Err(NetworkError::InUse(bridge.plan.name.clone()));
-        }
-        let link = bridge.plan.link.clone();
-        host.route
-            .remove_link(&link)
-            .map_err(failed_to(format!("remove the bridge {link}")))?;
-        self.bridges.remove(id);
-        self.sync_host_after_removal(host, &[&link])
-    }
-
-    /// Updates the host's rules and settings after the interfaces in `gone` were removed.
-    fn sync_host_after_removal(&mut self, host: &Host, gone: &[&str]) -> Result<(), NetworkError> {
-        let refused = failed_to("remove swarm's rules from the iptables FORWARD chain");
-        let closed = Family::BOTH
-            .into_iter()
-            .try_for_each(|family| settings::forget_links(host, family, gone))
-            .map_err(refused);
-        if !self.bridges.is_empty() {
-            return closed.and(self.prepare_host(host));
-        }
-        let withdrawn = self.settings.withdraw(host);
-        self.settings = HostSettings::default();
-        let cleared = host.nft.clear();
-        closed
-            .and(withdrawn.map_err(failed_to("restore the host's forwarding settings")))
-            .and(cleared.map_err(failed_to("remove the host's nftables rules")))
-    }
-
-    /// Connects a sandbox to a bridge through its interface `name`, and assigns its address.
-    pub(super) fn attach(
-        &mut self,
-        host: &Host,
-        owner: &Owner,
-        sandbox: &Netns,
-        name: &str,
-        attachment: &BridgeAttachment,
-    ) -> Result<Ipv4Addr, NetworkError> {
-        let bridge = self.bridges.get_mut(&attachment.network).ok_or_else(|| {
-            NetworkError::Invalid(format!(
-                "network {} does not exist on this node",
-                attachment.network
-            ))
-        })?;
-        let lease = bridge.lease(owner, attachment)?;
-        let port = port_name(&attachment.network, owner);
-        let (index, plan) = (bridge.index, &bridge.plan);
-        (|| {
-            let there = sandbox
-                .route
-                .link(name)?
-                .is_some_and(|link| link.mac == Some(lease.mac));
-            if !there || host.route.link(&port)?.is_none() {
-                sandbox.route.remove_link(name)?;
-                host.route.remove_link(&port)?;
-                host.route.add_veth(
-                    VethEnd {
-                        name: &port,
-                        mac: None,
-                        netns: None,
-                        master: Some(index),
-                        group: 0,
-                    },
-                    VethEnd {
-                        name,
-                        mac: Some(lease.mac),
-                        netns: Some(sandbox.fd()),
-                        group: SANDBOX_LINKS,
-                        master: None,
-                    },
-                    plan.mtu,
-                )?;
-            }
-            let near = host.route.link(&port)?.ok_or(io::ErrorKind::NotFound)?;
-            let (isolated, hairpin) = port_settings(host, plan.icc_disabled)?;
-            host.route.set_port(near.index, isolated, hairpin)?;
-            let far = sandbox.route.link(name)?.ok_or(io::ErrorKind::NotFound)?;
-            let with_prefix = IpNet::new(lease.addr.into(), plan.addr.prefix_len())
-                .map_err(|_| io::ErrorKind::InvalidInput)?;
-            sandbox.route.add_address(far.index, with_prefix)?;
-            sandbox.route.set_up(far.index)
-        })()
-        .map_err(failed_to(format!("attach the sandbox to {}", plan.link)))?;
-        Ok(lease.addr)
-    }
-
-    /// Sets a sandbox's default route through its interface `name` on this bridge.
-    pub(super) fn set_default_route(
-        &self,
-        sandbox: &Netns,
-        name: &str,
-        bridge: &NetworkId,
-    ) -> Result<(), NetworkError> {
-        let route = || -> io::Result<()> {
-            let link = sandbox.route.link(name)?.ok_or(io::ErrorKind::NotFound)?;
-            let gateway = self.host_addr(bridge);
-            sandbox.route.set_route(link.index, FAMILY.all(), gateway)
-        };
-        route().map_err(failed_to("set the sandbox's default route"))
-    }
-
-    /// Returns the DNAT target of a sandbox's published ports. `bridge` must be its egress bridge.
-    pub(super) fn target(&self, bridge: &NetworkId, owner: &Owner) -> Option<Target> {
-        let bridge = self.bridges.get(bridge)?;
-        Some(Target {
-            addr: bridge.leases.get(owner)?.addr.into(),
-            published_at: bridge.plan.published_at,
+        Some(NetworkRecords {
+            id: bridge.plan.id.to_string(),
+            name: bridge.plan.name.clone(),
+            services: Vec::new(),
+            tasks: containers.collect(),
         })
     }
 
-    /// Disconnects a sandbox from one bridge. Succeeds if it is not connected.
-    pub(super) fn leave(
-        &mut self,
-        host: &Host,
-        owner: &Owner,
-        bridge: &NetworkId,
-    ) -> Result<(), NetworkError> {
-        let lease = self
-            .bridges
-            .get_mut(bridge)
-            .and_then(|b| b.leases.remove(owner));
-        if lease.is_none() {
-            return Ok(());
+    /// Creates a bridge network if it does not exist. Returns it with its subnet and gateway set.
+    pub fn ensure_bridge(&self, mut bridge: BridgeNetwork) -> Result<BridgeNetwork, NetworkError> {
+        let host = self.host.lock();
+        let mut state = self.state.lock();
+        let pool = bridge.pool.get_or_insert_default();
+        if pool.subnet.is_empty() {
+            pool.subnet = match state.subnet_of(&NetworkId::from(&bridge.id)) {
+                Some(subnet) => subnet.to_string(),
+                None => {
+                    let mut taken = self.foreign_subnets(&host)?;
+                    taken.extend(state.subnets());
+                    free_subnet(bridge.id == bridges::DEFAULT, &taken)?.to_string()
+                }
+            };
         }
-        let removed = host.route.remove_link(&port_name(bridge, owner));
-        removed.map_err(failed_to("remove a veth interface from a bridge"))
+        let plan = BridgePlan::parse(&bridge)?;
+        bridge.pool.get_or_insert_default().gateway = plan.addr.addr().to_string();
+        state.add(&host, plan)?;
+        Ok(bridge)
     }
 
-    /// Disconnects a sandbox from all bridges and unpublishes its ports. Idempotent.
-    pub(super) fn detach(&mut self, host: &Host, owner: &Owner) -> Result<(), NetworkError> {
-        let mut result = self.unpublish(host, owner);
-        let bridges: Vec<NetworkId> = self.bridges.keys().cloned().collect();
-        for bridge in bridges {
-            result = result.and(self.leave(host, owner, &bridge));
+    /// Removes a bridge network that has no sandboxes. Succeeds if it is already gone.
+    pub fn remove_bridge(&self, id: &NetworkId) -> Result<(), NetworkError> {
+        let host = self.host.lock();
+        self.state.lock().remove(&host, id)
+    }
+
+    /// Sets the VXLAN port, which containers are blocked from using.
+    pub fn set_vxlan_port(&self, port: u16) -> Result<(), NetworkError> {
+        let host = self.host.lock();
+        self.state.lock().set_vxlan_port(&host, port)
+    }
+
+    /// Creates the gateway bridge for ingress. That enables forwarding, for containers only.
+    pub fn enable_forwarding(&self, host: &Host, ipv6: bool) -> Result<(), NetworkError> {
+        let mut state = self.state.lock();
+        self.ensure_gateway_bridge(host, &mut state)?;
+        if ipv6 && !self.ipv6.lock().is_on() {
+            self.sync_ipv6(host, &state)?;
+        }
+        Ok(())
+    }
+
+    /// Assigns the name of a sandbox's interface on a bridge, without creating the interface.
+    pub fn name_interface(
+        &self,
+        bridge: &NetworkId,
+        netns: &Netns,
+        names: &mut InterfaceNames,
+    ) -> Result<(), NetworkError> {
+        interface_name(&self.state.lock(), bridge, netns, names).map(drop)
+    }
+
+    /// Attaches a sandbox to its bridge networks and, with `egress`, to the gateway bridge. Sets its
+    /// default route and publishes its host ports. Updates `granted` even if a later step fails.
+    pub fn attach(
+        &self,
+        user: BridgeUser<'_>,
+        egress: Option<EgressRequest>,
+        names: &mut InterfaceNames,
+        granted: &mut Granted,
+    ) -> Result<(), NetworkError> {
+        let host = self.host.lock();
+        let mut state = self.state.lock();
+        for attachment in user.attachments {
+            let name = interface_name(&state, &attachment.network, user.netns, names)?;
+            state.attach(&host, user, &name, attachment)?;
+        }
+        let gateway = gateway_id();
+        let mut egress_bridge = state.egress_bridge(user.attachments);
+        if let Some(request) = &egress {
+            self.ensure_gateway_bridge(&host, &mut state)?;
+            check_overlap(&request.subnets, state.subnet_of(&gateway))?;
+            let name = interface_name(&state, &gateway, user.netns, names)?;
+            let addr = state.attach(&host, user, &name, &BridgeAttachment::on(gateway_id()))?;
+            granted.gateway_addr = Some(addr.into());
+            if let Some(router) = state.host_addr(&gateway)
+                && !request.ipv6.is_empty()
+            {
+                let source = request
+                    .ipv6
+                    .iter()
+                    .find_map(|(addr, routed)| routed.then_some(*addr));
+                ipv6::set_default_route(user.netns, &name, addr.into(), router, source)
+                    .map_err(failed_to("set the sandbox's IPv6 default route"))?;
+            }
+            egress_bridge = Some(&gateway);
+        } else if granted.gateway_addr.take().is_some() {
+            state.leave(&host, user.owner, &gateway)?;
+            names.remove(&gateway);
+        }
+        if let Some(bridge) = egress_bridge {
+            let name = interface_name(&state, bridge, user.netns, names)?;
+            state.set_default_route(user.netns, &name, bridge)?;
+        }
+        granted.ports = publish_ports(&host, &mut state, user, egress_bridge)?;
+        let ipv6 = egress.map(|request| request.ipv6).unwrap_or_default();
+        self.set_ipv6_user(&host, &state, user.owner, ipv6)
+    }
+
+    /// Disconnects a sandbox from each of its `old` bridges that it no longer requests, or requests
+    /// with a different address.
+    pub fn detach_outdated(
+        &self,
+        user: BridgeUser<'_>,
+        old: &[BridgeAttachment],
+        names: &mut InterfaceNames,
+    ) -> Result<(), NetworkError> {
+        let host = self.host.lock();
+        let mut state = self.state.lock();
+        let mut result = Ok(());
+        for BridgeAttachment { network, .. } in old {
+            let wanted = user.attachments.iter().find(|new| new.network == *network);
+            let lease = state.lease(network, user.owner);
+            if !lease
+                .zip(wanted)
+                .is_some_and(|(lease, wanted)| satisfies(lease, wanted))
+            {
+                result = result.and(state.leave(&host, user.owner, network));
+                names.remove(network);
+            }
         }
         result
     }
 
-    /// Removes the gateway bridge, and the host's rules and settings if no other bridge is left.
-    pub(super) fn teardown(&mut self, host: &Host) -> Result<(), NetworkError> {
-        self.bridges.remove(BRIDGE);
-        self.vxlan_port = None;
-        self.unclaimed.clear();
-        let settled = self.sync_host_after_removal(host, &[BRIDGE, INGRESS]);
-        host.route
-            .remove_link(BRIDGE)
-            .map_err(failed_to("remove the gateway bridge"))
-            .and(settled)
+    /// Disconnects a sandbox from all bridges and unpublishes its ports. Idempotent.
+    pub fn detach(&self, owner: &Owner) -> Result<(), NetworkError> {
+        let host = self.host.lock();
+        let mut state = self.state.lock();
+        let detached = state.detach(&host, owner);
+        detached.and(self.set_ipv6_user(&host, &state, owner, Ipv6Addrs::new()))
     }
-}
 
-/// Creates a bridge interface with its address, if it does not exist, and returns its index.
-pub(super) fn create_bridge(host: &Host, plan: &BridgePlan) -> io::Result<u32> {
-    // Set a fixed MAC address; otherwise it would change as ports are added and removed.
-    let mac = mac_of(plan.addr.addr().into());
-    let group = if plan.is_gateway() {
-        0
-    } else {
-        BRIDGE_NETWORK_GROUP
-    };
-    host.route
-        .add_bridge_to(group, &plan.link, plan.mtu, Some(mac))?;
-    let set_up = || -> io::Result<u32> {
-        let link = host
-            .route
-            .link(&plan.link)?
-            .ok_or(io::ErrorKind::NotFound)?;
-        // A kernel without IPv6 has no such setting.
-        let _ = host.run(|| netns::sysctl(&format!("ipv6/conf/{}/disable_ipv6", plan.link), "1"));
-        host.route.add_address(link.index, IpNet::V4(plan.addr))?;
-        Ok(link.index)
-    };
-    let made = set_up();
-    if made.is_err() {
-        let _ = host.route.remove_link(&plan.link);
-    }
-    made
-}
-
-/// Returns the (isolated, hairpin) flags of a bridge port. Even with `icc_disabled`, containers
-/// must reach their own and each other's published ports.
-///
-/// With br_netfilter on, a packet to a published port is DNATed inside the bridge and goes from
-/// port to port (possibly the same one). The bridge must allow that, and nftables rules block other
-/// traffic. With br_netfilter off, such a packet is routed through the host, so bridge ports can be
-/// isolated. The br_netfilter setting is left unchanged because other programs rely on it.
-pub(super) fn port_settings(host: &Host, icc_disabled: bool) -> io::Result<(bool, bool)> {
-    let filtered = host.run(|| {
-        let setting = netns::read_sysctl("bridge/bridge-nf-call-iptables");
-        Ok(setting.is_ok_and(|setting| setting == "1"))
-    })?;
-    Ok((icc_disabled && !filtered, filtered))
-}
-
-/// Fails if an interface with the bridge's name is not a bridge or belongs to another program.
-pub(super) fn check_bridge(plan: &BridgePlan, link: Option<&Link>) -> Result<(), NetworkError> {
-    let name = &plan.link;
-    match link {
-        Some(link) if link.kind != "bridge" => Err(NetworkError::Invalid(format!(
-            "the host interface {name} is not a bridge, and containers need that name: \
-             remove or rename it (ip link set {name} name other)"
-        ))),
-        Some(link) if !plan.is_gateway() && link.group != BRIDGE_NETWORK_GROUP => {
-            Err(NetworkError::Invalid(format!(
-                "the bridge {name} of this host belongs to another program: \
-                 choose another bridge name for the network, or remove that bridge (ip link del {name})"
-            )))
+    /// Corrects the IPv6 addresses of a sandbox that has IPv6 egress. Which of them are routed may
+    /// be wrong if the sandbox was adopted before its networks' tables were received.
+    pub fn refresh_ipv6(&self, owner: &Owner, addrs: Ipv6Addrs) -> Result<(), NetworkError> {
+        if self
+            .ipv6
+            .lock()
+            .addrs_of(owner)
+            .is_none_or(|known| *known == addrs)
+        {
+            return Ok(());
         }
-        _ => Ok(()),
+        let host = self.host.lock();
+        self.set_ipv6_user(&host, &self.state.lock(), owner, addrs)
+    }
+
+    /// See [`GatewayState::adopt_tasks`].
+    pub fn adopt_tasks(&self, sandboxes: &[BridgeUser<'_>]) -> Result<(), NetworkError> {
+        let host = self.host.lock();
+        self.state.lock().adopt_tasks(&host, sandboxes)
+    }
+
+    /// See [`GatewayState::adopt_standalone`].
+    pub fn adopt_standalone(
+        &self,
+        plans: Vec<BridgePlan>,
+        sandboxes: &[BridgeUser<'_>],
+        tasks: &[IpAddr],
+    ) -> Result<(), NetworkError> {
+        let host = self.host.lock();
+        self.state
+            .lock()
+            .adopt_standalone(&host, plans, sandboxes, tasks)
+    }
+
+    /// Records the IPv6 addresses of an adopted sandbox, and returns what it holds on the host.
+    pub fn resume(&self, owner: &Owner, ipv6: Ipv6Addrs) -> Granted {
+        let state = self.state.lock();
+        let lease = state.lease(&gateway_id(), owner);
+        if lease.is_some() && !ipv6.is_empty() {
+            self.ipv6.lock().set_user(owner, ipv6);
+        }
+        Granted {
+            gateway_addr: lease.map(|lease| lease.addr.into()),
+            ports: state.ports.bound(owner),
+        }
+    }
+
+    /// Restores missing bridges, ports, sysctls and rules. With `has_ingress`, other programs'
+    /// firewalls must also let the ingress interface through.
+    pub fn repair(&self, host: &Host, has_ingress: bool) -> Result<RepairReport, NetworkError> {
+        let ingress = has_ingress.then_some(INGRESS);
+        let mut report = self.state.lock().repair(host, ingress)?;
+        if self.ipv6.lock().is_on() {
+            self.sync_ipv6(host, &self.state.lock())?;
+            let links: Vec<String> = [BRIDGE]
+                .into_iter()
+                .chain(ingress)
+                .map(str::to_owned)
+                .collect();
+            let mut more = open_firewall(host, Family::V6, &links, &mut report.restored)?;
+            more.retain(|problem| !report.problems.contains(problem));
+            report.problems.extend(more);
+        }
+        Ok(report)
+    }
+
+    /// Removes the gateway bridge and restores the host's IPv6 settings.
+    pub fn teardown(&self) -> Result<(), NetworkError> {
+        let host = self.host.lock();
+        let restored = self.ipv6.lock().withdraw(&host);
+        let removed = self.state.lock().teardown(&host);
+        removed.and(restored.map_err(failed_to("restore the host's IPv6 settings")))
+    }
+
+    fn ensure_gateway_bridge(
+        &self,
+        host: &Host,
+        state: &mut GatewayState,
+    ) -> Result<(), NetworkError> {
+        let mtu = self
+            .data_path
+            .underlay()
+            .map_or(ETHERNET_MTU, |underlay| underlay.mtu);
+        if state.set_gateway_mtu(mtu) {
+            return Ok(());
+        }
+        let addr = gateway_addr(&self.pools, &self.foreign_subnets(host)?)?;
+        state.add(host, BridgePlan::gateway(addr, mtu))
+    }
+
+    /// Returns the subnets that a new bridge must avoid: host routes and cluster networks.
+    fn foreign_subnets(&self, host: &Host) -> Result<Vec<IpNet>, NetworkError> {
+        let routes = host
+            .route
+            .routes()
+            .map_err(failed_to("list the host's routes"))?;
+        let routes = routes.into_iter().map(|(_, route)| route);
+        Ok(routes.chain(self.tables.subnets()).collect())
+    }
+
+    fn set_ipv6_user(
+        &self,
+        host: &Host,
+        state: &GatewayState,
+        owner: &Owner,
+        addrs: Ipv6Addrs,
+    ) -> Result<(), NetworkError> {
+        if self.ipv6.lock().set_user(owner, addrs) {
+            self.sync_ipv6(host, state)?;
+        }
+        Ok(())
+    }
+
+    fn sync_ipv6(&self, host: &Host, state: &GatewayState) -> Result<(), NetworkError> {
+        let uplink = self.data_path.underlay().map(|underlay| underlay.link);
+        self.ipv6
+            .lock()
+            .sync(host, state, uplink)
+            .map_err(failed_to("prepare this host for containers with IPv6"))
     }
 }
 
-#[cfg(test)]
-mod tests;
+/// Returns the name of a sandbox's interface on a bridge.
+fn interface_name(
+    state: &GatewayState,
+    bridge: &NetworkId,
+    netns: &Netns,
+    names: &mut InterfaceNames,
+) -> Result<String, NetworkError> {
+    let subnet = state.subnet_of(bridge);
+    let is_on_bridge = |addr: &IpNet| subnet.is_some_and(|subnet| subnet.contains(&addr.addr()));
+    names
+        .assign(netns, bridge, is_on_bridge)
+        .map_err(failed_to("choose an interface name in a sandbox"))
+}
+
+/// Publishes a sandbox's host ports through its egress bridge, and returns the port numbers.
+fn publish_ports(
+    host: &Host,
+    state: &mut GatewayState,
+    user: BridgeUser<'_>,
+    egress_bridge: Option<&NetworkId>,
+) -> Result<Vec<u16>, NetworkError> {
+    match egress_bridge.and_then(|bridge| state.target(bridge, user.owner)) {
+        Some(target) => state.ports.publish(host, user.owner, target, user.ports),
+        // Like Docker, silently ignore the ports of a standalone container without egress.
+        None if is_standalone(user.owner) => {
+            state.ports.unpublish(host, user.owner).map(|()| Vec::new())
+        }
+        None if user.ports.is_empty() => Ok(Vec::new()),
+        None => Err(NetworkError::Invalid(
+            "cannot publish a port of a task that has only internal networks".to_owned(),
+        )),
+    }
+}
+
+/// Whether a lease has the addresses that an attachment requests.
+fn satisfies(lease: &Lease, wanted: &BridgeAttachment) -> bool {
+    wanted.addr.is_none_or(|addr| addr == lease.addr)
+        && wanted.mac.is_none_or(|mac| mac == lease.mac)
+}
+
+/// Fails if one of a sandbox's subnets overlaps that of the gateway bridge.
+fn check_overlap(subnets: &[IpNet], gateway: Option<IpNet>) -> Result<(), NetworkError> {
+    if let Some(own) = gateway
+        && let Some(subnet) = subnets.iter().find(|subnet| overlap(subnet, &own))
+    {
+        return Err(NetworkError::Invalid(format!(
+            "subnet {subnet} overlaps {BRIDGE} ({own}), the gateway bridge of this node: create the network with another --subnet, or without one"
+        )));
+    }
+    Ok(())
+}

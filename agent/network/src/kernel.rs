@@ -1,59 +1,117 @@
-//! The [`Dataplane`] implementation for the Linux kernel.
+//! The [`Dataplane`] implementation for the Linux kernel, composed of the crate's parts.
 //!
-//! It tracks the objects it has created and turns each call into a comparison of desired and actual
-//! state. Kernel calls run on blocking threads.
+//! Kernel calls run on blocking threads. Different sandboxes and overlays are built in parallel;
+//! changes to the host's namespace are serialised.
 //!
-//! Take locks in this order: (1) `ingress_lock` or a sandbox, (2) a network, (3) `meshes` or
-//! `host`, (4) `gateway`, (5) `ingress` or `ipv6`. All other locks are held only briefly and may be
-//! taken under any of these. The only locks held across an await are `probing`, `handshake_lock`
-//! and `applying`, which is taken after the other two.
+//! # Lock order
+//!
+//! | Rank | Lock | Held across an await |
+//! |---|---|---|
+//! | 1 | `Checker::probing`, `Updater::handshakes` or `KernelDataplane::bridge_dns` | yes |
+//! | 2 | `Updater::applying` | yes |
+//! | 3 | One slot of `Sandboxes`, or `Ingress::membership` | no |
+//! | 4 | One slot of `Overlays` | no |
+//! | 5 | `Meshes::state`, or the shared `Host` | no |
+//! | 6 | `Gateway::state` | no |
+//! | 7 | `Gateway::ipv6` or `Ingress::endpoint` | no |
+//!
+//! Take a lock only while holding locks of a lower rank. All other locks, such as those of `Tables`
+//! and `DataPath`, are held briefly and may be taken under any of these.
 
 use std::collections::BTreeMap;
 use std::fs;
 use std::net::IpAddr;
 use std::os::unix::fs::DirBuilderExt as _;
+use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use bytes::Bytes;
+use ipnet::IpNet;
 use parking_lot::Mutex;
 use swarm_proto::network::{Driver, GATEWAY_IPV6, INGRESS_IPV6};
 use swarm_proto::v1::{BridgeNetwork, CheckNodeResponse, Denial, Hop, Network, NetworkSpec, Trial};
 use swarm_proto::{NetworkId, NodeId};
 use swarm_sys::owner::Owner;
-use tokio::sync::{Notify, watch};
+use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use super::bridges::{BridgePlan, DEFAULT, free_subnet};
-pub use super::config::DataplaneConfig;
-use super::dns::client::DnsClient;
-use super::dns::wire::SandboxDns;
-use super::drain::Drains;
-use super::gateway::Gateway;
-use super::host::Host;
-use super::host::watcher::HostWatcher;
-use super::ingress::is_ingress;
-use super::inner::{Inner, Slot};
-use super::ipv6::Ipv6Gateway;
-use super::mesh::Meshes;
-use super::repair::repair_loop;
-use super::sandbox::{LiveSandbox, SandboxPlan, is_standalone};
-use super::{Dataplane, NetworkError, NetworkView, Sandbox, SandboxSpec, check, failed_to};
+use crate::check::{Checker, Subjects};
+pub use crate::config::DataplaneConfig;
+use crate::dns::client::DnsClient;
+use crate::error::{NetworkError, failed_to};
+use crate::gateway::{BridgePlan, Gateway, GatewayState};
+use crate::host::Host;
+use crate::host::watcher::HostWatcher;
+use crate::ingress::Ingress;
+use crate::mesh::Meshes;
+use crate::model::{NetworkView, Sandbox, SandboxSpec};
+use crate::naming::{NetnsDir, is_standalone};
+use crate::overlay::Overlays;
+use crate::reconcile::{Adopter, Repairer, Targets, Updater};
+use crate::sandbox::{Drains, SandboxBuilder, SandboxPlan, Sandboxes};
+use crate::sync::blocking;
+use crate::tables::Tables;
+use crate::underlay::DataPath;
+use crate::{Dataplane, bridges};
 
 /// Builds sandboxes and overlay networks over netlink.
 #[derive(Debug)]
 pub struct KernelDataplane {
-    inner: Arc<Inner>,
-    problems: watch::Receiver<Vec<String>>,
-    tunnel_key: watch::Receiver<Bytes>,
-    background: Mutex<Option<JoinHandle<()>>>,
-    /// Serialises updates of the bridges' DNS records.
-    dns_lock: tokio::sync::Mutex<()>,
+    tables: Arc<Tables>,
+    data_path: Arc<DataPath>,
+    dns: Arc<DnsClient>,
+    meshes: Arc<Meshes>,
+    overlays: Arc<Overlays>,
+    gateway: Arc<Gateway>,
+    sandboxes: Arc<Sandboxes>,
     drains: Drains,
-    /// Stops the background loops, at the latest on drop.
+    adopter: Arc<Adopter>,
+    repairer: Arc<Repairer>,
+    updater: Arc<Updater>,
+    checker: Arc<Checker>,
+    /// Serialises updates of the bridges' DNS records.
+    bridge_dns: tokio::sync::Mutex<()>,
+    tunnel_key: watch::Receiver<Bytes>,
+    background: Background,
+}
+
+/// The repair loop and the check loops.
+#[derive(Debug)]
+struct Background {
+    /// The host problems that the repair loop has found.
+    problems: watch::Receiver<Vec<String>>,
+    handle: Mutex<Option<JoinHandle<()>>>,
+    /// Stops the loops, at the latest on drop.
     cancel: DropGuard,
+}
+
+impl Background {
+    fn start(repairer: Arc<Repairer>, watcher: HostWatcher, checker: Arc<Checker>) -> Self {
+        let cancel = CancellationToken::new();
+        let (sender, problems) = watch::channel(Vec::new());
+        let repairs = repairer.run(watcher, sender, cancel.clone());
+        let checks = checker.run(cancel.clone());
+        let handle = tokio::spawn(async {
+            tokio::join!(repairs, checks);
+        });
+        Self {
+            problems,
+            handle: Mutex::new(Some(handle)),
+            cancel: cancel.drop_guard(),
+        }
+    }
+
+    async fn stop(&self) {
+        self.cancel.token().cancel();
+        let handle = self.handle.lock().take();
+        if let Some(handle) = handle
+            && let Err(error) = handle.await
+        {
+            tracing::error!(%error, "the network repair and check loops failed");
+        }
+    }
 }
 
 impl KernelDataplane {
@@ -62,128 +120,171 @@ impl KernelDataplane {
     /// # Errors
     /// Fails if the run directory cannot be created or a netlink socket cannot be opened.
     pub fn new(config: DataplaneConfig) -> Result<Self, NetworkError> {
-        let mesh_dir = config.run_dir.join("mesh");
-        for directory in [&config.run_dir.join("netns"), &mesh_dir] {
-            let made = fs::DirBuilder::new()
-                .recursive(true)
-                .mode(0o700)
-                .create(directory);
-            made.map_err(failed_to(format!("create {}", directory.display())))?;
-        }
-        let open_host = || {
-            let netns = config.host_netns.as_ref().map(|path| {
-                fs::File::open(path).map_err(failed_to(format!("open {}", path.display())))
-            });
-            Host::open(netns.transpose()?)
-                .map_err(failed_to("open netlink sockets (is this root?)"))
+        let (dir, mesh_dir) = (NetnsDir::new(&config.run_dir), config.run_dir.join("mesh"));
+        create_private_dir(dir.path())?;
+        create_private_dir(&mesh_dir)?;
+        let host = open_host(&config)?;
+        let watcher = HostWatcher::open(host.fd())
+            .map_err(failed_to("subscribe to the host's network changes"))?;
+        let host = Arc::new(Mutex::new(host));
+
+        let tables = Arc::new(Tables::default());
+        let data_path = Arc::new(DataPath::new(host.clone()));
+        let helper = config.helper_exe.clone();
+        let meshes = Arc::new(Meshes::open(
+            &mesh_dir,
+            open_host(&config)?,
+            helper,
+            tables.clone(),
+        )?);
+        let dns = Arc::new(DnsClient::new(&config));
+        let overlays = Arc::new(Overlays::new(
+            dir.clone(),
+            tables.clone(),
+            data_path.clone(),
+            meshes.clone(),
+        ));
+        let gateway = Arc::new(Gateway::new(
+            &config,
+            meshes.vxlan_port(),
+            host.clone(),
+            tables.clone(),
+            data_path.clone(),
+        ));
+        let ingress = Arc::new(Ingress::new(
+            host.clone(),
+            tables.clone(),
+            data_path.clone(),
+            overlays.clone(),
+            gateway.clone(),
+        ));
+        let builder = SandboxBuilder::new(
+            host.clone(),
+            tables.clone(),
+            data_path.clone(),
+            overlays.clone(),
+            gateway.clone(),
+        );
+        let sandboxes = Arc::new(Sandboxes::new(
+            dir.clone(),
+            config.resolv_conf,
+            builder,
+            tables.clone(),
+            gateway.clone(),
+        ));
+        let adopter = Arc::new(Adopter::new(
+            dir,
+            meshes.clone(),
+            overlays.clone(),
+            gateway.clone(),
+            ingress.clone(),
+            sandboxes.clone(),
+        ));
+        let repairer = Arc::new(Repairer::new(
+            host,
+            overlays.clone(),
+            gateway.clone(),
+            ingress.clone(),
+            sandboxes.clone(),
+        ));
+        let targets = Targets {
+            overlays: overlays.clone(),
+            ingress,
+            sandboxes: sandboxes.clone(),
+            dns: dns.clone(),
         };
-        let host = open_host()?;
-        let meshes = Meshes::open(&mesh_dir, open_host()?, config.helper_exe.clone());
-        let meshes = meshes.map_err(failed_to(format!("open {}", mesh_dir.display())))?;
-        let tunnel_key = meshes.tunnel.keys.announced();
-        let watcher = HostWatcher::open(host.fd()).map_err(failed_to(
-            "subscribe to the host's network changes".to_owned(),
-        ))?;
-        let dns = DnsClient::new(&config);
-        let inner = Arc::new(Inner {
-            ipv6: Mutex::new(Ipv6Gateway::new(config.run_dir.join("ipv6-settings"))),
-            config,
-            host: Mutex::new(host),
-            data_path: Mutex::default(),
-            underlay: Mutex::default(),
-            underlay_stale: AtomicBool::default(),
-            views: Mutex::default(),
-            networks: Mutex::default(),
-            sandboxes: Mutex::default(),
-            gateway: Mutex::new(Gateway {
-                vxlan_port: meshes.vxlan_port(),
-                ..Gateway::default()
-            }),
-            ingress_lock: Mutex::default(),
-            ingress: Mutex::default(),
-            wake_repair: Notify::new(),
-            meshes: Mutex::new(meshes),
-            reach: Mutex::default(),
-            applying: Default::default(),
-            probing: Default::default(),
-            handshake_lock: Default::default(),
-            findings: Mutex::default(),
-            dns,
-        });
-        let cancel = CancellationToken::new();
-        let (sender, problems) = watch::channel(Vec::new());
-        let background = repair_loop(Arc::clone(&inner), watcher, sender, cancel.clone());
-        let checks = check::run(Arc::clone(&inner), cancel.clone());
-        let background = async {
-            tokio::join!(background, checks);
+        let updater = Arc::new(Updater::new(
+            tables.clone(),
+            data_path.clone(),
+            meshes.clone(),
+            repairer.clone(),
+            targets,
+        ));
+        let subjects = Subjects {
+            meshes: meshes.clone(),
+            overlays: overlays.clone(),
+            sandboxes: sandboxes.clone(),
+            dns: dns.clone(),
         };
+        let checker = Arc::new(Checker::new(
+            &config.run_dir,
+            tables.clone(),
+            data_path.clone(),
+            updater.clone(),
+            subjects,
+        ));
         Ok(Self {
-            inner,
-            tunnel_key,
-            problems,
-            background: Mutex::new(Some(tokio::spawn(background))),
-            dns_lock: tokio::sync::Mutex::default(),
+            tunnel_key: meshes.tunnel_key(),
+            background: Background::start(repairer.clone(), watcher, checker.clone()),
             drains: Drains::default(),
-            cancel: cancel.drop_guard(),
+            bridge_dns: tokio::sync::Mutex::default(),
+            tables,
+            data_path,
+            dns,
+            meshes,
+            overlays,
+            gateway,
+            sandboxes,
+            adopter,
+            repairer,
+            updater,
+            checker,
         })
     }
 
     /// Stops the background loops and disconnects from the DNS server, for a restart or an upgrade.
     /// Kernel state and the DNS server keep working.
     pub async fn close(&self) {
-        self.cancel.token().cancel();
-        let background = self.background.lock().take();
-        if let Some(background) = background
-            && let Err(error) = background.await
-        {
-            tracing::error!(%error, "the network repair and check loops failed");
+        self.background.stop().await;
+        self.dns.close().await;
+    }
+
+    /// Adopts task or standalone sandboxes with `adopt`, and reverts external changes made while no
+    /// agent was running. Then registers the sandboxes and `bridges` with the DNS server.
+    async fn adopt(
+        &self,
+        standalone: bool,
+        bridges: &[NetworkId],
+        adopt: impl FnOnce(&Adopter) -> Result<(), NetworkError> + Send + 'static,
+    ) -> Result<(), NetworkError> {
+        let mut result = blocking(&self.adopter, move |adopter| Ok(adopt(adopter))).await?;
+        // Only log a failure; the repair loop retries.
+        if let Err(error) = blocking(&self.repairer, Repairer::repair).await {
+            tracing::warn!(%error, "cannot repair this host's network");
         }
-        self.inner.dns.close().await;
+        let adopted = blocking(&self.sandboxes, move |sandboxes| {
+            Ok(sandboxes.dns_configs(|owner| is_standalone(owner) == standalone))
+        });
+        let adopted = adopted.await?;
+        result = result.and(self.sync_bridge_dns(bridges).await);
+        for config in adopted {
+            result = result.and(self.dns.set_sandbox(config).await);
+        }
+        result
+    }
+
+    /// Sends the current DNS records of these bridges to the DNS server.
+    async fn sync_bridge_dns(&self, ids: &[NetworkId]) -> Result<(), NetworkError> {
+        // Read and send under one lock, so that the newest records are sent last.
+        let _guard = self.bridge_dns.lock().await;
+        for id in ids.iter().filter(|id| id.as_str() != bridges::DEFAULT) {
+            if let Some(records) = self.gateway.dns_records(id) {
+                self.dns.set_network(records).await?;
+            }
+        }
+        Ok(())
     }
 }
 
 #[async_trait::async_trait]
 impl Dataplane for KernelDataplane {
-    // Runs every step and returns the first error.
-    async fn teardown(&self) -> Result<(), NetworkError> {
-        // Clear the desired state first, or the repair loop would recreate the networks.
-        self.inner.views.lock().clear();
-        let reconciled = self.reconcile(Vec::new()).await;
-        self.inner.dns.end().await;
-        let gone = self
-            .inner
-            .blocking(|inner| {
-                *inner.findings.lock() = Default::default();
-                let forgotten = inner
-                    .meshes
-                    .lock()
-                    .tunnel
-                    .keys
-                    .forget()
-                    .map_err(failed_to("generate a new WireGuard key"));
-                let host = inner.host.lock();
-                let withdrawn = inner
-                    .ipv6
-                    .lock()
-                    .withdraw(&host)
-                    .map_err(failed_to("restore the host's IPv6 settings"));
-                inner
-                    .gateway
-                    .lock()
-                    .teardown(&host)
-                    .and(withdrawn)
-                    .and(forgotten)
-            })
-            .await;
-        reconciled.and(gone)
-    }
-
     async fn reconcile(&self, sandboxes: Vec<SandboxSpec>) -> Result<(), NetworkError> {
-        let plans = self.plans(&sandboxes)?;
+        let plans = sandboxes.iter().map(|spec| self.sandboxes.plan(spec));
+        let plans = plans.collect::<Result<Vec<_>, _>>()?;
         // Close DNS sockets first, because they would keep removed namespaces alive.
-        self.inner.dns.retain(&plans, false).await?;
-        let reconcile = move |inner: &Inner| inner.reconcile(plans);
-        self.adopt(false, Vec::new(), reconcile).await
+        self.dns.retain(&sandboxes, false).await?;
+        self.adopt(false, &[], |adopter| adopter.adopt_tasks(plans))
+            .await
     }
 
     async fn reconcile_standalone(
@@ -191,66 +292,32 @@ impl Dataplane for KernelDataplane {
         bridges: Vec<BridgeNetwork>,
         sandboxes: Vec<SandboxSpec>,
     ) -> Result<(), NetworkError> {
-        let bridges = bridges
-            .iter()
-            .map(BridgePlan::parse)
-            .collect::<Result<Vec<_>, _>>()?;
-        let is_bridge = |id: &NetworkId| bridges.iter().any(|bridge| bridge.id == *id);
+        let bridges = bridges.iter().map(BridgePlan::parse);
+        let bridges = bridges.collect::<Result<Vec<_>, _>>()?;
+        let ids: Vec<NetworkId> = bridges.iter().map(|bridge| bridge.id.clone()).collect();
         let plans = sandboxes
             .iter()
-            .map(|spec| SandboxPlan::parse(spec, is_bridge))
-            .collect::<Result<Vec<_>, _>>()?;
-        self.inner.dns.retain(&plans, true).await?;
-        let ids: Vec<NetworkId> = bridges.iter().map(|bridge| bridge.id.clone()).collect();
-        let reconcile = move |inner: &Inner| inner.reconcile_standalone(bridges, plans);
-        self.adopt(true, ids, reconcile).await
+            .map(|spec| SandboxPlan::parse(spec, |id| ids.contains(id)));
+        let plans = plans.collect::<Result<Vec<_>, _>>()?;
+        self.dns.retain(&sandboxes, true).await?;
+        self.adopt(true, &ids, |adopter| {
+            adopter.adopt_standalone(bridges, plans)
+        })
+        .await
     }
 
     async fn ensure_bridge(&self, bridge: &BridgeNetwork) -> Result<BridgeNetwork, NetworkError> {
-        let mut bridge = bridge.clone();
-        let (bridge, id) = self
-            .inner
-            .blocking(move |inner| {
-                let id = NetworkId::from(&bridge.id);
-                let overlays = inner.overlay_subnets();
-                let host = inner.host.lock();
-                let mut gateway = inner.gateway.lock();
-                let pool = bridge.pool.get_or_insert_default();
-                if pool.subnet.is_empty() {
-                    let there = gateway.subnet_of(&id).map(|subnet| subnet.to_string());
-                    pool.subnet = match there {
-                        Some(subnet) => subnet,
-                        None => {
-                            let routes = host.route.routes();
-                            let routes = routes.map_err(failed_to("list the host's routes"))?;
-                            let mut taken = gateway.subnets();
-                            taken.extend(routes.into_iter().map(|(_, route)| route));
-                            taken.extend(overlays);
-                            free_subnet(bridge.id == DEFAULT, &taken)?.to_string()
-                        }
-                    };
-                }
-                let plan = BridgePlan::parse(&bridge)?;
-                let pool = bridge.pool.get_or_insert_default();
-                pool.gateway = plan.addr.addr().to_string();
-                gateway.add(&host, plan)?;
-                Ok((bridge, id))
-            })
-            .await?;
-        self.inner.wake_repair.notify_one();
-        self.sync_bridge_dns(vec![id]).await?;
+        let bridge = bridge.clone();
+        let bridge = blocking(&self.gateway, |gateway| gateway.ensure_bridge(bridge)).await?;
+        self.repairer.wake();
+        self.sync_bridge_dns(&[NetworkId::from(&bridge.id)]).await?;
         Ok(bridge)
     }
 
     async fn remove_bridge(&self, id: &NetworkId) -> Result<(), NetworkError> {
-        let of = id.clone();
-        self.inner
-            .blocking(move |inner| {
-                let host = inner.host.lock();
-                inner.gateway.lock().remove(&host, &of)
-            })
-            .await?;
-        self.inner.dns.remove_network(id).await
+        let bridge = id.clone();
+        blocking(&self.gateway, move |gateway| gateway.remove_bridge(&bridge)).await?;
+        self.dns.remove_network(id).await
     }
 
     async fn set_underlay(
@@ -259,77 +326,50 @@ impl Dataplane for KernelDataplane {
         addr: IpAddr,
         port: u16,
     ) -> Result<(), NetworkError> {
-        *self.inner.data_path.lock() = Some((node.clone(), addr, port));
-        self.inner
-            .blocking(move |inner| {
-                inner.find_underlay()?;
-                let host = inner.host.lock();
-                inner.gateway.lock().set_vxlan_port(&host, port)
-            })
-            .await
+        self.data_path.configure(node.clone(), addr, port);
+        blocking(&self.overlays, Overlays::follow_underlay).await?;
+        blocking(&self.gateway, move |gateway| gateway.set_vxlan_port(port)).await
     }
 
     async fn set_network(&self, view: NetworkView) -> Result<Duration, NetworkError> {
-        self.inner.set_table(view).await
+        self.updater.set_network(view).await
     }
 
     async fn forget_network(&self, network: &NetworkId) -> Result<(), NetworkError> {
-        let _guard = self.inner.applying.read().await;
-        self.inner.views.lock().remove(network);
-        self.inner.reach.lock().mtus.remove(network);
-        // If this was the ingress network, detach the node. An earlier attempt may have failed.
-        let left = network.clone();
-        self.inner
-            .blocking(move |inner| inner.sync_ingress(&left))
-            .await?;
-        {
-            let mut networks = self.inner.networks.lock();
-            if networks.get(network).is_some_and(unused) {
-                networks.remove(network);
-            }
-        }
-        self.inner.dns.remove_network(network).await
+        self.updater.forget_network(network).await
     }
 
     async fn ensure_sandbox(&self, spec: &SandboxSpec) -> Result<Sandbox, NetworkError> {
-        let plan = self.plan(spec)?;
-        let owner = plan.spec.owner.clone();
-        let made = self.inner.blocking(move |inner| ensure(inner, plan)).await;
-        let Ensured {
-            sandbox,
-            names,
-            bridges,
-            existed,
-        } = match made {
-            Ok(made) => made,
-            Err(error) => {
-                self.forget_sandbox(&owner);
-                return Err(error);
-            }
-        };
+        let (owner, plan) = (&spec.owner, self.sandboxes.plan(spec)?);
+        let ensured = blocking(&self.sandboxes, |sandboxes| sandboxes.ensure(plan)).await?;
         // Send the records first: the DNS server fails queries for networks it does not know.
-        let mut named = self.sync_bridge_dns(bridges).await;
-        if named.is_ok() {
-            named = self.inner.dns.set_sandbox(names).await;
+        let mut registered = self.sync_bridge_dns(&ensured.bridges).await;
+        if registered.is_ok() {
+            registered = self.dns.set_sandbox(ensured.dns).await;
         }
-        if let Err(error) = named {
-            if !existed && let Err(undo) = self.remove_sandbox(&owner).await {
+        if let Err(error) = registered {
+            if !ensured.existed
+                && let Err(undo) = self.remove_sandbox(owner).await
+            {
                 tracing::warn!(%owner, error = %undo, "cannot remove a partially created sandbox");
             }
             return Err(error);
         }
         // Wait for WireGuard handshakes, because the container may connect at once, and DNS and
         // load balancing omit the tasks on nodes that have not completed a handshake.
-        let mut views = spec
+        let networks = spec
             .attachments
             .iter()
-            .filter_map(|attachment| self.inner.view(&attachment.network_id));
-        if views.any(|view| view.network.is(NetworkSpec::is_encrypted))
-            && let Err(error) = self.inner.await_handshakes().await
-        {
+            .map(|attachment| &attachment.network_id);
+        let is_encrypted = self
+            .tables
+            .snapshot(networks)
+            .values()
+            .any(|view| view.is_encrypted());
+        if is_encrypted && let Err(error) = self.updater.await_handshakes().await {
             tracing::warn!(%owner, %error, "cannot apply WireGuard peer state to the networks yet");
         }
-        Ok(sandbox)
+        Ok(ensured.sandbox)
     }
 
     async fn drain_sandbox(
@@ -338,84 +378,68 @@ impl Dataplane for KernelDataplane {
         limit: Duration,
         on_wait: &(dyn Fn(usize) + Sync),
     ) {
-        let netns = self.inner.sandbox_path(owner);
+        let netns = self.sandboxes.netns_path(owner);
         if let Err(error) = self.drains.drain(owner, &netns, limit, on_wait).await {
             tracing::warn!(%owner, %error, "cannot drain the container's connections");
         }
     }
 
     async fn remove_sandbox(&self, owner: &Owner) -> Result<(), NetworkError> {
-        let netns = self.inner.sandbox_path(owner);
+        let netns = self.sandboxes.netns_path(owner);
         if let Err(error) = self.drains.flush(owner, &netns).await {
             tracing::warn!(%owner, %error, "cannot wait for the container's last responses");
         }
         // Close DNS sockets first, because they would keep the namespace alive.
-        let named = self.inner.dns.remove_sandbox(owner).await;
-        let of = owner.clone();
-        let removed = self
-            .inner
-            .blocking(move |inner| {
-                let slot = inner.sandboxes.lock().get(&of).cloned();
-                match slot.and_then(|slot| slot.lock().take()) {
-                    Some(live) => {
-                        let bridges = bridges_of(&live.plan).collect();
-                        Ok((inner.destroy_sandbox(live), bridges))
-                    }
-                    None => Ok((Ok(()), Vec::new())),
-                }
-            })
-            .await;
-        self.forget_sandbox(owner);
-        let (removed, bridges) = removed?;
-        removed.and(named).and(self.sync_bridge_dns(bridges).await)
+        let unregistered = self.dns.remove_sandbox(owner).await;
+        let owner = owner.clone();
+        let removed = blocking(&self.sandboxes, move |sandboxes| {
+            Ok(sandboxes.remove(&owner))
+        })
+        .await?;
+        let bridges = self.sync_bridge_dns(&removed.bridges).await;
+        removed.result.and(unregistered).and(bridges)
+    }
+
+    // Runs every step and returns the first error.
+    async fn teardown(&self) -> Result<(), NetworkError> {
+        // Clear the desired state first, or the repair loop would recreate the networks.
+        self.tables.clear();
+        let sandboxes = self.reconcile(Vec::new()).await;
+        self.dns.end().await;
+        self.checker.clear();
+        let keys = blocking(&self.meshes, Meshes::reset_keys).await;
+        let gateway = blocking(&self.gateway, Gateway::teardown).await;
+        sandboxes.and(gateway).and(keys)
     }
 
     async fn held_networks(&self) -> BTreeMap<NetworkId, Network> {
-        self.inner
-            .blocking(|inner| {
-                let built = inner
-                    .all_networks()
-                    .into_iter()
-                    .filter(|(_, slot)| slot.lock().is_some())
-                    .map(|(network, _)| network);
-                // Macvlan networks have no overlay namespace; they exist only inside their
-                // containers.
-                let macvlans: Vec<_> = inner
-                    .views
-                    .lock()
-                    .iter()
-                    .filter(|(_, view)| view.network.kind() == Driver::Macvlan)
-                    .map(|(id, _)| id.clone())
-                    .collect();
-                Ok(built
-                    .chain(macvlans)
-                    .filter_map(|network| {
-                        let view = inner.view(&network)?;
-                        Some((network, view.network.clone()))
-                    })
-                    .collect())
-            })
-            .await
-            .unwrap_or_default()
+        let existing = blocking(&self.overlays, |overlays| Ok(overlays.existing())).await;
+        let existing = existing.unwrap_or_default();
+        let all = self.tables.all().into_iter();
+        all.map(|view| (NetworkId::from(&view.network.id), view.network.clone()))
+            // Macvlan networks have no overlay namespace; they exist only inside their containers.
+            .filter(|(id, network)| existing.contains(id) || network.kind() == Driver::Macvlan)
+            .collect()
     }
 
     fn gateway_subnet(&self) -> Option<String> {
-        let subnet = self.inner.gateway.lock().subnet();
-        subnet.map(|subnet| subnet.to_string())
+        self.gateway.subnet().map(|subnet| subnet.to_string())
     }
 
     fn local_subnets(&self) -> Vec<String> {
-        let mut own = self.inner.gateway.lock().subnets();
-        own.extend([GATEWAY_IPV6, INGRESS_IPV6].map(ipnet::IpNet::V6));
-        for view in self.inner.views.lock().values() {
+        let mut own = self.gateway.read(GatewayState::subnets);
+        own.extend([GATEWAY_IPV6, INGRESS_IPV6].map(IpNet::V6));
+        for view in self.tables.all() {
             let is_routed = view.network.is(NetworkSpec::is_routed);
-            own.extend(
-                view.network
-                    .cidrs()
-                    .filter(|subnet| is_ingress(view) || (is_routed && subnet.addr().is_ipv6())),
-            );
+            let is_local =
+                |subnet: &IpNet| view.is_ingress() || (is_routed && subnet.addr().is_ipv6());
+            own.extend(view.network.cidrs().filter(is_local));
         }
         own.iter().map(ToString::to_string).collect()
+    }
+
+    fn problems(&self) -> watch::Receiver<Vec<String>> {
+        self.background.problems.clone()
     }
 
     fn tunnel_key(&self) -> watch::Receiver<Bytes> {
@@ -423,161 +447,31 @@ impl Dataplane for KernelDataplane {
     }
 
     fn faults(&self) -> Vec<Hop> {
-        self.inner.findings.lock().faults()
+        self.checker.faults()
     }
 
     async fn check(&self, trials: Vec<Trial>) -> Result<CheckNodeResponse, NetworkError> {
-        check::now(&self.inner, trials).await
+        self.checker.check(trials).await
     }
 
     async fn denials(&self) -> Result<Vec<Denial>, NetworkError> {
-        self.inner.blocking(check::denials).await
-    }
-
-    fn problems(&self) -> watch::Receiver<Vec<String>> {
-        self.problems.clone()
+        self.checker.denials().await
     }
 }
 
-impl KernelDataplane {
-    fn plan(&self, spec: &SandboxSpec) -> Result<SandboxPlan, NetworkError> {
-        let gateway = self.inner.gateway.lock();
-        SandboxPlan::parse(spec, |id| gateway.bridges.contains_key(id))
-    }
-
-    fn plans(&self, specs: &[SandboxSpec]) -> Result<Vec<SandboxPlan>, NetworkError> {
-        specs.iter().map(|spec| self.plan(spec)).collect()
-    }
-
-    /// Adopts task or standalone sandboxes with `reconcile`, and reverts external changes made
-    /// while no agent was running. Then registers the sandboxes and `bridges` with the DNS server.
-    async fn adopt(
-        &self,
-        standalone: bool,
-        bridges: Vec<NetworkId>,
-        reconcile: impl FnOnce(&Inner) -> Result<(), NetworkError> + Send + 'static,
-    ) -> Result<(), NetworkError> {
-        let (adopted, mut result) = self
-            .inner
-            .blocking(move |inner| {
-                let result = reconcile(inner);
-                // Only log a failure; the repair loop retries.
-                if let Err(error) = inner.repair() {
-                    tracing::warn!(%error, "cannot repair this host's network");
-                }
-                let mut adopted = Vec::new();
-                for slot in inner.all_sandboxes() {
-                    if let Some(live) = slot.lock().as_ref()
-                        && is_standalone(&live.plan.spec.owner) == standalone
-                    {
-                        adopted.push(inner.sandbox_dns(live));
-                    }
-                }
-                Ok((adopted, result))
-            })
-            .await?;
-        result = result.and(self.sync_bridge_dns(bridges).await);
-        for names in adopted {
-            result = result.and(self.inner.dns.set_sandbox(names).await);
-        }
-        result
-    }
-
-    /// Sends the current DNS records of these bridges to the DNS server.
-    async fn sync_bridge_dns(&self, bridges: Vec<NetworkId>) -> Result<(), NetworkError> {
-        // Read and send under one lock, so that the newest records are sent last.
-        let _guard = self.dns_lock.lock().await;
-        for bridge in bridges.iter().filter(|bridge| bridge.as_str() != DEFAULT) {
-            if let Some(names) = self.inner.bridge_records(bridge) {
-                self.inner.dns.set_network(names).await?;
-            }
-        }
-        Ok(())
-    }
-
-    /// Removes a sandbox's entry from the map, unless a concurrent call is recreating the sandbox.
-    fn forget_sandbox(&self, owner: &Owner) {
-        let mut sandboxes = self.inner.sandboxes.lock();
-        if sandboxes.get(owner).is_some_and(unused) {
-            sandboxes.remove(owner);
-        }
-    }
+fn create_private_dir(path: &Path) -> Result<(), NetworkError> {
+    let created = fs::DirBuilder::new()
+        .recursive(true)
+        .mode(0o700)
+        .create(path);
+    created.map_err(failed_to(format!("create {}", path.display())))
 }
 
-/// Whether a slot is empty and only the map refers to it. Slots are cloned only under the map's
-/// lock, so the check cannot race.
-fn unused<T>(slot: &Slot<T>) -> bool {
-    Arc::strong_count(slot) == 1 && slot.lock().is_none()
-}
-
-/// The result of creating or updating a sandbox.
-struct Ensured {
-    sandbox: Sandbox,
-    names: SandboxDns,
-    /// The bridges whose DNS records must be updated.
-    bridges: Vec<NetworkId>,
-    existed: bool,
-}
-
-fn bridges_of(plan: &SandboxPlan) -> impl Iterator<Item = NetworkId> {
-    plan.bridges
-        .iter()
-        .map(|attachment| attachment.network.clone())
-}
-
-fn ensure(inner: &Inner, plan: SandboxPlan) -> Result<Ensured, NetworkError> {
-    let owner = plan.spec.owner.clone();
-    let slot = inner.sandbox_slot(&owner);
-    let mut slot = slot.lock();
-    let mut bridges: Vec<NetworkId> = bridges_of(&plan).collect();
-    let (mut live, old) = match slot.take() {
-        Some(live) => {
-            bridges.extend(bridges_of(&live.plan));
-            let old = live.plan.clone();
-            (live, Some(old))
-        }
-        None => (new_sandbox(inner, plan.clone())?, None),
-    };
-    let changed = old.as_ref().is_some_and(|old| *old != plan);
-    let replanned = if changed {
-        inner.replan(&mut live, plan)
-    } else {
-        Ok(())
-    };
-    match (replanned.and_then(|()| inner.build(&mut live)), old) {
-        (Ok(()), old) => {
-            let ensured = Ensured {
-                sandbox: inner.describe(&live),
-                names: inner.sandbox_dns(&live),
-                bridges,
-                existed: old.is_some(),
-            };
-            *slot = Some(live);
-            Ok(ensured)
-        }
-        // Keep the sandbox despite the error: a running container may need what still works.
-        (Err(error), Some(old)) => {
-            if changed
-                && let Err(undo) = inner
-                    .replan(&mut live, old)
-                    .and_then(|()| inner.build(&mut live))
-            {
-                tracing::warn!(%owner, error = %undo, "cannot roll back a sandbox update");
-            }
-            *slot = Some(live);
-            Err(error)
-        }
-        (Err(error), None) => {
-            if let Err(undo) = inner.destroy_sandbox(live) {
-                tracing::warn!(%owner, error = %undo, "cannot remove a partially created sandbox");
-            }
-            Err(error)
-        }
-    }
-}
-
-fn new_sandbox(inner: &Inner, plan: SandboxPlan) -> Result<LiveSandbox, NetworkError> {
-    let path = inner.sandbox_path(&plan.spec.owner);
-    let step = format!("create the namespace of {}", plan.spec.owner.describe());
-    LiveSandbox::open_or_create(&path, plan).map_err(failed_to(step))
+/// Opens a new set of netlink sockets in the host's namespace.
+fn open_host(config: &DataplaneConfig) -> Result<Host, NetworkError> {
+    let netns = config
+        .host_netns
+        .as_ref()
+        .map(|path| fs::File::open(path).map_err(failed_to(format!("open {}", path.display()))));
+    Host::open(netns.transpose()?).map_err(failed_to("open netlink sockets (is this root?)"))
 }

@@ -9,432 +9,149 @@
 mod path;
 mod peers;
 mod report;
+mod state;
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::net::{IpAddr, Ipv4Addr};
-use std::os::fd::{AsFd as _, OwnedFd};
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant, SystemTime};
+use std::sync::Arc;
 
+use bytes::Bytes;
+use parking_lot::Mutex;
 use swarm_proto::NetworkId;
-use swarm_proto::defaults::VNI_MAX;
 use swarm_proto::network::tunnel_port;
-use swarm_proto::v1::{Hop, HopKind, NetworkSpec};
+use swarm_proto::v1::Hop;
+use tokio::sync::watch;
 
-use self::peers::Peers;
-use super::NetworkView;
-use super::host::Host;
-use super::host::family::Family;
-use super::host::netns::{self, Netns};
-use super::host::ping::ping;
-use super::host::route::{Route, Vxlan};
-use super::overlay::{Underlay, mac_of};
-use super::tunnel::{Tunnel, Wanted};
-use crate::timing::PROBE_TIMEOUT;
+use self::state::{MeshState, Round};
+use crate::error::{NetworkError, failed_to};
+use crate::host::Host;
+use crate::host::route::Route;
+use crate::model::NetworkView;
+use crate::tables::Tables;
+use crate::underlay::Underlay;
 
-/// The VXLAN interface of the plain mesh.
-const PROBES: &str = "swarm-probes";
-/// Maximum probes per round. If many paths fail at once, some wait for the next round.
-const ROUND_MAX: usize = 2048;
-
-/// The namespace and the peers of one mesh.
+/// What the probes have found so far.
 #[derive(Debug)]
-struct Mesh {
-    file: PathBuf,
-    netns: Option<Netns>,
-    peers: Peers,
-    /// The error of the last attempt to build the mesh.
-    last_error: Option<String>,
+pub struct ProbeResults {
+    /// The state of the path to each other node.
+    pub hops: Vec<Hop>,
+    /// Whether some path needs more rounds for a result.
+    pub undecided: bool,
 }
 
-impl Mesh {
-    fn open(file: PathBuf) -> io::Result<Self> {
-        Ok(Self {
-            netns: Netns::open(&file)?,
-            file,
-            peers: Peers::default(),
-            last_error: None,
-        })
-    }
-
-    /// Creates the namespace if needed, and runs `fill` to configure it.
-    fn build(&mut self, fill: impl FnOnce(&Netns, &Peers) -> io::Result<()>) -> io::Result<()> {
-        let netns = match self.netns.take() {
-            Some(netns) => netns,
-            None => Netns::create(&self.file, |_| {
-                netns::forbid_ipv6();
-                // Forwarding is inherited from the host. Peers must not route through this node.
-                netns::sysctl("ipv4/ip_forward", "0")
-            })?,
-        };
-        let built = netns
-            .restore_mount()
-            .and_then(|_| fill(&netns, &self.peers));
-        self.netns = Some(netns);
-        self.last_error = built.as_ref().err().map(ToString::to_string);
-        built
-    }
-
-    fn remove(&mut self) -> io::Result<()> {
-        self.last_error = None;
-        self.netns.take().map_or(Ok(()), Netns::destroy)
-    }
-}
-
-/// The plain and the encrypted mesh.
+/// The paths to other nodes. Reports handshakes and path MTUs to [`Tables`].
 #[derive(Debug)]
-pub(super) struct Meshes {
-    /// Dedicated netlink sockets in the host's namespace, so that mesh updates block no other work.
-    host: Host,
-    plain: Mesh,
-    encrypted: Mesh,
-    pub tunnel: Tunnel,
-    /// The highest `key_generation` of any encrypted network. An increase triggers a key rotation.
-    generation: u64,
-    /// Networks from a previous process whose endpoint tables have not been received yet. No peer
-    /// is removed until this set is empty.
-    pub adopted: BTreeSet<NetworkId>,
-    /// Whether `adopted` is complete, because `reconcile` has run.
-    pub reconciled: bool,
-}
-
-/// The probes of one mesh in one round.
-pub(super) struct Round {
-    encrypted: bool,
-    netns: OwnedFd,
-    /// The largest container packet in bytes; `more` is the overhead that a probe adds to it.
-    full: u32,
-    more: u32,
-    /// The probe sizes for each node.
-    sizes: Vec<(Ipv4Addr, Vec<u32>)>,
-    answers: Vec<Option<Duration>>,
-}
-
-impl Round {
-    /// Sends the probes and waits for the replies.
-    pub fn run(mut self) -> io::Result<Self> {
-        let probes = self.sizes.iter().flat_map(|(addr, sizes)| {
-            sizes
-                .iter()
-                .map(|size| (IpAddr::V4(*addr), size + self.more))
-        });
-        let probes: Vec<_> = probes.collect();
-        if !probes.is_empty() {
-            self.answers =
-                netns::run_in(Some(self.netns.as_fd()), || ping(&probes, PROBE_TIMEOUT))?;
-        }
-        Ok(self)
-    }
+pub struct Meshes {
+    state: Mutex<MeshState>,
+    tables: Arc<Tables>,
 }
 
 impl Meshes {
-    /// Adopts the meshes in `dir`, which must be accessible only to root.
-    pub fn open(dir: &Path, host: Host, exe: PathBuf) -> io::Result<Self> {
+    /// Adopts the meshes in `dir`, which must be accessible only to root. `exe` is the executable
+    /// of the WireGuard helper.
+    pub fn open(
+        dir: &Path,
+        host: Host,
+        exe: PathBuf,
+        tables: Arc<Tables>,
+    ) -> Result<Self, NetworkError> {
+        let state = MeshState::open(dir, host, exe)
+            .map_err(failed_to(format!("open {}", dir.display())))?;
         Ok(Self {
-            host,
-            plain: Mesh::open(dir.join("plain"))?,
-            encrypted: Mesh::open(dir.join("encrypted"))?,
-            tunnel: Tunnel::open(dir, exe)?,
-            generation: 0,
-            adopted: BTreeSet::new(),
-            reconciled: false,
+            state: Mutex::new(state),
+            tables,
         })
     }
 
     /// Returns the VXLAN port that a previous process used for unencrypted networks.
     pub fn vxlan_port(&self) -> Option<u16> {
-        Some(
-            self.plain
-                .netns
-                .as_ref()?
-                .route
-                .link(PROBES)
-                .ok()??
-                .vxlan?
-                .port,
-        )
+        self.state.lock().vxlan_port()
     }
 
-    /// Registers the peers of a network on this node. For an encrypted network, also updates the
-    /// tunnel's keys. Returns an rtnetlink socket in the namespace that sends its VXLAN packets.
-    pub fn join(&mut self, view: &NetworkView, underlay: Underlay) -> io::Result<&Route> {
-        self.adopted.remove(view.network.id.as_str());
-        if !view.network.is(NetworkSpec::is_encrypted) {
-            self.plain.peers.set(view, underlay);
-            return Ok(&self.host.route);
-        }
-        self.generation = self.generation.max(view.network.key_generation);
-        if let Some(key) = self
-            .encrypted
-            .peers
-            .set(view, underlay)
-            .and_then(|own| own.key)
-        {
-            self.tunnel.keys.confirm(&key)?;
-        }
-        self.sync_tunnel(underlay)?;
-        Ok(&self
-            .encrypted
-            .netns
-            .as_ref()
-            .ok_or(io::ErrorKind::NotFound)?
-            .route)
+    /// Subscribes to the node's latest public WireGuard key.
+    pub fn tunnel_key(&self) -> watch::Receiver<Bytes> {
+        self.state.lock().tunnel.keys.announced()
+    }
+
+    /// Replaces the node's WireGuard keys, when the node leaves the swarm.
+    pub fn reset_keys(&self) -> Result<(), NetworkError> {
+        self.state
+            .lock()
+            .tunnel
+            .keys
+            .forget()
+            .map_err(failed_to("generate a new WireGuard key"))
+    }
+
+    /// Registers a network's peers. Then calls `create_devices` with an rtnetlink socket in the
+    /// namespace that must send the network's VXLAN packets.
+    pub fn join<T>(
+        &self,
+        view: &NetworkView,
+        underlay: Underlay,
+        create_devices: impl FnOnce(&Route) -> T,
+    ) -> Result<T, NetworkError> {
+        let mut state = self.state.lock();
+        let outside = state.join(view, underlay).map_err(failed_to(format!(
+            "set up WireGuard at UDP port {}",
+            tunnel_port(underlay.port)
+        )))?;
+        let created = create_devices(outside);
+        self.report_handshakes(&state);
+        Ok(created)
     }
 
     /// Unregisters a network that was removed from this node.
-    pub fn leave(&mut self, network: &NetworkId) -> io::Result<()> {
-        self.adopted.remove(network);
-        self.plain.peers.remove(network);
-        self.encrypted.peers.remove(network);
-        self.tidy()
+    pub fn leave(&self, network: &NetworkId) -> io::Result<()> {
+        self.state.lock().leave(network)
+    }
+
+    /// Registers a network of a previous process. No peer is removed until it joins or leaves.
+    pub fn adopt(&self, network: NetworkId) {
+        self.state.lock().adopted.insert(network);
+    }
+
+    /// Records that all networks of a previous process are registered.
+    pub fn finish_adoption(&self) {
+        self.state.lock().reconciled = true;
     }
 
     /// Removes a mesh that no network needs.
-    pub fn tidy(&mut self) -> io::Result<()> {
-        if !self.reconciled || !self.adopted.is_empty() {
-            return Ok(());
-        }
-        if self.plain.peers.all.is_empty() {
-            self.plain.remove()?;
-        }
-        if !self.has_tunnel() {
-            self.generation = 0;
-            self.tunnel.dialer = Default::default();
-            self.encrypted.remove()?;
-        }
-        Ok(())
+    pub fn remove_unused(&self) -> Result<(), NetworkError> {
+        self.state
+            .lock()
+            .tidy()
+            .map_err(failed_to("remove unused mesh namespaces"))
     }
 
-    /// Returns the encrypted networks that exist on this node.
-    pub fn encrypted_networks(&self) -> impl Iterator<Item = &NetworkId> {
-        self.encrypted.peers.networks()
-    }
-
-    fn has_tunnel(&self) -> bool {
-        self.encrypted_networks().next().is_some()
-    }
-
-    /// Syncs the WireGuard device with the known peers, and reads back the handshake state.
-    pub fn sync_tunnel(&mut self, underlay: Underlay) -> io::Result<()> {
-        if !self.has_tunnel() {
-            return Ok(());
-        }
-        self.encrypted.build(|netns, peers| {
-            let wanted = peers.all.iter().filter_map(|(addr, (peer, path))| {
-                let unresponsive = path.is_broken() && peers.shared(*addr).next().is_some();
-                Some(Wanted {
-                    addr: *addr,
-                    key: peer.key?,
-                    endpoints: &peer.endpoints,
-                    unresponsive,
-                })
-            });
-            self.tunnel.sync(
-                &self.host,
-                netns,
-                underlay,
-                &wanted.collect::<Vec<_>>(),
-                self.adopted.is_empty(),
-            )?;
-            self.tunnel.keys.rotate(self.generation, SystemTime::now())
-        })
-    }
-
-    /// Syncs the VXLAN probe device with the known peers.
-    fn sync_plain(&mut self, underlay: Underlay) -> io::Result<()> {
-        if self.plain.peers.all.is_empty() {
-            return Ok(());
-        }
-        self.plain.build(|netns, peers| {
-            let route = &netns.route;
-            // Network VNIs are allocated upwards from the low end, so the highest one is free.
-            let vxlan = Vxlan {
-                vni: VNI_MAX,
-                local: underlay.addr,
-                port: underlay.port,
-            };
-            let own = mac_of(underlay.mesh.into());
-            let found = route
-                .link(PROBES)?
-                .map(|link| (link.vxlan, link.mtu, link.mac, link.up));
-            let is_right = found == Some((Some(vxlan), underlay.max_payload(), Some(own), true));
-            if !is_right {
-                route.remove_link(PROBES)?;
-                self.host
-                    .route
-                    .add_vxlan(PROBES, vxlan, underlay.max_payload(), netns.fd())?;
-            }
-            let link = route.link(PROBES)?.ok_or(io::ErrorKind::NotFound)?.index;
-            if !is_right {
-                route.set_mac(link, own)?;
-                route.add_address(link, IpAddr::V4(underlay.mesh).into())?;
-                route.set_up(link)?;
-            }
-            route.set_route(link, Family::V4.all(), None)?;
-            let mut others: BTreeMap<_, _> = route
-                .forwarding()?
-                .into_iter()
-                .map(|(_, mac, vtep)| (mac, vtep))
-                .collect();
-            for (addr, (peer, _)) in &peers.all {
-                let mac = mac_of((*addr).into());
-                if others.remove(&mac) != Some(peer.vtep)
-                    && Family::of(peer.vtep) == Family::of(underlay.addr)
-                {
-                    route.set_neighbour(link, (*addr).into(), mac)?;
-                    route.set_forwarding(link, mac, peer.vtep)?;
-                }
-            }
-            for mac @ [_, _, addr @ ..] in others.into_keys().filter(|_| self.adopted.is_empty()) {
-                route.remove_neighbour(link, addr.into())?;
-                route.remove_forwarding(link, mac)?;
-            }
-            Ok(())
-        })
-    }
-
-    /// Returns the mesh addresses of the nodes with no WireGuard handshake yet.
-    pub fn without_handshake(&self) -> BTreeSet<String> {
-        let all = self.encrypted.peers.all.keys();
-        all.filter(|addr| self.tunnel.dialer.last_endpoint(**addr).is_none())
-            .map(ToString::to_string)
-            .collect()
-    }
-
-    /// Whether a first handshake with a probed node is in progress.
-    pub fn awaits_handshake(&self) -> bool {
-        self.encrypted
-            .peers
-            .probed()
-            .any(|(addr, ..)| self.tunnel.dialer.awaits(addr, Instant::now()))
+    /// Syncs the WireGuard device with the known peers. Returns true while a first handshake with
+    /// a peer is in progress.
+    pub fn poll_handshakes(&self, underlay: Option<Underlay>) -> bool {
+        let mut state = self.state.lock();
+        // Ignore errors here: the probe results report them.
+        let synced = underlay.is_some_and(|underlay| state.sync_tunnel(underlay).is_ok());
+        self.report_handshakes(&state);
+        synced && state.awaits_handshake()
     }
 
     /// Plans one probe round per mesh. With `probe_now`, probes every node even if it is not due.
-    pub fn begin_round(&mut self, underlay: Underlay, probe_now: bool) -> io::Result<Vec<Round>> {
-        self.tidy()?;
-        // Ignore errors here: `hops` reports them.
-        let _ = self.sync_plain(underlay);
-        let mut rounds = Vec::new();
-        for (encrypted, mesh) in [(false, &mut self.plain), (true, &mut self.encrypted)] {
-            let (Some(netns), None) = (&mesh.netns, &mesh.last_error) else {
-                continue;
-            };
-            let inside = underlay.in_tunnel();
-            // Tunnel probes are not VXLAN-encapsulated, so pad them by the VXLAN overhead.
-            let (full, more) = if encrypted {
-                (inside.max_payload(), inside.mtu - inside.max_payload())
-            } else {
-                (underlay.max_payload(), 0)
-            };
-            if probe_now {
-                mesh.peers
-                    .all
-                    .values_mut()
-                    .for_each(|(_, path)| path.probe_now());
-            }
-            let mut count = 0;
-            let sizes = mesh
-                .peers
-                .probed()
-                .map(|(addr, _, path)| (addr, path.probes(full)))
-                .filter(|(_, sizes)| {
-                    count += sizes.len();
-                    count <= ROUND_MAX || sizes.len() <= 2
-                });
-            let netns = netns.fd().try_clone_to_owned()?;
-            rounds.push(Round {
-                encrypted,
-                netns,
-                full,
-                more,
-                sizes: sizes.collect(),
-                answers: Vec::new(),
-            });
-        }
-        Ok(rounds)
+    pub fn begin_rounds(&self, underlay: Underlay, probe_now: bool) -> io::Result<Vec<Round>> {
+        self.state.lock().begin_round(underlay, probe_now)
     }
 
-    /// Records the replies of a round.
-    pub fn end_round(&mut self, round: Round) {
-        let mesh = if round.encrypted {
-            &mut self.encrypted
-        } else {
-            &mut self.plain
-        };
-        let mut answers = round.answers.into_iter();
-        for (addr, sizes) in round.sizes {
-            let answered = sizes
-                .into_iter()
-                .zip(&mut answers)
-                .filter_map(|(size, took)| Some((size, took?)))
-                .max();
-            if let Some((_, path)) = mesh.peers.all.get_mut(&addr) {
-                path.note(round.full, answered.map(|(size, _)| size));
-                path.round_trip = answered.map_or(path.round_trip, |(_, took)| took);
-            }
+    /// Records the replies of rounds that have run.
+    pub fn end_rounds(&self, rounds: Vec<Round>, underlay: Underlay) -> ProbeResults {
+        let mut state = self.state.lock();
+        rounds.into_iter().for_each(|round| state.end_round(round));
+        self.tables.set_path_mtus(state.mtus(underlay));
+        ProbeResults {
+            hops: state.hops(underlay),
+            undecided: state.is_undecided(),
         }
     }
 
-    /// Whether some path needs more rounds for a result.
-    pub fn is_undecided(&self) -> bool {
-        self.plain
-            .peers
-            .probed()
-            .chain(self.encrypted.peers.probed())
-            .any(|(.., path)| path.is_undecided())
-    }
-
-    /// See [`Peers::mtus`].
-    pub fn mtus(&self, underlay: Underlay) -> impl Iterator<Item = (NetworkId, u32)> {
-        self.plain.peers.mtus(underlay.max_payload()).chain(
-            self.encrypted
-                .peers
-                .mtus(underlay.in_tunnel().max_payload()),
-        )
-    }
-
-    /// Reports the state of the path to each other node.
-    pub fn hops(&self, underlay: Underlay) -> Vec<Hop> {
-        let mut all = Vec::new();
-        for (tunnel, mesh) in [(None, &self.plain), (Some(&self.tunnel), &self.encrypted)] {
-            if let Some(last_error) = &mesh.last_error {
-                let (kind, what, port) = match tunnel {
-                    Some(_) => (HopKind::Encryption, "WireGuard", tunnel_port(underlay.port)),
-                    None => (HopKind::Path, "the VXLAN probe device", underlay.port),
-                };
-                let hop = kind.broken(
-                    format!("{what} cannot be set up: {last_error}"),
-                    format!("check whether another program uses UDP port {port}: `ss -ulpn`"),
-                );
-                all.push(Hop {
-                    network_ids: mesh.peers.networks().map(ToString::to_string).collect(),
-                    ..hop
-                });
-                continue;
-            }
-            for (addr, peer, path) in mesh.peers.probed() {
-                let hops = match tunnel {
-                    Some(tunnel) => report::encrypted(
-                        peer,
-                        path,
-                        underlay,
-                        tunnel.dialer.last_endpoint(addr),
-                        tunnel.in_kernel,
-                    ),
-                    None => report::plain(peer, path, underlay, || {
-                        self.host.route.lookup_route(peer.vtep)
-                    }),
-                };
-                let shared: Vec<String> =
-                    mesh.peers.shared(addr).map(ToString::to_string).collect();
-                all.extend(hops.into_iter().map(|hop| Hop {
-                    peer_id: peer.id.clone(),
-                    network_ids: shared.clone(),
-                    ..hop
-                }));
-            }
-        }
-        all
+    fn report_handshakes(&self, state: &MeshState) {
+        self.tables
+            .set_without_handshake(state.without_handshake(), state.encrypted_networks());
     }
 }

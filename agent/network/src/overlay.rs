@@ -4,598 +4,269 @@
 //! entries come from the endpoint table ([`forwarding`]), so there is no MAC learning and no
 //! flooding. The VXLAN device answers containers' ARP and NDP requests, which never leave the node.
 
+mod config;
+mod fast_path;
 mod forwarding;
+mod namespace;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::io;
-use std::net::{IpAddr, Ipv4Addr};
-use std::os::fd::BorrowedFd;
-use std::path::Path;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
-use ipnet::IpNet;
-use sha2::{Digest as _, Sha256};
 use swarm_proto::NetworkId;
-use swarm_proto::network::{Driver, IPV6_MTU_MIN};
-use swarm_proto::v1::{EndpointEntry, Network, NetworkSpec};
 use swarm_sys::owner::Owner;
 
+pub use self::config::OverlayConfig;
 pub use self::forwarding::Forwarding;
-use self::forwarding::Step;
-use super::fast_path::FastPath;
-use super::host::family::Family;
-use super::host::netlink;
-use super::host::netns::{self, Netns};
-use super::host::route::{Link, Mac, Route, VethEnd, Vxlan};
-use super::{NetworkError, NetworkView};
+pub use self::namespace::{Overlay, Users};
+use crate::error::{NetworkError, failed_to};
+use crate::host::netns::Netns;
+use crate::mesh::Meshes;
+use crate::model::NetworkView;
+use crate::naming::NetnsDir;
+use crate::sync::Slots;
+use crate::tables::Tables;
+use crate::underlay::{DataPath, Detection, Underlay};
 
-const BRIDGE: &str = "br0";
-/// The interface group of a sandbox's interfaces, so that one request removes them all.
-pub const SANDBOX_LINKS: u32 = 42;
-/// VXLAN overhead in bytes, excluding the outer IP header.
-const OVERHEAD: u32 = 30;
-/// WireGuard overhead in bytes. It assumes an IPv6 header, because a peer may use either family.
-const WIREGUARD_OVERHEAD: u32 = 80;
-
-/// Derives an endpoint's MAC address from its IP address.
-///
-/// For IPv4 it is `02:42:` and the four address bytes. For IPv6 it is `06:` and the last five bytes
-/// XORed with a hash of the first eleven. The hash distinguishes addresses that have the same host
-/// part in different subnets.
-#[must_use]
-pub fn mac_of(addr: IpAddr) -> Mac {
-    match addr {
-        IpAddr::V4(addr) => {
-            let [a, b, c, d] = addr.octets();
-            [0x02, 0x42, a, b, c, d]
-        }
-        IpAddr::V6(addr) => {
-            let octets = addr.octets();
-            let subnet = Sha256::digest(&octets[..11]);
-            std::array::from_fn(|at| {
-                if at == 0 {
-                    0x06
-                } else {
-                    octets[10 + at] ^ subnet[at]
-                }
-            })
-        }
-    }
+/// The overlays that exist on this node, each behind its own lock.
+#[derive(Debug)]
+pub struct Overlays {
+    slots: Slots<NetworkId, Overlay>,
+    /// Set while some overlay has not been updated for the last change of the underlay.
+    underlay_pending: AtomicBool,
+    dir: NetnsDir,
+    tables: Arc<Tables>,
+    data_path: Arc<DataPath>,
+    meshes: Arc<Meshes>,
 }
 
-/// Formats a MAC address as "02:42:0a:00:01:02".
-pub fn mac_text(mac: Mac) -> String {
-    mac.map(|byte| format!("{byte:02x}")).join(":")
-}
-
-/// Returns an endpoint's primary address without the prefix length.
-#[must_use]
-pub fn endpoint_addr(endpoint: &EndpointEntry) -> Option<IpAddr> {
-    endpoint.addr.split('/').next()?.parse().ok()
-}
-
-/// The host interface, address and port that carry traffic to other nodes.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Underlay {
-    /// The data-path address.
-    pub addr: IpAddr,
-    /// The VXLAN UDP port.
-    pub port: u16,
-    /// The index of the interface that has the address.
-    pub link: u32,
-    /// The MTU of that interface.
-    pub mtu: u32,
-    /// The node's address inside tunnels.
-    pub mesh: Ipv4Addr,
-}
-
-impl Underlay {
-    /// Returns the underlay of encrypted networks, which is the inside of the WireGuard tunnel.
-    #[must_use]
-    pub fn in_tunnel(self) -> Self {
+impl Overlays {
+    pub fn new(
+        dir: NetnsDir,
+        tables: Arc<Tables>,
+        data_path: Arc<DataPath>,
+        meshes: Arc<Meshes>,
+    ) -> Self {
         Self {
-            addr: self.mesh.into(),
-            mtu: self.mtu.saturating_sub(WIREGUARD_OVERHEAD),
-            ..self
+            slots: Slots::new(),
+            underlay_pending: AtomicBool::new(false),
+            dir,
+            tables,
+            data_path,
+            meshes,
         }
     }
 
-    /// Returns the underlay that `network` uses.
-    #[must_use]
-    pub fn of(self, network: &Network) -> Self {
-        if network.is(NetworkSpec::is_encrypted) {
-            self.in_tunnel()
-        } else {
-            self
-        }
+    /// Returns the networks that have an overlay.
+    pub fn existing(&self) -> Vec<NetworkId> {
+        self.slots.occupied()
     }
 
-    /// Returns the largest container packet that fits after VXLAN encapsulation, in bytes.
-    #[must_use]
-    pub fn max_payload(self) -> u32 {
-        self.mtu
-            .saturating_sub(OVERHEAD + Family::of(self.addr).header())
-    }
-}
-
-/// The validated parameters of a network's devices.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct OverlayConfig {
-    /// The network.
-    pub id: NetworkId,
-    /// The VNIs, each of which gets a VXLAN device.
-    pub vnis: Vec<u32>,
-    /// Whether endpoints have IPv6 addresses.
-    pub ipv6: bool,
-    /// The MTU of the bridge, the VXLAN devices and the endpoints.
-    pub mtu: u32,
-}
-
-impl OverlayConfig {
-    /// Validates a network from the managers, before any change to the kernel.
-    pub fn parse(view: &NetworkView, underlay: Underlay) -> Result<Self, NetworkError> {
-        let network = &view.network;
-        let wrong = |what: String| NetworkError::Invalid(format!("network {}: {what}", network.id));
-        let mut segments = Vec::new();
-        for state in &network.subnets {
-            let subnet = state.pool.as_ref().map_or("", |pool| pool.subnet.as_str());
-            let subnet: IpNet = subnet
-                .parse()
-                .map_err(|_| wrong(format!("invalid subnet {subnet:?}")))?;
-            if state.vni == 0 || state.vni >= 1 << 24 {
-                return Err(wrong(format!("invalid VNI {}", state.vni)));
-            }
-            segments.push((state.vni, subnet.addr().is_ipv6()));
-        }
-        if segments.is_empty() {
-            return Err(wrong("it has no subnet".to_owned()));
-        }
-        let ipv6 = segments.iter().any(|(_, ipv6)| *ipv6);
-        // Both addresses of a dual-stack endpoint use the VXLAN device of its primary address.
-        let first = segments.iter().map(|(_, ipv6)| *ipv6).min();
-        segments.retain(|(_, ipv6)| Some(*ipv6) == first && network.kind() == Driver::Overlay);
-        let mtu = match (network.mtu, network.kind()) {
-            // If the IPv6 minimum MTU does not fit, the outer packets are fragmented.
-            (0, Driver::Overlay) if ipv6 => underlay.of(network).max_payload().max(IPV6_MTU_MIN),
-            (0, Driver::Overlay) => underlay.of(network).max_payload(),
-            (0, _) => underlay.mtu,
-            (mtu, _) => mtu,
+    /// Creates an overlay if needed, syncs it with its endpoint table, and runs `work` on it.
+    pub fn with_overlay<T>(
+        &self,
+        network: &NetworkId,
+        work: impl FnOnce(&mut Overlay) -> Result<T, NetworkError>,
+    ) -> Result<T, NetworkError> {
+        let slot = self.slots.get_or_insert(network);
+        // Lock before reading the endpoint table, so that a concurrent update of the table waits
+        // and is then applied to the new overlay.
+        let mut slot = slot.lock();
+        self.tables.require(network)?;
+        let overlay = match slot.take() {
+            Some(overlay) => overlay,
+            None => Overlay::open_or_create(&self.dir.network(network)).map_err(failed_to(
+                format!("create the namespace of network {network}"),
+            ))?,
         };
-        if !(68..=65535).contains(&mtu) {
-            return Err(wrong(format!("invalid MTU {mtu}: use 68 to 65535 bytes")));
+        let overlay = slot.insert(overlay);
+        self.sync(overlay, network)?;
+        work(overlay)
+    }
+
+    /// Syncs a network's overlay with its latest endpoint table, if the overlay exists.
+    pub fn update(&self, network: &NetworkId) -> Result<(), NetworkError> {
+        match self.slots.get_or_insert(network).lock().as_mut() {
+            Some(overlay) => self.sync(overlay, network),
+            None => Ok(()),
         }
-        Ok(Self {
-            id: network.id.clone().into(),
-            vnis: segments.into_iter().map(|(vni, _)| vni).collect(),
-            ipv6,
-            mtu,
+    }
+
+    /// Detaches a sandbox from an overlay, and removes the overlay with its last sandbox.
+    pub fn detach(&self, owner: &Owner, network: &NetworkId) -> Result<(), NetworkError> {
+        let slot = self.slots.get_or_insert(network);
+        let mut slot = slot.lock();
+        let Some(mut overlay) = slot.take() else {
+            return Ok(());
+        };
+        let detached = overlay.detach(owner).map_err(failed_to(format!(
+            "detach {} from network {network}",
+            owner.describe()
+        )));
+        if overlay.is_unused() {
+            detached.and(
+                overlay
+                    .destroy()
+                    .and(self.meshes.leave(network))
+                    .map_err(failed_to(format!("remove network {network}"))),
+            )
+        } else {
+            *slot = Some(overlay);
+            detached
+        }
+    }
+
+    /// Drops the entry of a network that is no longer assigned, unless its overlay still exists.
+    pub fn forget(&self, network: &NetworkId) {
+        self.slots.release(network);
+    }
+
+    /// Detects the underlay and moves all overlays to it if it has changed. Returns the data-path
+    /// address if no interface has it.
+    pub fn follow_underlay(&self) -> Result<Option<IpAddr>, NetworkError> {
+        match self.data_path.detect()? {
+            Detection::Unconfigured => return Ok(None),
+            Detection::Missing(addr) => return Ok(Some(addr)),
+            Detection::Unchanged if !self.underlay_pending.load(Ordering::Relaxed) => {
+                return Ok(None);
+            }
+            Detection::Unchanged | Detection::Changed => {}
+        }
+        let mut result = Ok(());
+        for (network, slot) in self.slots.all() {
+            if let Some(overlay) = slot.lock().as_mut() {
+                result = result.and(self.sync(overlay, &network));
+                self.tables.mark_stale(network);
+            }
+        }
+        self.underlay_pending
+            .store(result.is_err(), Ordering::Relaxed);
+        result.map(|()| None)
+    }
+
+    /// Compares each overlay's kernel state with its table and repairs it. Passes `report` the
+    /// descriptions of the external changes that were found.
+    pub fn audit(&self, mut report: impl FnMut(&NetworkView, Result<Vec<String>, NetworkError>)) {
+        for (network, slot) in self.slots.all() {
+            if let (Some(overlay), Some(view)) =
+                (slot.lock().as_mut(), self.tables.assigned(&network))
+            {
+                let step = format!("read the network {}", view.network.name());
+                let changes = overlay.read_back().map_err(failed_to(step));
+                report(
+                    &view,
+                    changes.and_then(|changes| self.sync(overlay, &network).map(|()| changes)),
+                );
+            }
+        }
+    }
+
+    /// Calls `visit` with the namespace of each overlay that is not locked.
+    pub fn for_each_idle(&self, mut visit: impl FnMut(&Netns)) {
+        for (_, slot) in self.slots.all() {
+            if let Some(slot) = slot.try_lock()
+                && let Some(overlay) = slot.as_ref()
+            {
+                visit(overlay.netns());
+            }
+        }
+    }
+
+    /// Adopts the overlays that a previous process created for these users. `complete` means that
+    /// every sandbox is now known, so bridge ports that belong to none of them are removed.
+    pub fn adopt(
+        &self,
+        mut wanted: BTreeMap<NetworkId, Users>,
+        complete: bool,
+    ) -> Result<(), NetworkError> {
+        if complete {
+            // An overlay adopted for a standalone container may still have ports of removed tasks.
+            for (network, _) in self.slots.all() {
+                wanted.entry(network).or_default();
+            }
+        }
+        let mut result = Ok(());
+        for (network, users) in wanted {
+            result = result.and(self.adopt_one(&network, users, complete));
+        }
+        result
+    }
+
+    fn adopt_one(
+        &self,
+        network: &NetworkId,
+        users: Users,
+        complete: bool,
+    ) -> Result<(), NetworkError> {
+        let slot = self.slots.get_or_insert(network);
+        let mut slot = slot.lock();
+        if slot.is_none() {
+            *slot = Overlay::open(&self.dir.network(network))
+                .map_err(failed_to(format!("open network {network}")))?;
+            if slot.is_some() {
+                self.meshes.adopt(network.clone());
+            }
+        }
+        let Some(overlay) = slot.as_mut() else {
+            return Ok(());
+        };
+        overlay.adopt_users(users);
+        if complete {
+            overlay
+                .remove_orphans()
+                .map_err(failed_to(format!("remove leftovers in network {network}")))?;
+        }
+        Ok(())
+    }
+
+    /// Syncs an existing overlay with its latest endpoint table.
+    fn sync(&self, overlay: &mut Overlay, network: &NetworkId) -> Result<(), NetworkError> {
+        // Do not use `Tables::view`: nodes with ready tasks must be probed even without a handshake.
+        let view = self.tables.assigned(network);
+        let (Some(view), Some(underlay)) = (view, self.data_path.underlay()) else {
+            return Ok(());
+        };
+        let config = OverlayConfig::parse(&view, underlay)?;
+        // Run every step, even if an earlier one fails.
+        let made = self.sync_devices(overlay, &view, &config, underlay);
+        let programs = overlay
+            .attach_programs(view.network.policy().is_some())
+            .map_err(failed_to(format!(
+                "enable anti-spoofing on network {network} (needs cls_bpf)"
+            )));
+        let wanted = Forwarding::plan(
+            view.endpoints.values().map(AsRef::as_ref),
+            underlay.of(&view.network).addr,
+        );
+        let forwarded = overlay.forward(&if config.ipv6 {
+            wanted
+        } else {
+            wanted.of_ipv4()
+        });
+        made.and(programs).and(forwarded.map_err(failed_to(format!(
+            "program forwarding of network {network}"
+        ))))
+    }
+
+    /// Syncs a network's VXLAN devices and, if it is encrypted, the WireGuard tunnel under them.
+    fn sync_devices(
+        &self,
+        overlay: &mut Overlay,
+        view: &NetworkView,
+        config: &OverlayConfig,
+        underlay: Underlay,
+    ) -> Result<(), NetworkError> {
+        let made = self.meshes.join(view, underlay, |outside| {
+            overlay.ensure_devices(outside, config, underlay.of(&view.network))
+        })?;
+        made.map_err(|error| match error.kind() {
+            // A permanent error: retrying would not help.
+            io::ErrorKind::AlreadyExists => {
+                NetworkError::Invalid(format!("network {}: {error}", config.id))
+            }
+            _ => failed_to(format!("create vxlan links of network {}", config.id))(error),
         })
     }
 }
-
-/// Returns the first 12 characters of an ID, for interface and file names.
-#[must_use]
-pub fn short(id: &str) -> &str {
-    id.get(..12).unwrap_or(id)
-}
-
-fn vxlan_name(vni: u32) -> String {
-    format!("vx{vni:06x}")
-}
-
-/// Returns the name of a sandbox's port on the overlay bridge.
-fn port_name(owner: &Owner) -> String {
-    format!("p{}", short(owner.as_str()))
-}
-
-/// The kernel state of one overlay network on this node.
-#[derive(Debug)]
-pub struct Overlay {
-    netns: Netns,
-    bridge: u32,
-    mtu: u32,
-    /// The interface index and parameters of each VXLAN device, by VNI.
-    devices: BTreeMap<u32, (u32, Vxlan)>,
-    forwarding: Forwarding,
-    fast_path: FastPath,
-    /// The ports to which this process has attached an eBPF program, by interface name. Each value
-    /// is (interface index, whether anti-spoofing is on).
-    programs: BTreeMap<String, (u32, bool)>,
-    /// Whether container ports must drop frames with a spoofed source address.
-    anti_spoofing: bool,
-    /// The attached sandboxes and their addresses.
-    pub users: BTreeMap<Owner, Vec<IpAddr>>,
-}
-
-impl Overlay {
-    /// Creates the namespace with its bridge, or adopts an existing one with its contents.
-    pub fn open_or_create(path: &Path) -> io::Result<Self> {
-        if let Some(overlay) = Self::open(path)? {
-            return Ok(overlay);
-        }
-        let netns = Netns::create(path, |route| {
-            disable_ip_stack();
-            route.add_bridge(BRIDGE, 1500, None)
-        })?;
-        let adopted = Self::adopt(netns);
-        if adopted.is_err() {
-            let _ = netns::remove(path);
-        }
-        adopted
-    }
-
-    /// Adopts an existing overlay; `None` if the namespace or its bridge is missing.
-    pub fn open(path: &Path) -> io::Result<Option<Self>> {
-        match Netns::open(path)? {
-            Some(netns) if netns.route.link(BRIDGE)?.is_some() => Self::adopt(netns).map(Some),
-            _ => Ok(None),
-        }
-    }
-
-    fn adopt(netns: Netns) -> io::Result<Self> {
-        let mut overlay = Self {
-            bridge: 0,
-            mtu: 0,
-            devices: BTreeMap::new(),
-            forwarding: Forwarding::default(),
-            fast_path: FastPath::new(),
-            programs: BTreeMap::new(),
-            anti_spoofing: false,
-            users: BTreeMap::new(),
-            netns,
-        };
-        overlay.read_back()?;
-        for (mac, port) in overlay.netns.route.bridge_fdb()? {
-            let near = overlay.devices.values().all(|(link, _)| *link != port);
-            overlay.fast_path.set(mac, port, near);
-        }
-        Ok(overlay)
-    }
-
-    /// Reloads the cached state from the kernel, and restores interfaces that are down or detached
-    /// from the bridge. Returns descriptions of external changes, such as "the link … was removed".
-    /// [`Overlay::ensure_devices`] and [`Overlay::forward`] repair the rest.
-    pub fn read_back(&mut self) -> io::Result<Vec<String>> {
-        let route = &self.netns.route;
-        let mut changed = Vec::new();
-        route.add_bridge(BRIDGE, self.mtu.max(IPV6_MTU_MIN), None)?;
-        let links = route.links()?;
-        let bridge = links
-            .iter()
-            .find(|link| link.name == BRIDGE)
-            .ok_or(io::ErrorKind::NotFound)?;
-        (self.bridge, self.mtu) = (bridge.index, bridge.mtu);
-        if !bridge.up {
-            route.set_up(bridge.index)?;
-            changed.push("its bridge was down".to_owned());
-        }
-        let ports = links
-            .iter()
-            .filter(|link| ["veth", "vxlan"].contains(&link.kind.as_str()));
-        for link in ports.filter(|link| !link.up || link.master != Some(bridge.index)) {
-            route.enslave(link.index, bridge.index)?;
-            route.stop_learning(link.index)?;
-            changed.push(format!(
-                "the link {} was down or detached from its bridge",
-                link.name
-            ));
-        }
-        let devices = links
-            .iter()
-            .filter_map(|link| link.vxlan.map(|vxlan| (vxlan.vni, (link.index, vxlan))));
-        let before = std::mem::replace(&mut self.devices, devices.collect());
-        let gone = before.keys().filter(|vni| !self.devices.contains_key(vni));
-        changed.extend(gone.map(|vni| format!("the link {} was removed", vxlan_name(*vni))));
-        let before =
-            std::mem::replace(&mut self.forwarding, read_forwarding(route, &self.devices)?);
-        changed.extend(
-            self.forwarding
-                .changes(&before)
-                .into_iter()
-                .map(|step| match step {
-                    Step::Set { addr, .. } => {
-                        format!("the forwarding entry (FDB) of {addr} was missing or wrong")
-                    }
-                    Step::Remove { addr, .. } => format!(
-                        "there was a stale forwarding entry (FDB) of {addr}, which no other node has"
-                    ),
-                }),
-        );
-        Ok(changed)
-    }
-
-    /// Attaches the eBPF program to each port. With `anti_spoofing`, it drops spoofed frames.
-    pub fn attach_programs(&mut self, anti_spoofing: bool) -> io::Result<()> {
-        self.anti_spoofing = anti_spoofing;
-        let devices = self.devices.keys().map(|vni| (vxlan_name(*vni), None));
-        let users = self
-            .users
-            .iter()
-            .map(|(owner, addrs)| (port_name(owner), Some(addrs.as_slice())));
-        for (name, addrs) in devices.chain(users) {
-            if self
-                .programs
-                .get(&name)
-                .is_some_and(|(_, checks)| *checks == anti_spoofing)
-            {
-                continue;
-            }
-            // The sandbox may be in the middle of its removal.
-            let Some(link) = self.netns.route.link(&name)? else {
-                continue;
-            };
-            self.fast_path.attach(
-                &self.netns.route,
-                link.index,
-                addrs.is_some(),
-                addrs.filter(|_| anti_spoofing),
-            )?;
-            self.programs.insert(name, (link.index, anti_spoofing));
-        }
-        Ok(())
-    }
-
-    /// Syncs the VXLAN devices with the config and the underlay. The devices' UDP sockets are in
-    /// the namespace of `host`.
-    pub fn ensure_devices(
-        &mut self,
-        host: &Route,
-        config: &OverlayConfig,
-        underlay: Underlay,
-    ) -> io::Result<()> {
-        let wanted: BTreeMap<u32, Vxlan> = config
-            .vnis
-            .iter()
-            .map(|&vni| {
-                let vxlan = Vxlan {
-                    vni,
-                    local: underlay.addr,
-                    port: underlay.port,
-                };
-                (vni, vxlan)
-            })
-            .collect();
-        let stale: Vec<u32> = self
-            .devices
-            .iter()
-            .filter(|(vni, (_, vxlan))| wanted.get(vni) != Some(vxlan))
-            .map(|(vni, _)| *vni)
-            .collect();
-        for vni in stale {
-            self.netns.route.remove_link(&vxlan_name(vni))?;
-            self.devices.remove(&vni);
-            self.forwarding.0.retain(|(of, _), _| *of != vni);
-        }
-        for (vni, vxlan) in wanted {
-            if self.devices.contains_key(&vni) {
-                continue;
-            }
-            let name = vxlan_name(vni);
-            self.programs.remove(&name);
-            host.add_vxlan(&name, vxlan, config.mtu, self.netns.fd())
-                .map_err(|error| match netlink::code(&error) {
-                    Some(libc::EEXIST) => vni_in_use_error(host, vxlan),
-                    _ => error,
-                })?;
-            // Look up the index in the overlay's namespace, where it may differ from the host's.
-            let link = self
-                .netns
-                .route
-                .link(&name)?
-                .ok_or(io::ErrorKind::NotFound)?;
-            if config.ipv6 {
-                // IPv6 neighbour entries require IPv6 on the device.
-                self.netns.allow_ipv6(&[&name])?;
-            }
-            self.netns.route.enslave(link.index, self.bridge)?;
-            self.netns.route.stop_learning(link.index)?;
-            self.devices.insert(vni, (link.index, vxlan));
-        }
-        if self.mtu != config.mtu {
-            for link in self.netns.route.links()? {
-                if link.name != "lo" && link.mtu != config.mtu {
-                    self.netns.route.set_mtu(link.index, config.mtu)?;
-                }
-            }
-            self.mtu = config.mtu;
-        }
-        Ok(())
-    }
-
-    /// Syncs the FDB, the neighbour table and the fast path with `wanted`.
-    pub fn forward(&mut self, wanted: &Forwarding) -> io::Result<()> {
-        for step in self.forwarding.changes(wanted) {
-            let route = &self.netns.route;
-            match step {
-                Step::Set {
-                    vni,
-                    addr,
-                    vtep,
-                    mac,
-                } => {
-                    if let Some((link, _)) = self.devices.get(&vni) {
-                        route.set_forwarding(*link, mac, vtep)?;
-                        route.set_bridge_fdb(*link, mac)?;
-                        route.set_neighbour(*link, addr, mac)?;
-                        self.fast_path.set(mac, *link, false);
-                        self.forwarding.take(step);
-                    }
-                }
-                Step::Remove { vni, addr } => {
-                    if let Some((link, _)) = self.devices.get(&vni) {
-                        route.remove_neighbour(*link, addr)?;
-                        // The FDB is keyed by the primary address's MAC, so these calls do nothing
-                        // for a secondary address.
-                        self.fast_path.remove(mac_of(addr), *link);
-                        route.remove_bridge_fdb(*link, mac_of(addr))?;
-                        route.remove_forwarding(*link, mac_of(addr))?;
-                    }
-                    self.forwarding.take(step);
-                }
-            }
-        }
-        Ok(())
-    }
-
-    /// Connects `owner` to this network with a veth pair whose far end is `name` in the namespace
-    /// `of`. An existing pair is kept if it is correct. A new far end is down and has no address.
-    pub fn plug(
-        &mut self,
-        owner: &Owner,
-        of: (&Route, BorrowedFd<'_>),
-        name: &str,
-        addrs: &[IpAddr],
-    ) -> io::Result<Link> {
-        let (route, netns) = of;
-        self.users.insert(owner.clone(), addrs.to_vec());
-        let port = port_name(owner);
-        let mac = mac_of(*addrs.first().ok_or(io::ErrorKind::InvalidInput)?);
-        let inside = route.link(name)?;
-        let right = inside.is_some_and(|link| link.mac == Some(mac))
-            && self.netns.route.link(&port)?.is_some();
-        if !right {
-            self.programs.remove(&port);
-            route.remove_link(name)?;
-            self.netns.route.remove_link(&port)?;
-            self.netns.route.add_veth(
-                VethEnd {
-                    name: &port,
-                    mac: None,
-                    netns: None,
-                    master: Some(self.bridge),
-                    group: 0,
-                },
-                VethEnd {
-                    name,
-                    mac: Some(mac),
-                    netns: Some(netns),
-                    group: SANDBOX_LINKS,
-                    master: None,
-                },
-                self.mtu,
-            )?;
-        }
-        let near = self
-            .netns
-            .route
-            .link(&port)?
-            .ok_or(io::ErrorKind::NotFound)?;
-        self.netns.route.stop_learning(near.index)?;
-        self.netns.route.set_bridge_fdb(near.index, mac)?;
-        self.fast_path.set(mac, near.index, true);
-        self.attach_programs(self.anti_spoofing)?;
-        Ok(route.link(name)?.ok_or(io::ErrorKind::NotFound)?)
-    }
-
-    /// Returns the MTU, in bytes.
-    pub fn mtu(&self) -> u32 {
-        self.mtu
-    }
-
-    /// Returns the overlay's namespace.
-    pub fn netns(&self) -> &Netns {
-        &self.netns
-    }
-
-    /// Removes a sandbox's veth pair. Succeeds if it is already gone.
-    pub fn detach(&mut self, owner: &Owner) -> io::Result<()> {
-        let addrs = self.users.remove(owner).unwrap_or_default();
-        if let (Some(addr), Some((port, _))) =
-            (addrs.first(), self.programs.remove(&port_name(owner)))
-        {
-            self.fast_path.remove(mac_of(*addr), port);
-        }
-        self.netns.route.remove_link(&port_name(owner))
-    }
-
-    /// Removes the veth pairs of sandboxes that are not in `users`.
-    pub fn remove_orphans(&mut self) -> io::Result<()> {
-        let known: BTreeSet<String> = self.users.keys().map(port_name).collect();
-        for link in self.netns.route.links()? {
-            if link.name.starts_with('p') && !known.contains(&link.name) {
-                self.netns.route.remove_link(&link.name)?;
-            }
-        }
-        Ok(())
-    }
-
-    /// Removes the network. Deletes the VXLAN devices first, because the kernel frees a namespace
-    /// asynchronously.
-    pub fn destroy(self) -> io::Result<()> {
-        let mut result = Ok(());
-        for vni in self.devices.keys() {
-            result = result.and(self.netns.route.remove_link(&vxlan_name(*vni)));
-        }
-        result.and(netns::remove(self.netns.path()))
-    }
-}
-
-/// Returns an error that names the interface that already uses the VNI.
-fn vni_in_use_error(host: &Route, wanted: Vxlan) -> io::Error {
-    let Vxlan { vni, port, .. } = wanted;
-    let links = host.links().unwrap_or_default();
-    let same = |v: Vxlan| (v.vni, v.port) == (vni, port);
-    let owner = links.iter().find(|link| link.vxlan.is_some_and(same));
-    let owner = match owner {
-        Some(link) => format!("the link {0} of this host: ip link del {0}", link.name),
-        None => "a link in another network namespace, perhaps of another container engine".into(),
-    };
-    let text = format!("VXLAN ID {vni} on UDP port {port} is in use by {owner}");
-    io::Error::new(io::ErrorKind::AlreadyExists, text)
-}
-
-/// Disables IPv6 and br_netfilter in an overlay namespace, which only switches frames.
-fn disable_ip_stack() {
-    netns::forbid_ipv6();
-    for (path, value) in [
-        // With br_netfilter loaded, frames between containers would otherwise be filtered like
-        // routed packets.
-        ("bridge/bridge-nf-call-iptables", "0"),
-        ("bridge/bridge-nf-call-ip6tables", "0"),
-        ("bridge/bridge-nf-call-arptables", "0"),
-    ] {
-        // These sysctls are missing without br_netfilter, and then there is nothing to turn off.
-        if let Err(error) = netns::sysctl(path, value) {
-            tracing::debug!(path, %error, "sysctl not available");
-        }
-    }
-}
-
-/// Reads the forwarding entries from the kernel. Omits incomplete ones, so that they are rewritten.
-fn read_forwarding(route: &Route, devices: &BTreeMap<u32, (u32, Vxlan)>) -> io::Result<Forwarding> {
-    let vni_of: BTreeMap<u32, u32> = devices
-        .iter()
-        .map(|(vni, (link, _))| (*link, *vni))
-        .collect();
-    let tunnels: BTreeMap<(u32, Mac), IpAddr> = route
-        .forwarding()?
-        .into_iter()
-        .map(|(link, mac, vtep)| ((link, mac), vtep))
-        .collect();
-    let neighbours = route.neighbours()?;
-    let known: BTreeSet<(u32, Mac)> = neighbours
-        .iter()
-        .map(|(link, _, mac)| (*link, *mac))
-        .collect();
-    for (link, mac) in tunnels.keys() {
-        if vni_of.contains_key(link) && !known.contains(&(*link, *mac)) {
-            route.remove_forwarding(*link, *mac)?;
-        }
-    }
-    let bridge_fdb = BTreeSet::from_iter(route.bridge_fdb()?);
-    let mut found = Forwarding::default();
-    for (link, addr, mac) in neighbours {
-        let Some(vni) = vni_of.get(&link) else {
-            continue;
-        };
-        match tunnels.get(&(link, mac)) {
-            Some(vtep) if bridge_fdb.contains(&(mac, link)) => {
-                found.0.insert((*vni, addr), (*vtep, mac));
-            }
-            _ => route.remove_neighbour(link, addr)?,
-        }
-    }
-    Ok(found)
-}
-
-#[cfg(test)]
-mod tests;

@@ -11,9 +11,9 @@ use std::os::fd::AsFd as _;
 use std::os::unix::fs::MetadataExt as _;
 use std::time::Duration;
 
-use super::host::family::Family;
-use super::host::netns::run_in;
-use super::host::nft::{Batch, Hook, Nft, TYPE_PROTO_PORT};
+use crate::host::family::Family;
+use crate::host::netns::run_in;
+use crate::host::nft::{Batch, Hook, Nft, TYPE_PROTO_PORT};
 
 const TABLE: &str = "swarm-requests";
 /// The name of the chain and of the counter set.

@@ -1,179 +1,190 @@
-//! Applies a network's endpoint table to its sandboxes, its overlay and the DNS server.
+//! The desired state of the cluster networks: each network's latest endpoint table, and what this
+//! node has measured about the paths to its peers. Performs no I/O.
 
-use std::collections::BTreeSet;
-use std::net::IpAddr;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
-use std::time::Duration;
 
-use futures::future::try_join_all;
+use ipnet::IpNet;
+use parking_lot::Mutex;
 use swarm_proto::NetworkId;
-use swarm_proto::network::Driver;
 
-use super::dns::client::network_records;
-use super::ingress::is_ingress;
-use super::inner::Inner;
-use super::overlay::OverlayConfig;
-use super::sandbox::LiveSandbox;
-use super::{NetworkError, NetworkView};
-use crate::timing::{HANDSHAKE_POLL_INTERVAL, HANDSHAKE_TIMEOUT};
+use crate::error::NetworkError;
+use crate::model::NetworkView;
 
-impl Inner {
-    /// See [`super::Dataplane::set_network`].
-    pub(super) async fn set_table(
-        self: &Arc<Self>,
-        mut view: NetworkView,
-    ) -> Result<Duration, NetworkError> {
-        let _guard = self.applying.read().await;
-        if let (Driver::Bridge, Some((node, ..))) = (view.network.kind(), &*self.data_path.lock()) {
-            view.endpoints = view
-                .endpoints
-                .into_iter()
-                .filter(|(_, row)| row.node_id == **node)
-                .collect();
-        }
-        let (network, view) = (NetworkId::from(&view.network.id), Arc::new(view));
-        let old = self.views.lock().insert(network.clone(), Arc::clone(&view));
-        // Reject an invalid network now, rather than when the first task needs it.
-        if let Some(underlay) = *self.underlay.lock() {
-            OverlayConfig::parse(&view, underlay)?;
-        }
-        let follow = view.network.policy().is_some()
-            || old.as_ref().is_none_or(|old| old.network != view.network);
-        let gone = old.map_or_else(Vec::new, |old| gone_addresses(&old, &view));
-        let applied = self.apply(network.clone(), follow, gone).await;
-        // Mark a failed network for a retry: the same table, if sent again, would look unchanged.
-        self.reach
-            .lock()
-            .stale
-            .extend(applied.is_err().then_some(network));
-        applied
+/// A snapshot of some networks' tables.
+pub type Views = BTreeMap<NetworkId, Arc<NetworkView>>;
+
+/// Reachability and path MTU of other nodes, as they affect this node's networks.
+#[derive(Debug, Default)]
+struct Reachability {
+    /// The mesh (in-tunnel) addresses of the nodes with no WireGuard handshake yet.
+    without_handshake: BTreeSet<String>,
+    /// The lowest path MTU of each network; `u32::MAX` if no path restricts it.
+    mtus: HashMap<NetworkId, u32>,
+    /// Networks to reprogram, because reachability or a path MTU changed or an update failed.
+    stale: BTreeSet<NetworkId>,
+}
+
+/// The endpoint tables of the networks that are assigned to this node.
+#[derive(Debug, Default)]
+pub struct Tables {
+    views: Mutex<HashMap<NetworkId, Arc<NetworkView>>>,
+    reach: Mutex<Reachability>,
+}
+
+impl Tables {
+    /// Stores a network's table and returns the previous one.
+    pub fn insert(&self, view: Arc<NetworkView>) -> Option<Arc<NetworkView>> {
+        self.views.lock().insert((&view.network.id).into(), view)
     }
 
-    /// Applies a network's current endpoint table. If `follow` is true, also updates the sandboxes'
-    /// routes and policies. `gone` lists the addresses that were removed.
-    async fn apply(
-        self: &Arc<Self>,
-        network: NetworkId,
-        follow: bool,
-        gone: Vec<IpAddr>,
-    ) -> Result<Duration, NetworkError> {
-        let id = network.clone();
-        if self.view(&network).is_some_and(|view| is_ingress(&view)) {
-            return self
-                .blocking(move |inner| inner.apply_ingress(&id))
-                .await
-                .map(|()| Duration::ZERO);
-        }
-        // Routes and policies go first, so that they are ready when a new client's packets arrive.
-        let followed = match follow {
-            true => self.in_sandboxes(&network, Self::follow).await,
-            false => Ok(()),
-        };
-        let synced = self.blocking(move |inner| match inner.network_slot(&id).lock().as_mut() {
-            Some(overlay) => inner.sync_network(overlay, &id),
-            None => Ok(()),
-        });
-        let synced = synced.await;
-        let Some(view) = self.view(&network) else {
-            return Ok(Duration::ZERO);
-        };
-        let gone = Arc::new(gone);
-        let balance = self.in_sandboxes(&network, move |inner, live, _| {
-            inner.sync_load_balancer(live, &gone)
-        });
-        let (balanced, named) = tokio::join!(balance, self.dns.set_network(network_records(&view)));
-        followed.and(synced).and(balanced).and(named)
+    pub fn remove(&self, network: &NetworkId) {
+        self.views.lock().remove(network);
+        self.reach.lock().mtus.remove(network);
     }
 
-    /// Updates the node's published ports, and the ports that each task opens to ingress traffic.
-    fn apply_ingress(&self, network: &NetworkId) -> Result<(), NetworkError> {
-        self.sync_ingress(network)?;
-        for slot in self.all_sandboxes() {
-            if let Some(live) = slot.lock().as_mut() {
-                self.open_ports(live)?;
+    pub fn clear(&self) {
+        self.views.lock().clear();
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.views.lock().is_empty()
+    }
+
+    /// Returns a network's table as the managers sent it.
+    pub fn assigned(&self, network: &NetworkId) -> Option<Arc<NetworkView>> {
+        self.views.lock().get(network).cloned()
+    }
+
+    /// Returns the known tables of these networks, as the managers sent them.
+    pub fn snapshot<'a>(&self, networks: impl Iterator<Item = &'a NetworkId>) -> Views {
+        networks
+            .filter_map(|id| Some((id.clone(), self.assigned(id)?)))
+            .collect()
+    }
+
+    /// Returns all tables as the managers sent them.
+    pub fn all(&self) -> Vec<Arc<NetworkView>> {
+        self.views.lock().values().cloned().collect()
+    }
+
+    /// Returns a network's table for DNS and load balancing. On an encrypted network, a task counts
+    /// as ready only after a WireGuard handshake with its node.
+    pub fn view(&self, network: &NetworkId) -> Option<Arc<NetworkView>> {
+        let table = self.assigned(network)?;
+        let without_handshake = self.reach.lock().without_handshake.clone();
+        if without_handshake.is_empty() || !table.is_encrypted() {
+            return Some(table);
+        }
+        let mut view = NetworkView::clone(&table);
+        for (task, row) in &table.endpoints {
+            if without_handshake.contains(&row.vtep) {
+                Arc::make_mut(&mut view.endpoints[task]).ready = false;
             }
         }
-        self.wake_repair.notify_one();
-        Ok(())
+        Some(Arc::new(view))
     }
 
-    /// Runs `work` concurrently on all sandboxes of a network.
-    async fn in_sandboxes(
-        self: &Arc<Self>,
-        network: &NetworkId,
-        work: impl Fn(&Self, &mut LiveSandbox, &NetworkId) -> Result<(), NetworkError>
-        + Clone
-        + Send
-        + 'static,
-    ) -> Result<(), NetworkError> {
-        let each = self.all_sandboxes().into_iter().map(move |slot| {
-            let (network, work) = (network.clone(), work.clone());
-            self.blocking(move |inner| match slot.lock().as_mut() {
-                Some(live) if live.plan.attachments.iter().any(|(id, _)| *id == network) => {
-                    work(inner, live, &network)
-                }
-                _ => Ok(()),
-            })
-        });
-        try_join_all(each).await.map(drop)
+    /// Like [`Self::view`], but fails for an unknown network.
+    pub fn require(&self, network: &NetworkId) -> Result<Arc<NetworkView>, NetworkError> {
+        self.view(network).ok_or_else(|| {
+            NetworkError::Invalid(format!("network {network} is not known on this node"))
+        })
     }
 
-    /// Waits at most [`HANDSHAKE_TIMEOUT`] for pending WireGuard handshakes with new peers.
-    /// Meanwhile, reprograms each network in which a peer's reachability changes.
-    pub(super) async fn await_handshakes(self: &Arc<Self>) -> Result<(), NetworkError> {
-        let begin = tokio::time::Instant::now();
-        let _guard = self.handshake_lock.lock().await;
-        loop {
-            let awaits = self.blocking(|inner| {
-                let underlay = *inner.underlay.lock();
-                let mut meshes = inner.meshes.lock();
-                // Ignore errors here: `Meshes::hops` reports them.
-                let synced = underlay.is_some_and(|underlay| meshes.sync_tunnel(underlay).is_ok());
-                inner.update_reachability(&meshes);
-                Ok(synced && meshes.awaits_handshake())
-            });
-            let awaits = awaits.await?;
-            self.apply_stale().await?;
-            if !awaits || begin.elapsed() >= HANDSHAKE_TIMEOUT {
-                return Ok(());
-            }
-            tokio::time::sleep(HANDSHAKE_POLL_INTERVAL).await;
-        }
+    /// Returns the subnets of all networks.
+    pub fn subnets(&self) -> Vec<IpNet> {
+        self.all()
+            .iter()
+            .flat_map(|view| view.network.cidrs())
+            .collect()
     }
 
-    /// Reapplies the tables of the networks that are marked stale.
-    pub(super) async fn apply_stale(self: &Arc<Self>) -> Result<(), NetworkError> {
-        let shared = self.applying.read().await;
-        if self.reach.lock().stale.is_empty() {
-            return Ok(());
-        }
-        drop(shared);
-        let _alone = self.applying.write().await;
-        let stale = std::mem::take(&mut self.reach.lock().stale);
-        let mut result = Ok(());
-        for network in stale
-            .into_iter()
-            .filter(|network| self.views.lock().contains_key(network))
-        {
-            if let Err(error) = self.apply(network.clone(), true, Vec::new()).await {
-                self.reach.lock().stale.insert(network);
-                result = Err(error);
+    /// Returns a network's lowest path MTU; `None` until all its paths are measured.
+    pub fn path_mtu(&self, network: &NetworkId) -> Option<u32> {
+        self.reach.lock().mtus.get(network).copied()
+    }
+
+    /// Records measured path MTUs, and marks each network whose value has changed as stale.
+    pub fn set_path_mtus(&self, mtus: impl Iterator<Item = (NetworkId, u32)>) {
+        let mut reach = self.reach.lock();
+        for (network, mtu) in mtus {
+            if reach.mtus.insert(network.clone(), mtu) != Some(mtu) {
+                reach.stale.insert(network);
             }
         }
-        result
+    }
+
+    /// Whether the node with this mesh address has not completed a WireGuard handshake.
+    pub fn lacks_handshake(&self, vtep: &str) -> bool {
+        self.reach.lock().without_handshake.contains(vtep)
+    }
+
+    /// Records which peers lack a WireGuard handshake. If that set has changed, marks the
+    /// `encrypted` networks as stale.
+    pub fn set_without_handshake<'a>(
+        &self,
+        peers: BTreeSet<String>,
+        encrypted: impl Iterator<Item = &'a NetworkId>,
+    ) {
+        let mut reach = self.reach.lock();
+        if reach.without_handshake != peers {
+            reach.without_handshake = peers;
+            reach.stale.extend(encrypted.cloned());
+        }
+    }
+
+    /// Marks a network whose table must be applied again.
+    pub fn mark_stale(&self, network: NetworkId) {
+        self.reach.lock().stale.insert(network);
+    }
+
+    pub fn has_stale(&self) -> bool {
+        !self.reach.lock().stale.is_empty()
+    }
+
+    /// Returns the stale networks and clears their marks.
+    pub fn take_stale(&self) -> BTreeSet<NetworkId> {
+        std::mem::take(&mut self.reach.lock().stale)
     }
 }
 
-/// Returns the addresses in `old` that are missing from `new` or have another MAC address there.
-fn gone_addresses(old: &NetworkView, new: &NetworkView) -> Vec<IpAddr> {
-    fn addrs(view: &NetworkView) -> BTreeSet<(IpAddr, &str)> {
-        view.endpoints
-            .values()
-            .flat_map(|row| row.addrs().map(|addr| (addr, row.addr.as_str())))
-            .collect()
+#[cfg(test)]
+mod tests {
+    use swarm_proto::v1::NetworkSpec;
+
+    use super::*;
+    use crate::testing::view;
+
+    #[test]
+    fn a_task_on_an_encrypted_network_is_ready_only_after_a_handshake() {
+        let (tables, secret) = (Tables::default(), NetworkId::from("secret"));
+        let rows = [("t1", "10.0.1.2/24", "240.0.0.2")];
+        let encrypted = NetworkSpec {
+            driver_opts: [("encrypted".to_owned(), String::new())].into(),
+            ..NetworkSpec::default()
+        };
+        tables.insert(Arc::new(view("secret", encrypted, &rows)));
+        tables.insert(Arc::new(view("plain", NetworkSpec::default(), &rows)));
+        let is_ready = |id: &str| tables.view(&id.into()).unwrap().endpoints["t1"].ready;
+
+        tables.set_without_handshake(["240.0.0.2".to_owned()].into(), [&secret].into_iter());
+        assert!(!is_ready("secret") && is_ready("plain"));
+        assert!(tables.assigned(&secret).unwrap().endpoints["t1"].ready);
+        assert_eq!(tables.take_stale(), [secret.clone()].into());
+
+        tables.set_without_handshake(BTreeSet::new(), [&secret].into_iter());
+        assert!(is_ready("secret") && tables.has_stale());
     }
-    addrs(old)
-        .difference(&addrs(new))
-        .map(|(addr, _)| *addr)
-        .collect()
+
+    #[test]
+    fn only_a_changed_path_mtu_makes_a_network_stale() {
+        let tables = Tables::default();
+        for (mtu, stale) in [(1400, 1), (1400, 0), (1300, 1)] {
+            tables.set_path_mtus([("n1".into(), mtu)].into_iter());
+            assert_eq!(tables.take_stale().len(), stale);
+        }
+        tables.remove(&"n1".into());
+        assert_eq!(tables.path_mtu(&"n1".into()), None);
+    }
 }

@@ -47,7 +47,7 @@ pub(crate) const RECONCILE_INTERVAL: Duration = Duration::from_secs(60);
 
 // Between nodes.
 
-/// Interval between probe rounds. `network/mesh/path.rs` defines when a path counts as broken.
+/// Interval between probe rounds. `mesh/path.rs` defines when a path counts as broken.
 pub(crate) const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// Timeout for a probe's reply: more than a round trip around the world.
 pub(crate) const PROBE_TIMEOUT: Duration = Duration::from_millis(800);
@@ -97,5 +97,3 @@ pub(crate) const DNS_RESEND: Duration = Duration::from_millis(1200);
 pub(crate) const DNS_PROBE_INTERVAL: Duration = Duration::from_secs(5);
 /// Delay before retrying to open a socket when file descriptors are exhausted.
 pub(crate) const DNS_SOCKET_RETRY: Duration = Duration::from_millis(20);
-
-// Logs.

@@ -21,11 +21,11 @@ use self::device::{Change, LINK};
 use self::dialer::Dialer;
 pub(super) use self::dialer::Wanted;
 use self::keys::Keys;
-use super::host::family::Family;
-use super::host::netns::{Netns, run_in};
-use super::host::route::Link;
-use super::host::{Host, netlink};
-use super::overlay::Underlay;
+use crate::host::family::Family;
+use crate::host::netns::{Netns, run_in};
+use crate::host::route::Link;
+use crate::host::{Host, netlink};
+use crate::underlay::Underlay;
 
 /// This node's end of all tunnels.
 #[derive(Debug)]

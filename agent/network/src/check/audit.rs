@@ -11,11 +11,14 @@ use ipnet::IpNet;
 use swarm_proto::NetworkId;
 use swarm_proto::v1::{Hop, HopKind};
 
+use crate::error::{NetworkError, failed_to};
 use crate::host::route::Route;
-use crate::inner::Inner;
-use crate::overlay::{Overlay, endpoint_addr, mac_of, mac_text};
-use crate::sandbox::LiveSandbox;
-use crate::{NetworkError, NetworkView, failed_to, lb};
+use crate::model::{NetworkView, endpoint_addr};
+use crate::naming::{mac_of, mac_text};
+use crate::overlay::Overlays;
+use crate::sandbox::{LiveSandbox, Sandboxes, lb};
+use crate::tables::Tables;
+use crate::underlay::DataPath;
 
 const REPAIRED_ADVICE: &str =
     "no action needed; if it happens again, find the program that changes it";
@@ -23,51 +26,48 @@ const BROKEN_ADVICE: &str = "undo the change in the container, or replace the se
 /// Interface index of loopback.
 const LOOPBACK: u32 = 1;
 
-/// Audits all networks and sandboxes, and returns the faults found or repaired.
-pub fn all(inner: &Inner) -> Vec<Hop> {
+/// Audits all overlays, and returns the faults found or repaired.
+pub fn overlays(overlays: &Overlays) -> Vec<Hop> {
     let mut found = Vec::new();
-    let failed = |kind: HopKind, error: NetworkError| {
-        vec![kind.broken(
-            error.to_string(),
-            "see swarmd's log on this node for details",
-        )]
-    };
-    for (id, slot) in inner.all_networks() {
-        if let (Some(overlay), Some(view)) = (slot.lock().as_mut(), inner.view(&id)) {
-            let hops = network(inner, overlay, &id, view.network.name())
-                .unwrap_or_else(|error| failed(HopKind::Forwarding, error));
-            found.extend(hops.into_iter().map(|hop| hop.on(&id)));
-        }
-    }
-    for slot in inner.all_sandboxes() {
-        if let Some(live) = slot.lock().as_mut() {
-            found.extend(sandbox(inner, live).unwrap_or_else(|error| failed(HopKind::Link, error)));
-        }
-    }
+    overlays.audit(|view, changes| {
+        let hop = match changes {
+            // Report only the first change: it usually causes the others.
+            Ok(changes) => changes.first().map(|first| {
+                let text = format!(
+                    "network {}: {first}; swarmd repaired it",
+                    view.network.name()
+                );
+                HopKind::Forwarding.repaired(text, REPAIRED_ADVICE)
+            }),
+            Err(error) => Some(failed(HopKind::Forwarding, &error)),
+        };
+        found.extend(hop.map(|hop| hop.on(&NetworkId::from(&view.network.id))));
+    });
     found
 }
 
-fn network(
-    inner: &Inner,
-    overlay: &mut Overlay,
-    id: &NetworkId,
-    name: &str,
-) -> Result<Vec<Hop>, NetworkError> {
-    let changed = overlay
-        .read_back()
-        .map_err(failed_to(format!("read the network {name}")))?;
-    inner.sync_network(overlay, id)?;
-    // Report only the first change: it usually causes the others.
-    let first_change = changed.first().map(|first| {
-        HopKind::Forwarding.repaired(
-            format!("network {name}: {first}; swarmd repaired it"),
-            REPAIRED_ADVICE,
-        )
+/// Audits all sandboxes, and returns the faults found or repaired.
+pub fn sandboxes(sandboxes: &Sandboxes, tables: &Tables, data_path: &DataPath) -> Vec<Hop> {
+    let mut found = Vec::new();
+    sandboxes.for_each(|live| match sandbox(live, tables, data_path) {
+        Ok(hops) => found.extend(hops),
+        Err(error) => found.push(failed(HopKind::Link, &error)),
     });
-    Ok(first_change.into_iter().collect())
+    found
 }
 
-fn sandbox(inner: &Inner, live: &mut LiveSandbox) -> Result<Vec<Hop>, NetworkError> {
+fn failed(kind: HopKind, error: &NetworkError) -> Hop {
+    kind.broken(
+        error.to_string(),
+        "see swarmd's log on this node for details",
+    )
+}
+
+fn sandbox(
+    live: &mut LiveSandbox,
+    tables: &Tables,
+    data_path: &DataPath,
+) -> Result<Vec<Hop>, NetworkError> {
     let (owner, mut found) = (live.plan.spec.owner.clone(), Vec::new());
     let name = live
         .plan
@@ -92,21 +92,21 @@ fn sandbox(inner: &Inner, live: &mut LiveSandbox) -> Result<Vec<Hop>, NetworkErr
             && !lb::is_intact(&live.netns.nft, family, balance).map_err(failed())?
         {
             live.balance = None;
-            inner.sync_load_balancer(live, &[])?;
+            live.sync_load_balancer(tables, &[])?;
             report_repair(HopKind::Balancer, "DNS and load balancing");
         }
     }
     if !live.filters_are_intact().map_err(failed())? {
         live.filters = None;
-        inner.filter(live)?;
+        live.sync_policy(tables)?;
         report_repair(HopKind::Policy, "the network policy");
     }
     for (id, _) in live.plan.attachments.clone() {
         // Retry routes that could not be written. If this fails, `first_fault` reports the cause.
-        let _ = inner.route(live, &id);
+        let _ = live.sync_routes(&id, tables, data_path.underlay());
     }
     for (id, routed) in &live.routed {
-        if let (Some(view), Some(link)) = (inner.view(id), live.links.get(id)) {
+        if let (Some(view), Some(link)) = (tables.view(id), live.links.get(id)) {
             let endpoint = EndpointAudit {
                 route: &live.netns.route,
                 view: &view,
@@ -143,41 +143,49 @@ impl EndpointAudit<'_> {
     fn first_fault(&self) -> io::Result<Option<Hop>> {
         let Self {
             route,
-            view,
             name,
             link: link_name,
             ..
         } = self;
-        let broken =
-            |kind: HopKind, text: String| Ok(Some(kind.broken(text, BROKEN_ADVICE).of(self.task)));
         let link = match route.link(link_name)? {
             None => {
-                return broken(
+                return self.broken(
                     HopKind::Link,
                     format!("interface {link_name} of {name} is gone"),
                 );
             }
             Some(link) if !link.up => {
-                return broken(
+                return self.broken(
                     HopKind::Link,
                     format!("interface {link_name} of {name} is down"),
                 );
             }
             Some(link) if link.mac != self.own.first().map(|addr| mac_of(addr.addr())) => {
-                return broken(
+                return self.broken(
                     HopKind::Link,
                     format!("the MAC address of interface {link_name} of {name} was changed"),
                 );
             }
             Some(link) => link.index,
         };
+        match self.address_fault(link)? {
+            Some(fault) => Ok(Some(fault)),
+            None => self.route_fault(link),
+        }
+    }
+
+    /// Checks the sandbox's addresses, and its ARP entries on the interface with index `link`.
+    fn address_fault(&self, link: u32) -> io::Result<Option<Hop>> {
+        let Self {
+            route, view, name, ..
+        } = self;
         let addresses = route.addresses()?;
         if let Some(lost) = self
             .own
             .iter()
             .find(|addr| !addresses.contains(&(link, **addr)))
         {
-            return broken(
+            return self.broken(
                 HopKind::Address,
                 format!("{name} has lost its address {lost}"),
             );
@@ -212,9 +220,20 @@ impl EndpointAudit<'_> {
                     view.short_name(victim),
                     mac_text(mac)
                 );
-                return broken(HopKind::Address, text);
+                return self.broken(HopKind::Address, text);
             }
         }
+        Ok(None)
+    }
+
+    /// Checks that the network's addresses are routed directly through `link`.
+    fn route_fault(&self, link: u32) -> io::Result<Option<Hop>> {
+        let Self {
+            route,
+            name,
+            link: link_name,
+            ..
+        } = self;
         // Test routing with one sample address from each subnet and from each route's destination.
         let routes = route
             .routes()?
@@ -228,7 +247,7 @@ impl EndpointAudit<'_> {
             match route.lookup_route(addr) {
                 Some((by, None)) if by == link || by == LOOPBACK => {}
                 Some((_, Some(gateway))) => {
-                    return broken(
+                    return self.broken(
                         HopKind::Route,
                         format!(
                             "a route of {name} sends {addr} to {gateway} instead of directly through {link_name}"
@@ -236,7 +255,7 @@ impl EndpointAudit<'_> {
                     );
                 }
                 Some(_) => {
-                    return broken(
+                    return self.broken(
                         HopKind::Route,
                         format!(
                             "a route of {name} sends {addr} through an interface other than {link_name}"
@@ -244,7 +263,7 @@ impl EndpointAudit<'_> {
                     );
                 }
                 None => {
-                    return broken(
+                    return self.broken(
                         HopKind::Route,
                         format!("{name} has no route to {addr}, or one that drops its packets"),
                     );
@@ -252,6 +271,10 @@ impl EndpointAudit<'_> {
             }
         }
         Ok(None)
+    }
+
+    fn broken(&self, kind: HopKind, text: String) -> io::Result<Option<Hop>> {
+        Ok(Some(kind.broken(text, BROKEN_ADVICE).of(self.task)))
     }
 
     /// Whether `addr` is in this network but is not an address of the sandbox.

@@ -10,14 +10,16 @@ use hickory_proto::rr::{Name, RecordType};
 use swarm_proto::v1::{CheckedPath, Hop, HopKind, Trial};
 use swarm_sys::owner::Owner;
 
+use crate::dns::wire::DNS_ADDR;
 use crate::host::netns::run_in;
 use crate::host::ping::{SMALL, ping};
-use crate::inner::Inner;
-use crate::lb::{Balance, DNS_ADDR};
+use crate::sandbox::Sandboxes;
+use crate::sandbox::lb::Balance;
+use crate::tables::Tables;
 use crate::timing::TRIAL_TIMEOUT;
 
 /// Runs a test connection. Returns the results of the checks that must run on the client's node.
-pub fn run(inner: &Inner, trial: &Trial) -> CheckedPath {
+pub fn run(tables: &Tables, sandboxes: &Sandboxes, trial: &Trial) -> CheckedPath {
     let behind = |error: io::Error| {
         vec![HopKind::Table.broken(
             error.to_string(),
@@ -25,12 +27,12 @@ pub fn run(inner: &Inner, trial: &Trial) -> CheckedPath {
         )]
     };
     CheckedPath {
-        hops: hops(inner, trial).unwrap_or_else(behind),
+        hops: hops(tables, sandboxes, trial).unwrap_or_else(behind),
         ..CheckedPath::default()
     }
 }
 
-fn hops(inner: &Inner, trial: &Trial) -> io::Result<Vec<Hop>> {
+fn hops(tables: &Tables, sandboxes: &Sandboxes, trial: &Trial) -> io::Result<Vec<Hop>> {
     let parsed = |texts: &[String]| -> BTreeSet<IpAddr> {
         texts.iter().filter_map(|text| text.parse().ok()).collect()
     };
@@ -41,7 +43,7 @@ fn hops(inner: &Inner, trial: &Trial) -> io::Result<Vec<Hop>> {
         ))
     };
     let network = (&trial.network_id).into();
-    let view = inner
+    let view = tables
         .view(&network)
         .ok_or_else(|| out_of_date("the network"))?;
     let row = view
@@ -49,32 +51,20 @@ fn hops(inner: &Inner, trial: &Trial) -> io::Result<Vec<Hop>> {
         .get(trial.to_task_id.as_str())
         .filter(|row| row.addrs().eq(addrs.iter().copied()));
     let row = row.ok_or_else(|| out_of_date("the target task"))?;
-    let slot = inner
-        .sandboxes
-        .lock()
-        .get(&Owner::Task((&trial.from_task_id).into()))
-        .cloned()
-        .unwrap_or_default();
-    let (netns, balance, size) = {
-        let slot = slot.lock();
-        let live = slot
-            .as_ref()
-            .ok_or_else(|| out_of_date("the client task"))?;
+    let client = sandboxes.with(&Owner::Task((&trial.from_task_id).into()), |live| {
         let size = live.routed.get(&network).map_or(SMALL, |routed| {
             routed.mtu.min(routed.path_mtu.unwrap_or(u32::MAX))
         });
-        (
-            live.netns.fd().try_clone_to_owned()?,
-            live.balance.clone().unwrap_or_default(),
-            size,
-        )
-    };
+        let netns = live.netns.fd().try_clone_to_owned()?;
+        io::Result::Ok((netns, live.balance.clone().unwrap_or_default(), size))
+    });
+    let (netns, balance, size) = client.ok_or_else(|| out_of_date("the client task"))??;
     let target = view.short_name(row);
     run_in(Some(netns.as_fd()), || {
         let mut hops = Vec::new();
         // Until its node completes a WireGuard handshake, the target task is deliberately left out
         // of DNS and load balancing. Skip both checks: the encryption check reports the cause.
-        if !inner.reach.lock().without_handshake.contains(&row.vtep) {
+        if !tables.lacks_handshake(&row.vtep) {
             hops.push(name(&trial.name, &answers));
             hops.extend(
                 answers

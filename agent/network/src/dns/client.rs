@@ -20,9 +20,9 @@ use tokio_util::sync::CancellationToken;
 use self::supervisor::Supervisor;
 use super::wire::{NetworkRecords, Request, SandboxDns, ServiceRecord, TaskRecord};
 use crate::config::DataplaneConfig;
-use crate::sandbox::{STANDALONE_PREFIX, SandboxPlan, label};
+use crate::naming::{STANDALONE_PREFIX, label};
 use crate::timing::TRIAL_TIMEOUT;
-use crate::{NetworkError, NetworkView};
+use crate::{NetworkError, NetworkView, SandboxSpec};
 
 /// Capacity of the job queue. Callers wait for their job anyway, so a larger queue would not help.
 const QUEUE: usize = 64;
@@ -104,15 +104,15 @@ impl DnsClient {
     /// standalone sandboxes if `standalone` is set, and all other task sandboxes if it is not.
     pub async fn retain(
         &self,
-        plans: &[SandboxPlan],
+        specs: &[SandboxSpec],
         standalone: bool,
     ) -> Result<(), NetworkError> {
         {
             let mut desired = self.desired.lock();
-            let listed: BTreeMap<String, Option<SandboxDns>> = plans
+            let listed: BTreeMap<String, Option<SandboxDns>> = specs
                 .iter()
-                .map(|plan| {
-                    let id = label(&plan.spec.owner);
+                .map(|spec| {
+                    let id = label(&spec.owner);
                     let known = desired.sandboxes.remove(&id).flatten();
                     (id, known)
                 })
@@ -122,7 +122,7 @@ impl DnsClient {
                 .retain(|id, _| id.starts_with(STANDALONE_PREFIX) != standalone);
             desired.adopted.extend(listed.keys().cloned());
             desired.sandboxes.extend(listed);
-            for attachment in plans.iter().flat_map(|plan| &plan.spec.attachments) {
+            for attachment in specs.iter().flat_map(|spec| &spec.attachments) {
                 let network = attachment.network_id.to_string();
                 desired.networks.entry(network).or_default();
             }

@@ -14,7 +14,7 @@ use rustix::net::{SocketType, getpeername, getsockname, sockopt};
 use rustix::process::{PidfdGetfdFlags, pidfd_getfd};
 use swarm_sys::process::Handle;
 
-use super::super::lb::{DNS_ADDR, DNS_PORT};
+use super::wire::{DNS_ADDR, DNS_PORT};
 
 /// Duplicates the DNS listening sockets of a process.
 pub fn sockets_of(pid: i32, process: &Handle) -> io::Result<Vec<OwnedFd>> {

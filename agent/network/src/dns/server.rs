@@ -22,13 +22,12 @@ use tokio::sync::{Notify, Semaphore};
 use tokio::task::{JoinHandle, JoinSet, LocalSet};
 use tokio::time::timeout;
 
-use super::super::lb::{DNS_ADDR, DNS_PORT};
 use super::answer::{self, Outcome, Table};
 use super::forward::{UpstreamConfig, forward};
 use super::handover::Inherited;
 use super::recent_answers::RecentAnswers;
 use super::upstream::{ClientQuery, ResolvConfCache, Server, Upstream};
-use super::wire::{self, NetworkRecords, Reply, Request, SandboxDns, VERSION};
+use super::wire::{self, DNS_ADDR, DNS_PORT, NetworkRecords, Reply, Request, SandboxDns, VERSION};
 use crate::host::netns::run_in;
 use crate::host::watcher::register;
 use crate::timing::{DNS_ADOPT_TIMEOUT, DNS_IDLE_TIMEOUT};

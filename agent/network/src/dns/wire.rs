@@ -5,13 +5,18 @@
 //! state, so they are idempotent. A server with a different [`VERSION`] is replaced.
 
 use std::io;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::path::PathBuf;
 use std::time::Duration;
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+
+/// The address of the embedded DNS server inside each container.
+pub const DNS_ADDR: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 0, 11));
+/// The DNS server's real port. Queries are DNATed to it, so the container can bind port 53 itself.
+pub const DNS_PORT: u16 = 40053;
 
 /// The protocol version.
 pub const VERSION: u32 = 7;

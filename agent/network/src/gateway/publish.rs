@@ -1,27 +1,71 @@
 //! Publishes and unpublishes the host-mode ports of sandboxes.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use swarm_sys::owner::Owner;
 
-use super::Gateway;
+use super::host_port::{Binding, PublishedPort, Target, encode_target, key};
+use crate::error::{NetworkError, failed_to};
 use crate::host::Host;
 use crate::host::family::Family;
 use crate::host::netlink::ignore_gone;
-use crate::host::nft::Batch;
+use crate::host::nft::{Batch, Value};
 use crate::host::ports::{program_at, reserve};
-use crate::host_port::{Binding, PublishedPort, Target, encode_target, key};
-use crate::{NetworkError, failed_to};
 
-impl Gateway {
+/// An nftables map element, with the name of its map.
+pub type Element = (&'static str, (Vec<u8>, Value));
+
+/// The host-mode ports that are published on this host.
+#[derive(Debug, Default)]
+pub struct HostPorts {
+    bindings: BTreeMap<Owner, Vec<Binding>>,
+    /// The ports of tasks from a previous process that have not been adopted yet.
+    unclaimed: Vec<Element>,
+}
+
+impl HostPorts {
+    /// Returns a sandbox's bindings.
+    pub fn of(&self, owner: &Owner) -> &[Binding] {
+        self.bindings.get(owner).map_or(&[], Vec::as_slice)
+    }
+
+    /// Returns the map elements of all published ports.
+    pub fn elements(&self) -> impl Iterator<Item = Element> {
+        let bound = self.bindings.values().flatten().map(Binding::element);
+        bound.chain(self.unclaimed.iter().cloned())
+    }
+
+    /// Keeps the ports of tasks published until those tasks are adopted.
+    pub fn keep_unclaimed(&mut self, elements: Vec<Element>) {
+        self.unclaimed.extend(elements);
+    }
+
+    pub fn drop_unclaimed(&mut self) {
+        self.unclaimed.clear();
+    }
+
+    /// Retries binding the published ports that have no reserving socket yet.
+    pub fn reserve_missing(&mut self, host: &Host) {
+        let without = self.bindings.values_mut().flatten();
+        for binding in without.filter(|binding| binding.holder.is_none()) {
+            if let Ok((holder, _)) = reserve(host, binding.protocol, binding.host_port, binding.at)
+            {
+                binding.holder = holder;
+            }
+        }
+    }
+
     /// Returns a sandbox's bound host ports, in the order of its spec.
-    pub(crate) fn bound(&self, owner: &Owner) -> Vec<u16> {
-        let bindings = self.bindings.get(owner).into_iter().flatten();
-        bindings.map(|binding| binding.host_port).collect()
+    pub fn bound(&self, owner: &Owner) -> Vec<u16> {
+        self.of(owner)
+            .iter()
+            .map(|binding| binding.host_port)
+            .collect()
     }
 
     /// Rebuilds a sandbox's port bindings from the kernel's map elements (`known`).
-    pub(crate) fn adopt_ports(
+    pub fn adopt(
         &mut self,
         host: &Host,
         known: &[(Vec<u8>, Vec<u8>)],
@@ -66,7 +110,7 @@ impl Gateway {
 
     /// Publishes all of a sandbox's ports or none, and returns the host port numbers in order.
     /// Changes nothing if exactly these ports are already published.
-    pub(crate) fn publish(
+    pub fn publish(
         &mut self,
         host: &Host,
         owner: &Owner,
@@ -129,9 +173,8 @@ impl Gateway {
     }
 
     /// Unpublishes all ports of a sandbox.
-    pub(crate) fn unpublish(&mut self, host: &Host, owner: &Owner) -> Result<(), NetworkError> {
-        let bindings = self.bindings.get(owner).map(Vec::as_slice);
-        let Some(bindings @ [first, ..]) = bindings else {
+    pub fn unpublish(&mut self, host: &Host, owner: &Owner) -> Result<(), NetworkError> {
+        let bindings @ [first, ..] = self.of(owner) else {
             return Ok(());
         };
         let mut batch = Batch::new(Family::of(first.target.0));

@@ -1,27 +1,26 @@
-//! Repairs the host's bridges, sysctls and nftables rules after changes by other programs.
+//! Restores the host's bridges and firewall openings after changes by other programs.
 //!
-//! Other programs reload firewalls, remove interfaces and reset sysctls. [`Gateway::repair`]
-//! compares the kernel with the desired state, restores what is missing, and reports firewalls that
-//! block container traffic. It runs on every kernel notification and usually finds nothing to do.
+//! Other programs reload firewalls, remove interfaces and reset sysctls. These functions compare
+//! the kernel with the desired state, restore what is missing, and report firewalls that block
+//! container traffic. They run on every kernel notification and usually find nothing to do.
 
 use std::collections::{BTreeSet, HashMap};
 use std::io;
 
 use ipnet::IpNet;
+use swarm_proto::defaults::INGRESS_LINK as INGRESS;
 use swarm_sys::owner::Owner;
 
-use super::{Gateway, check_bridge, create_bridge, port_name, port_settings};
-use crate::bridges::FAMILY;
+use super::bridge::{Bridges, check_bridge, create_bridge, port_name, port_settings};
+use super::host_port::{PORTS, PORTS_AT};
+use super::plan::FAMILY;
+use crate::error::{NetworkError, failed_to};
 use crate::host::family::Family;
 use crate::host::firewall::{Direction, Verdict};
-use crate::host::nft::{Batch, TABLE, Value};
-use crate::host::ports::reserve;
+use crate::host::nft::{Batch, TABLE};
 use crate::host::route::Link;
 use crate::host::settings::{OPENED, Written};
 use crate::host::{Host, firewall, iptables_legacy};
-use crate::host_port::{Binding, PORTS, PORTS_AT};
-use crate::ingress::LINK as INGRESS;
-use crate::{NetworkError, failed_to};
 
 /// The result of one repair pass.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -34,193 +33,104 @@ pub struct RepairReport {
     pub problems: Vec<String>,
 }
 
-impl Gateway {
-    /// Enables forwarding and atomically replaces our nftables rules on the host.
-    pub(crate) fn prepare_host(&mut self, host: &Host) -> Result<(), NetworkError> {
-        let links = host
-            .route
-            .links()
-            .map_err(failed_to("list the host's links"))?;
-        let ours = self.links();
-        self.settings
-            .open(host, &links, &ours)
-            .map_err(failed_to("turn on forwarding"))?;
-        self.write_rules(host)
-    }
-
-    /// Sets the VXLAN port, which containers are blocked from using.
-    pub(crate) fn set_vxlan_port(&mut self, host: &Host, port: u16) -> Result<(), NetworkError> {
-        let changed = self.vxlan_port.replace(port) != Some(port);
-        if changed && !self.bridges.is_empty() {
-            self.write_rules(host)
-        } else {
-            Ok(())
+/// Restores each bridge's interface, up state, address and route. Returns the host's
+/// interfaces.
+pub fn repair_bridges(
+    bridges: &mut Bridges,
+    host: &Host,
+    report: &mut RepairReport,
+) -> Result<Vec<Link>, NetworkError> {
+    let list = || {
+        let links = host.route.links();
+        links.map_err(failed_to("list the host's links"))
+    };
+    let mut links = list()?;
+    let missing = |links: &[Link], name: &str| links.iter().all(|link| link.name != name);
+    for bridge in bridges.values_mut() {
+        let name = &bridge.plan.link;
+        if missing(&links, name) {
+            let step = format!("restore the bridge {name}");
+            create_bridge(host, &bridge.plan).map_err(failed_to(step))?;
+            links = list()?;
+            report.restored.push(name.clone());
         }
     }
-
-    fn write_rules(&mut self, host: &Host) -> Result<(), NetworkError> {
-        host.nft
-            .commit(self.rules())
-            .map_err(failed_to("write the host's nftables rules"))?;
-        self.settings.written = Some(read_rules(host)?);
-        Ok(())
-    }
-
-    /// Restores missing bridges, ports, sysctls and rules. `also` names an extra interface that
-    /// other programs' firewalls must let through.
-    pub fn repair(
-        &mut self,
-        host: &Host,
-        also: Option<&str>,
-    ) -> Result<RepairReport, NetworkError> {
-        let mut report = RepairReport::default();
-        if self.bridges.is_empty() {
-            return Ok(report);
+    let addresses = host.route.addresses();
+    let addresses = addresses.map_err(failed_to("list the host's addresses"))?;
+    for bridge in bridges.values_mut() {
+        let name = &bridge.plan.link;
+        let step = || failed_to(format!("restore the bridge {name}"));
+        let found = links.iter().find(|link| link.name == *name);
+        check_bridge(&bridge.plan, found)?;
+        let Some(link) = found else { continue };
+        bridge.index = link.index;
+        if !link.up {
+            host.route.set_up(link.index).map_err(step())?;
+            report.restored.push(format!("{name} was down"));
         }
-        let links = self.repair_bridges(host, &mut report)?;
-        self.repair_ports(host, &links, &mut report)?;
-        let mut ours = self.links();
-        let reopened = self
-            .settings
-            .open(host, &links, &ours)
-            .map_err(failed_to("turn on forwarding"))?;
-        let found = read_rules(host)?;
-        let complete = self.settings.written.as_ref().is_some_and(|written| {
-            (&written.chains, &written.rules, &written.opened)
-                == (&found.chains, &found.rules, &found.opened)
-        }) && found.ports == self.published();
-        if !complete {
-            report.restored.push("the nftables rules".to_owned());
-        }
-        if !complete || reopened {
-            self.write_rules(host)?;
-        }
-        self.take_ports(host);
-        ours.extend(also.map(str::to_owned));
-        report.problems = open_firewall(host, FAMILY, &ours, &mut report.restored)?;
-        Ok(report)
-    }
-
-    fn published(&self) -> BTreeSet<(Vec<u8>, Vec<u8>)> {
-        let elements = self.bindings.values().flatten().map(Binding::element);
-        elements
-            .chain(self.unclaimed.iter().cloned())
-            .map(|(_, (key, value))| match value {
-                Value::Data(value) => (key, value),
-                _ => (key, Vec::new()),
-            })
-            .collect()
-    }
-
-    /// Restores each bridge's interface, up state, address and route. Returns the host's
-    /// interfaces.
-    fn repair_bridges(
-        &mut self,
-        host: &Host,
-        report: &mut RepairReport,
-    ) -> Result<Vec<Link>, NetworkError> {
-        let list = || {
-            let links = host.route.links();
-            links.map_err(failed_to("list the host's links"))
-        };
-        let mut links = list()?;
-        let missing = |links: &[Link], name: &str| links.iter().all(|link| link.name != name);
-        for bridge in self.bridges.values_mut() {
-            let name = &bridge.plan.link;
-            if missing(&links, name) {
-                let step = format!("restore the bridge {name}");
-                create_bridge(host, &bridge.plan).map_err(failed_to(step))?;
-                links = list()?;
-                report.restored.push(name.clone());
-            }
-        }
-        let addresses = host.route.addresses();
-        let addresses = addresses.map_err(failed_to("list the host's addresses"))?;
-        for bridge in self.bridges.values_mut() {
-            let name = &bridge.plan.link;
-            let step = || failed_to(format!("restore the bridge {name}"));
-            let found = links.iter().find(|link| link.name == *name);
-            check_bridge(&bridge.plan, found)?;
-            let Some(link) = found else { continue };
-            bridge.index = link.index;
-            if !link.up {
-                host.route.set_up(link.index).map_err(step())?;
-                report.restored.push(format!("{name} was down"));
-            }
-            let addr = IpNet::V4(bridge.plan.addr);
-            if !addresses.contains(&(bridge.index, addr)) {
-                let added = host.route.add_address(bridge.index, addr);
-                added.map_err(step())?;
-                report.restored.push(format!("the address of {name}"));
-            }
-        }
-        let routes = host.route.routes();
-        let routes = routes.map_err(failed_to("list the host's routes"))?;
-        for bridge in self.bridges.values() {
-            let subnet = IpNet::V4(bridge.plan.addr.trunc());
-            if !routes.contains(&(bridge.index, subnet)) {
-                let added = host.route.set_route(bridge.index, subnet, None);
-                let step = format!("restore the route to {subnet}");
-                added.map_err(failed_to(step))?;
-                report.restored.push(format!("the route to {subnet}"));
-            }
-        }
-        Ok(links)
-    }
-
-    /// Reattaches the sandboxes' veth interfaces to their bridges, and restores their port flags.
-    fn repair_ports(
-        &self,
-        host: &Host,
-        links: &[Link],
-        report: &mut RepairReport,
-    ) -> Result<(), NetworkError> {
-        let by_name: HashMap<&str, &Link> = links
-            .iter()
-            .map(|link| (link.name.as_str(), link))
-            .collect();
-        for (id, bridge) in &self.bridges {
-            let (isolated, hairpin) = port_settings(host, bridge.plan.icc_disabled)
-                .map_err(failed_to("read the bridge's settings"))?;
-            for owner in bridge.leases.keys() {
-                let name = port_name(id, owner);
-                let Some(link) = by_name.get(name.as_str()) else {
-                    report.cut_off.insert(owner.clone());
-                    continue;
-                };
-                let step = || failed_to(format!("restore a port of {}", bridge.plan.link));
-                let attached = link.master == Some(bridge.index) && link.up;
-                if !attached {
-                    host.route
-                        .enslave(link.index, bridge.index)
-                        .map_err(step())?;
-                    report
-                        .restored
-                        .push(format!("{name} in {}", bridge.plan.link));
-                }
-                if !attached || link.port != Some((isolated, hairpin)) {
-                    host.route
-                        .set_port(link.index, isolated, hairpin)
-                        .map_err(step())?;
-                }
-            }
-        }
-        Ok(())
-    }
-
-    /// Retries binding the published ports that have no reserving socket yet.
-    fn take_ports(&mut self, host: &Host) {
-        let without = self.bindings.values_mut().flatten();
-        for binding in without.filter(|binding| binding.holder.is_none()) {
-            if let Ok((holder, _)) = reserve(host, binding.protocol, binding.host_port, binding.at)
-            {
-                binding.holder = holder;
-            }
+        let addr = IpNet::V4(bridge.plan.addr);
+        if !addresses.contains(&(bridge.index, addr)) {
+            let added = host.route.add_address(bridge.index, addr);
+            added.map_err(step())?;
+            report.restored.push(format!("the address of {name}"));
         }
     }
+    let routes = host.route.routes();
+    let routes = routes.map_err(failed_to("list the host's routes"))?;
+    for bridge in bridges.values() {
+        let subnet = IpNet::V4(bridge.plan.addr.trunc());
+        if !routes.contains(&(bridge.index, subnet)) {
+            let added = host.route.set_route(bridge.index, subnet, None);
+            let step = format!("restore the route to {subnet}");
+            added.map_err(failed_to(step))?;
+            report.restored.push(format!("the route to {subnet}"));
+        }
+    }
+    Ok(links)
 }
 
-fn read_rules(host: &Host) -> Result<Written, NetworkError> {
+/// Reattaches the sandboxes' veth interfaces to their bridges, and restores their port flags.
+pub fn repair_ports(
+    bridges: &Bridges,
+    host: &Host,
+    links: &[Link],
+    report: &mut RepairReport,
+) -> Result<(), NetworkError> {
+    let by_name: HashMap<&str, &Link> = links
+        .iter()
+        .map(|link| (link.name.as_str(), link))
+        .collect();
+    for (id, bridge) in bridges {
+        let (isolated, hairpin) = port_settings(host, bridge.plan.icc_disabled)
+            .map_err(failed_to("read the bridge's settings"))?;
+        for owner in bridge.leases.keys() {
+            let name = port_name(id, owner);
+            let Some(link) = by_name.get(name.as_str()) else {
+                report.cut_off.insert(owner.clone());
+                continue;
+            };
+            let step = || failed_to(format!("restore a port of {}", bridge.plan.link));
+            let attached = link.master == Some(bridge.index) && link.up;
+            if !attached {
+                host.route
+                    .enslave(link.index, bridge.index)
+                    .map_err(step())?;
+                report
+                    .restored
+                    .push(format!("{name} in {}", bridge.plan.link));
+            }
+            if !attached || link.port != Some((isolated, hairpin)) {
+                host.route
+                    .set_port(link.index, isolated, hairpin)
+                    .map_err(step())?;
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Reads our IPv4 table back from the kernel.
+pub fn read_rules(host: &Host) -> Result<Written, NetworkError> {
     let read = || -> io::Result<Written> {
         let elements = |set| host.nft.elements(FAMILY, set);
         let mut chains = host.nft.chains()?;
@@ -238,7 +148,7 @@ fn read_rules(host: &Host) -> Result<Written, NetworkError> {
 
 /// Adds accept rules for `links` to the iptables `FORWARD` chain if needed. Returns a message for
 /// each chain that still blocks those interfaces and that an operator must fix.
-pub(crate) fn open_firewall(
+pub fn open_firewall(
     host: &Host,
     family: Family,
     links: &[String],

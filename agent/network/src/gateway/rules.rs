@@ -4,58 +4,60 @@
 //! the sender's routes.
 
 use ipnet::IpNet;
+use swarm_proto::defaults::INGRESS_LINK as INGRESS;
 
-use super::Gateway;
-use crate::bridges::{BridgePlan, FAMILY};
+use super::bridge::Bridges;
+use super::host_port::{PORTS, PORTS_AT};
+use super::plan::{BridgePlan, FAMILY};
+use super::publish::HostPorts;
 use crate::host::family::Family;
 use crate::host::nft::{
     Batch, Hook, TYPE_LINK, TYPE_PROTO_PORT, address_and_port, address_protocol_and_port,
 };
-use crate::host::settings::OPENED;
-use crate::host_port::{Binding, PORTS, PORTS_AT};
-use crate::ingress::LINK as INGRESS;
+use crate::host::settings::{HostSettings, OPENED};
 
-impl Gateway {
-    /// Returns a batch that replaces our IPv4 table on the host.
-    pub(crate) fn rules(&self) -> Batch {
-        let mut batch = table(FAMILY);
-        let bindings = self.bindings.values().flatten().map(Binding::element);
-        for (map, element) in bindings.chain(self.unclaimed.iter().cloned()) {
-            batch.add_elements(map, &[element]);
-        }
-        batch.add_set(OPENED, (TYPE_LINK, 16), None);
-        batch.add_elements(OPENED, &self.settings.opened());
-        for bridge in self.bridges.values() {
-            of_bridge(
-                &mut batch,
-                &bridge.plan,
-                bridge.plan.addr.trunc().into(),
-                self.vxlan_port,
-            );
-        }
-        for bridge in self.settings.bridges() {
-            batch.add_rule("separate", |rule| {
-                rule.arrives_by(bridge, true)
-                    .leaves_by(bridge, true)
-                    .accept();
-            });
-        }
-        // On interfaces where we enabled forwarding, drop packets that are not for a container, so
-        // that the host does not become an open router.
-        batch.add_rule("separate", |rule| {
-            let rule = rule.arrives_by_one_of(OPENED).leaves_by(INGRESS, false);
-            let links = self.links();
-            let others = links
-                .iter()
-                .fold(rule, |rule, link| rule.leaves_by(link, false));
-            others.drop();
-        });
-        batch
+/// Returns a batch that replaces our IPv4 table on the host.
+pub fn ipv4(
+    bridges: &Bridges,
+    ports: &HostPorts,
+    settings: &HostSettings,
+    vxlan_port: Option<u16>,
+) -> Batch {
+    let mut batch = table(FAMILY);
+    for (map, element) in ports.elements() {
+        batch.add_elements(map, &[element]);
     }
+    batch.add_set(OPENED, (TYPE_LINK, 16), None);
+    batch.add_elements(OPENED, &settings.opened());
+    for bridge in bridges.values() {
+        of_bridge(
+            &mut batch,
+            &bridge.plan,
+            bridge.plan.addr.trunc().into(),
+            vxlan_port,
+        );
+    }
+    for bridge in settings.bridges() {
+        batch.add_rule("separate", |rule| {
+            rule.arrives_by(bridge, true)
+                .leaves_by(bridge, true)
+                .accept();
+        });
+    }
+    // On interfaces where we enabled forwarding, drop packets that are not for a container, so
+    // that the host does not become an open router.
+    batch.add_rule("separate", |rule| {
+        let rule = rule.arrives_by_one_of(OPENED).leaves_by(INGRESS, false);
+        let others = bridges.values().fold(rule, |rule, bridge| {
+            rule.leaves_by(&bridge.plan.link, false)
+        });
+        others.drop();
+    });
+    batch
 }
 
 /// Returns a batch with a new table, and the chains and empty maps common to both address families.
-pub(crate) fn table(family: Family) -> Batch {
+pub fn table(family: Family) -> Batch {
     let hook = |kind, hook, priority| {
         Some(Hook {
             kind,
@@ -92,12 +94,7 @@ pub(crate) fn table(family: Family) -> Batch {
 }
 
 /// Adds the rules of a bridge whose containers have addresses in `net`.
-pub(crate) fn of_bridge(
-    batch: &mut Batch,
-    bridge: &BridgePlan,
-    net: IpNet,
-    vxlan_port: Option<u16>,
-) {
+pub fn of_bridge(batch: &mut Batch, bridge: &BridgePlan, net: IpNet, vxlan_port: Option<u16>) {
     // Block the VXLAN port: a container could inject spoofed frames into an unencrypted overlay.
     if let Some(port) = vxlan_port {
         for chain in ["guard", "separate"] {

@@ -20,7 +20,7 @@ use crate::host::netns;
 use crate::host::netns::Netns;
 use crate::host::nft::{Batch, Hook, INGRESS_TABLE, TYPE_PROTO_PORT, Value};
 use crate::host::route::{Link, RoutingRule};
-use crate::overlay::mac_of;
+use crate::naming::mac_of;
 
 /// Routing table for responses.
 const TABLE: u8 = 100;
@@ -32,7 +32,7 @@ const TARGETS: &str = "targets";
 
 /// Configures the sandbox's ingress interface and the return path for responses. `subnet` is the
 /// IPv4 subnet of the ingress network.
-pub(crate) fn connect(
+pub fn connect(
     sandbox: &Netns,
     link: &Link,
     addr: IpAddr,
@@ -101,7 +101,7 @@ fn mac_from_mark_program() -> Vec<u64> {
 /// Returns a batch that replaces the nftables ingress table of a task with published ports.
 /// `gateway` is the task's address on the gateway bridge. Requests are DNATed to it, because a
 /// socket bound to the wildcard address responds from that address.
-pub(crate) fn rules(
+pub fn rules(
     family: Family,
     subnet: IpNet,
     gateway: Option<IpAddr>,

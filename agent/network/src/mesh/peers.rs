@@ -8,8 +8,8 @@ use swarm_proto::network::{mesh_addr, tunnel_port};
 
 use super::path::Path;
 use crate::NetworkView;
-use crate::overlay::Underlay;
 use crate::tunnel::Key;
+use crate::underlay::Underlay;
 
 /// Another node.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -8,7 +8,7 @@ use swarm_proto::v1::{Hop, HopKind};
 
 use super::path::Path;
 use super::peers::Peer;
-use crate::overlay::Underlay;
+use crate::underlay::Underlay;
 
 /// Reports the latency and MTU of a working path.
 fn measured(hostname: &str, path: &Path, full: u32) -> Vec<Hop> {

@@ -11,22 +11,27 @@ use std::path::PathBuf;
 use std::{fs, io};
 
 use ipnet::IpNet;
+use swarm_proto::defaults::INGRESS_LINK as INGRESS;
 use swarm_proto::network::{GATEWAY_IPV6, embed};
 use swarm_sys::owner::Owner;
 
-use super::BRIDGE;
-use super::gateway::{Bridge, Gateway, port_settings, rules};
-use super::host::Host;
-use super::host::family::Family;
-use super::host::firewall::Rule;
-use super::host::netns::{self, Netns};
-use super::host::nft::{Batch, TABLE, Value};
-use super::host::route::{Link, NewRoute};
-use super::host::settings::uplinks;
+use super::bridge::{Bridge, port_settings};
 use super::host_port::{PORTS, encode_target, key};
-use super::ingress::LINK as INGRESS;
+use super::rules;
+use super::state::GatewayState;
+use crate::BRIDGE;
+use crate::host::Host;
+use crate::host::family::Family;
+use crate::host::firewall::Rule;
+use crate::host::netns::{self, Netns};
+use crate::host::nft::{Batch, TABLE, Value};
+use crate::host::route::{Link, NewRoute};
+use crate::host::settings::uplinks;
 
 const FORWARDING: &str = "ipv6/conf/all/forwarding";
+
+/// A sandbox's IPv6 addresses, and whether each is routed rather than NATed.
+pub type Ipv6Addrs = BTreeMap<IpAddr, bool>;
 
 /// The inputs of the IPv6 nftables rules.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -43,9 +48,9 @@ struct Wanted {
 
 /// The host's IPv6 state for containers.
 #[derive(Debug)]
-pub(super) struct Ipv6Gateway {
-    /// The containers with IPv6: their addresses, and whether each is routed rather than NATed.
-    pub users: BTreeMap<Owner, BTreeMap<IpAddr, bool>>,
+pub struct Ipv6Gateway {
+    /// The containers with IPv6.
+    users: BTreeMap<Owner, Ipv6Addrs>,
     /// The file with the original values of the sysctls we changed. It exists while IPv6 is on.
     file: PathBuf,
     written: Option<(Wanted, Vec<Rule>)>,
@@ -61,6 +66,21 @@ impl Ipv6Gateway {
         }
     }
 
+    /// Returns the recorded addresses of a sandbox.
+    pub fn addrs_of(&self, owner: &Owner) -> Option<&Ipv6Addrs> {
+        self.users.get(owner)
+    }
+
+    /// Records a sandbox's addresses, or forgets the sandbox if there are none. Returns whether the
+    /// host needs a [`Self::sync`].
+    pub fn set_user(&mut self, owner: &Owner, addrs: Ipv6Addrs) -> bool {
+        if addrs.is_empty() {
+            return self.users.remove(owner).is_some();
+        }
+        self.users.insert(owner.clone(), addrs);
+        true
+    }
+
     /// Whether IPv6 has been enabled for a container.
     pub fn is_on(&self) -> bool {
         self.file.exists()
@@ -73,12 +93,13 @@ impl Ipv6Gateway {
 
     /// Enables IPv6 and configures the host for the containers in `users`. `uplink` is the
     /// interface on which routers send neighbour solicitations for routed container addresses.
-    pub fn sync(&mut self, host: &Host, gateway: &Gateway, uplink: Option<u32>) -> io::Result<()> {
-        let Some(bridge) = gateway
-            .bridges
-            .get(BRIDGE)
-            .filter(|bridge| bridge.is_claimed())
-        else {
+    pub fn sync(
+        &mut self,
+        host: &Host,
+        gateway: &GatewayState,
+        uplink: Option<u32>,
+    ) -> io::Result<()> {
+        let Some(bridge) = gateway.bridge(BRIDGE).filter(|bridge| bridge.is_claimed()) else {
             return Ok(());
         };
         let links = host.route.links()?;
@@ -142,7 +163,7 @@ impl Ipv6Gateway {
         uplink.map_or(Ok(()), |uplink| self.route(host, bridge, uplink))
     }
 
-    fn wanted(&self, gateway: &Gateway, only_for_us: Option<&Vec<Link>>) -> Wanted {
+    fn wanted(&self, gateway: &GatewayState, only_for_us: Option<&Vec<Link>>) -> Wanted {
         let bridges = |links: &Vec<Link>| {
             links
                 .iter()
@@ -152,15 +173,14 @@ impl Ipv6Gateway {
         };
         let mut wanted = Wanted {
             only_for_us: only_for_us.map(bridges),
-            vxlan_port: gateway.vxlan_port,
+            vxlan_port: gateway.vxlan_port(),
             ..Wanted::default()
         };
         for (owner, addrs) in &self.users {
             for binding in gateway
-                .bindings
-                .get(owner)
-                .into_iter()
-                .flatten()
+                .ports
+                .of(owner)
+                .iter()
                 .filter(|binding| binding.at.is_none())
             {
                 let (addr, port) = binding.target;
@@ -278,7 +298,7 @@ fn rules(bridge: &Bridge, wanted: &Wanted) -> Batch {
 
 /// Adds a sandbox's IPv6 address and default route on `link`. `own` and `host` are the IPv4
 /// addresses on the gateway bridge; `source` is the routed address to use for outbound traffic.
-pub(super) fn set_default_route(
+pub fn set_default_route(
     sandbox: &Netns,
     link: &str,
     own: IpAddr,

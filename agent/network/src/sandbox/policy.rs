@@ -1,7 +1,7 @@
 //! Enforces network policies with nftables rules in the namespace of the receiving container, where
 //! a client cannot change them.
 //!
-//! The rules match the client's source address, which [`super::fast_path`] protects from spoofing.
+//! The rules match the client's source address, which the overlay protects from spoofing.
 //! They check every client packet, so revoking a rule also ends the connections it allowed.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -14,9 +14,9 @@ use swarm_proto::policy::CONTAINER;
 use swarm_proto::v1::{Denial, EndpointEntry, PortProtocol};
 use swarm_sys::owner::Owner;
 
-use super::NetworkView;
-use super::host::family::{Family, address};
-use super::host::nft::{Batch, Hook, Nft, POLICY_TABLE, address_protocol_and_port};
+use crate::NetworkView;
+use crate::host::family::{Family, address};
+use crate::host::nft::{Batch, Hook, Nft, POLICY_TABLE, address_protocol_and_port};
 
 const CHAIN: &str = "callers";
 const ANSWERS: &str = "answers";

@@ -16,8 +16,8 @@ use std::sync::LazyLock;
 use swarm_sys::bpf;
 use swarm_sys::bpf::{CLASSIFIER, Map, Register, instruction};
 
-use super::host::family::octets;
-use super::host::route::{Mac, Route};
+use crate::host::family::octets;
+use crate::host::route::{Mac, Route};
 
 /// Capacity of the map. The kernel preallocates 16 bytes per entry.
 const ENTRIES_MAX: u32 = 8192;

@@ -22,10 +22,10 @@ use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::host::family::Family;
-use super::host::netns::run_in;
-use super::host::nft::{Batch, Hook, Nft, TYPE_PORT, Value};
-use super::host::sockets::{Connections, watch_closed_sockets};
+use crate::host::family::Family;
+use crate::host::netns::run_in;
+use crate::host::nft::{Batch, Hook, Nft, TYPE_PORT, Value};
+use crate::host::sockets::{Connections, watch_closed_sockets};
 use crate::timing::{
     CLIENT_PAUSE, CONNECTION_IDLE_TIMEOUT, DRAIN_REPORT_AFTER, FLUSH_TIMEOUT, IDLE_POLL_INTERVAL,
     QUIESCE_TIMEOUT, RESPONSE_HOLD, SOCKET_POLL,
@@ -38,11 +38,11 @@ const HELD: &str = "held";
 /// The listening ports of the sandboxes that are being drained. They are saved here because the
 /// listening sockets disappear when the container exits.
 #[derive(Debug, Default)]
-pub(super) struct Drains(Mutex<HashMap<Owner, BTreeSet<u16>>>);
+pub struct Drains(Mutex<HashMap<Owner, BTreeSet<u16>>>);
 
 impl Drains {
     /// Waits for the connections in `netns` to go idle; after `grace`, holds back their responses.
-    pub(super) async fn drain(
+    pub async fn drain(
         &self,
         owner: &Owner,
         netns: &Path,
@@ -67,7 +67,7 @@ impl Drains {
 
     /// Waits at most [`FLUSH_TIMEOUT`] for a drained sandbox's sockets to deliver their last data.
     /// Returns at once if the sandbox was not drained.
-    pub(super) async fn flush(&self, owner: &Owner, netns: &Path) -> io::Result<()> {
+    pub async fn flush(&self, owner: &Owner, netns: &Path) -> io::Result<()> {
         let Some(ports) = self.0.lock().remove(owner) else {
             return Ok(());
         };

@@ -9,18 +9,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::io;
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::IpAddr;
 
 use swarm_sys::owner::Owner;
 
-use super::NetworkView;
-use super::host::family::{Family, octets};
-use super::host::nft::{Batch, Hook, Nft, TABLE, Value};
-
-/// The address of the embedded DNS server inside each container.
-pub const DNS_ADDR: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 0, 11));
-/// The DNS server's real port. Queries are DNATed to it, so the container can bind port 53 itself.
-pub const DNS_PORT: u16 = 40053;
+use crate::dns::wire::{DNS_ADDR, DNS_PORT};
+use crate::host::family::{Family, octets};
+use crate::host::nft::{Batch, Hook, Nft, TABLE, Value};
+use crate::model::NetworkView;
 
 const OUTPUT: u32 = 3;
 const VIPS: &str = "vips";
@@ -234,8 +230,8 @@ mod tests {
 
     use proptest::prelude::*;
 
-    use super::super::host::route::Route;
     use super::*;
+    use crate::host::route::Route;
 
     fn addrs(subnet: u8) -> impl Strategy<Value = IpAddr> {
         (0u8..4, any::<bool>()).prop_map(move |(n, ipv6)| match ipv6 {

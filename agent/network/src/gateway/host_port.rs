@@ -5,41 +5,41 @@ use std::os::fd::OwnedFd;
 
 use swarm_proto::v1::{PortConfig, PortProtocol};
 
-use super::NetworkError;
-use super::host::family::octets;
-use super::host::nft::Value;
+use crate::NetworkError;
+use crate::host::family::octets;
+use crate::host::nft::Value;
 
 /// The nftables map of ports published on all host addresses.
-pub(super) const PORTS: &str = "ports";
+pub const PORTS: &str = "ports";
 /// The nftables map of ports published on a specific host address.
-pub(super) const PORTS_AT: &str = "ports-at";
+pub const PORTS_AT: &str = "ports-at";
 
 /// A host port that is DNATed to a sandbox. The `holder` socket reserves the port.
 #[derive(Debug)]
-pub(super) struct Binding {
-    pub(super) protocol: u8,
+pub struct Binding {
+    pub protocol: u8,
     /// The host address that the port is published on; `None` means all addresses.
-    pub(super) at: Option<IpAddr>,
-    pub(super) host_port: u16,
-    pub(super) target: (IpAddr, u16),
-    pub(super) holder: Option<OwnedFd>,
+    pub at: Option<IpAddr>,
+    pub host_port: u16,
+    pub target: (IpAddr, u16),
+    pub holder: Option<OwnedFd>,
 }
 
 impl Binding {
     /// Returns the name of the binding's nftables map, and its element in that map.
-    pub(super) fn element(&self) -> (&'static str, (Vec<u8>, Value)) {
+    pub fn element(&self) -> (&'static str, (Vec<u8>, Value)) {
         let key = key(self.at, self.protocol, self.host_port);
         (map(self.at), (key, Value::Data(encode_target(self.target))))
     }
 
     /// Whether this binding conflicts with the given port.
-    pub(super) fn excludes(&self, protocol: u8, port: u16, at: Option<IpAddr>) -> bool {
+    pub fn excludes(&self, protocol: u8, port: u16, at: Option<IpAddr>) -> bool {
         let same_address = self.at.is_none() || at.is_none() || self.at == at;
         same_address && (self.protocol, self.host_port) == (protocol, port)
     }
 
     /// Whether this binding satisfies the requested port.
-    pub(super) fn serves(&self, port: &PublishedPort, target: IpAddr, at: Option<IpAddr>) -> bool {
+    pub fn serves(&self, port: &PublishedPort, target: IpAddr, at: Option<IpAddr>) -> bool {
         self.protocol == port.protocol
             && self.target == (target, port.target)
             && self.at == at
@@ -51,7 +51,7 @@ fn map(at: Option<IpAddr>) -> &'static str {
     if at.is_some() { PORTS_AT } else { PORTS }
 }
 
-pub(super) fn key(at: Option<IpAddr>, protocol: u8, port: u16) -> Vec<u8> {
+pub fn key(at: Option<IpAddr>, protocol: u8, port: u16) -> Vec<u8> {
     let mut key = at.map(octets).unwrap_or_default();
     key.extend([protocol, 0, 0, 0]);
     key.extend(port.to_be_bytes());
@@ -60,16 +60,16 @@ pub(super) fn key(at: Option<IpAddr>, protocol: u8, port: u16) -> Vec<u8> {
 }
 
 /// Encodes an address and port as an nftables map value.
-pub(super) fn encode_target((addr, port): (IpAddr, u16)) -> Vec<u8> {
+pub fn encode_target((addr, port): (IpAddr, u16)) -> Vec<u8> {
     [&octets(addr)[..], &port.to_be_bytes(), &[0, 0]].concat()
 }
 
 /// A validated request to publish a port.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PublishedPort {
-    pub(super) protocol: u8,
-    pub(super) published: u16,
-    pub(super) target: u16,
+    pub protocol: u8,
+    pub published: u16,
+    pub target: u16,
     /// The host address; `None` = the bridge's default, or all addresses.
     at: Option<IpAddr>,
 }
@@ -116,7 +116,7 @@ impl PublishedPort {
 
     /// Returns the host address to bind; `None` = all. An explicit 0.0.0.0 overrides `otherwise`,
     /// the bridge's default.
-    pub(super) fn host_address(&self, otherwise: Option<IpAddr>) -> Option<IpAddr> {
+    pub fn host_address(&self, otherwise: Option<IpAddr>) -> Option<IpAddr> {
         let at = self.at.or(otherwise);
         at.filter(|at| !at.is_unspecified())
     }
@@ -124,11 +124,11 @@ impl PublishedPort {
 
 /// The DNAT target of a sandbox's published ports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Target {
+pub struct Target {
     /// The sandbox's address on its egress bridge.
-    pub(super) addr: IpAddr,
+    pub addr: IpAddr,
     /// The bridge's default host address for published ports.
-    pub(super) published_at: Option<IpAddr>,
+    pub published_at: Option<IpAddr>,
 }
 
 #[cfg(test)]

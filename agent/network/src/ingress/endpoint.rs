@@ -1,0 +1,336 @@
+//! The node's endpoint on the ingress network: its interface, routes, reserved ports and rules.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::net::{IpAddr, Ipv4Addr};
+use std::os::fd::{AsFd as _, OwnedFd};
+
+use ipnet::IpNet;
+use swarm_proto::NetworkId;
+use swarm_sys::owner::Owner;
+
+use super::LINK;
+use super::plan::{Plan, Port, StaleFlows};
+use super::rules::{self, INGRESS_MARK};
+use crate::error::{NetworkError, failed_to};
+use crate::host::family::Family;
+use crate::host::firewall::{Chain, Rule};
+use crate::host::nft::{Batch, INGRESS_TABLE};
+use crate::host::ports::{program_at, reserve};
+use crate::host::route::RoutingRule;
+use crate::host::{Host, netns};
+use crate::naming::mac_of;
+use crate::overlay::Overlay;
+
+/// Routing table for traffic to tasks. The main table is not used, because the ingress subnet may
+/// overlap an external network.
+const TABLE: u8 = 101;
+
+/// This node's endpoint on the ingress network, and its published ports.
+#[derive(Debug, Default)]
+pub struct IngressEndpoint {
+    network: Option<NetworkId>,
+    plan: Option<Plan>,
+    /// Sockets that reserve the ports; `None` for a port that could not be bound yet.
+    held: BTreeMap<Port, Option<OwnedFd>>,
+    /// Ports that another process uses, with that process's name.
+    taken: BTreeMap<Port, String>,
+    /// The index of the ingress interface.
+    link: u32,
+    /// The tasks that have a neighbour entry on that interface.
+    known: BTreeSet<IpAddr>,
+    mtu: u32,
+    /// A snapshot of our nftables rules, to detect changes. `None` means they must be rewritten.
+    written: Option<(Vec<Chain>, Vec<Rule>)>,
+}
+
+impl IngressEndpoint {
+    /// Returns the ingress network that the node is attached to.
+    pub fn network(&self) -> Option<&NetworkId> {
+        self.network.as_ref()
+    }
+
+    /// Connects the host to the ingress network's overlay, and publishes the plan's ports.
+    pub fn attach(
+        &mut self,
+        host: &Host,
+        overlay: &mut Overlay,
+        network: &NetworkId,
+        plan: Plan,
+        path_mtu: Option<u32>,
+    ) -> Result<(), NetworkError> {
+        self.plug(host, overlay, &plan)
+            .map_err(failed_to("attach this node to the ingress network"))?;
+        self.network = Some(network.clone());
+        let mtu = path_mtu.unwrap_or(u32::MAX).min(overlay.mtu());
+        if self.plan.as_ref() != Some(&plan) || self.mtu != mtu {
+            // Mark the rules as outdated until they are written.
+            self.written = None;
+        }
+        let stale = StaleFlows::between(self.plan.as_ref(), &plan);
+        (self.plan, self.mtu) = (Some(plan), mtu);
+        self.take_ports(host)?;
+        if self.written.is_none() {
+            self.write(host)?;
+        }
+        delete_stale_flows(host, &stale)
+            .map_err(failed_to("delete the conntrack entries of published ports"))
+    }
+
+    fn plug(&mut self, host: &Host, overlay: &mut Overlay, plan: &Plan) -> io::Result<()> {
+        let (netns, own) = (host.descriptor()?, plan.own.addr());
+        let link = overlay.plug(&Owner::Node, (&host.route, netns.as_fd()), LINK, &[own])?;
+        configure_interface(host, link.index, plan)?;
+        self.sync_neighbours(host, link.index, &plan.tasks)
+    }
+
+    /// Drops the plan, so that [`Self::repair`] does not restore rules that are being removed.
+    pub fn stop_repairing(&mut self) {
+        self.plan = None;
+    }
+
+    /// Removes the ingress interface, its routing rules and its nftables rules from the host.
+    pub fn remove(host: &Host) -> Result<(), NetworkError> {
+        for family in Family::BOTH {
+            remove_rules(host, family).map_err(failed_to("remove the rules of published ports"))?;
+        }
+        for policy in routing_rules(Family::V6) {
+            // The kernel may have no IPv6.
+            let _ = host.route.remove_routing_rule(policy);
+        }
+        let routing_rules = routing_rules(Family::V4).into_iter();
+        let removed = routing_rules.map(|policy| host.route.remove_routing_rule(policy));
+        removed
+            .chain([host.route.remove_link(LINK)])
+            .collect::<io::Result<()>>()
+            .map_err(failed_to("detach this node from the ingress network"))
+    }
+
+    /// Records that the interface left by a previous process belongs to `network`.
+    pub fn adopt(&mut self, network: NetworkId) {
+        self.network = Some(network);
+    }
+
+    /// Returns one message for each published port that another process uses.
+    pub fn problems(&self) -> Vec<String> {
+        let names = self.plan.as_ref().map(|plan| &plan.names);
+        let of = |port: &Port| {
+            names
+                .and_then(|names| names.get(port))
+                .map_or("", |name| name)
+        };
+        let sentence = |(port, program): (&Port, &String)| {
+            let protocol = match i32::from(port.protocol) {
+                libc::IPPROTO_UDP => "udp",
+                _ => "tcp",
+            };
+            format!(
+                "port {}/{protocol} of service {} is not open on this node: in use by {program}",
+                port.number,
+                of(port)
+            )
+        };
+        self.taken.iter().map(sentence).collect()
+    }
+
+    /// Reserves the plan's ports and releases the others. Any change marks the rules as outdated.
+    fn take_ports(&mut self, host: &Host) -> Result<(), NetworkError> {
+        let wanted = self.plan.as_ref().map(|plan| plan.ports.keys().copied());
+        let wanted: BTreeSet<Port> = wanted.into_iter().flatten().collect();
+        let before: BTreeSet<Port> = self.held.keys().copied().collect();
+        self.held.retain(|port, _| wanted.contains(port));
+        self.taken.clear();
+        for port in wanted {
+            if let Some(Some(_)) = self.held.get(&port) {
+                continue;
+            }
+            match reserve(host, port.protocol, port.number, port.at) {
+                Ok((holder, _)) => drop(self.held.insert(port, holder)),
+                Err(error) if error.raw_os_error() == Some(libc::EADDRINUSE) => {
+                    self.held.remove(&port);
+                    let program = host.run(|| program_at(port.protocol, port.number));
+                    let program = program.ok().flatten();
+                    let program = program.unwrap_or_else(|| "another program".to_owned());
+                    self.taken.insert(port, program);
+                }
+                // This node does not currently have the address.
+                Err(error) if error.raw_os_error() == Some(libc::EADDRNOTAVAIL) => {
+                    self.held.remove(&port);
+                }
+                Err(error) => return Err(failed_to("bind a published port")(error)),
+            }
+        }
+        if !before.iter().eq(self.held.keys()) {
+            self.written = None;
+        }
+        Ok(())
+    }
+
+    /// Installs a permanent neighbour entry for each task. With ARP, any container on the network
+    /// that has raw sockets could impersonate another.
+    fn sync_neighbours(
+        &mut self,
+        host: &Host,
+        link: u32,
+        tasks: &BTreeSet<IpAddr>,
+    ) -> io::Result<()> {
+        if self.link != link {
+            self.link = link;
+            self.known.clear();
+        }
+        for task in tasks.difference(&self.known.clone()) {
+            let first = match task {
+                IpAddr::V6(embedded) => Ipv4Addr::from_bits(embedded.to_bits() as u32).into(),
+                IpAddr::V4(_) => *task,
+            };
+            host.route.set_neighbour(link, *task, mac_of(first))?;
+            self.known.insert(*task);
+        }
+        for task in self.known.clone().difference(tasks) {
+            host.route.remove_neighbour(link, *task)?;
+            self.known.remove(task);
+        }
+        Ok(())
+    }
+
+    fn write(&mut self, host: &Host) -> Result<(), NetworkError> {
+        let Some(plan) = &self.plan else {
+            return Ok(());
+        };
+        let open = |port: &Port| self.held.contains_key(port);
+        let needs_ipv6 = plan.has_ipv6()
+            || self
+                .held
+                .keys()
+                .any(|port| port.at.is_some_and(|at| at.is_ipv6()));
+        let write = |family| match family == Family::V4 || needs_ipv6 {
+            true => host.nft.commit(rules::table(family, plan, self.mtu, open)),
+            false => remove_rules(host, family),
+        };
+        let written = Family::BOTH
+            .into_iter()
+            .try_for_each(write)
+            .and_then(|()| read_rules(host));
+        self.written = Some(written.map_err(failed_to("write the rules of published ports"))?);
+        Ok(())
+    }
+
+    /// Restores rules that other programs removed, and reserves ports that have become free.
+    /// Returns true if rules were missing.
+    pub fn repair(&mut self, host: &Host) -> Result<bool, NetworkError> {
+        let Some(plan) = &self.plan else {
+            return Ok(false);
+        };
+        let link = host.route.link(LINK);
+        let configured = link.and_then(|link| match link {
+            Some(link) => configure_interface(host, link.index, plan),
+            // `Ingress::repair_interface` recreates the whole veth pair.
+            None => Ok(()),
+        });
+        configured.map_err(failed_to("repair the ingress interface and its routes"))?;
+        self.take_ports(host)?;
+        let found = read_rules(host).map_err(failed_to("read the rules of published ports"))?;
+        let missing = self
+            .written
+            .as_ref()
+            .is_some_and(|written| *written != found);
+        if missing || self.written.is_none() {
+            self.write(host)?;
+        }
+        Ok(missing)
+    }
+}
+
+fn remove_rules(host: &Host, family: Family) -> io::Result<()> {
+    // Listing the chains is much faster than committing a no-op batch.
+    if !host
+        .nft
+        .chains()?
+        .iter()
+        .any(|chain| chain.table == INGRESS_TABLE && chain.family == family.number())
+    {
+        return Ok(());
+    }
+    let mut batch = Batch::of(family, INGRESS_TABLE);
+    batch.remove_table();
+    host.nft.commit(batch)
+}
+
+fn read_rules(host: &Host) -> io::Result<(Vec<Chain>, Vec<Rule>)> {
+    let mut chains = host.nft.chains()?;
+    chains.retain(|chain| chain.table == INGRESS_TABLE);
+    let mut rules = host.nft.rules(Family::V4.number(), INGRESS_TABLE)?;
+    rules.extend(host.nft.rules(Family::V6.number(), INGRESS_TABLE)?);
+    Ok((chains, rules))
+}
+
+/// Sets the addresses, sysctls and routes of the node's ingress interface. Values that are already
+/// correct are not rewritten, because each write would trigger a netlink notification.
+fn configure_interface(host: &Host, link: u32, plan: &Plan) -> io::Result<()> {
+    host.run(|| {
+        if plan.has_ipv6() {
+            netns::allow_ipv6(LINK)?;
+        }
+        let settings = [
+            ("ipv4", "forwarding", "1"),
+            // Makes published ports reachable at 127.0.0.1.
+            ("ipv4", "route_localnet", "1"),
+            // The reverse path filter must use the packet mark to find the ingress routing table.
+            ("ipv4", "src_valid_mark", "1"),
+            (
+                "ipv6",
+                "disable_ipv6",
+                if plan.has_ipv6() { "0" } else { "1" },
+            ),
+        ]
+        .map(|(family, name, value)| (format!("{family}/conf/{LINK}/{name}"), value));
+        for (setting, value) in settings {
+            if netns::read_sysctl(&setting).is_ok_and(|now| now != value) {
+                netns::sysctl(&setting, value)?;
+            }
+        }
+        Ok(())
+    })?;
+    host.route.set_up(link)?;
+    for family in Family::BOTH
+        .into_iter()
+        .filter(|family| *family == Family::V4 || plan.has_ipv6())
+    {
+        let own = plan.own_in(family);
+        host.route.add_address(link, IpNet::from(own.addr()))?;
+        host.route.set_route_in(TABLE, link, own.trunc())?;
+        routing_rules(family)
+            .into_iter()
+            .try_for_each(|policy| host.route.add_routing_rule(policy))?;
+    }
+    Ok(())
+}
+
+/// Returns the policy routing rules: marked packets for tasks use [`TABLE`], and responses from the
+/// ingress interface always use the main table.
+fn routing_rules(family: Family) -> [RoutingRule<'static>; 2] {
+    let all = RoutingRule {
+        family,
+        priority: u32::from(TABLE) - 1,
+        table: libc::RT_TABLE_MAIN,
+        arrives_by: Some(LINK),
+        marked: None,
+    };
+    let marked = RoutingRule {
+        family,
+        priority: TABLE.into(),
+        table: TABLE,
+        arrives_by: None,
+        marked: Some(IpAddr::V4(INGRESS_MARK).into()),
+    };
+    [all, marked]
+}
+
+fn delete_stale_flows(host: &Host, stale: &StaleFlows) -> io::Result<()> {
+    host.nft.delete_udp_flows(&stale.opened)?;
+    if stale.has_tasks() {
+        host.nft
+            .delete_connections(|protocol, _, task| stale.contains(protocol, task))?;
+    }
+    Ok(())
+}

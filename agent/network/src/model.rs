@@ -1,0 +1,150 @@
+//! The arguments and results of the [`Dataplane`](crate::Dataplane) trait.
+
+use std::net::IpAddr;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use swarm_proto::v1::{EndpointEntry, Network, NetworkSpec, PortConfig, ServiceEntry};
+use swarm_proto::{NetworkId, ServiceId, TaskId};
+use swarm_sys::owner::Owner;
+
+use crate::dns::resolvconf::ResolvConf;
+
+/// The desired state of one network, from the node's latest assignments.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct NetworkView {
+    /// The network itself.
+    pub network: Network,
+    /// The endpoint table: the address, node and readiness of each endpoint on the network.
+    pub endpoints: imbl::OrdMap<TaskId, Arc<EndpointEntry>>,
+    /// The services that have an endpoint on the network.
+    pub services: imbl::OrdMap<ServiceId, Arc<ServiceEntry>>,
+}
+
+impl NetworkView {
+    /// Whether this is the ingress network.
+    pub(crate) fn is_ingress(&self) -> bool {
+        self.network.is(|spec| spec.ingress)
+    }
+
+    /// Whether the network's traffic between nodes goes through WireGuard.
+    pub(crate) fn is_encrypted(&self) -> bool {
+        self.network.is(NetworkSpec::is_encrypted)
+    }
+
+    /// Returns the endpoint that has this address.
+    pub(crate) fn holder(&self, addr: IpAddr) -> Option<&EndpointEntry> {
+        let mut rows = self.endpoints.values().map(AsRef::as_ref);
+        rows.find(|row| row.addrs().any(|own| own == addr))
+    }
+
+    /// Returns an endpoint's display name: "web.1", or the name of a standalone container.
+    pub(crate) fn short_name(&self, row: &EndpointEntry) -> String {
+        match self.services.get(row.service_id.as_str()) {
+            Some(service) if row.slot > 0 => format!("{}.{}", service.name, row.slot),
+            Some(service) => service.name.clone(),
+            None => row.aliases.first().unwrap_or(&row.task_id).clone(),
+        }
+    }
+}
+
+/// Returns an endpoint's primary address without the prefix length.
+#[must_use]
+pub fn endpoint_addr(endpoint: &EndpointEntry) -> Option<IpAddr> {
+    endpoint.addr.split('/').next()?.parse().ok()
+}
+
+/// The desired state of one sandbox.
+///
+/// A task that lists no network still gets egress through the gateway bridge. A standalone
+/// container gets only the listed attachments; with none, it has only loopback (`--network none`).
+/// A container that uses the host's network namespace has no sandbox. Neither has one that shares
+/// another container's namespace: it uses that container's [`Sandbox::netns`].
+#[derive(Clone, Debug, PartialEq)]
+pub struct SandboxSpec {
+    /// The task, standalone container or node that the sandbox belongs to.
+    pub owner: Owner,
+    /// The container's DNS name, such as "web.1.<task id>".
+    pub name: String,
+    /// Attachments in interface order: the first becomes eth0. Each network must have been
+    /// registered with `set_network` or `ensure_bridge`.
+    pub attachments: Vec<SandboxAttachment>,
+    /// The attachment to the ingress network, if ports are published there. For the sandbox of the
+    /// node itself, this is the only attachment.
+    pub ingress: Option<SandboxAttachment>,
+    /// Ports published on this host (mode=host), on one host address or on all.
+    pub host_ports: Vec<PortConfig>,
+    /// Upstream DNS servers for external names. If empty, the host's servers are used.
+    pub nameservers: Vec<IpAddr>,
+    /// DNS search domains. If empty, the host's domains are used.
+    pub search: Vec<String>,
+}
+
+/// A sandbox's requested attachment to one network.
+#[derive(Clone, Debug, PartialEq)]
+pub struct SandboxAttachment {
+    /// The network.
+    pub network_id: NetworkId,
+    /// The IP address with prefix length. On a bridge the prefix is optional, and an empty string
+    /// allocates a free address.
+    pub addr: String,
+    /// The IPv6 address of a dual-stack endpoint, with prefix length; empty = none.
+    pub addr6: String,
+    /// The MAC address on a bridge network; derived from the IP address if empty.
+    pub mac: String,
+    /// Extra DNS names of the container on a bridge network. On overlays, managers set the aliases.
+    pub aliases: Vec<String>,
+    /// Docker links, as (alias, DNS name of the target). Only this sandbox can resolve the aliases.
+    pub links: Vec<(String, String)>,
+    /// The default route uses the bridge network with the highest priority; in a tie, the one whose
+    /// name sorts first. Ignored for other networks.
+    pub gateway_priority: i32,
+}
+
+impl SandboxAttachment {
+    /// Creates an attachment with this address and default options.
+    pub fn new(network_id: NetworkId, addr: impl Into<String>) -> Self {
+        Self {
+            network_id,
+            addr: addr.into(),
+            addr6: String::new(),
+            mac: String::new(),
+            aliases: Vec::new(),
+            links: Vec::new(),
+            gateway_priority: 0,
+        }
+    }
+}
+
+/// A sandbox's actual attachment to one network.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Endpoint {
+    /// The network.
+    pub network_id: NetworkId,
+    /// The IP address, with prefix length.
+    pub addr: String,
+    /// The MAC address, "02:42:ac:11:00:02".
+    pub mac: String,
+    /// The host's address on the network; `None` if the host has none.
+    pub gateway: Option<IpAddr>,
+    /// The interface name inside the sandbox, such as "eth0".
+    pub link: String,
+}
+
+/// A sandbox that is ready for its container.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Sandbox {
+    /// Path of the network namespace file.
+    pub netns: PathBuf,
+    /// The endpoints, in the order of the spec's attachments.
+    pub endpoints: Vec<Endpoint>,
+    /// The address on the gateway bridge; `None` if all networks are internal or another bridge
+    /// provides egress.
+    pub gateway_addr: Option<IpAddr>,
+    /// The host's address on the sandbox's egress bridge, which `host-gateway` resolves to.
+    pub host_addr: Option<IpAddr>,
+    /// The bound host ports, with dynamically allocated port numbers filled in.
+    pub host_ports: Vec<PortConfig>,
+    /// The host's DNS resolver configuration.
+    pub resolver: ResolvConf,
+}

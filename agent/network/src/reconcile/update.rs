@@ -1,0 +1,242 @@
+//! Applies a network's endpoint table to its sandboxes, its overlay and the DNS server.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use swarm_proto::NetworkId;
+use swarm_proto::network::Driver;
+use tokio::sync::{Mutex, RwLock};
+use tokio::time::{Instant, sleep};
+
+use super::repair::Repairer;
+use crate::dns::client::{DnsClient, network_records};
+use crate::error::NetworkError;
+use crate::ingress::Ingress;
+use crate::mesh::Meshes;
+use crate::model::NetworkView;
+use crate::overlay::{OverlayConfig, Overlays};
+use crate::sandbox::Sandboxes;
+use crate::sync::blocking;
+use crate::tables::Tables;
+use crate::timing::{HANDSHAKE_POLL_INTERVAL, HANDSHAKE_TIMEOUT};
+use crate::underlay::DataPath;
+
+/// The parts that an endpoint table is applied to.
+#[derive(Debug)]
+pub struct Targets {
+    pub overlays: Arc<Overlays>,
+    pub ingress: Arc<Ingress>,
+    pub sandboxes: Arc<Sandboxes>,
+    pub dns: Arc<DnsClient>,
+}
+
+/// Orders the updates of networks. Different networks are updated concurrently.
+#[derive(Debug)]
+pub struct Updater {
+    /// Read-locked while one network is updated; write-locked while stale networks are reapplied.
+    applying: RwLock<()>,
+    /// Serialises WireGuard handshake polling.
+    handshakes: Mutex<()>,
+    tables: Arc<Tables>,
+    data_path: Arc<DataPath>,
+    meshes: Arc<Meshes>,
+    repairer: Arc<Repairer>,
+    targets: Targets,
+}
+
+impl Updater {
+    pub fn new(
+        tables: Arc<Tables>,
+        data_path: Arc<DataPath>,
+        meshes: Arc<Meshes>,
+        repairer: Arc<Repairer>,
+        targets: Targets,
+    ) -> Self {
+        Self {
+            applying: RwLock::default(),
+            handshakes: Mutex::default(),
+            tables,
+            data_path,
+            meshes,
+            repairer,
+            targets,
+        }
+    }
+
+    /// See [`Dataplane::set_network`](crate::Dataplane::set_network).
+    pub async fn set_network(&self, mut view: NetworkView) -> Result<Duration, NetworkError> {
+        let _guard = self.applying.read().await;
+        if let (Driver::Bridge, Some(node)) = (view.network.kind(), self.data_path.node()) {
+            let rows = view.endpoints.into_iter();
+            view.endpoints = rows.filter(|(_, row)| row.node_id == *node).collect();
+        }
+        let (network, view) = (NetworkId::from(&view.network.id), Arc::new(view));
+        let old = self.tables.insert(Arc::clone(&view));
+        // Reject an invalid network now, rather than when the first task needs it.
+        if let Some(underlay) = self.data_path.underlay() {
+            OverlayConfig::parse(&view, underlay)?;
+        }
+        let applied = self
+            .apply(&network, Change::between(old.as_deref(), &view))
+            .await;
+        // Mark a failed network for a retry: the same table, if sent again, would look unchanged.
+        applied.inspect_err(|_| self.tables.mark_stale(network))
+    }
+
+    /// See [`Dataplane::forget_network`](crate::Dataplane::forget_network).
+    pub async fn forget_network(&self, network: &NetworkId) -> Result<(), NetworkError> {
+        let _guard = self.applying.read().await;
+        self.tables.remove(network);
+        // If this was the ingress network, detach the node. An earlier attempt may have failed.
+        let id = network.clone();
+        blocking(&self.targets.ingress, move |ingress| ingress.sync(&id)).await?;
+        self.targets.overlays.forget(network);
+        self.targets.dns.remove_network(network).await
+    }
+
+    /// Waits at most [`HANDSHAKE_TIMEOUT`] for pending WireGuard handshakes with new peers.
+    /// Meanwhile, reprograms each network in which a peer's reachability changes.
+    pub async fn await_handshakes(&self) -> Result<(), NetworkError> {
+        let begin = Instant::now();
+        let _guard = self.handshakes.lock().await;
+        loop {
+            let underlay = self.data_path.underlay();
+            let poll = move |meshes: &Meshes| Ok(meshes.poll_handshakes(underlay));
+            let is_pending = blocking(&self.meshes, poll).await?;
+            self.apply_stale().await?;
+            if !is_pending || begin.elapsed() >= HANDSHAKE_TIMEOUT {
+                return Ok(());
+            }
+            sleep(HANDSHAKE_POLL_INTERVAL).await;
+        }
+    }
+
+    /// Reapplies the tables of the networks that are marked stale.
+    pub async fn apply_stale(&self) -> Result<(), NetworkError> {
+        let shared = self.applying.read().await;
+        if !self.tables.has_stale() {
+            return Ok(());
+        }
+        drop(shared);
+        let _exclusive = self.applying.write().await;
+        let mut result = Ok(());
+        for network in self.tables.take_stale() {
+            if self.tables.assigned(&network).is_some()
+                && let Err(error) = self.apply(&network, Change::unknown()).await
+            {
+                self.tables.mark_stale(network);
+                result = Err(error);
+            }
+        }
+        result
+    }
+
+    /// Applies a network's current endpoint table.
+    async fn apply(&self, network: &NetworkId, change: Change) -> Result<Duration, NetworkError> {
+        let Targets {
+            overlays,
+            ingress,
+            sandboxes,
+            dns,
+        } = &self.targets;
+        let id = network.clone();
+        if self
+            .tables
+            .assigned(network)
+            .is_some_and(|view| view.is_ingress())
+        {
+            let (sandboxes, repairer) = (Arc::clone(sandboxes), Arc::clone(&self.repairer));
+            let publish = move |ingress: &Ingress| {
+                ingress.sync(&id)?;
+                sandboxes.sync_ingress_rules()?;
+                repairer.wake();
+                Ok(Duration::ZERO)
+            };
+            return blocking(ingress, publish).await;
+        }
+        // Routes and policies go first, so that they are ready when a new client's packets arrive.
+        let followed = match change.routes_or_policy {
+            true => sandboxes.follow_network(network).await,
+            false => Ok(()),
+        };
+        let synced = blocking(overlays, move |overlays| overlays.update(&id)).await;
+        let Some(view) = self.tables.view(network) else {
+            return Ok(Duration::ZERO);
+        };
+        let (balanced, named) = tokio::join!(
+            sandboxes.sync_load_balancers(network, change.gone.into()),
+            dns.set_network(network_records(&view)),
+        );
+        followed.and(synced).and(balanced).and(named)
+    }
+}
+
+/// What an update requires besides new forwarding entries, backends and DNS records.
+#[derive(Debug, PartialEq, Eq)]
+struct Change {
+    /// Whether the sandboxes' routes or policy rules may be outdated.
+    routes_or_policy: bool,
+    /// The addresses that were removed, or that have another MAC address now.
+    gone: Vec<IpAddr>,
+}
+
+impl Change {
+    /// Returns the change to assume when there is no earlier table to compare with.
+    fn unknown() -> Self {
+        Self {
+            routes_or_policy: true,
+            gone: Vec::new(),
+        }
+    }
+
+    fn between(old: Option<&NetworkView>, new: &NetworkView) -> Self {
+        /// Pairs each address with the endpoint's primary address, which determines its MAC.
+        fn addrs(view: &NetworkView) -> BTreeSet<(IpAddr, &str)> {
+            let rows = view.endpoints.values();
+            rows.flat_map(|row| row.addrs().map(|addr| (addr, row.addr.as_str())))
+                .collect()
+        }
+        old.map_or_else(Self::unknown, |old| Self {
+            // Policy rules list the addresses of clients, so any endpoint can affect them.
+            routes_or_policy: new.network.policy().is_some() || old.network != new.network,
+            gone: addrs(old)
+                .difference(&addrs(new))
+                .map(|(addr, _)| *addr)
+                .collect(),
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use swarm_proto::v1::{NetworkPolicy, NetworkSpec};
+
+    use super::*;
+    use crate::testing::view;
+
+    const ROWS: [(&str, &str, &str); 2] = [
+        ("t1", "10.0.1.2/24", "192.0.2.1"),
+        ("t2", "10.0.1.3/24", "192.0.2.2"),
+    ];
+
+    #[test]
+    fn removing_an_endpoint_changes_no_route() {
+        let old = view("n1", NetworkSpec::default(), &ROWS);
+        let change = Change::between(Some(&old), &view("n1", NetworkSpec::default(), &ROWS[..1]));
+        assert!(!change.routes_or_policy);
+        assert_eq!(change.gone, [IpAddr::from([10, 0, 1, 3])]);
+        assert_eq!(Change::between(None, &old), Change::unknown());
+    }
+
+    #[test]
+    fn any_update_of_a_network_with_a_policy_syncs_the_policy() {
+        let spec = NetworkSpec {
+            policy: Some(NetworkPolicy::default()),
+            ..NetworkSpec::default()
+        };
+        let table = view("n1", spec, &ROWS);
+        assert!(Change::between(Some(&table), &table).routes_or_policy);
+    }
+}

@@ -1,0 +1,271 @@
+//! Connects sandboxes to overlays, host bridges and the ingress network, and disconnects them.
+//!
+//! Every step inspects the existing state and is idempotent, so running it again also repairs.
+
+use std::io;
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use ipnet::IpNet;
+use parking_lot::Mutex;
+use swarm_proto::NetworkId;
+use swarm_proto::network::Driver;
+
+use super::live::LiveSandbox;
+use super::plan::SandboxPlan;
+use super::{egress, macvlan, routes};
+use crate::error::{NetworkError, failed_to};
+use crate::gateway::{EgressRequest, Gateway};
+use crate::host::Host;
+use crate::host::family::Family;
+use crate::host::netns::{self, Netns};
+use crate::ingress;
+use crate::interfaces::SANDBOX_LINKS;
+use crate::overlay::Overlays;
+use crate::tables::Tables;
+use crate::underlay::DataPath;
+
+/// Makes a sandbox match its plan. Has no state of its own; the caller holds the sandbox's lock.
+#[derive(Debug)]
+pub struct SandboxBuilder {
+    host: Arc<Mutex<Host>>,
+    tables: Arc<Tables>,
+    data_path: Arc<DataPath>,
+    overlays: Arc<Overlays>,
+    gateway: Arc<Gateway>,
+}
+
+impl SandboxBuilder {
+    pub fn new(
+        host: Arc<Mutex<Host>>,
+        tables: Arc<Tables>,
+        data_path: Arc<DataPath>,
+        overlays: Arc<Overlays>,
+        gateway: Arc<Gateway>,
+    ) -> Self {
+        Self {
+            host,
+            tables,
+            data_path,
+            overlays,
+            gateway,
+        }
+    }
+
+    /// Builds a sandbox's interfaces, routes and rules from its plan.
+    pub fn build(&self, live: &mut LiveSandbox) -> Result<(), NetworkError> {
+        let plan = live.plan.clone();
+        // Assign interface names first, so that they follow the spec's order.
+        for attachment in &plan.spec.attachments {
+            let network = &attachment.network_id;
+            match plan.attachments.iter().find(|(id, _)| id == network) {
+                Some((_, own)) => {
+                    let named = live.links.assign(&live.netns, network, |addr| addr == own);
+                    named.map_err(failed_to("choose an interface name in a sandbox"))?;
+                }
+                None => self
+                    .gateway
+                    .name_interface(network, &live.netns, &mut live.links)?,
+            }
+        }
+        // Install the network policy before the sandbox becomes reachable.
+        live.sync_policy(&self.tables)?;
+        for network in plan.networks() {
+            self.attach_network(live, network)?;
+        }
+        self.attach_bridges(live)?;
+        if let Some((network, addr)) = &plan.ingress {
+            self.attach_ingress(live, network, *addr)?;
+        }
+        live.sync_load_balancer(&self.tables, &[])
+    }
+
+    /// Replaces a sandbox's plan. Detaches it from the networks that the new plan omits or lists
+    /// with a different address, and then builds it.
+    pub fn rebuild(&self, live: &mut LiveSandbox, plan: SandboxPlan) -> Result<(), NetworkError> {
+        let old = std::mem::replace(&mut live.plan, plan);
+        if old.families() != live.plan.families() {
+            (live.balance, live.filters) = (None, None);
+        }
+        let mut result = Ok(());
+        for network in old.dropped_by(&live.plan) {
+            result = result
+                .and(self.overlays.detach(&old.spec.owner, network))
+                .and(live.remove_link(network));
+        }
+        let user = live.plan.bridge_user(&live.netns);
+        result.and(
+            self.gateway
+                .detach_outdated(user, &old.bridges, &mut live.links),
+        )?;
+        self.build(live)
+    }
+
+    /// Removes a sandbox completely. Continues after failures and returns the first error.
+    pub fn destroy(&self, live: LiveSandbox) -> Result<(), NetworkError> {
+        let owner = &live.plan.spec.owner;
+        let name = owner.describe();
+        // Deleting interfaces takes tens of milliseconds, so do it through the sandbox's own
+        // netlink socket, which needs no shared lock.
+        let unplugged = live.netns.route.remove_group(SANDBOX_LINKS);
+        let mut result = unplugged
+            .map_err(failed_to(format!("remove the links of {name}")))
+            .and(self.gateway.detach(owner));
+        for network in live.plan.networks_and_ingress() {
+            result = result.and(self.overlays.detach(owner, network));
+        }
+        let path = live.netns.path().to_owned();
+        drop(live);
+        result
+            .and(netns::remove(&path).map_err(failed_to(format!("remove the namespace of {name}"))))
+    }
+
+    /// Syncs a sandbox with a network's subnets, path MTU and policy.
+    pub fn follow_network(
+        &self,
+        live: &mut LiveSandbox,
+        network: &NetworkId,
+    ) -> Result<(), NetworkError> {
+        // This can fail if the container changed its interface. Continue; the audit reports that.
+        if let Err(error) = live.sync_routes(network, &self.tables, self.data_path.underlay()) {
+            let owner = &live.plan.spec.owner;
+            tracing::warn!(%owner, %network, %error, "cannot write the routes of a sandbox");
+        }
+        live.sync_policy(&self.tables)?;
+        let ipv6 = egress::ipv6_addrs(&live.plan, &self.tables.snapshot(live.plan.networks()));
+        self.gateway.refresh_ipv6(&live.plan.spec.owner, ipv6)
+    }
+
+    /// Whether the sandbox needs the gateway bridge but is not attached to it. Returns `None` until
+    /// the endpoint tables of its networks have been received.
+    pub fn lacks_gateway(&self, live: &LiveSandbox) -> Option<bool> {
+        if live.granted.gateway_addr.is_some() {
+            return Some(false);
+        }
+        let is_known = live
+            .plan
+            .networks()
+            .all(|id| self.tables.assigned(id).is_some());
+        is_known.then(|| self.plan_egress(&live.plan).is_some())
+    }
+
+    /// Attaches a sandbox to its host bridges, sets its default route, and publishes its host
+    /// ports.
+    pub fn attach_bridges(&self, live: &mut LiveSandbox) -> Result<(), NetworkError> {
+        let (user, egress) = (
+            live.plan.bridge_user(&live.netns),
+            self.plan_egress(&live.plan),
+        );
+        self.gateway
+            .attach(user, egress, &mut live.links, &mut live.granted)
+    }
+
+    fn plan_egress(&self, plan: &SandboxPlan) -> Option<EgressRequest> {
+        let bridge = self
+            .gateway
+            .read(|state| state.egress_bridge(&plan.bridges));
+        egress::plan(
+            plan,
+            &self.tables.snapshot(plan.networks()),
+            bridge.is_some(),
+        )
+    }
+
+    /// Creates a sandbox's interface on a cluster network, with addresses and routes.
+    fn attach_network(
+        &self,
+        live: &mut LiveSandbox,
+        network: &NetworkId,
+    ) -> Result<(), NetworkError> {
+        let owner = live.plan.spec.owner.clone();
+        let step = format!("attach {} to network {network}", owner.describe());
+        let underlay = self.data_path.require(&step)?;
+        let view = self.tables.require(network)?;
+        let name = live.overlay_link(network).map_err(failed_to(&step))?;
+        let (sandbox, own) = (&live.netns, live.plan.addrs(network));
+        let addrs: Vec<IpAddr> = own.iter().map(IpNet::addr).collect();
+        let link = match view.network.kind() {
+            Driver::Macvlan => macvlan::plug(
+                &self.host.lock(),
+                sandbox,
+                &name,
+                addrs[0],
+                &view.network,
+                underlay,
+            )?,
+            Driver::Overlay | Driver::Bridge => self.overlays.with_overlay(network, |overlay| {
+                overlay
+                    .plug(&owner, (&sandbox.route, sandbox.fd()), &name, &addrs)
+                    .map_err(failed_to(&step))
+            })?,
+        };
+        let views = self.tables.snapshot(live.plan.networks());
+        let routers = match egress::router(&live.plan, &views) == Some(network) {
+            true => routes::routers(&view, &own),
+            false => Vec::new(),
+        };
+        bring_up(sandbox, &name, link.index, &own, &routers).map_err(failed_to(&step))?;
+        live.routed.remove(network);
+        live.sync_routes(network, &self.tables, self.data_path.underlay())
+            .map_err(failed_to(&step))
+    }
+
+    /// Attaches a published task to the ingress network.
+    fn attach_ingress(
+        &self,
+        live: &mut LiveSandbox,
+        network: &NetworkId,
+        addr: IpNet,
+    ) -> Result<(), NetworkError> {
+        let (owner, view) = (&live.plan.spec.owner, self.tables.require(network)?);
+        self.overlays.with_overlay(network, |overlay| {
+            let link = overlay.plug(
+                owner,
+                (&live.netns.route, live.netns.fd()),
+                ingress::LINK,
+                &[addr.addr()],
+            );
+            let connected = link.and_then(|link| {
+                live.published_at(&view, addr)
+                    .try_for_each(|(own, gateway)| {
+                        ingress::sandbox::connect(
+                            &live.netns,
+                            &link,
+                            own,
+                            addr.trunc(),
+                            gateway.is_some(),
+                        )
+                    })
+            });
+            connected.map_err(failed_to(format!(
+                "attach {} to the ingress network",
+                owner.describe()
+            )))
+        })?;
+        live.sync_ingress_rules(&self.tables)
+    }
+}
+
+/// Brings up a sandbox's interface with its `own` addresses, and a default route to each router.
+fn bring_up(
+    sandbox: &Netns,
+    name: &str,
+    link: u32,
+    own: &[IpNet],
+    routers: &[IpAddr],
+) -> io::Result<()> {
+    if own.iter().any(|addr| addr.addr().is_ipv6()) {
+        // Loopback needs IPv6 too, for traffic to the container's own address.
+        sandbox.allow_ipv6(&["lo", name])?;
+    }
+    sandbox.route.set_up(link)?;
+    for addr in own {
+        sandbox.route.add_address(link, *addr)?;
+    }
+    for router in routers {
+        sandbox
+            .route
+            .set_route(link, Family::of(*router).all(), Some(*router))?;
+    }
+    Ok(())
+}
