@@ -10,6 +10,8 @@ use clap::builder::ValueParser;
 use clap::{Arg, Command, CommandFactory as _};
 use clap_complete::CompleteEnv;
 use clap_complete::engine::{ArgValueCompleter, CompletionCandidate};
+use swarm_docker_api::engine::container::ContainerSummary;
+use swarm_docker_api::engine::volume::VolumeList;
 use swarm_proto::names::task_short_name;
 use swarm_proto::v1::{
     ListFilesRequest, ListNetworksRequest, ListNodesRequest, ListServicesRequest, ListTasksRequest,
@@ -17,8 +19,7 @@ use swarm_proto::v1::{
 
 use crate::Cli;
 use crate::daemon::Daemon;
-use crate::engine::ApiRequest;
-use crate::engine::Target;
+use crate::engine::{ApiRequest, Target};
 use crate::failure::{Failure, Result};
 use crate::output::{self, Text};
 
@@ -167,22 +168,14 @@ async fn names(kind: NameKind, daemon: &Daemon) -> Result<Vec<String>> {
         NameKind::Node => nodes().await?,
         NameKind::Network => networks().await?,
         NameKind::Container => {
-            let all = daemon
-                .engine()
-                .call(ApiRequest::get(&["containers", "json"]).with("all", "1"))
-                .await?;
-            let names = all.as_array().into_iter().flatten();
-            let names = names.filter_map(|one| one["Names"][0].as_str());
-            names
-                .map(|name| name.trim_start_matches('/').to_owned())
-                .collect()
+            let request = ApiRequest::get(&["containers", "json"]).with("all", "1");
+            let all: Vec<ContainerSummary> = daemon.engine().fetch(request).await?;
+            let names = all.iter().filter_map(|one| one.bare_names().next());
+            names.map(str::to_owned).collect()
         }
         NameKind::Volume => {
-            let all = daemon.engine().call(ApiRequest::get(&["volumes"])).await?;
-            let names = all["Volumes"].as_array().into_iter().flatten();
-            names
-                .filter_map(|one| Some(one["Name"].as_str()?.to_owned()))
-                .collect()
+            let all: VolumeList = daemon.engine().fetch(ApiRequest::get(&["volumes"])).await?;
+            all.volumes.iter().map(|one| one.name.clone()).collect()
         }
         NameKind::File => {
             let secrets = daemon.secrets(ListFilesRequest::default()).await?;

@@ -17,14 +17,13 @@ mod update;
 
 use serde_json::Value;
 
-use crate::engine::Engine;
-use crate::failure::Result;
-use crate::output::{self, list};
-
-pub use self::body::endpoint_json;
+pub use self::body::endpoint_settings;
 pub use self::diff::changes;
 pub use self::ls::filters;
 pub use self::run::EXIT_DAEMON_ERROR;
+use crate::engine::Engine;
+use crate::failure::Result;
+use crate::output::{self, list};
 
 /// The container commands.
 #[derive(clap::Subcommand, Debug)]

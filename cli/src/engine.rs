@@ -15,7 +15,12 @@ use hyper::client::conn::http1;
 use hyper::upgrade::Upgraded;
 use hyper_util::rt::TokioIo;
 use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 use serde_json::Value;
+use swarm_docker_api::engine::container::ContainerInspect;
+use swarm_docker_api::engine::system::ErrorResponse;
+use swarm_docker_api::serialize::to_json;
 
 pub use self::body::{BodyReader, JsonLines, upload};
 pub use self::target::Target;
@@ -26,8 +31,8 @@ const SHORT_ID: usize = 12;
 
 /// The result of resolving a container or task reference.
 pub enum Resolved {
-    /// A standalone container, with its `inspect` JSON.
-    Standalone(Value),
+    /// A standalone container, with its `inspect` response.
+    Standalone(Box<ContainerInspect>),
     /// A reference that may name a task; the caller must look it up.
     Task(String),
 }
@@ -154,20 +159,25 @@ impl Engine {
             // There is no Docker API socket (an older swarmd), so assume that this names a task.
             return Ok(as_given);
         }
-        let inspect = ApiRequest::get(&["containers", reference, "json"]);
-        let found = match self.call(inspect).await {
+        let found = match self.container(reference).await {
             Ok(found) => found,
             Err(failure) if failure.is_missing() => return Ok(as_given),
             Err(failure) => return Err(failure),
         };
-        let task = found["Config"]["Labels"]["com.docker.swarm.task.id"].as_str();
+        let task = found.config.label("com.docker.swarm.task.id");
         Ok(match task {
-            None => Resolved::Standalone(found),
+            None => Resolved::Standalone(Box::new(found)),
             // Map a container to its task only if the reference is at least as long as a short ID.
             // A shorter one could also be the ID prefix of a different task.
             Some(task) if reference.len() >= SHORT_ID => Resolved::Task(task.to_owned()),
             Some(_) => as_given,
         })
+    }
+
+    /// Inspects a container.
+    pub async fn container(&self, reference: &str) -> Result<ContainerInspect> {
+        self.fetch(ApiRequest::get(&["containers", reference, "json"]))
+            .await
     }
 
     /// Sends a request. A response with status 400 or above becomes an error.
@@ -194,14 +204,28 @@ impl Engine {
         })
     }
 
-    /// Sends a request without a body. Returns the JSON response, or `null` if it is empty.
-    pub async fn call(&self, call: ApiRequest) -> Result<Value> {
-        read(self.send(call.request(body::empty())?).await?).await
+    /// Sends a request without a body, and decodes the response.
+    pub async fn fetch<T: DeserializeOwned>(&self, call: ApiRequest) -> Result<T> {
+        body::parse(&whole(self.stream(call).await?).await?)
     }
 
-    /// Sends a request with a JSON body. Returns the JSON response, or `null` if it is empty.
-    pub async fn call_json(&self, call: ApiRequest, value: &Value) -> Result<Value> {
-        read(self.send_json(call, value).await?).await
+    /// Sends a request with a JSON body, and decodes the response.
+    pub async fn submit<T: DeserializeOwned>(
+        &self,
+        call: ApiRequest,
+        value: &impl Serialize,
+    ) -> Result<T> {
+        body::parse(&whole(self.send(json_request(call, value)?).await?).await?)
+    }
+
+    /// Like [`Engine::fetch`], for a response that is ignored or printed as it is.
+    pub async fn call(&self, call: ApiRequest) -> Result<Value> {
+        self.fetch(call).await
+    }
+
+    /// Like [`Engine::submit`], for a response that is ignored or printed as it is.
+    pub async fn call_json(&self, call: ApiRequest, value: &impl Serialize) -> Result<Value> {
+        self.submit(call, value).await
     }
 
     /// Sends a request without a body, and returns the response for streaming.
@@ -215,12 +239,12 @@ impl Engine {
         self.send(call.request(bytes)?).await
     }
 
-    async fn send_json(&self, call: ApiRequest, value: &Value) -> Result<Response<Incoming>> {
-        self.send(json_request(call, value)?).await
-    }
-
     /// Sends a request and hijacks the connection, which then carries a process's standard streams.
-    pub async fn hijack(&self, call: ApiRequest, value: &Value) -> Result<TokioIo<Upgraded>> {
+    pub async fn hijack(
+        &self,
+        call: ApiRequest,
+        value: &impl Serialize,
+    ) -> Result<TokioIo<Upgraded>> {
         self.upgraded(json_request(call, value)?).await
     }
 
@@ -242,8 +266,8 @@ impl Engine {
     }
 }
 
-fn json_request(call: ApiRequest, value: &Value) -> Result<Request<Body>> {
-    let mut request = call.request(body::whole(value.to_string()))?;
+fn json_request(call: ApiRequest, value: &impl Serialize) -> Result<Request<Body>> {
+    let mut request = call.request(body::whole(to_json(value).to_string()))?;
     let json = http::HeaderValue::from_static("application/json");
     request.headers_mut().insert(CONTENT_TYPE, json);
     Ok(request)
@@ -256,20 +280,12 @@ async fn whole(response: Response<Incoming>) -> Result<Bytes> {
         .map_err(|error| format!("cannot read the response from swarmd: {error}").into())
 }
 
-async fn read(response: Response<Incoming>) -> Result<Value> {
-    let text = whole(response).await?;
-    if text.iter().all(u8::is_ascii_whitespace) {
-        return Ok(Value::Null);
-    }
-    serde_json::from_slice(&text)
-        .map_err(|error| format!("invalid JSON in the response from swarmd: {error}").into())
-}
-
 /// Extracts the message of an error response, falling back to the HTTP status.
 fn message(status: StatusCode, text: &[u8]) -> String {
-    let value: Option<Value> = serde_json::from_slice(text).ok();
-    let message = value.as_ref().and_then(|value| value["message"].as_str());
-    message.map_or_else(|| status.to_string(), str::to_owned)
+    let message = body::parse(text)
+        .ok()
+        .and_then(|error: ErrorResponse| error.message);
+    message.unwrap_or_else(|| status.to_string())
 }
 
 #[cfg(test)]

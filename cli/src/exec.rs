@@ -5,16 +5,17 @@
 
 use std::io::IsTerminal as _;
 
-use serde_json::json;
+use swarm_docker_api::engine::exec::{
+    ExecConfig, ExecCreateResponse, ExecInspect, ExecStartConfig,
+};
 use swarm_proto::v1::{ExecRequest, ExecResize, ExecStart, exec_request, exec_response};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
 use crate::daemon::Daemon;
-use crate::engine::Target;
 use crate::engine::session::{self, End, SessionOptions};
-use crate::engine::{ApiRequest, Engine, Resolved};
+use crate::engine::{ApiRequest, Engine, Resolved, Target};
 use crate::failure::{Failure, Result};
 use crate::task_hint;
 use crate::terminal::{self, Chunk, Raw, Writer};
@@ -81,16 +82,23 @@ pub async fn run(flags: Exec, target: &Target) -> Result {
     let Resolved::Task(task) = engine.resolve(reference).await? else {
         return in_container(&flags, reference, command, env, &engine).await;
     };
-    for (given, flag) in [
-        (flags.detach, "--detach"),
-        (flags.privileged, "--privileged"),
-    ] {
-        if given {
-            return Err(format!("{flag} requires a standalone container, and there is none named {reference:?} on this node").into());
-        }
+    if let Some(flag) = standalone_flag(&flags) {
+        return Err(format!("{flag} requires a standalone container, and there is none named {reference:?} on this node").into());
     }
     let daemon = Daemon::connect(target).await?;
     in_task(&flags, &task, command, env, &daemon).await
+}
+
+/// Returns the first given flag that a task does not support. A process in a task ends with its
+/// session, so it can neither start detached nor be detached from.
+fn standalone_flag(flags: &Exec) -> Option<&'static str> {
+    let all = [
+        (flags.detach, "--detach"),
+        (!flags.detach_keys.is_empty(), "--detach-keys"),
+        (flags.privileged, "--privileged"),
+    ];
+    all.into_iter()
+        .find_map(|(given, flag)| given.then_some(flag))
 }
 
 async fn in_container(
@@ -101,25 +109,28 @@ async fn in_container(
     engine: &Engine,
 ) -> Result {
     let size = terminal::size().filter(|_| flags.tty);
-    let size = size.map(|(rows, columns)| [rows, columns]);
-    let exec = json!({
-        "AttachStdin": flags.interactive && !flags.detach,
-        "AttachStdout": !flags.detach,
-        "AttachStderr": !flags.detach,
-        "DetachKeys": flags.detach_keys,
-        "Tty": flags.tty,
-        "ConsoleSize": size,
-        "Env": env,
-        "User": flags.user,
-        "WorkingDir": flags.workdir,
-        "Privileged": flags.privileged,
-        "Cmd": command,
-    });
-    let created = engine
-        .call_json(ApiRequest::post(&["containers", container, "exec"]), &exec)
-        .await?;
-    let id = created["Id"].as_str().unwrap_or_default();
-    let start = json!({"Detach": flags.detach, "Tty": flags.tty, "ConsoleSize": size});
+    let size = size.map(|(rows, columns)| vec![rows, columns]);
+    let exec = ExecConfig {
+        attach_stdin: flags.interactive && !flags.detach,
+        attach_stdout: !flags.detach,
+        attach_stderr: !flags.detach,
+        detach_keys: flags.detach_keys.clone(),
+        tty: flags.tty,
+        console_size: size.clone(),
+        env,
+        user: flags.user.clone(),
+        working_dir: flags.workdir.clone(),
+        privileged: flags.privileged,
+        cmd: Some(command.to_vec()),
+    };
+    let create = ApiRequest::post(&["containers", container, "exec"]);
+    let created: ExecCreateResponse = engine.submit(create, &exec).await?;
+    let id = created.id.as_str();
+    let start = ExecStartConfig {
+        detach: flags.detach,
+        tty: flags.tty,
+        console_size: size,
+    };
     let call = ApiRequest::post(&["exec", id, "start"]);
     if flags.detach {
         engine.call_json(call, &start).await?;
@@ -136,8 +147,8 @@ async fn in_container(
     if session::relay(engine, connection, &options).await? == End::Detached {
         return Ok(());
     }
-    let ended = engine.call(ApiRequest::get(&["exec", id, "json"])).await?;
-    exit(ended["ExitCode"].as_i64().unwrap_or_default())
+    let ended: ExecInspect = engine.fetch(ApiRequest::get(&["exec", id, "json"])).await?;
+    exit(ended.exit_code.unwrap_or_default().into())
 }
 
 /// Converts a process's exit status into the CLI's result.
@@ -280,5 +291,17 @@ mod tests {
         let flags = ["A=1", "HERE", "NOWHERE", "EMPTY="].map(str::to_owned);
         let own = |name: &str| (name == "HERE").then(|| "a b".to_owned());
         assert_eq!(environment(&flags, own), ["A=1", "HERE=a b", "EMPTY="]);
+    }
+
+    #[test]
+    fn a_task_rejects_detach_keys() {
+        let rejected = |words: &[&str]| {
+            let command = <Exec as clap::Args>::augment_args(clap::Command::new("exec"));
+            let matches = command.get_matches_from([&["exec"], words, &["web.1", "sh"]].concat());
+            standalone_flag(&clap::FromArgMatches::from_arg_matches(&matches).unwrap())
+        };
+        assert_eq!(rejected(&["-it"]), None);
+        assert_eq!(rejected(&["--detach-keys=ctrl-a"]), Some("--detach-keys"));
+        assert_eq!(rejected(&["-d"]), Some("--detach"));
     }
 }

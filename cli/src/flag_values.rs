@@ -20,7 +20,7 @@ pub use health::Health;
 pub use host::{capabilities, device, gpus, memory_swap, service_device, ulimit};
 pub use keyword::{keyword, one_of};
 pub use mount::mount;
-pub use network::{extra_host, network};
+pub use network::{NetworkField, extra_host, network, network_fields};
 pub use pairs::{env, env_file, key_value, lines};
 pub use placement::{generic_resources, preference};
 pub use port::{protocol, publish};

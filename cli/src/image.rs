@@ -4,6 +4,8 @@ mod archive;
 mod ls;
 pub mod pull;
 
+use swarm_docker_api::engine::image::ImageDeleteItem;
+
 use crate::engine::{ApiRequest, Engine};
 use crate::failure::Result;
 use crate::output;
@@ -63,12 +65,11 @@ async fn remove(flags: &Rmi, engine: &Engine) -> Result {
     let mut errors = Vec::new();
     for image in &flags.images {
         let call = ApiRequest::delete(&["images", image]).flag("force", flags.force);
-        match engine.call(call).await {
+        match engine.fetch::<Vec<ImageDeleteItem>>(call).await {
             Ok(gone) => {
-                for step in gone.as_array().into_iter().flatten() {
-                    for (what, name) in step.as_object().into_iter().flatten() {
-                        output::line(&format!("{what}: {}", name.as_str().unwrap_or_default()))?;
-                    }
+                for step in gone {
+                    output::lines(step.untagged.map(|name| format!("Untagged: {name}")))?;
+                    output::lines(step.deleted.map(|id| format!("Deleted: {id}")))?;
                 }
             }
             Err(failure) => errors.extend(failure.text()),

@@ -15,14 +15,12 @@ use swarm_proto::v1::{LogLine, LogsRequest};
 use tokio::sync::oneshot;
 
 use crate::daemon::Daemon;
-use crate::engine::Target;
 use crate::engine::session::Frames;
-use crate::engine::{ApiRequest, Engine, Resolved};
+use crate::engine::{ApiRequest, Engine, Resolved, Target};
 use crate::failure::Result;
-use crate::output;
 use crate::output::human::{now, parse_time};
-use crate::task_hint;
 use crate::terminal::{Chunk, write};
+use crate::{output, task_hint};
 
 /// Fetch the logs of a container or task on this node, including stopped tasks
 #[derive(clap::Args, Debug)]
@@ -86,7 +84,7 @@ pub async fn run(flags: Logs, target: &Target) -> Result {
     let engine = Engine::of(target);
     let request = match engine.resolve(&flags.task).await? {
         Resolved::Standalone(container) => {
-            let tty = container["Config"]["Tty"] == true;
+            let tty = container.config.tty;
             return of_container(&flags, &request, tty, &engine).await;
         }
         Resolved::Task(task) => LogsRequest { task, ..request },

@@ -4,14 +4,15 @@ mod owners;
 
 use std::collections::BTreeMap;
 
-use serde_json::{Map, Value, json};
+use swarm_docker_api::engine::prune::{PruneReport as _, VolumePruneReport};
+use swarm_docker_api::engine::volume::{Volume, VolumeCreateRequest, VolumeList};
 
 use crate::container::filters;
 use crate::engine::{ApiRequest, Engine};
 use crate::failure::Result;
 use crate::flag_values::key_value;
 use crate::output;
-use crate::output::human::show_decimal;
+use crate::output::human::show_bytes;
 use crate::output::list::{self, Columns, Format, Row};
 
 const COLUMNS: Columns = &[("Driver", "DRIVER"), ("Name", "VOLUME NAME")];
@@ -106,25 +107,21 @@ pub async fn run(command: Command, engine: &Engine) -> Result {
     }
 }
 
-fn pairs(given: &[String]) -> Result<Map<String, Value>> {
-    let pair = |text: &String| {
-        let (key, value) = key_value(text)?;
-        Ok((key, value.into()))
-    };
-    given.iter().map(pair).collect()
+fn pairs(given: &[String]) -> Result<BTreeMap<String, String>> {
+    given.iter().map(|text| Ok(key_value(text)?)).collect()
 }
 
 async fn create(flags: Create, engine: &Engine) -> Result {
-    let volume = json!({
-        "Name": flags.volume.unwrap_or_default(),
-        "Driver": flags.driver,
-        "DriverOpts": pairs(&flags.opt)?,
-        "Labels": pairs(&flags.label)?,
-    });
-    let made = engine
-        .call_json(ApiRequest::post(&["volumes", "create"]), &volume)
-        .await?;
-    output::line(made["Name"].as_str().unwrap_or_default())
+    let volume = VolumeCreateRequest {
+        name: flags.volume.unwrap_or_default(),
+        driver: flags.driver,
+        driver_opts: pairs(&flags.opt)?,
+        labels: pairs(&flags.label)?,
+        ..VolumeCreateRequest::default()
+    };
+    let call = ApiRequest::post(&["volumes", "create"]);
+    let made: Volume = engine.submit(call, &volume).await?;
+    output::line(&made.name)
 }
 
 async fn inspect(flags: Inspect, engine: &Engine) -> Result {
@@ -140,27 +137,20 @@ async fn inspect(flags: Inspect, engine: &Engine) -> Result {
 
 async fn ls(flags: Ls, engine: &Engine) -> Result {
     let call = ApiRequest::get(&["volumes"]).some("filters", filters(&flags.filter)?.as_deref());
-    let found = engine.call(call).await?;
-    let mut rows = Vec::new();
-    for volume in found["Volumes"].as_array().into_iter().flatten() {
-        let text = |key: &str| volume[key].as_str().unwrap_or_default().to_owned();
-        let labels = volume["Labels"].as_object().into_iter().flatten();
-        let labels: BTreeMap<String, String> = labels
-            .map(|(key, value)| (key.clone(), value.as_str().unwrap_or_default().to_owned()))
-            .collect();
-        let row = Row::new([
+    let VolumeList { mut volumes, .. } = engine.fetch(call).await?;
+    volumes.sort_by(|a, b| a.name.cmp(&b.name));
+    let rows = volumes.iter().map(|volume| {
+        Row::new([
             // `--quiet` prints the ID field, so it holds the name.
-            ("ID", text("Name")),
-            ("Driver", text("Driver")),
-            ("Name", text("Name")),
-            ("Mountpoint", text("Mountpoint")),
-            ("Scope", text("Scope")),
-        ]);
-        rows.push((text("Name"), row.with_labels(labels)));
-    }
-    rows.sort_by(|(a, _), (b, _)| a.cmp(b));
-    let rows: Vec<Row> = rows.into_iter().map(|(_, row)| row).collect();
-    list::show(&flags.format, COLUMNS, &rows)
+            ("ID", volume.name.clone()),
+            ("Driver", volume.driver.clone()),
+            ("Name", volume.name.clone()),
+            ("Mountpoint", volume.mountpoint.clone()),
+            ("Scope", volume.scope.clone()),
+        ])
+        .with_labels(volume.labels.clone().unwrap_or_default())
+    });
+    list::show(&flags.format, COLUMNS, &rows.collect::<Vec<_>>())
 }
 
 async fn prune(flags: Prune, engine: &Engine) -> Result {
@@ -176,15 +166,13 @@ async fn prune(flags: Prune, engine: &Engine) -> Result {
         given.push("all=true".to_owned());
     }
     let call = ApiRequest::post(&["volumes", "prune"]).some("filters", filters(&given)?.as_deref());
-    let pruned = engine.call(call).await?;
-    let removed = pruned["VolumesDeleted"].as_array().into_iter().flatten();
-    let removed: Vec<&str> = removed.filter_map(Value::as_str).collect();
+    let (removed, freed) = engine.fetch::<VolumePruneReport>(call).await?.into_parts();
     if !removed.is_empty() {
         output::line("Deleted Volumes:")?;
         output::lines(&removed)?;
         output::line("")?;
     }
-    let freed = show_decimal(pruned["SpaceReclaimed"].as_i64().unwrap_or_default());
+    let freed = show_bytes(freed);
     output::line(&format!("Total reclaimed space: {freed}"))
 }
 

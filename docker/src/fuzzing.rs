@@ -79,10 +79,10 @@ fn request_from_inspect(container: Container) -> Value {
         task: None,
         env_template: None,
     };
-    let mut shown = show::inspect(&view, &BTreeMap::new(), &[], None, Path::new("/data"));
-    let mut body = shown["Config"].take();
-    body["HostConfig"] = shown["HostConfig"].take();
-    body["NetworkingConfig"] = json!({"EndpointsConfig": shown["NetworkSettings"]["Networks"]});
+    let shown = show::inspect(&view, &BTreeMap::new(), &[], None, Path::new("/data"));
+    let mut body = shown.config.json().clone();
+    body["HostConfig"] = shown.host_config.json().clone();
+    body["NetworkingConfig"] = json!({"EndpointsConfig": shown.network_settings.networks});
     body
 }
 

@@ -5,8 +5,6 @@
 //! Requests about local containers go to the engine's `Containers` handle. The server runs one loop
 //! per connection, and one loop that records recent cluster events.
 
-#![recursion_limit = "256"] // for the large `json!` object of `docker info`
-
 mod api;
 mod cache;
 pub mod cluster;

@@ -6,7 +6,7 @@ pub mod containers;
 pub mod create;
 pub mod files;
 pub mod images;
-pub mod input;
+pub mod network_names;
 pub mod networks;
 pub mod show;
 pub mod stats;

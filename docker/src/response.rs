@@ -1,9 +1,12 @@
 //! The results of handlers: responses, and errors with Docker's status codes and messages. Pure.
 
 use http::StatusCode;
-use serde_json::Value;
+use serde::Serialize;
 use swarm_docker_api::common::ConvertError;
-pub use swarm_docker_http::response::*;
+use swarm_docker_api::serialize::to_json;
+pub use swarm_docker_http::response::{
+    ApiResponse, Body, empty, error, fallible_stream, full, http_status, raw_json, stream,
+};
 use tonic::{Code, Status};
 
 /// The return type of handlers.
@@ -100,11 +103,17 @@ impl From<ApiError> for ApiResponse {
     }
 }
 
+/// Builds a JSON response from one of Docker's types.
+#[must_use]
+pub fn json(status: StatusCode, value: &impl Serialize) -> ApiResponse {
+    swarm_docker_http::response::json(status, &to_json(value))
+}
+
 /// Builds a 200 response with a JSON body.
 ///
 /// # Errors
 /// Never fails; it returns a `Result` so that handlers can end with it.
-pub fn ok(value: &Value) -> ApiResult {
+pub fn ok(value: &impl Serialize) -> ApiResult {
     Ok(json(StatusCode::OK, value))
 }
 

@@ -1,23 +1,30 @@
 //! System endpoints: ping, version, info, disk usage, registry login and image distribution.
 
+use std::collections::BTreeMap;
+
 use http::StatusCode;
 use http::header::{CACHE_CONTROL, CONTENT_TYPE, HeaderName, HeaderValue, PRAGMA};
 use nix::sys::sysinfo::sysinfo;
 use nix::sys::utsname::uname;
-use serde::Deserialize;
 use serde_json::{Value, json};
+use swarm_docker_api::engine::container::STORAGE_DRIVER;
+use swarm_docker_api::engine::image::{Descriptor, DistributionInspect, OciPlatform};
+use swarm_docker_api::engine::system::{
+    AuthConfig, AuthResponse, Component, DiskUsage, Info, Plugins, Product, Runtime, Version,
+};
+use swarm_docker_api::engine::volume::{Volume, VolumeUsage};
 use swarm_engine::Containers;
 use swarm_proto::id::docker_id;
 use swarm_proto::v1::{
     ContainerPhase, GetClusterRequest, InfoRequest, InfoResponse, ListNodesRequest, LocalState,
-    NodeRole, RegistryAuth, ResolveImageRequest,
+    NodeRole, ResolveImageRequest,
 };
 
 use crate::Api;
 use crate::fields::Fields;
-use crate::node::containers::network_names;
+use crate::node::network_names::network_names;
 use crate::node::warnings::log_drivers;
-use crate::node::{self, images, show, volumes};
+use crate::node::{self, images, show};
 use crate::request::ApiRequest;
 use crate::response::{ApiError, ApiResult, full, ok};
 use crate::swarm::{cluster, registry_auth};
@@ -78,27 +85,33 @@ fn kernel() -> String {
 
 /// `docker version`
 pub async fn version(req: ApiRequest) -> ApiResult {
-    let version = req.api.version();
-    let details = json!({
-        "ApiVersion": NEWEST.to_string(),
-        "Arch": go_architecture(),
-        "Experimental": "false",
-        "KernelVersion": kernel(),
-        "MinAPIVersion": OLDEST.to_string(),
-        "Os": "linux",
+    let mut version = Version {
+        platform: Product {
+            name: "swarm".to_owned(),
+        },
+        version: req.api.version().to_owned(),
+        api_version: NEWEST.to_string(),
+        min_api_version: OLDEST.to_string(),
+        os: "linux".to_owned(),
+        arch: go_architecture().to_owned(),
+        kernel_version: kernel(),
+        ..Version::default()
+    };
+    let details = [
+        ("ApiVersion", version.api_version.as_str()),
+        ("Arch", &version.arch),
+        ("Experimental", "false"),
+        ("KernelVersion", &version.kernel_version),
+        ("MinAPIVersion", &version.min_api_version),
+        ("Os", &version.os),
+    ];
+    let details = details.map(|(key, value)| (key.to_owned(), value.to_owned()));
+    version.components.push(Component {
+        name: "Engine".to_owned(),
+        version: version.version.clone(),
+        details: details.into(),
     });
-    ok(&json!({
-        "Platform": {"Name": "swarm"},
-        "Components": [{"Name": "Engine", "Version": version, "Details": details}],
-        "Version": version,
-        "ApiVersion": NEWEST.to_string(),
-        "MinAPIVersion": OLDEST.to_string(),
-        "GitCommit": "",
-        "GoVersion": "",
-        "Os": "linux",
-        "Arch": go_architecture(),
-        "KernelVersion": kernel(),
-    }))
+    ok(&version)
 }
 
 /// Returns a value from `/etc/os-release`; empty if it is absent.
@@ -124,7 +137,7 @@ pub async fn info(req: ApiRequest) -> ApiResult {
 ///
 /// # Errors
 /// Fails if the node's info or images cannot be read.
-pub async fn described(api: &Api) -> Result<Value, ApiError> {
+pub async fn described(api: &Api) -> Result<Info, ApiError> {
     let info = info_of(api).await?;
     let memory = sysinfo().map_or(0, |system| system.ram_total());
     let cpus = std::thread::available_parallelism().map_or(1, usize::from);
@@ -144,70 +157,61 @@ pub async fn described(api: &Api) -> Result<Value, ApiError> {
         Some(handle) => handle.images().list().await?.len(),
         None => 0,
     };
-    Ok(json!({
-        "ID": engine_id(),
-        "Containers": containers.len(),
-        "ContainersRunning": running,
-        "ContainersPaused": paused,
-        "ContainersStopped": containers.len() - running - paused,
-        "Images": images,
-        "Driver": "overlay2",
-        "DriverStatus": [],
-        "Plugins": {
-            "Volume": ["local"],
-            "Network": ["bridge", "host", "null", "overlay"],
-            "Authorization": null,
-            "Log": log_drivers(),
+    Ok(Info {
+        id: engine_id(),
+        containers: containers.len(),
+        containers_running: running,
+        containers_paused: paused,
+        containers_stopped: containers.len() - running - paused,
+        images,
+        system_time: jiff::Timestamp::now().to_string(),
+        cgroup_version: if unified { "2" } else { "1" }.to_owned(),
+        kernel_version: kernel(),
+        operating_system: os_release("PRETTY_NAME"),
+        os_version: os_release("VERSION_ID"),
+        ncpu: cpus,
+        mem_total: memory,
+        docker_root_dir: api.data_dir().to_string_lossy().into_owned(),
+        name: info.hostname,
+        server_version: api.version().to_owned(),
+        swarm,
+        ..capabilities()
+    })
+}
+
+/// Returns the part of `docker info` that is the same on every host.
+fn capabilities() -> Info {
+    let strings = |words: &[&str]| words.iter().copied().map(str::to_owned).collect();
+    // Always report "runc", which every client knows, whichever runtime is actually used.
+    let runc = || "runc".to_owned();
+    Info {
+        driver: STORAGE_DRIVER.to_owned(),
+        plugins: Plugins {
+            volume: strings(&["local"]),
+            network: strings(&["bridge", "host", "null", "overlay"]),
+            authorization: None,
+            log: strings(&log_drivers()),
         },
-        "MemoryLimit": true,
-        "SwapLimit": true,
-        "CpuCfsPeriod": true,
-        "CpuCfsQuota": true,
-        "CPUShares": true,
-        "CPUSet": true,
-        "PidsLimit": true,
+        memory_limit: true,
+        swap_limit: true,
+        cpu_cfs_period: true,
+        cpu_cfs_quota: true,
+        cpu_shares: true,
+        cpu_set: true,
+        pids_limit: true,
         // Forwarding is enabled per bridge, regardless of the host's global setting.
-        "IPv4Forwarding": true,
-        "Debug": false,
-        "NFd": 0,
-        "OomKillDisable": false,
-        "NGoroutines": 0,
-        "SystemTime": jiff::Timestamp::now().to_string(),
-        "LoggingDriver": "json-file",
-        "CgroupDriver": "cgroupfs",
-        "CgroupVersion": if unified { "2" } else { "1" },
-        "NEventsListener": 0,
-        "KernelVersion": kernel(),
-        "OperatingSystem": os_release("PRETTY_NAME"),
-        "OSVersion": os_release("VERSION_ID"),
-        "OSType": "linux",
-        "Architecture": std::env::consts::ARCH,
-        "IndexServerAddress": "https://index.docker.io/v1/",
-        "RegistryConfig": null,
-        "NCPU": cpus,
-        "MemTotal": memory,
-        "GenericResources": null,
-        "DockerRootDir": api.data_dir().to_string_lossy(),
-        "HttpProxy": "",
-        "HttpsProxy": "",
-        "NoProxy": "",
-        "Name": info.hostname,
-        "Labels": [],
-        "ExperimentalBuild": false,
-        "ServerVersion": api.version(),
-        "Runtimes": {"runc": {"path": "runc"}},
-        // Always report "runc", which every client knows, whichever runtime is actually used.
-        "DefaultRuntime": "runc",
-        "Swarm": swarm,
-        "LiveRestoreEnabled": true,
-        "Isolation": "",
-        "InitBinary": "",
-        "ContainerdCommit": {"ID": ""},
-        "RuncCommit": {"ID": ""},
-        "InitCommit": {"ID": ""},
-        "SecurityOptions": ["name=seccomp,profile=builtin"],
-        "Warnings": null,
-    }))
+        ipv4_forwarding: true,
+        logging_driver: "json-file".to_owned(),
+        cgroup_driver: "cgroupfs".to_owned(),
+        os_type: "linux".to_owned(),
+        architecture: std::env::consts::ARCH.to_owned(),
+        index_server_address: "https://index.docker.io/v1/".to_owned(),
+        runtimes: BTreeMap::from([(runc(), Runtime { path: runc() })]),
+        default_runtime: runc(),
+        live_restore_enabled: true,
+        security_options: strings(&["name=seccomp,profile=builtin"]),
+        ..Info::default()
+    }
 }
 
 /// Builds the `Swarm` section of `docker info`. Omits the fields whose query to the manager fails.
@@ -260,80 +264,60 @@ async fn swarm_info(api: &Api, info: &InfoResponse) -> Value {
 
 /// `docker system df`
 pub async fn disk_usage(req: ApiRequest) -> ApiResult {
+    let mut usage = DiskUsage::default();
     let Some(handle) = req.api.containers() else {
-        return ok(&json!({
-            "LayersSize": 0, "Images": [], "Containers": [], "Volumes": [], "BuildCache": [],
-        }));
+        return ok(&usage);
     };
     let wanted: Vec<&str> = req.query.all("type").collect();
     let wanted = |kind| wanted.is_empty() || wanted.contains(&kind);
     let names = network_names(&req.api).await?;
-    let (mut images, mut containers, mut volumes) = (Vec::new(), Vec::new(), Vec::new());
     let views = handle.list();
-    let mut layers = 0;
     if wanted("image") {
         for image in handle.images().list().await? {
             let users = views
                 .iter()
-                .filter(|view| view.container.image_id == image.id);
-            layers += image.size;
-            images.push(images::line(&image, users.count()));
+                .filter(|view| view.container.image_id == image.id)
+                .count();
+            usage.layers_size += image.size;
+            usage.images.push(images::summary(image, users).into());
         }
     }
     if wanted("container") {
         for view in &views {
             let sizes = handle.sizes(&view.docker_id).await.unwrap_or_default();
-            containers.push(show::line(view, &names, Some(sizes), req.api.data_dir()));
+            let summary = show::summary(view, &names, Some(sizes), req.api.data_dir());
+            usage.containers.push(summary.into());
         }
     }
     if wanted("volume") {
         for view in handle.volumes() {
-            // As in Docker, -1 stands for a size that is not available.
-            let size = handle.volume_size(&view.volume.name).await;
-            let size = size.map_or(json!(-1), |bytes| json!(bytes));
-            let mut shown = volumes::to_json(&view);
-            shown["UsageData"] = json!({"Size": size, "RefCount": view.used_by.len()});
-            volumes.push(shown);
+            let size = handle.volume_size(&view.volume.name).await.ok();
+            let mut volume = Volume::new(&view.volume, &view.path);
+            volume.usage_data = Some(VolumeUsage {
+                size: size.and_then(|bytes| bytes.try_into().ok()).unwrap_or(-1),
+                ref_count: view.used_by.len(),
+            });
+            usage.volumes.push(volume.into());
         }
     }
-    ok(&json!({
-        "LayersSize": layers,
-        "Images": images,
-        "Containers": containers,
-        "Volumes": volumes,
-        "BuildCache": [],
-    }))
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct Login {
-    username: String,
-    password: String,
-    identitytoken: String,
-    serveraddress: String,
+    ok(&usage)
 }
 
 /// `docker login`. Verifies the credentials with the registry; the client stores them.
 pub async fn auth(mut req: ApiRequest) -> ApiResult {
-    let login: Login = req.json().await?;
-    let auth = RegistryAuth {
-        username: login.username,
-        password: login.password,
-        identity_token: login.identitytoken,
-    };
+    let login: AuthConfig = req.json().await?;
+    let registry = login.serveraddress.clone();
     let handle = node::containers(&req.api)?;
-    let taken = handle.images().login(&login.serveraddress, auth).await?;
-    if !taken {
+    if !handle.images().login(&registry, login.into()).await? {
         return Err(ApiError::new(
             StatusCode::UNAUTHORIZED,
-            format!(
-                "login attempt to {} failed with status: 401 Unauthorized",
-                login.serveraddress
-            ),
+            format!("login attempt to {registry} failed with status: 401 Unauthorized"),
         ));
     }
-    ok(&json!({"IdentityToken": "", "Status": "Login Succeeded"}))
+    ok(&AuthResponse {
+        identity_token: String::new(),
+        status: "Login Succeeded".to_owned(),
+    })
 }
 
 /// Returns an image's current digest and platforms from its registry.
@@ -347,11 +331,15 @@ pub async fn distribution(req: ApiRequest) -> ApiResult {
         .image
         .rsplit_once('@')
         .map_or("", |(_, digest)| digest);
-    let platforms = found.platforms.iter();
-    let platforms =
-        platforms.map(|platform| json!({"architecture": platform.architecture, "os": platform.os}));
-    ok(&json!({
-        "Descriptor": {"mediaType": "", "digest": digest, "size": 0},
-        "Platforms": platforms.collect::<Vec<_>>(),
-    }))
+    let platforms = found.platforms.into_iter().map(|platform| OciPlatform {
+        architecture: platform.architecture,
+        os: platform.os,
+    });
+    ok(&DistributionInspect {
+        descriptor: Descriptor {
+            digest: digest.to_owned(),
+            ..Descriptor::default()
+        },
+        platforms: platforms.collect(),
+    })
 }

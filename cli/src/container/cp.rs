@@ -4,21 +4,15 @@ mod extract;
 mod pack;
 
 use std::ffi::OsStr;
-use std::fs;
-use std::io;
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use base64::Engine as _;
-use serde_json::Value;
+use swarm_docker_api::engine::container::PathStat;
 
 use self::pack::pack;
 use crate::engine::{ApiRequest, BodyReader, Engine, upload};
 use crate::failure::{Failure, Result};
-
-/// The directory bit of Go's `os.FileMode`.
-const DIRECTORY: u64 = 1 << 31;
-/// The response header that carries a path's metadata, as base64-encoded JSON.
-const STAT: &str = "x-docker-container-path-stat";
 
 /// Copy files/folders between a container on this node and the local filesystem
 ///
@@ -114,7 +108,7 @@ impl Cp {
         if resolved.is_some() {
             there = stat(container, path, engine).await?;
         }
-        let there = there.map(|stat| stat["mode"].as_u64().unwrap_or_default() & DIRECTORY != 0);
+        let there = there.map(|stat| stat.mode & PathStat::DIRECTORY != 0);
         let target = target(
             &source,
             is_contents(&self.source),
@@ -143,22 +137,20 @@ async fn blocking(work: impl FnOnce() -> io::Result<()> + Send + 'static) -> Res
 }
 
 /// Returns the metadata of a path in a container; `None` if the path does not exist.
-async fn stat(container: &str, path: &str, engine: &Engine) -> Result<Option<Value>> {
+async fn stat(container: &str, path: &str, engine: &Engine) -> Result<Option<PathStat>> {
     let call = ApiRequest::head(&["containers", container, "archive"]).with("path", path);
     let response = match engine.stream(call).await {
         Ok(response) => response,
         Err(failure) if failure.is_missing() => {
             // The 404 may mean that the container is missing, which is an error. Check for that.
-            engine
-                .call(ApiRequest::get(&["containers", container, "json"]))
-                .await?;
+            engine.container(container).await?;
             return Ok(None);
         }
         Err(failure) => return Err(failure),
     };
     let text = response
         .headers()
-        .get(STAT)
+        .get(PathStat::HEADER)
         .map(http::HeaderValue::as_bytes);
     let decoded = base64::engine::general_purpose::STANDARD.decode(text.unwrap_or_default());
     let stat = decoded
@@ -168,10 +160,8 @@ async fn stat(container: &str, path: &str, engine: &Engine) -> Result<Option<Val
 }
 
 /// Returns the resolved target if the path is a symbolic link.
-fn link_target(stat: &Value) -> Option<&str> {
-    stat["linkTarget"]
-        .as_str()
-        .filter(|target| !target.is_empty())
+fn link_target(stat: &PathStat) -> Option<&str> {
+    Some(stat.link_target.as_str()).filter(|target| !target.is_empty())
 }
 
 /// Prefixes an error with the local path that it concerns.

@@ -1,6 +1,6 @@
 //! The flags of `run` and `create`. [`super::body`] converts them into a request.
 
-use crate::flag_values::Health;
+use crate::flag_values::{Health, memory_swap};
 use crate::output::human;
 
 /// The flags that `run` and `create` share.
@@ -204,7 +204,7 @@ pub struct Limits {
     #[arg(long, value_parser = human::parse_size)]
     pub memory_reservation: Option<i64>,
     /// Swap limit equal to memory plus swap: '-1' to enable unlimited swap
-    #[arg(long, value_parser = swap)]
+    #[arg(long, value_parser = memory_swap)]
     pub memory_swap: Option<i64>,
     /// Tune container pids limit (set -1 for unlimited)
     #[arg(long)]
@@ -259,12 +259,4 @@ pub struct Security {
     /// Tune host's OOM preferences (-1000 to 1000)
     #[arg(long, default_value_t = 0)]
     pub oom_score_adj: i32,
-}
-
-/// Parses `--memory-swap`: a size, or -1 for unlimited.
-fn swap(text: &str) -> Result<i64, String> {
-    match text {
-        "-1" => Ok(-1),
-        text => human::parse_size(text),
-    }
 }

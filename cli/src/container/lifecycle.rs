@@ -1,8 +1,10 @@
 //! `swarm stop`, `restart`, `kill`, `pause`, `unpause` and `wait`.
 
+use swarm_docker_api::engine::container::WaitResponse;
+
 use super::each;
 use crate::engine::{ApiRequest, Engine, JsonLines};
-use crate::failure::Result;
+use crate::failure::{Failure, Result};
 use crate::output;
 use crate::output::list;
 
@@ -85,10 +87,13 @@ impl Containers {
                 let response = engine
                     .stream(ApiRequest::post(&["containers", container, "wait"]))
                     .await?;
-                JsonLines::of(response).next().await
+                let end = JsonLines::of(response).next::<WaitResponse>().await?;
+                end.ok_or_else(|| {
+                    Failure::from(format!("swarmd sent no exit status for {container}"))
+                })
             };
             match wait.await {
-                Ok(end) => output::line(&end.unwrap_or_default()["StatusCode"].to_string())?,
+                Ok(end) => output::line(&end.status_code.to_string())?,
                 Err(failure) => errors.extend(failure.text()),
             }
         }

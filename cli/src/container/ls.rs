@@ -1,14 +1,16 @@
 //! `swarm ps`
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
-use serde_json::{Value, json};
+use serde_json::json;
+use swarm_docker_api::engine::container::ContainerSummary;
+use swarm_docker_api::engine::port::{ANY_ADDRESS, Port};
 
 use crate::engine::{ApiRequest, Engine};
 use crate::failure::Result;
-use crate::output::human;
 use crate::output::list::{self, Columns, Format, Row};
-use crate::output::short;
+use crate::output::{human, short};
 
 /// Number of characters of a command shown in a table.
 const COMMAND_SHOWN: usize = 20;
@@ -72,96 +74,72 @@ impl Ps {
             .flag("size", self.size)
             .some("limit", limit.as_deref())
             .some("filters", filters(&self.filter)?.as_deref());
-        let found = engine.call(call).await?;
-        let rows: Vec<Row> = found
-            .as_array()
-            .into_iter()
-            .flatten()
-            .map(|one| self.row(one))
-            .collect();
+        let found: Vec<ContainerSummary> = engine.fetch(call).await?;
+        let rows: Vec<Row> = found.into_iter().map(|one| self.row(one)).collect();
         let columns = if self.size { WITH_SIZE } else { COLUMNS };
         list::show(&self.format, columns, &rows)
     }
 
-    fn row(&self, one: &Value) -> Row {
-        let text = |key: &str| one[key].as_str().unwrap_or_default().to_owned();
-        let cut = |text: &str, length: usize| match text.chars().count() > length && !self.no_trunc
-        {
-            true => format!("{}…", text.chars().take(length - 1).collect::<String>()),
-            false => text.to_owned(),
+    fn row(&self, one: ContainerSummary) -> Row {
+        let id = if self.no_trunc {
+            &one.id
+        } else {
+            short(&one.id)
         };
-        let id = text("Id");
-        let names = one["Names"].as_array().into_iter().flatten();
-        let names: Vec<&str> = names
-            .filter_map(|name| Some(name.as_str()?.trim_start_matches('/')))
-            .collect();
-        let labels = one["Labels"].as_object().into_iter().flatten();
-        let labels =
-            labels.map(|(key, value)| (key.clone(), value.as_str().unwrap_or_default().to_owned()));
-        let created = std::time::Duration::from_secs(one["Created"].as_u64().unwrap_or_default());
-        let networks = one["NetworkSettings"]["Networks"].as_object();
-        let networks: Vec<&str> = networks
-            .into_iter()
-            .flatten()
-            .map(|(name, _)| name.as_str())
-            .collect();
-        let mounts = one["Mounts"].as_array().into_iter().flatten();
-        let mounts: Vec<&str> = mounts
-            .filter_map(|mount| mount["Name"].as_str().or_else(|| mount["Source"].as_str()))
-            .collect();
-        let size = one["SizeRw"].as_i64().map_or_else(String::new, |own| {
-            let whole = one["SizeRootFs"].as_i64().unwrap_or_default();
+        let command = match one.command.chars().count() > COMMAND_SHOWN && !self.no_trunc {
+            true => one
+                .command
+                .chars()
+                .take(COMMAND_SHOWN - 1)
+                .chain(['…'])
+                .collect(),
+            false => one.command.clone(),
+        };
+        let created = prost_types::Timestamp {
+            seconds: one.created,
+            nanos: 0,
+        };
+        let since = human::now().saturating_sub(Duration::from_secs(
+            one.created.try_into().unwrap_or_default(),
+        ));
+        let names = one.bare_names().collect::<Vec<_>>().join(",");
+        let networks = one.network_settings.networks.iter().map(|(name, _)| name);
+        let mounts = one.mounts.iter();
+        let mounts = mounts.map(|mount| mount.name.as_deref().unwrap_or(&mount.source));
+        let size = one.size_rw.map_or_else(String::new, |own| {
+            let whole = one.size_root_fs.unwrap_or_default();
             format!(
                 "{} (virtual {})",
-                human::show_decimal(own),
-                human::show_decimal(whole)
+                human::show_bytes(own),
+                human::show_bytes(whole)
             )
         });
-        let since = human::now().saturating_sub(created);
         Row::new([
-            (
-                "ID",
-                if self.no_trunc {
-                    id
-                } else {
-                    short(&id).to_owned()
-                },
-            ),
-            ("Image", text("Image")),
-            (
-                "Command",
-                Value::from(cut(&text("Command"), COMMAND_SHOWN)).to_string(),
-            ),
-            (
-                "CreatedAt",
-                human::rfc3339(Some(&prost_types::Timestamp {
-                    seconds: one["Created"].as_i64().unwrap_or_default(),
-                    nanos: 0,
-                })),
-            ),
+            ("ID", id.to_owned()),
+            ("Image", one.image),
+            ("Command", json!(command).to_string()),
+            ("CreatedAt", human::rfc3339(Some(&created))),
             ("RunningFor", format!("{} ago", human::duration(since))),
-            ("Status", text("Status")),
-            ("State", text("State")),
-            ("Ports", ports(&one["Ports"])),
-            ("Names", names.join(",")),
-            ("Networks", networks.join(",")),
-            ("Mounts", mounts.join(",")),
+            ("Status", one.status),
+            ("State", one.state),
+            ("Ports", ports(&one.ports)),
+            ("Names", names),
+            ("Networks", networks.collect::<Vec<_>>().join(",")),
+            ("Mounts", mounts.collect::<Vec<_>>().join(",")),
             ("Size", size),
         ])
-        .with_labels(labels.collect())
+        .with_labels(one.labels)
     }
 }
 
 /// Formats the PORTS column, e.g. "0.0.0.0:8080->80/tcp, 443/tcp".
-fn ports(ports: &Value) -> String {
-    let shown = ports.as_array().into_iter().flatten().map(|port| {
-        let (private, kind) = (&port["PrivatePort"], port["Type"].as_str().unwrap_or("tcp"));
-        match (port["PublicPort"].as_u64(), port["IP"].as_str()) {
-            (Some(public), Some(ip)) if ip.contains(':') => {
-                format!("[{ip}]:{public}->{private}/{kind}")
-            }
-            (Some(public), ip) => format!("{}:{public}->{private}/{kind}", ip.unwrap_or("0.0.0.0")),
-            (None, _) => format!("{private}/{kind}"),
+fn ports(ports: &[Port]) -> String {
+    let shown = ports.iter().map(|port| {
+        let private = format!("{}/{}", port.private_port, port.r#type);
+        match (port.public_port, port.ip.as_deref().unwrap_or(ANY_ADDRESS)) {
+            (Some(public), ip) if ip.contains(':') => format!("[{ip}]:{public}->{private}"),
+            (Some(public), ip) => format!("{ip}:{public}->{private}"),
+            (None, _) => private,
         }
     });
     shown.collect::<Vec<_>>().join(", ")
@@ -178,6 +156,7 @@ mod tests {
             {"IP": "::", "PrivatePort": 80, "PublicPort": 8080, "Type": "tcp"},
             {"PrivatePort": 53, "Type": "udp"},
         ]);
+        let all: Vec<Port> = serde_json::from_value(all).unwrap();
         assert_eq!(
             ports(&all),
             "0.0.0.0:8080->80/tcp, [::]:8080->80/tcp, 53/udp"

@@ -1,8 +1,8 @@
 //! `swarm port`
 
-use serde_json::Value;
+use swarm_docker_api::engine::port::PortMap;
 
-use crate::engine::{ApiRequest, Engine};
+use crate::engine::Engine;
 use crate::failure::Result;
 use crate::output;
 
@@ -18,13 +18,8 @@ pub struct Port {
 impl Port {
     /// Prints the port mappings.
     pub async fn run(self, engine: &Engine) -> Result {
-        let found = engine
-            .call(ApiRequest::get(&["containers", &self.container, "json"]))
-            .await?;
-        let lines = mappings(
-            &found["NetworkSettings"]["Ports"],
-            self.private_port.as_deref(),
-        );
+        let found = engine.container(&self.container).await?;
+        let lines = mappings(&found.network_settings.ports, self.private_port.as_deref());
         match (&self.private_port, lines.is_empty()) {
             (Some(port), true) => {
                 let port = if port.contains('/') {
@@ -40,16 +35,15 @@ impl Port {
 }
 
 /// Formats mappings as "80/tcp -> 0.0.0.0:8080", or only the host addresses if `one` names a port.
-fn mappings(ports: &Value, one: Option<&str>) -> output::Text {
+fn mappings(ports: &PortMap, one: Option<&str>) -> output::Text {
     let mut lines = output::Text::new();
-    for (port, bindings) in ports.as_object().into_iter().flatten() {
-        let selected = one.map(|one| one == port || format!("{one}/tcp") == *port);
+    for (port, bindings) in ports.iter() {
+        let selected = one.map(|one| one == port || format!("{one}/tcp") == port);
         if selected == Some(false) {
             continue;
         }
-        for binding in bindings.as_array().into_iter().flatten() {
-            let text = |key: &str| binding[key].as_str().unwrap_or_default().to_owned();
-            let (ip, number) = (text("HostIp"), text("HostPort"));
+        for binding in bindings.iter().flatten() {
+            let (ip, number) = (&binding.host_ip, &binding.host_port);
             let address = match ip.contains(':') {
                 true => format!("[{ip}]:{number}"),
                 false => format!("{ip}:{number}"),
@@ -75,6 +69,7 @@ mod tests {
             "443/tcp": null,
             "80/tcp": [{"HostIp": "0.0.0.0", "HostPort": "8080"}, {"HostIp": "::", "HostPort": "8080"}],
         });
+        let ports = serde_json::from_value(ports).unwrap();
         assert_eq!(
             mappings(&ports, None),
             "80/tcp -> 0.0.0.0:8080\n80/tcp -> [::]:8080\n"

@@ -3,6 +3,8 @@
 use std::path::Path;
 
 use serde_json::Value;
+use swarm_docker_api::engine::container::WaitResponse;
+use swarm_docker_api::engine::create::{CreateRequest, CreateResponse};
 
 use super::body;
 use super::flags::Create;
@@ -11,8 +13,7 @@ use crate::engine::{ApiRequest, Engine, JsonLines};
 use crate::exec::exit;
 use crate::failure::{Failure, Result};
 use crate::image::pull;
-use crate::output;
-use crate::terminal;
+use crate::{output, terminal};
 
 /// Exit status when the CLI or the daemon fails, as with `docker run`.
 pub const EXIT_DAEMON_ERROR: u8 = 125;
@@ -86,9 +87,11 @@ pub async fn run(flags: Run, engine: &Engine) -> Result {
         }
         let mut body = body::create(&flags.create)?;
         if flags.detach {
-            for field in ["AttachStdin", "AttachStdout", "AttachStderr", "StdinOnce"] {
-                body[field] = false.into();
-            }
+            let config = &mut body.config;
+            config.attach_stdin = false;
+            config.attach_stdout = false;
+            config.attach_stderr = false;
+            config.stdin_once = false;
         }
         let id = create_container(&flags.create, &body, engine).await?;
         Ok::<_, Failure>((id, body))
@@ -104,9 +107,9 @@ pub async fn run(flags: Run, engine: &Engine) -> Result {
     }
     let attachment = Attachment {
         id: &id,
-        tty: body["Tty"] == true,
-        input: body["AttachStdin"] == true,
-        output: [body["AttachStdout"] == true, body["AttachStderr"] == true],
+        tty: body.config.tty,
+        input: body.config.attach_stdin,
+        output: [body.config.attach_stdout, body.config.attach_stderr],
         detach_keys: &flags.detach_keys,
         signals: flags.sig_proxy,
         removed: flags.create.rm,
@@ -127,37 +130,33 @@ pub async fn start(flags: Start, engine: &Engine) -> Result {
     let [container] = &flags.containers[..] else {
         return Err("you cannot start and attach multiple containers at once".into());
     };
-    let found = engine
-        .call(ApiRequest::get(&["containers", container, "json"]))
-        .await?;
+    let found = engine.container(container).await?;
     let attachment = Attachment {
-        id: found["Id"].as_str().unwrap_or(container),
-        tty: found["Config"]["Tty"] == true,
-        input: flags.interactive && found["Config"]["OpenStdin"] == true,
+        id: &found.id,
+        tty: found.config.tty,
+        input: flags.interactive && found.config.open_stdin,
         output: [true, true],
         detach_keys: &flags.detach_keys,
         signals: true,
-        removed: found["HostConfig"]["AutoRemove"] == true,
+        removed: found.host_config.auto_remove,
     };
     attachment.start(engine).await
 }
 
 /// Attaches to a running container.
 pub async fn attach(flags: Attach, engine: &Engine) -> Result {
-    let found = engine
-        .call(ApiRequest::get(&["containers", &flags.container, "json"]))
-        .await?;
-    if found["State"]["Running"] != true {
+    let found = engine.container(&flags.container).await?;
+    if !found.state.running {
         return Err("You cannot attach to a stopped container, start it first".into());
     }
     let attachment = Attachment {
-        id: found["Id"].as_str().unwrap_or(&flags.container),
-        tty: found["Config"]["Tty"] == true,
-        input: !flags.no_stdin && found["Config"]["OpenStdin"] == true,
+        id: &found.id,
+        tty: found.config.tty,
+        input: !flags.no_stdin && found.config.open_stdin,
         output: [true, true],
         detach_keys: &flags.detach_keys,
         signals: flags.sig_proxy,
-        removed: found["HostConfig"]["AutoRemove"] == true,
+        removed: found.host_config.auto_remove,
     };
     terminal::check(attachment.tty, attachment.input)?;
     let connection = attachment.connect(engine).await?;
@@ -225,15 +224,13 @@ impl Attachment<'_> {
         if session::relay(engine, connection, &options).await? == End::Detached {
             return Ok(());
         }
-        let end = ended.next().await?.unwrap_or_default();
-        if let Some(error) = end["Error"]["Message"].as_str() {
-            return Err(with_code(error.into(), EXIT_DAEMON_ERROR));
+        match ended.next::<WaitResponse>().await? {
+            None => exit(EXIT_DAEMON_ERROR.into()),
+            Some(WaitResponse {
+                error: Some(error), ..
+            }) => Err(with_code(error.message.into(), EXIT_DAEMON_ERROR)),
+            Some(end) => exit(end.status_code),
         }
-        exit(
-            end["StatusCode"]
-                .as_i64()
-                .unwrap_or(i64::from(EXIT_DAEMON_ERROR)),
-        )
     }
 }
 
@@ -261,7 +258,7 @@ fn with_code(failure: Failure, code: u8) -> Failure {
 }
 
 /// Creates a container, pulling its image if needed. Returns the container's ID.
-async fn create_container(flags: &Create, body: &Value, engine: &Engine) -> Result<String> {
+async fn create_container(flags: &Create, body: &CreateRequest, engine: &Engine) -> Result<String> {
     let image = flags.image.first().map_or("", String::as_str);
     let fetch = async || {
         let fetch = pull::Fetch {
@@ -290,9 +287,9 @@ async fn create_container(flags: &Create, body: &Value, engine: &Engine) -> Resu
     let create = async || {
         let call = ApiRequest::post(&["containers", "create"]);
         let name = Some(flags.name.as_str()).filter(|name| !name.is_empty());
-        engine.call_json(call.some("name", name), body).await
+        engine.submit(call.some("name", name), body).await
     };
-    let created = match create().await {
+    let created: CreateResponse = match create().await {
         Err(failure)
             if failure.is_missing() && is_missing_image(&failure) && flags.pull == "missing" =>
         {
@@ -307,13 +304,10 @@ async fn create_container(flags: &Create, body: &Value, engine: &Engine) -> Resu
         }
         other => other?,
     };
-    for warning in created["Warnings"].as_array().into_iter().flatten() {
-        output::warn(&format!(
-            "WARNING: {}",
-            warning.as_str().unwrap_or_default()
-        ));
+    for warning in &created.warnings {
+        output::warn(&format!("WARNING: {warning}"));
     }
-    let id = created["Id"].as_str().unwrap_or_default().to_owned();
+    let id = created.id;
     if let Some(file) = file {
         std::fs::write(file, &id)
             .map_err(|error| format!("cannot write {}: {error}", file.display()))?;

@@ -3,7 +3,9 @@
 use std::io::IsTerminal as _;
 
 use futures::future::join_all;
-use serde_json::Value;
+use serde::de::IgnoredAny;
+use swarm_docker_api::engine::container::ContainerSummary;
+use swarm_docker_api::engine::stats::{self, CpuStats, MemoryStats};
 
 use crate::engine::{ApiRequest, Engine};
 use crate::failure::Result;
@@ -54,18 +56,15 @@ impl Stats {
             let names = match self.containers.is_empty() {
                 true => {
                     let call = ApiRequest::get(&["containers", "json"]).flag("all", self.all);
-                    let found = engine.call(call).await?;
-                    let found = found.as_array().into_iter().flatten();
-                    found
-                        .map(|one| one["Id"].as_str().unwrap_or_default().to_owned())
-                        .collect()
+                    let found: Vec<ContainerSummary> = engine.fetch(call).await?;
+                    found.into_iter().map(|one| one.id).collect()
                 }
                 false => self.containers.clone(),
             };
             // Each request takes a second, because the daemon takes two samples. Send them in
             // parallel.
             let readings = names.iter().map(|name| {
-                engine.call(ApiRequest::get(&["containers", name, "stats"]).with("stream", "0"))
+                engine.fetch(ApiRequest::get(&["containers", name, "stats"]).with("stream", "0"))
             });
             let mut rows = Vec::new();
             for reading in join_all(readings).await {
@@ -97,100 +96,73 @@ impl Stats {
         let events = engine
             .stream(ApiRequest::get(&["events"]).with("filters", filters))
             .await?;
-        crate::engine::JsonLines::of(events).next().await?;
+        crate::engine::JsonLines::of(events)
+            .next::<IgnoredAny>()
+            .await?;
         Ok(())
     }
 
-    fn row(&self, one: &Value) -> Row {
-        let id = one["id"].as_str().unwrap_or_default();
-        let (used, limit) = memory(&one["memory_stats"]);
+    fn row(&self, one: &stats::Stats) -> Row {
+        let id = if self.no_trunc {
+            &one.id
+        } else {
+            short(&one.id)
+        };
+        let (used, limit) = memory(&one.memory_stats);
         let percent = if limit > 0.0 {
             used / limit * 100.0
         } else {
             0.0
         };
-        let networks = one["networks"].as_object().into_iter().flatten();
-        let (received, sent) = networks.fold((0, 0), |(received, sent), (_, link)| {
-            let bytes = |key: &str| link[key].as_i64().unwrap_or_default();
-            (received + bytes("rx_bytes"), sent + bytes("tx_bytes"))
-        });
-        let disks = &one["blkio_stats"]["io_service_bytes_recursive"];
-        let disk = |wanted: &str| -> i64 {
-            let entries = disks.as_array().into_iter().flatten();
-            let entries = entries.filter(|entry| {
-                entry["op"]
-                    .as_str()
-                    .is_some_and(|op| op.eq_ignore_ascii_case(wanted))
-            });
-            entries.filter_map(|entry| entry["value"].as_i64()).sum()
+        let links = || one.networks.iter().flatten().map(|(_, link)| link);
+        let received = links().map(|link| link.rx_bytes).sum();
+        let sent = links().map(|link| link.tx_bytes).sum();
+        let disk = |op: &str| -> u64 {
+            let entries = one.blkio_stats.io_service_bytes_recursive.iter().flatten();
+            let entries = entries.filter(|entry| entry.op.eq_ignore_ascii_case(op));
+            entries.map(|entry| entry.value).sum()
         };
         let binary = |bytes: f64| human::show_size(bytes as i64);
-        let decimal = human::show_decimal;
+        let pair = |a, b| format!("{} / {}", human::show_bytes(a), human::show_bytes(b));
         Row::new([
-            (
-                "ID",
-                if self.no_trunc {
-                    id.to_owned()
-                } else {
-                    short(id).to_owned()
-                },
-            ),
-            ("Container", id.to_owned()),
-            (
-                "Name",
-                one["name"]
-                    .as_str()
-                    .unwrap_or_default()
-                    .trim_start_matches('/')
-                    .to_owned(),
-            ),
+            ("ID", id.to_owned()),
+            ("Container", one.id.clone()),
+            ("Name", one.name.trim_start_matches('/').to_owned()),
             ("CPUPerc", format!("{:.2}%", cpu_percent(one))),
             ("MemUsage", format!("{} / {}", binary(used), binary(limit))),
             ("MemPerc", format!("{percent:.2}%")),
-            (
-                "NetIO",
-                format!("{} / {}", decimal(received), decimal(sent)),
-            ),
-            (
-                "BlockIO",
-                format!("{} / {}", decimal(disk("read")), decimal(disk("write"))),
-            ),
-            (
-                "PIDs",
-                one["pids_stats"]["current"]
-                    .as_u64()
-                    .unwrap_or_default()
-                    .to_string(),
-            ),
+            ("NetIO", pair(received, sent)),
+            ("BlockIO", pair(disk("read"), disk("write"))),
+            ("PIDs", one.pids_stats.current.unwrap_or(0).to_string()),
         ])
     }
 }
 
 /// Returns the memory used, excluding reclaimable page cache, and the limit, in bytes.
-fn memory(stats: &Value) -> (f64, f64) {
-    let number = |value: &Value| value.as_f64().unwrap_or_default();
-    let cache = &stats["stats"]["inactive_file"];
-    let used = number(&stats["usage"]) - number(cache);
-    (used.max(0.0), number(&stats["limit"]))
+fn memory(memory: &MemoryStats) -> (f64, f64) {
+    let cache = memory
+        .stats
+        .as_ref()
+        .and_then(|all| all.get("inactive_file"));
+    let used = (memory.usage.unwrap_or(0)).saturating_sub(cache.copied().unwrap_or(0));
+    (used as f64, memory.limit.unwrap_or(0) as f64)
 }
 
 /// Returns the CPU usage between the previous and the current sample, as a percentage of one CPU.
-fn cpu_percent(one: &Value) -> f64 {
-    let (now, before) = (&one["cpu_stats"], &one["precpu_stats"]);
-    let grown = |read: fn(&Value) -> &Value| {
-        read(now).as_f64().unwrap_or_default() - read(before).as_f64().unwrap_or_default()
-    };
-    let own = grown(|cpu| &cpu["cpu_usage"]["total_usage"]);
-    let machine = grown(|cpu| &cpu["system_cpu_usage"]);
-    match own > 0.0 && machine > 0.0 {
-        true => own / machine * now["online_cpus"].as_f64().unwrap_or(1.0) * 100.0,
+fn cpu_percent(one: &stats::Stats) -> f64 {
+    let (now, before) = (&one.cpu_stats, &one.precpu_stats);
+    let grown = |read: fn(&CpuStats) -> u64| read(now).saturating_sub(read(before)) as f64;
+    let own = grown(|cpu| cpu.cpu_usage.total_usage);
+    let machine = grown(|cpu| cpu.system_cpu_usage.unwrap_or(0));
+    match machine > 0.0 {
+        true => own / machine * f64::from(now.online_cpus.unwrap_or(1)) * 100.0,
         false => 0.0,
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use serde_json::{from_value, json};
 
     use super::*;
 
@@ -198,9 +170,9 @@ mod tests {
     fn cpu_and_memory_usage_are_computed_from_samples() {
         let cpu = |own: u64, machine: u64| json!({"cpu_usage": {"total_usage": own}, "system_cpu_usage": machine, "online_cpus": 2});
         let one = json!({"cpu_stats": cpu(300, 2000), "precpu_stats": cpu(100, 1000)});
-        assert_eq!(cpu_percent(&one), 40.0);
-        assert_eq!(cpu_percent(&json!({})), 0.0);
+        assert_eq!(cpu_percent(&from_value(one).unwrap()), 40.0);
+        assert_eq!(cpu_percent(&from_value(json!({})).unwrap()), 0.0);
         let stats = json!({"usage": 100, "limit": 400, "stats": {"inactive_file": 40}});
-        assert_eq!(memory(&stats), (60.0, 400.0));
+        assert_eq!(memory(&from_value(stats).unwrap()), (60.0, 400.0));
     }
 }

@@ -1,6 +1,6 @@
 //! `swarm top`
 
-use serde_json::Value;
+use swarm_docker_api::engine::container::ProcessList;
 
 use crate::engine::{ApiRequest, Engine};
 use crate::failure::Result;
@@ -24,21 +24,9 @@ impl Top {
         let options = Some(options.as_str()).filter(|options| !options.is_empty());
         let call =
             ApiRequest::get(&["containers", &self.container, "top"]).some("ps_args", options);
-        let found = engine.call(call).await?;
-        let words = |row: &Value| -> Vec<String> {
-            let words = row.as_array().into_iter().flatten();
-            words
-                .map(|word| word.as_str().unwrap_or_default().to_owned())
-                .collect()
-        };
-        let mut rows = vec![words(&found["Titles"])];
-        rows.extend(
-            found["Processes"]
-                .as_array()
-                .into_iter()
-                .flatten()
-                .map(words),
-        );
+        let found: ProcessList = engine.fetch(call).await?;
+        let mut rows = vec![found.titles];
+        rows.extend(found.processes);
         output::print(&list::table(rows))
     }
 }

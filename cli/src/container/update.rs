@@ -1,6 +1,6 @@
 //! `swarm update`
 
-use serde_json::json;
+use swarm_docker_api::engine::host_config::HostConfig;
 
 use super::flags::Limits;
 use super::{body, each};
@@ -24,13 +24,8 @@ impl Update {
     /// Updates the settings named by the flags in each container.
     pub async fn run(self, engine: &Engine) -> Result {
         let mut change = body::limits(&self.limits);
-        if let Some(restart) = &self.restart {
-            body::add(
-                &mut change,
-                json!({"RestartPolicy": body::restart(restart)?}),
-            );
-        }
-        if change.as_object().is_some_and(serde_json::Map::is_empty) {
+        change.restart_policy = self.restart.as_deref().map(body::restart).transpose()?;
+        if change == HostConfig::default() {
             return Err("you must provide one or more flags when using this command".into());
         }
         each(&self.containers, async |container| {

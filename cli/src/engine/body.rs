@@ -7,7 +7,9 @@ use futures::StreamExt as _;
 use http::Response;
 use http_body_util::{BodyExt as _, Empty, Full, StreamBody};
 use hyper::body::{Frame, Incoming};
+use serde::de::DeserializeOwned;
 use serde_json::Value;
+use swarm_docker_api::decode::decode;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
@@ -28,6 +30,17 @@ pub fn empty() -> Body {
 pub fn whole(text: String) -> Body {
     let text = Full::new(Bytes::from(text));
     text.map_err(|never| match never {}).boxed_unsync()
+}
+
+/// Decodes a JSON response. An empty response counts as `null`.
+pub fn parse<T: DeserializeOwned>(text: &[u8]) -> Result<T> {
+    let invalid = |why: String| format!("invalid JSON in the response from swarmd: {why}");
+    let value = match text.trim_ascii() {
+        [] => Value::Null,
+        text => serde_json::from_slice(text).map_err(|error| invalid(error.to_string()))?,
+    };
+    let decoded = decode(value).map_err(|error| invalid(error.to_string()))?;
+    Ok(decoded.value)
 }
 
 /// Streams the bytes that `write` produces on a blocking thread. An error aborts the request.
@@ -120,17 +133,14 @@ impl JsonLines {
     }
 
     /// Returns the next value; `None` at the end of the response.
-    pub async fn next(&mut self) -> Result<Option<Value>> {
+    pub async fn next<T: DeserializeOwned>(&mut self) -> Result<Option<T>> {
         loop {
             if let Some(end) = self.read.iter().position(|byte| *byte == b'\n') {
                 let line = self.read.split_to(end + 1);
                 if line.iter().all(u8::is_ascii_whitespace) {
                     continue;
                 }
-                let value = serde_json::from_slice(&line);
-                return value.map(Some).map_err(|error| {
-                    format!("invalid JSON in the response from swarmd: {error}").into()
-                });
+                return parse(&line).map(Some);
             }
             if self.read.len() > LINE_MAX {
                 return Err("a line in the response from swarmd is too long".into());

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use serde_json::Value;
+use swarm_docker_api::engine::image::ImageSummary;
 
 use super::pull::split;
 use crate::container::filters;
@@ -64,29 +64,21 @@ impl Images {
         let call = ApiRequest::get(&["images", "json"])
             .flag("all", self.all)
             .some("filters", filters(&given)?.as_deref());
-        let found = engine.call(call).await?;
-        let rows: Vec<Row> = (found.as_array().into_iter().flatten())
-            .flat_map(|image| self.rows(image))
-            .collect();
+        let found: Vec<ImageSummary> = engine.fetch(call).await?;
+        let rows: Vec<Row> = found.iter().flat_map(|image| self.rows(image)).collect();
         let columns = if self.digests { WITH_DIGESTS } else { COLUMNS };
         list::show(&self.format, columns, &rows)
     }
 
     /// Returns one row for each tag of an image.
-    fn rows(&self, image: &Value) -> Vec<Row> {
-        let id = image["Id"].as_str().unwrap_or_default();
+    fn rows(&self, image: &ImageSummary) -> Vec<Row> {
+        let id = image.id.as_str();
         let short = id.trim_start_matches("sha256:").get(..12).unwrap_or(id);
         let id = if self.no_trunc { id } else { short };
-        let created = Duration::from_secs(image["Created"].as_u64().unwrap_or_default());
+        let created = Duration::from_secs(image.created.try_into().unwrap_or_default());
         let since = human::duration(human::now().saturating_sub(created));
-        let names = |key: &str| -> Vec<String> {
-            let names = image[key].as_array().into_iter().flatten();
-            names
-                .filter_map(|name| name.as_str().map(str::to_owned))
-                .collect()
-        };
-        let digests = names("RepoDigests");
-        let mut tags = names("RepoTags");
+        let digests = &image.repo_digests;
+        let mut tags = image.repo_tags.clone();
         if tags.is_empty() {
             let name = digests.first().and_then(|digest| digest.split('@').next());
             tags.push(name.unwrap_or(NONE).to_owned());
@@ -105,10 +97,7 @@ impl Images {
                 ("Tag", tag.unwrap_or(NONE).to_owned()),
                 ("Digest", digest.unwrap_or(NONE).to_owned()),
                 ("CreatedSince", format!("{since} ago")),
-                (
-                    "Size",
-                    human::show_decimal(image["Size"].as_i64().unwrap_or_default()),
-                ),
+                ("Size", human::show_bytes(image.size)),
             ])
         });
         rows.collect()

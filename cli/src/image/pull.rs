@@ -4,14 +4,15 @@ use std::io::IsTerminal as _;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE;
-use serde_json::{Value, json};
+use swarm_docker_api::engine::progress::ProgressMessage;
+use swarm_docker_api::engine::system::AuthConfig;
+use swarm_docker_api::serialize::to_json;
 use swarm_proto::image::ImageRef;
 
-use crate::auth;
 use crate::engine::{ApiRequest, Engine, JsonLines};
 use crate::failure::Result;
-use crate::output;
-use crate::output::human::show_decimal;
+use crate::output::human::show_bytes;
+use crate::{auth, output};
 
 /// Width of a progress bar, in characters.
 const BAR: usize = 50;
@@ -96,11 +97,7 @@ impl Fetch<'_> {
             .some("tag", tag)
             .some("platform", platform);
         if let Some(auth) = auth::for_image(self.image) {
-            let auth = json!({
-                "username": auth.username,
-                "password": auth.password,
-                "identitytoken": auth.identity_token,
-            });
+            let auth = to_json(&AuthConfig::from(auth));
             call = call.header("x-registry-auth", URL_SAFE.encode(auth.to_string()));
         }
         let mut steps = JsonLines::of(engine.stream(call).await?);
@@ -138,8 +135,8 @@ impl Progress {
     }
 
     /// Prints one progress message from the daemon. Fails if the message reports an error.
-    pub fn show(&mut self, step: &Value) -> Result {
-        if let Some(error) = step["error"].as_str() {
+    pub fn show(&mut self, step: &ProgressMessage) -> Result {
+        if let Some(error) = &step.error {
             return Err(format!("Error response from daemon: {error}").into());
         }
         let text = match self.quiet {
@@ -156,24 +153,24 @@ impl Progress {
         }
     }
 
-    fn text(&mut self, step: &Value) -> Option<output::Text> {
+    fn text(&mut self, step: &ProgressMessage) -> Option<output::Text> {
         let one_line = |line: &str| output::Text::from_iter([line]);
-        if let Some(text) = step["stream"].as_str() {
+        if let Some(text) = &step.stream {
             return Some(one_line(text.trim_end_matches('\n')));
         }
-        let status = step["status"].as_str().unwrap_or_default();
-        let Some(id) = step["id"].as_str() else {
+        let status = step.status.as_deref().unwrap_or_default();
+        let Some(id) = &step.id else {
             // Forget the layer lines above, so that later progress is printed below this line.
             self.lines.clear();
             return Some(one_line(status));
         };
-        let detail = &step["progressDetail"];
-        let done = detail["current"].as_u64();
+        let detail = step.progress_detail.clone().unwrap_or_default();
+        let done = detail.current;
         if !self.terminal {
             // Skip byte counts, which change too often.
             return done.is_none().then(|| one_line(&format!("{id}: {status}")));
         }
-        let bar = done.map(|done| bar(done, detail["total"].as_u64().unwrap_or_default()));
+        let bar = done.map(|done| bar(done, detail.total.unwrap_or_default()));
         let line = format!("{id}: {status} {}", bar.unwrap_or_default());
         let line = line.trim_end();
         match self.lines.iter().position(|known| known == id) {
@@ -191,9 +188,8 @@ impl Progress {
 
 /// Formats a progress bar, e.g. "[=====>     ]  1.2MB/12MB".
 fn bar(done: u64, all: u64) -> String {
-    let shown = |bytes: u64| show_decimal(i64::try_from(bytes).unwrap_or(i64::MAX));
     if all == 0 {
-        return shown(done);
+        return show_bytes(done);
     }
     let length = usize::try_from(done.min(all).saturating_mul(BAR as u64) / all).unwrap_or(BAR);
     let head = if length < BAR { ">" } else { "" };
@@ -201,8 +197,8 @@ fn bar(done: u64, all: u64) -> String {
     format!(
         "[{}{head}{rest}]  {}/{}",
         "=".repeat(length),
-        shown(done),
-        shown(all)
+        show_bytes(done),
+        show_bytes(all)
     )
 }
 
@@ -221,8 +217,11 @@ mod tests {
     #[test]
     fn a_layer_has_one_line_that_changes_on_a_terminal() {
         let step = |done: Option<u64>, status: &str| {
-            let detail = done.map(|done| json!({"current": done, "total": 100}));
-            json!({"id": "abc", "status": status, "progressDetail": detail})
+            let step = ProgressMessage::status("abc", status);
+            match done {
+                Some(done) => step.with_bytes(done, 100),
+                None => step,
+            }
         };
         let mut progress = Progress::new(false, false);
         progress.terminal = true;
@@ -240,7 +239,11 @@ mod tests {
             progress.text(&step(None, "Pull complete")).unwrap(),
             "abc: Pull complete\n"
         );
-        assert!(progress.show(&json!({"error": "no such image"})).is_err());
+        assert!(
+            progress
+                .show(&ProgressMessage::error("no such image"))
+                .is_err()
+        );
         assert_eq!(bar(100, 100), format!("[{}]  100B/100B", "=".repeat(50)));
     }
 }

@@ -1,8 +1,8 @@
 //! `swarm network connect` and `disconnect`, for standalone containers on this node.
 
-use serde_json::json;
+use swarm_docker_api::engine::endpoint::ConnectRequest;
 
-use crate::container::endpoint_json;
+use crate::container::endpoint_settings;
 use crate::engine::{ApiRequest, Engine};
 use crate::failure::Result;
 
@@ -38,17 +38,22 @@ pub struct Disconnect {
 
 /// Connects the container to the network.
 pub async fn connect(flags: Connect, engine: &Engine) -> Result {
-    let body = json!({
-        "Container": flags.container,
-        "EndpointConfig": endpoint_json(&flags.ip, &flags.ip6, &flags.alias),
-    });
+    let body = ConnectRequest {
+        container: flags.container,
+        endpoint_config: Some(endpoint_settings(&flags.ip, &flags.ip6, &flags.alias)),
+        force: false,
+    };
     let call = ApiRequest::post(&["networks", &flags.network, "connect"]);
     engine.call_json(call, &body).await.map(drop)
 }
 
 /// Disconnects the container from the network.
 pub async fn disconnect(flags: Disconnect, engine: &Engine) -> Result {
-    let body = json!({"Container": flags.container, "Force": flags.force});
+    let body = ConnectRequest {
+        container: flags.container,
+        endpoint_config: None,
+        force: flags.force,
+    };
     let call = ApiRequest::post(&["networks", &flags.network, "disconnect"]);
     engine.call_json(call, &body).await.map(drop)
 }

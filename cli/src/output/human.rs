@@ -185,6 +185,11 @@ pub fn show_decimal(bytes: i64) -> String {
     format!("{text}{unit}")
 }
 
+/// Like [`show_decimal`], for an unsigned number.
+pub fn show_bytes(bytes: u64) -> String {
+    show_decimal(i64::try_from(bytes).unwrap_or(i64::MAX))
+}
+
 /// Parses a CPU count such as "1.5" into nano-CPUs.
 pub fn parse_cpus(text: &str) -> Result<i64, String> {
     let cpus: f64 = text

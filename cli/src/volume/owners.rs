@@ -1,6 +1,8 @@
 //! `swarm volume owners` and `swarm volume assign`
 
-use serde_json::{Map, Value, json};
+use std::collections::BTreeMap;
+
+use swarm_docker_api::engine::volume::{VolumeAssignment, VolumeOwners};
 
 use crate::engine::{ApiRequest, Engine};
 use crate::failure::Result;
@@ -28,19 +30,19 @@ pub struct Assign {
 
 /// Replaces each volume's owners: the access scopes of the users who may mount it.
 pub async fn assign(flags: Assign, engine: &Engine) -> Result {
-    let labels = |owner: &String| -> Result<Map<String, Value>> {
+    let labels = |owner: &String| -> Result<BTreeMap<String, String>> {
         let label = |text: &str| match text.split_once('=') {
-            Some((key, value)) if !key.is_empty() => Ok((key.to_owned(), value.into())),
+            Some((key, value)) if !key.is_empty() => Ok((key.to_owned(), value.to_owned())),
             _ => Err(format!("invalid owner {owner:?}: give labels, as in team=shop").into()),
         };
         owner.split(',').map(label).collect()
     };
     let owners: Vec<_> = match (flags.admins, flags.deployers) {
         (true, _) => Vec::new(),
-        (_, true) => vec![Map::new()],
+        (_, true) => vec![BTreeMap::new()],
         _ => flags.owner.iter().map(labels).collect::<Result<_>>()?,
     };
-    let body = json!({ "Owners": owners });
+    let body = VolumeAssignment { owners };
     let assign = async |name: &str| {
         let call = ApiRequest::post(&["volumes", name, "owners"]);
         engine.call_json(call, &body).await
@@ -50,25 +52,20 @@ pub async fn assign(flags: Assign, engine: &Engine) -> Result {
 
 /// Prints a row for each owner of each volume.
 pub async fn list(engine: &Engine) -> Result {
-    let volumes = engine.call(ApiRequest::get(&["volume-owners"])).await?;
-    let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
+    let volumes: Vec<VolumeOwners> = engine.fetch(ApiRequest::get(&["volume-owners"])).await?;
     let mut rows = vec![
         ["VOLUME NAME", "ACCESS", "OWNER"]
             .map(str::to_owned)
             .to_vec(),
     ];
-    for volume in volumes.as_array().into_iter().flatten() {
-        let owners = volume["Owners"].as_array().filter(|all| !all.is_empty());
-        for owner in owners.map_or(&[Value::Null][..], Vec::as_slice) {
-            let labels = owner.as_object().into_iter().flatten();
-            let labels: Vec<String> = labels
-                .map(|(key, value)| format!("{key}={}", text(value)))
-                .collect();
-            rows.push(vec![
-                text(&volume["Name"]),
-                text(&volume["Access"]),
-                labels.join(","),
-            ]);
+    for mut volume in volumes {
+        if volume.owners.is_empty() {
+            volume.owners.push(BTreeMap::new());
+        }
+        for owner in &volume.owners {
+            let labels = owner.iter().map(|(key, value)| format!("{key}={value}"));
+            let labels = labels.collect::<Vec<_>>().join(",");
+            rows.push(vec![volume.name.clone(), volume.access.clone(), labels]);
         }
     }
     output::print(&table(rows))

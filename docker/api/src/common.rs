@@ -5,6 +5,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
+use swarm_proto::keyword::Keyword as _;
 use swarm_proto::v1::{self, MountType};
 
 use crate::serialize::{is_default, non_default};
@@ -168,13 +169,8 @@ pub struct Driver {
 
 impl From<&v1::Mount> for Mount {
     fn from(mount: &v1::Mount) -> Self {
-        let kind = match mount.r#type() {
-            MountType::Bind => "bind",
-            MountType::Volume => "volume",
-            MountType::Tmpfs => "tmpfs",
-        };
         Self {
-            r#type: kind.to_owned(),
+            r#type: mount.r#type().word().to_owned(),
             source: mount.source.clone(),
             target: mount.target.clone(),
             read_only: mount.read_only,
@@ -209,13 +205,9 @@ impl TryFrom<Mount> for v1::Mount {
 
     fn try_from(mount: Mount) -> Result<Self, ConvertError> {
         let kind = match mount.r#type.as_str() {
-            "" | "bind" => MountType::Bind,
-            "volume" => MountType::Volume,
-            "tmpfs" => MountType::Tmpfs,
-            other => {
-                let message = format!("invalid mount type: {other:?}");
-                return Err(ConvertError::Invalid(message));
-            }
+            "" => MountType::Bind,
+            word => MountType::from_word(word)
+                .ok_or_else(|| ConvertError::Invalid(format!("invalid mount type: {word:?}")))?,
         };
         let bind = mount.bind_options.unwrap_or_default();
         let volume = mount.volume_options.unwrap_or_default();

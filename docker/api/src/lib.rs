@@ -9,6 +9,8 @@
 pub mod common;
 pub mod decode;
 pub mod engine;
+pub mod lossless;
+pub mod ordered_map;
 pub mod serialize;
 pub mod swarm;
 pub mod time;

@@ -2,9 +2,9 @@
 //! networks that it refers to, and its image, labels and host ports. Pure.
 
 use serde_json::{Map, Value};
+use swarm_docker_api::engine::create::CreateRequest;
 
 use super::rules::part;
-use crate::node::input::Create;
 use crate::request::read;
 use crate::response::ApiError;
 use crate::swarm::networks::PREDEFINED;
@@ -105,12 +105,10 @@ pub struct Summary {
 /// # Errors
 /// Fails if a field has the wrong type or no image is given.
 pub fn summary(config: &Value) -> Result<Summary, ApiError> {
-    let create: Create = read(config.clone())?;
-    if create.image.is_empty() {
+    let create: CreateRequest = read(config.clone())?;
+    if create.config.image.is_empty() {
         return Err(ApiError::bad_request("no image was specified"));
     }
-    let words = [create.entrypoint.0, create.cmd.0].into_iter().flatten();
-    let command: Vec<String> = words.flatten().collect();
     let bindings = create.host_config.port_bindings.into_iter();
     let ports = bindings.flat_map(|(port, bindings)| {
         let protocol = port.split_once('/').map_or("tcp", |(_, protocol)| protocol);
@@ -125,9 +123,9 @@ pub fn summary(config: &Value) -> Result<Summary, ApiError> {
             .collect::<Vec<_>>()
     });
     Ok(Summary {
-        image: create.image,
-        command: command.join(" "),
-        labels: create.labels,
+        command: create.config.command().join(" "),
+        image: create.config.image,
+        labels: create.config.labels.unwrap_or_default(),
         ports: ports.collect(),
     })
 }

@@ -2,15 +2,17 @@
 //! one container to its node.
 
 use http::StatusCode;
-use serde_json::{Value, json};
+use serde::Serialize;
+use swarm_docker_api::engine::container::{ContainerInspect, ContainerNode, ContainerSummary};
+use swarm_docker_api::engine::prune::{ContainerPruneReport, PruneReport};
+use swarm_docker_api::lossless::Lossless;
 use swarm_proto::v1::ClusterContainer;
 
-use super::find::{self, Found};
 use super::forward::{forward, relay_response};
 use super::members::{
     ACTION_TIMEOUT, LIST_TIMEOUT, Member, Members, NodeRequest, fetch_all, fetch_json, send,
 };
-use super::{entries, names};
+use super::{entries, find, names};
 use crate::Api;
 use crate::filters::Filters;
 use crate::request::ApiRequest;
@@ -61,10 +63,10 @@ pub async fn list(req: ApiRequest) -> ApiResult {
             .iter()
             .filter(|entry| entry.node_id == member.node.id);
         let mut here: Vec<_> = here.cloned().collect();
-        let mut found = match reply {
-            Ok(Value::Array(found)) => found,
+        let mut found: Vec<Lossless<ContainerSummary>> = match reply {
+            Ok(found) => found,
             Err(error) if error.status == StatusCode::BAD_REQUEST => return Err(error),
-            _ => {
+            Err(_) => {
                 unresponsive.push(member);
                 continue;
             }
@@ -85,26 +87,21 @@ pub async fn list(req: ApiRequest) -> ApiResult {
             .iter()
             .filter(|entry| entry.node_id == member.node.id);
         let here = here.filter(|entry| !entry.docker_id.is_empty() && may_match(&filters, entry));
-        lines.extend(here.map(|entry| names::unreachable_line(entry, &member.name)));
+        lines.extend(here.map(|entry| names::unreachable_line(entry, &member.name).into()));
     }
     lines.retain(|line| {
-        let name = line["Names"][0].as_str().unwrap_or_default();
-        let created = line["Created"].as_i64().unwrap_or_default();
-        filters.container(name.trim_start_matches('/'))
-            && before.is_none_or(|before| created < before)
-            && since.is_none_or(|since| created > since)
+        filters.container(line.bare_names().next().unwrap_or_default())
+            && before.is_none_or(|before| line.created < before)
+            && since.is_none_or(|since| line.created > since)
     });
-    lines.sort_by_key(|line| std::cmp::Reverse(line["Created"].as_i64()));
+    lines.sort_by_key(|line| std::cmp::Reverse(line.created));
     lines.truncate(limit.unwrap_or(usize::MAX));
-    ok(&lines.into())
+    ok(&lines)
 }
 
 /// Returns whether `docker ps` lists the container without `--all`.
-fn is_up(line: &Value) -> bool {
-    matches!(
-        line["State"].as_str(),
-        Some("running" | "paused" | "restarting")
-    )
+fn is_up(line: &ContainerSummary) -> bool {
+    matches!(line.state.as_str(), "running" | "paused" | "restarting")
 }
 
 /// Returns whether a container on an unreachable node could match the filters.
@@ -130,34 +127,30 @@ async fn created_at(api: &Api, reference: &[String]) -> Result<Option<i64>, ApiE
         return Ok(None);
     };
     let found = find::container(api, reference).await?;
-    let reply = inspected(api, &found).await?;
-    let created = reply["Created"].as_str().unwrap_or_default();
-    let created = created.parse().map_or(0, jiff::Timestamp::as_second);
-    Ok(Some(created))
-}
-
-async fn inspected(api: &Api, found: &Found) -> Result<Value, ApiError> {
     let request = NodeRequest::get(format!("/containers/{}/json", found.reference));
-    fetch_json(api, &found.member, request, LIST_TIMEOUT).await
+    let reply: ContainerInspect = fetch_json(api, &found.member, request, LIST_TIMEOUT).await?;
+    Ok(Some(
+        reply.created.parse().map_or(0, jiff::Timestamp::as_second),
+    ))
 }
 
 /// Builds the `Node` field that classic Swarm added to `docker inspect`.
 #[must_use]
-pub fn of_member(member: &Member) -> Value {
+pub fn of_member(member: &Member) -> ContainerNode {
     let described = member.node.description.clone().unwrap_or_default();
     let resources = described.resources.unwrap_or_default();
     let given = member.node.spec.clone().unwrap_or_default();
     let mut labels = described.engine_labels;
     labels.extend(given.annotations.unwrap_or_default().labels);
-    json!({
-        "ID": member.node.id,
-        "IP": member.ip(),
-        "Addr": member.ip(),
-        "Name": member.name,
-        "Cpus": resources.nano_cpus / 1_000_000_000,
-        "Memory": resources.memory_bytes,
-        "Labels": labels,
-    })
+    ContainerNode {
+        id: member.node.id.clone(),
+        ip: member.ip().to_owned(),
+        addr: member.ip().to_owned(),
+        name: member.name.clone(),
+        cpus: resources.nano_cpus / 1_000_000_000,
+        memory: resources.memory_bytes,
+        labels,
+    }
 }
 
 /// `docker inspect`
@@ -165,19 +158,18 @@ pub async fn inspect(req: ApiRequest) -> ApiResult {
     let found = find::container(&req.api, req.variable("id")).await?;
     let path = format!("/containers/{}/json", found.reference);
     let request = NodeRequest::get(path).with(req.query.clone());
-    let mut reply = fetch_json(&req.api, &found.member, request, ACTION_TIMEOUT).await?;
-    let labels = reply["Config"]["Labels"].clone();
-    let local_name = reply["Name"].as_str().unwrap_or_default();
-    let name = names::shown(found.entry.as_ref(), &found.member, local_name, &labels);
-    reply["Name"] = name.into();
-    reply["Node"] = of_member(&found.member);
-    let ports = reply["NetworkSettings"]["Ports"].as_object_mut();
-    let bindings = ports.into_iter().flat_map(|ports| ports.values_mut());
-    for binding in bindings.filter_map(Value::as_array_mut).flatten() {
-        if binding["HostIp"] == "0.0.0.0" && !found.member.ip().is_empty() {
-            binding["HostIp"] = found.member.ip().into();
+    let member = &found.member;
+    let mut reply: Lossless<ContainerInspect> =
+        fetch_json(&req.api, member, request, ACTION_TIMEOUT).await?;
+    reply.edit(|container| {
+        let labels = container.config.labels.clone().unwrap_or_default();
+        container.name = names::shown(found.entry.as_ref(), member, &container.name, &labels);
+        container.node = Some(of_member(member));
+        let ports = container.network_settings.ports.values_mut();
+        for binding in ports.flatten().flatten() {
+            names::replace_any_address(&mut binding.host_ip, member);
         }
-    }
+    });
     ok(&reply)
 }
 
@@ -264,38 +256,32 @@ pub async fn prune(req: ApiRequest) -> ApiResult {
     let members = Members::of(&req.api).await?;
     let request = NodeRequest::post("/containers/prune", None).with(req.query.clone());
     let replies = fetch_all(&req.api, members.ready(), &request, ACTION_TIMEOUT).await;
-    let pruned = pruned(replies, "ContainersDeleted", |_, id| id.clone())?;
-    let gone = pruned["ContainersDeleted"]
-        .as_array()
-        .cloned()
-        .unwrap_or_default();
+    let (gone, freed) = pruned::<ContainerPruneReport>(replies)?;
     for entry in entries::all(&req.api).await? {
-        if gone.iter().any(|id| *id == entry.docker_id.as_str()) {
+        if gone.contains(&entry.docker_id) {
             // If this removal fails, the next `docker ps` removes the stale store entry.
             let _ = entries::remove(&req.api, &entry).await;
         }
     }
-    ok(&pruned)
+    ok(&ContainerPruneReport::new(gone, freed))
 }
 
-/// Merges the nodes' prune results. `shown` maps a removed item to its cluster-wide name.
+/// Merges the nodes' prune results. Returns the removed items and the reclaimed bytes.
 ///
 /// # Errors
 /// Fails if pruning failed on every node.
-pub fn pruned(
-    replies: Vec<(&Member, Result<Value, ApiError>)>,
-    key: &str,
-    shown: impl Fn(&Member, &Value) -> Value,
-) -> Result<Value, ApiError> {
+pub fn pruned<R: PruneReport>(
+    replies: Vec<(&Member, Result<R, ApiError>)>,
+) -> Result<(Vec<R::Item>, u64), ApiError> {
     let (mut removed, mut freed, mut failed) = (Vec::new(), 0, None);
     let mut done = replies.is_empty();
     for (member, reply) in replies {
         match reply {
             Ok(reply) => {
                 done = true;
-                let gone = reply[key].as_array().into_iter().flatten();
-                removed.extend(gone.map(|gone| shown(member, gone)));
-                freed += reply["SpaceReclaimed"].as_u64().unwrap_or_default();
+                let (gone, reclaimed) = reply.into_parts();
+                removed.extend(gone);
+                freed += reclaimed;
             }
             Err(error) => {
                 tracing::debug!(
@@ -309,15 +295,12 @@ pub fn pruned(
     }
     match failed {
         Some(error) if !done => Err(error),
-        _ => {
-            let removed = (!removed.is_empty()).then_some(removed);
-            Ok(json!({key: removed, "SpaceReclaimed": freed}))
-        }
+        _ => Ok((removed, freed)),
     }
 }
 
 /// Builds a 201 response for a created object.
-pub fn created(made: &Value) -> ApiResult {
+pub fn created(made: &impl Serialize) -> ApiResult {
     Ok(json_response(StatusCode::CREATED, made))
 }
 

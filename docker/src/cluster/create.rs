@@ -7,14 +7,17 @@ use std::sync::Arc;
 use futures::{FutureExt as _, StreamExt as _, stream};
 use http::header::HeaderName;
 use http::{HeaderMap, StatusCode};
-use serde_json::{Value, json};
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+use swarm_docker_api::engine::create::CreateResponse;
+use swarm_docker_api::engine::volume::VolumeList;
+use swarm_docker_api::lossless::Lossless;
 use swarm_proto::names::is_container_name;
 use swarm_proto::v1::{ClusterContainer, ListNetworksRequest};
 use tonic::Code;
 
 use super::container_config::{ReferenceKind, Summary, references, summary};
 use super::containers::created;
-use super::find;
 use super::images::fetch;
 use super::members::{
     ACTION_TIMEOUT, CONCURRENCY_MAX, LIST_TIMEOUT, Member, Members, NodeRequest, fetch_json,
@@ -22,7 +25,7 @@ use super::members::{
 use super::names::ENTRY_LABEL;
 use super::placement::{Candidate, Requirements, choose, in_info};
 use super::rules::{self, RuleKind, set_label};
-use super::{entries, networks};
+use super::{entries, find, networks};
 use crate::Api;
 use crate::filters::Filters;
 use crate::request::{ApiRequest, Query};
@@ -198,7 +201,7 @@ impl Creation<'_> {
                 .filter(|entry| entry.node_id == candidate.member.node.id);
             let listed = |entry: &&ClusterContainer| {
                 let mut lines = candidate.containers.iter();
-                lines.any(|line| line["Id"] == entry.docker_id.as_str())
+                lines.any(|line| line.id == entry.docker_id)
             };
             candidate.pending = here.clone().filter(|entry| !listed(entry)).count();
             if !candidate.responded {
@@ -236,18 +239,19 @@ impl Creation<'_> {
         let mut request = NodeRequest::post("/containers/create", Some(config))
             .with(self.query.clone().with("name", &entry.name));
         request.headers.clone_from(&self.auth);
-        let made = match fetch_json(self.api, member, request, ACTION_TIMEOUT).await {
-            Ok(made) => made,
-            Err(error) => {
-                // Keep the store entry after a timeout: the node may still create the container,
-                // and a later `docker ps` reconciles the entry either way.
-                if !error.status.is_server_error() || error.status == INTERNAL {
-                    self.forget(&entry).await;
+        let made: Lossless<CreateResponse> =
+            match fetch_json(self.api, member, request, ACTION_TIMEOUT).await {
+                Ok(made) => made,
+                Err(error) => {
+                    // Keep the store entry after a timeout: the node may still create the container,
+                    // and a later `docker ps` reconciles the entry either way.
+                    if !error.status.is_server_error() || error.status == INTERNAL {
+                        self.forget(&entry).await;
+                    }
+                    return Err(error);
                 }
-                return Err(error);
-            }
-        };
-        let docker_id = made["Id"].as_str().unwrap_or_default().to_owned();
+            };
+        let docker_id = made.id.clone();
         let known = ClusterContainer {
             docker_id: docker_id.clone(),
             ..entry
@@ -268,7 +272,7 @@ impl Creation<'_> {
                             method: http::Method::DELETE,
                             ..NodeRequest::get(format!("/containers/{docker_id}"))
                         };
-                        let _ = fetch_json(self.api, member, gone, ACTION_TIMEOUT).await;
+                        let _ = fetch_json::<Value>(self.api, member, gone, ACTION_TIMEOUT).await;
                         Err(error)
                     }
                 }
@@ -315,20 +319,20 @@ impl Creation<'_> {
                 "/containers/json",
                 Query::default().with("all", "1")
             ),
-            self.get_if(member, true, &image, Query::default()),
+            self.get_if::<Value>(member, true, &image, Query::default()),
             self.get_if(
                 member,
                 has_rule(RuleKind::Affinity, &|key| key == "image"),
                 "/images/json",
                 Query::default()
             ),
-            self.get_if(
+            self.get_if::<VolumeList>(
                 member,
                 !needs.volumes.is_empty(),
                 "/volumes",
                 Query::default()
             ),
-            self.get_if(
+            self.get_if::<Vec<Value>>(
                 member,
                 !needs.networks.is_empty(),
                 "/networks",
@@ -341,38 +345,33 @@ impl Creation<'_> {
                 Query::default()
             ),
         );
-        let list = |reply: Option<Value>| match reply {
-            Some(Value::Array(lines)) => lines,
-            _ => Vec::new(),
-        };
-        let texts = |lines: &[Value], keys: &[&str]| -> Vec<String> {
-            let found = lines
-                .iter()
-                .flat_map(|line| keys.iter().map(|key| &line[*key]));
-            found.filter_map(Value::as_str).map(str::to_owned).collect()
-        };
         // Treat the node as unresponsive if a needed list is missing, because placement could
         // otherwise overlook a required volume or network on it.
         candidate.responded = containers.is_some()
             && (needs.volumes.is_empty() || volumes.is_some())
             && (needs.networks.is_empty() || networks.is_some());
-        candidate.containers = list(containers);
+        candidate.containers = containers.unwrap_or_default();
         candidate.has_image = image.is_some();
-        candidate.images = list(images);
-        let volumes = list(volumes.map(|mut reply| reply["Volumes"].take()));
-        candidate.volumes = texts(&volumes, &["Name"]);
-        candidate.networks = texts(&list(networks), &["Name", "Id"]);
-        candidate.info = info.unwrap_or_else(|| json!({}));
+        candidate.images = images.unwrap_or_default();
+        let volumes = volumes.iter().flat_map(|list| &list.volumes);
+        candidate.volumes = volumes.map(|volume| volume.name.clone()).collect();
+        let networks = networks.iter().flatten();
+        let networks = networks.flat_map(|network| [&network["Name"], &network["Id"]]);
+        candidate.networks = networks
+            .filter_map(Value::as_str)
+            .map(str::to_owned)
+            .collect();
+        candidate.info = info;
         candidate
     }
 
-    async fn get_if(
+    async fn get_if<T: DeserializeOwned>(
         &self,
         member: &Member,
         wanted: bool,
         path: &str,
         query: Query,
-    ) -> Option<Value> {
+    ) -> Option<T> {
         if !wanted {
             return None;
         }

@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use http::StatusCode;
-use serde_json::Value;
+use swarm_docker_api::engine::container::ContainerSummary;
+use swarm_docker_api::lossless::Lossless;
 use swarm_proto::v1::{
     ClusterContainer, CreateClusterContainerRequest, ListClusterContainersRequest,
     RemoveClusterContainerRequest, UpdateClusterContainerRequest,
@@ -43,7 +44,7 @@ fn is_young(entry: &ClusterContainer) -> bool {
 pub async fn reconcile(
     api: &Api,
     entries: Vec<ClusterContainer>,
-    containers: &[Value],
+    containers: &[Lossless<ContainerSummary>],
 ) -> Vec<ClusterContainer> {
     let settled = entries.into_iter().map(|entry| async move {
         match entry_action(&entry, containers, is_young(&entry)) {
@@ -124,12 +125,8 @@ async fn is_gone(api: &Api, member: Option<&Member>, entry: &ClusterContainer) -
         return false;
     };
     let everything = NodeRequest::get("/containers/json").with(Query::default().with("all", "1"));
-    match fetch_json(api, member, everything, LIST_TIMEOUT).await {
-        Ok(Value::Array(containers)) => {
-            entry_action(entry, &containers, is_young(entry)) == EntryAction::Remove
-        }
-        _ => false,
-    }
+    let containers = fetch_json::<Vec<_>>(api, member, everything, LIST_TIMEOUT).await;
+    containers.is_ok_and(|all| entry_action(entry, &all, is_young(entry)) == EntryAction::Remove)
 }
 
 /// Updates an entry, provided that it has not changed since it was read.

@@ -4,6 +4,7 @@ use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use http::StatusCode;
 use serde_json::Value;
+use swarm_docker_api::engine::container::ContainerInspect;
 use swarm_proto::v1::ClusterContainer;
 
 use super::entries;
@@ -75,12 +76,8 @@ pub async fn container(api: &Api, reference: &str) -> Result<Found, ApiError> {
     let mut found = Vec::new();
     let mut unresponsive = Vec::new();
     for (member, reply) in fetch_all(api, members.ready(), &request, LIST_TIMEOUT).await {
-        let text = |reply: &Value, key: &str| reply[key].as_str().unwrap_or_default().to_owned();
         match reply {
-            Ok(reply) => {
-                let (id, name) = (text(&reply, "Id"), text(&reply, "Name"));
-                found.push(((member, id.clone()), id, name));
-            }
+            Ok(ContainerInspect { id, name, .. }) => found.push(((member, id.clone()), id, name)),
             Err(error) if error.status == StatusCode::NOT_FOUND => {}
             // The ID prefix is ambiguous on that node.
             Err(error) if error.status == StatusCode::BAD_REQUEST => return Err(error),

@@ -1,17 +1,20 @@
 //! `docker image` for the cluster: pull, load, tag and remove act on every node.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use futures::StreamExt as _;
 use futures::future::join_all;
 use http::{HeaderMap, HeaderName, Method, StatusCode};
-use serde_json::{Value, json};
+use serde_json::Value;
+use swarm_docker_api::engine::image::{ImageDeleteItem, ImageSummary};
+use swarm_docker_api::engine::prune::{ImagePruneReport, PruneReport as _};
+use swarm_docker_api::lossless::Lossless;
 
 use super::containers::pruned;
 use super::find::first;
 use super::forward::relay_response;
 use super::members::{ACTION_TIMEOUT, LIST_TIMEOUT, Member, Members, NodeRequest, fetch_all, send};
-use super::progress::{self, lines};
+use super::progress;
 use crate::Api;
 use crate::request::{ApiRequest, Query};
 use crate::response::{ApiError, ApiResult, empty, ok};
@@ -21,7 +24,7 @@ pub async fn list(req: ApiRequest) -> ApiResult {
     let members = Members::of(&req.api).await?;
     let request = NodeRequest::get("/images/json").with(req.query.clone());
     let replies = fetch_all(&req.api, members.ready(), &request, LIST_TIMEOUT).await;
-    ok(&merged(successes(replies)?).into())
+    ok(&merged(successes(replies)?))
 }
 
 /// Collects the successful responses, skipping nodes that are unreachable or lack an object named
@@ -29,7 +32,7 @@ pub async fn list(req: ApiRequest) -> ApiResult {
 ///
 /// # Errors
 /// Fails if a node rejects the request as invalid.
-pub fn successes(replies: Vec<(&Member, Result<Value, ApiError>)>) -> Result<Vec<Value>, ApiError> {
+pub fn successes<T>(replies: Vec<(&Member, Result<T, ApiError>)>) -> Result<Vec<T>, ApiError> {
     let mut all = Vec::new();
     for (member, reply) in replies {
         match reply {
@@ -47,30 +50,36 @@ pub fn successes(replies: Vec<(&Member, Result<Value, ApiError>)>) -> Result<Vec
 
 /// Merges image lists by ID, newest first.
 #[must_use]
-pub fn merged(lists: Vec<Value>) -> Vec<Value> {
-    let mut all: Vec<Value> = Vec::new();
-    let images = lists.into_iter().flat_map(|list| match list {
-        Value::Array(images) => images,
-        _ => Vec::new(),
-    });
-    for image in images {
-        let Some(known) = all.iter_mut().find(|known| known["Id"] == image["Id"]) else {
-            all.push(image);
-            continue;
-        };
-        for key in ["RepoTags", "RepoDigests"] {
-            for name in image[key].as_array().into_iter().flatten() {
-                match known[key].as_array_mut() {
-                    Some(names) if names.contains(name) => {}
-                    Some(names) => names.push(name.clone()),
-                    None => known[key] = json!([name]),
-                }
-            }
+pub fn merged(lists: Vec<Vec<Lossless<ImageSummary>>>) -> Vec<Lossless<ImageSummary>> {
+    let mut all: Vec<Lossless<ImageSummary>> = Vec::new();
+    for image in lists.into_iter().flatten() {
+        match all.iter_mut().find(|known| known.id == image.id) {
+            None => all.push(image),
+            Some(known) => known.edit(|known| {
+                known.repo_tags = distinct(known.repo_tags.iter().chain(&image.repo_tags).cloned());
+                known.repo_digests = distinct(
+                    known
+                        .repo_digests
+                        .iter()
+                        .chain(&image.repo_digests)
+                        .cloned(),
+                );
+                known.containers += image.containers;
+            }),
         }
-        let users = |image: &Value| image["Containers"].as_i64().unwrap_or_default();
-        known["Containers"] = (users(known) + users(&image)).into();
     }
-    all.sort_by_key(|image| std::cmp::Reverse(image["Created"].as_i64()));
+    all.sort_by_key(|image| std::cmp::Reverse(image.created));
+    all
+}
+
+/// Collects the first occurrence of each item.
+fn distinct<T: PartialEq>(items: impl IntoIterator<Item = T>) -> Vec<T> {
+    let mut all = Vec::new();
+    for item in items {
+        if !all.contains(&item) {
+            all.push(item);
+        }
+    }
     all
 }
 
@@ -140,9 +149,9 @@ pub async fn fetch(
     let query = Query::default().with("fromImage", image);
     let mut request = NodeRequest::post("/images/create", None).with(query);
     request.headers.clone_from(auth);
-    let mut progress_lines = lines(send(api, member, request, ACTION_TIMEOUT).await?);
-    while let Some(line) = progress_lines.next().await {
-        if let Some(error) = line["error"].as_str() {
+    let mut messages = progress::messages(send(api, member, request, ACTION_TIMEOUT).await?);
+    while let Some(message) = messages.next().await {
+        if let Some(error) = &message.error {
             return Err(ApiError::internal(error));
         }
     }
@@ -192,15 +201,15 @@ pub async fn tag(req: ApiRequest) -> ApiResult {
     let members = Members::of(&req.api).await?;
     let request = NodeRequest::post(format!("/{}", req.path), None).with(req.query.clone());
     let replies = fetch_all(&req.api, members.ready(), &request, ACTION_TIMEOUT).await;
-    done_by_holders(replies, req.variable("name"))?;
+    done_by_holders::<Value>(replies, req.variable("name"))?;
     Ok(empty(StatusCode::CREATED))
 }
 
 /// Collects the results from the nodes that have the image, ignoring nodes that lack it.
-fn done_by_holders(
-    replies: Vec<(&Member, Result<Value, ApiError>)>,
+fn done_by_holders<T>(
+    replies: Vec<(&Member, Result<T, ApiError>)>,
     image: &str,
-) -> Result<Vec<Value>, ApiError> {
+) -> Result<Vec<T>, ApiError> {
     let (mut done, mut failed) = (Vec::new(), BTreeMap::new());
     let mut status = StatusCode::INTERNAL_SERVER_ERROR;
     for (member, reply) in replies {
@@ -237,13 +246,9 @@ pub async fn remove(req: ApiRequest) -> ApiResult {
         ..NodeRequest::get(format!("/{}", req.path)).with(req.query.clone())
     };
     let replies = fetch_all(&req.api, members.ready(), &request, ACTION_TIMEOUT).await;
-    let replies = done_by_holders(replies, req.variable("name"))?;
-    let mut seen = BTreeSet::new();
-    let steps = replies
-        .iter()
-        .flat_map(|steps| steps.as_array().into_iter().flatten());
-    let steps = steps.filter(|step| seen.insert(step.to_string()));
-    ok(&steps.cloned().collect())
+    let steps: Vec<Vec<Lossless<ImageDeleteItem>>> =
+        done_by_holders(replies, req.variable("name"))?;
+    ok(&distinct(steps.into_iter().flatten()))
 }
 
 /// `docker image prune`
@@ -251,18 +256,18 @@ pub async fn prune(req: ApiRequest) -> ApiResult {
     let members = Members::of(&req.api).await?;
     let request = NodeRequest::post("/images/prune", None).with(req.query.clone());
     let replies = fetch_all(&req.api, members.ready(), &request, ACTION_TIMEOUT).await;
-    let mut reply = pruned(replies, "ImagesDeleted", |_, step| step.clone())?;
-    let mut seen = BTreeSet::new();
-    if let Some(steps) = reply["ImagesDeleted"].as_array_mut() {
-        steps.retain(|step| seen.insert(step.to_string()));
-    }
-    ok(&reply)
+    let (steps, freed) = pruned::<ImagePruneReport>(replies)?;
+    ok(&ImagePruneReport::new(distinct(steps), freed))
 }
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+    use swarm_docker_api::serialize::to_json;
+
     use super::super::members::tests::node;
     use super::*;
+    use crate::request::read;
 
     #[test]
     fn an_image_on_several_nodes_is_listed_once() {
@@ -272,7 +277,8 @@ mod tests {
             json!([image("b", "busybox:1", 2), image("a", "web:1", 1)]),
             json!([image("a", "nginx:1", 1)]),
         ];
-        let all = merged(lists);
+        let all = merged(read(lists.into()).unwrap());
+        let all: Vec<_> = all.iter().map(to_json).collect();
         let ids: Vec<_> = all.iter().map(|image| &image["Id"]).collect();
         assert_eq!(ids, ["b", "a"]);
         assert_eq!(all[1]["RepoTags"], json!(["nginx:1", "web:1"]));

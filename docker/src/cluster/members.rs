@@ -9,7 +9,10 @@ use http::header::CONTENT_TYPE;
 use http::{HeaderMap, Method, Request, StatusCode};
 use http_body_util::{BodyExt as _, Full};
 use hyper::body::Incoming;
+use serde::de::DeserializeOwned;
 use serde_json::Value;
+use swarm_docker_api::decode::decode;
+use swarm_docker_api::engine::system::ErrorResponse;
 use swarm_proto::v1::{ListNodesRequest, Node, NodeAvailability, NodeRole, NodeState};
 
 use crate::Api;
@@ -250,10 +253,9 @@ where
     let response = response.map_err(|status| unreachable(member, status.into()))?;
     match response.status() {
         status if status.is_client_error() || status.is_server_error() => {
-            let reply = tokio::time::timeout(within, json(response)).await;
+            let reply = tokio::time::timeout(within, json::<ErrorResponse>(response)).await;
             let reply = reply.map_err(|_| timed_out(member))?.unwrap_or_default();
-            let message = reply["message"]
-                .as_str()
+            let message = (reply.message.as_deref())
                 .unwrap_or("the node returned an error without a message");
             Err(ApiError::new(status, message))
         }
@@ -264,25 +266,25 @@ where
 /// Sends a request to one node and parses the JSON response.
 ///
 /// # Errors
-/// Fails like [`send`], or if the response is not JSON.
-pub async fn fetch_json(
+/// Fails like [`send`], or if the response is not the JSON of a `T`.
+pub async fn fetch_json<T: DeserializeOwned>(
     api: &Api,
     member: &Member,
     request: NodeRequest,
     within: Duration,
-) -> Result<Value, ApiError> {
+) -> Result<T, ApiError> {
     let response = send(api, member, request, within).await?;
     let reply = tokio::time::timeout(within, json(response)).await;
     reply.map_err(|_| timed_out(member))?
 }
 
 /// Queries the given nodes concurrently, applying the timeout `within` to each.
-pub fn fetch_all<'a>(
+pub fn fetch_all<'a, T: DeserializeOwned + Send + 'a>(
     api: &'a Api,
     members: impl IntoIterator<Item = &'a Member>,
     request: &NodeRequest,
     within: Duration,
-) -> BoxFuture<'a, Vec<(&'a Member, Result<Value, ApiError>)>> {
+) -> BoxFuture<'a, Vec<(&'a Member, Result<T, ApiError>)>> {
     let requests = members.into_iter().map(|member| {
         let request = request.clone();
         async move { (member, fetch_json(api, member, request, within).await) }.boxed()
@@ -309,7 +311,7 @@ pub(super) fn unreachable(member: &Member, error: ApiError) -> ApiError {
     )
 }
 
-async fn json(response: http::Response<Incoming>) -> Result<Value, ApiError> {
+async fn json<T: DeserializeOwned>(response: http::Response<Incoming>) -> Result<T, ApiError> {
     let broken = |why: String| ApiError::internal(format!("invalid response from a node: {why}"));
     let mut body = response.into_body();
     let mut whole = BytesMut::new();
@@ -321,10 +323,12 @@ async fn json(response: http::Response<Incoming>) -> Result<Value, ApiError> {
         }
         whole.extend_from_slice(&data);
     }
-    match whole.is_empty() {
-        true => Ok(Value::Null),
-        false => serde_json::from_slice(&whole).map_err(|error| broken(error.to_string())),
-    }
+    let value = match whole.is_empty() {
+        true => Value::Null,
+        false => serde_json::from_slice(&whole).map_err(|error| broken(error.to_string()))?,
+    };
+    let decoded = decode(value).map_err(|error| broken(error.to_string()))?;
+    Ok(decoded.value)
 }
 
 #[cfg(test)]

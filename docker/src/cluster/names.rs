@@ -4,8 +4,13 @@
 //! directly on a node is prefixed with the node's name: "h2/web". Task containers already have
 //! unique names.
 
+use std::collections::BTreeMap;
+
 use http::StatusCode;
-use serde_json::{Map, Value, json};
+use serde_json::{Map, Value};
+use swarm_docker_api::engine::container::ContainerSummary;
+use swarm_docker_api::engine::port::ANY_ADDRESS;
+use swarm_docker_api::lossless::Lossless;
 use swarm_proto::id::docker_id;
 use swarm_proto::v1::ClusterContainer;
 
@@ -24,9 +29,9 @@ pub fn entry_of<'a>(
     entries: &'a [ClusterContainer],
     node_id: &str,
     docker_id: &str,
-    labels: &Value,
+    labels: &BTreeMap<String, String>,
 ) -> Option<&'a ClusterContainer> {
-    let label = labels[ENTRY_LABEL].as_str();
+    let label = labels.get(ENTRY_LABEL);
     let mut entries = entries.iter().filter(|entry| entry.node_id == node_id);
     entries.find(|entry| match entry.docker_id.as_str() {
         // The ID is not recorded yet, so match by label.
@@ -42,12 +47,12 @@ pub fn shown(
     entry: Option<&ClusterContainer>,
     member: &Member,
     local_name: &str,
-    labels: &Value,
+    labels: &BTreeMap<String, String>,
 ) -> String {
     let local_name = local_name.trim_start_matches('/');
     match entry {
         Some(entry) => format!("/{}", entry.name),
-        None if labels.get(TASK_LABEL).is_some() => format!("/{local_name}"),
+        None if labels.contains_key(TASK_LABEL) => format!("/{local_name}"),
         None => format!("/{}/{local_name}", member.name),
     }
 }
@@ -55,18 +60,28 @@ pub fn shown(
 /// Rewrites one item of a node's `docker ps` response for the cluster API: sets the cluster-wide
 /// name, and replaces 0.0.0.0 in ports with the node's address.
 #[must_use]
-pub fn line(mut line: Value, entries: &[ClusterContainer], member: &Member) -> Value {
-    let id = line["Id"].as_str().unwrap_or_default();
-    let entry = entry_of(entries, &member.node.id, id, &line["Labels"]);
-    let local_name = line["Names"][0].as_str().unwrap_or_default();
-    let name = shown(entry, member, local_name, &line["Labels"]);
-    line["Names"] = json!([name]);
-    for port in line["Ports"].as_array_mut().into_iter().flatten() {
-        if port["IP"] == "0.0.0.0" && !member.ip().is_empty() {
-            port["IP"] = member.ip().into();
+pub fn line(
+    mut line: Lossless<ContainerSummary>,
+    entries: &[ClusterContainer],
+    member: &Member,
+) -> Lossless<ContainerSummary> {
+    let entry = entry_of(entries, &member.node.id, &line.id, &line.labels);
+    let local_name = line.bare_names().next().unwrap_or_default();
+    let name = shown(entry, member, local_name, &line.labels);
+    line.edit(|line| {
+        line.names = vec![name];
+        for address in line.ports.iter_mut().filter_map(|port| port.ip.as_mut()) {
+            replace_any_address(address, member);
         }
-    }
+    });
     line
+}
+
+/// Replaces 0.0.0.0 with the node's address, if that is known.
+pub fn replace_any_address(address: &mut String, member: &Member) {
+    if address == ANY_ADDRESS && !member.ip().is_empty() {
+        member.ip().clone_into(address);
+    }
 }
 
 /// Gives cluster-wide names to the `Containers` in a node's `docker network inspect` response.
@@ -83,11 +98,7 @@ pub fn on_network(
         let is_task = local_name
             .rsplit_once('.')
             .is_some_and(|(_, task)| docker_id(task) == *id);
-        let labels = if is_task {
-            json!({TASK_LABEL: ""})
-        } else {
-            Value::Null
-        };
+        let labels = BTreeMap::from_iter(is_task.then(|| (TASK_LABEL.to_owned(), String::new())));
         let entry = entry_of(entries, &member.node.id, id, &labels);
         let name = shown(entry, member, local_name, &labels);
         container["Name"] = name.trim_start_matches('/').into();
@@ -97,24 +108,20 @@ pub fn on_network(
 
 /// Builds a `docker ps` item from the store entry of a container whose node is unreachable.
 #[must_use]
-pub fn unreachable_line(entry: &ClusterContainer, node: &str) -> Value {
+pub fn unreachable_line(entry: &ClusterContainer, node: &str) -> ContainerSummary {
     let made = entry.meta.as_ref().and_then(|meta| meta.created_at);
-    json!({
-        "Id": entry.docker_id,
-        "Names": [format!("/{}", entry.name)],
-        "Image": entry.image,
-        "ImageID": "",
-        "Command": entry.command,
-        "Created": made.unwrap_or_default().seconds,
-        "Ports": [],
-        "Labels": entry.labels,
+    ContainerSummary {
+        id: entry.docker_id.clone(),
+        names: vec![format!("/{}", entry.name)],
+        image: entry.image.clone(),
+        command: entry.command.clone(),
+        created: made.unwrap_or_default().seconds,
+        labels: entry.labels.clone(),
         // "dead" is the only Docker state that does not say whether the process is running.
-        "State": "dead",
-        "Status": format!("Host Down ({node} is unreachable)"),
-        "HostConfig": {"NetworkMode": ""},
-        "NetworkSettings": {"Networks": {}},
-        "Mounts": [],
-    })
+        state: "dead".to_owned(),
+        status: format!("Host Down ({node} is unreachable)"),
+        ..ContainerSummary::default()
+    }
 }
 
 /// What to do with a container's store entry after comparing it with the node's container list.
@@ -131,18 +138,21 @@ pub enum EntryAction {
 /// Decides how to reconcile a store entry with its node's `containers`, which must include stopped
 /// ones. `young` means that the entry's container may still be being created.
 #[must_use]
-pub fn entry_action(entry: &ClusterContainer, containers: &[Value], young: bool) -> EntryAction {
+pub fn entry_action(
+    entry: &ClusterContainer,
+    containers: &[Lossless<ContainerSummary>],
+    young: bool,
+) -> EntryAction {
     let mut containers = containers.iter();
     if entry.docker_id.is_empty() {
-        let found = containers.find(|line| line["Labels"][ENTRY_LABEL] == entry.id.as_str());
-        let id = found.and_then(|line| line["Id"].as_str());
-        return match id {
-            Some(id) => EntryAction::SetId(id.to_owned()),
+        let found = containers.find(|line| line.labels.get(ENTRY_LABEL) == Some(&entry.id));
+        return match found {
+            Some(line) => EntryAction::SetId(line.id.clone()),
             None if young => EntryAction::Keep,
             None => EntryAction::Remove,
         };
     }
-    match containers.any(|line| line["Id"] == entry.docker_id.as_str()) {
+    match containers.any(|line| line.id == entry.docker_id) {
         true => EntryAction::Keep,
         false => EntryAction::Remove,
     }
@@ -191,6 +201,8 @@ pub fn best_match<T>(
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::super::members::Members;
     use super::super::members::tests::node;
     use super::*;
@@ -215,7 +227,8 @@ mod tests {
                 "Id": id, "Names": [format!("/{name}")], "Labels": labels,
                 "Ports": [{"IP": "0.0.0.0", "PublicPort": 80}, {"IP": "127.0.0.1"}],
             });
-            let shown = line(reply, &entries, member);
+            let shown = line(Lossless::or_default(reply), &entries, member);
+            let shown = shown.json();
             assert_eq!(shown["Ports"][0]["IP"], "192.0.2.2");
             assert_eq!(shown["Ports"][1]["IP"], "127.0.0.1");
             shown["Names"][0].as_str().unwrap().to_owned()
@@ -231,7 +244,8 @@ mod tests {
         let lines = [
             json!({"Id": "aa"}),
             json!({"Id": "bb", "Labels": {ENTRY_LABEL: "e2"}}),
-        ];
+        ]
+        .map(Lossless::or_default);
         assert_eq!(
             entry_action(&entry("e1", "web", "aa"), &lines, false),
             EntryAction::Keep

@@ -104,7 +104,7 @@ pub async fn inspect(req: ApiRequest) -> ApiResult {
     let mut network = overlays::inspected(&req, networks).await?;
     if text(&network, "Scope") == "swarm" {
         let request = NodeRequest::get(format!("/networks/{}", text(&network, "Id")));
-        let replies = fetch_all(&req.api, members.ready(), &request, LIST_TIMEOUT).await;
+        let replies = fetch_all::<Value>(&req.api, members.ready(), &request, LIST_TIMEOUT).await;
         let mut containers = Map::new();
         for (member, reply) in replies {
             // Ignore errors: an overlay may not exist on a node that has no container attached.
@@ -133,7 +133,7 @@ pub async fn create(mut req: ApiRequest) -> ApiResult {
         }
         put(&mut given, "Name", local_name);
         let request = NodeRequest::post("/networks/create", Some(given));
-        let made = fetch_json(&req.api, member, request, ACTION_TIMEOUT).await?;
+        let made = fetch_json::<Value>(&req.api, member, request, ACTION_TIMEOUT).await?;
         return Ok(json_response(StatusCode::CREATED, &made));
     }
     // Clients send "" or "bridge" when the user gives no driver, so both select the default here.
@@ -164,7 +164,7 @@ pub async fn remove(req: ApiRequest) -> ApiResult {
         method: Method::DELETE,
         ..NodeRequest::get(format!("/networks/{}", text(network, "Id")))
     };
-    fetch_json(&req.api, member, request, ACTION_TIMEOUT).await?;
+    fetch_json::<Value>(&req.api, member, request, ACTION_TIMEOUT).await?;
     Ok(empty(StatusCode::NO_CONTENT))
 }
 
@@ -175,7 +175,9 @@ pub async fn prune(req: ApiRequest) -> ApiResult {
     // and report them as that node's local networks.
     let mut removed = overlays::remove::remove_unused(&req).await?;
     let request = NodeRequest::post("/networks/prune", None).with(req.query.clone());
-    for (member, reply) in fetch_all(&req.api, members.ready(), &request, ACTION_TIMEOUT).await {
+    for (member, reply) in
+        fetch_all::<Value>(&req.api, members.ready(), &request, ACTION_TIMEOUT).await
+    {
         let reply = reply.unwrap_or_default();
         let names = reply["NetworksDeleted"].as_array().into_iter().flatten();
         let names = names.filter_map(Value::as_str);
@@ -205,7 +207,7 @@ pub async fn connect(mut req: ApiRequest) -> ApiResult {
     let action = req.path.rsplit('/').next().unwrap_or_default();
     put(&mut given, "Container", found.reference);
     let request = NodeRequest::post(format!("/networks/{local_name}/{action}"), Some(given));
-    fetch_json(&req.api, &found.member, request, ACTION_TIMEOUT).await?;
+    fetch_json::<Value>(&req.api, &found.member, request, ACTION_TIMEOUT).await?;
     Ok(empty(StatusCode::OK))
 }
 

@@ -7,7 +7,10 @@
 use std::collections::BTreeMap;
 
 use http::StatusCode;
-use serde_json::Value;
+use swarm_docker_api::engine::container::ContainerSummary;
+use swarm_docker_api::engine::image::ImageSummary;
+use swarm_docker_api::engine::system::Info;
+use swarm_docker_api::lossless::Lossless;
 use swarm_proto::v1::NodeRole;
 
 use super::members::Member;
@@ -41,17 +44,17 @@ pub struct Candidate<'a> {
     /// Whether the node responded.
     pub responded: bool,
     /// The node's container list.
-    pub containers: Vec<Value>,
+    pub containers: Vec<Lossless<ContainerSummary>>,
     /// Number of containers being created on the node that are not listed yet.
     pub pending: usize,
     /// The node's image list.
-    pub images: Vec<Value>,
+    pub images: Vec<ImageSummary>,
     /// Names of the node's volumes.
     pub volumes: Vec<String>,
     /// Names and IDs of the node's local networks.
     pub networks: Vec<String>,
     /// The node's `docker info`, if a rule needs it.
-    pub info: Value,
+    pub info: Option<Info>,
     /// Whether the node has the container's image.
     pub has_image: bool,
 }
@@ -68,7 +71,7 @@ impl<'a> Candidate<'a> {
             images: Vec::new(),
             volumes: Vec::new(),
             networks: Vec::new(),
-            info: Value::Null,
+            info: None,
             has_image: false,
         }
     }
@@ -169,26 +172,18 @@ fn obstacle(
     if let Some(rule) = (needs.rules.iter()).find(|rule| !rule.soft && !meets(candidate, rule)) {
         return Some(format!("{rule} is not met"));
     }
-    if (candidate.containers.iter()).any(|line| names(line).any(|name| name == needs.name)) {
+    if (candidate.containers.iter()).any(|line| line.bare_names().any(|name| name == needs.name)) {
         return Some(format!("container name {} is in use", needs.name));
     }
     let taken = needs.ports.iter().find(|port| has_port(candidate, port));
     taken.map(|(port, protocol)| format!("port {port}/{protocol} is taken"))
 }
 
-/// Returns a listed container's names without the leading slash.
-fn names(line: &Value) -> impl Iterator<Item = &str> {
-    let names = line["Names"].as_array().into_iter().flatten();
-    names
-        .filter_map(Value::as_str)
-        .map(|name| name.trim_start_matches('/'))
-}
-
 fn has_port(candidate: &Candidate<'_>, (port, protocol): &(u64, String)) -> bool {
     let containers = candidate.containers.iter();
-    let mut published = containers.flat_map(|line| line["Ports"].as_array().into_iter().flatten());
+    let mut published = containers.flat_map(|line| &line.ports);
     let by_container = published
-        .any(|taken| taken["PublicPort"] == *port && taken["Type"].as_str() == Some(protocol));
+        .any(|taken| taken.public_port.map(u64::from) == Some(*port) && taken.r#type == *protocol);
     let described = candidate.member.node.description.iter();
     let mut programs = described.flat_map(|described| &described.taken_ports);
     by_container
@@ -226,10 +221,6 @@ fn of_node(candidate: &Candidate<'_>, key: &str) -> Vec<String> {
     if let Some(key) = key.strip_prefix("engine.labels.") {
         return label(&described.engine_labels, key);
     }
-    let of_info = |key: &str| {
-        let found = candidate.info[key].as_str();
-        found.map(str::to_owned).into_iter().collect()
-    };
     match key {
         "node" => vec![node.id.clone(), member.name.clone()],
         "node.id" => vec![node.id.clone()],
@@ -242,7 +233,10 @@ fn of_node(candidate: &Candidate<'_>, key: &str) -> Vec<String> {
         "node.platform.os" => vec![platform.os],
         "node.platform.arch" => vec![platform.architecture],
         _ => match label(given.iter().chain(&described.engine_labels), key) {
-            none if none.is_empty() => in_info(key).map_or_else(Vec::new, of_info),
+            none if none.is_empty() => {
+                let field = in_info(key).zip(candidate.info.as_ref());
+                Vec::from_iter(field.map(|(field, info)| field(info).to_owned()))
+            }
             found => found,
         },
     }
@@ -250,25 +244,24 @@ fn of_node(candidate: &Candidate<'_>, key: &str) -> Vec<String> {
 
 /// Maps one of classic Swarm's built-in constraint keys to its `docker info` field.
 #[must_use]
-pub fn in_info(key: &str) -> Option<&'static str> {
+pub fn in_info(key: &str) -> Option<fn(&Info) -> &str> {
     match key {
-        "storagedriver" => Some("Driver"),
-        "kernelversion" => Some("KernelVersion"),
-        "operatingsystem" => Some("OperatingSystem"),
+        "storagedriver" => Some(|info| &info.driver),
+        "kernelversion" => Some(|info| &info.kernel_version),
+        "operatingsystem" => Some(|info| &info.operating_system),
         _ => None,
     }
 }
 
 /// Returns the node's values for an affinity key.
 fn of_containers(candidate: &Candidate<'_>, key: &str) -> Vec<String> {
-    let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
     let containers = candidate.containers.iter();
     match key {
         "container" => {
             let of_one = containers.flat_map(|line| {
-                let id = text(&line["Id"]);
+                let id = line.id.clone();
                 let short = id.get(..12).unwrap_or_default().to_owned();
-                let named = names(line).flat_map(|name| {
+                let named = line.bare_names().flat_map(|name| {
                     let here = format!("{}/{name}", candidate.member.name);
                     [name.to_owned(), here]
                 });
@@ -278,22 +271,21 @@ fn of_containers(candidate: &Candidate<'_>, key: &str) -> Vec<String> {
         }
         "image" => {
             let of_one = candidate.images.iter().flat_map(|image| {
-                let tags = image["RepoTags"].as_array().into_iter().flatten().map(text);
+                let tags = image.repo_tags.iter().cloned();
                 let with_names = tags.flat_map(|tag| {
                     let name = tag.rsplit_once(':').map(|(name, _)| name.to_owned());
                     std::iter::once(tag).chain(name)
                 });
-                let id = text(&image["Id"]);
+                let id = image.id.clone();
                 let digits = id.trim_start_matches("sha256:").to_owned();
                 with_names.chain([id, digits]).collect::<Vec<_>>()
             });
             of_one.collect()
         }
         key => {
-            let labels =
-                containers.flat_map(|line| line["Labels"].as_object().into_iter().flatten());
+            let labels = containers.flat_map(|line| &line.labels);
             let found = labels.filter(|(known, _)| known.eq_ignore_ascii_case(key));
-            found.map(|(_, value)| text(value)).collect()
+            found.map(|(_, value)| value.clone()).collect()
         }
     }
 }
@@ -306,6 +298,7 @@ mod tests {
     use super::super::members::Members;
     use super::super::members::tests::node;
     use super::*;
+    use crate::request::read;
 
     fn members() -> Members {
         let zone = |node: Node, zone: &str| Node {
@@ -358,7 +351,7 @@ mod tests {
         assert_eq!(chosen(&Requirements::default(), &all), "h1");
         all[2].has_image = true;
         assert_eq!(chosen(&Requirements::default(), &all), "h3");
-        all[2].containers = vec![json!({"Id": "x"})];
+        all[2].containers = read(json!([{"Id": "x"}])).unwrap();
         all[0].pending = 1;
         assert_eq!(chosen(&Requirements::default(), &all), "h2");
     }
@@ -367,7 +360,7 @@ mod tests {
     fn constraints_match_the_node_and_its_labels() {
         let members = members();
         let mut all = candidates(&members);
-        all[1].info = json!({"KernelVersion": "6.12"});
+        all[1].info = read(json!({"KernelVersion": "6.12"})).unwrap();
         for (texts, expected) in [
             (&["node==h2"][..], "h2"),
             (&["node==n3"], "h3"),
@@ -390,8 +383,9 @@ mod tests {
         let members = members();
         let mut all = candidates(&members);
         let id = "ab".repeat(32);
-        all[1].containers = vec![json!({"Id": id, "Names": ["/web"], "Labels": {"tier": "front"}})];
-        all[2].images = vec![json!({"Id": "sha256:12", "RepoTags": ["nginx:1.27"]})];
+        all[1].containers =
+            read(json!([{"Id": id, "Names": ["/web"], "Labels": {"tier": "front"}}])).unwrap();
+        all[2].images = read(json!([{"Id": "sha256:12", "RepoTags": ["nginx:1.27"]}])).unwrap();
         for (text, expected) in [
             ("affinity:container==web", "h2"),
             ("affinity:container==h2/web", "h2"),
@@ -412,9 +406,10 @@ mod tests {
         let mut all = candidates(&members);
         all[1].volumes = vec!["data".to_owned()];
         all[2].networks = vec!["mine".to_owned()];
-        all[0].containers = vec![json!({
+        all[0].containers = read(json!([{
             "Names": ["/web"], "Ports": [{"PublicPort": 80, "Type": "tcp"}],
-        })];
+        }]))
+        .unwrap();
         let data = Requirements {
             volumes: vec!["data".to_owned(), "new".to_owned()],
             ..Requirements::default()

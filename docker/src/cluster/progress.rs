@@ -13,6 +13,8 @@ use http::{Method, Request, Response};
 use http_body_util::{BodyExt as _, StreamBody};
 use hyper::body::{Frame, Incoming};
 use serde_json::{Value, json};
+use swarm_docker_api::engine::progress::{self, ProgressMessage};
+use swarm_docker_api::lossless::Lossless;
 use swarm_runtime::standalone::ByteStream;
 use tokio::sync::mpsc;
 use tokio_util::codec::{FramedRead, LinesCodec};
@@ -48,6 +50,15 @@ pub fn lines(response: Response<Incoming>) -> BoxStream<'static, Value> {
         .boxed()
 }
 
+/// A progress message, which may have come from a node.
+type Message = Lossless<ProgressMessage>;
+
+/// Parses a node's response as progress messages, like [`lines`].
+#[must_use]
+pub fn messages(response: Response<Incoming>) -> BoxStream<'static, Message> {
+    lines(response).map(Lossless::or_default).boxed()
+}
+
 /// One node's progress, accumulated from its messages. Pure.
 #[derive(Debug, Default)]
 struct NodeProgress {
@@ -59,35 +70,37 @@ struct NodeProgress {
 impl NodeProgress {
     /// Folds one progress message into this node's status line. Messages without a layer ID pass
     /// through unchanged.
-    fn next(&mut self, doing: &str, node: &str, line: &Value) -> Option<Value> {
-        if let Some(error) = line["error"].as_str() {
-            self.failed = Some(error.to_owned());
-            return Some(json!({"id": node, "status": format!("{doing}... : {error}")}));
+    fn next(&mut self, doing: &str, node: &str, message: Message) -> Option<Message> {
+        if let Some(error) = &message.error {
+            self.failed = Some(error.clone());
+            return Some(outcome(doing, node, error));
         }
-        let Some(layer) = line["id"].as_str() else {
+        let Some(layer) = message.id.clone() else {
             // "Digest: …" and "Loaded image: …" are the same on all nodes.
-            return Some(line.clone());
+            return Some(message);
         };
-        let bytes = &line["progressDetail"];
-        let (Some(done), Some(all)) = (bytes["current"].as_u64(), bytes["total"].as_u64()) else {
+        let status = ProgressMessage::status(node, format!("{doing}..."));
+        let detail = message.progress_detail.as_ref();
+        let Some(bytes) = detail.and_then(|detail| detail.current.zip(detail.total)) else {
             let first = self.layers.is_empty();
-            self.layers.entry(layer.to_owned()).or_default();
-            return first.then(|| json!({"id": node, "status": format!("{doing}...")}));
+            self.layers.entry(layer).or_default();
+            return first.then(|| status.into());
         };
-        self.layers.insert(layer.to_owned(), (done, all));
+        self.layers.insert(layer, bytes);
         let sums = self.layers.values();
         let (done, all) = sums.fold((0, 0), |sum, layer| (sum.0 + layer.0, sum.1 + layer.1));
-        Some(json!({
-            "id": node,
-            "status": format!("{doing}..."),
-            "progressDetail": {"current": done, "total": all},
-        }))
+        Some(status.with_bytes(done, all).into())
     }
+}
+
+/// Builds a node's last status line, such as "Pulling nginx... : done".
+fn outcome(doing: &str, node: &str, result: &str) -> Message {
+    ProgressMessage::status(node, format!("{doing}... : {result}")).into()
 }
 
 /// A progress line, or a node's completion as (node name, error).
 enum Update {
-    Line(Value),
+    Line(Box<Message>),
     Ended(String, Option<String>),
 }
 
@@ -99,14 +112,12 @@ fn node_progress(
     let response = match response {
         Ok(response) => response,
         Err(error) => {
-            let line = json!({"error": error.message});
-            let line = NodeProgress::default().next(&doing, &member.name, &line);
-            let line = line.map(Update::Line).into_iter();
+            let line = Update::Line(outcome(&doing, &member.name, &error.message).into());
             let ended = Update::Ended(member.name, Some(error.message));
-            return stream::iter(line.chain([ended])).boxed();
+            return stream::iter([line, ended]).boxed();
         }
     };
-    let state = (lines(response), NodeProgress::default(), false);
+    let state = (messages(response), NodeProgress::default(), false);
     stream::unfold(state, move |(mut lines, mut work, finished)| {
         let (doing, node) = (doing.clone(), member.name.clone());
         async move {
@@ -114,8 +125,8 @@ fn node_progress(
                 return None;
             }
             while let Some(line) = lines.next().await {
-                if let Some(line) = work.next(&doing, &node, &line) {
-                    return Some((Update::Line(line), (lines, work, false)));
+                if let Some(line) = work.next(&doing, &node, line) {
+                    return Some((Update::Line(line.into()), (lines, work, false)));
                 }
             }
             let failed = work.failed.take();
@@ -141,14 +152,11 @@ pub fn respond(
         }));
     }
     let down = members.iter().filter(|member| !member.is_ready());
-    let down = down.map(|member| {
-        let status = format!("{doing}... : skipped, the node is down");
-        Update::Line(json!({"id": member.name, "status": status}))
-    });
-    let down: Vec<_> = down.collect();
+    let down = down.map(|member| outcome(doing, &member.name, "skipped, the node is down"));
+    let down: Vec<_> = down.map(|line| Update::Line(line.into())).collect();
     let nodes = begun.into_iter();
     let nodes = nodes.map(|(member, response)| node_progress(doing.to_owned(), member, response));
-    let (done, doing) = (format!("{doing}... : done"), doing.to_owned());
+    let doing = doing.to_owned();
     let mut seen = BTreeSet::new();
     let mut failed = Vec::new();
     let all = stream::iter(down).chain(stream::select_all(nodes));
@@ -156,10 +164,10 @@ pub fn respond(
     let all = all.filter_map(move |update| {
         let line = match update {
             Some(Update::Line(line)) => {
-                let again = line.get("id").is_none() && !seen.insert(line.to_string());
-                (!again).then_some(line)
+                let again = line.id.is_none() && !seen.insert(line.json().to_string());
+                (!again).then_some(*line)
             }
-            Some(Update::Ended(node, None)) => Some(json!({"id": node, "status": done})),
+            Some(Update::Ended(node, None)) => Some(outcome(&doing, &node, "done")),
             Some(Update::Ended(node, Some(why))) => {
                 failed.push(format!("{node}: {why}"));
                 None
@@ -167,11 +175,10 @@ pub fn respond(
             None if failed.is_empty() => None,
             None => {
                 let text = format!("{doing} has failed on {}", failed.join("; "));
-                let text = swarm_text::escape(&text);
-                Some(json!({"errorDetail": {"message": text}, "error": text}))
+                Some(ProgressMessage::error(swarm_text::escape(&text)).into())
             }
         };
-        std::future::ready(line.map(|line| Bytes::from(format!("{line}\r\n"))))
+        std::future::ready(line.map(|line| Bytes::from(progress::line(&line))))
     });
     Ok(response::stream("application/json", all))
 }
@@ -250,7 +257,10 @@ mod tests {
     #[test]
     fn a_node_has_one_line_with_the_sum_of_its_layers() {
         let mut work = NodeProgress::default();
-        let mut next = |line: Value| work.next("Pulling nginx", "h1", &line);
+        let mut next = |line: Value| {
+            let shown = work.next("Pulling nginx", "h1", Lossless::or_default(line));
+            shown.map(|shown| shown.json().clone())
+        };
         let begun = json!({"id": "h1", "status": "Pulling nginx..."});
         assert_eq!(
             next(json!({"id": "aa", "status": "Pulling fs layer"})),

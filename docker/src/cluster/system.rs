@@ -1,6 +1,6 @@
 //! `docker info` and `docker system df`, aggregated over all nodes.
 
-use serde_json::{Value, json};
+use swarm_docker_api::engine::system::{DiskUsage, Info};
 
 use super::images::merged;
 use super::members::{ACTION_TIMEOUT, LIST_TIMEOUT, Member, Members, NodeRequest, fetch_all};
@@ -8,16 +8,6 @@ use super::{entries, names, volumes};
 use crate::request::ApiRequest;
 use crate::response::{ApiResult, ok};
 use crate::system::described;
-
-/// Fields of `docker info` that are summed over the nodes.
-const SUMS: [&str; 6] = [
-    "Containers",
-    "ContainersRunning",
-    "ContainersPaused",
-    "ContainersStopped",
-    "NCPU",
-    "MemTotal",
-];
 
 /// `docker info`
 pub async fn info(req: ApiRequest) -> ApiResult {
@@ -34,55 +24,54 @@ pub async fn info(req: ApiRequest) -> ApiResult {
         .collect();
     let images = images.into_iter().filter_map(|(_, reply)| reply.ok());
     let mut about = aggregate(about, &members, &engines);
-    about["Images"] = merged(images.collect()).len().into();
+    about.images = merged(images.collect()).len();
     ok(&about)
 }
 
 /// Extends the manager's own `docker info` with cluster totals and one status line per node.
-fn aggregate(mut about: Value, members: &Members, engines: &[(&Member, Value)]) -> Value {
-    let number = |engine: &Value, key: &str| engine[key].as_u64().unwrap_or_default();
-    for key in SUMS {
-        let sum: u64 = engines.iter().map(|(_, engine)| number(engine, key)).sum();
-        about[key] = sum.into();
-    }
-    let mut lines = vec![json!(["Nodes", members.iter().count().to_string()])];
-    let mut unresponsive = Vec::new();
+fn aggregate(mut about: Info, members: &Members, engines: &[(&Member, Info)]) -> Info {
+    let sum = |field: fn(&Info) -> usize| engines.iter().map(|(_, engine)| field(engine)).sum();
+    about.containers = sum(|engine| engine.containers);
+    about.containers_running = sum(|engine| engine.containers_running);
+    about.containers_paused = sum(|engine| engine.containers_paused);
+    about.containers_stopped = sum(|engine| engine.containers_stopped);
+    about.ncpu = sum(|engine| engine.ncpu);
+    about.mem_total = engines.iter().map(|(_, engine)| engine.mem_total).sum();
+    about.driver_status = vec![vec!["Nodes".to_owned(), members.iter().count().to_string()]];
     for member in members.iter() {
         let engine = engines
             .iter()
             .find(|(other, _)| other.node.id == member.node.id);
-        let Some((_, engine)) = engine else {
-            unresponsive.push(format!("WARNING: node {} is unreachable", member.name));
-            lines.push(json!([
-                member.name,
-                format!("{}, unreachable", member.ip())
-            ]));
-            continue;
+        let status = match engine {
+            Some((_, engine)) => node_status(engine),
+            None => {
+                let warning = format!("WARNING: node {} is unreachable", member.name);
+                about.warnings.get_or_insert_default().push(warning);
+                "unreachable".to_owned()
+            }
         };
-        let (running, all) = (
-            number(engine, "ContainersRunning"),
-            number(engine, "Containers"),
-        );
-        // Memory in tenths of a GiB.
-        let memory = (number(engine, "MemTotal") * 10) >> 30;
-        let line = format!(
-            "{}, {running} of {all} containers running, {} CPUs, {}.{} GiB",
-            member.ip(),
-            number(engine, "NCPU"),
-            memory / 10,
-            memory % 10,
-        );
-        lines.push(json!([member.name, line]));
-    }
-    about["DriverStatus"] = lines.into();
-    if !unresponsive.is_empty() {
-        about["Warnings"] = unresponsive.into();
+        let status = format!("{}, {status}", member.ip());
+        about.driver_status.push(vec![member.name.clone(), status]);
     }
     // Use the cluster's ID, so that every manager reports the same engine.
-    if let Some(id) = about["Swarm"]["Cluster"]["ID"].as_str().map(str::to_owned) {
-        about["ID"] = id.into();
+    if let Some(id) = about.swarm["Cluster"]["ID"].as_str() {
+        about.id = id.to_owned();
     }
     about
+}
+
+/// Summarises a node's containers and resources in one line.
+fn node_status(engine: &Info) -> String {
+    // Memory in tenths of a GiB.
+    let memory = engine.mem_total.saturating_mul(10) >> 30;
+    format!(
+        "{} of {} containers running, {} CPUs, {}.{} GiB",
+        engine.containers_running,
+        engine.containers,
+        engine.ncpu,
+        memory / 10,
+        memory % 10,
+    )
 }
 
 /// `docker system df`
@@ -90,32 +79,31 @@ pub async fn disk_usage(req: ApiRequest) -> ApiResult {
     let (members, entries) = tokio::try_join!(Members::of(&req.api), entries::all(&req.api))?;
     let request = NodeRequest::get("/system/df").with(req.query.clone());
     let replies = fetch_all(&req.api, members.ready(), &request, ACTION_TIMEOUT).await;
-    let (mut layers, mut images, mut containers, mut of_nodes) = (0, vec![], vec![], vec![]);
+    let mut total = DiskUsage::default();
+    let (mut images, mut volumes) = (Vec::new(), Vec::new());
     for (member, reply) in replies {
-        let mut reply = reply.unwrap_or_default();
-        let mut list = |key: &str| match reply[key].take() {
-            Value::Array(lines) => lines,
-            _ => Vec::new(),
-        };
-        images.push(Value::Array(list("Images")));
-        let lines = list("Containers").into_iter();
-        containers.extend(lines.map(|line| names::line(line, &entries, member)));
-        of_nodes.push((member, list("Volumes")));
-        layers += reply["LayersSize"].as_u64().unwrap_or_default();
+        let usage: DiskUsage = reply.unwrap_or_default();
+        let lines = usage.containers.into_iter();
+        total
+            .containers
+            .extend(lines.map(|line| names::line(line, &entries, member)));
+        total.layers_size += usage.layers_size;
+        images.push(usage.images);
+        volumes.push((member, usage.volumes));
     }
-    ok(&json!({
-        "LayersSize": layers,
-        "Images": merged(images),
-        "Containers": containers,
-        "Volumes": volumes::named(of_nodes),
-        "BuildCache": [],
-    }))
+    total.images = merged(images);
+    total.volumes = volumes::named(volumes);
+    ok(&total)
 }
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+    use swarm_docker_api::serialize::to_json;
+
     use super::super::members::tests::node;
     use super::*;
+    use crate::request::read;
 
     #[test]
     fn info_sums_up_the_nodes() {
@@ -126,10 +114,10 @@ mod tests {
         let engines: Vec<_> = members
             .iter()
             .take(2)
-            .map(|member| (member, engine.clone()))
+            .map(|member| (member, read(engine.clone()).unwrap()))
             .collect();
         let manager = json!({"ID": "x", "Warnings": null, "Swarm": {"Cluster": {"ID": "c1"}}});
-        let about = aggregate(manager, &members, &engines);
+        let about = to_json(&aggregate(read(manager).unwrap(), &members, &engines));
         assert_eq!(about["ID"], "c1");
         assert_eq!(
             (&about["Containers"], &about["NCPU"]),

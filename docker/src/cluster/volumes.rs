@@ -4,7 +4,10 @@
 use std::collections::BTreeMap;
 
 use http::{Method, StatusCode};
-use serde_json::{Value, json};
+use serde_json::Value;
+use swarm_docker_api::engine::prune::{PruneReport as _, VolumePruneReport};
+use swarm_docker_api::engine::volume::{Volume, VolumeList};
+use swarm_docker_api::lossless::Lossless;
 use swarm_proto::v1::ClusterContainer;
 
 use super::containers::{created, done, pruned};
@@ -19,26 +22,21 @@ use crate::response::{ApiError, ApiResult, ok};
 
 /// Merges the nodes' volume lists, prefixing names that are not unique.
 #[must_use]
-pub fn named(replies: Vec<(&Member, Vec<Value>)>) -> Vec<Value> {
+pub fn named(replies: Vec<(&Member, Vec<Lossless<Volume>>)>) -> Vec<Lossless<Volume>> {
     let mut nodes: BTreeMap<String, usize> = BTreeMap::new();
     for volume in replies.iter().flat_map(|(_, volumes)| volumes) {
-        *nodes.entry(own_name(volume).to_owned()).or_default() += 1;
+        *nodes.entry(volume.name.clone()).or_default() += 1;
     }
     let volumes = replies.into_iter();
     let volumes =
         volumes.flat_map(|(member, volumes)| volumes.into_iter().map(move |one| (member, one)));
     let named = volumes.map(|(member, mut volume)| {
-        let local_name = own_name(&volume);
-        if nodes.get(local_name).is_some_and(|nodes| *nodes > 1) {
-            volume["Name"] = format!("{}/{local_name}", member.name).into();
+        if nodes.get(&volume.name).is_some_and(|nodes| *nodes > 1) {
+            volume.edit(|volume| volume.name = format!("{}/{}", member.name, volume.name));
         }
         volume
     });
     named.collect()
-}
-
-fn own_name(volume: &Value) -> &str {
-    volume["Name"].as_str().unwrap_or_default()
 }
 
 /// `docker volume ls`
@@ -48,11 +46,7 @@ pub async fn list(req: ApiRequest) -> ApiResult {
     let mut lists = Vec::new();
     for (member, reply) in fetch_all(&req.api, members.ready(), &request, LIST_TIMEOUT).await {
         match reply {
-            Ok(mut reply) => {
-                if let Value::Array(volumes) = reply["Volumes"].take() {
-                    lists.push((member, volumes));
-                }
-            }
+            Ok(VolumeList { volumes, .. }) => lists.push((member, volumes)),
             Err(error) if error.status == StatusCode::BAD_REQUEST => return Err(error),
             Err(error) => tracing::debug!(
                 node = member.name,
@@ -61,7 +55,10 @@ pub async fn list(req: ApiRequest) -> ApiResult {
             ),
         }
     }
-    ok(&json!({"Volumes": named(lists), "Warnings": null}))
+    ok(&VolumeList {
+        volumes: named(lists),
+        warnings: None,
+    })
 }
 
 /// Returns the nodes that have a volume, each with its inspect response.
@@ -69,7 +66,7 @@ async fn holders<'a>(
     api: &'a Api,
     members: &'a Members,
     reference: &str,
-) -> Result<Vec<(&'a Member, Value)>, ApiError> {
+) -> Result<Vec<(&'a Member, Lossless<Volume>)>, ApiError> {
     let (at, name) = members.split(reference);
     let request = NodeRequest::get(format!("/volumes/{name}"));
     if let Some(member) = at {
@@ -119,7 +116,7 @@ async fn find<'a>(
     api: &'a Api,
     members: &'a Members,
     reference: &str,
-) -> Result<(&'a Member, Value), ApiError> {
+) -> Result<(&'a Member, Lossless<Volume>), ApiError> {
     let mut found = holders(api, members, reference).await?;
     match (found.pop(), found.as_slice()) {
         (Some(only), []) => Ok(only),
@@ -147,7 +144,7 @@ pub async fn inspect(req: ApiRequest) -> ApiResult {
     let members = Members::of(&req.api).await?;
     let wanted = req.variable("name");
     let (_, mut volume) = find(&req.api, &members, wanted).await?;
-    volume["Name"] = wanted.into();
+    volume.edit(|volume| wanted.clone_into(&mut volume.name));
     ok(&volume)
 }
 
@@ -180,9 +177,9 @@ pub async fn create(mut req: ApiRequest) -> ApiResult {
     };
     rules::put(&mut given, "Name", local_name);
     let request = NodeRequest::post("/volumes/create", Some(given));
-    let mut made = fetch_json(&req.api, member, request, ACTION_TIMEOUT).await?;
+    let mut made: Lossless<Volume> = fetch_json(&req.api, member, request, ACTION_TIMEOUT).await?;
     if !name.is_empty() {
-        made["Name"] = name.into();
+        made.edit(|volume| volume.name = name);
     }
     created(&made)
 }
@@ -193,16 +190,15 @@ async fn place<'a>(
     needs: &Requirements,
 ) -> Result<&'a Member, ApiError> {
     let volumes = NodeRequest::get("/volumes");
-    let replies = fetch_all(api, members.ready(), &volumes, LIST_TIMEOUT).await;
+    let replies = fetch_all::<VolumeList>(api, members.ready(), &volumes, LIST_TIMEOUT).await;
     let candidates = members.iter().map(|member| {
         let reply = replies
             .iter()
             .find(|(other, _)| other.node.id == member.node.id);
         let reply = reply.and_then(|(_, reply)| reply.as_ref().ok());
-        let volumes = reply.and_then(|reply| reply["Volumes"].as_array());
         Candidate {
             responded: reply.is_some(),
-            pending: volumes.map_or(0, Vec::len),
+            pending: reply.map_or(0, |reply| reply.volumes.len()),
             ..Candidate::unknown(member)
         }
     });
@@ -220,12 +216,11 @@ pub async fn remove(req: ApiRequest) -> ApiResult {
         }
         found => found?,
     };
-    let local_name = own_name(&volume);
     let request = NodeRequest {
         method: Method::DELETE,
-        ..NodeRequest::get(format!("/volumes/{local_name}")).with(req.query.clone())
+        ..NodeRequest::get(format!("/volumes/{}", volume.name)).with(req.query.clone())
     };
-    fetch_json(&req.api, member, request, ACTION_TIMEOUT).await?;
+    fetch_json::<Value>(&req.api, member, request, ACTION_TIMEOUT).await?;
     done()
 }
 
@@ -234,11 +229,14 @@ pub async fn prune(req: ApiRequest) -> ApiResult {
     let members = Members::of(&req.api).await?;
     let request = NodeRequest::post("/volumes/prune", None).with(req.query.clone());
     let replies = fetch_all(&req.api, members.ready(), &request, ACTION_TIMEOUT).await;
-    ok(&pruned(replies, "VolumesDeleted", |_, name| name.clone())?)
+    let (names, freed) = pruned::<VolumePruneReport>(replies)?;
+    ok(&VolumePruneReport::new(names, freed))
 }
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::super::members::tests::node;
     use super::*;
 
@@ -246,9 +244,14 @@ mod tests {
     fn duplicate_volume_names_get_a_node_prefix() {
         let members = Members::new(vec![node("n1", "h1"), node("n2", "h2")]);
         let lists = [&["data", "logs"][..], &["data"]];
-        let lists = lists.map(|names| names.iter().map(|name| json!({"Name": name})).collect());
+        let lists = lists.map(|names| {
+            names
+                .iter()
+                .map(|name| Lossless::or_default(json!({"Name": name})))
+                .collect()
+        });
         let all = named(members.iter().zip(lists).collect());
-        let names: Vec<_> = all.iter().map(own_name).collect();
+        let names: Vec<_> = all.iter().map(|volume| &volume.json()["Name"]).collect();
         assert_eq!(names, ["h1/data", "logs", "h2/data"]);
     }
 }

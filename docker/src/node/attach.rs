@@ -4,14 +4,15 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use http::StatusCode;
-use serde_json::{Value, json};
-use swarm_engine::NewExec;
+use swarm_docker_api::engine::exec::{
+    self, ExecCreateResponse, ExecInspect, ExecStartConfig, ProcessConfig,
+};
+use swarm_engine::{ExecView, NewExec};
 use swarm_runtime::{ExecConfig, ExecInput, ExecOutput, ExecSession};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::sync::mpsc;
 
 use super::containers;
-use super::input::{Exec, ExecStart};
 use crate::hijack::{self, Channel, Io, MULTIPLEXED, RAW, frame};
 use crate::request::{ApiRequest, read};
 use crate::response::{self, ApiError, ApiResult, ok};
@@ -253,8 +254,8 @@ pub async fn resize(req: ApiRequest) -> ApiResult {
 /// Creates an exec instance.
 pub async fn exec_create(mut req: ApiRequest) -> ApiResult {
     let given = req.value().await?;
-    let exec: Exec = read(given.clone())?;
-    let command = exec.cmd.0.unwrap_or_default();
+    let exec: exec::ExecConfig = read(given.clone())?;
+    let command = exec.cmd.unwrap_or_default();
     if command.is_empty() {
         return Err(ApiError::bad_request("No exec command specified"));
     }
@@ -276,7 +277,15 @@ pub async fn exec_create(mut req: ApiRequest) -> ApiResult {
     let id = containers(&req.api)?
         .exec_create(req.variable("id"), new)
         .await?;
-    Ok(response::json(StatusCode::CREATED, &json!({"Id": id})))
+    Ok(response::json(
+        StatusCode::CREATED,
+        &ExecCreateResponse { id },
+    ))
+}
+
+/// Returns the request that created an exec instance.
+fn stored_config(exec: &ExecView) -> Result<exec::ExecConfig, ApiError> {
+    read(serde_json::from_str(&exec.docker_config).unwrap_or_default())
 }
 
 /// Returns rows and columns, defaulting to 24 × 80.
@@ -289,7 +298,7 @@ fn console(size: Option<&[u16]>) -> (u16, u16) {
 
 /// Starts an exec instance and streams its output.
 pub async fn exec_start(mut req: ApiRequest) -> ApiResult {
-    let given: ExecStart = req.json().await?;
+    let given: ExecStartConfig = req.json().await?;
     let id = req.variable("id").to_owned();
     let handle = containers(&req.api)?.clone();
     let exec = handle.exec_inspect(&id)?;
@@ -312,8 +321,7 @@ pub async fn exec_start(mut req: ApiRequest) -> ApiResult {
         });
         return Ok(response::empty(StatusCode::OK));
     }
-    let config: Value = serde_json::from_str(&exec.docker_config).unwrap_or_default();
-    let config: Exec = read(config)?;
+    let config = stored_config(&exec)?;
     let streams = Streams {
         // The start request's `Tty` selects the framing, rather than the exec's own setting,
         // because some clients expect multiplexed frames even from a terminal.
@@ -363,31 +371,27 @@ pub async fn exec_resize(req: ApiRequest) -> ApiResult {
 /// Inspects an exec instance. Clients read the exit code here.
 pub async fn exec_inspect(req: ApiRequest) -> ApiResult {
     let exec = containers(&req.api)?.exec_inspect(req.variable("id"))?;
-    let config: Value = serde_json::from_str(&exec.docker_config).unwrap_or_default();
-    let config: Exec = read(config)?;
-    let (program, arguments) = match exec.command.split_first() {
-        Some((program, arguments)) => (program.as_str(), arguments),
-        None => ("", &[][..]),
-    };
-    ok(&json!({
-        "ID": exec.id,
-        "Running": exec.running,
-        "ExitCode": exec.exit_code,
-        "ProcessConfig": {
-            "tty": exec.tty,
-            "entrypoint": program,
-            "arguments": arguments,
-            "privileged": config.privileged,
-            "user": exec.user,
+    let config = stored_config(&exec)?;
+    let mut command = exec.command.into_iter();
+    ok(&ExecInspect {
+        id: exec.id,
+        running: exec.running,
+        exit_code: exec.exit_code,
+        process_config: ProcessConfig {
+            tty: exec.tty,
+            entrypoint: command.next().unwrap_or_default(),
+            arguments: command.collect(),
+            privileged: config.privileged,
+            user: exec.user,
         },
-        "OpenStdin": config.attach_stdin,
-        "OpenStderr": config.attach_stderr,
-        "OpenStdout": config.attach_stdout,
-        "CanRemove": exec.exit_code.is_some(),
-        "ContainerID": exec.container,
-        "DetachKeys": "",
-        "Pid": exec.pid,
-    }))
+        open_stdin: config.attach_stdin,
+        open_stderr: config.attach_stderr,
+        open_stdout: config.attach_stdout,
+        can_remove: exec.exit_code.is_some(),
+        container_id: exec.container,
+        detach_keys: String::new(),
+        pid: exec.pid,
+    })
 }
 
 #[cfg(feature = "fuzzing")]

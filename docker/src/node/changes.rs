@@ -1,6 +1,6 @@
 //! Parses the Dockerfile instructions of `docker import --change`. Pure.
 
-use serde_json::{Map, Value, json};
+use swarm_docker_api::engine::config::{Config, key_set};
 
 use crate::response::ApiError;
 
@@ -8,17 +8,17 @@ use crate::response::ApiError;
 ///
 /// # Errors
 /// Fails if an instruction is unknown or malformed.
-pub fn config<'a>(changes: impl Iterator<Item = &'a str>) -> Result<Value, ApiError> {
-    let mut config = Map::new();
+pub fn config<'a>(changes: impl Iterator<Item = &'a str>) -> Result<Config, ApiError> {
+    let mut config = Config::default();
     for line in changes.flat_map(str::lines).map(str::trim) {
         if !line.is_empty() {
             apply(&mut config, line)?;
         }
     }
-    Ok(config.into())
+    Ok(config)
 }
 
-fn apply(config: &mut Map<String, Value>, line: &str) -> Result<(), ApiError> {
+fn apply(config: &mut Config, line: &str) -> Result<(), ApiError> {
     let (word, rest) = line.split_once(char::is_whitespace).unwrap_or((line, ""));
     let rest = rest.trim();
     let wrong = || {
@@ -30,35 +30,26 @@ fn apply(config: &mut Map<String, Value>, line: &str) -> Result<(), ApiError> {
         return Err(wrong());
     }
     match word.to_ascii_uppercase().as_str() {
-        "CMD" => drop(config.insert("Cmd".to_owned(), command(rest))),
-        "ENTRYPOINT" => drop(config.insert("Entrypoint".to_owned(), command(rest))),
-        "USER" => drop(config.insert("User".to_owned(), rest.into())),
-        "WORKDIR" => drop(config.insert("WorkingDir".to_owned(), rest.into())),
-        "STOPSIGNAL" => drop(config.insert("StopSignal".to_owned(), rest.into())),
+        "CMD" => config.cmd = Some(command(rest)),
+        "ENTRYPOINT" => config.entrypoint = Some(command(rest)),
+        "USER" => rest.clone_into(&mut config.user),
+        "WORKDIR" => rest.clone_into(&mut config.working_dir),
+        "STOPSIGNAL" => rest.clone_into(&mut config.stop_signal),
         "ENV" => {
-            let known = config.entry("Env").or_insert_with(|| json!([]));
-            let known = known.as_array_mut().ok_or_else(wrong)?;
+            let env = config.env.get_or_insert_default();
             for (name, value) in pairs(rest).ok_or_else(wrong)? {
-                let begins = format!("{name}=");
-                known.retain(|one| !one.as_str().is_some_and(|one| one.starts_with(&begins)));
-                known.push(format!("{name}={value}").into());
+                let prefix = format!("{name}=");
+                env.retain(|variable| !variable.starts_with(&prefix));
+                env.push(prefix + &value);
             }
         }
-        "LABEL" => {
-            for (name, value) in pairs(rest).ok_or_else(wrong)? {
-                put(config, "Labels", name, value.into());
-            }
-        }
+        "LABEL" => (config.labels.get_or_insert_default()).extend(pairs(rest).ok_or_else(wrong)?),
         "EXPOSE" => {
             for port in rest.split_whitespace() {
                 let (number, protocol) = port.split_once('/').unwrap_or((port, "tcp"));
                 let number: u16 = number.parse().map_err(|_| wrong())?;
-                put(
-                    config,
-                    "ExposedPorts",
-                    format!("{number}/{protocol}"),
-                    json!({}),
-                );
+                let port = key_set([format!("{number}/{protocol}")]);
+                config.exposed_ports.get_or_insert_default().extend(port);
             }
         }
         "VOLUME" => {
@@ -66,9 +57,10 @@ fn apply(config: &mut Map<String, Value>, line: &str) -> Result<(), ApiError> {
                 Ok(paths) => paths,
                 Err(_) => rest.split_whitespace().map(str::to_owned).collect(),
             };
-            for path in paths {
-                put(config, "Volumes", path, json!({}));
-            }
+            config
+                .volumes
+                .get_or_insert_default()
+                .extend(key_set(paths));
         }
         _ => {
             return Err(ApiError::bad_request(format!(
@@ -79,17 +71,10 @@ fn apply(config: &mut Map<String, Value>, line: &str) -> Result<(), ApiError> {
     Ok(())
 }
 
-fn put(config: &mut Map<String, Value>, key: &str, name: String, value: Value) {
-    let map = config.entry(key).or_insert_with(|| json!({}));
-    map[name] = value;
-}
-
 /// Parses a command in exec form or shell form.
-fn command(text: &str) -> Value {
-    match serde_json::from_str::<Vec<String>>(text) {
-        Ok(words) => words.into(),
-        Err(_) => json!(["/bin/sh", "-c", text]),
-    }
+fn command(text: &str) -> Vec<String> {
+    let shell_form = |_| ["/bin/sh", "-c", text].map(str::to_owned).to_vec();
+    serde_json::from_str(text).unwrap_or_else(shell_form)
 }
 
 /// Parses key-value pairs in the form "A=1 B='2 3'" or "A 1 2".
@@ -108,6 +93,9 @@ fn pairs(text: &str) -> Option<Vec<(String, String)>> {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+    use swarm_docker_api::serialize::non_default_fields;
+
     use super::*;
 
     #[test]
@@ -132,7 +120,7 @@ mod tests {
             "User": "www",
             "Volumes": {"/data": {}, "/more": {}},
         });
-        assert_eq!(made, expected);
+        assert_eq!(non_default_fields(&made), expected);
         for wrong in ["RUN ls", "CMD", "EXPOSE x", "ENV A", "ENV 'A=1"] {
             assert!(config([wrong].into_iter()).is_err(), "{wrong}");
         }

@@ -7,8 +7,9 @@ use base64::engine::general_purpose::STANDARD;
 use futures::StreamExt as _;
 use http::StatusCode;
 use http::header::{HeaderName, HeaderValue};
-use serde_json::json;
-use swarm_runtime::standalone::{ByteStream, PathStat, UnpackOptions};
+use swarm_docker_api::engine::container::PathStat;
+use swarm_docker_api::serialize::to_json;
+use swarm_runtime::standalone::{self, ByteStream, UnpackOptions};
 
 use crate::request::ApiRequest;
 use crate::response::{self, ApiError, ApiResponse, ApiResult, empty};
@@ -26,7 +27,7 @@ pub fn archive(bytes: ByteStream) -> ApiResponse {
 /// Converts a Unix file mode to Go's `os.FileMode`.
 fn go_mode(mode: u32) -> u32 {
     let kind = match mode & 0o170_000 {
-        0o040_000 => 1 << 31,
+        0o040_000 => PathStat::DIRECTORY,
         0o120_000 => 1 << 27,
         0o060_000 => 1 << 26,
         0o010_000 => 1 << 25,
@@ -39,20 +40,20 @@ fn go_mode(mode: u32) -> u32 {
     special.fold(kind | (mode & 0o777), |all, (_, bit)| all | bit)
 }
 
-fn with_stat(mut response: ApiResponse, stat: &PathStat) -> ApiResult {
+fn with_stat(mut response: ApiResponse, stat: &standalone::PathStat) -> ApiResult {
     let modified = stat.modified.duration_since(UNIX_EPOCH).unwrap_or_default();
     let modified = i64::try_from(modified.as_secs()).unwrap_or_default();
     let modified = jiff::Timestamp::from_second(modified).unwrap_or_default();
-    let text = json!({
-        "name": stat.name,
-        "size": stat.size,
-        "mode": go_mode(stat.mode),
-        "mtime": modified.to_string(),
-        "linkTarget": stat.link_target,
+    let text = to_json(&PathStat {
+        name: stat.name.clone(),
+        size: stat.size,
+        mode: go_mode(stat.mode),
+        mtime: modified.to_string(),
+        link_target: stat.link_target.clone(),
     });
     let value = HeaderValue::from_str(&STANDARD.encode(text.to_string()))
         .map_err(|error| ApiError::internal(error.to_string()))?;
-    let name = HeaderName::from_static("x-docker-container-path-stat");
+    let name = HeaderName::from_static(PathStat::HEADER);
     response.headers_mut().insert(name, value);
     Ok(response)
 }

@@ -3,9 +3,19 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use futures::StreamExt as _;
+use futures::{FutureExt as _, StreamExt as _, stream};
 use http::StatusCode;
 use serde_json::{Value, json};
+use swarm_docker_api::engine::config::Config;
+use swarm_docker_api::engine::container::STORAGE_DRIVER;
+use swarm_docker_api::engine::image::{
+    HistoryItem, ImageDeleteItem, ImageGraphDriver, ImageInspect, ImageMetadata, ImageSummary,
+    RootFs,
+};
+use swarm_docker_api::engine::progress::{self, ProgressMessage};
+use swarm_docker_api::engine::prune::{ImagePruneReport, PruneReport as _};
+use swarm_docker_api::serialize::{non_default, non_default_fields, to_json};
+use swarm_docker_api::time::time;
 use swarm_engine::{Containers, EventKind};
 use swarm_runtime::RuntimeError;
 use swarm_runtime::image_service::{
@@ -13,7 +23,6 @@ use swarm_runtime::image_service::{
 };
 
 use super::changes;
-use crate::fields::Fields;
 use crate::request::ApiRequest;
 use crate::response::{self, ApiError, ApiResult, empty, ok};
 use crate::swarm::registry_auth;
@@ -65,26 +74,25 @@ pub async fn list(req: ApiRequest) -> ApiResult {
         let users = users
             .filter(|view| view.container.image_id == image.id)
             .count();
-        line(&image, users)
+        summary(image, users)
     });
-    ok(&shown.collect())
+    ok(&shown.collect::<Vec<_>>())
 }
 
 /// Builds a `docker images` item. `users` is the number of containers that use the image.
 #[must_use]
-pub fn line(image: &Image, users: usize) -> Value {
-    let labels = image.labels();
-    json!({
-        "Containers": users,
-        "Created": seconds(&image.created),
-        "Id": image.id,
-        "Labels": if labels.is_empty() { Value::Null } else { json!(labels) },
-        "ParentId": "",
-        "RepoDigests": image.digests,
-        "RepoTags": image.tags,
-        "SharedSize": -1,
-        "Size": image.size,
-    })
+pub fn summary(image: Image, users: usize) -> ImageSummary {
+    ImageSummary {
+        containers: users,
+        created: seconds(&image.created),
+        labels: non_default(image.labels()),
+        id: image.id,
+        parent_id: String::new(),
+        repo_digests: image.digests,
+        repo_tags: image.tags,
+        shared_size: -1,
+        size: image.size,
+    }
 }
 
 /// Matches a tag against a glob such as "ngin*" or "nginx:1.*". `*` does not match a slash.
@@ -109,60 +117,42 @@ fn matches(pattern: &str, tag: &str) -> bool {
 /// `docker image inspect`
 pub async fn inspect(req: ApiRequest) -> ApiResult {
     let image = handle(&req)?.images().inspect(req.variable("name")).await?;
-    let volumes = image.config["Volumes"].clone();
-    let mut config = image.config;
-    if req.version < ApiVersion(1, 50) {
-        config = with_defaults(config);
-    }
-    let shown = Fields::new()
-        .put("Id", image.id.as_str())
-        .put("RepoTags", json!(image.tags))
-        .put("RepoDigests", json!(image.digests))
-        .put("Parent", "")
-        .put("Comment", image.comment.as_str())
-        .some("Created", image.created.as_str())
-        .put("DockerVersion", "")
-        .put("Author", image.author.as_str())
-        .put("Config", config)
-        .put("Architecture", image.architecture.as_str())
-        .some("Variant", image.variant.as_str())
-        .put("Os", image.os.as_str())
-        .put("Size", image.size)
-        .put("GraphDriver", json!({"Data": null, "Name": "overlay2"}))
-        .put("RootFS", json!({"Type": "layers", "Layers": image.layers}))
-        .put("Metadata", json!({"LastTagTime": "0001-01-01T00:00:00Z"}));
-    let mut shown = Value::from(shown);
-    // API 1.45 removed these two fields, but docker-compose 1 needs them at every API version to
-    // recreate a container.
-    shown["Container"] = "".into();
-    shown["ContainerConfig"] = with_defaults(json!({"Volumes": volumes}));
-    if req.version < ApiVersion(1, 44) {
-        shown["VirtualSize"] = shown["Size"].clone();
-    }
-    ok(&shown)
+    let container_config = with_defaults(&json!({"Volumes": image.config["Volumes"]}));
+    ok(&ImageInspect {
+        id: image.id,
+        repo_tags: image.tags,
+        repo_digests: image.digests,
+        comment: image.comment,
+        created: image.created,
+        author: image.author,
+        config: match req.version < ApiVersion(1, 50) {
+            true => with_defaults(&image.config),
+            false => image.config,
+        },
+        architecture: image.architecture,
+        variant: image.variant,
+        os: image.os,
+        size: image.size,
+        graph_driver: ImageGraphDriver {
+            data: None,
+            name: STORAGE_DRIVER.to_owned(),
+        },
+        root_fs: RootFs {
+            r#type: "layers".to_owned(),
+            layers: image.layers,
+        },
+        metadata: ImageMetadata {
+            last_tag_time: time(None),
+        },
+        container_config,
+        virtual_size: (req.version < ApiVersion(1, 44)).then_some(image.size),
+        ..ImageInspect::default()
+    })
 }
 
 /// Adds the fields that older clients expect in every image configuration.
-fn with_defaults(config: Value) -> Value {
-    let mut all = json!({
-        "Hostname": "",
-        "Domainname": "",
-        "User": "",
-        "AttachStdin": false,
-        "AttachStdout": false,
-        "AttachStderr": false,
-        "Tty": false,
-        "OpenStdin": false,
-        "StdinOnce": false,
-        "Env": null,
-        "Cmd": null,
-        "Image": "",
-        "Volumes": null,
-        "WorkingDir": "",
-        "Entrypoint": null,
-        "OnBuild": null,
-        "Labels": null,
-    });
+fn with_defaults(config: &Value) -> Value {
+    let mut all = to_json(&Config::default());
     for (key, value) in config.as_object().into_iter().flatten() {
         all[key] = value.clone();
     }
@@ -172,17 +162,15 @@ fn with_defaults(config: Value) -> Value {
 /// `docker history`
 pub async fn history(req: ApiRequest) -> ApiResult {
     let steps = handle(&req)?.images().history(req.variable("name")).await?;
-    let shown = steps.into_iter().map(|step| {
-        json!({
-            "Comment": step.comment,
-            "Created": seconds(&step.created),
-            "CreatedBy": step.created_by,
-            "Id": step.id,
-            "Size": step.size,
-            "Tags": if step.tags.is_empty() { Value::Null } else { json!(step.tags) },
-        })
+    let shown = steps.into_iter().map(|step| HistoryItem {
+        comment: step.comment,
+        created: seconds(&step.created),
+        created_by: step.created_by,
+        id: step.id,
+        size: step.size,
+        tags: non_default(step.tags),
     });
-    ok(&shown.collect())
+    ok(&shown.collect::<Vec<_>>())
 }
 
 /// `docker tag`
@@ -204,9 +192,9 @@ async fn emit_event(handle: &Containers, action: &str, image: &str, name: &str) 
     handle.emit(EventKind::Image, action, &id, attributes);
 }
 
-/// Emits events for removed tags and images, and returns them as JSON. `image` is the ID of the
+/// Emits events for removed tags and images, and converts them. `image` is the ID of the
 /// image that had the tags, or empty if unknown.
-fn removed(handle: &Containers, image: &str, removed: Vec<Removed>) -> Vec<Value> {
+fn removed(handle: &Containers, image: &str, removed: Vec<Removed>) -> Vec<ImageDeleteItem> {
     let shown = removed.into_iter().map(|removed| {
         let (action, what) = match &removed {
             Removed::Untagged(name) => ("untag", name),
@@ -216,8 +204,14 @@ fn removed(handle: &Containers, image: &str, removed: Vec<Removed>) -> Vec<Value
         let id = if image.is_empty() { what } else { image };
         handle.emit(EventKind::Image, action, id, attributes);
         match removed {
-            Removed::Untagged(name) => json!({"Untagged": name}),
-            Removed::Deleted(id) => json!({"Deleted": id}),
+            Removed::Untagged(name) => ImageDeleteItem {
+                untagged: Some(name),
+                deleted: None,
+            },
+            Removed::Deleted(id) => ImageDeleteItem {
+                untagged: None,
+                deleted: Some(id),
+            },
         }
     });
     shown.collect()
@@ -230,7 +224,7 @@ pub async fn remove(req: ApiRequest) -> ApiResult {
     let image = handle.images().inspect(req.variable("name")).await;
     let image = image.map_or_else(|_| String::new(), |image| image.id);
     let gone = handle.images().remove(req.variable("name"), force).await?;
-    ok(&removed(handle, &image, gone).into())
+    ok(&removed(handle, &image, gone))
 }
 
 /// `docker image prune`
@@ -245,38 +239,46 @@ pub async fn prune(req: ApiRequest) -> ApiResult {
     };
     let handle = handle(&req)?;
     let (gone, freed) = handle.images().prune(&options).await?;
-    let gone = removed(handle, "", gone);
-    let gone = (!gone.is_empty()).then_some(gone);
-    ok(&json!({"ImagesDeleted": gone, "SpaceReclaimed": freed}))
+    ok(&ImagePruneReport::new(removed(handle, "", gone), freed))
 }
 
-/// Converts a progress message to Docker's JSON.
-fn step(progress: &Progress) -> Value {
+fn message(progress: Progress) -> ProgressMessage {
     match progress {
-        Progress::Text(text) => json!({"stream": text}),
-        Progress::Status { id, status, bytes } => {
-            let bytes = bytes.map(|(done, all)| json!({"current": done, "total": all}));
-            Fields::new()
-                .put("status", status.as_str())
-                .maybe("progressDetail", bytes)
-                .some("id", id.as_str())
-                .into()
-        }
+        Progress::Text(text) => ProgressMessage {
+            stream: Some(text),
+            ..ProgressMessage::default()
+        },
+        Progress::Status { id, status, bytes } => match bytes {
+            Some((done, all)) => ProgressMessage::status(&id, status).with_bytes(done, all),
+            None => ProgressMessage::status(&id, status),
+        },
     }
 }
 
-fn lines(progress: ProgressStream) -> impl futures::Stream<Item = Bytes> + Send + 'static {
-    progress.map(|next| {
-        let shown = match next {
-            Ok(progress) => step(&progress),
-            // The HTTP status is already sent, so clients look for errors in the stream.
-            Err(error) => {
-                let text = swarm_text::escape(&ApiError::from(error).message).into_owned();
-                json!({"errorDetail": {"message": text}, "error": text})
-            }
-        };
-        Bytes::from(format!("{shown}\r\n"))
+fn lines(steps: ProgressStream) -> impl futures::Stream<Item = Bytes> + Send + 'static {
+    steps.map(|step| {
+        let message = step.map_or_else(
+            |error| ProgressMessage::error(swarm_text::escape(&ApiError::from(error).message)),
+            message,
+        );
+        progress::line(&message).into()
     })
+}
+
+/// Passes on `steps`, and runs `then` after the last one unless one of them was an error.
+fn on_success(
+    steps: ProgressStream,
+    then: impl Future<Output = ()> + Send + 'static,
+) -> ProgressStream {
+    let state = (steps, Some(then.boxed()));
+    Box::pin(stream::unfold(state, |(mut steps, then)| async move {
+        let Some(step) = steps.next().await else {
+            then?.await;
+            return None;
+        };
+        let then = then.filter(|_| step.is_ok());
+        Some((step, (steps, then)))
+    }))
 }
 
 /// `docker pull`, and `docker import`
@@ -313,14 +315,14 @@ async fn import(req: ApiRequest) -> ApiResult {
         "os": "linux",
         "created": now,
         "comment": comment,
-        "config": changes::config(req.query.all("changes"))?,
+        "config": non_default_fields(&changes::config(req.query.all("changes"))?),
         "history": [{"created": now, "comment": comment}],
     });
     let handle = handle(&req)?.clone();
     let id = handle.images().import(req.body(), config, &name).await?;
     emit_event(&handle, "import", &id, &name).await;
-    let line = Bytes::from(format!("{}\r\n", json!({"status": id})));
-    let all = futures::stream::iter([line]);
+    let line = Bytes::from(progress::line(&ProgressMessage::status("", id)));
+    let all = stream::iter([line]);
     Ok(response::stream("application/json", all))
 }
 
@@ -348,13 +350,9 @@ async fn pull(req: ApiRequest) -> ApiResult {
         .map_err(unknown)?;
     // An error before any progress fails the whole request.
     let first = steps.next().await.transpose().map_err(unknown)?;
-    let first = futures::stream::iter(first.map(Ok));
-    let end = async move {
-        emit_event(&handle, "pull", &name, &name).await;
-        Bytes::new()
-    };
-    let end = futures::stream::once(end).filter(|_| std::future::ready(false));
-    let all = lines(Box::pin(first.chain(steps))).chain(end);
+    let first = stream::iter(first.map(Ok));
+    let emit = async move { emit_event(&handle, "pull", &name, &name).await };
+    let all = lines(on_success(Box::pin(first.chain(steps)), emit));
     Ok(response::stream("application/json", all))
 }
 
@@ -413,13 +411,12 @@ pub async fn push(req: ApiRequest) -> ApiResult {
     handle.images().inspect(&tags[0]).await.map_err(missing)?;
     let handle = handle.clone();
     // Push sequentially, because each image is first packed on the local disk.
-    let all = futures::stream::iter(tags).then(move |tag| {
+    let all = stream::iter(tags).then(move |tag| {
         let (handle, auth) = (handle.clone(), auth.clone());
         async move {
             let pushed = handle.images().push(&tag, auth).await;
-            pushed.unwrap_or_else(|error| -> ProgressStream {
-                Box::pin(futures::stream::iter([Err(error)]))
-            })
+            pushed
+                .unwrap_or_else(|error| -> ProgressStream { Box::pin(stream::iter([Err(error)])) })
         }
     });
     let all = all.flatten();
@@ -452,8 +449,22 @@ mod tests {
             bytes: Some((1, 2)),
         };
         assert_eq!(
-            step(&progress).to_string(),
+            to_json(&message(progress)).to_string(),
             r#"{"status":"Downloading","progressDetail":{"current":1,"total":2},"id":"abc"}"#
         );
+    }
+
+    #[tokio::test]
+    async fn only_a_successful_pull_emits_its_event() {
+        for fails in [false, true] {
+            let mut steps = vec![Ok(Progress::Text("Pulling".to_owned()))];
+            steps.extend(fails.then(|| Err(RuntimeError::Conflict("no space".to_owned()))));
+            let count = steps.len();
+            let (emit, mut emitted) = tokio::sync::oneshot::channel();
+            let emit = async move { emit.send(()).unwrap() };
+            let passed = on_success(Box::pin(stream::iter(steps)), emit);
+            assert_eq!(passed.count().await, count);
+            assert_eq!(emitted.try_recv().is_ok(), !fails);
+        }
     }
 }

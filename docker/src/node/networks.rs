@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 
 use http::StatusCode;
 use serde_json::{Map, Value, json};
+use swarm_docker_api::engine::endpoint::ConnectRequest;
+use swarm_docker_api::engine::stored::StoredRequest;
 use swarm_engine::{ContainerView, NetworkDriver, NetworkView};
 use swarm_proto::v1::{BridgeNetwork, IpamPool};
 
-use super::create::endpoint;
-use super::input::Connect;
 use super::show::{addresses, endpoint_id, mac_address};
 use crate::fields::{Fields, time};
 use crate::request::{ApiRequest, read};
@@ -114,24 +114,24 @@ pub fn bridge(
 
 /// `docker network connect`
 pub async fn connect(mut req: ApiRequest) -> ApiResult {
-    let given: Connect = read(req.value().await?)?;
+    let given: ConnectRequest = read(req.value().await?)?;
     let network = req.variable("id");
     if network == "host" {
         return Err(ApiError::bad_request(
             "container cannot be disconnected from host network or connected to host network",
         ));
     }
-    let mut endpoint = endpoint(network, given.endpoint_config.unwrap_or_default())?;
+    let settings = given.endpoint_config.unwrap_or_default();
+    let mut endpoint = settings.into_endpoint(network)?;
     let handle = super::containers(&req.api)?;
     if endpoint.wanted_mac.is_empty()
         && let Ok(view) = handle.find(&given.container)
     {
         // The container-wide MAC address applies only on the network given at container creation.
-        let stored: Value = serde_json::from_str(&view.container.docker_config).unwrap_or_default();
         let networking = view.container.networking.as_ref();
-        let mac = stored["Config"]["MacAddress"].as_str();
-        if let (Some(mac), true) = (mac, networking.is_some_and(|one| one.mode == network)) {
-            mac.clone_into(&mut endpoint.wanted_mac);
+        if networking.is_some_and(|networking| networking.mode == network) {
+            let config = StoredRequest::of(&view.container).decode_config();
+            endpoint.wanted_mac = config.mac_address.unwrap_or_default();
         }
     }
     handle.connect(&given.container, endpoint).await?;
@@ -140,7 +140,7 @@ pub async fn connect(mut req: ApiRequest) -> ApiResult {
 
 /// `docker network disconnect`
 pub async fn disconnect(mut req: ApiRequest) -> ApiResult {
-    let given: Connect = read(req.value().await?)?;
+    let given: ConnectRequest = read(req.value().await?)?;
     let handle = super::containers(&req.api)?;
     handle
         .disconnect(&given.container, req.variable("id"), given.force)

@@ -4,9 +4,8 @@
 use std::collections::BTreeMap;
 
 use http::StatusCode;
-use serde::Deserialize;
-use serde_json::{Value, json};
-use swarm_proto::v1::{Volume, VolumeAccess, VolumeOwner, VolumeOwnership};
+use swarm_docker_api::engine::volume::{VolumeAssignment, VolumeOwners};
+use swarm_proto::v1::{VolumeAccess, VolumeOwner, VolumeOwnership};
 
 use crate::request::ApiRequest;
 use crate::response::{ApiError, ApiResult, empty, ok};
@@ -16,35 +15,16 @@ use crate::response::{ApiError, ApiResult, empty, ok};
 const OWNERS_MAX: usize = 32;
 const LABEL_BYTES_MAX: usize = 512;
 
-#[derive(Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct Assignment {
-    /// Each owner's access scope, as a set of labels. An empty list reserves the volume for admins.
-    owners: Vec<BTreeMap<String, String>>,
-}
-
-fn to_json(volume: &Volume) -> Value {
-    let ownership = volume.restriction().or_else(|| volume.ownership.clone());
-    let access = match ownership.as_ref().map(VolumeOwnership::access) {
-        None => "unowned",
-        Some(VolumeAccess::Owners) => "owners",
-        Some(VolumeAccess::Admins) => "admins",
-        Some(VolumeAccess::Assigned) => "assigned",
-    };
-    let owners = ownership.iter().flat_map(|ownership| &ownership.owners);
-    let owners: Vec<_> = owners.map(|owner| &owner.labels).collect();
-    json!({"Name": volume.name, "Access": access, "Owners": owners})
-}
-
 /// `swarm volume owners`
 pub async fn list(req: ApiRequest) -> ApiResult {
     let volumes = super::containers(&req.api)?.volumes();
-    ok(&volumes.iter().map(|view| to_json(&view.volume)).collect())
+    let owners = volumes.iter().map(|view| VolumeOwners::from(&view.volume));
+    ok(&owners.collect::<Vec<_>>())
 }
 
 /// `swarm volume assign`
 pub async fn assign(mut req: ApiRequest) -> ApiResult {
-    let given: Assignment = req.json().await?;
+    let given: VolumeAssignment = req.json().await?;
     let ownership = ownership(given.owners)?;
     let handle = super::containers(&req.api)?;
     handle

@@ -1,40 +1,22 @@
 //! `docker volume` for this node's local volumes.
 
 use http::StatusCode;
-use serde_json::{Value, json};
+use swarm_docker_api::common::reject_if_set;
+use swarm_docker_api::engine::prune::{PruneReport as _, VolumePruneReport};
+use swarm_docker_api::engine::volume::{Volume, VolumeCreateRequest, VolumeList};
 use swarm_engine::{Containers, VolumeView};
-use swarm_proto::v1::Volume;
+use swarm_proto::v1;
 
-use super::input;
-use crate::fields::time;
 use crate::request::ApiRequest;
 use crate::response::{self, ApiError, ApiResult, empty, ok};
-use crate::swarm::read::reject_if_set;
 use crate::version::ApiVersion;
 
 fn handle(req: &ApiRequest) -> Result<&Containers, ApiError> {
     super::containers(&req.api)
 }
 
-/// Converts a volume to Docker's JSON.
-#[must_use]
-pub fn to_json(view: &VolumeView) -> Value {
-    let volume = &view.volume;
-    let options = (!volume.options.is_empty()).then_some(&volume.options);
-    let mut labels = volume.labels.clone();
-    if volume.anonymous {
-        labels.insert("com.docker.volume.anonymous".to_owned(), String::new());
-    }
-    let labels = (!labels.is_empty()).then_some(labels);
-    json!({
-        "CreatedAt": time(volume.created_at.as_ref()),
-        "Driver": "local",
-        "Labels": labels,
-        "Mountpoint": view.path.to_string_lossy(),
-        "Name": volume.name,
-        "Options": options,
-        "Scope": "local",
-    })
+fn convert(view: &VolumeView) -> Volume {
+    Volume::new(&view.volume, &view.path)
 }
 
 /// `docker volume ls`
@@ -49,17 +31,20 @@ pub async fn list(req: ApiRequest) -> ApiResult {
             && filters.matches("name", &view.volume.name)
             && filters.labels(&view.volume.labels)
     });
-    ok(&json!({"Volumes": chosen.map(to_json).collect::<Vec<_>>(), "Warnings": null}))
+    ok(&VolumeList {
+        volumes: chosen.map(|view| convert(view).into()).collect(),
+        warnings: None,
+    })
 }
 
 /// `docker volume inspect`
 pub async fn inspect(req: ApiRequest) -> ApiResult {
-    ok(&to_json(&handle(&req)?.volume(req.variable("name"))?))
+    ok(&convert(&handle(&req)?.volume(req.variable("name"))?))
 }
 
 /// `docker volume create`
 pub async fn create(mut req: ApiRequest) -> ApiResult {
-    let given: input::Volume = req.json().await?;
+    let given: VolumeCreateRequest = req.json().await?;
     reject_if_set("a cluster volume", &given.cluster_volume_spec)?;
     if !matches!(given.driver.as_str(), "" | "local") {
         return Err(ApiError::not_found(format!(
@@ -67,16 +52,16 @@ pub async fn create(mut req: ApiRequest) -> ApiResult {
             given.driver, given.name
         )));
     }
-    let volume = Volume {
+    let volume = v1::Volume {
         anonymous: given.name.is_empty(),
         name: given.name,
         labels: given.labels,
         driver: "local".to_owned(),
         options: given.driver_opts,
-        ..Volume::default()
+        ..v1::Volume::default()
     };
     let made = handle(&req)?.create_volume(volume).await?;
-    Ok(response::json(StatusCode::CREATED, &to_json(&made)))
+    Ok(response::json(StatusCode::CREATED, &convert(&made)))
 }
 
 /// `docker volume rm`
@@ -103,6 +88,5 @@ pub async fn prune(req: ApiRequest) -> ApiResult {
                 && filters.labels(&view.volume.labels)
     };
     let pruned = handle(&req)?.prune_volumes(chosen).await?;
-    let removed = (!pruned.removed.is_empty()).then_some(pruned.removed);
-    ok(&json!({"VolumesDeleted": removed, "SpaceReclaimed": pruned.reclaimed}))
+    ok(&VolumePruneReport::new(pruned.removed, pruned.reclaimed))
 }

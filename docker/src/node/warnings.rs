@@ -1,9 +1,9 @@
 //! Log driver validation, and warnings about accepted options that have no effect. Pure.
 
+use swarm_docker_api::engine::host_config::{HostConfig, LogConfig};
 use swarm_proto::log_driver::{DRIVERS, LogError};
 use swarm_proto::v1::LogDriver;
 
-use super::input::{HostConfig, LogConfig};
 use crate::response::ApiError;
 
 /// Returns the supported log drivers as Docker lists them: sorted and without "none".
@@ -39,7 +39,7 @@ pub fn log_driver(log: &LogConfig) -> Result<Option<LogDriver>, ApiError> {
 #[must_use]
 pub fn of(host: &HostConfig) -> Vec<String> {
     let mut all = Vec::new();
-    if host.network_mode == "host" && !host.port_bindings.is_empty() {
+    if host.network_mode() == "host" && !host.port_bindings.is_empty() {
         all.push("Published ports are discarded when using host network mode".to_owned());
     }
     let log = LogDriver {

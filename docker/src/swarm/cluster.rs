@@ -416,7 +416,9 @@ pub async fn inspect(req: ApiRequest) -> ApiResult {
         tokens => tokens?.into_inner(),
     };
     let tokens = json!({"Worker": tokens.worker, "Manager": tokens.manager});
-    ok(&fields(cluster.get_ref()).put("JoinTokens", tokens).into())
+    ok(&Value::from(
+        fields(cluster.get_ref()).put("JoinTokens", tokens),
+    ))
 }
 
 /// `swarm update`, and `--rotate` of `swarm ca`, `join-token` and `unlock-key`

@@ -88,7 +88,7 @@ macro_rules! nouns {
                     let found = page.$many.into_iter();
                     all.extend(found.map(|one| to_json(&one.id, one.meta.as_ref(), one.spec)));
                     if page.next_page_token.is_empty() {
-                        return ok(&all.into());
+                        return ok(&all);
                     }
                     request.page_token = page.next_page_token;
                 }

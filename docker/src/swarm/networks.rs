@@ -122,7 +122,7 @@ pub async fn list_filtered(api: &Api, filters: &Filters, mut networks: Vec<Value
         }
         networks = kept;
     }
-    ok(&networks.into())
+    ok(&networks)
 }
 
 /// Returns whether a network is user-defined and has nothing attached.

@@ -1,9 +1,10 @@
 //! `docker node`
 
+use std::collections::BTreeMap;
+
 use http::StatusCode;
 use serde::Deserialize;
 use serde_json::{Value, json};
-use std::collections::BTreeMap;
 use swarm_proto::v1::{
     Annotations, Cluster, Filters as Common, GetClusterRequest, GetNodeRequest, ListNodesRequest,
     Node, NodeAvailability, NodeRole, NodeSpec, NodeState, Reachability, RemoveNodeRequest,
@@ -155,7 +156,7 @@ pub async fn list(req: ApiRequest) -> ApiResult {
     }
     let cluster = req.api.control().get_cluster(GetClusterRequest {}).await?;
     let nodes = nodes.iter().map(|node| to_json(node, cluster.get_ref()));
-    ok(&nodes.collect())
+    ok(&nodes.collect::<Vec<_>>())
 }
 
 /// `node inspect`

@@ -45,7 +45,7 @@ pub async fn list(req: ApiRequest) -> ApiResult {
     if nothing || !filters.any("runtime", |runtime| runtime == "container") {
         services.clear();
     }
-    ok(&services.iter().map(write::service).collect())
+    ok(&services.iter().map(write::service).collect::<Vec<_>>())
 }
 
 /// `service inspect`

@@ -140,7 +140,7 @@ pub async fn list(req: ApiRequest) -> ApiResult {
     }
     let networks = networks_of(&req.api, &tasks).await?;
     let shown = (tasks.iter()).map(|task| write::task(task, attachments(task, &networks)));
-    ok(&shown.collect())
+    ok(&shown.collect::<Vec<_>>())
 }
 
 /// Inspects one task.

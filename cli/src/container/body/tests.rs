@@ -1,9 +1,15 @@
 use serde_json::{Value, json};
+use swarm_docker_api::engine::create::CreateRequest;
+use swarm_docker_api::serialize::{non_default_fields, to_json};
 
 use crate::Command;
 use crate::container::Command as ContainerCommand;
 
 fn body(words: &[&str]) -> Result<Value, String> {
+    request(words).map(|request| to_json(&request))
+}
+
+fn request(words: &[&str]) -> Result<CreateRequest, String> {
     let words = ["swarm", "create"].iter().chain(words);
     let words = words.map(std::ffi::OsString::from);
     let cli = crate::arguments::parse(words).map_err(|error| crate::arguments::usage(&error))?;
@@ -112,9 +118,13 @@ fn ports_volumes_and_limits_are_in_dockers_form() {
 #[test]
 fn network_flags_become_endpoints() {
     let endpoints = |words: &[&str]| {
-        let body = body(&[words, &["x"]].concat())?;
-        let endpoints = body["NetworkingConfig"]["EndpointsConfig"].clone();
-        Ok::<_, String>((body["HostConfig"]["NetworkMode"].clone(), endpoints))
+        let request = request(&[words, &["x"]].concat())?;
+        let endpoints = request.networking_config.endpoints_config.iter();
+        let endpoints = endpoints.map(|(name, settings)| (name, non_default_fields(settings)));
+        Ok::<_, String>((
+            json!(request.host_config.network_mode),
+            endpoints.collect::<Value>(),
+        ))
     };
     let (mode, all) = endpoints(&[
         "--network",

@@ -1,3 +1,6 @@
+use serde_json::json;
+use swarm_proto::v1::MountType;
+
 use super::*;
 
 /// Returns the configuration of an image that has an entrypoint.

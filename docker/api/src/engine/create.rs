@@ -1,0 +1,159 @@
+//! The request that creates a container, and the conversion of its mounts and networking.
+
+use serde::{Deserialize, Deserializer, Serialize, de};
+use serde_json::Value;
+use swarm_proto::v1::{self, ContainerEndpoint, ContainerNetworking, MountType, PublishedBinding};
+
+use super::config::Config;
+use super::endpoint::NetworkingConfig;
+use super::host_config::HostConfig;
+use super::{mounts, port};
+use crate::common::ConvertError;
+use crate::decode::decode;
+
+/// The body of a container create request.
+#[derive(Clone, Debug, Default, PartialEq, Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct CreateRequest {
+    #[serde(flatten)]
+    pub config: Config,
+    pub host_config: HostConfig,
+    pub networking_config: NetworkingConfig,
+}
+
+/// The response to a container create request.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct CreateResponse {
+    pub id: String,
+    pub warnings: Vec<String>,
+}
+
+// Not derived, because serde reads flattened fields without the rules of `decode`.
+impl<'de> Deserialize<'de> for CreateRequest {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        #[derive(Default, Deserialize)]
+        #[serde(rename_all = "PascalCase", default)]
+        struct Nested {
+            host_config: HostConfig,
+            networking_config: NetworkingConfig,
+        }
+
+        let json = Value::deserialize(deserializer)?;
+        let config = decode(json.clone()).map_err(de::Error::custom)?.value;
+        let nested: Nested = decode(json).map_err(de::Error::custom)?.value;
+        Ok(Self {
+            config,
+            host_config: nested.host_config,
+            networking_config: nested.networking_config,
+        })
+    }
+}
+
+impl CreateRequest {
+    /// Collects the mounts from `Binds`, `Mounts`, `Tmpfs` and `Volumes`.
+    ///
+    /// # Errors
+    /// Fails if a mount is invalid or uses an unsupported feature.
+    pub fn mounts(&self) -> Result<Vec<v1::Mount>, ConvertError> {
+        let host = &self.host_config;
+        let mut all = Vec::new();
+        for text in host.binds.iter().flatten() {
+            all.push(mounts::bind(text)?);
+        }
+        for mount in host.mounts.iter().flatten() {
+            all.push(mount.clone().try_into()?);
+        }
+        for (target, options) in host.tmpfs.iter().flatten() {
+            all.push(mounts::tmpfs(target, options)?);
+        }
+        // Each key is a path such as "/data", or a whole bind specification from an old client.
+        for (text, _) in self.config.volumes.iter().flatten() {
+            let target = text.trim_end_matches('/');
+            let mut targets = all.iter().map(|mount| mount.target.trim_end_matches('/'));
+            if !targets.any(|known| known == target) {
+                all.push(v1::Mount {
+                    r#type: MountType::Volume.into(),
+                    target: text.clone(),
+                    ..v1::Mount::default()
+                });
+            }
+        }
+        Ok(all)
+    }
+
+    /// Converts the network mode, the endpoints and the published ports.
+    ///
+    /// # Errors
+    /// Fails if a port is invalid or an endpoint uses an unsupported feature.
+    pub fn networking(&self) -> Result<ContainerNetworking, ConvertError> {
+        let mode = match self.config.network_disabled {
+            true => "none",
+            false => network_name(self.host_config.network_mode()),
+        };
+        let ports = self.ports()?;
+        let mut networking = ContainerNetworking {
+            mode: mode.to_owned(),
+            ..ContainerNetworking::default()
+        };
+        // In these modes the container has no IP address of its own, so it publishes no ports.
+        if !matches!(mode, "host" | "none") && !mode.starts_with("container:") {
+            networking.endpoints = self.endpoints(mode)?;
+            networking.ports = ports;
+        }
+        Ok(networking)
+    }
+
+    /// Returns the endpoints, starting with the one on the network `primary`.
+    fn endpoints(&self, primary: &str) -> Result<Vec<ContainerEndpoint>, ConvertError> {
+        let mut all = Vec::new();
+        for (name, settings) in &self.networking_config.endpoints_config {
+            all.push(settings.clone().into_endpoint(network_name(name))?);
+        }
+        if all.iter().all(|endpoint| endpoint.network_id != primary) {
+            all.push(ContainerEndpoint {
+                network_id: primary.to_owned(),
+                ..ContainerEndpoint::default()
+            });
+        }
+        all.sort_by_key(|endpoint| endpoint.network_id != primary);
+        for endpoint in &mut all {
+            if endpoint.network_id == primary && endpoint.wanted_mac.is_empty() {
+                endpoint.wanted_mac = self.config.mac_address.clone().unwrap_or_default();
+            }
+        }
+        if let Some(first) = all.first_mut() {
+            let links = self.host_config.links.iter().flatten();
+            first.links.extend(links.cloned());
+        }
+        Ok(all)
+    }
+
+    fn ports(&self) -> Result<Vec<PublishedBinding>, ConvertError> {
+        let mut all = Vec::new();
+        for (text, bindings) in &self.host_config.port_bindings {
+            let port = port::parse(text)?;
+            for binding in bindings {
+                all.push(binding.publish(&port)?);
+            }
+        }
+        if self.host_config.publish_all_ports {
+            let key = |port: &PublishedBinding| (port.target_port, port.protocol);
+            for (text, _) in self.config.exposed_ports.iter().flatten() {
+                let port = port::parse(text)?;
+                if all.iter().all(|known| key(known) != key(&port)) {
+                    all.push(port);
+                }
+            }
+        }
+        Ok(all)
+    }
+}
+
+/// Resolves the aliases of the default network.
+fn network_name(name: &str) -> &str {
+    match name {
+        "" | "default" => "bridge",
+        name => name,
+    }
+}

@@ -1,0 +1,130 @@
+//! Rejects create requests with options that are invalid or that this engine lacks. Pure.
+
+use swarm_docker_api::common::{ConvertError, reject_if_set};
+use swarm_docker_api::engine::create::CreateRequest;
+use swarm_docker_api::engine::host_config::HostConfig;
+use swarm_runtime::{MASKED_PATHS, READONLY_PATHS};
+
+/// Rejects unsupported or invalid options by name.
+pub fn request(create: &CreateRequest) -> Result<(), ConvertError> {
+    if create.config.image.is_empty() {
+        return Err(ConvertError::invalid("no image was specified"));
+    }
+    let host = &create.host_config;
+    for (feature, value) in [
+        ("--storage-opt", &host.storage_opt),
+        ("--blkio-weight-device", &host.blkio_weight_device),
+        ("--device-read-bps", &host.blkio_device_read_bps),
+        ("--device-write-bps", &host.blkio_device_write_bps),
+        ("--device-read-iops", &host.blkio_device_read_iops),
+        ("--device-write-iops", &host.blkio_device_write_iops),
+        ("--cpu-rt-period", &host.cpu_realtime_period),
+        ("--cpu-rt-runtime", &host.cpu_realtime_runtime),
+    ] {
+        reject_if_set(feature, value)?;
+    }
+    if let Some(other) = (host.device_requests.iter())
+        .find(|request| !matches!(request.driver.as_str(), "" | "nvidia" | "cdi"))
+    {
+        return Err(ConvertError::Invalid(format!(
+            "could not select device driver {:?}: use \"nvidia\" or \"cdi\"",
+            other.driver
+        )));
+    }
+    if !(-1..=100).contains(&host.memory_swappiness.unwrap_or(-1)) {
+        return Err(ConvertError::Invalid(format!(
+            "Invalid value: {}, valid memory swappiness range is 0-100",
+            host.memory_swappiness.unwrap_or_default()
+        )));
+    }
+    if !matches!(host.runtime.as_str(), "" | "builtin" | "runc") {
+        let text = format!("unknown or invalid runtime name: {}", host.runtime);
+        return Err(ConvertError::Invalid(text));
+    }
+    if !matches!(host.isolation.as_str(), "" | "default") {
+        return Err(ConvertError::Invalid(format!(
+            "invalid isolation {:?}: linux only supports 'default'",
+            host.isolation
+        )));
+    }
+    check_shared_network(create)?;
+    let unsupported = [
+        (
+            !matches!(host.volume_driver.as_str(), "" | "local") && uses_volumes(create),
+            format!("volume driver {:?}", host.volume_driver),
+        ),
+        (
+            !matches!(host.userns_mode.as_str(), "" | "host"),
+            format!("user namespace {:?}", host.userns_mode),
+        ),
+        (!host.cgroup_parent.is_empty(), "--cgroup-parent".to_owned()),
+        (
+            changes_masked_paths(host),
+            "changing the masked or read-only paths".to_owned(),
+        ),
+    ];
+    match unsupported.into_iter().find(|(requested, _)| *requested) {
+        Some((_, feature)) => Err(ConvertError::Unsupported(feature)),
+        None => Ok(()),
+    }
+}
+
+/// Returns whether the request uses named or anonymous volumes.
+fn uses_volumes(create: &CreateRequest) -> bool {
+    let binds = create.host_config.binds.iter().flatten();
+    let mut named = binds.filter(|bind| !bind.starts_with('/'));
+    named.next().is_some() || create.config.volumes.iter().flatten().next().is_some()
+}
+
+/// Returns whether the request changes the masked or read-only paths. Clients may send back the
+/// defaults from `docker inspect`.
+fn changes_masked_paths(host: &HostConfig) -> bool {
+    let others = |given: &Option<Vec<String>>, known: &[&str]| {
+        let given = given.as_ref().filter(|_| !host.privileged);
+        given.is_some_and(|given| given.iter().map(String::as_str).ne(known.iter().copied()))
+    };
+    others(&host.masked_paths, &MASKED_PATHS) || others(&host.readonly_paths, &READONLY_PATHS)
+}
+
+/// Rejects options that conflict with joining another container's network namespace.
+fn check_shared_network(create: &CreateRequest) -> Result<(), ConvertError> {
+    let host = &create.host_config;
+    if !host.network_mode().starts_with("container:") {
+        return Ok(());
+    }
+    let conflicts = [
+        (
+            !create.config.hostname.is_empty(),
+            "hostname and the network mode",
+        ),
+        (has_items(host.dns.as_deref()), "dns and the network mode"),
+        (
+            has_items(host.extra_hosts.as_deref()),
+            "custom host-to-IP mapping and the network mode",
+        ),
+        (
+            !host.port_bindings.is_empty() || host.publish_all_ports,
+            "port publishing and the container type network mode",
+        ),
+        (
+            create
+                .config
+                .exposed_ports
+                .iter()
+                .flatten()
+                .next()
+                .is_some(),
+            "port exposing and the container type network mode",
+        ),
+    ];
+    match conflicts.iter().find(|(requested, _)| *requested) {
+        Some((_, what)) => Err(ConvertError::Invalid(format!(
+            "conflicting options: {what}"
+        ))),
+        None => Ok(()),
+    }
+}
+
+fn has_items(list: Option<&[String]>) -> bool {
+    list.is_some_and(|list| !list.is_empty())
+}

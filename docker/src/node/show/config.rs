@@ -1,0 +1,131 @@
+//! Builds the `Config` and `HostConfig` of `docker inspect`: the stored create request, laid over
+//! the defaults that clients expect. Pure.
+
+use serde_json::{Map, Value};
+use swarm_docker_api::engine::config::Config;
+use swarm_docker_api::engine::host_config::{HostConfig, LogConfig};
+use swarm_docker_api::engine::stored::{StoredRequest, overlay};
+use swarm_docker_api::lossless::Lossless;
+use swarm_docker_api::serialize::{non_default, non_default_fields, to_json};
+use swarm_docker_api::time::nanos;
+use swarm_engine::ContainerView;
+use swarm_proto::v1::{Container, ContainerSpec};
+use swarm_runtime::{MASKED_PATHS, READONLY_PATHS};
+
+const DEFAULT_LOG_DRIVER: &str = "json-file";
+const DEFAULT_SHM_BYTES: i64 = 64 << 20;
+
+/// Builds `Config`. A task's container has no stored request, so all of it comes from `spec`.
+pub fn config(
+    view: &ContainerView,
+    spec: &ContainerSpec,
+    stored: &StoredRequest,
+) -> Lossless<Config> {
+    let host = view.container.host.clone().unwrap_or_default();
+    let hostname = match spec.hostname.as_str() {
+        "" => view.docker_id.get(..12).unwrap_or_default(),
+        hostname => hostname,
+    };
+    let cmd = match spec.args.is_empty() {
+        true => &spec.command,
+        false => &spec.args,
+    };
+    let defaults = Config {
+        domainname: host.domainname,
+        user: spec.user.clone(),
+        tty: spec.tty,
+        open_stdin: host.open_stdin,
+        stdin_once: host.stdin_once,
+        env: Some(view.env()),
+        cmd: Some(cmd.clone()),
+        image: spec.image.clone(),
+        working_dir: spec.dir.clone(),
+        labels: Some(spec.labels.clone()),
+        ..Config::default()
+    };
+    let mut config = Lossless::<Config>::or_default(overlay(to_json(&defaults), &stored.config));
+    config.edit(|config| {
+        if config.hostname.is_empty() {
+            hostname.clone_into(&mut config.hostname);
+        }
+        if config.healthcheck.is_none() {
+            config.healthcheck = spec.healthcheck.as_ref().map(Into::into);
+        }
+        if config.stop_timeout.is_none() {
+            let grace = spec.stop_grace_period.as_ref();
+            config.stop_timeout = grace.map(|grace| nanos(grace) / 1_000_000_000);
+        }
+    });
+    config
+}
+
+/// Builds `HostConfig`.
+pub fn host_config(
+    container: &Container,
+    network_mode: String,
+    stored: &StoredRequest,
+) -> Lossless<HostConfig> {
+    let host = container.host.clone().unwrap_or_default();
+    let defaults = HostConfig {
+        log_config: LogConfig {
+            r#type: DEFAULT_LOG_DRIVER.to_owned(),
+            ..LogConfig::default()
+        },
+        auto_remove: container.auto_remove,
+        privileged: host.privileged,
+        pid_mode: host.pid_mode,
+        uts_mode: host.uts_mode,
+        ..HostConfig::default()
+    };
+    let requested = overlay(to_json(&defaults), &stored.host_config);
+    let current = non_default_fields(&current(container, network_mode));
+    let mut json = overlay(requested, &current);
+
+    // Docker writes these fields even if they are null or empty, so they are set in the JSON.
+    json["PidsLimit"] = non_default(container.resources.unwrap_or_default().pids_limit).into();
+    if json["MemorySwappiness"] == -1 {
+        json["MemorySwappiness"] = Value::Null;
+    }
+    json["MaskedPaths"] = (!host.privileged).then_some(&MASKED_PATHS[..]).into();
+    json["ReadonlyPaths"] = (!host.privileged).then_some(&READONLY_PATHS[..]).into();
+    let log = &mut json["LogConfig"];
+    if log["Type"].as_str().is_none_or(str::is_empty) {
+        log["Type"] = DEFAULT_LOG_DRIVER.into();
+    }
+    if log["Config"].is_null() {
+        log["Config"] = Map::new().into();
+    }
+    Lossless::or_default(json)
+}
+
+/// Returns the settings that override the create request, because the engine completes them or
+/// they can change later.
+fn current(container: &Container, network_mode: String) -> HostConfig {
+    let limits = container
+        .resources
+        .unwrap_or_default()
+        .limits
+        .unwrap_or_default();
+    let host = container.host.clone().unwrap_or_default();
+    let options = host.limits.unwrap_or_default();
+    let or_private = |mode| non_default(mode).or_else(|| Some("private".to_owned()));
+    HostConfig {
+        network_mode: Some(network_mode),
+        restart_policy: Some(container.restart.unwrap_or_default().into()),
+        cgroupns_mode: or_private(host.cgroupns_mode),
+        ipc_mode: or_private(host.ipc_mode),
+        shm_size: non_default(host.shm_size).or(Some(DEFAULT_SHM_BYTES)),
+        runtime: "runc".to_owned(),
+        cpu_shares: Some(options.cpu_shares),
+        memory: Some(limits.memory_bytes),
+        nano_cpus: Some(limits.nano_cpus),
+        cpu_period: Some(options.cpu_period),
+        cpu_quota: Some(options.cpu_quota),
+        cpuset_cpus: Some(options.cpuset_cpus),
+        cpuset_mems: Some(options.cpuset_mems),
+        memory_reservation: Some(options.memory_reservation),
+        memory_swap: Some(options.memory_swap),
+        blkio_weight: Some(options.blkio_weight),
+        ..HostConfig::default()
+    }
+}

@@ -1,0 +1,152 @@
+//! Converts a container's endpoints and published ports to Docker's types. Pure.
+
+use std::collections::BTreeMap;
+
+use swarm_docker_api::engine::container::NetworkSettings;
+use swarm_docker_api::engine::endpoint::{EndpointIpamConfig, EndpointSettings};
+use swarm_docker_api::engine::port::{PortBinding, PortMap};
+use swarm_docker_api::ordered_map::OrderedMap;
+use swarm_docker_api::serialize::non_default;
+use swarm_engine::ContainerView;
+use swarm_network::mac_of;
+use swarm_proto::id::docker_id;
+use swarm_proto::v1::{ContainerEndpoint, PublishedBinding};
+
+use crate::node::network_names::{NetworkName, NetworkNames};
+
+/// Returns the container's published ports.
+pub fn ports(view: &ContainerView) -> &[PublishedBinding] {
+    let networking = view.container.networking.as_ref();
+    networking.map_or(&[], |networking| &networking.ports)
+}
+
+/// Returns "host", "container:ID", or the name of the container's first network.
+pub fn network_mode(view: &ContainerView, names: &NetworkNames) -> String {
+    let mode = view.container.networking.clone().unwrap_or_default().mode;
+    let known = names.get(&mode).map(|known| known.name.clone());
+    known.unwrap_or(mode)
+}
+
+/// Builds `NetworkSettings`. `exposed` are the container's exposed ports, such as "80/tcp".
+pub fn settings<'a>(
+    view: &ContainerView,
+    names: &NetworkNames,
+    exposed: impl Iterator<Item = &'a String>,
+) -> NetworkSettings {
+    let networks = networks(view, names);
+    let bridge = networks.get("bridge").cloned().unwrap_or_default();
+    let mut settings = NetworkSettings {
+        endpoint_id: bridge.endpoint_id,
+        gateway: bridge.gateway,
+        ip_address: bridge.ip_address,
+        ip_prefix_len: bridge.ip_prefix_len,
+        mac_address: bridge.mac_address,
+        networks,
+        ..NetworkSettings::default()
+    };
+    if view.is_running() {
+        settings.sandbox_id = endpoint_id(view, "");
+        settings.ports = port_map(ports(view), exposed);
+    }
+    settings
+}
+
+/// Lists the published ports, followed by those that are only exposed.
+fn port_map<'a>(
+    published: &[PublishedBinding],
+    exposed: impl Iterator<Item = &'a String>,
+) -> PortMap {
+    let mut bindings: BTreeMap<String, Vec<PortBinding>> = BTreeMap::new();
+    for port in published {
+        let key = format!("{}/{}", port.target_port, port.protocol().word());
+        bindings.entry(key).or_default().push(port.into());
+    }
+    let unpublished = exposed.filter(|port| !bindings.contains_key(*port));
+    let unpublished: Vec<_> = unpublished.map(|port| (port.clone(), None)).collect();
+    let published = bindings.into_iter().map(|(port, all)| (port, Some(all)));
+    published.chain(unpublished).collect()
+}
+
+/// Returns the container's endpoints by network name.
+pub fn networks(view: &ContainerView, names: &NetworkNames) -> OrderedMap<EndpointSettings> {
+    let networking = view.container.networking.clone().unwrap_or_default();
+    if networking.endpoints.is_empty() && matches!(networking.mode.as_str(), "host" | "none") {
+        let settings = endpoint_settings(view, &ContainerEndpoint::default(), None);
+        return OrderedMap::from_iter([(networking.mode, settings)]);
+    }
+    let named = networking.endpoints.iter().map(|endpoint| {
+        let network = names.get(&endpoint.network_id);
+        let name = match network {
+            Some(network) => &network.name,
+            // The network is unknown because no manager is reachable. Use the network name that
+            // was recorded when the container was attached.
+            None if !endpoint.network_name.is_empty() => &endpoint.network_name,
+            None => &endpoint.network_id,
+        };
+        (name.clone(), endpoint_settings(view, endpoint, network))
+    });
+    named.collect()
+}
+
+fn endpoint_settings(
+    view: &ContainerView,
+    endpoint: &ContainerEndpoint,
+    network: Option<&NetworkName>,
+) -> EndpointSettings {
+    let [v4, v6] = addresses(endpoint).map(|address| {
+        let (address, prefix) = address.split_once('/').unwrap_or((address, "0"));
+        (address.to_owned(), prefix.parse().unwrap_or_default())
+    });
+    let short_id = view.docker_id.get(..12).unwrap_or(&view.docker_id);
+    let mut dns_names = vec![view.container.name.clone()];
+    dns_names.extend(endpoint.aliases.iter().cloned());
+    dns_names.push(short_id.to_owned());
+    let mut settings = EndpointSettings {
+        ipam_config: non_default(EndpointIpamConfig {
+            ipv4_address: endpoint.wanted_address.clone(),
+            ipv6_address: endpoint.wanted_address6.clone(),
+            ..EndpointIpamConfig::default()
+        }),
+        links: non_default(endpoint.links.clone()),
+        aliases: non_default(endpoint.aliases.clone()),
+        mac_address: mac_address(endpoint),
+        driver_opts: non_default(endpoint.driver_opts.clone()),
+        network_id: (network.map_or(&endpoint.network_id, |network| &network.id)).clone(),
+        ip_address: v4.0,
+        ip_prefix_len: v4.1,
+        global_ipv6_address: v6.0,
+        global_ipv6_prefix_len: v6.1,
+        dns_names: (endpoint.network_id != "bridge").then_some(dns_names),
+        ..EndpointSettings::default()
+    };
+    if !endpoint.address.is_empty() {
+        settings.endpoint_id = endpoint_id(view, &endpoint.network_id);
+        settings.gateway = network.map_or_else(String::new, |network| network.gateway.clone());
+    }
+    settings
+}
+
+/// Derives an endpoint ID that is unique to the pair of container and network.
+#[must_use]
+pub fn endpoint_id(view: &ContainerView, network_id: &str) -> String {
+    docker_id(&format!("{} on {network_id}", view.docker_id))
+}
+
+/// Returns the requested MAC address, or else the one derived from the IP address.
+#[must_use]
+pub fn mac_address(endpoint: &ContainerEndpoint) -> String {
+    let address = endpoint.address.split('/').next().unwrap_or_default();
+    match address.parse() {
+        Ok(_) if !endpoint.wanted_mac.is_empty() => endpoint.wanted_mac.clone(),
+        Ok(address) => mac_of(address).map(|byte| format!("{byte:02x}")).join(":"),
+        Err(_) => endpoint.wanted_mac.clone(),
+    }
+}
+
+/// Returns the IPv4 and IPv6 addresses with prefix lengths; empty strings if absent.
+pub fn addresses(endpoint: &ContainerEndpoint) -> [&str; 2] {
+    match endpoint.address.contains(':') {
+        true => ["", &endpoint.address],
+        false => [&endpoint.address, &endpoint.address6],
+    }
+}
