@@ -170,8 +170,8 @@ impl Checker {
         Ok(all)
     }
 
-    /// Runs `step` repeatedly, waiting between runs for the interval that `step` returns. Cancellation
-    /// never interrupts a running step.
+    /// Runs `step` repeatedly, waiting between runs for the interval that `step` returns.
+    /// Cancellation never interrupts a running step.
     async fn repeat<F: Future<Output = Result<Duration, NetworkError>>>(
         &self,
         cancel: &CancellationToken,

@@ -184,8 +184,8 @@ impl Gateway {
         interface_name(&self.state.lock(), bridge, netns, names).map(drop)
     }
 
-    /// Attaches a sandbox to its bridge networks and, with `egress`, to the gateway bridge. Sets its
-    /// default route and publishes its host ports. Updates `granted` even if a later step fails.
+    /// Attaches a sandbox to its bridge networks and, with `egress`, to the gateway bridge. Sets
+    /// its default route and publishes its host ports. Updates `granted` even if a step fails.
     pub fn attach(
         &self,
         user: BridgeUser<'_>,

@@ -71,7 +71,7 @@ pub use self::model::{Endpoint, NetworkView, Sandbox, SandboxAttachment, Sandbox
 pub use self::naming::mac_of;
 
 /// Host interfaces that the data plane creates under the same name on every node.
-pub const OWN_LINKS: [&str; 2] = [BRIDGE, ingress::LINK];
+const OWN_LINKS: [&str; 2] = [BRIDGE, ingress::LINK];
 
 /// Programs the kernel to match the desired state of networks and sandboxes.
 #[async_trait::async_trait]

@@ -223,7 +223,7 @@ impl Overlays {
 
     /// Syncs an existing overlay with its latest endpoint table.
     fn sync(&self, overlay: &mut Overlay, network: &NetworkId) -> Result<(), NetworkError> {
-        // Do not use `Tables::view`: nodes with ready tasks must be probed even without a handshake.
+        // Not `Tables::view`: nodes with ready tasks must be probed even without a handshake.
         let view = self.tables.assigned(network);
         let (Some(view), Some(underlay)) = (view, self.data_path.underlay()) else {
             return Ok(());

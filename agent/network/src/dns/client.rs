@@ -3,9 +3,10 @@
 //! The desired DNS state is kept here, so that any server, old or new, can be brought up to date.
 //! One background loop ([`supervisor`]) owns the connection.
 
+mod desired;
 mod supervisor;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -17,8 +18,9 @@ use tokio::task::JoinHandle;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
+use self::desired::{Desired, Job, Subject};
 use self::supervisor::Supervisor;
-use super::wire::{NetworkRecords, Request, SandboxDns, ServiceRecord, TaskRecord};
+use super::wire::{NetworkRecords, SandboxDns, ServiceRecord, TaskRecord};
 use crate::config::DataplaneConfig;
 use crate::naming::{STANDALONE_PREFIX, label};
 use crate::timing::TRIAL_TIMEOUT;
@@ -26,33 +28,6 @@ use crate::{NetworkError, NetworkView, SandboxSpec};
 
 /// Capacity of the job queue. Callers wait for their job anyway, so a larger queue would not help.
 const QUEUE: usize = 64;
-
-/// The part of the state that a job sends. It is read at send time, so it is always the newest.
-#[derive(Clone, Debug)]
-enum Subject {
-    /// A liveness check.
-    Ping,
-    Everything,
-    Sandbox(String),
-    Network(String),
-    End,
-}
-
-struct Job {
-    subject: Subject,
-    done: oneshot::Sender<Result<Duration, String>>,
-}
-
-#[derive(Debug, Default)]
-struct Desired {
-    sandboxes: BTreeMap<String, Option<SandboxDns>>,
-    /// Records by network ID. `None` means the server keeps the records that a previous agent sent.
-    networks: BTreeMap<String, Option<NetworkRecords>>,
-    /// Whether all task sandboxes are listed here, so that the server may drop unlisted entries.
-    complete: bool,
-    /// Sandboxes that a previous agent registered with the server.
-    adopted: BTreeSet<String>,
-}
 
 /// A handle for sending the desired state to the DNS server.
 #[derive(Debug)]
@@ -257,31 +232,5 @@ pub fn network_records(view: &NetworkView) -> NetworkRecords {
         name: name.unwrap_or_default(),
         services: services.collect(),
         tasks: tasks.collect(),
-    }
-}
-
-impl Desired {
-    fn requests(&self) -> Vec<Request> {
-        let retain = self.complete.then(|| Request::Retain {
-            sandboxes: self.sandboxes.keys().cloned().collect(),
-            networks: self.networks.keys().cloned().collect(),
-        });
-        let networks = self
-            .networks
-            .values()
-            .flatten()
-            .cloned()
-            .map(Request::Network);
-        let sandboxes = self
-            .sandboxes
-            .values()
-            .flatten()
-            .cloned()
-            .map(Request::Sandbox);
-        retain
-            .into_iter()
-            .chain(networks)
-            .chain(sandboxes)
-            .collect()
     }
 }

@@ -178,7 +178,7 @@ impl LiveSandbox {
         Ok(())
     }
 
-    /// Returns a task's (ingress address, gateway bridge address) for each IP family that it serves.
+    /// Returns a task's (ingress address, gateway bridge address) for each family that it serves.
     pub fn published_at(
         &self,
         view: &NetworkView,

@@ -17,7 +17,7 @@ use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
-use super::{Desired, Job, Subject};
+use super::desired::{Desired, Job, Subject};
 use crate::config::DataplaneConfig;
 use crate::dns::wire::{Reply, Request, VERSION};
 use crate::dns::{handover, wire};
