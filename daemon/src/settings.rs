@@ -212,10 +212,16 @@ impl Settings {
     /// pending until [`Settings::mark_cleaned`]. Works on a full disk.
     ///
     /// # Errors
-    /// Fails if the file cannot be renamed. The node is then still a member.
+    /// Fails if the file cannot be renamed; the node is then still a member. Also fails if the
+    /// rename cannot be synced; a restart may then end the membership. Both can be retried.
     pub fn leave(data_dir: &Path) -> Result<(), SettingsError> {
         let path = file(data_dir);
-        std::fs::rename(&path, left(data_dir))
+        let renamed = std::fs::rename(&path, left(data_dir)).or_else(|error| match error.kind() {
+            // An earlier attempt renamed the file but failed to sync the directory.
+            std::io::ErrorKind::NotFound if Self::needs_cleanup(data_dir) => Ok(()),
+            _ => Err(error),
+        });
+        renamed
             .and_then(|()| std::fs::File::open(data_dir)?.sync_all())
             .map_err(|source| SettingsError::Io { path, source })
     }
@@ -314,6 +320,18 @@ mod tests {
         settings.listen_addr = settings.advertise_addr;
         let moved = settings.locate(&local(&[("eth0", "10.0.0.9")]));
         assert_eq!(moved.settings.listen_addr.to_string(), "10.0.0.9:2377");
+    }
+
+    #[test]
+    fn leaving_can_be_retried_after_a_failed_directory_sync() {
+        let dir = tempfile::tempdir().unwrap();
+        assert!(Settings::leave(dir.path()).is_err(), "not a member");
+        settings().save(dir.path()).unwrap();
+        // The first attempt renamed the file and then failed.
+        std::fs::rename(file(dir.path()), left(dir.path())).unwrap();
+        Settings::leave(dir.path()).unwrap();
+        assert_eq!(Settings::load(dir.path()).unwrap(), None);
+        assert!(Settings::needs_cleanup(dir.path()));
     }
 
     #[test]
