@@ -1,5 +1,5 @@
 //! Access to a container's files: `cp`, `export`, `diff`, and populating volumes from the image.
 
 pub(crate) mod changes;
-pub(crate) mod pack;
+pub(crate) mod copy;
 pub(crate) mod view;

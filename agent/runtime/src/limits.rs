@@ -3,7 +3,7 @@
 
 use std::io;
 
-use serde_json::Value;
+use oci_spec::runtime::LinuxResources;
 
 use super::cgroup;
 
@@ -12,7 +12,7 @@ type Change = (&'static str, Vec<(&'static str, String)>);
 
 /// Applies the `linux.resources` of an OCI spec to the cgroup. Limits that it omits stay unchanged.
 /// `swap` is the swap allowed in addition to memory, in bytes; `None` means unlimited.
-pub(super) fn update(group: &str, resources: &Value, swap: Option<i64>) -> io::Result<()> {
+pub(super) fn update(group: &str, resources: &LinuxResources, swap: Option<i64>) -> io::Result<()> {
     for (what, files) in changes(resources) {
         let mut known = false;
         for (file, value) in files {
@@ -23,7 +23,7 @@ pub(super) fn update(group: &str, resources: &Value, swap: Option<i64>) -> io::R
             return Err(io::Error::other(text));
         }
     }
-    if resources["memory"]["limit"].is_i64() {
+    if memory_limit(resources).is_some() {
         let swap = swap.map_or(Ok(()), |bytes| cgroup::limit_swap(group, bytes));
         swap.map_err(io::Error::other)?;
     }
@@ -34,14 +34,14 @@ fn set(
     group: &str,
     file: &str,
     value: &str,
-    resources: &Value,
+    resources: &LinuxResources,
     swap: Option<i64>,
 ) -> io::Result<bool> {
     match cgroup::write(group, file, value) {
         // The memory+swap limit must not be below the memory limit, so raise the memory+swap limit
         // and retry.
         Err(_) if file == "memory.limit_in_bytes" => {
-            let memory = resources["memory"]["limit"].as_i64().unwrap_or(0);
+            let memory = memory_limit(resources).unwrap_or(0);
             let both = swap.map_or(-1, |swap| memory.saturating_add(swap));
             cgroup::write(group, "memory.memsw.limit_in_bytes", &both.to_string())?;
             cgroup::write(group, file, value)
@@ -50,14 +50,11 @@ fn set(
     }
 }
 
-fn changes(resources: &Value) -> Vec<Change> {
+fn changes(resources: &LinuxResources) -> Vec<Change> {
     let mut changes: Vec<Change> = Vec::new();
-    let (cpu, memory) = (&resources["cpu"], &resources["memory"]);
-    let text = |value: &Value| match value {
-        Value::String(text) => text.clone(),
-        other => other.to_string(),
-    };
-    if let Some(shares) = cpu["shares"].as_i64() {
+    let cpu = resources.cpu().clone().unwrap_or_default();
+    let memory = resources.memory().unwrap_or_default();
+    if let Some(shares) = cpu.shares() {
         // Maps v1 shares (2 to 262144) to a v2 weight (1 to 10000).
         let weight = 1 + (shares.clamp(2, 262_144) - 2) * 9999 / 262_142;
         let files = vec![
@@ -66,7 +63,7 @@ fn changes(resources: &Value) -> Vec<Change> {
         ];
         changes.push(("CPU shares", files));
     }
-    let (quota, period) = (cpu["quota"].as_i64(), cpu["period"].as_i64());
+    let (quota, period) = (cpu.quota(), cpu.period());
     if let Some(period) = period {
         let both = format!(
             "{} {period}",
@@ -84,44 +81,55 @@ fn changes(resources: &Value) -> Vec<Change> {
             vec![("cpu.cfs_quota_us", quota.to_string()), ("cpu.max", both)],
         ));
     }
+    let text = |value: Option<i64>| value.map(|value| value.to_string());
+    let pids = resources.pids().map(|pids| pids.limit());
     for (value, what, older, newer) in [
-        (&cpu["cpus"], "the CPU set", "cpuset.cpus", "cpuset.cpus"),
         (
-            &cpu["mems"],
+            cpu.cpus().clone(),
+            "the CPU set",
+            "cpuset.cpus",
+            "cpuset.cpus",
+        ),
+        (
+            cpu.mems().clone(),
             "the memory node set",
             "cpuset.mems",
             "cpuset.mems",
         ),
         (
-            &memory["limit"],
+            text(memory.limit()),
             "memory",
             "memory.limit_in_bytes",
             "memory.max",
         ),
         (
-            &memory["reservation"],
+            text(memory.reservation()),
             "memory",
             "memory.soft_limit_in_bytes",
             "memory.low",
         ),
-        (
-            &resources["pids"]["limit"],
-            "processes",
-            "pids.max",
-            "pids.max",
-        ),
-        (
-            &resources["blockIO"]["weight"],
-            "block I/O",
-            "blkio.weight",
-            "io.weight",
-        ),
+        (text(pids), "processes", "pids.max", "pids.max"),
     ] {
-        if !value.is_null() {
-            changes.push((what, vec![(older, text(value)), (newer, text(value))]));
+        if let Some(value) = value {
+            changes.push((what, vec![(older, value.clone()), (newer, value)]));
         }
     }
+    if let Some(weight) = resources.block_io().as_ref().and_then(|io| io.weight()) {
+        // As in runc, the BFQ scheduler takes the v1 weight (10 to 1000) unchanged, and `io.weight`
+        // takes it mapped to the v2 range (1 to 10000).
+        let scaled = 1 + (u32::from(weight.clamp(10, 1000)) - 10) * 9999 / 990;
+        let files = vec![
+            ("blkio.weight", weight.to_string()),
+            ("io.bfq.weight", weight.to_string()),
+            ("io.weight", scaled.to_string()),
+        ];
+        changes.push(("block I/O", files));
+    }
     changes
+}
+
+fn memory_limit(resources: &LinuxResources) -> Option<i64> {
+    resources.memory().and_then(|memory| memory.limit())
 }
 
 #[cfg(test)]
@@ -129,12 +137,22 @@ mod tests {
     use super::*;
 
     #[test]
+    fn the_block_io_weight_is_scaled_for_cgroup_v2() {
+        for (weight, scaled) in [(10, "1"), (500, "4950"), (1000, "10000")] {
+            let resources = serde_json::json!({ "blockIO": { "weight": weight } });
+            let changes = changes(&serde_json::from_value(resources).unwrap());
+            assert!(changes[0].1.contains(&("blkio.weight", weight.to_string())));
+            assert!(changes[0].1.contains(&("io.weight", scaled.to_owned())));
+        }
+    }
+
+    #[test]
     fn only_the_given_limits_change() {
         let resources = serde_json::json!({
             "devices": [], "cpu": { "shares": 1024, "quota": 50_000, "period": 100_000 },
             "memory": { "limit": 1 << 30 }
         });
-        let changes = changes(&resources);
+        let changes = changes(&serde_json::from_value(resources).unwrap());
         let files: Vec<String> = changes
             .iter()
             .flat_map(|(_, files)| files)

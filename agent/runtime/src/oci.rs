@@ -4,13 +4,15 @@
 //! container has a directory `containers/ID/` under `root` (configuration, writable layer, log,
 //! exit status) and a directory `ID/` under `run` (sockets and PIDs, lost on reboot).
 
-mod byte_stream;
 mod create;
+mod directory;
 mod etc;
 mod images;
 mod in_use;
 mod remove;
 mod shims;
+mod spawn;
+mod staging;
 mod standalone;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -21,14 +23,14 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use swarm_image::{ImageLimits, ImageService, ImageSettings};
 use swarm_proto::defaults::STOP_GRACE;
 use swarm_proto::v1::{HealthConfig, Platform, RegistryAuth, Task};
 use swarm_sys::owner::Owner;
 
-use self::create::private_dir;
+use self::directory::private_dir;
+use self::in_use::InUse;
 use super::attach::Attachment;
-use super::images::pull::{ImageLimits, Puller, blocking, parse};
-use super::images::store::ImageStore;
 use super::logs::file::LogLimits;
 use super::logs::follow;
 use super::logs::retained::RetainedLogs;
@@ -37,23 +39,18 @@ use super::shim::record::{self, names, read_exit};
 use super::spec::cdi;
 use super::spec::host::HostFacts;
 use super::spec::seccomp::Compiled;
-use super::tree::remove_tree;
 use super::{
     Container, ContainerConfig, ContainerState, ExecConfig, ExecSession, Exit, LogOptions,
     LogStream, Runtime, RuntimeError, exec,
 };
-use crate::timing::{CREATE_TIMEOUT, REGISTRY_READ_TIMEOUT, UNUSED_IMAGE_TTL};
+use crate::error::blocking;
+use crate::timing::CREATE_TIMEOUT;
 
 /// The exit status reported when the shim was killed and the real status is unknown.
 const UNKNOWN_EXIT: Exit = Exit {
     code: 255,
     oom_killed: false,
 };
-/// Fraction of free disk space below which unused images are deleted immediately.
-const FREE_DISK_MIN: f64 = 0.15;
-/// Delay before retrying a garbage collection that was skipped because an image was being pulled or
-/// read.
-const GC_RETRY: Duration = Duration::from_secs(60);
 
 /// The low-level OCI runtime that sets up namespaces, cgroups and the root file system.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -113,12 +110,7 @@ impl RuntimeConfig {
                 max_bytes: 10 << 20,
                 max_files: 5,
             },
-            images: ImageLimits {
-                layer_bytes: 16 << 30,
-                unpacked_bytes: 64 << 30,
-                unused_for: UNUSED_IMAGE_TTL,
-                registry_timeout: REGISTRY_READ_TIMEOUT,
-            },
+            images: ImageLimits::default(),
             create_timeout: CREATE_TIMEOUT,
             cgroup_parent: "swarm".to_owned(),
         }
@@ -128,11 +120,7 @@ impl RuntimeConfig {
 /// The runtime that pulls images and runs containers on this host. Share it in an `Arc`.
 pub struct OciRuntime {
     config: RuntimeConfig,
-    store: ImageStore,
-    puller: Arc<Puller>,
-    /// The image store lock. Deleting images takes the write lock. Pulling images and creating
-    /// containers take the read lock.
-    images: Arc<tokio::sync::RwLock<()>>,
+    images: ImageService,
     /// Mutexes that serialise the operations on each container, by container ID.
     steps: Mutex<HashMap<String, Weak<tokio::sync::Mutex<()>>>>,
     /// Attach sessions waiting for the container's next start, by container ID.
@@ -169,7 +157,15 @@ impl OciRuntime {
         }
         // Fails harmlessly if the process has already installed a crypto provider.
         let _ = rustls::crypto::ring::default_provider().install_default();
-        let store = ImageStore::open(&config.root).map_err(|err| failed(&config.root, &err))?;
+        let settings = ImageSettings {
+            insecure_registries: config.insecure_registries.clone(),
+            registry_mirrors: config.registry_mirrors.clone(),
+            credential_helpers: config.credential_helpers.clone(),
+            limits: config.images,
+        };
+        let containers = config.root.join("containers");
+        let in_use = move || Ok(InUse::read(&containers)?.images);
+        let images = ImageService::open(&config.root, settings, in_use)?;
         let logs = RetainedLogs::open(&config.root).map_err(|err| failed(&config.root, &err))?;
         // Hide the environment, files and setuid programs of containers from the host's users.
         for dir in [
@@ -180,16 +176,8 @@ impl OciRuntime {
             private_dir(&dir).map_err(|err| failed(&dir, &err))?;
         }
         Ok(Self {
-            puller: Arc::new(Puller::new(
-                store.clone(),
-                config.insecure_registries.clone(),
-                config.registry_mirrors.clone(),
-                config.credential_helpers.clone(),
-                config.images,
-            )?),
-            store,
+            images,
             config,
-            images: Arc::default(),
             steps: Mutex::default(),
             attachments: Mutex::default(),
             host: HostFacts::read()?,
@@ -294,16 +282,15 @@ impl Runtime for OciRuntime {
         image: &str,
         auth: Option<&RegistryAuth>,
     ) -> Result<(String, Vec<Platform>), RuntimeError> {
-        self.puller.resolve(image, auth).await
+        Ok(self.images.resolve(image, auth).await?)
     }
 
     async fn pull(&self, image: &str, auth: Option<&RegistryAuth>) -> Result<String, RuntimeError> {
-        let _images = self.images.read().await;
-        Ok(self.puller.pull(image, auth).await?.config)
+        Ok(self.images.pull(image, auth).await?)
     }
 
     async fn image_health(&self, image: &str) -> Result<Option<HealthConfig>, RuntimeError> {
-        let (_, image) = self.image(image).await?;
+        let (_, image) = self.images.pulled(image).await?;
         Ok(image.config.health())
     }
 
@@ -408,7 +395,7 @@ impl Runtime for OciRuntime {
 
     async fn list(&self) -> Result<Vec<Container>, RuntimeError> {
         let (dir, run) = (self.config.root.join("containers"), self.config.run.clone());
-        let found = blocking(move || {
+        let found = blocking("list containers", move || {
             let mut found = BTreeSet::new();
             for entry in fs::read_dir(dir)?.chain(fs::read_dir(run)?) {
                 let name = entry?.file_name();
@@ -492,7 +479,7 @@ impl Runtime for OciRuntime {
             return Ok(());
         };
         let (logs, task) = (self.logs.clone(), task.clone());
-        blocking(move || logs.retain(&dir, &task)).await
+        blocking("retain log", move || logs.retain(&dir, &task)).await
     }
 
     fn retained_logs(&self) -> Vec<Task> {
@@ -501,39 +488,10 @@ impl Runtime for OciRuntime {
 
     async fn drop_logs(&self, tasks: &[String]) -> Result<(), RuntimeError> {
         let (logs, tasks) = (self.logs.clone(), tasks.to_vec());
-        blocking(move || logs.remove_tasks(&tasks)).await
+        blocking("delete logs", move || logs.remove_tasks(&tasks)).await
     }
 
     async fn collect_garbage(&self, keep: &[String]) -> Result<Option<Duration>, RuntimeError> {
-        let mut references = BTreeSet::new();
-        for image in keep {
-            references.insert(parse(image)?.whole());
-        }
-        // Do not wait for the write lock: a queued writer blocks all new readers, and a
-        // `docker save` client may hold a read lock for hours.
-        let Ok(images) = self.images.try_write() else {
-            return Ok(Some(GC_RETRY));
-        };
-        let (store, dir) = (self.store.clone(), self.config.root.join("containers"));
-        let (root, unused_for) = (self.config.root.clone(), self.config.images.unused_for);
-        let swept = blocking(move || {
-            let used_now = in_use::InUse::read(&dir)?;
-            let disk = nix::sys::statvfs::statvfs(&root)?;
-            // Like `df`, exclude the file system's reserved blocks.
-            let left = disk.blocks_available() as f64;
-            let used = disk.blocks().saturating_sub(disk.blocks_free()) as f64;
-            let unused_for = match left < FREE_DISK_MIN * (used + left) {
-                true => Duration::ZERO,
-                false => unused_for,
-            };
-            store.sweep(&references, &used_now.configs, &used_now.layers, unused_for)
-        })
-        .await?;
-        // Release the lock before deleting, because a layer may have a hundred thousand files.
-        drop(images);
-        let doomed = swept.layers.clone();
-        blocking(move || doomed.iter().try_for_each(|layer| remove_tree(layer))).await?;
-        tracing::debug!(?swept, "image garbage collection finished");
-        Ok(swept.next)
+        Ok(self.images.collect_garbage(keep).await?)
     }
 }

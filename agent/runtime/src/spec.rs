@@ -8,5 +8,8 @@ pub(crate) mod devices;
 pub(crate) mod host;
 pub(crate) mod mounts;
 pub(crate) mod options;
+pub(crate) mod parts;
+pub(crate) mod resources;
 pub(crate) mod seccomp;
+pub(crate) mod signal;
 pub(crate) mod user;

@@ -9,20 +9,14 @@
 //! ```
 
 use std::collections::BTreeMap;
-use std::io;
 use std::path::{Path, PathBuf};
-use std::pin::Pin;
 use std::time::SystemTime;
 
-use bytes::Bytes;
-use futures::Stream;
 use swarm_proto::v1::{CpuMemoryOptions, ResourceRequirements};
+pub use swarm_sys::byte_stream::ByteStream;
 use swarm_sys::owner::Owner;
 
 use super::{ContainerConfig, ExecSession, Runtime, RuntimeError};
-
-/// A stream of bytes, such as an uploaded or downloaded archive.
-pub type ByteStream = Pin<Box<dyn Stream<Item = io::Result<Bytes>> + Send>>;
 
 /// Resource usage and limits of a container. CPU times are nanoseconds since its start and sizes
 /// are bytes. Values that the kernel does not report are 0.

@@ -15,7 +15,7 @@ pub const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 /// is shorter. A longer value delays traffic; a shorter one keeps some programs from starting.
 pub(crate) const HEALTH_START_INTERVAL: Duration = Duration::from_secs(5);
 
-// Containers and images.
+// Containers.
 
 /// Timeout for a shim's response. A shim responds immediately unless it is stopped or hung.
 pub(crate) const SHIM_TIMEOUT: Duration = Duration::from_secs(30);
@@ -27,13 +27,6 @@ pub(crate) const SIGNAL_READY_POLL_MAX: Duration = Duration::from_millis(100);
 pub(crate) const STARTUP_CPU_TIME: Duration = Duration::from_secs(1);
 /// Timeout for creating a container: several times what a loaded host needs.
 pub(crate) const CREATE_TIMEOUT: Duration = Duration::from_secs(120);
-/// Timeout for connecting to a registry.
-pub(crate) const REGISTRY_CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// Read timeout for a registry. If longer, a task keeps waiting for a dead transfer.
-pub(crate) const REGISTRY_READ_TIMEOUT: Duration = Duration::from_secs(60);
-/// Time after which an unused image is removed. If longer, the disk fills; if shorter, a returning
-/// task has to pull its image again.
-pub(crate) const UNUSED_IMAGE_TTL: Duration = Duration::from_secs(3600);
 
 // Logs.
 
@@ -44,7 +37,3 @@ pub(crate) const LOG_SEND_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long a removed container's unsent log lines are kept while the log collector is unreachable.
 /// During that time they use disk space that no command shows.
 pub(crate) const LOG_FLUSH_TIMEOUT: Duration = Duration::from_secs(60);
-
-/// How long the removal of a volume or container waits for its files to be deleted. After this
-/// time, deletion continues in the background.
-pub(crate) const DELETION_WAIT: Duration = Duration::from_secs(1);

@@ -1,9 +1,16 @@
-//! Low-level pieces that the agent's crates share: owners, processes, eBPF and retries.
+//! Low-level pieces that the agent's crates share: processes, file trees, tar archives, HTTP
+//! clients, eBPF and retries.
 
 pub mod bpf;
+pub mod byte_stream;
+pub mod deletion;
 #[cfg(feature = "testing")]
 pub mod fuse;
+#[cfg(feature = "http")]
+pub mod http;
 pub mod owner;
+pub mod pack;
 pub mod panics;
 pub mod process;
 pub mod retry;
+pub mod tree;

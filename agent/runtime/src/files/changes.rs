@@ -9,12 +9,12 @@ use std::path::{Path, PathBuf};
 
 use nix::fcntl::AtFlags;
 use nix::sys::stat::{FileStat, fstatat};
+use swarm_image::implicit::{Layer, Stack};
+use swarm_sys::tree;
+use swarm_sys::tree::{OPAQUE_XATTR, is_whiteout};
 use xattr::FileExt as _;
 
-use crate::images::implicit::{Layer, Stack};
 use crate::standalone::{Change, ChangeKind};
-use crate::tree;
-use crate::tree::{OPAQUE_XATTR, is_whiteout};
 
 /// Paths that the runtime creates in every container. They are not reported as changes.
 const RUNTIME_PATHS: [&str; 8] = [
@@ -165,9 +165,9 @@ mod tests {
     use std::fs;
 
     use nix::sys::stat::{Mode, SFlag, mknod};
+    use swarm_image::implicit::ImplicitEntries;
 
     use super::*;
-    use crate::images::implicit::ImplicitEntries;
 
     fn layer(dir: &Path) -> Layer {
         Layer {

@@ -5,7 +5,7 @@
 //! mount namespace private to one thread. Paths are resolved inside the root (see [`tree`]).
 //! File access blocks.
 
-use std::fs::{self, File};
+use std::fs::File;
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::path::{Path, PathBuf};
@@ -15,13 +15,13 @@ use nix::fcntl::{OFlag, readlinkat};
 use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, unshare};
 use nix::sys::stat::FileStat;
-use serde_json::Value;
+use swarm_sys::tree;
 
 use crate::shim::mount_points;
 use crate::shim::record::{ShimConfig, names};
 use crate::shim::rootfs::mount_root;
+use crate::spec::parts::{self, MountExt, SpecExt};
 use crate::standalone::PathStat;
-use crate::tree;
 
 /// The method of accessing a container's file system, which depends on the container's state.
 #[derive(Clone, Debug)]
@@ -79,32 +79,28 @@ impl View {
 
 /// Applies the container's bind mounts and volumes to its root file system.
 fn mount_volumes(dir: &Path) -> io::Result<()> {
-    let text = fs::read(dir.join("config.json"))?;
-    let mut spec: Value = serde_json::from_slice(&text).map_err(io::Error::other)?;
-    if let Some(mounts) = spec["mounts"].as_array_mut() {
-        mounts.retain(|mount| {
-            let source = Path::new(mount["source"].as_str().unwrap_or_default());
-            // Of the mounts that the runtime adds, keep only those in `/etc`, such as `/etc/hosts`.
-            // Skip secrets, which exist only while the container runs.
-            let target = Path::new(mount["destination"].as_str().unwrap_or_default());
-            let is_seen = !source.starts_with(dir) || target.parent() == Some(Path::new("/etc"));
-            mount["type"] == "bind" && is_seen && source.is_absolute() && source.exists()
-        });
-    }
+    let mut spec = parts::read(dir).map_err(io::Error::other)?;
+    let mounts = spec.edit_mounts();
+    mounts.retain(|mount| {
+        let source = mount.source_path();
+        // Of the mounts that the runtime adds, keep only those in `/etc`, such as `/etc/hosts`.
+        // Skip secrets, which exist only while the container runs.
+        let is_seen =
+            !source.starts_with(dir) || mount.destination().parent() == Some(Path::new("/etc"));
+        mount.kind() == "bind" && is_seen && source.is_absolute() && source.exists()
+    });
     let root = dir.join(names::ROOTFS);
-    for number in 0..spec["mounts"].as_array().map_or(0, Vec::len) {
+    for wanted in mounts {
         // Mount one at a time, because a later target may be inside an earlier mount.
-        let mut one = serde_json::json!({ "mounts": [spec["mounts"][number].clone()] });
-        mount_points::prepare(&root, dir, &mut one).map_err(io::Error::other)?;
-        let wanted = &one["mounts"][0];
-        let target = Path::new(wanted["destination"].as_str().unwrap_or_default());
+        mount_points::prepare(&root, dir, std::slice::from_mut(wanted))
+            .map_err(io::Error::other)?;
+        let target = wanted.destination();
         let place = tree::open(&File::open(&root)?, target, OFlag::O_PATH)?;
         let place = format!("/proc/self/fd/{}", place.as_raw_fd());
-        let (source, none) = (wanted["source"].as_str(), None::<&str>);
+        let (source, none) = (wanted.source().as_deref(), None::<&str>);
         let bind = MsFlags::MS_BIND | MsFlags::MS_REC;
         mount(source, place.as_str(), none, bind, none)?;
-        let options = wanted["options"].as_array().into_iter().flatten();
-        if options.into_iter().any(|one| one == "ro" || one == "rro") {
+        if wanted.has_option("ro") || wanted.has_option("rro") {
             let again = MsFlags::MS_BIND | MsFlags::MS_REMOUNT | MsFlags::MS_RDONLY;
             let place = tree::open(&File::open(&root)?, target, OFlag::O_PATH)?;
             let place = format!("/proc/self/fd/{}", place.as_raw_fd());
@@ -173,6 +169,7 @@ pub(crate) fn describe(root: &OwnedFd, found: &Found) -> io::Result<PathStat> {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
     use std::os::unix::fs::symlink;
 
     use super::*;

@@ -14,9 +14,9 @@ use prost::Message as _;
 use swarm_proto::TaskId;
 use swarm_proto::defaults::TASK_HISTORY;
 use swarm_proto::v1::Task;
+use swarm_sys::tree::remove_tree;
 
 use crate::shim::record::names;
-use crate::tree::remove_tree;
 
 /// Maximum total size of all retained logs, in bytes. The newest log is retained regardless of its
 /// size.

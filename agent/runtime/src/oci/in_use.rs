@@ -4,10 +4,11 @@
 //! All code that deletes image layers or volumes consults this module first. The records exist
 //! whether or not the agent is running. All functions block.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
+use swarm_image::ImagesInUse;
 use swarm_proto::id::docker_id;
 use swarm_sys::owner::Owner;
 
@@ -17,10 +18,8 @@ use crate::shim::record::names;
 /// The resources that must not be deleted.
 #[derive(Debug, Default)]
 pub(super) struct InUse {
-    /// Digests of image configurations.
-    pub configs: BTreeSet<String>,
-    /// Digests of unpacked layers.
-    pub layers: BTreeSet<String>,
+    /// The image configurations and layers of all containers.
+    pub images: ImagesInUse,
     /// The host paths that each container mounts.
     pub bind_sources: BTreeMap<Owner, Vec<PathBuf>>,
 }
@@ -51,8 +50,8 @@ impl InUse {
             let volumes = shim.parts.iter().map(|(volume, _)| volume);
             let sources = shim.binds.iter().chain(volumes).map(PathBuf::from);
             used.bind_sources.insert(shim.owner(), sources.collect());
-            used.configs.insert(shim.image_config);
-            used.layers.extend(shim.diff_ids);
+            used.images.configs.insert(shim.image_config);
+            used.images.layers.extend(shim.diff_ids);
         }
         Ok(used)
     }
@@ -73,7 +72,13 @@ mod tests {
         let dir = containers.path().join("abc");
         fs::create_dir(&dir).unwrap();
         fs::write(dir.join(names::CONFIG), "").unwrap();
-        assert!(InUse::read(containers.path()).unwrap().layers.is_empty());
+        assert!(
+            InUse::read(containers.path())
+                .unwrap()
+                .images
+                .layers
+                .is_empty()
+        );
         fs::write(dir.join(names::ROOTFS_CREATED), "").unwrap();
         let error = InUse::read(containers.path()).unwrap_err().to_string();
         assert!(error.contains(&docker_id("abc")), "{error}");

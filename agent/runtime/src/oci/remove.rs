@@ -3,18 +3,19 @@
 use std::process::Stdio;
 use std::{fs, io};
 
+use swarm_sys::deletion;
 use swarm_sys::owner::Owner;
 use swarm_sys::process::{all_pids, kill_family};
+use swarm_sys::tree::remove_tree;
 use tokio::process::Command;
 
 use super::shims::{unkillable_error, wait_for_process};
 use super::{OciEngine, OciRuntime};
-use crate::images::pull::blocking;
+use crate::error::blocking;
 use crate::shim::record;
 use crate::shim::record::names;
 use crate::timing::SHIM_TIMEOUT;
-use crate::tree::remove_tree;
-use crate::{RuntimeError, cgroup, deletion};
+use crate::{RuntimeError, cgroup};
 
 impl OciRuntime {
     /// Kills the container's processes and shim, and removes its cgroup and run directory.
@@ -23,7 +24,7 @@ impl OciRuntime {
         self.signal(owner, libc::SIGKILL).await?;
         let group = self.cgroup(owner);
         let kill = group.clone();
-        blocking(move || cgroup::kill(&kill)).await?;
+        blocking("kill container", move || cgroup::kill(&kill)).await?;
         let failed = |err: io::Error| RuntimeError::Failed {
             step: "wait for container",
             reason: err.to_string(),
@@ -84,7 +85,7 @@ impl OciRuntime {
             }
         }
         let engine = self.config.run.join("engine").join(owner.as_str());
-        blocking(move || {
+        blocking("delete container", move || {
             cgroup::remove(&group).map_err(io::Error::other)?;
             remove_tree(&engine)?;
             remove_tree(&run_dir)
@@ -103,9 +104,9 @@ impl OciRuntime {
             step: "remove container's files",
             reason: err.to_string(),
         };
-        let doomed = self.store.temporary();
-        let (store, target) = (self.store.clone(), doomed.clone());
-        blocking(move || {
+        let doomed = self.images.store().temporary();
+        let (store, target) = (self.images.store().clone(), doomed.clone());
+        blocking("remove container's files", move || {
             if let Ok(shim) = record::load(&dir)
                 && let Err(err) = store.touch_image(&shim.image_config)
             {
@@ -114,12 +115,11 @@ impl OciRuntime {
             // Rename first, so that the container disappears atomically even if the deletion is
             // interrupted.
             match fs::rename(&dir, &target) {
-                Err(err) if err.kind() == io::ErrorKind::NotFound => Ok(Ok(())),
-                renamed => Ok(renamed),
+                Err(err) if err.kind() == io::ErrorKind::NotFound => Ok(()),
+                renamed => renamed,
             }
         })
-        .await?
-        .map_err(failed)?;
+        .await?;
         deletion::delete(doomed).await.map_err(failed)
     }
 }

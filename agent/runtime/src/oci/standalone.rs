@@ -7,53 +7,35 @@ use std::io;
 use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
 
+use swarm_image::layer;
+use swarm_image::layer::{LayerError, LiveTreeOptions};
 use swarm_proto::id::docker_id;
 use swarm_proto::v1::{CpuMemoryOptions, ResourceRequirements};
+use swarm_sys::byte_stream::{QUEUE, Source, feed, write_pieces};
 use swarm_sys::owner::Owner;
+use swarm_sys::tree;
+use swarm_sys::tree::remove_tree;
 use tokio::sync::{OwnedMutexGuard, mpsc, oneshot};
 
-use super::byte_stream::{QUEUE, Source, feed, write_pieces};
 use super::in_use::InUse;
 use super::{OciRuntime, etc};
 use crate::attach::Attachment;
+use crate::error::{blocking, failed};
 use crate::files::view::View;
-use crate::files::{changes, pack, view};
-use crate::images::layer;
-use crate::images::layer::{LayerError, LiveTreeOptions};
-use crate::images::store::sync_dir;
+use crate::files::{changes, copy, view};
 use crate::shim::record::names;
 use crate::shim::{record, rootfs};
-use crate::spec::options;
+use crate::spec::{self, options};
 use crate::standalone::{
     ByteStream, Change, ContainerStats, PathStat, ProcessTable, StandaloneRuntime, UnpackOptions,
 };
-use crate::tree::remove_tree;
-use crate::{
-    ContainerConfig, ContainerState, ExecSession, RuntimeError, cgroup, limits, stats, tree,
-};
-
-fn failed(step: &'static str) -> impl Fn(io::Error) -> RuntimeError {
-    move |err| RuntimeError::Failed {
-        step,
-        reason: err.to_string(),
-    }
-}
+use crate::{ContainerConfig, ContainerState, ExecSession, RuntimeError, cgroup, limits, stats};
 
 fn not_running(owner: &Owner) -> RuntimeError {
     RuntimeError::Conflict(format!(
         "container {} is not running",
         docker_id(owner.as_str())
     ))
-}
-
-/// Runs `work` on the blocking thread pool.
-async fn blocking<T: Send + 'static>(
-    step: &'static str,
-    work: impl FnOnce() -> io::Result<T> + Send + 'static,
-) -> Result<T, RuntimeError> {
-    let done = tokio::task::spawn_blocking(work).await;
-    done.expect("file work does not panic")
-        .map_err(failed(step))
 }
 
 impl OciRuntime {
@@ -159,7 +141,7 @@ impl StandaloneRuntime for OciRuntime {
                     let handle = File::open(&dir)?;
                     nix::unistd::syncfs(&handle)?;
                     File::create(dir.join(names::ROOTFS_CREATED))?.sync_all()?;
-                    sync_dir(&dir)
+                    handle.sync_all()
                 })
                 .await
             }
@@ -265,14 +247,10 @@ impl StandaloneRuntime for OciRuntime {
     ) -> Result<(), RuntimeError> {
         self.existing(owner)?;
         let basic = resources.limits.as_ref();
-        let mut all = options::resources(more, basic)?;
-        let swap = options::swap(Some(more), basic)?;
-        let usual = crate::spec::bundle::limits(resources)?;
-        for (kind, values) in usual.as_object().into_iter().flatten() {
-            for (name, value) in values.as_object().into_iter().flatten() {
-                all[kind][name] = value.clone();
-            }
-        }
+        options::validate_limits(more, basic)?;
+        let swap = spec::resources::swap(Some(more), basic)?;
+        let mut all = spec::resources::limits(resources)?;
+        spec::resources::add_advanced(&mut all, more);
         if self.running(owner).is_err() {
             return Ok(());
         }
@@ -298,7 +276,7 @@ impl StandaloneRuntime for OciRuntime {
 
     async fn changes(&self, owner: &Owner) -> Result<Vec<Change>, RuntimeError> {
         let dir = self.existing(owner)?;
-        let store = self.store.clone();
+        let store = self.images.store().clone();
         blocking("list changes", move || {
             let config = record::load(&dir).map_err(io::Error::other)?;
             let layers = store.open_layers(&config.diff_ids)?;
@@ -324,7 +302,7 @@ impl StandaloneRuntime for OciRuntime {
 
     async fn sizes(&self, owner: &Owner) -> Result<(u64, u64), RuntimeError> {
         let dir = self.existing(owner)?;
-        let store = self.store.clone();
+        let store = self.images.store().clone();
         blocking("compute container size", move || {
             let config = record::load(&dir).map_err(io::Error::other)?;
             let own = tree::size(&dir.join("upper"))?;
@@ -509,7 +487,7 @@ impl OciRuntime {
         let view = View::Bare(Box::new(config), dir);
         let (wanted, volume): (String, PathBuf) = (format!("{path}/"), volume.to_owned());
         let copied = view.with_root(move |root| match view::find(root, &wanted)? {
-            Some(found) if pack::is_empty(&volume)? => pack::copy(root, &found.place, &volume),
+            Some(found) if copy::is_empty(&volume)? => copy::copy(root, &found.place, &volume),
             _ => Ok(()),
         });
         copied.await.map_err(failed("populate volume"))

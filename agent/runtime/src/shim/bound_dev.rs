@@ -7,11 +7,11 @@
 
 use std::path::Path;
 
-use libcontainer::oci_spec::runtime::Spec;
 use nix::mount::{MsFlags, mount};
-use serde_json::{Value, json};
+use oci_spec::runtime::{Mount, Spec};
 
 use crate::spec::mounts::default_at;
+use crate::spec::parts::{self, MountExt};
 
 const DEV: &str = "/dev";
 /// The temporary mount point of the user's `/dev`, until [`reveal`] mounts it at `/dev`.
@@ -19,27 +19,21 @@ const STAGING: &str = "/dev/.bound";
 
 /// Redirects a bind mount at `/dev`, and the mounts inside it, to [`STAGING`] in an OCI runtime
 /// configuration.
-pub(crate) fn stage(spec: &mut Value) {
-    let Some(mounts) = spec["mounts"].as_array_mut() else {
-        return;
-    };
-    let is_bound = |mount: &Value| mount["destination"] == DEV && mount["type"] == "bind";
+pub(crate) fn stage(mounts: &mut Vec<Mount>) {
+    let is_bound = |mount: &Mount| mount.destination() == Path::new(DEV) && mount.kind() == "bind";
     let Some(at) = mounts.iter().position(is_bound) else {
         return;
     };
     // The container's terminal must come from the `devpts` that the container will see.
-    let pts = Path::new(mounts[at]["source"].as_str().unwrap_or_default()).join("pts");
+    let pts = mounts[at].source_path().join("pts");
     let pts = match pts.join("ptmx").exists() && !pts.is_symlink() {
-        true => Some(
-            json!({ "destination": "/dev/pts", "type": "bind", "source": pts, "options": ["bind", "private"] }),
-        ),
+        true => Some(parts::mount("/dev/pts", "bind", pts, &["bind", "private"])),
         false => default_at("/dev/pts"),
     };
     for mount in &mut mounts[at..] {
-        let target = Path::new(mount["destination"].as_str().unwrap_or_default());
-        if let Ok(inside) = target.strip_prefix(DEV) {
-            let staged = Path::new(STAGING).iter().chain(inside);
-            mount["destination"] = json!(staged.collect::<std::path::PathBuf>());
+        if let Ok(inside) = mount.destination().strip_prefix(DEV) {
+            let staged = Path::new(STAGING).iter().chain(inside).collect();
+            mount.set_destination(staged);
         }
     }
     mounts.splice(at..at, default_at(DEV).into_iter().chain(pts));
@@ -65,13 +59,14 @@ mod tests {
     use super::*;
 
     fn staged(mounts: &[(&str, &str)]) -> Vec<String> {
-        let mounts = mounts.iter().map(
-            |(kind, target)| json!({ "type": kind, "destination": target, "source": "/none" }),
-        );
-        let mut spec = json!({ "mounts": mounts.collect::<Vec<_>>() });
-        stage(&mut spec);
-        let mounts = spec["mounts"].as_array().unwrap().iter();
-        let targets = mounts.map(|mount| mount["destination"].as_str().unwrap().to_owned());
+        let mounts = mounts
+            .iter()
+            .map(|(kind, target)| parts::mount(target, kind, "/none", &["rw"]));
+        let mut mounts = mounts.collect();
+        stage(&mut mounts);
+        let targets = mounts
+            .iter()
+            .map(|mount| mount.destination().display().to_string());
         targets.collect()
     }
 

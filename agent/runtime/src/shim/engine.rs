@@ -13,16 +13,15 @@ use std::process::{Command, Stdio};
 
 use libcontainer::container::Container;
 use libcontainer::container::builder::ContainerBuilder;
-use libcontainer::oci_spec::runtime::{LinuxCapabilities, Process, Spec};
 use libcontainer::syscall::syscall::SyscallType;
 use libcontainer::workload::{Executor, ExecutorError, ExecutorValidationError};
 use nix::NixPath as _;
 use nix::sys::signal::{SigSet, SigmaskHow};
 use nix::sys::wait::WaitPidFlag;
 use nix::unistd::{ForkResult, Pid, fork};
-use serde::Deserialize as _;
-use serde_json::{Value, json};
+use oci_spec::runtime::{Capability, LinuxCapabilities, LinuxSeccomp, Process, Spec, User};
 use swarm_proto::errors::chain;
+use swarm_sys::tree::remove_tree;
 
 use super::bound_dev;
 use super::children::{exit_now, reap};
@@ -32,9 +31,9 @@ use super::record::{ShimConfig, names};
 use super::stdio::resize;
 use crate::spec::capabilities::capabilities;
 use crate::spec::host;
-use crate::spec::seccomp::{Filter, UNCONFINED};
+use crate::spec::parts::{SpecExt, bounding_set, capability_sets};
+use crate::spec::seccomp::UNCONFINED;
 use crate::spec::user::Credentials;
-use crate::tree::remove_tree;
 
 /// The standard streams of a process: three pipes, or the console socket that receives its
 /// terminal.
@@ -105,7 +104,7 @@ pub(crate) fn start(config: &ShimConfig) -> Result<(), String> {
 pub(crate) fn enter(
     config: &ShimConfig,
     dir: &Path,
-    mut process: Value,
+    mut process: Process,
     identity: &Credentials,
     scratch: &Path,
     stdio: Stdio3,
@@ -113,24 +112,21 @@ pub(crate) fn enter(
 ) -> Result<i32, String> {
     let pid_file = scratch.with_extension("pid");
     let result = if let Some(program) = &config.engine {
-        process["user"] = identity.to_json();
-        write_json(scratch, &process)?;
+        process.set_user(identity.to_oci());
+        write_process(scratch, &process)?;
         let mut command = engine_command(program, config);
         command.args(["exec", "--detach", "--process"]).arg(scratch);
         command.arg("--pid-file").arg(&pid_file);
         attach(&mut command, stdio);
         run(command.arg(&config.id), config).and_then(|()| read_pid(&pid_file))
     } else {
-        process["user"] = json!({ "uid": 0, "gid": 0 });
-        let cwd = process["cwd"].as_str().unwrap_or("/").into();
-        process["cwd"] = json!("/");
-        let own = LinuxCapabilities::deserialize(&process["capabilities"]);
-        add_setup_capabilities(&mut process)?;
-        write_json(scratch, &process)?;
+        process.set_user(User::default());
+        let (cwd, own) = defer_process_setup(&mut process);
+        write_process(scratch, &process)?;
         let (mut entry, _) = entry(config, dir, identity.clone(), Some(cwd))?;
         if privileged {
             entry.filter = UNCONFINED.to_vec();
-            entry.capabilities = own.map_err(|err| format!("capabilities: {err}"))?;
+            entry.capabilities = own;
         }
         let reports = Reports::collect()?;
         // Give libcontainer a temporary copy of the state file, because it leaves sockets in that
@@ -169,8 +165,9 @@ pub(crate) fn read_pid(file: &Path) -> Result<i32, String> {
     text.trim().parse().map_err(|_| format!("bad PID {text:?}"))
 }
 
-fn write_json(path: &Path, value: &Value) -> Result<(), String> {
-    fs::write(path, value.to_string()).map_err(|err| format!("write {}: {err}", path.display()))
+fn write_process(path: &Path, process: &Process) -> Result<(), String> {
+    let json = serde_json::to_vec(process).map_err(|err| format!("encode the process: {err}"))?;
+    fs::write(path, json).map_err(|err| format!("write {}: {err}", path.display()))
 }
 
 fn builder(config: &ShimConfig, root: &Path) -> Result<ContainerBuilder, String> {
@@ -287,57 +284,52 @@ fn reset_signals() {
 /// returns them. Unlike libcontainer, `Entry` also applies them to `exec` processes, reports clear
 /// errors, and uses a cached seccomp filter. If the returned filter is `None`, all system calls are
 /// allowed.
-pub(crate) fn take_deferred_setup(
-    spec: &mut Value,
-) -> Result<(Option<Filter>, DeferredSetup), String> {
-    let bad = |err: serde_json::Error| format!("runtime configuration: {err}");
-    let filter = serde_json::from_value(spec["linux"]["seccomp"].take()).map_err(bad)?;
-    let process = &mut spec["process"];
-    let kept = LinuxCapabilities::deserialize(&process["capabilities"]).map_err(bad)?;
-    add_setup_capabilities(process)?;
-    let dir = process["cwd"].take();
-    process["cwd"] = json!("/");
-    let read_only = spec["root"]["readonly"].take() == json!(true);
-    spec["root"]["readonly"] = json!(false);
-    let aside = DeferredSetup {
-        capabilities: kept,
-        dir: dir.as_str().unwrap_or("/").into(),
-        read_only,
-    };
-    Ok((filter, aside))
+pub(crate) fn take_deferred_setup(spec: &mut Spec) -> (Option<LinuxSeccomp>, DeferredSetup) {
+    let filter = spec.edit_linux().seccomp_mut().take();
+    let (dir, capabilities) = defer_process_setup(spec.edit_process());
+    let mut read_only = false;
+    if let Some(root) = spec.root_mut() {
+        read_only = root.readonly() == Some(true);
+        root.set_readonly(Some(false));
+    }
+    (
+        filter,
+        DeferredSetup {
+            capabilities,
+            dir,
+            read_only,
+        },
+    )
+}
+
+/// Makes `process` start in `/` with the [`NEEDED`] capabilities added. Returns its own working
+/// directory and capabilities, which [`Entry`] applies after the setup.
+fn defer_process_setup(process: &mut Process) -> (PathBuf, LinuxCapabilities) {
+    let (dir, mut set) = (process.cwd().clone(), bounding_set(process));
+    let own = capability_sets(&set);
+    set.extend(NEEDED);
+    process
+        .set_cwd("/".into())
+        .set_capabilities(Some(capability_sets(&set)));
+    (dir, own)
 }
 
 /// Capabilities that [`Entry`] needs during setup. They are dropped before the container's program
 /// runs, unless the container has them anyway.
-const NEEDED: [&str; 7] = [
-    "CAP_CHOWN",
-    "CAP_DAC_OVERRIDE",
-    "CAP_FOWNER",
-    "CAP_SETGID",
-    "CAP_SETPCAP",
-    "CAP_SETUID",
-    "CAP_SYS_ADMIN",
+const NEEDED: [Capability; 7] = [
+    Capability::Chown,
+    Capability::DacOverride,
+    Capability::Fowner,
+    Capability::Setgid,
+    Capability::Setpcap,
+    Capability::Setuid,
+    Capability::SysAdmin,
 ];
 
 /// Returns all capabilities of this process, in the format of an OCI spec's `process.capabilities`.
-pub(crate) fn all_capabilities() -> Result<Value, String> {
+pub(crate) fn all_capabilities() -> Result<LinuxCapabilities, String> {
     let all = capabilities(&["ALL".to_owned()], &[], host::capabilities()?);
-    let all: Vec<&str> = all.map_err(|err| err.to_string())?.into_iter().collect();
-    Ok(json!({ "bounding": all, "effective": all, "permitted": all }))
-}
-
-/// Adds the [`NEEDED`] capabilities to an OCI process.
-fn add_setup_capabilities(process: &mut Value) -> Result<(), String> {
-    for set in ["bounding", "effective", "permitted"] {
-        let names = process["capabilities"][set].as_array_mut();
-        let names = names.ok_or("no capabilities")?;
-        for name in NEEDED {
-            if !names.iter().any(|known| known == name) {
-                names.push(json!(name));
-            }
-        }
-    }
-    Ok(())
+    Ok(capability_sets(&all.map_err(|err| err.to_string())?))
 }
 
 /// Builds the [`Entry`] for a process that runs as `identity` in `dir`, or in the container's

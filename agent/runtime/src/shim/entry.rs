@@ -11,12 +11,12 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
 use libcontainer::capabilities;
-use libcontainer::oci_spec::runtime::{LinuxCapabilities, Mount, Spec};
 use libcontainer::syscall::syscall::create_syscall;
 use nix::fcntl::OFlag;
 use nix::mount::{MsFlags, mount};
 use nix::sys::stat::{SFlag, fstat, makedev};
 use nix::unistd::{Gid, Uid, fchown};
+use oci_spec::runtime::{LinuxCapabilities, Mount, Spec};
 use serde::{Deserialize, Serialize};
 
 use crate::spec::seccomp;

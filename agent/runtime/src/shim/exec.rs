@@ -22,15 +22,15 @@ use nix::sys::signalfd::SignalFd;
 use nix::sys::socket::{ControlMessage, MsgFlags, sendmsg};
 use nix::sys::wait::WaitPidFlag;
 use serde::{Deserialize, Serialize};
-use serde_json::{Value, json};
 use swarm_sys::process::{Process, kill_family};
+use swarm_sys::tree::remove_tree;
 
 use super::engine::{self, Stdio3};
 use super::record::{self, names};
 use super::{children, rootfs, stdio};
 use crate::cgroup;
 use crate::spec::bundle::merge_env;
-use crate::tree::remove_tree;
+use crate::spec::parts::{self, SpecExt};
 
 /// Maximum payload of a frame, in bytes.
 pub(crate) const MAX_FRAME: usize = 1 << 20;
@@ -154,6 +154,35 @@ fn request(agent: &mut UnixStream) -> Result<ExecRequest, String> {
     }
 }
 
+/// Changes the container's OCI process into the process that `request` describes.
+fn apply_request(
+    process: &mut oci_spec::runtime::Process,
+    request: &ExecRequest,
+) -> Result<(), String> {
+    let env = process.env_mut().get_or_insert_default();
+    if request.tty.is_some() && !env.iter().any(|entry| entry.starts_with("TERM=")) {
+        env.push("TERM=xterm".to_owned());
+    }
+    for entry in &request.env {
+        merge_env(env, entry).map_err(|err| err.to_string())?;
+    }
+    process.set_args(Some(request.command.clone()));
+    if request.privileged {
+        process
+            .set_capabilities(Some(engine::all_capabilities()?))
+            .set_apparmor_profile(None);
+    }
+    let terminal = request.tty.filter(|_| !request.detached);
+    process.set_terminal(Some(terminal.is_some()));
+    if let Some((rows, columns)) = terminal {
+        parts::set_console_size(process, rows.into(), columns.into());
+    }
+    if !request.dir.is_empty() {
+        process.set_cwd(request.dir.clone().into());
+    }
+    Ok(())
+}
+
 impl ExecProcess {
     /// Starts the process. Returns it with the shim's ends of its streams: stdin, stdout and
     /// stderr, or its terminal.
@@ -166,9 +195,7 @@ impl ExecProcess {
         if config.engine.is_some() {
             engine::hide_hybrid_cgroups()?;
         }
-        let spec_path = dir.join("config.json");
-        let text = fs::read(&spec_path).map_err(step("read config.json"))?;
-        let raw: Value = serde_json::from_slice(&text).map_err(|err| err.to_string())?;
+        let mut spec = parts::read(dir)?;
         let init: Process = fs::read(config.run_dir.join(names::INIT))
             .ok()
             .and_then(|bytes| serde_json::from_slice(&bytes).ok())
@@ -181,34 +208,11 @@ impl ExecProcess {
         }
         let root = PathBuf::from(format!("/proc/{}/root", init.pid));
         let identity = rootfs::resolve_user(&root, &user)?;
-        let mut process = raw["process"].clone();
-        let mut env: Vec<String> =
-            serde_json::from_value(process["env"].take()).map_err(|err| err.to_string())?;
-        if request.tty.is_some() && !env.iter().any(|entry| entry.starts_with("TERM=")) {
-            env.push("TERM=xterm".to_owned());
+        let mut process = spec.edit_process().clone();
+        if let Some(aside) = &config.aside {
+            process.set_cwd(aside.dir.clone());
         }
-        for entry in &request.env {
-            merge_env(&mut env, entry).map_err(|err| err.to_string())?;
-        }
-        process["env"] = env.into();
-        process["args"] = request.command.into();
-        if request.privileged {
-            process["capabilities"] = engine::all_capabilities()?;
-            process["apparmorProfile"] = Value::Null;
-        }
-        if let Some((rows, columns)) = request.tty
-            && !request.detached
-        {
-            process["terminal"] = true.into();
-            process["consoleSize"] = json!({ "height": rows, "width": columns });
-        } else {
-            process["terminal"] = false.into();
-        }
-        if !request.dir.is_empty() {
-            process["cwd"] = request.dir.into();
-        } else if let Some(aside) = &config.aside {
-            process["cwd"] = aside.dir.to_string_lossy().into();
-        }
+        apply_request(&mut process, &request)?;
 
         let privileged = request.privileged;
         let own = std::process::id();

@@ -13,34 +13,30 @@ use std::path::{Path, PathBuf};
 use nix::fcntl::AtFlags;
 use nix::sys::stat::{Mode, SFlag, fstatat, mknodat};
 use nix::unistd::{UnlinkatFlags, unlinkat};
-use serde_json::Value;
+use oci_spec::runtime::Mount;
+use swarm_sys::tree;
 
 use super::record::names;
-use crate::tree;
+use crate::spec::parts::MountExt;
 
 /// Creates the target of every mount in an OCI spec, and rewrites each destination to its resolved
 /// path. `own` is the directory of the files that the runtime generates, such as `/etc/hosts`.
 /// Image entries that would prevent mounting a generated file are removed.
-pub(crate) fn prepare(root: &Path, own: &Path, spec: &mut Value) -> Result<(), String> {
+pub(crate) fn prepare(root: &Path, own: &Path, mounts: &mut [Mount]) -> Result<(), String> {
     let root = File::open(root).map_err(|err| format!("open {}: {err}", root.display()))?;
     let mut covered: Vec<PathBuf> = Vec::new();
     let mut shared: Vec<PathBuf> = Vec::new();
     let parts = own.join(names::PARTS);
-    let Some(mounts) = spec["mounts"].as_array_mut() else {
-        return Ok(());
-    };
     for mount in mounts {
-        let target = PathBuf::from(mount["destination"].as_str().unwrap_or_default());
-        let source = Path::new(mount["source"].as_str().unwrap_or_default());
-        let kind = match mount["type"].as_str() {
+        let target = mount.destination().clone();
+        let source = mount.source_path();
+        let kind = match mount.kind() {
             _ if target == Path::new("/dev") => Kind::System,
-            Some("bind") if source.starts_with(own) && !source.starts_with(&parts) => Kind::OwnFile,
-            Some("bind") if !source.is_dir() => Kind::File,
-            Some("bind") => Kind::Directory,
+            "bind" if source.starts_with(own) && !source.starts_with(&parts) => Kind::OwnFile,
+            "bind" if !source.is_dir() => Kind::File,
+            "bind" => Kind::Directory,
             // A kernel file system; the OCI runtime creates further mounts inside it by path.
-            _ if target.parent() == Some(Path::new("/")) && mount["type"] != "tmpfs" => {
-                Kind::System
-            }
+            _ if target.parent() == Some(Path::new("/")) && mount.kind() != "tmpfs" => Kind::System,
             _ => Kind::Directory,
         };
         let place = make(&root, &target, kind, &covered);
@@ -55,14 +51,16 @@ pub(crate) fn prepare(root: &Path, own: &Path, spec: &mut Value) -> Result<(), S
                 above.display()
             ));
         }
-        let options = mount["options"].as_array().into_iter().flatten();
-        if options
-            .into_iter()
-            .any(|one| one == "shared" || one == "rshared")
-        {
+        if mount.has_option("shared") || mount.has_option("rshared") {
             shared.push(place.clone());
         }
-        mount["destination"] = Path::new("/").join(&place).to_string_lossy().into();
+        mount.set_destination(
+            Path::new("/")
+                .join(&place)
+                .to_string_lossy()
+                .into_owned()
+                .into(),
+        );
         covered.push(place);
     }
     Ok(())
@@ -160,16 +158,22 @@ mod tests {
     use std::os::unix::fs::symlink;
 
     use super::*;
+    use crate::spec::parts::mount;
 
-    fn mounts(own: &Path) -> Value {
-        let bind = |target: &str, source: &Path| serde_json::json!({ "destination": target, "type": "bind", "source": source });
-        let system = |target: &str, kind: &str| serde_json::json!({ "destination": target, "type": kind, "source": kind });
-        serde_json::json!({ "mounts": [
-            system("/proc", "proc"), system("/dev", "tmpfs"), system("/dev/shm", "tmpfs"),
-            system("/sys", "sysfs"), bind("/etc/hosts", &own.join("hosts")),
-            bind("/etc/resolv.conf", &own.join("resolv.conf")), bind("/data", Path::new("/usr")),
-            bind("/data/sub", Path::new("/usr")), bind("/one/file", Path::new("/etc/passwd")),
-        ] })
+    fn mounts(own: &Path) -> Vec<Mount> {
+        let bind = |target: &str, source: &Path| mount(target, "bind", source, &["rw"]);
+        let system = |target: &str, kind: &str| mount(target, kind, kind, &["rw"]);
+        vec![
+            system("/proc", "proc"),
+            system("/dev", "tmpfs"),
+            system("/dev/shm", "tmpfs"),
+            system("/sys", "sysfs"),
+            bind("/etc/hosts", &own.join("hosts")),
+            bind("/etc/resolv.conf", &own.join("resolv.conf")),
+            bind("/data", Path::new("/usr")),
+            bind("/data/sub", Path::new("/usr")),
+            bind("/one/file", Path::new("/etc/passwd")),
+        ]
     }
 
     /// Prepares the mount points and returns their resolved paths. Checks that nothing outside the
@@ -182,11 +186,10 @@ mod tests {
             fs::create_dir(dir).unwrap();
         }
         make(&root);
-        let mut spec = mounts(&own);
-        let done = prepare(&root, &own, &mut spec).map(|()| {
-            let mounts = spec["mounts"].as_array().unwrap().iter();
-            let target = |mount: &Value| mount["destination"].as_str().unwrap().to_owned();
-            mounts.map(target).collect()
+        let mut mounts = mounts(&own);
+        let done = prepare(&root, &own, &mut mounts).map(|()| {
+            let target = |mount: &Mount| mount.destination().display().to_string();
+            mounts.iter().map(target).collect()
         });
         assert_eq!(fs::read_dir(outside).unwrap().count(), 0);
         (dir, done)

@@ -6,7 +6,7 @@ use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use libcontainer::oci_spec::runtime::LinuxCapabilities;
+use oci_spec::runtime::LinuxCapabilities;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use swarm_sys::owner::Owner;

@@ -15,11 +15,11 @@ use nix::fcntl::OFlag;
 use nix::mount::{MsFlags, mount};
 use nix::sys::stat::Mode;
 use nix::unistd::{UnlinkatFlags, unlinkat};
+use swarm_sys::tree;
 
 use super::record::{ShimConfig, names};
 use crate::spec::user;
 use crate::spec::user::{Credentials, UserSpec};
-use crate::tree;
 
 /// Maximum bytes read from /etc/passwd and /etc/group.
 const MAX_TABLE: u64 = 4 << 20;

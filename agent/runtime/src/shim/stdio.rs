@@ -8,8 +8,7 @@ use std::path::Path;
 
 use nix::fcntl::OFlag;
 use nix::unistd::pipe2;
-
-use crate::tree::remove_tree;
+use swarm_sys::tree::remove_tree;
 
 /// Redirects the standard streams to /dev/null, which closes the pipes to the agent.
 pub(crate) fn null_stdio() -> io::Result<()> {

@@ -1,71 +1,71 @@
 //! Computes a container's capabilities from Docker's defaults and the user's additions and
 //! removals.
 
-use std::collections::BTreeSet;
+use oci_spec::runtime::{Capabilities, Capability};
 
 use crate::RuntimeError;
 
 /// Docker's default capabilities.
-const DEFAULT: [&str; 14] = [
-    "CAP_AUDIT_WRITE",
-    "CAP_CHOWN",
-    "CAP_DAC_OVERRIDE",
-    "CAP_FOWNER",
-    "CAP_FSETID",
-    "CAP_KILL",
-    "CAP_MKNOD",
-    "CAP_NET_BIND_SERVICE",
-    "CAP_NET_RAW",
-    "CAP_SETFCAP",
-    "CAP_SETGID",
-    "CAP_SETPCAP",
-    "CAP_SETUID",
-    "CAP_SYS_CHROOT",
+const DEFAULT: [Capability; 14] = [
+    Capability::AuditWrite,
+    Capability::Chown,
+    Capability::DacOverride,
+    Capability::Fowner,
+    Capability::Fsetid,
+    Capability::Kill,
+    Capability::Mknod,
+    Capability::NetBindService,
+    Capability::NetRaw,
+    Capability::Setfcap,
+    Capability::Setgid,
+    Capability::Setpcap,
+    Capability::Setuid,
+    Capability::SysChroot,
 ];
 
 /// All known capabilities, indexed by number.
-pub(super) const ALL: [&str; 41] = [
-    "CAP_CHOWN",
-    "CAP_DAC_OVERRIDE",
-    "CAP_DAC_READ_SEARCH",
-    "CAP_FOWNER",
-    "CAP_FSETID",
-    "CAP_KILL",
-    "CAP_SETGID",
-    "CAP_SETUID",
-    "CAP_SETPCAP",
-    "CAP_LINUX_IMMUTABLE",
-    "CAP_NET_BIND_SERVICE",
-    "CAP_NET_BROADCAST",
-    "CAP_NET_ADMIN",
-    "CAP_NET_RAW",
-    "CAP_IPC_LOCK",
-    "CAP_IPC_OWNER",
-    "CAP_SYS_MODULE",
-    "CAP_SYS_RAWIO",
-    "CAP_SYS_CHROOT",
-    "CAP_SYS_PTRACE",
-    "CAP_SYS_PACCT",
-    "CAP_SYS_ADMIN",
-    "CAP_SYS_BOOT",
-    "CAP_SYS_NICE",
-    "CAP_SYS_RESOURCE",
-    "CAP_SYS_TIME",
-    "CAP_SYS_TTY_CONFIG",
-    "CAP_MKNOD",
-    "CAP_LEASE",
-    "CAP_AUDIT_WRITE",
-    "CAP_AUDIT_CONTROL",
-    "CAP_SETFCAP",
-    "CAP_MAC_OVERRIDE",
-    "CAP_MAC_ADMIN",
-    "CAP_SYSLOG",
-    "CAP_WAKE_ALARM",
-    "CAP_BLOCK_SUSPEND",
-    "CAP_AUDIT_READ",
-    "CAP_PERFMON",
-    "CAP_BPF",
-    "CAP_CHECKPOINT_RESTORE",
+pub(super) const ALL: [Capability; 41] = [
+    Capability::Chown,
+    Capability::DacOverride,
+    Capability::DacReadSearch,
+    Capability::Fowner,
+    Capability::Fsetid,
+    Capability::Kill,
+    Capability::Setgid,
+    Capability::Setuid,
+    Capability::Setpcap,
+    Capability::LinuxImmutable,
+    Capability::NetBindService,
+    Capability::NetBroadcast,
+    Capability::NetAdmin,
+    Capability::NetRaw,
+    Capability::IpcLock,
+    Capability::IpcOwner,
+    Capability::SysModule,
+    Capability::SysRawio,
+    Capability::SysChroot,
+    Capability::SysPtrace,
+    Capability::SysPacct,
+    Capability::SysAdmin,
+    Capability::SysBoot,
+    Capability::SysNice,
+    Capability::SysResource,
+    Capability::SysTime,
+    Capability::SysTtyConfig,
+    Capability::Mknod,
+    Capability::Lease,
+    Capability::AuditWrite,
+    Capability::AuditControl,
+    Capability::Setfcap,
+    Capability::MacOverride,
+    Capability::MacAdmin,
+    Capability::Syslog,
+    Capability::WakeAlarm,
+    Capability::BlockSuspend,
+    Capability::AuditRead,
+    Capability::Perfmon,
+    Capability::Bpf,
+    Capability::CheckpointRestore,
 ];
 
 /// Returns Docker's default capabilities minus `drop` plus `add`. `held` is the bit mask of the
@@ -75,10 +75,10 @@ pub(crate) fn capabilities(
     add: &[String],
     drop: &[String],
     held: u64,
-) -> Result<BTreeSet<&'static str>, RuntimeError> {
-    let parse = |names: &[String]| -> Result<(bool, BTreeSet<&'static str>), RuntimeError> {
+) -> Result<Capabilities, RuntimeError> {
+    let parse = |names: &[String]| -> Result<(bool, Capabilities), RuntimeError> {
         let mut all = false;
-        let mut set = BTreeSet::new();
+        let mut set = Capabilities::new();
         for name in names {
             let upper = name.to_ascii_uppercase();
             if upper == "ALL" || upper == "CAP_ALL" {
@@ -86,8 +86,7 @@ pub(crate) fn capabilities(
                 continue;
             }
             let bare = upper.strip_prefix("CAP_").unwrap_or(&upper);
-            let known = ALL.iter().find(|known| &known[4..] == bare);
-            set.insert(*known.ok_or_else(|| {
+            set.insert(bare.parse().map_err(|_| {
                 RuntimeError::InvalidConfig(format!("unknown capability {name:?}"))
             })?);
         }
@@ -95,19 +94,22 @@ pub(crate) fn capabilities(
     };
     let numbered = ALL.into_iter().enumerate();
     let held = numbered.filter(|(number, _)| held >> number & 1 == 1);
-    let held: BTreeSet<&'static str> = held.map(|(_, name)| name).collect();
+    let held: Capabilities = held.map(|(_, name)| name).collect();
     let (add_all, add) = parse(add)?;
     let (drop_all, drop) = parse(drop)?;
-    if let Some(name) = add.difference(&held).next() {
+    if let Some(name) = ALL
+        .iter()
+        .find(|one| add.contains(one) && !held.contains(one))
+    {
         return Err(RuntimeError::InvalidConfig(format!(
-            "capability {name} cannot be granted on this node: swarmd does not have it"
+            "capability CAP_{name} cannot be granted on this node: swarmd does not have it"
         )));
     }
-    let mut set: BTreeSet<&'static str> = match (add_all, drop_all) {
+    let mut set: Capabilities = match (add_all, drop_all) {
         (true, _) => held,
-        (false, true) => BTreeSet::new(),
+        (false, true) => Capabilities::new(),
         (false, false) => {
-            let mut default = BTreeSet::from(DEFAULT);
+            let mut default = Capabilities::from(DEFAULT);
             default.retain(|name| held.contains(name));
             default
         }
@@ -136,10 +138,10 @@ mod tests {
         assert_eq!(caps(&[], &[]).unwrap(), DEFAULT.into());
         assert_eq!(
             caps(&["net_admin"], &["ALL"]).unwrap(),
-            ["CAP_NET_ADMIN"].into()
+            [Capability::NetAdmin].into()
         );
         assert_eq!(caps(&["ALL"], &["cap_sys_admin"]).unwrap().len(), 40);
-        assert!(!caps(&[], &["CHOWN"]).unwrap().contains("CAP_CHOWN"));
+        assert!(!caps(&[], &["CHOWN"]).unwrap().contains(&Capability::Chown));
         assert!(
             caps(&["CAP_X"], &[])
                 .unwrap_err()

@@ -8,8 +8,11 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use serde::{Deserialize, Serialize};
-use serde_json::{Value, json};
+use oci_spec::runtime::{self as oci, Spec};
+use serde::Deserialize;
+
+use super::parts::{self, SpecExt};
+use super::user::UserSpec;
 
 /// The default CDI spec directories. The later directory takes precedence.
 pub(crate) const DIRS: [&str; 2] = ["/etc/cdi", "/var/run/cdi"];
@@ -65,34 +68,20 @@ pub(crate) struct Mount {
     pub options: Vec<String>,
 }
 
-#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+#[derive(Clone, Debug, Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub(crate) struct Hook {
-    #[serde(skip_serializing)]
     pub hook_name: String,
     pub path: String,
     pub args: Vec<String>,
     pub env: Vec<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
     pub timeout: Option<i64>,
 }
 
-/// Reads the CDI specs on this node, with blocking I/O. An unreadable file causes only a warning,
-/// because it may describe a device that the container does not need.
+/// Reads the CDI specs in `dirs`, lowest priority first, with blocking I/O. An unreadable file causes
+/// only a warning, because it may describe a device that the container does not need.
 pub(super) fn read(dirs: &[PathBuf]) -> Vec<Description> {
-    let files = dirs.iter().filter_map(|dir| fs::read_dir(dir).ok());
-    let mut paths: Vec<_> = files
-        .flatten()
-        .flatten()
-        .map(|entry| entry.path())
-        .collect();
-    paths.retain(|path| {
-        matches!(
-            path.extension().and_then(|end| end.to_str()),
-            Some("json" | "yaml" | "yml")
-        )
-    });
-    paths.sort();
+    let paths = dirs.iter().flat_map(|dir| spec_files(dir));
     let read = |path: &Path| -> Result<Description, String> {
         let length = fs::metadata(path).map_err(|err| err.to_string())?.len();
         if length > LENGTH_MAX {
@@ -113,6 +102,18 @@ pub(super) fn read(dirs: &[PathBuf]) -> Vec<Description> {
         }
     }
     found
+}
+
+/// Lists the CDI spec files in `dir`, sorted by name.
+fn spec_files(dir: &Path) -> Vec<PathBuf> {
+    let entries = fs::read_dir(dir).into_iter().flatten().flatten();
+    let mut paths: Vec<_> = entries.map(|entry| entry.path()).collect();
+    paths.retain(|path| {
+        let extension = path.extension().and_then(|end| end.to_str());
+        matches!(extension, Some("json" | "yaml" | "yml"))
+    });
+    paths.sort();
+    paths
 }
 
 /// Parses a CDI spec in JSON or YAML.
@@ -163,41 +164,59 @@ impl Edits {
     }
 
     /// Applies the edits to an OCI spec, except for device nodes, whose numbers must be looked up
-    /// on the host.
-    pub fn apply(&self, spec: &mut Value) {
-        let mut push = |path: &[&str], value: Value| {
-            let mut at = &mut *spec;
-            for key in path {
-                at = &mut at[*key];
-            }
-            match at {
-                Value::Array(values) => values.push(value),
-                other => *other = json!([value]),
-            }
-        };
-        for variable in &self.env {
-            push(&["process", "env"], json!(variable));
-        }
-        for group in &self.groups {
-            push(&["process", "user", "additionalGids"], json!(group));
-        }
-        for mount in &self.mounts {
-            let options = match mount.options.as_slice() {
-                [] => json!(["rbind", "ro", "nosuid", "nodev"]),
-                options => json!(options),
-            };
-            let mount = json!({ "destination": mount.container_path, "source": mount.host_path, "type": "bind", "options": options });
-            push(&["mounts"], mount);
-        }
+    /// on the host. Groups are added to `user`, because the shim replaces the spec's user.
+    pub fn apply(&self, spec: &mut Spec, user: &mut UserSpec) {
+        let env = spec.edit_process().env_mut().get_or_insert_default();
+        env.extend_from_slice(&self.env);
+        // The CDI specification says to ignore the root group.
+        let groups = self.groups.iter().filter(|gid| **gid != 0);
+        user.groups.extend(groups.map(u32::to_string));
+        spec.edit_mounts()
+            .extend(self.mounts.iter().map(Mount::to_oci));
         for hook in &self.hooks {
-            push(&["hooks", &hook.hook_name], json!(hook));
+            hook.add_to(spec.hooks_mut().get_or_insert_default());
         }
+    }
+}
+
+impl Mount {
+    fn to_oci(&self) -> oci::Mount {
+        let (target, source) = (&self.container_path, &self.host_path);
+        match self.options.as_slice() {
+            [] => parts::mount(target, "bind", source, &["rbind", "ro", "nosuid", "nodev"]),
+            options => parts::mount(target, "bind", source, options),
+        }
+    }
+}
+
+impl Hook {
+    /// Appends the hook to its stage. As in OCI runtimes, an unknown stage is ignored.
+    fn add_to(&self, hooks: &mut oci::Hooks) {
+        let stage = match self.hook_name.as_str() {
+            #[allow(deprecated, reason = "CDI specs may still use this stage")]
+            "prestart" => hooks.prestart_mut(),
+            "createRuntime" => hooks.create_runtime_mut(),
+            "createContainer" => hooks.create_container_mut(),
+            "startContainer" => hooks.start_container_mut(),
+            "poststart" => hooks.poststart_mut(),
+            "poststop" => hooks.poststop_mut(),
+            _ => return,
+        };
+        let mut hook = oci::Hook::default();
+        hook.set_path(self.path.clone().into())
+            .set_args(Some(self.args.clone()))
+            .set_env(Some(self.env.clone()))
+            .set_timeout(self.timeout);
+        stage.get_or_insert_default().push(hook);
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
+    use crate::spec::user::resolve_user;
 
     const NVIDIA: &str = r#"---
 cdiVersion: 0.5.0
@@ -235,8 +254,10 @@ containerEdits:
         edits.extend(own);
         let nodes: Vec<_> = edits.device_nodes.iter().map(|node| &node.path).collect();
         assert_eq!(nodes, ["/dev/nvidiactl", "/dev/nvidia0", "/dev/nvidia1"]);
-        let mut spec = json!({ "process": { "env": ["A=1"], "user": {} }, "mounts": [] });
-        edits.apply(&mut spec);
+        let mut spec = parts::empty_spec();
+        spec.edit_process().set_env(Some(vec!["A=1".into()]));
+        edits.apply(&mut spec, &mut UserSpec::default());
+        let spec = serde_json::to_value(spec).unwrap();
         assert_eq!(
             spec["process"]["env"],
             json!(["A=1", "NVIDIA_VISIBLE_DEVICES=void"])
@@ -246,6 +267,34 @@ containerEdits:
             spec["hooks"]["createContainer"],
             json!([{ "path": "/usr/bin/nvidia-cdi-hook", "args": ["nvidia-cdi-hook", "update-ldcache"], "env": [] }])
         );
+    }
+
+    #[test]
+    fn additional_groups_reach_the_resolved_user() {
+        let description = parse("containerEdits: { additionalGids: [44, 0] }").unwrap();
+        let mut user = UserSpec {
+            user: "1000:1000".into(),
+            groups: vec!["7".into()],
+        };
+        description
+            .container_edits
+            .apply(&mut parts::empty_spec(), &mut user);
+        assert_eq!(resolve_user(&user, "", "").unwrap().groups, [7, 44, 1000]);
+    }
+
+    #[test]
+    fn a_later_directory_overrides_an_earlier_one_whatever_their_names() {
+        let root = tempfile::tempdir().unwrap();
+        let dirs = ["z", "a"].map(|name| {
+            let dir = root.path().join(name);
+            fs::create_dir(&dir).unwrap();
+            let spec =
+                format!("kind: x/y\ndevices:\n- name: d\n  containerEdits:\n    env: [DIR={name}]");
+            fs::write(dir.join("spec.yaml"), spec).unwrap();
+            dir
+        });
+        let descriptions = read(&dirs);
+        assert_eq!(find(&descriptions, "x/y=d").unwrap().1.env, ["DIR=a"]);
     }
 
     #[test]

@@ -10,33 +10,14 @@ use std::io;
 use std::os::fd::AsRawFd;
 use std::path::Path;
 
-use serde::Deserialize;
-use serde_json::Value;
+use oci_spec::runtime::{LinuxDeviceCgroup, LinuxDeviceType};
 use swarm_sys::bpf;
 use swarm_sys::bpf::{Register, instruction};
 
-/// A device rule from `linux.resources.devices` of an OCI spec. Later rules win.
-#[derive(Debug, Deserialize)]
-struct Rule {
-    allow: bool,
-    /// "c" or "b"; "a" or `None` matches both.
-    #[serde(default, rename = "type")]
-    kind: Option<String>,
-    #[serde(default)]
-    major: Option<i64>,
-    #[serde(default)]
-    minor: Option<i64>,
-    /// A subset of "rwm" (read, write, mknod). `None` means all.
-    #[serde(default)]
-    access: Option<String>,
-}
-
 /// Restricts the cgroup at the directory `group` to the devices that `rules` allow.
-pub(crate) fn restrict(group: &Path, rules: &Value) -> Result<(), String> {
-    let rules: Vec<Rule> =
-        Deserialize::deserialize(rules).map_err(|err| format!("invalid device rules: {err}"))?;
+pub(crate) fn restrict(group: &Path, rules: &[LinuxDeviceCgroup]) -> Result<(), String> {
     let failed = |err: io::Error| format!("restrict devices in {}: {err}", group.display());
-    attach(group, &program(&rules)).map_err(failed)
+    attach(group, &program(rules)).map_err(failed)
 }
 
 // The eBPF registers for the fields of a device access. Register 1 holds the context pointer.
@@ -71,7 +52,7 @@ fn verdict(allow: bool) -> [u64; 2] {
 
 /// Compiles `rules` to eBPF. The last rule that matches the device and access type decides; the
 /// default is to deny.
-fn program(rules: &[Rule]) -> Vec<u64> {
+fn program(rules: &[LinuxDeviceCgroup]) -> Vec<u64> {
     // struct bpf_cgroup_dev_ctx: access and device type packed in one word, then major and minor.
     let mut program = vec![
         load(KIND, 0),
@@ -82,12 +63,12 @@ fn program(rules: &[Rule]) -> Vec<u64> {
         load(MINOR, 8),
     ];
     for rule in rules.iter().rev() {
-        let kind = match rule.kind.as_deref() {
-            Some("b") => Some(1),
-            Some("c" | "u") => Some(2),
+        let kind = match rule.typ() {
+            Some(LinuxDeviceType::B) => Some(1),
+            Some(LinuxDeviceType::C | LinuxDeviceType::U) => Some(2),
             _ => None,
         };
-        let access = rule.access.as_deref().unwrap_or("rwm");
+        let access = rule.access().as_deref().unwrap_or("rwm");
         let bits = [('m', 1), ('r', 2), ('w', 4)];
         let bits = bits.iter().filter(|(letter, _)| access.contains(*letter));
         let bits: i32 = bits.map(|(_, bit)| bit).sum();
@@ -95,8 +76,8 @@ fn program(rules: &[Rule]) -> Vec<u64> {
         let number = |wanted: Option<i64>| i32::try_from(wanted?).ok().filter(|it| *it >= 0);
         let equal: Vec<(Register, i32)> = [
             (KIND, kind),
-            (MAJOR, number(rule.major)),
-            (MINOR, number(rule.minor)),
+            (MAJOR, number(rule.major())),
+            (MINOR, number(rule.minor())),
         ]
         .into_iter()
         .filter_map(|(register, value)| Some((register, value?)))
@@ -108,13 +89,13 @@ fn program(rules: &[Rule]) -> Vec<u64> {
             program.push(skip_unless(*register, *value, rest + 5));
         }
         program.push(copy(1, ACCESS));
-        match rule.allow {
+        match rule.allow() {
             // An allow rule must cover every requested access; a deny rule matches if it covers
             // any.
             true => program.extend([and(1, !bits), skip_unless(1, 0, 2)]),
             false => program.extend([and(1, bits), instruction(0x15, 1, 0, 2, 0)]),
         }
-        program.extend(verdict(rule.allow));
+        program.extend(verdict(rule.allow()));
     }
     program.extend(verdict(false));
     program
@@ -192,6 +173,7 @@ mod tests {
             { "allow": true, "type": "c", "major": 1, "minor": 8 },
             { "allow": false, "type": "c", "major": 1, "minor": 8, "access": "w" },
         ]);
+        let rules: Vec<LinuxDeviceCgroup> = serde_json::from_value(rules).unwrap();
         restrict(&group.0, &rules).unwrap();
         let dir = tempfile::tempdir().unwrap();
         let script = r#"

@@ -7,7 +7,7 @@ use std::sync::OnceLock;
 use std::{fs, io};
 
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
-use serde_json::{Value, json};
+use oci_spec::runtime::{LinuxDevice, LinuxDeviceType};
 use swarm_proto::v1::{HostDevice, HostOptions};
 
 use super::cdi::{self, Edits};
@@ -45,16 +45,24 @@ impl HostFacts {
     }
 }
 
-/// Resolves the host devices that a container requests. Returns them in OCI format with an extra
-/// `access` field, together with the container edits that CDI devices require. `descriptions` lists
-/// the CDI spec directories. Uses blocking I/O.
+/// A host device to add to a container.
+#[derive(Clone, Debug)]
+pub(crate) struct Device {
+    /// The device node to create in the container.
+    pub node: LinuxDevice,
+    /// The allowed access: a subset of "rwm" (read, write, mknod).
+    pub access: String,
+}
+
+/// Resolves the host devices that a container requests. Returns them with the container edits that
+/// CDI devices require. `descriptions` lists the CDI spec directories. Uses blocking I/O.
 ///
 /// # Errors
 /// Fails if a device does not exist or is not a device node.
 pub(crate) fn devices(
     options: &HostOptions,
     descriptions: &[PathBuf],
-) -> Result<(Vec<Value>, Edits), RuntimeError> {
+) -> Result<(Vec<Device>, Edits), RuntimeError> {
     let mut found = Vec::new();
     let (named, paths): (Vec<_>, Vec<_>) =
         (options.devices.iter()).partition(|device| device.has_name());
@@ -100,7 +108,7 @@ pub(crate) fn devices(
     // If several devices have the same path, the last one wins.
     let mut seen = BTreeSet::new();
     found.reverse();
-    found.retain(|device: &Value| seen.insert(device["path"].as_str().map(str::to_owned)));
+    found.retain(|device| seen.insert(device.node.path().clone()));
     found.reverse();
     Ok((found, named))
 }
@@ -110,7 +118,7 @@ pub(crate) fn devices(
 fn by_name(
     wanted: &[&HostDevice],
     descriptions: &[PathBuf],
-    found: &mut Vec<Value>,
+    found: &mut Vec<Device>,
 ) -> Result<Edits, RuntimeError> {
     let mut edits = Edits::default();
     if wanted.is_empty() {
@@ -145,7 +153,7 @@ fn by_name(
 
 /// Collects the devices below `from` recursively, except for the standard ones that every container
 /// gets.
-fn devices_below(from: &Path, to: &Path, access: &str, depth: u32, found: &mut Vec<Value>) {
+fn devices_below(from: &Path, to: &Path, access: &str, depth: u32, found: &mut Vec<Device>) {
     const OWN: [&str; 15] = [
         "pts", "shm", "fd", "mqueue", "console", "null", "zero", "full", "random", "urandom",
         "tty", "ptmx", "stdin", "stdout", "stderr",
@@ -166,22 +174,24 @@ fn devices_below(from: &Path, to: &Path, access: &str, depth: u32, found: &mut V
     }
 }
 
-fn device(path: &Path, meta: &fs::Metadata, access: &str) -> Option<Value> {
+fn device(path: &Path, meta: &fs::Metadata, access: &str) -> Option<Device> {
     let kind = match meta.file_type() {
-        kind if kind.is_block_device() => "b",
-        kind if kind.is_char_device() => "c",
+        kind if kind.is_block_device() => LinuxDeviceType::B,
+        kind if kind.is_char_device() => LinuxDeviceType::C,
         _ => return None,
     };
-    Some(json!({
-        "path": path,
-        "type": kind,
-        "major": nix::sys::stat::major(meta.rdev()),
-        "minor": nix::sys::stat::minor(meta.rdev()),
-        "fileMode": meta.mode() & 0o7777,
-        "uid": meta.uid(),
-        "gid": meta.gid(),
-        "access": access,
-    }))
+    let mut node = LinuxDevice::default();
+    node.set_path(path.to_owned())
+        .set_typ(kind)
+        .set_major(libc::major(meta.rdev()).into())
+        .set_minor(libc::minor(meta.rdev()).into())
+        .set_file_mode(Some(meta.mode() & 0o7777))
+        .set_uid(Some(meta.uid()))
+        .set_gid(Some(meta.gid()));
+    Some(Device {
+        node,
+        access: access.to_owned(),
+    })
 }
 
 /// Returns the process's original open-file limits. The first call also raises the soft limit to

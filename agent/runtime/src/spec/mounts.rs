@@ -2,9 +2,10 @@
 
 use std::path::{Component, Path, PathBuf};
 
-use serde_json::{Value, json};
+use oci_spec::runtime::Mount as OciMount;
 use swarm_proto::v1::{Mount, MountType};
 
+use super::parts;
 use crate::RuntimeError;
 
 /// The default mounts of every container, as (target, type, source, options).
@@ -56,19 +57,19 @@ const DEFAULT: [(&str, &str, &str, &[&str]); 7] = [
 ];
 
 /// Returns the default mount at `target`.
-pub(crate) fn default_at(target: &str) -> Option<Value> {
+pub(crate) fn default_at(target: &str) -> Option<OciMount> {
     let (target, kind, source, options) = DEFAULT.into_iter().find(|mount| mount.0 == target)?;
-    Some(json!({ "destination": target, "type": kind, "source": source, "options": options }))
+    Some(parts::mount(target, kind, source, options))
 }
 
 /// Returns the mount for a secret or config that the shim stores at `source`.
-pub(crate) fn file(source: &Path, target: &str) -> Value {
-    json!({
-        "destination": target,
-        "type": "bind",
-        "source": source,
-        "options": ["bind", "ro", "rprivate", "nosuid", "nodev"],
-    })
+pub(crate) fn file(source: &Path, target: &str) -> OciMount {
+    parts::mount(
+        target,
+        "bind",
+        source,
+        &["bind", "ro", "rprivate", "nosuid", "nodev"],
+    )
 }
 
 /// Returns the container's mounts in mount order. `dir` holds `hosts`, `resolv.conf` and
@@ -77,14 +78,12 @@ pub(crate) fn build(
     wanted: &[Mount],
     dir: &Path,
     read_only: bool,
-) -> Result<Vec<Value>, RuntimeError> {
-    let mut mounts: Vec<(PathBuf, Value)> = Vec::new();
+) -> Result<Vec<OciMount>, RuntimeError> {
+    let mut mounts: Vec<OciMount> = Vec::new();
     let mut add = |target: &Path, kind: &str, source: &str, options: &[&str]| {
         // A user's mount replaces a default mount at the same target.
-        mounts.retain(|(other, _)| other != target);
-        let mount =
-            json!({ "destination": target, "type": kind, "source": source, "options": options });
-        mounts.push((target.to_owned(), mount));
+        mounts.retain(|other| other.destination() != target);
+        mounts.push(parts::mount(target, kind, source, options));
     };
     // A directory bind-mounted at /dev has its own contents, so create no mount points in it.
     let is_dev = |mount: &Mount| Path::new(&mount.target) == Path::new("/dev");
@@ -138,8 +137,8 @@ pub(crate) fn build(
         targets.push(target);
     }
     // Mount parents before children, so that a user's /etc does not hide the runtime's /etc/hosts.
-    mounts.sort_by_key(|(target, _)| target.components().count());
-    Ok(mounts.into_iter().map(|(_, mount)| mount).collect())
+    mounts.sort_by_key(|mount| mount.destination().components().count());
+    Ok(mounts)
 }
 
 fn bind_options(wanted: &Mount) -> Result<[&str; 3], RuntimeError> {
@@ -212,7 +211,7 @@ mod tests {
 
     fn targets(wanted: &[Mount]) -> Vec<String> {
         let mounts = build(wanted, Path::new("/c"), false).unwrap();
-        let target = |mount: &Value| mount["destination"].as_str().unwrap().to_owned();
+        let target = |mount: &OciMount| mount.destination().to_str().unwrap().to_owned();
         mounts.iter().map(target).collect()
     }
 
@@ -264,18 +263,22 @@ mod tests {
     fn etc_hosts_is_read_only_if_the_root_is() {
         for (read_only, option) in [(false, "rw"), (true, "ro")] {
             let mounts = build(&[], Path::new("/c"), read_only).unwrap();
-            let hosts = mounts.iter().find(|m| m["destination"] == "/etc/hosts");
-            assert_eq!(hosts.unwrap()["options"][2], option);
+            let hosts = mounts
+                .iter()
+                .find(|m| m.destination() == Path::new("/etc/hosts"));
+            assert_eq!(hosts.unwrap().options().as_ref().unwrap()[2], option);
         }
     }
 
     #[test]
     fn a_read_only_bind_is_recursively_read_only() {
         let mounts = build(&[mount(MountType::Bind, "/data")], Path::new("/c"), false).unwrap();
-        let data = mounts.iter().find(|mount| mount["destination"] == "/data");
+        let data = mounts
+            .iter()
+            .find(|mount| mount.destination() == Path::new("/data"));
         assert_eq!(
-            data.unwrap()["options"],
-            json!(["rbind", "rprivate", "rro"])
+            data.unwrap().options().as_deref().unwrap(),
+            ["rbind", "rprivate", "rro"]
         );
     }
 }

@@ -1,8 +1,8 @@
 //! Seccomp filters: builds Docker's default profile in OCI format, compiles it to BPF and loads it.
 
-mod profile;
+pub(crate) mod profile;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fs::File;
 use std::io::{Read as _, Seek as _};
 use std::sync::Arc;
@@ -10,239 +10,179 @@ use std::sync::Arc;
 use libseccomp::error::SeccompError;
 use libseccomp::{ScmpAction, ScmpArgCompare, ScmpCompareOp, ScmpFilterContext, ScmpSyscall};
 use nix::sys::memfd::{MFdFlags, memfd_create};
+use oci_spec::runtime::{
+    Arch, Capabilities, Capability, LinuxSeccomp, LinuxSeccompAction as Action, LinuxSeccompArg,
+    LinuxSeccompArgBuilder, LinuxSeccompOperator as Operator, LinuxSyscall,
+};
 use parking_lot::Mutex;
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
+
+use super::parts::built;
 
 /// The format of `data/seccomp.json`: Docker's default profile, with the syscalls grouped by the
 /// condition under which they are allowed.
 #[derive(Deserialize)]
 struct Profile {
-    default_errno: i32,
+    default_errno: u32,
     personality: Vec<u64>,
     deny_socket_families: Vec<u64>,
     namespace_flags: u64,
     architectures: BTreeMap<String, Architecture>,
-    with_capability: BTreeMap<String, Vec<String>>,
+    with_capability: HashMap<Capability, Vec<String>>,
     allow: Vec<String>,
 }
 
 #[derive(Deserialize)]
 struct Architecture {
-    names: Vec<String>,
+    names: Vec<Arch>,
     allow: Vec<String>,
 }
 
 /// The placeholder that replaces the BPF program for a container without a seccomp filter.
 pub(crate) const UNCONFINED: &[u8] = b"unconfined";
 
-/// A seccomp filter in OCI format.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub(crate) struct Filter {
-    default_action: Action,
-    default_errno_ret: i32,
-    architectures: Vec<String>,
-    syscalls: Vec<Rule>,
-}
-
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-struct Rule {
-    names: Vec<String>,
-    action: Action,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    errno_ret: Option<i32>,
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    args: Vec<Argument>,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-enum Action {
-    #[serde(rename = "SCMP_ACT_ALLOW")]
-    Allow,
-    #[serde(rename = "SCMP_ACT_ERRNO")]
-    Errno,
-    #[serde(rename = "SCMP_ACT_KILL", alias = "SCMP_ACT_KILL_THREAD")]
-    Kill,
-    #[serde(rename = "SCMP_ACT_KILL_PROCESS")]
-    KillProcess,
-    #[serde(rename = "SCMP_ACT_TRAP")]
-    Trap,
-    #[serde(rename = "SCMP_ACT_LOG")]
-    Log,
-}
-
-/// A condition on a syscall argument.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-struct Argument {
-    index: u32,
-    value: u64,
-    #[serde(default)]
-    value_two: u64,
-    op: Comparison,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-enum Comparison {
-    #[serde(rename = "SCMP_CMP_EQ")]
-    Equal,
-    #[serde(rename = "SCMP_CMP_NE")]
-    NotEqual,
-    #[serde(rename = "SCMP_CMP_LT")]
-    Less,
-    #[serde(rename = "SCMP_CMP_LE")]
-    LessOrEqual,
-    #[serde(rename = "SCMP_CMP_GE")]
-    GreaterOrEqual,
-    #[serde(rename = "SCMP_CMP_GT")]
-    Greater,
-    /// The argument, masked with `value`, must equal `value_two`.
-    #[serde(rename = "SCMP_CMP_MASKED_EQ")]
-    MaskedEqual,
-}
-
-impl Action {
-    fn compiled(self, errno: Option<i32>) -> ScmpAction {
-        match self {
-            Self::Allow => ScmpAction::Allow,
-            Self::Errno => ScmpAction::Errno(errno.unwrap_or(libc::EPERM)),
-            Self::Kill => ScmpAction::KillThread,
-            Self::KillProcess => ScmpAction::KillProcess,
-            Self::Trap => ScmpAction::Trap,
-            Self::Log => ScmpAction::Log,
+/// Builds the default filter for the given capabilities and architecture, such as "x86_64".
+pub(crate) fn default_filter(capabilities: &Capabilities, architecture: &str) -> LinuxSeccomp {
+    let profile: Profile = serde_json::from_str(include_str!("../data/seccomp.json"))
+        .expect("the profile is part of the program and a test parses it");
+    let mut allow: BTreeSet<String> = profile.allow.into_iter().collect();
+    for (capability, calls) in profile.with_capability {
+        if capabilities.contains(&capability) {
+            allow.extend(calls);
         }
     }
+    let mut architectures = Vec::new();
+    let mut known = profile.architectures;
+    if let Some(found) = known.remove(architecture) {
+        architectures = found.names;
+        allow.extend(found.allow);
+    }
+    let allow_if = |name: &str, op: Operator, value: u64, value_two: u64| {
+        let argument = LinuxSeccompArgBuilder::default().index(0usize).op(op);
+        let argument = built(argument.value(value).value_two(value_two).build());
+        let mut rule = rule(vec![name.to_owned()], Action::ScmpActAllow);
+        rule.set_args(Some(vec![argument]));
+        rule
+    };
+    let mut syscalls = vec![rule(allow.into_iter().collect(), Action::ScmpActAllow)];
+    if !capabilities.contains(&Capability::SysAdmin) {
+        // Allow new processes but not new namespaces. Seccomp cannot inspect clone3's flags, which
+        // are in memory, so return ENOSYS to make libraries fall back to clone.
+        let flags = profile.namespace_flags;
+        syscalls.push(allow_if("clone", Operator::ScmpCmpMaskedEq, flags, 0));
+        let mut clone3 = rule(vec!["clone3".to_owned()], Action::ScmpActErrno);
+        clone3.set_errno_ret(Some(libc::ENOSYS.cast_unsigned()));
+        syscalls.push(clone3);
+    }
+    for value in profile.personality {
+        syscalls.push(allow_if("personality", Operator::ScmpCmpEq, value, 0));
+    }
+    for (mask, value) in all_but(&profile.deny_socket_families) {
+        syscalls.push(allow_if("socket", Operator::ScmpCmpMaskedEq, mask, value));
+    }
+    let mut filter = LinuxSeccomp::default();
+    filter
+        .set_default_action(Action::ScmpActErrno)
+        .set_default_errno_ret(Some(profile.default_errno))
+        .set_architectures(Some(architectures))
+        .set_syscalls(Some(syscalls));
+    filter
 }
 
-impl Argument {
-    fn compiled(&self) -> ScmpArgCompare {
-        let (op, value) = match self.op {
-            Comparison::Equal => (ScmpCompareOp::Equal, self.value),
-            Comparison::NotEqual => (ScmpCompareOp::NotEqual, self.value),
-            Comparison::Less => (ScmpCompareOp::Less, self.value),
-            Comparison::LessOrEqual => (ScmpCompareOp::LessOrEqual, self.value),
-            Comparison::GreaterOrEqual => (ScmpCompareOp::GreaterEqual, self.value),
-            Comparison::Greater => (ScmpCompareOp::Greater, self.value),
-            Comparison::MaskedEqual => (ScmpCompareOp::MaskedEqual(self.value), self.value_two),
+fn rule(names: Vec<String>, action: Action) -> LinuxSyscall {
+    let mut rule = LinuxSyscall::default();
+    rule.set_names(names).set_action(action);
+    rule
+}
+
+/// Compiles the filter to classic BPF, which takes milliseconds.
+///
+/// # Errors
+/// Fails if this machine's libseccomp rejects the filter.
+pub(crate) fn compile(filter: &LinuxSeccomp) -> Result<Vec<u8>, String> {
+    let program = context(filter);
+    let program = program.map_err(|err| format!("compile the seccomp filter: {err}"))?;
+    let file = memfd_create("seccomp", MFdFlags::MFD_CLOEXEC);
+    let mut file = File::from(file.map_err(|err| format!("create memfd: {err}"))?);
+    let exported = program.export_bpf(&file);
+    exported.map_err(|err| format!("compile the seccomp filter: {err}"))?;
+    let mut bytes = Vec::new();
+    file.rewind()
+        .and_then(|()| file.read_to_end(&mut bytes))
+        .map_err(|err| format!("read the seccomp filter: {err}"))?;
+    Ok(bytes)
+}
+
+/// Translates the filter into libseccomp's representation.
+fn context(filter: &LinuxSeccomp) -> Result<ScmpFilterContext, SeccompError> {
+    let default = scmp_action(filter.default_action(), filter.default_errno_ret());
+    let mut program = ScmpFilterContext::new(default)?;
+    for architecture in filter.architectures().iter().flatten() {
+        program.add_arch(architecture.to_string().parse()?)?;
+    }
+    for rule in filter.syscalls().iter().flatten() {
+        let action = scmp_action(rule.action(), rule.errno_ret());
+        // libseccomp rejects a rule whose action equals the default.
+        if action == default {
+            continue;
+        }
+        let conditions = rule.args().as_deref().unwrap_or_default();
+        let args: Vec<ScmpArgCompare> = conditions.iter().map(scmp_condition).collect();
+        let places: BTreeSet<usize> = conditions.iter().map(LinuxSeccompArg::index).collect();
+        // libseccomp allows one condition per argument in a rule. If an argument has several,
+        // make each condition a separate rule, as other runtimes do.
+        let all: Vec<&[ScmpArgCompare]> = match places.len() < args.len() {
+            true => args.chunks(1).collect(),
+            false => vec![&args],
         };
-        ScmpArgCompare::new(self.index, op, value)
-    }
-}
-
-impl Filter {
-    /// Builds the default filter for the given capabilities and architecture, such as "x86_64".
-    pub(crate) fn new(capabilities: &BTreeSet<&'static str>, architecture: &str) -> Self {
-        let profile: Profile = serde_json::from_str(include_str!("../data/seccomp.json"))
-            .expect("the profile is part of the program and a test parses it");
-        let mut allow: BTreeSet<String> = profile.allow.into_iter().collect();
-        for (capability, calls) in profile.with_capability {
-            if capabilities.contains(capability.as_str()) {
-                allow.extend(calls);
-            }
-        }
-        let mut architectures = Vec::new();
-        let mut known = profile.architectures;
-        if let Some(found) = known.remove(architecture) {
-            architectures = found.names;
-            allow.extend(found.allow);
-        }
-        let rule = |name: &str, args: Vec<Argument>| Rule {
-            names: vec![name.to_owned()],
-            action: Action::Allow,
-            errno_ret: None,
-            args,
-        };
-        let argument = |op, value| Argument {
-            index: 0,
-            value,
-            value_two: 0,
-            op,
-        };
-        let mut syscalls = vec![Rule {
-            names: allow.into_iter().collect(),
-            ..rule("", Vec::new())
-        }];
-        if !capabilities.contains("CAP_SYS_ADMIN") {
-            // Allow new processes but not new namespaces. Seccomp cannot inspect clone3's flags,
-            // which are in memory, so return ENOSYS to make libraries fall back to clone.
-            let none = argument(Comparison::MaskedEqual, profile.namespace_flags);
-            syscalls.push(rule("clone", vec![none]));
-            syscalls.push(Rule {
-                action: Action::Errno,
-                errno_ret: Some(libc::ENOSYS),
-                ..rule("clone3", Vec::new())
-            });
-        }
-        for value in profile.personality {
-            let this = argument(Comparison::Equal, value);
-            syscalls.push(rule("personality", vec![this]));
-        }
-        for (mask, value) in all_but(&profile.deny_socket_families) {
-            let these = Argument {
-                value_two: value,
-                ..argument(Comparison::MaskedEqual, mask)
-            };
-            syscalls.push(rule("socket", vec![these]));
-        }
-        Self {
-            default_action: Action::Errno,
-            default_errno_ret: profile.default_errno,
-            architectures,
-            syscalls,
-        }
-    }
-
-    /// Compiles the filter to classic BPF, which takes milliseconds.
-    ///
-    /// # Errors
-    /// Fails if this machine's libseccomp rejects the filter.
-    pub(crate) fn compile(&self) -> Result<Vec<u8>, String> {
-        let program = self.compiled();
-        let program = program.map_err(|err| format!("compile the seccomp filter: {err}"))?;
-        let file = memfd_create("seccomp", MFdFlags::MFD_CLOEXEC);
-        let mut file = File::from(file.map_err(|err| format!("create memfd: {err}"))?);
-        let exported = program.export_bpf(&file);
-        exported.map_err(|err| format!("compile the seccomp filter: {err}"))?;
-        let mut bytes = Vec::new();
-        file.rewind()
-            .and_then(|()| file.read_to_end(&mut bytes))
-            .map_err(|err| format!("read the seccomp filter: {err}"))?;
-        Ok(bytes)
-    }
-
-    fn compiled(&self) -> Result<ScmpFilterContext, SeccompError> {
-        let default = self.default_action.compiled(Some(self.default_errno_ret));
-        let mut program = ScmpFilterContext::new(default)?;
-        for architecture in &self.architectures {
-            program.add_arch(architecture.parse()?)?;
-        }
-        for rule in &self.syscalls {
-            let action = rule.action.compiled(rule.errno_ret);
-            // libseccomp rejects a rule whose action equals the default.
-            if action == default {
+        for name in rule.names() {
+            // A syscall that libseccomp does not know gets the default action.
+            let Ok(call) = ScmpSyscall::from_name(name) else {
                 continue;
-            }
-            let args: Vec<ScmpArgCompare> = rule.args.iter().map(Argument::compiled).collect();
-            let places: BTreeSet<u32> = rule.args.iter().map(|argument| argument.index).collect();
-            // libseccomp allows one condition per argument in a rule. If an argument has several,
-            // make each condition a separate rule, as other runtimes do.
-            let all: Vec<&[ScmpArgCompare]> = match places.len() < args.len() {
-                true => args.chunks(1).collect(),
-                false => vec![&args],
             };
-            for name in &rule.names {
-                // A syscall that libseccomp does not know gets the default action.
-                let Ok(call) = ScmpSyscall::from_name(name) else {
-                    continue;
-                };
-                for args in &all {
-                    program.add_rule_conditional(action, call, args)?;
-                }
+            for args in &all {
+                program.add_rule_conditional(action, call, args)?;
             }
         }
-        Ok(program)
     }
+    Ok(program)
+}
+
+fn scmp_action(action: Action, errno: Option<u32>) -> ScmpAction {
+    let errno = errno.map_or(libc::EPERM, u32::cast_signed);
+    match action {
+        Action::ScmpActAllow => ScmpAction::Allow,
+        Action::ScmpActErrno => ScmpAction::Errno(errno),
+        Action::ScmpActKill | Action::ScmpActKillThread => ScmpAction::KillThread,
+        Action::ScmpActKillProcess => ScmpAction::KillProcess,
+        Action::ScmpActTrap => ScmpAction::Trap,
+        Action::ScmpActLog => ScmpAction::Log,
+        Action::ScmpActNotify => ScmpAction::Notify,
+        Action::ScmpActTrace => ScmpAction::Trace(errno as u16),
+    }
+}
+
+fn scmp_condition(argument: &LinuxSeccompArg) -> ScmpArgCompare {
+    let value = argument.value();
+    let (op, value) = match argument.op() {
+        Operator::ScmpCmpEq => (ScmpCompareOp::Equal, value),
+        Operator::ScmpCmpNe => (ScmpCompareOp::NotEqual, value),
+        Operator::ScmpCmpLt => (ScmpCompareOp::Less, value),
+        Operator::ScmpCmpLe => (ScmpCompareOp::LessOrEqual, value),
+        Operator::ScmpCmpGe => (ScmpCompareOp::GreaterEqual, value),
+        Operator::ScmpCmpGt => (ScmpCompareOp::Greater, value),
+        // The argument, masked with `value`, must equal `value_two`.
+        Operator::ScmpCmpMaskedEq => (
+            ScmpCompareOp::MaskedEqual(value),
+            argument.value_two().unwrap_or(0),
+        ),
+    };
+    // libseccomp rejects an index that is out of range.
+    ScmpArgCompare::new(
+        u32::try_from(argument.index()).unwrap_or(u32::MAX),
+        op,
+        value,
+    )
 }
 
 /// Returns (mask, value) pairs that together match every 32-bit value except those in `denied`.
@@ -266,20 +206,20 @@ fn all_but(denied: &[u64]) -> Vec<(u64, u64)> {
 
 /// A cache of compiled filters. Most containers use the same filter.
 #[derive(Default)]
-pub(crate) struct Compiled(Mutex<Vec<(Filter, Arc<[u8]>)>>);
+pub(crate) struct Compiled(Mutex<Vec<(LinuxSeccomp, Arc<[u8]>)>>);
 
 impl Compiled {
     /// Maximum number of cached filters. Most containers differ only in their capabilities.
     const MAX: usize = 16;
 
     /// Returns the BPF program for `filter`, compiling it on first use.
-    pub(crate) fn program(&self, filter: &Filter) -> Result<Arc<[u8]>, String> {
+    pub(crate) fn program(&self, filter: &LinuxSeccomp) -> Result<Arc<[u8]>, String> {
         // Hold the lock while compiling, so that concurrent callers reuse the result.
         let mut known = self.0.lock();
         if let Some((_, program)) = known.iter().find(|(known, _)| known == filter) {
             return Ok(program.clone());
         }
-        let program: Arc<[u8]> = filter.compile()?.into();
+        let program: Arc<[u8]> = compile(filter)?.into();
         known.truncate(Self::MAX - 1);
         known.insert(0, (filter.clone(), program.clone()));
         Ok(program)
@@ -370,9 +310,9 @@ mod tests {
         }
     }
 
-    fn program(capabilities: &[&'static str]) -> Vec<u8> {
+    fn program(capabilities: &[Capability]) -> Vec<u8> {
         let capabilities = capabilities.iter().copied().collect();
-        Filter::new(&capabilities, "x86_64").compile().unwrap()
+        compile(&default_filter(&capabilities, "x86_64")).unwrap()
     }
 
     fn first(value: u64) -> [u64; 6] {
@@ -381,7 +321,7 @@ mod tests {
 
     #[test]
     fn ordinary_syscalls_are_allowed_and_host_changing_ones_denied() {
-        let program = program(&["CAP_CHOWN", "CAP_SYS_CHROOT"]);
+        let program = program(&[Capability::Chown, Capability::SysChroot]);
         for call in [
             libc::SYS_read,
             libc::SYS_execve,
@@ -460,7 +400,7 @@ mod tests {
 
     #[test]
     fn capabilities_allow_their_syscalls() {
-        let program = program(&["CAP_SYS_ADMIN"]);
+        let program = program(&[Capability::SysAdmin]);
         let action_for = |call, value| evaluate(&program, X86_64, call, first(value));
         for call in [
             libc::SYS_mount,
@@ -489,21 +429,24 @@ mod tests {
 
     #[test]
     fn a_filter_round_trips_through_oci_json() {
-        let filter = Filter::new(&BTreeSet::new(), "x86_64");
+        let filter = default_filter(&Capabilities::new(), "x86_64");
         let json = serde_json::to_value(&filter).unwrap();
         assert_eq!(json["defaultAction"], "SCMP_ACT_ERRNO");
         assert_eq!(json["architectures"][0], "SCMP_ARCH_X86_64");
         let clone = &json["syscalls"][1];
         assert_eq!(clone["args"][0]["op"], "SCMP_CMP_MASKED_EQ");
-        assert_eq!(serde_json::from_value::<Filter>(json).unwrap(), filter);
+        assert_eq!(
+            serde_json::from_value::<LinuxSeccomp>(json).unwrap(),
+            filter
+        );
     }
 
     #[test]
     fn equal_filters_are_compiled_once() {
         let compiled = Compiled::default();
-        let plain = Filter::new(&BTreeSet::new(), "x86_64");
+        let plain = default_filter(&Capabilities::new(), "x86_64");
         let first = compiled.program(&plain).unwrap();
-        let admin = Filter::new(&BTreeSet::from(["CAP_SYS_ADMIN"]), "x86_64");
+        let admin = default_filter(&Capabilities::from([Capability::SysAdmin]), "x86_64");
         assert_ne!(first, compiled.program(&admin).unwrap());
         assert!(Arc::ptr_eq(&first, &compiled.program(&plain).unwrap()));
     }

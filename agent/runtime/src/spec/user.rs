@@ -28,8 +28,12 @@ pub(crate) struct Credentials {
 
 impl Credentials {
     /// Returns the credentials as the `process.user` of an OCI spec.
-    pub fn to_json(&self) -> serde_json::Value {
-        serde_json::json!({ "uid": self.uid, "gid": self.gid, "additionalGids": self.groups })
+    pub fn to_oci(&self) -> oci_spec::runtime::User {
+        let mut user = oci_spec::runtime::User::default();
+        user.set_uid(self.uid)
+            .set_gid(self.gid)
+            .set_additional_gids(Some(self.groups.clone()));
+        user
     }
 }
 

@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 use reqwest::{ClientBuilder, StatusCode, redirect};
 use serde_json::{Value, json};
 use swarm_proto::log_driver::Otlp;
+use swarm_sys::http::HttpClient;
 
 use super::{LogMetadata, SendError, text};
 use crate::LogLine;
-use crate::http::HttpClient;
 
 const REDIRECTS_MAX: usize = 5;
 

@@ -1,5 +1,6 @@
 //! Tests of `bundle.rs`.
 
+use serde_json::{Value, json};
 use swarm_proto::TaskId;
 use swarm_proto::v1::{ContainerSpec, HostOptions, ResourceRequirements, Resources};
 use swarm_sys::owner::Owner;
@@ -49,7 +50,11 @@ fn built(
 }
 
 fn spec(change: impl FnOnce(&mut ContainerConfig)) -> Value {
-    built(&ImageProcess::default(), change).unwrap().spec
+    as_json(built(&ImageProcess::default(), change).unwrap())
+}
+
+fn as_json(bundle: Bundle) -> Value {
+    serde_json::to_value(bundle.spec).unwrap()
 }
 
 fn words(value: &Value) -> Vec<&str> {
@@ -111,7 +116,7 @@ fn the_command_is_merged_as_docker_does() {
             config.spec.command = own(command);
             config.spec.args = own(args);
         })
-        .map(|bundle| words(&bundle.spec["process"]["args"]).join(" "))
+        .map(|bundle| words(&as_json(bundle)["process"]["args"]).join(" "))
     };
     let both = image(&["e"], &["c"]);
     assert_eq!(args(&both, &[], &[]).unwrap(), "e c");
@@ -130,7 +135,7 @@ fn the_working_directory_is_without_dots() {
         ("/", "/"),
     ] {
         let bundle = built(&image(&["e"], &[]), |config| config.spec.dir = given.into());
-        assert_eq!(bundle.unwrap().spec["process"]["cwd"], plain);
+        assert_eq!(as_json(bundle.unwrap())["process"]["cwd"], plain);
     }
 }
 
@@ -143,7 +148,7 @@ fn environment_is_merged_in_order_and_a_bare_key_takes_away() {
     let bundle = built(&image, |config| {
         config.spec.env = vec!["B=2".into(), "A".into(), "C=x=y".into()];
     });
-    let spec = bundle.unwrap().spec;
+    let spec = as_json(bundle.unwrap());
     assert_eq!(
         words(&spec["process"]["env"]),
         ["PATH=/image", "HOSTNAME=abc", "B=2", "C=x=y"]
@@ -192,36 +197,4 @@ fn devices_of_the_host_are_denied_first() {
             .iter()
             .all(|device| device["access"] == "m" || device["type"] == "c")
     );
-}
-
-#[test]
-fn signals_have_names_and_numbers() {
-    for (text, number) in [
-        ("SIGTERM", Some(15)),
-        ("term", Some(15)),
-        ("9", Some(9)),
-        ("SIGRTMIN+3", Some(37)),
-        ("SIGRTMIN", Some(34)),
-        ("SIGRTMAX", Some(64)),
-        ("RTMAX-1", Some(63)),
-        ("RTMAX-31", None),
-        ("SIGCLD", Some(17)),
-        ("iot", Some(6)),
-        ("SIGPOLL", Some(29)),
-        ("0", None),
-        ("65", None),
-        ("SIGNOPE", None),
-        ("RTMIN-1", None),
-        ("", None),
-    ] {
-        assert_eq!(parse_signal(text), number, "{text}");
-    }
-}
-
-#[test]
-fn null_in_an_image_configuration_means_nothing() {
-    let text = r#"{"config":{"Env":null,"Cmd":["x"],"Entrypoint":null,"User":null},"rootfs":{"diff_ids":[]}}"#;
-    let image: ImageConfig = serde_json::from_str(text).unwrap();
-    assert_eq!(image.config.cmd, ["x"]);
-    assert!(serde_json::from_str::<ImageConfig>(r#"{"config":null,"rootfs":{}}"#).is_ok());
 }

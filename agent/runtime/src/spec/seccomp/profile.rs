@@ -1,15 +1,20 @@
 //! Parses a custom seccomp profile in Docker's JSON format.
 
+use std::fmt::Display;
+
 use nix::sys::utsname::uname;
+use oci_spec::runtime::{
+    Capabilities, LinuxSeccomp, LinuxSeccompAction as Action, LinuxSeccompArg,
+};
 use serde::Deserialize;
 
-use super::{Action, Argument, Filter, Rule};
+use super::rule;
 
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct Profile {
     default_action: Action,
-    default_errno_ret: Option<i32>,
+    default_errno_ret: Option<u32>,
     architectures: Option<Vec<String>>,
     arch_map: Option<Vec<Architecture>>,
     syscalls: Option<Vec<Entry>>,
@@ -29,8 +34,8 @@ struct Entry {
     name: Option<String>,
     names: Option<Vec<String>>,
     action: Action,
-    errno_ret: Option<i32>,
-    args: Option<Vec<Argument>>,
+    errno_ret: Option<u32>,
+    args: Option<Vec<LinuxSeccompArg>>,
     includes: Option<Condition>,
     excludes: Option<Condition>,
 }
@@ -46,7 +51,8 @@ struct Condition {
 /// The container and host properties against which `includes` and `excludes` conditions are
 /// evaluated.
 struct Environment<'a> {
-    capabilities: &'a [&'a str],
+    /// Capability names, such as "CAP_CHOWN".
+    capabilities: Vec<String>,
     /// Docker's name for the architecture, such as "amd64".
     architecture: &'a str,
     kernel: (u32, u32),
@@ -62,17 +68,12 @@ fn version(text: &str) -> (u32, u32) {
 }
 
 impl Condition {
-    fn has_capability(&self, env: &Environment<'_>) -> impl Fn(&String) -> bool {
-        let held: Vec<String> = env.capabilities.iter().map(|&cap| cap.into()).collect();
-        move |cap| held.contains(cap)
-    }
-
     /// Returns whether all parts of the condition hold.
     fn holds(&self, env: &Environment<'_>) -> bool {
         let caps = self.caps.as_deref().unwrap_or_default();
         let arches = self.arches.as_deref().unwrap_or_default();
         let kernel = self.min_kernel.as_deref().map_or((0, 0), version);
-        caps.iter().all(self.has_capability(env))
+        caps.iter().all(|cap| env.capabilities.contains(cap))
             && (arches.is_empty() || arches.iter().any(|arch| arch == env.architecture))
             && env.kernel >= kernel
     }
@@ -81,69 +82,91 @@ impl Condition {
     fn touches(&self, env: &Environment<'_>) -> bool {
         let caps = self.caps.as_deref().unwrap_or_default();
         let arches = self.arches.as_deref().unwrap_or_default();
-        caps.iter().any(self.has_capability(env))
+        caps.iter().any(|cap| env.capabilities.contains(cap))
             || arches.iter().any(|arch| arch == env.architecture)
             || (self.min_kernel.as_deref()).is_some_and(|least| env.kernel >= version(least))
     }
 }
 
-impl Filter {
-    /// Parses a profile for the given capabilities and architecture, such as "x86_64".
-    ///
-    /// # Errors
-    /// Fails if `text` is not a valid profile.
-    pub(crate) fn of_profile(
-        text: &str,
-        capabilities: &[&str],
-        architecture: &str,
-    ) -> Result<Self, String> {
-        let wrong = |err: serde_json::Error| format!("decoding seccomp profile failed: {err}");
-        let profile: Profile = serde_json::from_str(text).map_err(wrong)?;
-        let (docker, native) = match architecture {
-            "x86_64" => ("amd64", "SCMP_ARCH_X86_64"),
-            "aarch64" => ("arm64", "SCMP_ARCH_AARCH64"),
-            other => (other, ""),
-        };
-        let kernel = uname().map_or((0, 0), |name| version(&name.release().to_string_lossy()));
-        let env = Environment {
-            capabilities,
-            architecture: docker,
-            kernel,
-        };
-        let mut architectures = profile.architectures.unwrap_or_default();
-        let map = profile.arch_map.unwrap_or_default().into_iter();
-        for entry in map.filter(|entry| entry.architecture == native) {
-            architectures.push(entry.architecture);
-            architectures.extend(entry.sub_architectures.unwrap_or_default());
-        }
-        let entries = profile.syscalls.unwrap_or_default().into_iter();
-        let entries = entries.filter(|entry| {
-            entry.includes.as_ref().is_none_or(|only| only.holds(&env))
-                && !(entry.excludes.as_ref()).is_some_and(|never| never.touches(&env))
-        });
-        let rule = |entry: Entry| Rule {
-            names: entry
-                .names
-                .into_iter()
-                .flatten()
-                .chain(entry.name)
-                .collect(),
-            action: entry.action,
-            errno_ret: entry.errno_ret,
-            args: entry.args.unwrap_or_default(),
-        };
-        Ok(Self {
-            default_action: profile.default_action,
-            default_errno_ret: profile.default_errno_ret.unwrap_or(libc::EPERM),
-            architectures,
-            syscalls: entries.map(rule).collect(),
-        })
+/// Parses a profile for the given capabilities and architecture, such as "x86_64".
+///
+/// # Errors
+/// Fails if `text` is not a valid profile.
+pub(crate) fn parse(
+    text: &str,
+    capabilities: &Capabilities,
+    architecture: &str,
+) -> Result<LinuxSeccomp, String> {
+    let profile: Profile = serde_json::from_str(text).map_err(invalid)?;
+    let (docker, native) = match architecture {
+        "x86_64" => ("amd64", "SCMP_ARCH_X86_64"),
+        "aarch64" => ("arm64", "SCMP_ARCH_AARCH64"),
+        other => (other, ""),
+    };
+    let kernel = uname().map_or((0, 0), |name| version(&name.release().to_string_lossy()));
+    let env = Environment {
+        capabilities: capabilities
+            .iter()
+            .map(|cap| format!("CAP_{cap}"))
+            .collect(),
+        architecture: docker,
+        kernel,
+    };
+    let mut architectures = profile.architectures.unwrap_or_default();
+    let map = profile.arch_map.unwrap_or_default().into_iter();
+    for entry in map.filter(|entry| entry.architecture == native) {
+        architectures.push(entry.architecture);
+        architectures.extend(entry.sub_architectures.unwrap_or_default());
     }
+    let entries = profile.syscalls.unwrap_or_default().into_iter();
+    let entries = entries.filter(|entry| {
+        entry.includes.as_ref().is_none_or(|only| only.holds(&env))
+            && !(entry.excludes.as_ref()).is_some_and(|never| never.touches(&env))
+    });
+    let rule = |entry: Entry| {
+        let names = entry.names.into_iter().flatten().chain(entry.name);
+        let mut rule = rule(names.collect(), supported(entry.action)?);
+        rule.set_errno_ret(entry.errno_ret)
+            .set_args(entry.args.filter(|args| !args.is_empty()));
+        Ok(rule)
+    };
+    let architecture = |name: String| {
+        name.parse()
+            .map_err(|_| invalid(format!("unknown architecture {name:?}")))
+    };
+    let architectures: Result<_, String> = architectures.into_iter().map(architecture).collect();
+    let errno = profile
+        .default_errno_ret
+        .unwrap_or(libc::EPERM.cast_unsigned());
+    let mut filter = LinuxSeccomp::default();
+    filter
+        .set_default_action(supported(profile.default_action)?)
+        .set_default_errno_ret(Some(errno))
+        .set_architectures(Some(architectures?))
+        .set_syscalls(Some(entries.map(rule).collect::<Result<_, String>>()?));
+    Ok(filter)
+}
+
+/// Rejects the actions that need a supervising process, which containers do not have.
+fn supported(action: Action) -> Result<Action, String> {
+    match action {
+        Action::ScmpActNotify | Action::ScmpActTrace => {
+            Err(invalid(format!("the action {action} is not supported")))
+        }
+        action => Ok(action),
+    }
+}
+
+fn invalid(reason: impl Display) -> String {
+    format!("decoding seccomp profile failed: {reason}")
 }
 
 #[cfg(test)]
 mod tests {
+    use oci_spec::runtime::{Arch, Capability};
+
     use super::*;
+    use crate::spec::seccomp::compile;
 
     const PROFILE: &str = r#"{
         "defaultAction": "SCMP_ACT_ALLOW",
@@ -159,18 +182,26 @@ mod tests {
 
     #[test]
     fn a_custom_profile_is_parsed_and_compiled() {
-        let names = |filter: &Filter| -> Vec<String> {
-            let rules = filter.syscalls.iter();
-            rules.flat_map(|rule| rule.names.clone()).collect()
+        let names = |filter: &LinuxSeccomp| -> Vec<String> {
+            let rules = filter.syscalls().iter().flatten();
+            rules.flat_map(|rule| rule.names().clone()).collect()
         };
-        let filter = Filter::of_profile(PROFILE, &[], "x86_64").unwrap();
+        let filter = parse(PROFILE, &Capabilities::new(), "x86_64").unwrap();
         assert_eq!(names(&filter), ["mkdir", "chmod", "ptrace"]);
-        assert_eq!(filter.architectures, ["SCMP_ARCH_X86_64", "SCMP_ARCH_X86"]);
-        assert!(!filter.compile().unwrap().is_empty());
-        let filter = Filter::of_profile(PROFILE, &["CAP_SYS_ADMIN"], "x86_64").unwrap();
+        assert_eq!(
+            filter.architectures(),
+            &Some(vec![Arch::ScmpArchX86_64, Arch::ScmpArchX86])
+        );
+        assert!(!compile(&filter).unwrap().is_empty());
+        let filter = parse(PROFILE, &[Capability::SysAdmin].into(), "x86_64").unwrap();
         assert_eq!(names(&filter), ["mkdir", "ptrace"]);
-        for wrong in ["", "{}", r#"{"defaultAction": "SCMP_ACT_FLY"}"#] {
-            let error = Filter::of_profile(wrong, &[], "x86_64").unwrap_err();
+        for wrong in [
+            "",
+            "{}",
+            r#"{"defaultAction": "SCMP_ACT_FLY"}"#,
+            r#"{"defaultAction": "SCMP_ACT_NOTIFY"}"#,
+        ] {
+            let error = parse(wrong, &Capabilities::new(), "x86_64").unwrap_err();
             assert!(
                 error.starts_with("decoding seccomp profile failed"),
                 "{error}"

@@ -1,0 +1,53 @@
+//! The error type of image operations.
+
+use std::io;
+
+/// An error from an image operation.
+#[derive(Debug, thiserror::Error)]
+pub enum ImageError {
+    /// The image does not exist. Retrying on this node cannot succeed.
+    #[error("no such image: {image}")]
+    NoSuchImage {
+        /// The image reference as the user wrote it.
+        image: String,
+    },
+    /// The pull failed for another reason and may be retried.
+    #[error("cannot pull {image}: {reason}")]
+    Pull {
+        /// The image reference as the user wrote it.
+        image: String,
+        /// The registry or network error.
+        reason: String,
+    },
+    /// The request is invalid: for example, a malformed reference or archive.
+    #[error("{0}")]
+    Invalid(String),
+    /// The image cannot be removed, because a container or another tag refers to it.
+    #[error("{0}")]
+    Conflict(String),
+    /// Any other failure.
+    #[error("{step}: {reason}")]
+    Failed {
+        /// The step that failed, such as "find image".
+        step: &'static str,
+        /// The cause of the failure.
+        reason: String,
+    },
+}
+
+/// Runs image store I/O on the blocking thread pool.
+pub(crate) async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> io::Result<T> + Send + 'static,
+) -> Result<T, ImageError> {
+    let done = tokio::task::spawn_blocking(work).await;
+    done.expect("file work does not panic")
+        .map_err(failed("use the image store"))
+}
+
+/// Returns a function that reports an I/O error as a failure of `step`.
+pub(crate) fn failed(step: &'static str) -> impl Fn(io::Error) -> ImageError {
+    move |err| ImageError::Failed {
+        step,
+        reason: err.to_string(),
+    }
+}

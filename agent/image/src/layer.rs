@@ -1,0 +1,110 @@
+//! Unpacks one image layer into a directory for overlayfs.
+//!
+//! The archive is untrusted: paths are resolved inside the directory, symlinks in the last
+//! component are never followed, a `..` that leaves the directory is an error, and sizes and counts
+//! are limited. Whiteouts (`.wh.NAME`, `.wh..wh..opq`) affect only lower layers, regardless of
+//! their position in the archive. All functions block, and access only the given directory.
+
+mod error;
+mod inode;
+mod unpacker;
+
+use std::fs::File;
+use std::io::{self, Read};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::path::Path;
+
+use sha2::{Digest, Sha256};
+
+pub use self::error::LayerError;
+pub use self::unpacker::LiveTreeOptions;
+use self::unpacker::Unpacker;
+use crate::archive::decompress;
+use crate::implicit::ImplicitEntries;
+
+/// Unpacks `archive` (plain, gzip or zstd tar) into the empty directory `target`. Fails unless the
+/// digest of the uncompressed archive is `diff_id`. After a failure, the caller must remove the
+/// partial contents of `target`.
+pub(crate) fn unpack(
+    archive: File,
+    target: &Path,
+    diff_id: &str,
+    max_bytes: u64,
+) -> Result<ImplicitEntries, LayerError> {
+    let root: OwnedFd = File::open(target)
+        .map_err(|source| LayerError::Write {
+            path: target.into(),
+            source,
+        })?
+        .into();
+    let mut reader = HashingReader {
+        inner: decompress(archive)?,
+        hash: Sha256::new(),
+        left: max_bytes,
+        over: false,
+    };
+    let result = Unpacker::new(root.as_fd(), max_bytes).run(&mut reader);
+    let too_large = LayerError::TooLarge { limit: max_bytes };
+    if reader.over {
+        return Err(too_large);
+    }
+    let (implicit, last) = result?;
+    // The digest also covers any data after the end-of-archive marker.
+    let drained = io::copy(&mut reader, &mut io::sink());
+    if reader.over {
+        return Err(too_large);
+    }
+    drained.map_err(|source| LayerError::Damaged {
+        after: last,
+        source,
+    })?;
+    let found = format!("sha256:{}", hex::encode(reader.hash.finalize()));
+    if found != diff_id {
+        return Err(LayerError::WrongContents {
+            expected: diff_id.to_owned(),
+            found,
+        });
+    }
+    Ok(implicit)
+}
+
+/// Unpacks an archive into a container or volume.
+pub fn unpack_into(
+    archive: impl Read,
+    root: BorrowedFd<'_>,
+    rules: LiveTreeOptions,
+    max_bytes: u64,
+) -> Result<(), LayerError> {
+    let unpacker = Unpacker::new(root, max_bytes).with_rules(rules);
+    let mut reader = decompress(archive)?;
+    unpacker.run(&mut reader)?;
+    // Drain the input: the sender may still be writing trailing padding.
+    io::copy(&mut reader, &mut io::sink())?;
+    Ok(())
+}
+
+/// A reader that hashes its input and enforces a size limit.
+struct HashingReader<R> {
+    inner: R,
+    hash: Sha256,
+    left: u64,
+    over: bool,
+}
+
+impl<R: Read> Read for HashingReader<R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let n = self.inner.read(buffer)?;
+        self.hash.update(&buffer[..n]);
+        match self.left.checked_sub(n as u64) {
+            Some(left) => self.left = left,
+            None => {
+                self.over = true;
+                return Err(io::Error::other("too large"));
+            }
+        }
+        Ok(n)
+    }
+}
+
+#[cfg(test)]
+mod tests;

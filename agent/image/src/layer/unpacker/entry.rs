@@ -1,0 +1,329 @@
+//! Creates the file, directory, link or device that one archive entry describes.
+
+use std::ffi::OsStr;
+use std::fs::File;
+use std::io::{self, Read};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::FileExt;
+use std::path::Path;
+
+use nix::fcntl::{AtFlags, OFlag, openat};
+use nix::sys::stat::{Mode, SFlag, UtimensatFlags, fstatat, mkdirat, mknodat, utimensat};
+use nix::unistd::symlinkat;
+use swarm_sys::tree;
+
+use super::Unpacker;
+use crate::archive::{Archive, Entry, Kind};
+use crate::layer::error::{LayerError, refused, write_error};
+use crate::layer::inode::{
+    mark_opaque, remove_existing, replace_file, set_attributes, set_owner_and_mode,
+};
+
+const WHITEOUT: &[u8] = b".wh.";
+const OPAQUE: &[u8] = b".wh..wh..opq";
+/// Prefix of aufs metadata entries, which are ignored.
+const AUFS_METADATA: &[u8] = b".wh..wh.";
+const FILE_OVER_DIRECTORY: &str = "cannot overwrite directory with non-directory";
+const DIRECTORY_OVER_FILE: &str = "cannot overwrite non-directory with directory";
+
+/// An archive entry with its destination and owner.
+#[derive(Clone, Copy)]
+struct Node<'a> {
+    entry: &'a Entry,
+    /// The destination, relative to the root. Used in errors.
+    path: &'a Path,
+    parent: BorrowedFd<'a>,
+    name: &'a OsStr,
+    uid: u32,
+    gid: u32,
+}
+
+impl Unpacker<'_> {
+    /// Unpacks `entry` to `path`, reading its data from `archive`.
+    pub(super) fn entry<R: Read>(
+        &mut self,
+        archive: &mut Archive<R>,
+        path: &Path,
+        entry: Entry,
+    ) -> Result<(), LayerError> {
+        let sys = |source: nix::Error| write_error(path, source);
+        let owner = |id: u64| {
+            u32::try_from(id).map_err(|_| refused(path, format!("owner ID {id} is out of range")))
+        };
+        let (uid, gid) = match self.rules.as_ref().and_then(|rules| rules.owner) {
+            Some(owner) => owner,
+            None => (owner(entry.uid)?, owner(entry.gid)?),
+        };
+        let is_layer = self.rules.is_none();
+        let upload = self.rules.as_ref().filter(|rules| rules.upload);
+        if upload.is_some_and(|rules| rules.prefix.as_path() == path) {
+            return match entry.kind {
+                Kind::Directory => Ok(()),
+                _ => Err(refused(path, FILE_OVER_DIRECTORY)),
+            };
+        }
+        if path.as_os_str().is_empty() {
+            if !matches!(entry.kind, Kind::Directory) {
+                return Err(refused(path, "the root is not a directory"));
+            }
+            set_owner_and_mode(self.root, OsStr::new("."), uid, gid, Some(entry.mode))
+                .map_err(sys)?;
+            return self.set_time_later(path, entry.mtime);
+        }
+        let (above, name) = tree::split(path);
+        if is_layer
+            && above
+                .iter()
+                .any(|part| part.as_bytes().starts_with(AUFS_METADATA))
+        {
+            return Ok(());
+        }
+        let parent = self.parent(path)?;
+        let parent = parent.as_fd();
+        if is_layer && name.as_bytes() == OPAQUE {
+            if above.as_os_str().is_empty() {
+                // Overlayfs ignores the opaque marker on a layer's root, so ignore it too, as other
+                // container engines do.
+                return Ok(());
+            }
+            return mark_opaque(parent).map_err(|err| write_error(path, err));
+        }
+        if is_layer && let Some(hidden) = name.as_bytes().strip_prefix(WHITEOUT) {
+            if matches!(hidden, b"" | b"." | b"..") || hidden.starts_with(WHITEOUT) {
+                return Ok(());
+            }
+            return self.whiteout(parent, &path.with_file_name(OsStr::from_bytes(hidden)));
+        }
+
+        let node = Node {
+            entry: &entry,
+            path,
+            parent,
+            name,
+            uid,
+            gid,
+        };
+        if self.rules.as_ref().is_some_and(|rules| rules.keep_kinds) {
+            node.check_same_kind()?;
+        }
+        self.create(archive, node)
+    }
+
+    fn create<R: Read>(
+        &mut self,
+        archive: &mut Archive<R>,
+        node: Node<'_>,
+    ) -> Result<(), LayerError> {
+        match node.entry.kind {
+            Kind::Directory => self.directory(node),
+            Kind::File { size } => self.file(archive, node, size),
+            Kind::Link(ref target) => self.hard_link(node, target),
+            Kind::Symlink(ref target) => node.symlink(target),
+            Kind::Fifo => node.special(SFlag::S_IFIFO, 0),
+            // A 0:0 character device is overlayfs' native whiteout.
+            Kind::Device {
+                block: false,
+                major: 0,
+                minor: 0,
+            } if self.rules.is_none() => self.whiteout(node.parent, node.path),
+            Kind::Device {
+                block,
+                major,
+                minor,
+            } => {
+                let kind = if block {
+                    SFlag::S_IFBLK
+                } else {
+                    SFlag::S_IFCHR
+                };
+                node.special(kind, libc::makedev(major, minor))
+            }
+            Kind::Unknown(kind) => {
+                let kind = char::from(kind).escape_default();
+                Err(refused(
+                    node.path,
+                    format!("unknown tar entry type '{kind}'"),
+                ))
+            }
+        }
+    }
+
+    fn directory(&mut self, node: Node<'_>) -> Result<(), LayerError> {
+        let was_whiteout = node.remove_existing()?;
+        match mkdirat(node.parent, node.name, Mode::from_bits_truncate(0o700)) {
+            Ok(()) | Err(nix::Error::EEXIST) => {}
+            Err(err) => return Err(node.failed(err)),
+        }
+        node.set_owner_and_mode(true)?;
+        let dir = node.open(OFlag::O_DIRECTORY)?;
+        node.set_attributes(dir.as_fd())?;
+        if was_whiteout && self.rules.is_none() {
+            mark_opaque(dir.as_fd()).map_err(|err| node.failed(err))?;
+        }
+        self.no_longer_implied(node.path)?;
+        self.set_time_later(node.path, node.entry.mtime)
+    }
+
+    fn file<R: Read>(
+        &mut self,
+        archive: &mut Archive<R>,
+        node: Node<'_>,
+        size: u64,
+    ) -> Result<(), LayerError> {
+        let is_upload = self.rules.as_ref().is_some_and(|rules| rules.upload);
+        let mut create = |name: &OsStr| {
+            let node = Node { name, ..node };
+            let file = File::from(node.open(OFlag::O_CREAT | OFlag::O_EXCL | OFlag::O_WRONLY)?);
+            self.copy(archive, &file, node.path, size)?;
+            // Set the owner first: `chown` clears setuid bits and file capabilities.
+            node.set_owner_and_mode(true)?;
+            node.set_attributes(file.as_fd())
+        };
+        if is_upload {
+            // Keep the existing file until the uploaded data has arrived.
+            replace_file(node.parent, node.path, create)?;
+        } else {
+            node.remove_existing()?;
+            create(node.name)?;
+        }
+        node.set_time()
+    }
+
+    /// Creates a hard link, or defers it and keeps the existing file if the target does not exist
+    /// yet.
+    fn hard_link(&mut self, node: Node<'_>, target: &Path) -> Result<(), LayerError> {
+        let (path, target) = (node.path, self.place(target)?);
+        if target.as_os_str().is_empty() {
+            return Err(refused(path, "a hard link with an empty target"));
+        }
+        if !self.link(path, &target)? {
+            self.charge_path(path, path.as_os_str().len() + target.as_os_str().len())?;
+            self.links.push((path.to_owned(), target));
+            return Ok(());
+        }
+        // Hard links share one inode, so the metadata of the last entry wins.
+        let meta = fstatat(node.parent, node.name, AtFlags::AT_SYMLINK_NOFOLLOW);
+        let meta = meta.map_err(|err| node.failed(err))?;
+        let has_mode = tree::kind(&meta) != libc::S_IFLNK;
+        if (meta.st_uid, meta.st_gid) != (node.uid, node.gid)
+            || (has_mode && meta.st_mode & 0o7777 != node.entry.mode)
+        {
+            node.set_owner_and_mode(has_mode)?;
+        }
+        if tree::kind(&meta) == libc::S_IFREG && !node.entry.attributes.is_empty() {
+            node.set_attributes(node.open(OFlag::O_RDONLY)?.as_fd())?;
+        }
+        node.set_time()
+    }
+
+    /// Writes a file's data. Distinguishes a corrupt archive from a write error such as a full
+    /// disk.
+    fn copy<R: Read>(
+        &mut self,
+        archive: &mut Archive<R>,
+        to: &File,
+        path: &Path,
+        size: u64,
+    ) -> Result<(), LayerError> {
+        let too_large = LayerError::TooLarge {
+            limit: self.max_bytes,
+        };
+        self.left = self.left.checked_sub(size).ok_or(too_large)?;
+        let damaged = |source| LayerError::Damaged {
+            after: path.into(),
+            source,
+        };
+        let mut buffer = vec![0; size.clamp(1, 128 << 10) as usize];
+        let mut end = 0;
+        while let Some(piece) = archive.read_piece(&mut buffer).map_err(damaged)? {
+            end = piece.offset.saturating_add(piece.length as u64);
+            if end > size {
+                let text = "a sparse file has data beyond its end";
+                return Err(damaged(io::Error::other(text)));
+            }
+            to.write_all_at(&buffer[..piece.length], piece.offset)
+                .map_err(|err| write_error(path, err))?;
+        }
+        match end == size {
+            true => Ok(()),
+            false => to.set_len(size).map_err(|err| write_error(path, err)),
+        }
+    }
+}
+
+impl Node<'_> {
+    fn symlink(&self, target: &Path) -> Result<(), LayerError> {
+        if target.as_os_str().is_empty() {
+            return Err(refused(self.path, "a symbolic link with an empty target"));
+        }
+        self.remove_existing()?;
+        // Store the target unchanged, because it is only ever resolved inside the container.
+        symlinkat(target, self.parent, self.name).map_err(|err| self.failed(err))?;
+        self.set_owner_and_mode(false)?;
+        self.set_time()
+    }
+
+    /// Creates a FIFO or a device node.
+    fn special(&self, kind: SFlag, device: libc::dev_t) -> Result<(), LayerError> {
+        self.remove_existing()?;
+        match mknodat(self.parent, self.name, kind, Mode::empty(), device) {
+            // Skip a device if `mknod` is not permitted; containers get their own /dev anyway.
+            Err(nix::Error::EPERM) if kind != SFlag::S_IFIFO => return Ok(()),
+            other => other.map_err(|err| self.failed(err))?,
+        }
+        self.set_owner_and_mode(true)?;
+        self.set_time()
+    }
+
+    /// Fails if the entry would replace a directory with a non-directory, or vice versa.
+    fn check_same_kind(&self) -> Result<(), LayerError> {
+        let Ok(stat) = fstatat(self.parent, self.name, AtFlags::AT_SYMLINK_NOFOLLOW) else {
+            return Ok(());
+        };
+        match (&self.entry.kind, tree::kind(&stat) == libc::S_IFDIR) {
+            (Kind::Directory, false) => Err(refused(self.path, DIRECTORY_OVER_FILE)),
+            (Kind::Directory, true) | (_, false) => Ok(()),
+            (_, true) => Err(refused(self.path, FILE_OVER_DIRECTORY)),
+        }
+    }
+
+    /// Removes what is at the destination, unless both it and the entry are directories. Returns
+    /// whether it was a whiteout.
+    fn remove_existing(&self) -> Result<bool, LayerError> {
+        let is_directory = matches!(self.entry.kind, Kind::Directory);
+        remove_existing(self.parent, self.name, is_directory).map_err(|err| self.failed(err))
+    }
+
+    /// Opens the destination without following a symlink. A file that this creates is private.
+    fn open(&self, flags: OFlag) -> Result<OwnedFd, LayerError> {
+        let flags = flags | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
+        openat(
+            self.parent,
+            self.name,
+            flags,
+            Mode::from_bits_truncate(0o600),
+        )
+        .map_err(|err| self.failed(err))
+    }
+
+    /// Sets the owner, and the mode if `has_mode` is set. Symlinks have no mode.
+    fn set_owner_and_mode(&self, has_mode: bool) -> Result<(), LayerError> {
+        let mode = has_mode.then_some(self.entry.mode);
+        set_owner_and_mode(self.parent, self.name, self.uid, self.gid, mode)
+            .map_err(|err| self.failed(err))
+    }
+
+    fn set_attributes(&self, file: BorrowedFd<'_>) -> Result<(), LayerError> {
+        set_attributes(file, &self.entry.attributes).map_err(|err| self.failed(err))
+    }
+
+    fn set_time(&self) -> Result<(), LayerError> {
+        let (time, flags) = (&self.entry.mtime, UtimensatFlags::NoFollowSymlink);
+        utimensat(self.parent, self.name, time, time, flags).map_err(|err| self.failed(err))
+    }
+
+    fn failed(&self, source: impl Into<io::Error>) -> LayerError {
+        write_error(self.path, source)
+    }
+}

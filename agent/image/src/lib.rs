@@ -1,0 +1,44 @@
+//! Container images: registries, layers and the on-disk store.
+//!
+//! [`ImageService`] is the entry point. It pulls, pushes, loads, saves, tags and removes the images
+//! of one node. This crate knows nothing about containers: the caller reports which images are in
+//! use, and mounts the layers from the [`ImageStore`].
+//!
+//! ```text
+//! registry ── pull ──▶┐                  ┌── save ──▶ archive ── push ──▶ registry
+//!                     ├─ layer ─▶ store ─┤
+//! archive ─── load ──▶┘                  └──────────▶ overlayfs (the caller)
+//! ```
+//!
+//! Registries and archives are untrusted: their contents are verified by digest and limited in size.
+
+mod archive;
+mod config;
+mod credential_helper;
+mod error;
+#[cfg(feature = "fuzzing")]
+pub mod fuzzing;
+pub mod implicit;
+pub mod layer;
+mod load;
+mod model;
+mod platform;
+mod progress;
+mod pull;
+mod push;
+mod reference;
+mod registry;
+mod save;
+mod service;
+mod settings;
+mod store;
+mod timing;
+
+pub use config::{ImageConfig, ImageHealth, ImageProcess, ImageRootfs};
+pub use error::ImageError;
+pub use model::{HistoryEntry, Image, ImageUser, ImageUsers, ImagesInUse, PruneOptions, Removed};
+pub use progress::{Progress, ProgressStream};
+pub use reference::familiar;
+pub use service::ImageService;
+pub use settings::{ImageLimits, ImageSettings};
+pub use store::{ImageRecord, ImageStore};

@@ -1,0 +1,66 @@
+//! Progress messages of a pull, push or load.
+
+use std::pin::Pin;
+
+use futures::Stream;
+use tokio::sync::mpsc;
+
+use crate::error::ImageError;
+
+/// A progress message of a pull, push or load, in the wording that Docker clients display.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Progress {
+    /// A status update for one layer or for the whole image.
+    Status {
+        /// The first 12 hex digits of a layer digest, a tag, or empty for the whole image.
+        id: String,
+        /// The status text, such as "Downloading", "Pull complete" or "Digest: sha256:…".
+        status: String,
+        /// Bytes done and total bytes.
+        bytes: Option<(u64, u64)>,
+    },
+    /// A line of text, with its newline: "Loaded image: nginx:latest\n".
+    Text(String),
+}
+
+/// A stream of progress messages. It ends after the first error.
+pub type ProgressStream = Pin<Box<dyn Stream<Item = Result<Progress, ImageError>> + Send>>;
+
+/// The sender of progress messages to a client. The default value discards them.
+#[derive(Clone, Default)]
+pub(crate) struct ProgressSender(pub Option<mpsc::Sender<Result<Progress, ImageError>>>);
+
+impl ProgressSender {
+    pub fn has_receiver(&self) -> bool {
+        self.0.is_some()
+    }
+
+    /// Sends a status line for the layer or tag `id`.
+    pub async fn status(&self, id: &str, status: &str) {
+        self.send(Progress::Status {
+            id: id.to_owned(),
+            status: status.to_owned(),
+            bytes: None,
+        })
+        .await;
+    }
+
+    /// Sends a message, waiting for channel capacity.
+    pub async fn send(&self, progress: Progress) {
+        if let Some(sender) = &self.0 {
+            // If the client has disconnected, the message is discarded.
+            let _ = sender.send(Ok(progress)).await;
+        }
+    }
+
+    /// Sends a byte count, or drops it if the channel is full: the next count supersedes it.
+    pub fn bytes(&self, id: &str, status: &str, done: u64, of: u64) {
+        if let Some(sender) = &self.0 {
+            let _ = sender.try_send(Ok(Progress::Status {
+                id: id.to_owned(),
+                status: status.to_owned(),
+                bytes: Some((done, of)),
+            }));
+        }
+    }
+}

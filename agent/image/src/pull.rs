@@ -1,0 +1,366 @@
+//! Pulls images from registries into the [`ImageStore`].
+//!
+//! Everything from a registry is verified by digest: a pinned manifest against the reference, each
+//! blob against the manifest, and each unpacked layer against the image configuration. Plain HTTP
+//! is used only for configured insecure registries and for loopback addresses. Concurrent pulls
+//! download a shared layer only once. This module accesses the network and the image store.
+
+mod layers;
+pub(crate) mod manifest;
+mod remote;
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::sync::{Arc, Weak};
+
+use parking_lot::Mutex;
+use swarm_proto::image::ImageRef;
+use swarm_proto::v1::{Platform, RegistryAuth};
+use tokio::sync::Semaphore;
+
+use self::manifest::{Descriptor, FetchedImage, platforms};
+use self::remote::Remote;
+use crate::config::ImageConfig;
+use crate::credential_helper::Credentials;
+use crate::error::{ImageError, blocking};
+use crate::platform::Platforms;
+use crate::progress::ProgressSender;
+use crate::reference::{parse, short};
+use crate::registry::{Registries, RegistryError};
+use crate::settings::{ImageLimits, ImageSettings};
+use crate::store::{ImageRecord, ImageStore, MAX_LAYERS, dedup_layers, parse_digest};
+
+/// Maximum number of manifests examined to find the one for this machine.
+const MAX_MANIFESTS: usize = 100;
+/// Maximum number of layers downloaded and unpacked at once, across all pulls.
+const PARALLEL_LAYERS: usize = 4;
+
+/// The image downloader. Each image service has one.
+pub(crate) struct Puller {
+    store: ImageStore,
+    registries: Registries,
+    /// Credential helpers, by registry.
+    helpers: BTreeMap<String, String>,
+    limits: ImageLimits,
+    slots: Arc<Semaphore>,
+    /// One mutex per layer. The pull that locks it downloads the layer, and the pulls that wait for
+    /// it then find the layer in the store.
+    locks: Mutex<HashMap<String, Weak<tokio::sync::Mutex<()>>>>,
+}
+
+impl Puller {
+    pub fn new(store: ImageStore, settings: ImageSettings) -> Result<Self, ImageError> {
+        let ImageSettings {
+            insecure_registries,
+            registry_mirrors,
+            credential_helpers: helpers,
+            limits,
+        } = settings;
+        let registries = Registries::new(
+            insecure_registries,
+            registry_mirrors,
+            limits.registry_timeout,
+        );
+        Ok(Self {
+            store,
+            registries: registries.map_err(|err| ImageError::Failed {
+                step: "create registry client",
+                reason: err.to_string(),
+            })?,
+            helpers,
+            limits,
+            slots: Arc::new(Semaphore::new(PARALLEL_LAYERS)),
+            locks: Mutex::default(),
+        })
+    }
+
+    /// Pulls the parts of the image that are missing on this node, and returns the stored image
+    /// record.
+    pub async fn pull(
+        &self,
+        image: &str,
+        auth: Option<&RegistryAuth>,
+    ) -> Result<ImageRecord, ImageError> {
+        self.pull_for(image, auth, Platforms::this(), &ProgressSender::default())
+            .await
+    }
+
+    /// Pulls the image for the best matching platform in `machine`. If the registry is unreachable,
+    /// falls back to a local image with the same tag, except for an explicit pull by a client
+    /// (`progress` has a receiver).
+    pub async fn pull_for(
+        &self,
+        image: &str,
+        auth: Option<&RegistryAuth>,
+        machine: &Platforms,
+        progress: &ProgressSender,
+    ) -> Result<ImageRecord, ImageError> {
+        let reference = parse(image)?;
+        if let Some(digest) = reference.digest()
+            && let Some(record) = self.local_by_digest(&reference, digest).await?
+        {
+            return Ok(record);
+        }
+        let credentials = self.credentials(&reference, auth).await;
+        let reached = self.fetch_manifest(image, &reference, &credentials, machine, progress);
+        let (remote, found) = reached.await;
+        let (body, digest) = match found {
+            Ok(found) => found,
+            Err(err @ RegistryError::Unreachable(_)) if !progress.has_receiver() => {
+                let name = reference.whole();
+                let store = self.store.clone();
+                return match blocking(move || Ok(store.find(&name))).await? {
+                    Some(record) if reference.digest().is_none() => {
+                        tracing::warn!(image, error = %err, "registry unreachable, using the image on this node");
+                        Ok(record)
+                    }
+                    _ => Err(remote.error(err)),
+                };
+            }
+            Err(err) => return Err(remote.error(err)),
+        };
+        let (repository, tag) = (reference.repository(), reference.tag().unwrap_or(""));
+        progress
+            .status(tag, &format!("Pulling from {repository}"))
+            .await;
+        let found = self.select_image(&remote, body, &digest).await?;
+        let diff_ids = found.image.rootfs.diff_ids;
+        if found.layers.len() != diff_ids.len() {
+            return Err(remote.fail(format!(
+                "the manifest lists {} layers, but the image configuration lists {}",
+                found.layers.len(),
+                diff_ids.len()
+            )));
+        }
+        let needed = dedup_layers(&diff_ids);
+        if needed.len() > MAX_LAYERS {
+            return Err(remote.fail(format!(
+                "the image has {} different layers, the kernel's limit is {MAX_LAYERS}",
+                needed.len()
+            )));
+        }
+        // Fetch each distinct layer once. `MAX_LAYERS` limits the number of futures, and `slots`
+        // limits the number of concurrent downloads.
+        let wanted: BTreeMap<&String, &Descriptor> = diff_ids.iter().zip(&found.layers).collect();
+        let is_new = |diff_id: &&String| !self.store.has_layer(diff_id);
+        // Like Docker, report no per-layer progress if all layers are already present.
+        if wanted.keys().any(is_new) {
+            for (diff_id, layer) in &wanted {
+                let what = match is_new(diff_id) {
+                    true => "Pulling fs layer",
+                    false => "Already exists",
+                };
+                progress.status(short(&layer.digest), what).await;
+            }
+        }
+        let fetches: Vec<_> = wanted
+            .into_iter()
+            .map(|(diff_id, layer)| self.ensure_layer(&remote, layer, diff_id))
+            .collect();
+        futures::future::try_join_all(fetches).await?;
+        let mut digests = vec![found.digest.clone()];
+        if digest != found.digest {
+            digests.push(digest);
+        }
+        let record = ImageRecord {
+            reference: reference.whole(),
+            digests,
+            manifest: found.digest,
+            config: found.config,
+            layers: self
+                .stack(needed)
+                .await
+                .map_err(|reason| remote.fail(reason))?,
+            kept: false,
+        };
+        let (store, stored) = (self.store.clone(), record.clone());
+        blocking(move || {
+            store.put_blob(&stored.manifest, &found.bytes)?;
+            store.put_blob(&stored.config, &found.config_bytes)?;
+            store.put_record(&stored)
+        })
+        .await?;
+        Ok(record)
+    }
+
+    /// Returns the image reference pinned to its current digest, and the image's platforms.
+    pub async fn resolve(
+        &self,
+        image: &str,
+        auth: Option<&RegistryAuth>,
+    ) -> Result<(String, Vec<Platform>), ImageError> {
+        let reference = parse(image)?;
+        let (machine, progress) = (Platforms::this(), ProgressSender::default());
+        let credentials = self.credentials(&reference, auth).await;
+        let reached = self.fetch_manifest(image, &reference, &credentials, machine, &progress);
+        let (remote, found) = reached.await;
+        let (body, digest) = found.map_err(|err| remote.error(err))?;
+        let manifest = remote.parse(&body)?;
+        let platforms = if let Some(platforms) = platforms(&manifest) {
+            platforms
+        } else if let Some(config) = manifest.config {
+            let config: ImageConfig = serde_json::from_slice(&remote.small_blob(&config).await?)
+                .map_err(|err| remote.fail(format!("damaged image configuration: {err}")))?;
+            vec![Platform {
+                architecture: config.architecture,
+                os: config.os,
+            }]
+        } else {
+            return Err(remote.fail("the manifest does not describe an image".into()));
+        };
+        Ok((reference.pinned(&digest).to_string(), platforms))
+    }
+
+    async fn local_by_digest(
+        &self,
+        reference: &ImageRef,
+        digest: &str,
+    ) -> Result<Option<ImageRecord>, ImageError> {
+        let (store, digest, whole) = (self.store.clone(), digest.to_owned(), reference.whole());
+        blocking(move || {
+            let Some(mut record) = store.find_digest(&digest) else {
+                return Ok(None);
+            };
+            if record.reference != whole && store.find(&whole).is_none() {
+                // Store the new reference too, so that garbage collection can match the image by
+                // that name.
+                record.reference = whole;
+                store.put_record(&record)?;
+            }
+            Ok(Some(record))
+        })
+        .await
+    }
+
+    /// Returns the shared registry client.
+    pub(crate) fn registries(&self) -> &Registries {
+        &self.registries
+    }
+
+    async fn credentials(&self, image: &ImageRef, given: Option<&RegistryAuth>) -> Credentials {
+        Credentials::find(&self.helpers, image.registry(), given).await
+    }
+
+    /// Fetches the manifest from the first mirror that has the image, or else from the image's own
+    /// registry.
+    async fn fetch_manifest<'a>(
+        &self,
+        image: &'a str,
+        reference: &'a ImageRef,
+        credentials: &'a Credentials,
+        machine: &'a Platforms,
+        progress: &'a ProgressSender,
+    ) -> (Remote<'a>, Result<(Vec<u8>, String), RegistryError>) {
+        let remote = |repository| Remote {
+            image,
+            reference,
+            repository,
+            helper_error: &credentials.helper_error,
+            progress,
+            machine,
+        };
+        for mirror in self.registries.mirrored(reference) {
+            let remote = remote(mirror);
+            match remote.manifest(None).await {
+                Ok(found) => return (remote, Ok(found)),
+                Err(error) => {
+                    tracing::debug!(image, %error, "cannot fetch the manifest from a mirror")
+                }
+            }
+        }
+        let remote = remote(
+            self.registries
+                .repository(reference, credentials.auth.as_ref()),
+        );
+        let found = remote.manifest(None).await;
+        (remote, found)
+    }
+
+    /// Selects the image for this machine from a manifest or a possibly nested index. Prefers the
+    /// best variant that the CPU supports. For an entry without a platform, reads the platform from
+    /// its configuration.
+    async fn select_image(
+        &self,
+        remote: &Remote<'_>,
+        body: Vec<u8>,
+        digest: &str,
+    ) -> Result<FetchedImage, ImageError> {
+        let machine = remote.machine;
+        let mut manifest = remote.parse(&body)?;
+        let (mut body, mut digest) = (body, digest.to_owned());
+        // Candidates still to examine, best last.
+        let mut waiting: Vec<Descriptor> = Vec::new();
+        let mut others = BTreeSet::new();
+        let mut missing = None;
+        // Whether the current manifest needs no platform check, because the user referenced it
+        // directly or its index entry matched this machine.
+        let mut known = true;
+        for _ in 0..MAX_MANIFESTS {
+            if let Some(entries) = manifest.manifests.take() {
+                let mut fitting = Vec::new();
+                for entry in entries {
+                    match entry.rank(machine) {
+                        Some(rank) => fitting.push((rank, entry)),
+                        None => others.extend(entry.platform.map(|platform| platform.to_string())),
+                    }
+                }
+                fitting.sort_by_key(|(rank, _)| *rank);
+                waiting.extend(fitting.into_iter().rev().map(|(_, entry)| entry));
+            } else {
+                match remote.image(manifest, body, digest).await? {
+                    Ok(found) if known || found.runs_on(machine) => return Ok(found),
+                    Ok(found) => drop(others.insert(found.platform().to_string())),
+                    // Indexes also contain signatures and other non-image entries.
+                    Err(_) if !known => {}
+                    Err(reason) => return Err(remote.fail(reason)),
+                }
+            }
+            (manifest, body, digest) = loop {
+                let Some(entry) = waiting.pop() else {
+                    if let Some(err) = missing {
+                        return Err(remote.error(err));
+                    }
+                    others.remove("unknown/unknown");
+                    return Err(remote.platform_mismatch(machine, others));
+                };
+                if parse_digest(&entry.digest).is_none() {
+                    return Err(remote.fail(format!("unsupported digest {:?}", entry.digest)));
+                }
+                known = entry.platform.is_some();
+                match remote.manifest(Some(&entry.digest)).await {
+                    Ok((body, digest)) => break (remote.parse(&body)?, body, digest),
+                    // Try the next candidate, because an index that was copied from another
+                    // registry often lists missing images.
+                    Err(err @ RegistryError::Missing) => missing = Some(err),
+                    Err(err) => return Err(remote.error(err)),
+                }
+            };
+        }
+        Err(remote.fail(format!(
+            "the index has more than {MAX_MANIFESTS} candidate manifests for this platform"
+        )))
+    }
+}
+
+/// Truncates an error message to 500 bytes, because registry errors end up in task statuses.
+fn truncated(mut reason: String) -> String {
+    if reason.len() > 500 {
+        let end = (0..=500)
+            .rev()
+            .find(|at| reason.is_char_boundary(*at))
+            .unwrap_or(0);
+        reason.truncate(end);
+        reason.push('…');
+    }
+    reason
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn long_reasons_are_cut_between_characters() {
+        let cut = truncated("ä".repeat(1000));
+        assert!(cut.len() < 510 && cut.ends_with('…'));
+    }
+}

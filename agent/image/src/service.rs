@@ -1,0 +1,243 @@
+//! [`ImageService`]: the operations on a node's images.
+
+mod lookup;
+mod removal;
+mod transfer;
+
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+
+use swarm_proto::v1::{Platform, RegistryAuth};
+use tokio::sync::{RwLock, RwLockReadGuard};
+
+use self::lookup::{NamedImage, all, describe, find, raw_config};
+use crate::config::ImageConfig;
+use crate::error::{ImageError, blocking, failed};
+use crate::model::{HistoryEntry, Image, ImagesInUse};
+use crate::pull::Puller;
+use crate::reference::parse;
+use crate::registry::RegistryError;
+use crate::settings::{ImageLimits, ImageSettings};
+use crate::store::{ImageRecord, ImageStore};
+
+/// The images of one node.
+///
+/// Methods take an image as it is named on the command line: "nginx", "nginx:1.27",
+/// "host/name@sha256:…", an ID, or an ID prefix.
+pub struct ImageService {
+    store: ImageStore,
+    puller: Arc<Puller>,
+    limits: ImageLimits,
+    /// The store lock. Deleting layers takes the write lock. Pulling images and creating containers
+    /// take the read lock.
+    lock: Arc<RwLock<()>>,
+    in_use: Arc<dyn Fn() -> io::Result<ImagesInUse> + Send + Sync>,
+}
+
+impl ImageService {
+    /// Opens the store in the directory `root`, creating it if necessary.
+    ///
+    /// `in_use` reports what the node's containers need. It is called before any layer is deleted,
+    /// and may block. If it fails, no layer is deleted.
+    pub fn open(
+        root: &Path,
+        settings: ImageSettings,
+        in_use: impl Fn() -> io::Result<ImagesInUse> + Send + Sync + 'static,
+    ) -> Result<Self, ImageError> {
+        // Fails harmlessly if the process has already installed a crypto provider.
+        let _ = rustls::crypto::ring::default_provider().install_default();
+        let store = ImageStore::open(root).map_err(failed("open the image store"))?;
+        Ok(Self {
+            limits: settings.limits,
+            puller: Arc::new(Puller::new(store.clone(), settings)?),
+            store,
+            lock: Arc::default(),
+            in_use: Arc::new(in_use),
+        })
+    }
+
+    /// Returns the store, for access to layers and configurations.
+    pub fn store(&self) -> &ImageStore {
+        &self.store
+    }
+
+    /// Prevents the deletion of layers until the guard is dropped. Hold it from looking up a
+    /// container's image until the container is reported as using it.
+    pub async fn hold(&self) -> RwLockReadGuard<'_, ()> {
+        self.lock.read().await
+    }
+
+    /// Returns `image` pinned to its current digest at its registry, and the image's platforms.
+    pub async fn resolve(
+        &self,
+        image: &str,
+        auth: Option<&RegistryAuth>,
+    ) -> Result<(String, Vec<Platform>), ImageError> {
+        self.puller.resolve(image, auth).await
+    }
+
+    /// Pulls an image for a task, and returns its ID. The image is garbage-collected once unused.
+    pub async fn pull(
+        &self,
+        image: &str,
+        auth: Option<&RegistryAuth>,
+    ) -> Result<String, ImageError> {
+        let _hold = self.hold().await;
+        Ok(self.puller.pull(image, auth).await?.config)
+    }
+
+    /// Returns the record and configuration of an image that [`Self::pull`] has pulled.
+    pub async fn pulled(&self, reference: &str) -> Result<(ImageRecord, ImageConfig), ImageError> {
+        let parsed = parse(reference)?;
+        let store = self.store.clone();
+        let record = blocking(move || {
+            let by_name = store.find(&parsed.whole());
+            Ok(by_name.or_else(|| store.find_digest(parsed.digest()?)))
+        })
+        .await?;
+        let record = match record {
+            Some(record) => record,
+            // The reference may be an image ID.
+            None => (self.find(reference).await).map_err(|_| ImageError::Failed {
+                step: "find image",
+                reason: format!("image {reference} is not on this node"),
+            })?,
+        };
+        let config = self.store.config(&record)?;
+        Ok((record, config))
+    }
+
+    /// Finds an image by name, ID or ID prefix.
+    pub async fn find(&self, wanted: &str) -> Result<ImageRecord, ImageError> {
+        let (image, _) = self.lookup(wanted).await?;
+        let record = image.records.into_iter().next();
+        record.ok_or_else(|| ImageError::NoSuchImage {
+            image: wanted.to_owned(),
+        })
+    }
+
+    /// Finds an image with all its references. Also returns whether it matched by ID.
+    async fn lookup(&self, wanted: &str) -> Result<(NamedImage, bool), ImageError> {
+        let (store, name) = (self.store.clone(), wanted.to_owned());
+        blocking(move || Ok(find(&store, &name))).await?
+    }
+
+    /// Lists all images.
+    pub async fn list(&self) -> Result<Vec<Image>, ImageError> {
+        let store = self.store.clone();
+        blocking(move || {
+            let images = all(&store)?;
+            images
+                .values()
+                .map(|image| describe(&store, image))
+                .collect()
+        })
+        .await
+    }
+
+    /// Describes an image.
+    pub async fn inspect(&self, image: &str) -> Result<Image, ImageError> {
+        let (store, (image, _)) = (self.store.clone(), self.lookup(image).await?);
+        let described = blocking(move || Ok(describe(&store, &image))).await?;
+        described.map_err(failed("inspect image"))
+    }
+
+    /// Returns the paths that the image with this ID declares with `VOLUME`.
+    pub async fn volumes(&self, id: String) -> Result<Vec<String>, ImageError> {
+        let store = self.store.clone();
+        let config = blocking(move || raw_config(&store, &id)).await?;
+        let volumes = config["config"]["Volumes"]
+            .as_object()
+            .into_iter()
+            .flatten();
+        Ok(volumes.map(|(path, _)| path.clone()).collect())
+    }
+
+    /// Returns the image's build history, newest step first.
+    pub async fn history(&self, image: &str) -> Result<Vec<HistoryEntry>, ImageError> {
+        let image = self.inspect(image).await?;
+        let store = self.store.clone();
+        blocking(move || {
+            let config = raw_config(&store, &image.id)?;
+            let mut layers = image.layers.iter();
+            let mut steps = Vec::new();
+            for step in config["history"].as_array().into_iter().flatten() {
+                let text = |name: &str| step[name].as_str().unwrap_or_default().to_owned();
+                let size = match step["empty_layer"] == true {
+                    true => 0,
+                    false => layers
+                        .next()
+                        .map_or(Ok(0), |layer| store.layer_size(layer))?,
+                };
+                steps.push(HistoryEntry {
+                    id: "<missing>".to_owned(),
+                    created: text("created"),
+                    created_by: text("created_by"),
+                    tags: Vec::new(),
+                    size,
+                    comment: text("comment"),
+                });
+            }
+            steps.reverse();
+            if let Some(newest) = steps.first_mut() {
+                newest.id = image.id;
+                newest.tags = image.tags;
+            }
+            Ok(steps)
+        })
+        .await
+    }
+
+    /// Tags an image as `name`, moving the tag if another image has it.
+    pub async fn tag(&self, image: &str, name: &str) -> Result<(), ImageError> {
+        let name = parse(name)?;
+        if name.digest().is_some() {
+            return Err(ImageError::Invalid(
+                "refusing to create a tag with a digest reference".into(),
+            ));
+        }
+        let _hold = self.hold().await;
+        let record = ImageRecord {
+            reference: name.whole(),
+            // The digests belong to the original repository, not to the new name.
+            digests: Vec::new(),
+            kept: true,
+            ..self.find(image).await?
+        };
+        let store = self.store.clone();
+        blocking(move || {
+            store.put_record(&record)?;
+            // Remove the untagged record, now that the image has a name.
+            store.remove_record(&record.config)
+        })
+        .await
+    }
+
+    /// Returns whether a registry accepts these credentials or requires none.
+    pub async fn login(&self, registry: &str, auth: RegistryAuth) -> Result<bool, ImageError> {
+        let host = registry
+            .split_once("://")
+            .map_or(registry, |(_, rest)| rest);
+        let host = host.split('/').next().unwrap_or_default();
+        let image = match host {
+            "" | "docker.io" | "index.docker.io" | "registry-1.docker.io" => "any".to_owned(),
+            host => format!("{host}/any"),
+        };
+        let image = parse(&image)?;
+        let accepted = self
+            .puller
+            .registries()
+            .repository(&image, Some(&auth))
+            .login()
+            .await;
+        match accepted {
+            Ok(()) => Ok(true),
+            Err(RegistryError::Denied) => Ok(false),
+            Err(error) => Err(ImageError::Failed {
+                step: "log in",
+                reason: format!("{registry}: {error}"),
+            }),
+        }
+    }
+}

@@ -1,0 +1,275 @@
+//! Removes images: on request, by pruning, and by garbage collection.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::time::Duration;
+
+use swarm_sys::tree::remove_tree;
+
+use super::ImageService;
+use super::lookup::{NamedImage, all, chain, describe, raw_config};
+use crate::error::{ImageError, blocking};
+use crate::model::{ImageUsers, PruneOptions, Removed};
+use crate::reference::{familiar, parse, short};
+use crate::store::{ImageStore, parse_digest};
+use crate::timing::GC_RETRY;
+
+/// Fraction of free disk space below which unused images are deleted immediately.
+const FREE_DISK_MIN: f64 = 0.15;
+
+impl ImageService {
+    /// Removes a tag, and deletes the image if that was its last tag. Fails while one of `users`
+    /// has the image. `force` allows two more cases: removing by ID an image that has several
+    /// tags, and removing an image used by stopped containers.
+    pub async fn remove(
+        &self,
+        wanted: &str,
+        force: bool,
+        users: &ImageUsers,
+    ) -> Result<Vec<Removed>, ImageError> {
+        let (image, by_id) = self.lookup(wanted).await?;
+        let users = users.get(&image.id).map(Vec::as_slice).unwrap_or_default();
+        let names = image.references();
+        let tags = image.tags().len();
+        let (id, conflict) = (short(&image.id), |why: String| {
+            Err(ImageError::Conflict(why))
+        });
+        if !by_id {
+            let reference = parse(wanted)?;
+            let whole = reference.whole();
+            if let (false, true, Some(user)) = (force, tags <= 1, users.first()) {
+                return conflict(format!(
+                    "conflict: unable to remove repository reference {wanted:?} (must force) - container {} is using its referenced image {id}",
+                    &user.id[..12]
+                ));
+            }
+            return match (tags > 1, names.contains(&whole)) {
+                (true, true) => self.remove_references(image, vec![whole]).await,
+                // The image was named by a digest, which covers all its tags.
+                (true, false) if !force => conflict(format!(
+                    "conflict: unable to delete {id} (must be forced) - image is referenced in multiple repositories"
+                )),
+                // Removing the last tag also removes the digest references.
+                _ => self.remove_references(image, names).await,
+            };
+        }
+        if let Some(user) = users.iter().find(|user| user.running) {
+            return conflict(format!(
+                "conflict: unable to delete {id} (cannot be forced) - image is being used by running container {}",
+                &user.id[..12]
+            ));
+        }
+        if tags > 1 && !force {
+            return conflict(format!(
+                "conflict: unable to delete {id} (must be forced) - image is referenced in multiple repositories"
+            ));
+        }
+        if let (false, Some(user)) = (force, users.first()) {
+            return conflict(format!(
+                "conflict: unable to delete {id} (must be forced) - image is being used by stopped container {}",
+                &user.id[..12]
+            ));
+        }
+        self.remove_references(image, names).await
+    }
+
+    /// Removes the images that `options` selects and none of `users` has. Returns the removals and
+    /// the bytes freed.
+    pub async fn prune(
+        &self,
+        options: &PruneOptions,
+        users: &ImageUsers,
+    ) -> Result<(Vec<Removed>, u64), ImageError> {
+        let (store, in_use, options) = (self.store.clone(), self.in_use.clone(), options.clone());
+        let used: BTreeSet<String> = users.keys().cloned().collect();
+        let (selected, freed) = blocking(move || {
+            let (mut selected, mut remaining) = (Vec::new(), Vec::new());
+            for image in all(&store)?.into_values() {
+                match !used.contains(&image.id) && options.selects(&describe(&store, &image)?) {
+                    true => selected.push(image),
+                    false => remaining.push(image),
+                }
+            }
+            if selected.is_empty() {
+                return Ok((selected, 0));
+            }
+            let mut needed = in_use()?.layers;
+            needed.extend(remaining.iter().flat_map(NamedImage::layers).cloned());
+            let freed = exclusive_size(&store, &selected, &needed)?;
+            Ok((selected, freed))
+        })
+        .await?;
+        let mut removed = Vec::new();
+        for image in selected {
+            let names = image.references();
+            removed.extend(self.remove_references(image, names).await?);
+        }
+        Ok((removed, freed))
+    }
+
+    /// Deletes unfinished downloads and expired images. An image expires when its retention period
+    /// has passed, unless a container uses it or it is in `keep`. Returns the time until the next
+    /// unused image expires.
+    pub async fn collect_garbage(&self, keep: &[String]) -> Result<Option<Duration>, ImageError> {
+        let mut references = BTreeSet::new();
+        for image in keep {
+            references.insert(parse(image)?.whole());
+        }
+        // Do not wait for the write lock: a queued writer blocks all new readers, and a
+        // `docker save` client may hold a read lock for hours.
+        let Ok(lock) = self.lock.try_write() else {
+            return Ok(Some(GC_RETRY));
+        };
+        let (store, in_use) = (self.store.clone(), self.in_use.clone());
+        let unused_for = self.limits.unused_for;
+        let swept = blocking(move || {
+            let used_now = in_use()?;
+            let disk = nix::sys::statvfs::statvfs(&store.layers_dir())?;
+            // Like `df`, exclude the file system's reserved blocks.
+            let left = disk.blocks_available() as f64;
+            let used = disk.blocks().saturating_sub(disk.blocks_free()) as f64;
+            let unused_for = match left < FREE_DISK_MIN * (used + left) {
+                true => Duration::ZERO,
+                false => unused_for,
+            };
+            store.sweep(&references, &used_now.configs, &used_now.layers, unused_for)
+        })
+        .await?;
+        // Release the lock before deleting, because a layer may have a hundred thousand files.
+        drop(lock);
+        let doomed = swept.layers.clone();
+        blocking(move || doomed.iter().try_for_each(|layer| remove_tree(layer))).await?;
+        tracing::debug!(?swept, "image garbage collection finished");
+        Ok(swept.next)
+    }
+
+    /// Deletes unreferenced layers and configurations. Does nothing while a pull is in progress.
+    async fn drop_layers(&self) -> Result<(), ImageError> {
+        let Ok(_lock) = self.lock.clone().try_write_owned() else {
+            return Ok(());
+        };
+        let (store, in_use) = (self.store.clone(), self.in_use.clone());
+        blocking(move || {
+            let used = in_use()?;
+            let never = Duration::MAX;
+            let swept = store.sweep(&BTreeSet::new(), &used.configs, &used.layers, never)?;
+            swept.layers.iter().try_for_each(|layer| remove_tree(layer))
+        })
+        .await
+    }
+
+    /// Removes the references `names`, and deletes the image if it has no references left. Returns
+    /// what was removed.
+    async fn remove_references(
+        &self,
+        image: NamedImage,
+        names: Vec<String>,
+    ) -> Result<Vec<Removed>, ImageError> {
+        let store = self.store.clone();
+        let removed = blocking(move || {
+            let last = names.len() == image.records.len();
+            let mut removed = Vec::new();
+            for name in &names {
+                store.remove_record(name)?;
+                if parse_digest(name).is_none() {
+                    removed.push(Removed::Untagged(familiar(name).to_owned()));
+                }
+            }
+            if last {
+                let others = all(&store)?;
+                let layers = |id: &str| -> Vec<String> {
+                    let config = raw_config(&store, id).unwrap_or_default();
+                    let layers = config["rootfs"]["diff_ids"].clone();
+                    chain(&serde_json::from_value::<Vec<String>>(layers).unwrap_or_default())
+                };
+                let used: BTreeSet<String> = others.keys().flat_map(|id| layers(id)).collect();
+                for digest in image.digests() {
+                    removed.push(Removed::Untagged(digest));
+                }
+                removed.push(Removed::Deleted(image.id.clone()));
+                let gone = layers(&image.id).into_iter().rev();
+                removed.extend(gone.filter(|one| !used.contains(one)).map(Removed::Deleted));
+            }
+            Ok(removed)
+        })
+        .await?;
+        self.drop_layers().await?;
+        Ok(removed)
+    }
+}
+
+/// Returns the total size of the layers of `images` that are not `needed`, in bytes. A layer that
+/// several of the images share counts once.
+fn exclusive_size(
+    store: &ImageStore,
+    images: &[NamedImage],
+    needed: &BTreeSet<String>,
+) -> io::Result<u64> {
+    let layers: BTreeSet<&String> = images.iter().flat_map(NamedImage::layers).collect();
+    let exclusive = layers.into_iter().filter(|layer| !needed.contains(*layer));
+    exclusive.map(|layer| store.layer_size(layer)).sum()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::implicit::ImplicitEntries;
+    use crate::model::ImagesInUse;
+    use crate::settings::ImageSettings;
+    use crate::store::{ImageRecord, digest_of};
+
+    fn layer_id(size: usize) -> String {
+        digest_of(&size.to_le_bytes())
+    }
+
+    /// Stores an image whose layers have these sizes. Layers of the same size are identical.
+    fn add_image(store: &ImageStore, name: &str, sizes: &[usize]) {
+        for &size in sizes {
+            let dir = store.new_layer().unwrap();
+            std::fs::write(dir.join("fs/file"), vec![0; size]).unwrap();
+            store
+                .commit_layer(&dir, &layer_id(size), &ImplicitEntries::default())
+                .unwrap();
+        }
+        let config = serde_json::json!({ "config": { "Labels": { name: "" } } }).to_string();
+        let record = ImageRecord {
+            reference: format!("docker.io/library/{name}:latest"),
+            config: digest_of(config.as_bytes()),
+            layers: sizes.iter().copied().map(layer_id).collect(),
+            ..ImageRecord::default()
+        };
+        store.put_blob(&record.config, config.as_bytes()).unwrap();
+        store.put_record(&record).unwrap();
+    }
+
+    #[tokio::test]
+    async fn prune_counts_only_the_layers_that_it_deletes() {
+        let dir = tempfile::tempdir().unwrap();
+        let in_use = || {
+            Ok(ImagesInUse {
+                layers: [layer_id(50_000)].into(),
+                ..ImagesInUse::default()
+            })
+        };
+        let images = ImageService::open(dir.path(), ImageSettings::default(), in_use).unwrap();
+        add_image(images.store(), "one", &[4000, 300, 1]);
+        add_image(images.store(), "two", &[4000, 300, 20, 50_000]);
+        add_image(images.store(), "kept", &[4000]);
+        let options = PruneOptions {
+            all: true,
+            without_labels: vec!["kept".into()],
+            ..PruneOptions::default()
+        };
+        let (_, freed) = images.prune(&options, &ImageUsers::new()).await.unwrap();
+        assert_eq!(freed, 321);
+        for (size, exists) in [
+            (1, false),
+            (20, false),
+            (300, false),
+            (4000, true),
+            (50_000, true),
+        ] {
+            assert_eq!(images.store().has_layer(&layer_id(size)), exists, "{size}");
+        }
+    }
+}

@@ -1,0 +1,46 @@
+//! Registry settings and limits.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use crate::timing::{REGISTRY_READ_TIMEOUT, UNUSED_IMAGE_TTL};
+
+/// The settings of an image service.
+#[derive(Clone, Debug, Default)]
+pub struct ImageSettings {
+    /// The "host:port" of each registry that uses plain HTTP.
+    pub insecure_registries: Vec<String>,
+    /// Docker Hub mirrors, such as "http://host:port", which are tried first.
+    pub registry_mirrors: Vec<String>,
+    /// Credential helpers by registry "host:port". Each is a path, or the NAME in
+    /// `docker-credential-NAME`.
+    pub credential_helpers: BTreeMap<String, String>,
+    /// Size limits and timeouts.
+    pub limits: ImageLimits,
+}
+
+/// Size limits and timeouts for images.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ImageLimits {
+    /// Maximum size of a layer as downloaded, in bytes.
+    pub layer_bytes: u64,
+    /// Maximum unpacked size of a layer, in bytes.
+    pub unpacked_bytes: u64,
+    /// How long an unused image is kept if there is enough free disk space. A new container can
+    /// then use it without downloading and unpacking it again.
+    pub unused_for: Duration,
+    /// Timeout for a small registry response. Also the longest time that a download may stay below
+    /// 16 KiB/s.
+    pub registry_timeout: Duration,
+}
+
+impl Default for ImageLimits {
+    fn default() -> Self {
+        Self {
+            layer_bytes: 16 << 30,
+            unpacked_bytes: 64 << 30,
+            unused_for: UNUSED_IMAGE_TTL,
+            registry_timeout: REGISTRY_READ_TIMEOUT,
+        }
+    }
+}

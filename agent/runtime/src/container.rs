@@ -1,0 +1,106 @@
+//! The configuration and state of a container.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use bytes::Bytes;
+use swarm_proto::defaults::STOP_GRACE;
+use swarm_proto::v1::{ContainerSpec, HostOptions, LogDriver, ResourceRequirements};
+use swarm_sys::owner::Owner;
+
+/// The configuration of one container. The container has the same ID as the task or standalone
+/// container that it belongs to.
+#[derive(Clone, Debug)]
+pub struct ContainerConfig {
+    /// The task or standalone container that this container belongs to.
+    pub owner: Owner,
+    /// The container name, such as `web.1.<task id>`.
+    pub name: String,
+    /// The container spec supplied by the user.
+    pub spec: ContainerSpec,
+    /// The resource limits. Reservations are ignored, because only the scheduler uses them.
+    pub resources: ResourceRequirements,
+    /// Host-level options, such as privileges, devices and shared namespaces.
+    pub host: HostOptions,
+    /// The log driver; `None` uses the node's default.
+    pub log: Option<LogDriver>,
+    /// The hostname to use if the spec sets none: the first 12 characters of the container ID.
+    pub hostname: String,
+    /// The network namespace file that the container joins; empty for host networking.
+    pub netns: PathBuf,
+    /// Complete contents of /etc/hosts.
+    pub etc_hosts: String,
+    /// Complete contents of /etc/resolv.conf.
+    pub resolv_conf: String,
+    /// Secrets and configs, which are never written to disk.
+    pub files: Vec<ContainerFile>,
+    /// Volumes to populate from the image if they are empty, as pairs of a path in the image and a
+    /// directory on this node.
+    pub filled: Vec<(String, PathBuf)>,
+}
+
+impl ContainerConfig {
+    /// Returns the stop grace period of the spec, or the default.
+    pub(crate) fn stop_grace(&self) -> Duration {
+        let period = self.spec.stop_grace_period;
+        period
+            .and_then(|period| Duration::try_from(period).ok())
+            .unwrap_or(STOP_GRACE)
+    }
+}
+
+/// A read-only, in-memory file of a container: a secret or a config.
+#[derive(Clone)]
+pub struct ContainerFile {
+    /// Absolute path in the container.
+    pub target: String,
+    /// User ID of the file's owner.
+    pub uid: u32,
+    /// Group ID of the file.
+    pub gid: u32,
+    /// Permission bits.
+    pub mode: u32,
+    /// The contents. Omitted from `Debug` output.
+    pub data: Bytes,
+}
+
+impl std::fmt::Debug for ContainerFile {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{} ({} bytes)", self.target, self.data.len())
+    }
+}
+
+/// A container as found on this node.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Container {
+    /// The task or standalone container that this container belongs to.
+    pub owner: Owner,
+    /// The current lifecycle state.
+    pub state: ContainerState,
+    /// The stop grace period that the container was created with, or the default if none was saved
+    /// on disk.
+    pub stop_grace: Duration,
+}
+
+/// The lifecycle state of a container.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum ContainerState {
+    /// Created but not started.
+    Created,
+    /// The container's init process is running.
+    Running {
+        /// PID of the init process in the host's PID namespace.
+        pid: i32,
+    },
+    /// The container has exited.
+    Exited(Exit),
+}
+
+/// The exit status of a container.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Exit {
+    /// The exit code; 128 plus the signal number if a signal killed the container.
+    pub code: i32,
+    /// Whether the kernel's OOM killer killed a process of the container.
+    pub oom_killed: bool,
+}

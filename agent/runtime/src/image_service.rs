@@ -1,0 +1,88 @@
+//! The image service: list, inspect, tag, remove, pull, push, load and save the images of a node.
+//!
+//! An image is named as on the command line: "nginx", "nginx:1.27", "host/name@sha256:…", an ID, or
+//! an ID prefix. Images that a user has pulled, loaded or tagged stay until they are removed
+//! explicitly. Images pulled for tasks are garbage-collected after a period of disuse.
+
+use std::pin::Pin;
+
+use futures::Stream;
+use serde_json::Value;
+pub use swarm_image::{HistoryEntry, Image, Progress, PruneOptions, Removed, familiar};
+use swarm_proto::v1::RegistryAuth;
+use swarm_sys::byte_stream::ByteStream;
+use swarm_sys::owner::Owner;
+
+use crate::error::RuntimeError;
+
+/// A stream of progress messages. It ends after the first error.
+pub type ProgressStream = Pin<Box<dyn Stream<Item = Result<Progress, RuntimeError>> + Send>>;
+
+/// The image service of a node. Methods return [`RuntimeError::NoSuchImage`] if the image does not
+/// exist.
+#[async_trait::async_trait]
+pub trait Images: Send + Sync + 'static {
+    /// Lists all images.
+    async fn list(&self) -> Result<Vec<Image>, RuntimeError>;
+
+    /// Returns the image with this name or ID.
+    async fn inspect(&self, image: &str) -> Result<Image, RuntimeError>;
+
+    /// Returns the paths that a container's image declares with `VOLUME`, even if the image was
+    /// since retagged or untagged.
+    async fn volumes_of(&self, _container: &Owner) -> Result<Vec<String>, RuntimeError> {
+        Ok(Vec::new())
+    }
+
+    /// Returns the image's build history, newest step first.
+    async fn history(&self, image: &str) -> Result<Vec<HistoryEntry>, RuntimeError>;
+
+    /// Tags an image as `name`, moving the tag if another image has it.
+    async fn tag(&self, image: &str, name: &str) -> Result<(), RuntimeError>;
+
+    /// Removes a tag, and deletes the image if that was its last tag. Returns
+    /// `RuntimeError::Conflict` while a container uses the image. `force` allows two more cases:
+    /// removing by ID an image that has several tags, and removing an image used by stopped
+    /// containers.
+    async fn remove(&self, image: &str, force: bool) -> Result<Vec<Removed>, RuntimeError>;
+
+    /// Removes images that no container uses. Returns the removals and the bytes freed.
+    async fn prune(&self, options: &PruneOptions) -> Result<(Vec<Removed>, u64), RuntimeError>;
+
+    /// Pulls an image from its registry or a mirror. `platform` is a value such as "linux/arm64",
+    /// or empty for this machine's platform. Dropping the stream cancels the pull.
+    async fn fetch(
+        &self,
+        image: &str,
+        platform: &str,
+        auth: Option<RegistryAuth>,
+    ) -> Result<ProgressStream, RuntimeError>;
+
+    /// Returns whether a registry ("host:5000", or a name of Docker Hub) accepts these credentials
+    /// or requires none.
+    async fn login(&self, registry: &str, auth: RegistryAuth) -> Result<bool, RuntimeError>;
+
+    /// Loads images from a `docker save` archive or an OCI layout, plain or compressed.
+    async fn load(&self, archive: ByteStream) -> Result<ProgressStream, RuntimeError>;
+
+    /// Pushes an image to the registry and tag that its name specifies. Layers get new digests,
+    /// because they are repacked as in [`Self::save`].
+    async fn push(
+        &self,
+        image: &str,
+        auth: Option<RegistryAuth>,
+    ) -> Result<ProgressStream, RuntimeError>;
+
+    /// Creates a single-layer image from a tar archive, plain or compressed, and returns its ID.
+    /// `config` is the image configuration without `rootfs`. `name` may be empty.
+    async fn import(
+        &self,
+        files: ByteStream,
+        config: Value,
+        name: &str,
+    ) -> Result<String, RuntimeError>;
+
+    /// Exports images with their tags as an archive that is both a `docker save` archive and an OCI
+    /// layout.
+    async fn save(&self, images: &[String]) -> Result<ByteStream, RuntimeError>;
+}

@@ -1,0 +1,88 @@
+//! Writes the directories and files that a container's shim starts from. All functions block.
+
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
+use std::{fs, io};
+
+use oci_spec::runtime::{LinuxSeccomp, Spec};
+
+use super::etc;
+use crate::shim::record::{ShimConfig, names};
+use crate::spec::parts;
+use crate::spec::seccomp::{Compiled, UNCONFINED};
+
+/// The contents of a container's directory.
+pub(super) struct Contents {
+    pub spec: Spec,
+    pub shim: ShimConfig,
+    /// The seccomp filter that the shim loads for libcontainer; `None` allows all system calls. An
+    /// external OCI runtime finds its filter in `spec` instead.
+    pub filter: Option<LinuxSeccomp>,
+    pub hostname: String,
+    pub hosts: String,
+    pub resolv_conf: String,
+}
+
+impl Contents {
+    /// Creates or updates the container's directory `dir`, and creates its run directory.
+    pub fn write(&self, dir: &Path, filters: &Compiled) -> Result<(), String> {
+        let parts = ["work", names::ROOTFS, names::LOG].map(|part| dir.join(part));
+        for dir in [dir.to_owned(), self.shim.run_dir.clone()]
+            .iter()
+            .chain(&parts)
+        {
+            private_dir(dir).map_err(|err| named(dir, &err))?;
+        }
+        // The overlayfs upper directory defines the mode of the container's `/`, so leave it
+        // unchanged if the container already exists.
+        if !dir.join(names::ROOTFS_CREATED).exists() {
+            let upper = dir.join("upper");
+            let made = private_dir(&upper).and_then(|()| set_mode(&upper, 0o755));
+            made.map_err(|err| named(&upper, &err))?;
+        }
+        for (name, text) in [
+            (etc::HOSTS, &self.hosts),
+            (etc::RESOLV_CONF, &self.resolv_conf),
+        ] {
+            let path = dir.join(name);
+            let written = etc::write(dir, name, text).and_then(|()| set_mode(&path, 0o644));
+            written.map_err(|err| named(&path, &err))?;
+        }
+        for (name, mode, text) in [
+            (parts::FILE, 0o600, serde_json::to_string(&self.spec)),
+            ("hostname", 0o644, Ok(format!("{}\n", self.hostname))),
+            (names::CONFIG, 0o600, serde_json::to_string(&self.shim)),
+        ] {
+            let path = dir.join(name);
+            let written = text
+                .map_err(io::Error::other)
+                .and_then(|text| fs::write(&path, text));
+            written
+                .and_then(|()| set_mode(&path, mode))
+                .map_err(|err| named(&path, &err))?;
+        }
+        if self.shim.engine.is_none() {
+            let path = dir.join(names::FILTER);
+            let written = match &self.filter {
+                Some(filter) => fs::write(&path, filters.program(filter)?),
+                None => fs::write(&path, UNCONFINED),
+            };
+            written.map_err(|err| named(&path, &err))?;
+        }
+        Ok(())
+    }
+}
+
+/// Creates a directory that only root can access, or restricts it if it exists.
+pub(super) fn private_dir(dir: &Path) -> io::Result<()> {
+    fs::create_dir_all(dir)?;
+    set_mode(dir, 0o700)
+}
+
+fn set_mode(path: &Path, mode: u32) -> io::Result<()> {
+    fs::set_permissions(path, fs::Permissions::from_mode(mode))
+}
+
+fn named(path: &Path, err: &io::Error) -> String {
+    format!("{}: {err}", path.display())
+}

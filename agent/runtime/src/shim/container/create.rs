@@ -1,0 +1,98 @@
+//! Completes the container's OCI spec and creates the container from it.
+
+use std::fs;
+use std::path::Path;
+
+use nix::sys::signal::SigSet;
+use nix::sys::wait::WaitPidFlag;
+use oci_spec::runtime::{LinuxResources, Spec};
+use swarm_sys::process::Process;
+use swarm_sys::tree::remove_tree;
+
+use crate::shim::children::{self, in_child};
+use crate::shim::engine::{self, Stdio3};
+use crate::shim::record::{ShimConfig, names};
+use crate::shim::{bound_dev, mount_points, rootfs};
+use crate::spec::devices;
+use crate::spec::parts::{self, SpecExt};
+use crate::spec::user::Credentials;
+use crate::{cgroup, limits};
+
+/// Creates the container without starting its program, and returns its init process. After a
+/// failure, no process or cgroup of the container remains.
+pub(super) fn create(config: &ShimConfig, dir: &Path, stdio: Stdio3) -> Result<Process, String> {
+    let pid_file = config.run_dir.join(names::INIT_PID);
+    let made = in_child(|| create_in_child(config, dir, &pid_file, stdio));
+    if let Err(reason) = made {
+        let _ = cgroup::kill(&config.cgroup);
+        while children::reap(WaitPidFlag::empty()).is_some() {}
+        let _ = cgroup::remove(&config.cgroup);
+        let _ = remove_tree(&config.engine_root.join(&config.id));
+        return Err(reason);
+    }
+    let init = Process::find(engine::read_pid(&pid_file)?);
+    Ok(init.ok_or("the container exited before it was started")?)
+}
+
+fn create_in_child(
+    config: &ShimConfig,
+    dir: &Path,
+    pid_file: &Path,
+    stdio: Stdio3,
+) -> Result<(), String> {
+    // Clear the signal mask, because the container's PID 1 inherits it. The agent treats a
+    // process that blocks the stop signal as ready to handle it (see
+    // `signal_readiness.rs`), but signals sent before the container's program runs are
+    // lost.
+    let none = SigSet::empty();
+    none.thread_set_mask()
+        .map_err(|err| format!("set up signals: {err}"))?;
+    let mut spec = parts::read(dir)?;
+    let identity = complete_spec(&mut spec, config, dir)?;
+    // On cgroup v2, libcontainer overflows when it scales the block I/O weight, and does not enforce
+    // device rules. The shim applies both after the container is created.
+    let is_builtin_v2 = config.engine.is_none() && cgroup::unified(&config.cgroup).is_some();
+    let block_io = spec
+        .edit_resources()
+        .block_io_mut()
+        .take_if(|_| is_builtin_v2);
+    let path = dir.join(parts::FILE);
+    spec.save(&path)
+        .map_err(|err| format!("write {}: {err}", path.display()))?;
+    engine::create(config, dir, identity, pid_file, stdio)?;
+    if let (None, Some(group)) = (&config.engine, cgroup::unified(&config.cgroup)) {
+        let rules = spec.edit_resources().devices().as_deref();
+        devices::restrict(&group, rules.unwrap_or_default())?;
+        let mut deferred = LinuxResources::default();
+        deferred.set_block_io(block_io);
+        limits::update(&config.cgroup, &deferred, None).map_err(|err| err.to_string())?;
+    }
+    match config.swap {
+        Some(bytes) => cgroup::limit_swap(&config.cgroup, bytes),
+        None => Ok(()),
+    }
+}
+
+/// Completes the OCI spec with the values that need the mounted root file system. Returns the
+/// credentials of the init process.
+fn complete_spec(spec: &mut Spec, config: &ShimConfig, dir: &Path) -> Result<Credentials, String> {
+    let root = dir.join(names::ROOTFS);
+    let identity = rootfs::resolve_user(&root, &config.user)?;
+    // With libcontainer, the process stays root and switches user later, in `entry.rs`.
+    if config.engine.is_some() {
+        spec.edit_process().set_user(identity.to_oci());
+    }
+    mount_points::prepare(&root, dir, spec.edit_mounts())?;
+    if config.engine.is_none() {
+        bound_dev::stage(spec.edit_mounts());
+    }
+    rootfs::complete(&root)?;
+    // Check that each namespace exists, because libcontainer's error would not name the missing
+    // one.
+    for namespace in spec.edit_linux().namespaces().iter().flatten() {
+        if let Some(path) = namespace.path() {
+            fs::metadata(path).map_err(|err| format!("namespace {}: {err}", path.display()))?;
+        }
+    }
+    Ok(identity)
+}

@@ -1,0 +1,71 @@
+//! HTTP clients that also work on a host without root certificates.
+
+use parking_lot::Mutex;
+use reqwest::{Client, ClientBuilder};
+use swarm_proto::errors::chain;
+
+const NO_ROOTS: &str = "this machine has no root certificates to verify TLS servers with: install the package ca-certificates";
+
+/// A client that is built on first use. It supports only plain HTTP until root certificates are
+/// installed.
+#[derive(Debug)]
+pub struct HttpClient {
+    configure: fn(ClientBuilder) -> ClientBuilder,
+    built: Mutex<Option<Built>>,
+}
+
+#[derive(Debug)]
+struct Built {
+    client: Client,
+    has_roots: bool,
+}
+
+impl HttpClient {
+    /// Creates a client whose builder `configure` adjusts on first use.
+    pub const fn new(configure: fn(ClientBuilder) -> ClientBuilder) -> Self {
+        Self {
+            configure,
+            built: Mutex::new(None),
+        }
+    }
+
+    /// Returns the client; its clones share connections.
+    ///
+    /// # Errors
+    /// Fails if no client can be built, even without root certificates.
+    pub fn get(&self) -> Result<Client, String> {
+        let builder = || {
+            let agent = concat!("swarm/", env!("CARGO_PKG_VERSION"));
+            (self.configure)(Client::builder().user_agent(agent))
+        };
+        let mut built = self.built.lock();
+        if let Some(built) = built.as_ref().filter(|built| built.has_roots) {
+            return Ok(built.client.clone());
+        }
+        let (client, has_roots) = match (builder().build(), built.take()) {
+            (Ok(client), _) => (client, true),
+            (Err(_), Some(plain)) => (plain.client, false),
+            (Err(error), None) => {
+                tracing::warn!(reason = chain(&error), "{NO_ROOTS}");
+                let plain = builder().tls_certs_only([]).build();
+                (plain.map_err(|error| chain(&error))?, false)
+            }
+        };
+        *built = Some(Built {
+            client: client.clone(),
+            has_roots,
+        });
+        Ok(client)
+    }
+
+    /// Appends advice to install root certificates to `reason`, if their absence may have caused
+    /// the error.
+    pub fn explain(&self, error: &reqwest::Error, reason: String) -> String {
+        let is_tls = error.url().is_none_or(|url| url.scheme() == "https");
+        let lacks_roots = (self.built.lock().as_ref()).is_some_and(|built| !built.has_roots);
+        match is_tls && lacks_roots {
+            true => format!("{reason} ({NO_ROOTS})"),
+            false => reason,
+        }
+    }
+}

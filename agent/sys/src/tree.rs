@@ -1,0 +1,404 @@
+//! Safe operations on an untrusted directory tree, such as a layer or a container's root.
+//!
+//! Symlinks resolve as if the tree were the root directory, so none can escape it. Errors include
+//! the path inside the tree. All functions block, and access only the tree.
+
+use std::collections::{HashSet, VecDeque};
+use std::ffi::{OsStr, OsString};
+use std::fs::File;
+use std::io;
+use std::os::fd::{AsFd, OwnedFd};
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Component, Path, PathBuf};
+use std::rc::Rc;
+
+use nix::dir::{Dir, Type};
+use nix::errno::Errno;
+use nix::fcntl::{AtFlags, OFlag, OpenHow, ResolveFlag, openat2, readlinkat, renameat};
+use nix::sys::stat::{FchmodatFlags, FileStat, Mode, fchmodat, fstatat, mkdirat};
+use nix::unistd::{UnlinkatFlags, unlinkat};
+
+/// The overlayfs attribute that marks an opaque directory, which hides its contents in lower
+/// layers.
+pub const OPAQUE_XATTR: &str = "trusted.overlay.opaque";
+
+/// Returns whether this is an overlayfs whiteout, which hides a path in lower layers.
+pub fn is_whiteout(stat: &FileStat) -> bool {
+    kind(stat) == libc::S_IFCHR && stat.st_rdev == 0
+}
+
+/// Maximum number of symlinks followed for one path, as in the kernel.
+const MAX_LINKS: usize = 40;
+
+/// Maximum directory depth for measuring, archiving or comparing a tree. Removal has no limit.
+pub const DEPTH_MAX: usize = 1000;
+
+/// Maximum number of directory levels that [`remove`] keeps open.
+const OPEN_LEVELS: usize = 32;
+
+/// The largest size that is reported, 1 PiB, so that sums of sizes cannot overflow.
+const SIZE_MAX: u64 = 1 << 50;
+
+/// Opens `path`, following symlinks within the root.
+pub fn open(root: impl AsFd, path: &Path, flags: OFlag) -> nix::Result<OwnedFd> {
+    // `O_NOCTTY` keeps a terminal from becoming the controlling terminal. Omit the flag with
+    // `O_PATH`, because `openat2` rejects the combination.
+    let terminal = match flags.contains(OFlag::O_PATH) {
+        true => OFlag::empty(),
+        false => OFlag::O_NOCTTY,
+    };
+    let how = OpenHow::new()
+        .flags(flags | terminal | OFlag::O_CLOEXEC)
+        .resolve(ResolveFlag::RESOLVE_IN_ROOT | ResolveFlag::RESOLVE_NO_MAGICLINKS);
+    openat2(root, relative(path), how)
+}
+
+/// Opens the directory at `path`, following symlinks within the root.
+pub fn open_dir(root: impl AsFd, path: &Path) -> nix::Result<OwnedFd> {
+    open(root, path, OFlag::O_DIRECTORY | OFlag::O_RDONLY)
+}
+
+/// Returns the metadata of `path` without following a final symlink, or `None` if it does not
+/// exist.
+pub fn lstat(root: impl AsFd, path: &Path) -> io::Result<Option<FileStat>> {
+    let (parent, name) = split(path);
+    let found = open_dir(root, parent)
+        .and_then(|parent| fstatat(&parent, name, AtFlags::AT_SYMLINK_NOFOLLOW));
+    match found {
+        Ok(stat) => Ok(Some(stat)),
+        Err(nix::Error::ENOENT | nix::Error::ENOTDIR) => Ok(None),
+        Err(err) => Err(with_path(path, err.into())),
+    }
+}
+
+/// Resolves all symlinks in `path` and returns it relative to the root. Missing components are
+/// treated as directories. Stops resolving at the first path for which `covered` returns true, and
+/// appends the rest unchanged.
+pub fn resolve(
+    root: impl AsFd,
+    path: &Path,
+    covered: impl Fn(&Path) -> bool,
+) -> io::Result<PathBuf> {
+    let mut todo = VecDeque::new();
+    let mut at = PathBuf::new();
+    prepend(&mut todo, &mut at, path);
+    let mut links = 0;
+    while let Some(part) = todo.pop_front() {
+        if part == ".." {
+            at.pop();
+            continue;
+        }
+        at.push(part);
+        if covered(&at) {
+            at.extend(todo);
+            break;
+        }
+        if lstat(&root, &at)?.is_none_or(|stat| kind(&stat) != libc::S_IFLNK) {
+            continue;
+        }
+        links += 1;
+        if links > MAX_LINKS {
+            return Err(with_path(path, nix::Error::ELOOP.into()));
+        }
+        let (parent, name) = split(&at);
+        let link = open_dir(&root, parent).and_then(|parent| readlinkat(&parent, name));
+        let link = link.map_err(|err| with_path(&at, err.into()))?;
+        at.pop();
+        prepend(&mut todo, &mut at, Path::new(&link));
+    }
+    Ok(at)
+}
+
+/// Pushes the components of `path` to the front of `todo`. An absolute path resets `at` to the
+/// root.
+fn prepend(todo: &mut VecDeque<OsString>, at: &mut PathBuf, path: &Path) {
+    for part in path.components().rev() {
+        match part {
+            Component::Normal(part) => todo.push_front(part.to_owned()),
+            Component::ParentDir => todo.push_front("..".into()),
+            Component::RootDir => *at = PathBuf::new(),
+            Component::CurDir | Component::Prefix(_) => {}
+        }
+    }
+}
+
+/// Creates the directory `path` and its parents. The path must be free of symlinks (see
+/// [`resolve`]). Calls `made` for each new directory, parents first.
+pub fn make_dirs(
+    root: impl AsFd,
+    path: &Path,
+    mut made: impl FnMut(&Path) -> io::Result<()>,
+) -> io::Result<()> {
+    let mut at = PathBuf::new();
+    for part in path.components() {
+        let above = open_dir(&root, &at).map_err(|err| with_path(&at, err.into()))?;
+        at.push(part);
+        let mode = Mode::from_bits_truncate(0o755);
+        match mkdirat(&above, part.as_os_str(), mode) {
+            Ok(()) => {
+                // Set the mode explicitly, to override the umask.
+                let follow = FchmodatFlags::FollowSymlink;
+                fchmodat(&above, part.as_os_str(), mode, follow)?;
+                made(&at)?;
+            }
+            Err(nix::Error::EEXIST) => {}
+            Err(err) => return Err(with_path(&at, err.into())),
+        }
+    }
+    match lstat(&root, path)? {
+        Some(stat) if kind(&stat) != libc::S_IFDIR => {
+            Err(with_path(path, nix::Error::ENOTDIR.into()))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Opens a subdirectory without following a symbolic link or entering another mount.
+fn open_child(dir: impl AsFd, name: &Path) -> nix::Result<OwnedFd> {
+    let how = OpenHow::new()
+        .flags(OFlag::O_RDONLY | OFlag::O_DIRECTORY | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC)
+        .resolve(ResolveFlag::RESOLVE_NO_XDEV);
+    openat2(dir, name, how)
+}
+
+/// Removes a file or a directory tree. Succeeds if `path` does not exist.
+pub fn remove_tree(path: &Path) -> io::Result<()> {
+    let result = match std::fs::symlink_metadata(path) {
+        Ok(meta) if meta.is_dir() => remove(path),
+        Ok(_) => std::fs::remove_file(path),
+        Err(err) => Err(err),
+    };
+    match result {
+        Err(err) if err.kind() == io::ErrorKind::NotFound => Ok(()),
+        other => other.map_err(|err| with_path(path, err)),
+    }
+}
+
+/// Removes a directory tree of any depth, in linear time and with a bounded number of descriptors.
+///
+/// A subtree deeper than [`OPEN_LEVELS`] is moved to the top directory before it is removed. The
+/// walk never opens `..`, for two reasons: a running container can change where it leads, and
+/// inside a bind mount the lookup takes time proportional to the depth.
+///
+/// # Errors
+/// Fails with `EXDEV` at a mount point: the files of another mount are never removed.
+pub fn remove(path: &Path) -> io::Result<()> {
+    let flags = OFlag::O_RDONLY | OFlag::O_DIRECTORY | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
+    let top = nix::fcntl::open(path, flags, Mode::empty())?;
+    let mut levels = vec![Level::emptied(top, PathBuf::new())?];
+    while let Some(level) = levels.last_mut() {
+        let Some(name) = level.subdirectories.pop() else {
+            if let (Some(done), Some(parent)) = (levels.pop(), levels.last()) {
+                unlinkat(&parent.dir, &done.name, UnlinkatFlags::RemoveDir)?;
+            }
+            continue;
+        };
+        let parent = &levels[levels.len() - 1].dir;
+        if levels.len() >= OPEN_LEVELS {
+            let moved = PathBuf::from(swarm_proto::id::random_id());
+            // The rename fails across quota projects or subvolumes; the subtree is then removed in
+            // place.
+            if renameat(parent, &name, &levels[0].dir, &moved).is_ok() {
+                levels[0].subdirectories.push(moved);
+                continue;
+            }
+        }
+        let level = Level::emptied(open_child(parent, &name)?, name)?;
+        levels.push(level);
+    }
+    std::fs::remove_dir(path)
+}
+
+/// An open directory that [`remove`] is working in.
+struct Level {
+    dir: OwnedFd,
+    /// The directory's name in its parent directory.
+    name: PathBuf,
+    subdirectories: Vec<PathBuf>,
+}
+
+impl Level {
+    /// Unlinks everything in `dir` except its subdirectories.
+    fn emptied(dir: OwnedFd, name: PathBuf) -> io::Result<Self> {
+        let mut subdirectories = Vec::new();
+        for entry in Dir::from_fd(dir.try_clone()?)?.iter() {
+            let entry = entry?;
+            let name = Path::new(OsStr::from_bytes(entry.file_name().to_bytes()));
+            if matches!(name.as_os_str().as_bytes(), b"." | b"..") {
+                continue;
+            }
+            let is_dir = match entry.file_type() {
+                Some(kind) => kind == Type::Directory,
+                None => kind(&fstatat(&dir, name, AtFlags::AT_SYMLINK_NOFOLLOW)?) == libc::S_IFDIR,
+            };
+            match is_dir {
+                true => subdirectories.push(name.to_owned()),
+                false => unlinkat(&dir, name, UnlinkatFlags::NoRemoveDir)?,
+            }
+        }
+        Ok(Self {
+            dir,
+            name,
+            subdirectories,
+        })
+    }
+}
+
+/// Returns the sorted names in a directory.
+pub fn list(dir: impl AsFd) -> io::Result<Vec<PathBuf>> {
+    let flags = OFlag::O_RDONLY | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC;
+    let mut entries = Dir::openat(dir, ".", flags, Mode::empty())?;
+    let mut names = Vec::new();
+    for entry in entries.iter() {
+        let entry = entry?;
+        let name = entry.file_name().to_bytes();
+        if !matches!(name, b"." | b"..") {
+            names.push(PathBuf::from(OsStr::from_bytes(name)));
+        }
+    }
+    names.sort_unstable();
+    Ok(names)
+}
+
+/// Returns the total file size of a directory tree in bytes, counting hard links once. Skips other
+/// mounts and anything deeper than [`DEPTH_MAX`].
+pub fn size(dir: &Path) -> io::Result<u64> {
+    let (mut bytes, mut linked) = (0_u64, HashSet::new());
+    let root = Rc::new(OwnedFd::from(File::open(dir)?));
+    let mut todo = vec![(root, PathBuf::from("."), 0)];
+    while let Some((parent, name, depth)) = todo.pop() {
+        let dir = match open_child(&*parent, &name) {
+            // Skip the directory if it is a mount point, or if a running container has removed or
+            // replaced it.
+            Err(Errno::EXDEV | Errno::ENOENT | Errno::ENOTDIR | Errno::ELOOP) => continue,
+            other => Rc::new(other?),
+        };
+        let names = match list(&*dir) {
+            Err(err) if err.kind() == io::ErrorKind::NotFound => continue,
+            other => other?,
+        };
+        for name in names {
+            let stat = match fstatat(&*dir, &name, AtFlags::AT_SYMLINK_NOFOLLOW) {
+                Err(Errno::ENOENT) => continue,
+                other => other?,
+            };
+            match kind(&stat) {
+                libc::S_IFDIR if depth < DEPTH_MAX => todo.push((dir.clone(), name, depth + 1)),
+                libc::S_IFREG | libc::S_IFLNK
+                    if stat.st_nlink < 2 || linked.insert(stat.st_ino) =>
+                {
+                    // Saturate, because a few huge sparse files can overflow a `u64`.
+                    bytes = bytes.saturating_add(stat.st_size.unsigned_abs());
+                }
+                _ => {}
+            }
+        }
+    }
+    Ok(bytes.min(SIZE_MAX))
+}
+
+/// Returns the error for a walk that exceeds [`DEPTH_MAX`].
+pub fn too_deep() -> io::Error {
+    io::Error::other(format!(
+        "too many levels of directories: at most {DEPTH_MAX} are supported; flatten or remove the deeper ones"
+    ))
+}
+
+/// Returns the file type bits of the mode, such as `S_IFDIR`.
+pub fn kind(stat: &FileStat) -> u32 {
+    stat.st_mode & libc::S_IFMT
+}
+
+/// Splits `path` into parent and file name. For the root, returns an empty parent and ".".
+pub fn split(path: &Path) -> (&Path, &OsStr) {
+    let parent = path.parent().unwrap_or(Path::new(""));
+    (parent, path.file_name().unwrap_or(OsStr::new(".")))
+}
+
+/// Prefixes an error with the path inside the tree.
+pub fn with_path(path: &Path, err: io::Error) -> io::Error {
+    let path = Path::new("/").join(path);
+    io::Error::new(err.kind(), format!("{}: {err}", path.display()))
+}
+
+fn relative(path: &Path) -> &Path {
+    let path = path.strip_prefix("/").unwrap_or(path);
+    match path.as_os_str().is_empty() {
+        true => Path::new("."),
+        false => path,
+    }
+}
+
+/// Creates `levels` nested directories in `top`, each with a file of one byte.
+#[cfg(test)]
+pub(crate) fn nest(top: &Path, levels: usize) {
+    use std::io::Write as _;
+    let mut at = OwnedFd::from(File::open(top).unwrap());
+    for _ in 0..levels {
+        mkdirat(&at, "a", Mode::S_IRWXU).unwrap();
+        at = open_child(&at, Path::new("a")).unwrap();
+        let file = nix::fcntl::openat(&at, "f", OFlag::O_CREAT | OFlag::O_WRONLY, Mode::S_IRWXU);
+        File::from(file.unwrap()).write_all(b"x").unwrap();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+    use std::os::unix::fs::symlink;
+
+    use super::*;
+
+    #[test]
+    fn a_deep_tree_is_measured_to_the_limit_and_removed_whole() {
+        let dir = tempfile::tempdir().unwrap();
+        let (top, outside) = (dir.path().join("top"), dir.path().join("outside"));
+        for dir in [&top, &outside, &top.join("b")] {
+            fs::create_dir(dir).unwrap();
+        }
+        fs::write(outside.join("kept"), "").unwrap();
+        nest(&top, 5_000);
+        assert_eq!(size(&top).unwrap(), DEPTH_MAX as u64);
+        nest(&top.join("b"), 100);
+        symlink(&outside, top.join("a/a/link")).unwrap();
+        remove(&top).unwrap();
+        assert!(!top.exists() && outside.join("kept").exists());
+    }
+
+    #[test]
+    fn links_are_followed_inside_only() {
+        let dir = tempfile::tempdir().unwrap();
+        let root = File::open(dir.path()).unwrap();
+        let at = |path: &str| dir.path().join(path);
+        fs::create_dir_all(at("usr/lib")).unwrap();
+        symlink("usr/lib", at("lib")).unwrap();
+        symlink("/run/../run/resolv", at("absolute")).unwrap();
+        symlink("../../../../tmp/x", at("usr/up")).unwrap();
+        symlink("loop", at("loop")).unwrap();
+        symlink("/proc/net/pnp", at("kernel")).unwrap();
+        fs::write(at("file"), "").unwrap();
+        for (path, expected) in [
+            ("/", ""),
+            ("/lib/a/b", "usr/lib/a/b"),
+            ("lib/../x", "usr/x"),
+            ("/absolute", "run/resolv"),
+            ("usr/up/y", "tmp/x/y"),
+            ("kernel/a", "proc/net/pnp/a"),
+            ("missing/../file", "file"),
+        ] {
+            let found = resolve(&root, Path::new(path), |at| at == Path::new("proc")).unwrap();
+            assert_eq!(found, Path::new(expected), "{path}");
+        }
+        let err = resolve(&root, Path::new("loop/x"), |_| false).unwrap_err();
+        assert!(err.to_string().contains("/loop/x: "), "{err}");
+        make_dirs(&root, Path::new("run/a"), |_| Ok(())).unwrap();
+        assert!(at("run/a").is_dir());
+        for path in ["file", "file/a"] {
+            let err = make_dirs(&root, Path::new(path), |_| Ok(())).unwrap_err();
+            assert!(
+                err.to_string().starts_with("/file: Not a directory"),
+                "{err}"
+            );
+        }
+    }
+}
