@@ -21,9 +21,10 @@ use swarm_store::{
 };
 use tokio::sync::watch;
 
-use crate::engine::Sim;
-use crate::machine;
-use crate::world::{self, HostId, digest};
+use crate::nodes;
+use crate::sim::Sim;
+use crate::units::HostId;
+use crate::world::{self, digest};
 
 /// Number of recent states that the reference log retains for comparison with snapshots.
 const STATES: usize = 4096;
@@ -176,9 +177,8 @@ pub fn gone(host: HostId) {
     });
 }
 
-/// Returns a manager's key and certificate, for use by clients.
-pub fn material() -> Option<KeyMaterial> {
-    let managers = crate::plan::managers();
+/// Returns the key and certificate of one of `managers`, for use by clients.
+pub fn material(managers: &[HostId]) -> Option<KeyMaterial> {
     with(|checker| {
         let known = checker.materials.iter();
         let mut known = known.filter(|(host, _)| managers.contains(host));
@@ -221,9 +221,17 @@ pub fn states() -> Vec<(HostId, Arc<State>)> {
     })
 }
 
+/// What a host did in one step.
+pub struct Step {
+    /// Whether it voted in a new term.
+    pub voted: bool,
+    /// Whether it was the first to apply an entry.
+    pub committed: bool,
+}
+
 /// Checks the invariants after a step of `host`.
-pub fn after_step(sim: &mut Sim, host: HostId) {
-    let found = machine::node(host).and_then(|node| {
+pub fn after_step(sim: &mut Sim, host: HostId) -> Step {
+    let found = nodes::node(host).and_then(|node| {
         node.with_membership(|member| {
             let raft = member.with_manager(|manager| Arc::clone(manager.raft()));
             // A host that has rejoined has a new node ID.
@@ -268,12 +276,7 @@ pub fn after_step(sim: &mut Sim, host: HostId) {
     if let Some(violation) = violation {
         sim.fail(violation);
     }
-    if voted {
-        crate::plan::voted(sim, host);
-    }
-    if committed {
-        crate::plan::committed(host);
-    }
+    Step { voted, committed }
 }
 
 /// Returns the watch event expected for `event`, or `None` for manager-internal objects.

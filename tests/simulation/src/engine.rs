@@ -10,44 +10,16 @@ use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll};
 
-use tokio::runtime::{Builder, Runtime};
+use tokio::runtime::Builder;
 
-use crate::libc_seam;
 use crate::rng::Rng;
-use crate::world::{self, Event, HostId, HostState, MICRO, MILLI};
+use crate::sim::{Host, Sim};
+use crate::units::{HostId, MICRO, MILLI};
+use crate::world::{self, Event, HostState};
+use crate::{libc_seam, nodes};
 
 /// Initial wall clock time, 2026-01-01, in nanoseconds since the Unix epoch.
 const WALL_START: i64 = 1_767_225_600_000_000_000;
-
-/// The engine's state for one host.
-struct Host {
-    runtime: Option<Runtime>,
-    /// State of the host's random number generator.
-    random: u64,
-    timer_version: u64,
-    timer_at: Option<u64>,
-    /// Offset of the wall clock, in nanoseconds.
-    skew: i64,
-    /// Time until which the host is busy or paused.
-    busy_until: u64,
-    /// Simulated CPU time of one step, in nanoseconds.
-    step_cost: u64,
-}
-
-/// A callback that runs after each step of a host.
-type AfterStep = Box<dyn FnMut(&mut Sim, HostId)>;
-
-/// The whole simulation.
-pub struct Sim {
-    hosts: Vec<Host>,
-    seed: u64,
-    /// Random numbers for fault injection.
-    pub rng: Rng,
-    after_step: Option<AfterStep>,
-    failure: Option<String>,
-    done: bool,
-    steps: u64,
-}
 
 static PANICKED: AtomicBool = AtomicBool::new(false);
 
@@ -99,11 +71,6 @@ impl Sim {
         });
         world::with(|world| world.hosts.push(HostState::default()));
         id
-    }
-
-    /// Sets the callback that runs after each step of a host.
-    pub fn after_step(&mut self, check: impl FnMut(&mut Sim, HostId) + 'static) {
-        self.after_step = Some(Box::new(check));
     }
 
     /// Starts a process on the host.
@@ -159,7 +126,7 @@ impl Sim {
         });
         self.enter(host, |_| {
             let guard = runtime.enter();
-            crate::machine::forget(host);
+            nodes::forget(host);
             drop(guard);
             drop(runtime);
         });
@@ -170,21 +137,6 @@ impl Sim {
         drop(wakes);
         self.hosts[host].timer_version += 1;
         self.hosts[host].timer_at = None;
-    }
-
-    /// Returns whether the host's process is running.
-    pub fn is_up(&self, host: HostId) -> bool {
-        self.hosts[host].runtime.is_some()
-    }
-
-    /// Sets the offset of the host's wall clock in nanoseconds. The clock jumps immediately.
-    pub fn set_skew(&mut self, host: HostId, ahead: i64) {
-        self.hosts[host].skew = ahead;
-    }
-
-    /// Sets the CPU time of one step in nanoseconds, to simulate a slow processor.
-    pub fn set_step_cost(&mut self, host: HostId, cost: u64) {
-        self.hosts[host].step_cost = cost;
     }
 
     /// Suspends the host for `nanos` nanoseconds, like SIGSTOP followed by SIGCONT.
@@ -201,36 +153,6 @@ impl Sim {
             self.hosts[host].busy_until = now;
             self.set_timer(host, now);
         }
-    }
-
-    /// Fails the seed. Only the first reason is kept.
-    pub fn fail(&mut self, reason: String) {
-        self.failure.get_or_insert(reason);
-    }
-
-    /// Marks the seed as complete.
-    pub fn done(&mut self) {
-        self.done = true;
-    }
-
-    /// Returns whether the seed is complete.
-    pub fn is_done(&self) -> bool {
-        self.done
-    }
-
-    /// Returns the seed.
-    pub fn seed(&self) -> u64 {
-        self.seed
-    }
-
-    /// Returns the reason why the seed failed, if it did.
-    pub fn failure(&self) -> Option<&str> {
-        self.failure.as_deref()
-    }
-
-    /// Returns the number of steps so far.
-    pub fn steps(&self) -> u64 {
-        self.steps
     }
 
     /// Calls `run` with the host's clock and random number stream installed.

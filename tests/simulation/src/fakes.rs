@@ -12,9 +12,9 @@ use swarm_runtime::{
 };
 use swarm_sys::owner::Owner;
 
-use crate::check;
 use crate::rng::Rng;
-use crate::world::{self, HostId, MILLI};
+use crate::units::{HostId, MILLI};
+use crate::{check, world};
 
 /// The image used by jobs. Its containers exit on their own, and succeed four times out of five.
 pub const JOB_IMAGE: &str = "registry.example/job";

@@ -14,8 +14,8 @@ use swarm_proto::v1::{
 use swarm_runtime::{ContainerFile, ContainerState};
 use swarm_store::State;
 
-use crate::machine::{self, Machine};
-use crate::plan;
+use crate::machine::Machine;
+use crate::{nodes, scenario};
 
 fn live<'a>(tasks: impl Iterator<Item = &'a Arc<Task>>) -> impl Iterator<Item = &'a Arc<Task>> {
     tasks.filter(|task| !is_terminal(task.state()))
@@ -23,7 +23,7 @@ fn live<'a>(tasks: impl Iterator<Item = &'a Arc<Task>>) -> impl Iterator<Item = 
 
 /// Describes the first difference from the desired state, or returns `None` if converged.
 pub fn missing(state: &State, machines: &[Arc<Machine>]) -> Option<String> {
-    if let Some(node) = plan::stale(state).first() {
+    if let Some(node) = scenario::stale(state).first() {
         return Some(format!(
             "node {}, whose machine is gone, is still there",
             node.id
@@ -193,8 +193,7 @@ fn file_missing(state: &State, task: &Task, held: &[ContainerFile]) -> Option<St
 
 fn node_missing(state: &State, machine: &Machine) -> Option<String> {
     let host = machine.host;
-    let id =
-        machine::node(host)?.with_membership(|member| member.identity.node_id().to_string())?;
+    let id = nodes::node(host)?.with_membership(|member| member.identity.node_id().to_string())?;
     let Some(node) = state.node(&id) else {
         return Some(format!("the state has no node for h{host}"));
     };
@@ -225,8 +224,8 @@ fn node_missing(state: &State, machine: &Machine) -> Option<String> {
         });
         let state: Vec<_> = state.collect();
         let views =
-            machine::node(host)?.with_membership(|member| format!("{:?}", member.agent.tasks()));
-        let session = machine::node(host)?
+            nodes::node(host)?.with_membership(|member| format!("{:?}", member.agent.tasks()));
+        let session = nodes::node(host)?
             .with_membership(|member| format!("{:?}", member.agent.session().borrow().last_error));
         return Some(format!(
             "h{host} runs {running:?}, but should run {expected:?}, which are {state:?}; its \

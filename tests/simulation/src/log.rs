@@ -6,7 +6,8 @@ use tracing_subscriber::EnvFilter;
 use tracing_subscriber::fmt::format::Writer;
 use tracing_subscriber::fmt::time::FormatTime;
 
-use crate::world::{self, MICRO, SECOND};
+use crate::units::{MICRO, SECOND};
+use crate::world;
 
 struct SimTime;
 

@@ -3,16 +3,22 @@
 mod bug_injection;
 mod check;
 mod engine;
+mod fabric;
 mod fakes;
 mod goal;
 mod libc_seam;
 mod log;
 mod machine;
 mod net;
+mod nodes;
 mod plan;
+mod process;
 mod rng;
 mod runner;
+mod scenario;
 mod seams;
+mod sim;
+mod units;
 mod workload;
 mod world;
 
@@ -21,8 +27,8 @@ use std::process::{Command, ExitCode};
 
 use clap::Parser;
 
-use crate::engine::Sim;
-use crate::world::SECOND;
+use crate::sim::Sim;
+use crate::units::SECOND;
 
 /// Runs the deterministic simulation. Each seed simulates a whole cluster under random faults.
 #[derive(Clone, Debug, Parser)]
@@ -199,7 +205,7 @@ fn simulate(args: &Args, seed: u64) -> bool {
         real as f64 / SECOND as f64,
         simulated as f64 / real as f64,
         sim.steps(),
-        plan::faults(),
+        scenario::faults(),
     );
     eprintln!(
         "  {network:?}\n  {:?}\n  {:?}",

@@ -6,201 +6,28 @@
 //!
 //! A connection consists of two pipes. Data travels in segments, and each arrival is one event.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::pin::Pin;
-use std::task::{Context, Poll, Waker};
+use std::task::{Context, Poll};
 
-use bytes::{Buf as _, Bytes, BytesMut};
+use bytes::Buf as _;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use crate::rng::Rng;
-use crate::world::{self, Event, HostId, MICRO, MILLI, SECOND, World, digest};
+use crate::fabric::{Conn, Listening, NetEvent, Phase, Piece, Pipe, Stuck};
+use crate::units::{HostId, SECOND};
+use crate::world::{self, Event, World, digest};
 
 /// Limit of unread bytes per pipe, which models the socket buffers of both sides.
 const WINDOW: usize = 512 << 10;
-/// Initial retransmission timeout for data, in nanoseconds. `SYN_RETRY` is the same for a SYN.
-const RETRANSMIT: u64 = 200 * MILLI;
+/// Initial retransmission timeout for a SYN, in nanoseconds.
 const SYN_RETRY: u64 = SECOND;
 const SYN_RETRIES: u32 = 6;
 /// Size of a listener's accept queue.
 const BACKLOG: usize = 1024;
 /// Bandwidth in bytes per microsecond: 1 Gbit/s.
 const BANDWIDTH: u64 = 125;
-
-/// A scheduled network event.
-pub enum NetEvent {
-    /// The next segment of a pipe arrives.
-    Arrive { pipe: usize },
-    /// The sender learns that the receiver has read `bytes` bytes.
-    WindowUpdate { pipe: usize, bytes: usize },
-    /// A connection request arrives.
-    Syn { conn: usize, attempt: u32 },
-    /// The response to a connection request arrives.
-    SynReply { conn: usize, accepted: bool },
-    /// A reset arrives at one side.
-    Reset { conn: usize, side: usize },
-    /// The sender's acknowledgement timeout expires. Resets the connection if `stuck` still
-    /// applies.
-    GiveUp { pipe: usize, stuck: Stuck },
-}
-
-/// The reason why a sender has not received an acknowledgement.
-#[derive(Clone, Copy)]
-pub enum Stuck {
-    /// The segment that was due at this time is held by a partition.
-    Data { at: u64 },
-    /// The return path is partitioned.
-    Acks,
-    /// The receiving machine is powered off.
-    Dead,
-}
-
-/// One direction of the link between two hosts.
-#[derive(Clone, Debug)]
-pub struct Link {
-    /// Whether the link is partitioned.
-    pub cut: bool,
-    /// Mean latency in nanoseconds.
-    pub delay: u64,
-    /// Probability that a segment must be retransmitted, in parts per million.
-    pub loss: u64,
-    waiting: Vec<usize>,
-}
-
-/// The state of the whole network.
-pub struct Fabric {
-    rng: Rng,
-    links: BTreeMap<(HostId, HostId), Link>,
-    listeners: BTreeMap<(HostId, u16), Listening>,
-    conns: Vec<Conn>,
-    pipes: Vec<Pipe>,
-    held: BTreeMap<usize, Vec<NetEvent>>,
-    holds: usize,
-    /// Traffic statistics.
-    pub counts: Counts,
-}
-
-/// Traffic statistics.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct Counts {
-    /// Segments that arrived.
-    pub segments: u64,
-    /// Bytes that arrived.
-    pub bytes: u64,
-    /// Connection attempts.
-    pub connections: u64,
-    /// Resets delivered.
-    pub resets: u64,
-}
-
-struct Listening {
-    backlog: VecDeque<usize>,
-    waker: Option<Waker>,
-}
-
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Phase {
-    Connecting,
-    Refused,
-    TimedOut,
-    Open,
-}
-
-struct Conn {
-    hosts: [HostId; 2],
-    boots: [u64; 2],
-    port: u16,
-    phase: Phase,
-    opening: Option<Waker>,
-    reset: [bool; 2],
-    /// Whether the application has closed each side.
-    closed: [bool; 2],
-}
-
-/// One direction of a connection. Pipe 2n runs from side 0 of connection n to side 1; 2n+1 back.
-#[derive(Default)]
-struct Pipe {
-    flight: VecDeque<(u64, Piece)>,
-    last_at: u64,
-    outstanding: usize,
-    arrived: VecDeque<Bytes>,
-    ended: bool,
-    reader: Option<Waker>,
-    writer: Option<Waker>,
-    fin_sent: bool,
-    written_at: u64,
-}
-
-enum Piece {
-    Data(BytesMut),
-    End,
-}
-
-impl Fabric {
-    pub fn new(seed: u64) -> Self {
-        Self {
-            rng: Rng::new(seed, "network"),
-            links: BTreeMap::new(),
-            listeners: BTreeMap::new(),
-            conns: Vec::new(),
-            pipes: Vec::new(),
-            held: BTreeMap::new(),
-            holds: 0,
-            counts: Counts::default(),
-        }
-    }
-
-    /// Returns the link from one host to another, creating it if necessary.
-    pub fn link(&mut self, from: HostId, to: HostId) -> &mut Link {
-        let rng = &mut self.rng;
-        self.links.entry((from, to)).or_insert_with(|| Link {
-            cut: false,
-            delay: if from == to {
-                15 * MICRO
-            } else {
-                rng.between(80 * MICRO, 700 * MICRO)
-            },
-            loss: 0,
-            waiting: Vec::new(),
-        })
-    }
-
-    fn delay(&mut self, from: HostId, to: HostId) -> u64 {
-        let (mean, loss) = {
-            let link = self.link(from, to);
-            (link.delay, link.loss)
-        };
-        let mut delay = mean / 2 + self.rng.around(mean / 2);
-        let mut again = RETRANSMIT;
-        while self.rng.ppm(loss) && again < 10 * SECOND {
-            delay += again;
-            again *= 2;
-        }
-        delay
-    }
-
-    /// Returns the connections that are open on both sides.
-    pub fn open(&self) -> Vec<usize> {
-        (0..self.conns.len())
-            .filter(|conn| {
-                let conn = &self.conns[*conn];
-                conn.phase == Phase::Open && conn.reset == [false; 2] && conn.closed == [false; 2]
-            })
-            .collect()
-    }
-
-    /// Returns whether the host is an endpoint of the connection.
-    pub fn is_end(&self, conn: usize, host: HostId) -> bool {
-        self.conns[conn].hosts.contains(&host)
-    }
-
-    /// Returns the number of bytes that were sent but not yet read.
-    pub fn outstanding(&self) -> usize {
-        self.pipes.iter().map(|pipe| pipe.outstanding).sum()
-    }
-}
 
 /// Returns the IP address of a host.
 pub fn ip_of(host: HostId) -> IpAddr {

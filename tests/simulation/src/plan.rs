@@ -1,18 +1,22 @@
 //! The scenario of one seed: cluster size, fault schedule, healing and the final liveness checks.
 
-use std::cell::RefCell;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use swarm_proto::v1::{NodeRole, NodeState};
-use swarm_store::{Consensus as _, State};
+use swarm_proto::v1::NodeState;
+use swarm_store::Consensus as _;
 
-use crate::check;
-use crate::engine::Sim;
-use crate::machine::{self, EntryMode, Machine, REMOVED_AFTER, addr_of};
+use crate::machine::Machine;
+use crate::process::{REMOVED_AFTER, start, start_later, stop};
 use crate::rng::Rng;
+use crate::scenario::{
+    self, Fault, FinalCheck, Scenario, healing, machine_of, managers, stale, with,
+};
+use crate::sim::Sim;
+use crate::units::{HostId, MICRO, MILLI, SECOND};
 use crate::workload::{self, Client};
-use crate::world::{self, HostId, MICRO, MILLI, SECOND};
+use crate::world::{self, after};
+use crate::{check, nodes};
 
 /// The size of a scenario.
 #[derive(Clone, Copy, Debug)]
@@ -46,43 +50,6 @@ const BACKOFF_RESET: u64 = 9 * SECOND;
 /// Duration of a manager's hang; longer than any timeout that waits for a manager.
 const HANG_DURATION: u64 = 10 * SECOND;
 
-/// The liveness checks, which run in this order once the cluster has converged.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum FinalCheck {
-    /// Waits until the agents' reconnect backoff has reset.
-    Rest,
-    /// A manager hangs.
-    Hang,
-    /// A worker loses power while the managers' clocks jump.
-    PowerLoss,
-    /// A running worker is removed from the cluster.
-    Removal,
-    /// The seed is complete.
-    End,
-}
-
-/// The kinds of injected faults.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Fault {
-    Kill,
-    PowerCut,
-    Partition,
-    Isolate,
-    Reset,
-    Loss,
-    SlowDisk,
-    StalledDisk,
-    FailingDisk,
-    Pause,
-    SlowNode,
-    Skew,
-    Replace,
-    ContainerEnds,
-    Leave,
-    RemoveWorker,
-    LoseLog,
-}
-
 /// Base weights of the faults, which each seed then randomizes.
 const FAULTS: [(Fault, u64); 17] = [
     (Fault::Kill, 15),
@@ -104,93 +71,6 @@ const FAULTS: [(Fault, u64); 17] = [
     (Fault::LoseLog, 4),
 ];
 
-struct Scenario {
-    machines: Vec<Arc<Machine>>,
-    /// Number of machines, counted from host 0, that start as managers.
-    first_managers: usize,
-    clients: Vec<HostId>,
-    rng: Rng,
-    healing: bool,
-    heal_until: u64,
-    next: FinalCheck,
-    /// The running node that the administrator client should remove.
-    node_to_remove: Option<String>,
-    fault_duration: u64,
-    client_pause: u64,
-    /// Weights of the faults in this seed.
-    weights: Vec<(Fault, u64)>,
-    faults: u64,
-}
-
-thread_local! {
-    static SCENARIO: RefCell<Option<Scenario>> = const { RefCell::new(None) };
-}
-
-fn with<T>(f: impl FnOnce(&mut Scenario) -> T) -> T {
-    SCENARIO.with(|scenario| {
-        f(scenario
-            .borrow_mut()
-            .as_mut()
-            .expect("the scenario is initialized"))
-    })
-}
-
-/// Returns whether fault injection has ended, so that clients should verify their writes.
-pub fn healing() -> bool {
-    with(|scenario| scenario.healing)
-}
-
-/// Returns the mean delay between a client's requests, in nanoseconds.
-pub fn client_pause() -> u64 {
-    with(|scenario| scenario.client_pause)
-}
-
-/// Returns the number of machines.
-pub fn machines() -> u64 {
-    with(|scenario| scenario.machines.len() as u64)
-}
-
-/// Returns the hosts that are managers in the latest state.
-pub fn managers() -> Vec<HostId> {
-    let all = with(|scenario| scenario.machines.len());
-    let known: Vec<HostId> = check::newest().map_or_else(Vec::new, |state| {
-        let addrs = state.nodes().filter_map(|node| {
-            let status = node.manager_status.as_ref()?;
-            (node.role() == NodeRole::Manager).then_some(status.addr.clone())
-        });
-        let addrs: BTreeSet<String> = addrs.collect();
-        (0..all)
-            .filter(|host| addrs.contains(&addr_of(*host)))
-            .collect()
-    });
-    if known.is_empty() { vec![0] } else { known }
-}
-
-/// Returns the addresses of all managers except `but`.
-pub fn manager_addrs(but: HostId) -> Vec<String> {
-    let others = managers().into_iter().filter(|host| *host != but);
-    others.map(addr_of).collect()
-}
-
-/// Returns the nodes that remain in the state although their machine has rejoined under a new ID.
-pub fn stale(state: &State) -> Vec<Arc<swarm_proto::v1::Node>> {
-    let all = with(|scenario| scenario.machines.len());
-    let mut is: BTreeMap<String, String> = BTreeMap::new();
-    for host in 0..all {
-        let node = machine::node(host)
-            .and_then(|node| node.with_membership(|member| member.identity.node_id().to_string()));
-        if let Some(node) = node {
-            is.insert(format!("h{host}"), node);
-        }
-    }
-    let known = |node: &swarm_proto::v1::Node| {
-        let description = node.description.as_ref()?;
-        Some(is.get(&description.hostname)? == &node.id)
-    };
-    let nodes = state.nodes().filter(|node| known(node) == Some(false));
-    nodes.cloned().collect()
-}
-
 /// Creates the hosts and starts the scenario.
 pub fn make(sim: &mut Sim, seed: u64, size: Size) {
     let mut rng = Rng::new(seed, "plan");
@@ -209,23 +89,21 @@ pub fn make(sim: &mut Sim, seed: u64, size: Size) {
     let clients: Vec<_> = (0..2).map(|_| sim.add_host()).collect();
     let client_pause = rng.between(200, 2500) * MILLI;
     let weights = rng.stress(&FAULTS);
-    SCENARIO.with(|scenario| {
-        *scenario.borrow_mut() = Some(Scenario {
-            first_managers: managers,
-            clients: clients.clone(),
-            machines,
-            rng,
-            healing: false,
-            heal_until: 0,
-            next: FinalCheck::Rest,
-            node_to_remove: None,
-            fault_duration: size.fault_duration,
-            client_pause,
-            weights,
-            faults: 0,
-        });
+    scenario::set(Scenario {
+        first_managers: managers,
+        clients: clients.clone(),
+        machines,
+        rng,
+        healing: false,
+        heal_until: 0,
+        next: FinalCheck::Rest,
+        node_to_remove: None,
+        fault_duration: size.fault_duration,
+        client_pause,
+        weights,
+        faults: 0,
     });
-    sim.after_step(check::after_step);
+    sim.after_step(after_step);
     start(sim, 0);
     world::call_at(SECOND / 2, form);
 }
@@ -262,69 +140,10 @@ fn form(sim: &mut Sim) {
     after(6 * SECOND + end, heal);
 }
 
-fn after(nanos: u64, call: impl FnOnce(&mut Sim) + 'static) {
-    world::call_at(world::now() + nanos, call);
-}
-
-fn begin(host: HostId) -> EntryMode {
-    let first_managers = with(|scenario| scenario.first_managers);
-    match host {
-        0 => EntryMode::Init,
-        host if host < first_managers => EntryMode::Manager,
-        _ => EntryMode::Worker,
-    }
-}
-
-fn machine_of(host: HostId) -> Arc<Machine> {
-    with(|scenario| Arc::clone(&scenario.machines[host]))
-}
-
-/// Restarts a process that exited on its own, after a random delay.
-pub fn process_ended(host: HostId) {
-    check::gone(host);
-    let pause = with(|scenario| scenario.rng.between(100 * MILLI, 3 * SECOND));
-    start_later(host, pause);
-}
-
-/// Starts the host after `pause`, unless it has been started in the meantime.
-fn start_later(host: HostId, pause: u64) {
-    let boot = boots(host);
-    after(pause, move |sim| {
-        if boots(host) == boot {
-            start(sim, host);
-        }
-    });
-}
-
-fn boots(host: HostId) -> u64 {
-    world::with(|world| world.hosts[host].boot)
-}
-
-fn start(sim: &mut Sim, host: HostId) {
-    if sim.is_up(host) {
-        return;
-    }
-    let machine = machine_of(host);
-    machine.disk_faults.set_failing(false);
-    sim.boot(host, machine.run(begin(host)));
-}
-
-fn stop(sim: &mut Sim, host: HostId, power: bool, pause: u64) {
-    if !sim.is_up(host) {
-        return;
-    }
-    sim.crash(host, power);
-    check::gone(host);
-    if power {
-        machine_of(host).lose_power(&mut sim.rng);
-    }
-    start_later(host, pause);
-}
-
 /// Returns whether this host may lose its Raft log. No cluster survives losing a majority of logs,
 /// so the previously affected manager must have been replaced by a voter first.
 fn may_lose(sim: &Sim, host: HostId) -> bool {
-    if !sim.is_up(host) || machine::node(host).is_none() {
+    if !sim.is_up(host) || nodes::node(host).is_none() {
         return false;
     }
     let managers = managers();
@@ -335,11 +154,11 @@ fn may_lose(sim: &Sim, host: HostId) -> bool {
         return false;
     }
     let raft_id = |host: &HostId| {
-        machine::node(*host)?
+        nodes::node(*host)?
             .with_membership(|member| member.with_manager(|manager| manager.raft().raft_id()))
     };
     let serve: Option<BTreeSet<u64>> = managers.iter().map(|host| raft_id(host)?).collect();
-    let voters = check::leader().and_then(machine::node).and_then(|node| {
+    let voters = check::leader().and_then(nodes::node).and_then(|node| {
         node.with_membership(|member| member.with_manager(|manager| manager.raft().members()))
     });
     let voters = voters.flatten().map(|members| {
@@ -380,7 +199,7 @@ fn leave(sim: &mut Sim, host: HostId) {
     if !may_lose(sim, host) {
         return;
     }
-    let Some(node) = machine::node(host) else {
+    let Some(node) = nodes::node(host) else {
         return;
     };
     sim.spawn(host, async move {
@@ -395,20 +214,26 @@ fn remove_worker(host: HostId) {
     if managers().contains(&host) {
         return;
     }
-    let id = machine::node(host)
+    let id = nodes::node(host)
         .and_then(|node| node.with_membership(|member| member.identity.node_id().to_string()));
     if let Some(id) = id {
         with(|scenario| scenario.node_to_remove = Some(id));
     }
 }
 
-/// Returns the running node that the administrator client should remove.
-pub fn node_to_remove() -> Option<String> {
-    with(|scenario| scenario.node_to_remove.clone())
+/// Checks the invariants after a step of `host`, then injects the faults that the step triggers.
+fn after_step(sim: &mut Sim, host: HostId) {
+    let step = check::after_step(sim, host);
+    if step.voted {
+        voted(sim, host);
+    }
+    if step.committed {
+        committed(host);
+    }
 }
 
 /// Sometimes cuts the power right after a manager has voted, to test that votes are durable.
-pub fn voted(sim: &mut Sim, host: HostId) {
+fn voted(sim: &mut Sim, host: HostId) {
     if !healing() && with(|scenario| scenario.rng.once_in(VOTES)) {
         let pause = with(|scenario| scenario.rng.around(SECOND));
         stop(sim, host, true, pause);
@@ -417,7 +242,7 @@ pub fn voted(sim: &mut Sim, host: HostId) {
 
 /// Sometimes breaks the connections of the first host to apply an entry, so that the client cannot
 /// learn the outcome of its write.
-pub fn committed(host: HostId) {
+fn committed(host: HostId) {
     if healing() || !with(|scenario| scenario.rng.once_in(COMMITS)) {
         return;
     }
@@ -622,7 +447,7 @@ fn some_worker(sim: &mut Sim) -> Option<(HostId, String)> {
     let all = with(|scenario| scenario.machines.len());
     let workers: Vec<HostId> = (0..all).filter(|host| !managers.contains(host)).collect();
     let host = *sim.rng.pick(&workers)?;
-    let node = machine::node(host)?;
+    let node = nodes::node(host)?;
     let id = node.with_membership(|member| member.identity.node_id().to_string())?;
     Some((host, id))
 }
@@ -639,7 +464,7 @@ fn hang(sim: &mut Sim) {
     check::forbid_down_nodes();
     let leader = check::leader().filter(|_| sim.rng.once_in(2));
     let host = leader.or_else(|| sim.rng.pick(&managers()).copied());
-    let node = host.and_then(machine::node);
+    let node = host.and_then(nodes::node);
     let id =
         node.and_then(|node| node.with_membership(|member| member.identity.node_id().to_string()));
     if let (Some(host), Some(id)) = (host, id) {
@@ -707,7 +532,7 @@ fn await_removal(host: HostId, id: String, until: u64) {
             return await_removal(host, id, until);
         }
         after(REMOVED_AFTER, move |sim| {
-            let session = machine::node(host).and_then(|node| {
+            let session = nodes::node(host).and_then(|node| {
                 node.with_membership(|member| {
                     let is_it = member.identity.node_id().to_string() == id;
                     let session = member.agent.session().borrow().manager.clone();
@@ -729,7 +554,7 @@ fn not_converged(sim: &Sim) -> Option<String> {
     let machines = with(|scenario| scenario.machines.clone());
     for machine in &machines {
         let host = machine.host;
-        let member = machine::node(host).and_then(|node| node.with_membership(|_| ()));
+        let member = nodes::node(host).and_then(|node| node.with_membership(|_| ()));
         if !sim.is_up(host) || member.is_none() {
             return Some(format!("h{host} is not in the cluster"));
         }
@@ -767,9 +592,4 @@ fn not_converged(sim: &Sim) -> Option<String> {
     }
     let state = &states.first()?.1;
     crate::goal::missing(state, &machines)
-}
-
-/// Returns the number of faults injected so far.
-pub fn faults() -> u64 {
-    with(|scenario| scenario.faults)
 }

@@ -4,7 +4,8 @@ use std::io;
 use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 
 use parking_lot::Mutex;
 use swarm_disk::memory::FaultInjector;
@@ -12,7 +13,8 @@ use swarm_identity::net::{Acceptor, BoxStream, Net};
 
 use crate::net::{SimListener, SimStream};
 use crate::rng::Rng;
-use crate::world::{self, MICRO};
+use crate::units::MICRO;
+use crate::world;
 
 /// The simulated network, as an implementation of [`Net`].
 #[derive(Clone, Copy, Debug)]

@@ -25,13 +25,12 @@ use swarm_proto::v1::{
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
-use crate::check;
+use self::spec::ServiceKind;
 use crate::machine::addr_of;
 use crate::rng::Rng;
 use crate::seams::SimNet;
-use crate::world::{self, HostId, SECOND};
-
-use self::spec::ServiceKind;
+use crate::units::{HostId, SECOND};
+use crate::{check, scenario, world};
 
 /// Timeout of one request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(8);
@@ -268,9 +267,9 @@ impl Client {
 
     /// Issues random requests until faults end, then verifies all its objects.
     pub async fn run(mut self) {
-        while !crate::plan::healing() {
+        while !scenario::healing() {
             self.one().await;
-            let pause = self.rng.around(crate::plan::client_pause());
+            let pause = self.rng.around(scenario::client_pause());
             world::sleep(pause).await;
         }
         let all = [
@@ -303,7 +302,7 @@ impl Client {
     /// Acts as the administrator: changes roles and availability, and removes stale nodes.
     pub async fn administer(mut self) {
         loop {
-            let healing = crate::plan::healing();
+            let healing = scenario::healing();
             let outcome =
                 self.call(|mut client| async move {
                     client.list_nodes(ListNodesRequest::default()).await
@@ -332,7 +331,7 @@ impl Client {
         let Some(state) = check::newest() else {
             return false;
         };
-        let stale = crate::plan::stale(&state);
+        let stale = scenario::stale(&state);
         for node in &stale {
             let Some(listed) = nodes.iter().find(|listed| listed.id == node.id) else {
                 continue;
@@ -358,7 +357,7 @@ impl Client {
 
     /// Removes the running worker that the scenario selected, if any.
     async fn remove_worker(&mut self, nodes: &[Node]) {
-        let Some(id) = crate::plan::node_to_remove() else {
+        let Some(id) = scenario::node_to_remove() else {
             return;
         };
         let worker = nodes.iter().find(|node| {
@@ -442,10 +441,11 @@ impl Client {
 
     fn control(&mut self) -> Option<ControlClient<Channel>> {
         if self.identity.is_none() {
-            self.identity = Identity::on(check::material()?, SimNet::shared()).ok();
+            self.identity =
+                Identity::on(check::material(&scenario::managers())?, SimNet::shared()).ok();
         }
         let identity = self.identity.clone()?;
-        let managers = crate::plan::managers();
+        let managers = scenario::managers();
         let host = *self.rng.pick(&managers)?;
         if self.rng.once_in(10) {
             self.channels.remove(&host);

@@ -10,18 +10,9 @@ use std::future::Future;
 use std::pin::Pin;
 use std::task::{Context, Poll, Waker};
 
-use crate::engine::Sim;
-use crate::net::{Fabric, NetEvent};
-
-/// One microsecond, in nanoseconds.
-pub const MICRO: u64 = 1_000;
-/// One millisecond, in nanoseconds.
-pub const MILLI: u64 = 1_000_000;
-/// One second, in nanoseconds.
-pub const SECOND: u64 = 1_000_000_000;
-
-/// An index into the list of hosts.
-pub type HostId = usize;
+use crate::fabric::{Fabric, NetEvent};
+use crate::sim::Sim;
+use crate::units::HostId;
 
 /// A scheduled event.
 pub enum Event {
@@ -226,6 +217,11 @@ pub fn digest(bytes: &[u8]) -> u64 {
 /// Schedules a callback on the engine.
 pub fn call_at(at: u64, call: impl FnOnce(&mut Sim) + 'static) {
     with(|world| world.schedule(at, Event::Call(Box::new(call))));
+}
+
+/// Schedules a callback on the engine, `nanos` simulated nanoseconds from now.
+pub fn after(nanos: u64, call: impl FnOnce(&mut Sim) + 'static) {
+    call_at(now() + nanos, call);
 }
 
 /// Sleeps for `nanos` simulated nanoseconds. tokio's timers have only millisecond resolution.

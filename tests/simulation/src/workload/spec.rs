@@ -11,7 +11,7 @@ use swarm_proto::v1::{
 
 use super::{Client, marked};
 use crate::fakes::JOB_IMAGE;
-use crate::world;
+use crate::{scenario, world};
 
 /// Largest cluster in which global services attach to networks; a default network has 61 addresses.
 const GLOBAL_MAX: u64 = 8;
@@ -91,7 +91,7 @@ impl Client {
             }),
         };
         let update = (!shape.is_job()).then(|| self.update());
-        let machines = crate::plan::machines();
+        let machines = scenario::machines();
         let constraint = self.rng.once_in(5);
         let constraint =
             constraint.then(|| format!("node.hostname != h{}", self.rng.below(machines)));
@@ -163,7 +163,7 @@ impl Client {
         };
         // Global services need one address per node, which small networks cannot provide.
         let too_many =
-            shape.is_global() && (replicas_max.is_some() || crate::plan::machines() > GLOBAL_MAX);
+            shape.is_global() && (replicas_max.is_some() || scenario::machines() > GLOBAL_MAX);
         let networks = if too_many { Vec::new() } else { vec![attached] };
         (networks, replicas_max.unwrap_or(6))
     }

@@ -1,0 +1,188 @@
+//! The state of the simulated network: links, listeners and connections. The `net` module moves
+//! data through it.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::task::Waker;
+
+use bytes::{Bytes, BytesMut};
+
+use crate::rng::Rng;
+use crate::units::{HostId, MICRO, MILLI, SECOND};
+
+/// Initial retransmission timeout for data, in nanoseconds.
+const RETRANSMIT: u64 = 200 * MILLI;
+
+/// A scheduled network event.
+pub enum NetEvent {
+    /// The next segment of a pipe arrives.
+    Arrive { pipe: usize },
+    /// The sender learns that the receiver has read `bytes` bytes.
+    WindowUpdate { pipe: usize, bytes: usize },
+    /// A connection request arrives.
+    Syn { conn: usize, attempt: u32 },
+    /// The response to a connection request arrives.
+    SynReply { conn: usize, accepted: bool },
+    /// A reset arrives at one side.
+    Reset { conn: usize, side: usize },
+    /// The sender's acknowledgement timeout expires. Resets the connection if `stuck` still
+    /// applies.
+    GiveUp { pipe: usize, stuck: Stuck },
+}
+
+/// The reason why a sender has not received an acknowledgement.
+#[derive(Clone, Copy)]
+pub enum Stuck {
+    /// The segment that was due at this time is held by a partition.
+    Data { at: u64 },
+    /// The return path is partitioned.
+    Acks,
+    /// The receiving machine is powered off.
+    Dead,
+}
+
+/// One direction of the link between two hosts.
+#[derive(Clone, Debug)]
+pub struct Link {
+    /// Whether the link is partitioned.
+    pub cut: bool,
+    /// Mean latency in nanoseconds.
+    pub delay: u64,
+    /// Probability that a segment must be retransmitted, in parts per million.
+    pub loss: u64,
+    pub(crate) waiting: Vec<usize>,
+}
+
+/// The state of the whole network.
+pub struct Fabric {
+    pub(crate) rng: Rng,
+    links: BTreeMap<(HostId, HostId), Link>,
+    pub(crate) listeners: BTreeMap<(HostId, u16), Listening>,
+    pub(crate) conns: Vec<Conn>,
+    pub(crate) pipes: Vec<Pipe>,
+    pub(crate) held: BTreeMap<usize, Vec<NetEvent>>,
+    pub(crate) holds: usize,
+    /// Traffic statistics.
+    pub counts: Counts,
+}
+
+/// Traffic statistics.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Counts {
+    /// Segments that arrived.
+    pub segments: u64,
+    /// Bytes that arrived.
+    pub bytes: u64,
+    /// Connection attempts.
+    pub connections: u64,
+    /// Resets delivered.
+    pub resets: u64,
+}
+
+pub(crate) struct Listening {
+    pub(crate) backlog: VecDeque<usize>,
+    pub(crate) waker: Option<Waker>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Phase {
+    Connecting,
+    Refused,
+    TimedOut,
+    Open,
+}
+
+pub(crate) struct Conn {
+    pub(crate) hosts: [HostId; 2],
+    pub(crate) boots: [u64; 2],
+    pub(crate) port: u16,
+    pub(crate) phase: Phase,
+    pub(crate) opening: Option<Waker>,
+    pub(crate) reset: [bool; 2],
+    /// Whether the application has closed each side.
+    pub(crate) closed: [bool; 2],
+}
+
+/// One direction of a connection. Pipe 2n runs from side 0 of connection n to side 1; 2n+1 back.
+#[derive(Default)]
+pub(crate) struct Pipe {
+    pub(crate) flight: VecDeque<(u64, Piece)>,
+    pub(crate) last_at: u64,
+    pub(crate) outstanding: usize,
+    pub(crate) arrived: VecDeque<Bytes>,
+    pub(crate) ended: bool,
+    pub(crate) reader: Option<Waker>,
+    pub(crate) writer: Option<Waker>,
+    pub(crate) fin_sent: bool,
+    pub(crate) written_at: u64,
+}
+
+pub(crate) enum Piece {
+    Data(BytesMut),
+    End,
+}
+
+impl Fabric {
+    /// Creates a network without links or connections.
+    pub fn new(seed: u64) -> Self {
+        Self {
+            rng: Rng::new(seed, "network"),
+            links: BTreeMap::new(),
+            listeners: BTreeMap::new(),
+            conns: Vec::new(),
+            pipes: Vec::new(),
+            held: BTreeMap::new(),
+            holds: 0,
+            counts: Counts::default(),
+        }
+    }
+
+    /// Returns the link from one host to another, creating it if necessary.
+    pub fn link(&mut self, from: HostId, to: HostId) -> &mut Link {
+        let rng = &mut self.rng;
+        self.links.entry((from, to)).or_insert_with(|| Link {
+            cut: false,
+            delay: if from == to {
+                15 * MICRO
+            } else {
+                rng.between(80 * MICRO, 700 * MICRO)
+            },
+            loss: 0,
+            waiting: Vec::new(),
+        })
+    }
+
+    /// Draws the transit time of one segment in nanoseconds, including retransmissions.
+    pub fn delay(&mut self, from: HostId, to: HostId) -> u64 {
+        let (mean, loss) = {
+            let link = self.link(from, to);
+            (link.delay, link.loss)
+        };
+        let mut delay = mean / 2 + self.rng.around(mean / 2);
+        let mut again = RETRANSMIT;
+        while self.rng.ppm(loss) && again < 10 * SECOND {
+            delay += again;
+            again *= 2;
+        }
+        delay
+    }
+
+    /// Returns the connections that are open on both sides.
+    pub fn open(&self) -> Vec<usize> {
+        (0..self.conns.len())
+            .filter(|conn| {
+                let conn = &self.conns[*conn];
+                conn.phase == Phase::Open && conn.reset == [false; 2] && conn.closed == [false; 2]
+            })
+            .collect()
+    }
+
+    /// Returns whether the host is an endpoint of the connection.
+    pub fn is_end(&self, conn: usize, host: HostId) -> bool {
+        self.conns[conn].hosts.contains(&host)
+    }
+
+    /// Returns the number of bytes that were sent but not yet read.
+    pub fn outstanding(&self) -> usize {
+        self.pipes.iter().map(|pipe| pipe.outstanding).sum()
+    }
+}

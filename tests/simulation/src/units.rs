@@ -1,0 +1,11 @@
+//! The units of simulated time, and the identifier of a host.
+
+/// One microsecond, in nanoseconds.
+pub const MICRO: u64 = 1_000;
+/// One millisecond, in nanoseconds.
+pub const MILLI: u64 = 1_000_000;
+/// One second, in nanoseconds.
+pub const SECOND: u64 = 1_000_000_000;
+
+/// An index into the list of hosts.
+pub type HostId = usize;
