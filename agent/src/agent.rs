@@ -14,12 +14,11 @@ use std::sync::Arc;
 use swarm_disk::{Disk, Threads};
 use swarm_engine::attachments::Attachments;
 use swarm_engine::tasks::expanded::expand;
-use swarm_engine::tasks::spec::container_spec;
 use swarm_engine::tasks::view::TaskView;
 use swarm_engine::tasks::volumes::{TaskVolumes, unmounted};
 use swarm_network::{Dataplane, NetworkError};
-use swarm_proto::names::{task_name, task_short_name};
-use swarm_proto::v1::{Holdings, Network, NodeDescription, Task, TaskState, TaskStatus};
+use swarm_proto::names::task_short_name;
+use swarm_proto::v1::{Holdings, Network, NodeDescription, Task, TaskStatus};
 use swarm_proto::{NetworkId, NodeId, TaskId};
 use swarm_runtime::{
     Container, ExecConfig, ExecSession, LogOptions, LogStream, Runtime, RuntimeError,
@@ -30,19 +29,22 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument as _;
 
-use super::assignments::store::{LocalError, LocalState, LocalStore, WriteBatch};
-use super::assignments::tables::{self, Goal, Programmed};
-use super::session::reporter::Reporter;
-use super::session::request::Request;
-use super::tasks::driver::Deps;
-use super::tasks::fair_lock::FairLock;
-use super::tasks::spec::{ingress_sandbox_spec, sandbox_spec};
-use super::tasks::status_cache::StatusCache;
-use super::tasks::supervisor::{Adopted, Runner, adopt, data_path_port};
+use crate::assignments::store::{LocalError, LocalState, LocalStore, WriteBatch};
+use crate::assignments::tables;
+use crate::assignments::tables::{Goal, Programmed};
+use crate::error::AgentError;
+use crate::garbage::collect_garbage;
 use crate::manager_link::ManagerLink;
 use crate::relay::Relay;
+use crate::session::reporter::Reporter;
+use crate::session::request::Request;
 use crate::session::{Connector, SessionLoop, SessionState};
-use crate::timing::GARBAGE_RETRY;
+use crate::tasks::driver::Deps;
+use crate::tasks::fair_lock::FairLock;
+use crate::tasks::lookup::find;
+use crate::tasks::spec::{ingress_sandbox_spec, sandbox_spec};
+use crate::tasks::status_cache::StatusCache;
+use crate::tasks::supervisor::{Adopted, Runner, adopt, data_path_port};
 
 /// Capacity of the worker's request queue: enough for an assignment set and a leave request.
 const REQUESTS: usize = 4;
@@ -75,53 +77,6 @@ pub struct AgentConfig {
     pub disk: Arc<dyn Disk>,
     /// Threads for blocking disk I/O.
     pub threads: Threads,
-}
-
-/// An error from an agent operation.
-#[derive(Debug, thiserror::Error)]
-pub enum AgentError {
-    /// The local store failed.
-    #[error(transparent)]
-    Local(#[from] LocalError),
-    /// The container runtime failed.
-    #[error(transparent)]
-    Runtime(#[from] RuntimeError),
-    /// The data plane failed at startup.
-    #[error(transparent)]
-    Network(#[from] NetworkError),
-    /// No task on this node matches the reference.
-    #[error("no such task on this node: {0}")]
-    NoSuchTask(String),
-    /// Exec needs a running container.
-    #[error("task {task} is not running: {why}")]
-    NotRunning {
-        /// Short task name, such as "web.1".
-        task: String,
-        /// The task's status message or error.
-        why: String,
-    },
-    /// A task that never had a container has no logs.
-    #[error("task {task} has no output, since it has not run: {why}")]
-    NeverRan {
-        /// Short task name, such as "web.1".
-        task: String,
-        /// The task's status message or error.
-        why: String,
-    },
-    /// The reference names a service with several tasks on this node.
-    #[error("{service} has several tasks on this node, name one of them: {tasks}")]
-    SeveralTasks {
-        /// The service.
-        service: String,
-        /// Their short names, such as "web.1, web.3".
-        tasks: String,
-    },
-    /// The ID prefix matches more than one task.
-    #[error("task {0} is ambiguous: give more of its ID")]
-    Ambiguous(String),
-    /// The agent has ended.
-    #[error("the agent has stopped")]
-    Stopped,
 }
 
 /// Records the owners of the adopted tasks' volumes, and registers a warning for each task whose
@@ -521,133 +476,6 @@ fn why_not_running(status: &TaskStatus) -> String {
     match status.err.as_str() {
         "" => status.message.clone(),
         err => err.to_owned(),
-    }
-}
-
-fn find(tasks: Vec<TaskView>, reference: &str) -> Result<TaskView, AgentError> {
-    let missing = || AgentError::NoSuchTask(reference.to_owned());
-    if reference.is_empty() {
-        return Err(missing());
-    }
-    let exact = |view: &&TaskView| view.task.id == reference || task_name(&view.task) == reference;
-    if let Some(view) = tasks.iter().find(exact) {
-        return Ok(view.clone());
-    }
-    // All tasks of a slot share a short name. Prefer the running task, then the newest task that
-    // has run, because a replacement that is waiting to start has no logs yet.
-    let rank = |view: &&TaskView| {
-        let index = |task: &Task| {
-            let version = task.meta.as_ref().and_then(|meta| meta.version);
-            version.map_or(0, |version| version.index)
-        };
-        let has_run = matches!(
-            view.status.state(),
-            TaskState::Running | TaskState::Complete | TaskState::Shutdown | TaskState::Failed
-        );
-        (view.running, has_run, index(&view.task))
-    };
-    let named = tasks
-        .iter()
-        .filter(|view| task_short_name(&view.task) == reference);
-    if let Some(view) = named.max_by_key(rank) {
-        return Ok(view.clone());
-    }
-    // A service name is accepted if the service has exactly one slot on this node.
-    let of_service = |view: &&TaskView| {
-        let named = view.task.service_annotations.as_ref();
-        named.is_some_and(|service| service.name == reference)
-    };
-    let mut slots = BTreeMap::new();
-    for view in tasks.iter().filter(of_service) {
-        let best = slots.entry(task_short_name(&view.task)).or_insert(view);
-        if rank(&view) > rank(best) {
-            *best = view;
-        }
-    }
-    // If a task is running, ignore the ended tasks of slots that have moved to other nodes.
-    if slots.values().any(|view| view.running) {
-        slots.retain(|_, view| view.running);
-    }
-    match slots.len() {
-        0 => {}
-        1 => return Ok(slots.into_values().next().expect("one").clone()),
-        _ => {
-            return Err(AgentError::SeveralTasks {
-                service: reference.to_owned(),
-                tasks: slots.into_keys().collect::<Vec<_>>().join(", "),
-            });
-        }
-    }
-    let mut prefixed = tasks.iter().filter(|v| v.task.id.starts_with(reference));
-    match (prefixed.next(), prefixed.next()) {
-        (None, _) => Err(missing()),
-        (Some(view), None) => Ok(view.clone()),
-        (Some(_), Some(_)) => Err(AgentError::Ambiguous(reference.to_owned())),
-    }
-}
-
-/// Deletes the retained logs of tasks that are no longer in the cluster state.
-async fn drop_forgotten_logs(deps: &Deps) -> Result<(), String> {
-    let kept = deps.runtime.retained_logs().into_iter().map(|task| task.id);
-    let kept: Vec<String> = kept.collect();
-    if kept.is_empty() {
-        return Ok(());
-    }
-    let forgotten = deps.link.forgotten(kept).await;
-    let forgotten = forgotten.map_err(|status| status.message().to_owned())?;
-    let dropped = deps.runtime.drop_logs(&forgotten).await;
-    dropped.map_err(|error| error.to_string())
-}
-
-/// Deletes obsolete task logs and unused images. Runs after tasks are removed, and when an unused
-/// image's retention period ends. Never removes an image during a pull.
-async fn collect_garbage(deps: Arc<Deps>, wanted: Arc<Notify>, cancel: CancellationToken) {
-    let collect = async {
-        // The first pass collects what a previous run left behind.
-        let mut next = Some(GARBAGE_RETRY);
-        loop {
-            let due = async {
-                match next {
-                    Some(wait) => tokio::time::sleep(wait).await,
-                    None => std::future::pending().await,
-                }
-            };
-            tokio::select! {
-                () = wanted.notified() => {}
-                () = due => {}
-            }
-            let logs = drop_forgotten_logs(&deps).await;
-            let guard = loop {
-                match deps.images.lock.try_write() {
-                    Ok(guard) => break guard,
-                    Err(_) => deps.images.released.notified().await,
-                }
-            };
-            let keep: BTreeSet<String> = deps
-                .status_cache
-                .all()
-                .iter()
-                .filter_map(|view| container_spec(&view.task).ok())
-                .map(|spec| spec.image.clone())
-                .collect();
-            let keep: Vec<String> = keep.into_iter().collect();
-            next = match deps.runtime.collect_garbage(&keep).await {
-                Ok(next) => next,
-                Err(error) => {
-                    tracing::warn!(%error, "cannot remove unused images");
-                    Some(GARBAGE_RETRY)
-                }
-            };
-            if let Err(error) = logs {
-                tracing::warn!(%error, "cannot delete the logs of removed tasks");
-                next = next.map_or(Some(GARBAGE_RETRY), |next| Some(next.min(GARBAGE_RETRY)));
-            }
-            drop(guard);
-        }
-    };
-    tokio::select! {
-        () = cancel.cancelled() => {}
-        () = collect => {}
     }
 }
 

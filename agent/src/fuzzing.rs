@@ -14,7 +14,7 @@ use swarm_proto::v1::{
 };
 
 use super::assignments::state::{Assembler, AssignmentState, Plan, apply};
-use super::assignments::store::{self, WriteBatch};
+use super::assignments::store::{WriteBatch, fuzzing as store};
 use crate::tasks::spec;
 
 /// ID of the node that receives the assignments.

@@ -4,8 +4,10 @@
 pub mod agent;
 pub mod assignments;
 pub mod description;
+mod error;
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;
+mod garbage;
 pub mod locked;
 mod manager_link;
 pub mod meter;
@@ -18,4 +20,5 @@ pub mod simulated;
 pub mod tasks;
 mod timing;
 
-pub use agent::{Agent, AgentConfig, AgentError};
+pub use agent::{Agent, AgentConfig};
+pub use error::AgentError;

@@ -8,8 +8,8 @@ use swarm_disk::{Disk, Threads};
 use swarm_runtime::Runtime;
 use swarm_sys::owner::Owner;
 
-use crate::agent::AgentError;
 use crate::assignments::store::LocalStore;
+use crate::error::AgentError;
 use crate::tasks::spec::stop_grace;
 
 /// Reads the stored assignments. The returned future stops each task that must not run without a

@@ -7,6 +7,8 @@
 //! have their own timer, and the loop does no slow work. The [`Connector`] must enable TCP
 //! timeouts, which detect a dead host, and HTTP/2 keep-alive, which detects a hung process.
 
+mod connector;
+mod leader_search;
 pub(crate) mod manager_selector;
 pub mod reporter;
 pub(crate) mod request;
@@ -16,14 +18,12 @@ use std::time::Duration;
 
 use futures::StreamExt as _;
 use futures::future::BoxFuture;
-use rand::seq::SliceRandom as _;
-use swarm_identity::identity::trust::{self, Distrust};
+use swarm_identity::identity::trust::Distrust;
 use swarm_proto::SessionId;
 use swarm_proto::defaults::{HEARTBEAT, MESSAGE_MAX};
 use swarm_proto::errors::with_causes;
 use swarm_proto::v1::agent_message::Message as ToManager;
 use swarm_proto::v1::dispatcher_client::DispatcherClient;
-use swarm_proto::v1::dispatcher_server::SERVICE_NAME as DISPATCHER;
 use swarm_proto::v1::manager_message::Message as FromManager;
 use swarm_proto::v1::{
     AgentMessage, AssignmentsAck, Goodbye, Heartbeat, ManagerMessage, NodeDescription, Register,
@@ -35,20 +35,16 @@ use tokio::time::{Instant, MissedTickBehavior};
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tonic::Streaming;
-use tonic::transport::Channel;
-use tonic_health::pb::HealthCheckRequest;
-use tonic_health::pb::health_check_response::ServingStatus;
-use tonic_health::pb::health_client::HealthClient;
 
+pub use self::connector::Connector;
+use self::leader_search::find_manager_with_leader;
 use self::manager_selector::ManagerSelector;
 use self::reporter::Reporter;
 use self::request::{ApplyError, Request};
 use super::assignments::state::Assembler;
 use super::assignments::tables::Programmed;
 use crate::relay::{CONNECTIONS_MAX, Relay};
-use crate::timing::{
-    GOODBYE_TIMEOUT, LEADER_PROBE_RETRY_MAX, LEADER_PROBE_TIMEOUT, SESSION_RETRY, SESSION_RETRY_MAX,
-};
+use crate::timing::{GOODBYE_TIMEOUT, SESSION_RETRY_MAX};
 
 /// Capacity of the outgoing message queue.
 const OUTBOX: usize = 16;
@@ -59,51 +55,6 @@ const STUCK_MAX: u32 = 3;
 const HEARTBEAT_FRACTION: f64 = 0.9;
 /// Maximum number of managers remembered.
 const MANAGERS_MAX: usize = 64;
-
-/// Connects to managers. The connections must detect a dead or hung peer on their own.
-pub trait Connector: Send + Sync + 'static {
-    /// Returns a channel to the manager at `addr` (host:port), which may connect lazily.
-    ///
-    /// # Errors
-    /// Fails if `addr` is invalid.
-    fn channel(&self, addr: &str) -> Result<Channel, String>;
-
-    /// Records the current list of managers, which is used to verify later connections.
-    fn learn(&self, _info: &SessionInfo) {}
-
-    /// Checks that this node may trust the manager at `addr`, and that the recovery epoch it
-    /// reported (the log index of the cluster's last recovery or restore) is valid.
-    fn verify<'a>(
-        &'a self,
-        _addr: &'a str,
-        _epoch: Option<u64>,
-    ) -> BoxFuture<'a, Result<(), Distrust>> {
-        Box::pin(std::future::ready(Ok(())))
-    }
-}
-
-impl Connector for Arc<swarm_identity::Identity> {
-    fn channel(&self, addr: &str) -> Result<Channel, String> {
-        swarm_identity::Identity::session_channel(self, addr).map_err(|error| error.to_string())
-    }
-
-    fn learn(&self, info: &SessionInfo) {
-        trust::learn(self, info);
-    }
-
-    fn verify<'a>(
-        &'a self,
-        addr: &'a str,
-        epoch: Option<u64>,
-    ) -> BoxFuture<'a, Result<(), Distrust>> {
-        Box::pin(async move {
-            match epoch {
-                Some(epoch) => trust::verify_epoch(self, addr, epoch).await,
-                None => trust::verify(self, addr).await.map(drop),
-            }
-        })
-    }
-}
 
 /// The state of the session, as published to the daemon.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -589,34 +540,6 @@ async fn found(search: &mut Option<BoxFuture<'static, String>>) -> String {
     match search {
         Some(search) => search.await,
         None => std::future::pending().await,
-    }
-}
-
-/// Polls the managers' health service until one can reach the leader, and returns its address.
-async fn find_manager_with_leader(connector: Arc<dyn Connector>, addrs: Vec<String>) -> String {
-    let mut others: Vec<(String, HealthClient<Channel>)> = addrs
-        .into_iter()
-        .filter_map(|addr| {
-            let channel = connector.channel(&addr).ok()?;
-            Some((addr, HealthClient::new(channel)))
-        })
-        .collect();
-    let mut wait = SESSION_RETRY;
-    loop {
-        others.shuffle(&mut rand::rng());
-        for (addr, client) in &mut others {
-            let asked = client.check(HealthCheckRequest {
-                service: DISPATCHER.into(),
-            });
-            let answer = tokio::time::timeout(LEADER_PROBE_TIMEOUT, asked).await;
-            if let Ok(Ok(answer)) = answer
-                && answer.into_inner().status() == ServingStatus::Serving
-            {
-                return addr.clone();
-            }
-        }
-        tokio::time::sleep(wait.mul_f64(rand::random_range(0.5..1.0))).await;
-        wait = (wait * 2).min(LEADER_PROBE_RETRY_MAX);
     }
 }
 

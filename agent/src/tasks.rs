@@ -3,6 +3,7 @@
 pub(crate) mod driver;
 pub(crate) mod fair_lock;
 pub(crate) mod health;
+pub(crate) mod lookup;
 pub mod machine;
 mod recovery;
 pub mod spec;

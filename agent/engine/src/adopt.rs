@@ -6,16 +6,18 @@ use std::time::SystemTime;
 
 use swarm_proto::ContainerId;
 use swarm_proto::v1::Container;
-use swarm_runtime::{ContainerState, deletion};
+use swarm_runtime::ContainerState;
+use swarm_sys::deletion;
 use swarm_sys::owner::Owner;
 
-use super::driver::begin;
-use super::machine::Machine;
-use super::networks::network_error;
-use super::sandbox::{attachments_of, owner, sandbox_spec};
-use super::shared::{Shared, volumes_of};
-use super::steps::runtime_error;
-use super::{ContainerError, volume_removal};
+use crate::driver::begin;
+use crate::error::ContainerError;
+use crate::machine::Machine;
+use crate::networks::network_error;
+use crate::sandbox::{attachments_of, owner, sandbox_spec};
+use crate::shared::{Shared, volumes_of};
+use crate::steps::runtime_error;
+use crate::volume_removal;
 
 /// Matches the stored records with the runtime's containers and starts a loop for each record.
 pub(crate) async fn adopt(

@@ -3,15 +3,15 @@
 use swarm_proto::ContainerId;
 use swarm_proto::v1::{Container, ContainerPhase, ContainerProgress};
 
-use super::ContainerError;
-use super::networks::network_error;
-use super::reattach::reattach;
-use super::request::{Change, UpdateContainer};
-use super::sandbox::{
+use crate::error::ContainerError;
+use crate::networks::network_error;
+use crate::reattach::reattach;
+use crate::request::{Change, UpdateContainer};
+use crate::sandbox::{
     Mode, attachments_of, container_config, link_names, mode, owner, record_sandbox, sandbox_spec,
 };
-use super::shared::Shared;
-use super::steps::{attach, linked, runtime_error};
+use crate::shared::Shared;
+use crate::steps::{attach, linked, runtime_error};
 
 /// Applies a change to the record and, if it is running, to the container. Returns the new record.
 pub(crate) async fn change(

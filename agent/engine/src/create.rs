@@ -3,22 +3,21 @@
 use std::sync::Arc;
 use std::time::SystemTime;
 
-use swarm_network::bridges;
 use swarm_proto::ContainerId;
-use swarm_proto::v1::{
-    Container, ContainerEndpoint, ContainerNetworking, ContainerSpec, HealthConfig, Mount,
-    MountType, Network, Volume,
-};
+use swarm_proto::v1::{Container, ContainerSpec, HealthConfig, Mount, MountType, Volume};
 use swarm_runtime::image_service::Image;
 
-use super::driver::begin;
-use super::machine::Machine;
-use super::registry::view;
-use super::request::NewContainer;
-use super::sandbox::{config_without_network, owner};
-use super::shared::Shared;
-use super::steps::runtime_error;
-use super::{ContainerError, ContainerView, volume_removal};
+use crate::driver::begin;
+use crate::endpoints::resolve_networking;
+use crate::error::ContainerError;
+use crate::machine::Machine;
+use crate::registry::view;
+use crate::request::NewContainer;
+use crate::sandbox::{config_without_network, owner};
+use crate::shared::Shared;
+use crate::steps::runtime_error;
+use crate::view::ContainerView;
+use crate::volume_removal;
 
 /// Creates the container. Undoes the completed steps if a later one fails.
 pub(crate) async fn create(
@@ -174,118 +173,6 @@ fn take_from_image(spec: &mut ContainerSpec, image: &Image, health: Option<Healt
     ] {
         *own = own.or(image);
     }
-}
-
-/// Resolves the endpoint's network reference to a local bridge or, failing that, a cluster network.
-pub(crate) async fn resolve_network(
-    shared: &Shared,
-    endpoint: &mut ContainerEndpoint,
-) -> Result<(), ContainerError> {
-    shared.networks.ensure_default().await?;
-    let missing = match shared.networks.find(&endpoint.network_id) {
-        Ok(network) => {
-            endpoint.network_id = network.id;
-            return Ok(());
-        }
-        Err(error) => error,
-    };
-    let networks = shared.attachments.networks().await;
-    let networks = networks.map_err(|status| ContainerError::unavailable(status.message()))?;
-    let named = |network: &&Network| name_of(network) == endpoint.network_id;
-    let begins = |network: &&Network| network.id.starts_with(&endpoint.network_id);
-    let mut begin = networks.iter().filter(begins);
-    let found = match networks.iter().find(named) {
-        Some(found) => found,
-        None => match (begin.next(), begin.next()) {
-            (Some(found), None) => found,
-            _ => return Err(missing),
-        },
-    };
-    let name = name_of(found);
-    if !found.spec.as_ref().is_some_and(|spec| spec.attachable) {
-        return Err(not_attached(
-            name,
-            &format!("network {name} not manually attachable"),
-        ));
-    }
-    name.clone_into(&mut endpoint.network_name);
-    endpoint.network_id.clone_from(&found.id);
-    Ok(())
-}
-
-fn name_of(network: &Network) -> &str {
-    let annotations = network
-        .spec
-        .as_ref()
-        .and_then(|spec| spec.annotations.as_ref());
-    annotations.map_or("", |annotations| &annotations.name)
-}
-
-/// Returns Docker's error for a failed network attachment.
-pub(crate) fn not_attached(network: &str, reason: &str) -> ContainerError {
-    ContainerError::forbidden(format!("Could not attach to network {network}: {reason}"))
-}
-
-/// Replaces names with IDs, and moves the endpoint of the primary network (`mode`) to the front.
-async fn resolve_networking(
-    shared: &Shared,
-    mut networking: ContainerNetworking,
-) -> Result<ContainerNetworking, ContainerError> {
-    if let Some(other) = networking.mode.strip_prefix("container:") {
-        let other = shared.registry.find(other)?;
-        if !networking.ports.is_empty() {
-            let text = "conflicting options: port publishing and the container type network mode";
-            return Err(ContainerError::invalid(text));
-        }
-        return Ok(ContainerNetworking {
-            mode: format!("container:{}", other.container.id),
-            ..ContainerNetworking::default()
-        });
-    }
-    if matches!(networking.mode.as_str(), "host" | "none") {
-        // Drop the ports: host networking needs no publishing, and "none" cannot publish any.
-        return Ok(ContainerNetworking {
-            mode: networking.mode,
-            ..ContainerNetworking::default()
-        });
-    }
-    if matches!(networking.mode.as_str(), "" | "default") {
-        let first = networking.endpoints.first();
-        networking.mode = first.map_or(bridges::DEFAULT.to_owned(), |one| one.network_id.clone());
-    }
-    let mut first = ContainerEndpoint {
-        network_id: networking.mode.clone(),
-        ..ContainerEndpoint::default()
-    };
-    resolve_network(shared, &mut first).await?;
-    networking.mode.clone_from(&first.network_id);
-    for endpoint in &mut networking.endpoints {
-        resolve_network(shared, endpoint).await?;
-        check_endpoint(endpoint)?;
-    }
-    let endpoints = &mut networking.endpoints;
-    match endpoints
-        .iter()
-        .position(|one| one.network_id == networking.mode)
-    {
-        Some(at) => endpoints[..=at].rotate_right(1),
-        None => endpoints.insert(0, first),
-    }
-    Ok(networking)
-}
-
-/// Rejects endpoint options that the default bridge does not support.
-pub(crate) fn check_endpoint(endpoint: &ContainerEndpoint) -> Result<(), ContainerError> {
-    let default = endpoint.network_id == bridges::DEFAULT;
-    if default && !endpoint.wanted_address.is_empty() {
-        let text = "user specified IP address is supported on user defined networks only";
-        return Err(ContainerError::invalid(text));
-    }
-    if default && !endpoint.aliases.is_empty() {
-        let text = "network-scoped alias is supported only for containers in user defined networks";
-        return Err(ContainerError::invalid(text));
-    }
-    Ok(())
 }
 
 /// Adds the `--volumes-from` mounts and an anonymous volume for each `VOLUME` of the image. Returns

@@ -24,14 +24,15 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument as _;
 
-use super::change::change;
-use super::machine::{Action, Event, LifecycleEvent, Machine, RequestId};
-use super::pending_request::{PendingRequest, Response};
-use super::registry::{Entry, Snapshot};
-use super::request::Change;
-use super::sandbox::{clear_sandbox, owner};
-use super::shared::Shared;
-use super::{ContainerError, health, steps};
+use crate::change::change;
+use crate::error::ContainerError;
+use crate::machine::{Action, Event, LifecycleEvent, Machine, RequestId};
+use crate::pending_request::{PendingRequest, Response};
+use crate::registry::{Entry, Snapshot};
+use crate::request::Change;
+use crate::sandbox::{clear_sandbox, owner};
+use crate::shared::Shared;
+use crate::{health, steps};
 
 /// Capacity of a container's request queue. Callers wait when it is full.
 const REQUESTS: usize = 16;

@@ -1,14 +1,12 @@
 //! Contents of a container's `/etc/hosts` and `/etc/resolv.conf`. Pure.
 
 use std::fmt::Write as _;
-use std::net::IpAddr;
 
 use swarm_network::Sandbox;
 use swarm_network::dns::resolvconf::ResolvConf;
+use swarm_proto::extra_host;
+use swarm_proto::extra_host::Address;
 use swarm_proto::v1::ContainerSpec;
-
-/// Placeholder in host entries for the address at which a container reaches its host.
-const HOST_GATEWAY: &str = "host-gateway";
 
 /// Address of the embedded DNS server in each sandbox.
 const DNS_SERVER: &str = "127.0.0.11";
@@ -37,15 +35,11 @@ pub fn etc_hosts(
         .any(|place| place.gateway.is_some());
     let has_egress = sandbox.gateway_addr.is_some() || by_bridge;
     for line in &spec.hosts {
-        let parsed = line
-            .split_once(':')
-            .filter(|(name, _)| !name.is_empty() && !name.contains(char::is_whitespace))
-            .and_then(|(name, addr)| match addr {
-                HOST_GATEWAY => Some((name, sandbox.host_addr.filter(|_| has_egress))),
-                addr => Some((name, Some(addr.parse::<IpAddr>().ok()?))),
-            });
-        let (name, addr) =
-            parsed.ok_or_else(|| format!("host entry {line:?} is not \"name:address\""))?;
+        let (name, addr) = host_entry(line)?;
+        let addr = match addr {
+            Address::Ip(addr) => Some(addr),
+            Address::HostGateway => sandbox.host_addr.filter(|_| has_egress),
+        };
         let addr = addr.ok_or_else(|| {
             format!("host entry {line:?}: all networks are internal, so the host cannot be reached")
         })?;
@@ -63,6 +57,11 @@ pub fn etc_hosts(
         let _ = writeln!(text, "{addr}\t{names}");
     }
     Ok(text)
+}
+
+/// Parses an `--add-host` entry.
+pub(crate) fn host_entry(line: &str) -> Result<(&str, Address), String> {
+    extra_host::parse(line).ok_or_else(|| format!("host entry {line:?} is not \"name:address\""))
 }
 
 /// Renders /etc/resolv.conf. The spec's settings override the host's.

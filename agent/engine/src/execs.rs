@@ -10,8 +10,9 @@ use swarm_runtime::{ExecInput, ExecOutput, ExecSession};
 use swarm_sys::owner::Owner;
 use tokio::sync::{mpsc, watch};
 
-use super::request::NewExec;
-use super::{ContainerError, ExecView};
+use crate::error::ContainerError;
+use crate::request::NewExec;
+use crate::view::ExecView;
 
 /// Number of exec instances retained. Beyond that, the oldest non-running instance is evicted.
 const RETAINED_MAX: usize = 2048;

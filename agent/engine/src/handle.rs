@@ -2,6 +2,7 @@
 
 mod resources;
 mod runtime_ops;
+mod volume_owners;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -21,26 +22,24 @@ use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use super::adopt::adopt;
-use super::create::create;
-use super::events::EventLog;
-use super::execs::Execs;
-use super::machine::{Request, StopParams};
-use super::networks::Networks;
-use super::pending_request::PendingRequest;
-use super::registry::{Registry, Snapshot};
-use super::request::Change;
-use super::sandbox::stop_grace;
-use super::shared::Shared;
-use super::steps::runtime_error;
-use super::store::RecordStore;
-use super::volumes::Volumes;
-use super::{
-    ContainerError, ContainerView, Ended, ErrorKind, EventKind, Events, NewContainer, Pruned,
-    Remove, StopOptions, UpdateContainer, WaitUntil,
-};
+use crate::adopt::adopt;
 use crate::attachments::Attachments;
+use crate::create::create;
+use crate::error::{ContainerError, ErrorKind};
+use crate::events::{EventKind, EventLog, Events};
+use crate::execs::Execs;
+use crate::machine::{Request, StopParams};
+use crate::networks::Networks;
+use crate::pending_request::PendingRequest;
+use crate::registry::{Registry, Snapshot};
+use crate::request::{Change, NewContainer, Remove, StopOptions, UpdateContainer, WaitUntil};
+use crate::sandbox::stop_grace;
+use crate::shared::Shared;
+use crate::steps::runtime_error;
+use crate::store::RecordStore;
 use crate::tasks::view::TaskView;
+use crate::view::{ContainerView, Ended, Pruned};
+use crate::volumes::Volumes;
 
 /// Upper bound of a grace period; stands in for "wait forever".
 const GRACE_MAX: Duration = Duration::from_secs(365 * 24 * 3600);

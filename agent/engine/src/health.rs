@@ -7,8 +7,8 @@ use swarm_sys::owner::Owner;
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
-use super::machine::Event;
-use super::registry::Snapshot;
+use crate::machine::Event;
+use crate::registry::Snapshot;
 
 /// Runs the health check until cancelled and sends each result as an event. Returns immediately if
 /// the container has no health check.

@@ -1,11 +1,13 @@
 //! Hostname, `/etc/hosts` and `/etc/resolv.conf` for containers with host networking.
 
 use std::fmt::Write as _;
+use std::net::Ipv4Addr;
 
 use swarm_network::dns::resolvconf::ResolvConf;
+use swarm_proto::extra_host::Address;
 use swarm_proto::v1::ContainerSpec;
 
-use crate::etc_files::resolv_conf;
+use crate::etc_files::{host_entry, resolv_conf};
 
 /// The host's hostname and name resolution files.
 pub struct HostFiles {
@@ -47,11 +49,10 @@ impl HostFiles {
         };
         let mut etc_hosts = self.hosts.clone();
         for line in &spec.hosts {
-            let parts = line.split_once(':').filter(|(name, _)| !name.is_empty());
-            let (name, addr) = parts.ok_or_else(|| format!("bad format for add-host: {line:?}"))?;
+            let (name, addr) = host_entry(line)?;
             let addr = match addr {
-                "host-gateway" => "127.0.0.1",
-                addr => addr,
+                Address::Ip(addr) => addr,
+                Address::HostGateway => Ipv4Addr::LOCALHOST.into(),
             };
             let _ = writeln!(etc_hosts, "{addr}\t{name}");
         }

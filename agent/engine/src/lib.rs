@@ -10,6 +10,7 @@ pub mod attachments;
 mod change;
 mod create;
 mod driver;
+mod endpoints;
 mod error;
 pub mod etc_files;
 mod events;

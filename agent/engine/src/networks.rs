@@ -10,8 +10,8 @@ use swarm_proto::NetworkId;
 use swarm_proto::id::{docker_id, random_id};
 use swarm_proto::v1::BridgeNetwork;
 
-use super::ContainerError;
-use super::store::RecordStore;
+use crate::error::ContainerError;
+use crate::store::RecordStore;
 
 /// The predefined networks that are not bridges.
 pub(crate) const PREDEFINED: [&str; 2] = ["host", "none"];

@@ -3,11 +3,10 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use swarm_proto::v1::{MountType, Task, Volume, VolumeAccess, VolumeOwnership};
+use swarm_proto::v1::{MountType, Task, Volume};
 use swarm_proto::volumes::assign_command;
 
-use super::shared::{Shared, volumes_of};
-use super::{ContainerError, Containers};
+use crate::shared::{Shared, volumes_of};
 
 /// Checks that the task may mount a named volume, and records its service as an owner if
 /// applicable.
@@ -54,45 +53,5 @@ pub(super) async fn derive(shared: &Shared, tasks: &[Arc<Task>]) {
         if let Err(error) = recorded.await {
             tracing::warn!(volume = name, %error, "cannot record the owner of a volume");
         }
-    }
-}
-
-impl Containers {
-    /// Replaces the ownership of a volume. Running tasks keep their mounts until they end.
-    ///
-    /// # Errors
-    /// Fails if the volume does not exist or its record cannot be written.
-    pub async fn assign_volume(
-        &self,
-        name: &str,
-        ownership: VolumeOwnership,
-    ) -> Result<(), ContainerError> {
-        let (containers, name) = (self.clone(), name.to_owned());
-        // Spawned, so that a client disconnect cannot leave disk and memory inconsistent.
-        let assigned = tokio::spawn(async move {
-            let shared = containers.shared();
-            let _uses = shared.uses.read().await;
-            let assigned = shared.volumes.set_ownership(&name, |_| Some(ownership));
-            assigned.await
-        });
-        (assigned.await).map_err(|error| ContainerError::failed(error.to_string()))?
-    }
-
-    /// Returns the volumes that an admin has assigned or that only admins may use, keyed by name.
-    #[must_use]
-    pub fn restricted_volumes(&self) -> BTreeMap<String, VolumeOwnership> {
-        let all = self.shared().volumes.all().into_iter();
-        all.filter_map(|volume| {
-            let restriction = volume.restriction()?;
-            // Skip unassigned anonymous volumes: they last only as long as their containers.
-            (!volume.anonymous || restriction.access() == VolumeAccess::Assigned)
-                .then_some((volume.name, restriction))
-        })
-        .collect()
-    }
-
-    /// Waits until the access restriction of any volume changes. Only one caller may wait at once.
-    pub async fn restricted_volumes_changed(&self) {
-        self.shared().volumes.restrictions_changed.notified().await;
     }
 }

@@ -2,9 +2,9 @@
 
 use tokio::sync::oneshot;
 
-use super::ContainerError;
-use super::machine::Request;
-use super::request::Change;
+use crate::error::ContainerError;
+use crate::machine::Request;
+use crate::request::Change;
 
 /// A request and its response channel.
 pub(crate) struct PendingRequest {

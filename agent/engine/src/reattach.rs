@@ -9,10 +9,10 @@ use swarm_proto::v1::{AttachRequest, Container, ContainerEndpoint};
 use swarm_proto::{ContainerId, TaskId};
 use tonic::{Code, Status};
 
-use super::ContainerError;
-use super::sandbox::{attach_request, attachments_of};
-use super::shared::Shared;
 use crate::attachments::Attached;
+use crate::error::ContainerError;
+use crate::sandbox::{attach_request, attachments_of};
+use crate::shared::Shared;
 
 /// Re-requests the `lost` attachments. With `may_move`, the container may get new addresses or
 /// leave networks. Returns true if its addresses or networks have changed.

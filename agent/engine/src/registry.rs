@@ -11,9 +11,10 @@ use swarm_proto::v1::Container;
 use swarm_sys::owner::Owner;
 use tokio::sync::{mpsc, watch};
 
-use super::pending_request::PendingRequest;
-use super::{ContainerError, ContainerView};
+use crate::error::ContainerError;
+use crate::pending_request::PendingRequest;
 use crate::tasks::view::{TaskView, view_of_task};
+use crate::view::ContainerView;
 
 /// A callback that returns this node's tasks.
 pub(crate) type TaskSource = Arc<dyn Fn() -> Vec<TaskView> + Send + Sync>;

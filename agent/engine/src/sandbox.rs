@@ -17,7 +17,7 @@ use swarm_proto::{ContainerId, NetworkId, TaskId};
 use swarm_runtime::ContainerConfig;
 use swarm_sys::owner::Owner;
 
-use super::ContainerError;
+use crate::error::ContainerError;
 use crate::etc_files::{etc_hosts, resolv_conf};
 use crate::host_files::HostFiles;
 

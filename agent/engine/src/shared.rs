@@ -13,13 +13,13 @@ use tokio::sync::RwLock;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use super::events::{EventKind, EventLog};
-use super::execs::Execs;
-use super::networks::Networks;
-use super::registry::Registry;
-use super::store::RecordStore;
-use super::volumes::{LOCAL, Users, Volumes};
 use crate::attachments::Attachments;
+use crate::events::{EventKind, EventLog};
+use crate::execs::Execs;
+use crate::networks::Networks;
+use crate::registry::Registry;
+use crate::store::RecordStore;
+use crate::volumes::{LOCAL, Users, Volumes};
 
 pub(crate) struct Shared {
     pub runtime: Arc<dyn StandaloneRuntime>,

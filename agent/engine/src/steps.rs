@@ -12,17 +12,18 @@ use swarm_sys::owner::Owner;
 use swarm_sys::retry::pause;
 use tokio_util::sync::CancellationToken;
 
-use super::create::not_attached;
-use super::machine::StopParams;
-use super::networks::network_error;
-use super::sandbox::{
+use crate::endpoints::not_attached;
+use crate::error::ContainerError;
+use crate::host_files::HostFiles;
+use crate::machine::StopParams;
+use crate::networks::network_error;
+use crate::sandbox::{
     Mode, attach_request, container_config, link_names, mode, owner, record_sandbox, sandbox_spec,
     stop_grace,
 };
-use super::shared::Shared;
-use super::{ContainerError, volume_removal};
-use crate::host_files::HostFiles;
+use crate::shared::Shared;
 use crate::tasks::volumes::make_source;
+use crate::volume_removal;
 
 /// Number of attempts to remove a sandbox or container.
 const ATTEMPTS: u32 = 4;

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use prost::Message;
 use swarm_disk::{Disk, Threads, replace};
 
-use super::ContainerError;
+use crate::error::ContainerError;
 
 /// Prefix of a temporary file. No record name starts with it.
 const UNFINISHED: char = '~';

@@ -9,12 +9,12 @@ use std::collections::BTreeSet;
 
 use swarm_proto::ContainerId;
 use swarm_proto::v1::{Container, MountType, TaskState};
-use swarm_runtime::deletion;
+use swarm_sys::deletion;
 
-use super::ContainerError;
-use super::shared::{Shared, volumes_of};
-use super::volumes::{Users, in_use};
+use crate::error::ContainerError;
+use crate::shared::{Shared, volumes_of};
 use crate::tasks::view::TaskView;
+use crate::volumes::{Users, in_use};
 
 /// Returns, for each volume in use, the containers that use it.
 pub(crate) fn users(shared: &Shared) -> Users {

@@ -18,11 +18,11 @@ use rand::Rng as _;
 use swarm_proto::ContainerId;
 use swarm_proto::id::{docker_id, random_id};
 use swarm_proto::v1::{Volume, VolumeOwnership};
-use swarm_runtime::tree;
+use swarm_sys::tree;
 use tokio::sync::Notify;
 
-use super::ContainerError;
-use super::store::RecordStore;
+use crate::error::ContainerError;
+use crate::store::RecordStore;
 
 /// The only driver.
 pub(crate) const LOCAL: &str = "local";

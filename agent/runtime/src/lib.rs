@@ -50,7 +50,6 @@ pub use streams::{ExecConfig, ExecInput, ExecOutput, ExecSession, LogLine, LogOp
 pub use swarm_image::ImageLimits;
 use swarm_proto::v1::{HealthConfig, Platform, RegistryAuth, Task};
 use swarm_sys::owner::Owner;
-pub use swarm_sys::{deletion, tree};
 
 /// A container runtime: pulls images, and creates and runs containers.
 #[async_trait::async_trait]

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use futures::{Stream, StreamExt as _};
 use parking_lot::Mutex;
+use swarm_engine::tasks::spec::container_spec;
 use swarm_network::fake::FakeDataplane;
 use swarm_proto::v1::agent_message::Message as ToManager;
 use swarm_proto::v1::assignment_change::Change;
@@ -13,7 +14,7 @@ use swarm_proto::v1::manager_message::Message as FromManager;
 use swarm_proto::v1::{
     AgentMessage, Annotations, AssignmentChange, Assignments, AssignmentsType, ContainerSpec,
     EndpointEntry, HealthConfig, ManagerMessage, ManagerPeer, Meta, NetworkAttachment, Registered,
-    SessionInfo, StatusAck, TaskSpec, TaskStatus, Version,
+    SessionInfo, StatusAck, TaskSpec, TaskState, TaskStatus, Version,
 };
 use swarm_runtime::ContainerState;
 use swarm_runtime::fake::FakeRuntime;

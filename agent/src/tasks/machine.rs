@@ -12,163 +12,17 @@
 //! close (or the grace period ends). An exited container is kept for its logs until the task is
 //! unassigned. A task is never started twice.
 
+mod messages;
+
 use swarm_proto::TaskId;
 use swarm_proto::bug_injection::Bug;
 use swarm_proto::task_state::is_terminal;
-use swarm_proto::v1::{
-    ContainerStatus, HealthResult, PortConfig, Reason, Task, TaskState, TaskStatus,
-};
+use swarm_proto::v1::{ContainerStatus, HealthResult, PortConfig, Reason, TaskState, TaskStatus};
 use swarm_runtime::health::NO_EXIT_CODE;
 use swarm_runtime::{ContainerState, Exit};
 
+pub use self::messages::{Action, DesiredState, Event, Prepare, StepFailure};
 use crate::assignments::store::TaskRecord;
-
-/// The permanent failure of a step.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct StepFailure {
-    /// Machine-readable error code, such as "image-not-found".
-    pub code: &'static str,
-    /// Message for the user.
-    pub text: String,
-}
-
-/// The desired state of a task, as set by the managers.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct DesiredState {
-    /// READY, RUNNING, SHUTDOWN or REMOVE.
-    pub desired: i32,
-    /// Whether the task is no longer assigned to this node.
-    pub removed: bool,
-    /// Number of attached networks. Grows by one if a port is published while the task runs.
-    pub networks: usize,
-    /// Whether the task has been withdrawn from DNS and load balancing.
-    pub withdrawn: bool,
-}
-
-impl DesiredState {
-    /// Extracts the desired state from a task.
-    #[must_use]
-    pub fn of(task: &Task, removed: bool) -> Self {
-        Self {
-            desired: task.desired_state,
-            removed,
-            networks: task.networks.len(),
-            withdrawn: task.withdrawn,
-        }
-    }
-}
-
-/// A step result or a new desired state.
-#[derive(Clone, Debug, PartialEq)]
-pub enum Event {
-    /// The desired state has changed.
-    Desired(DesiredState),
-    /// The wait for the managers to withdraw the task from load balancing has timed out.
-    WithdrawalTimedOut,
-    /// The load balancer no longer routes requests to the task, or waiting for that has timed out.
-    OutOfRotation,
-    /// The number of connections that are still open and delay the shutdown.
-    StillServing(usize),
-    /// All connections have closed, or the grace period is over.
-    Drained,
-    /// The image is on this node.
-    ImageReady,
-    /// The sandbox exists, with these bound host ports.
-    SandboxReady(Vec<PortConfig>),
-    /// Sandbox creation was cancelled.
-    SandboxAbandoned,
-    /// The container has been created.
-    Created,
-    /// A preparation step has failed permanently.
-    PrepareFailed(Prepare, StepFailure),
-    /// The `started` flag is on disk.
-    StartSaved,
-    /// The `started` flag could not be saved.
-    SaveFailed(StepFailure),
-    /// The container is running with this PID.
-    Started(i32),
-    /// The container failed to start.
-    StartFailed(StepFailure),
-    /// The health check passed, or there is none.
-    Healthy,
-    /// The first health check during startup has failed, which is not fatal.
-    NotHealthyYet(Vec<HealthResult>),
-    /// The health check has failed too often. Carries the latest results.
-    Unhealthy(Vec<HealthResult>),
-    /// The container has ended.
-    Exited(Exit),
-    /// The container has been stopped.
-    Stopped(Exit),
-    /// The container did not exit, even after SIGKILL.
-    StopStuck(String),
-    /// The sandbox is gone.
-    SandboxRemoved,
-    /// The terminal status has been saved and queued for the managers.
-    Finished,
-    /// The container and its files are gone.
-    ContainerRemoved,
-    /// The task has been deleted from the local store.
-    Forgotten,
-}
-
-/// The steps that prepare a task.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Prepare {
-    /// Pulling the image.
-    Image,
-    /// Creating the sandbox.
-    Sandbox,
-    /// Creating the container.
-    Container,
-}
-
-/// A step to perform.
-#[derive(Clone, Debug, PartialEq)]
-pub enum Action {
-    /// Queue this status for the managers (and save it, without waiting).
-    Report(TaskStatus),
-    /// Pull the image if necessary.
-    Pull,
-    /// Create or update the sandbox once its networks are programmed.
-    EnsureSandbox {
-        /// Retry forever, because a running container depends on the sandbox.
-        retry_forever: bool,
-    },
-    /// Cancel an image pull or the wait for networks to be programmed.
-    CancelPrepare,
-    /// Create the container.
-    Create,
-    /// Persist the `started` flag, so that the container is never started twice.
-    SaveStart,
-    /// Start the container.
-    Start,
-    /// Wait for the container to exit.
-    Watch,
-    /// Run the health check until it yields [`Event::Healthy`] or [`Event::Unhealthy`].
-    CheckHealth {
-        /// Whether the check has passed before, in which case only `Unhealthy` is reported.
-        passed: bool,
-    },
-    /// Yield [`Event::WithdrawalTimedOut`] after the withdrawal timeout.
-    AwaitWithdrawal,
-    /// Yield [`Event::OutOfRotation`] once the load balancer no longer routes to the task.
-    AwaitOutOfRotation,
-    /// Yield [`Event::Drained`] once all connections have closed or the grace period is over.
-    Drain,
-    /// Stop the container.
-    Stop {
-        /// Number of earlier attempts after which the container did not exit.
-        attempt: u32,
-    },
-    /// Remove the sandbox.
-    RemoveSandbox,
-    /// Put the terminal status on disk, then queue it for the managers.
-    Finish(TaskStatus),
-    /// Remove the container and its files.
-    RemoveContainer,
-    /// Delete the task from the local store.
-    Forget,
-}
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Image {

@@ -10,15 +10,14 @@ use swarm_sys::retry::{RETRY, RETRY_MAX};
 use tonic::Status;
 
 use super::{Containers, Result, uncancellable};
-use crate::create::{check_endpoint, resolve_network};
+use crate::endpoints::{check_endpoint, resolve_network};
+use crate::error::{ContainerError, ErrorKind};
 use crate::networks::PREDEFINED;
 use crate::request::Change;
 use crate::sandbox::attachments_of;
+use crate::view::{ContainerView, NetworkDriver, NetworkView, Pruned, VolumeView};
+use crate::volume_removal;
 use crate::volumes::Users;
-use crate::{
-    ContainerError, ContainerView, ErrorKind, NetworkDriver, NetworkView, Pruned, VolumeView,
-    volume_removal,
-};
 
 impl Containers {
     // Volumes.

@@ -11,8 +11,10 @@ use swarm_runtime::{ExecSession, LogOptions, LogStream, RuntimeError};
 use swarm_sys::owner::Owner;
 
 use super::{Containers, Result};
+use crate::error::ContainerError;
+use crate::request::NewExec;
 use crate::steps::runtime_error;
-use crate::{ContainerError, ContainerView, ExecView, NewExec};
+use crate::view::{ContainerView, ExecView};
 
 /// Converts a runtime error, replacing the container's ID with the reference that the client used.
 fn error_with_reference(

@@ -1,7 +1,12 @@
-use super::*;
-use swarm_disk::SystemDisk;
 use swarm_disk::memory::MemoryDisk;
-use swarm_proto::v1::{ContainerSpec, TaskSpec};
+use swarm_disk::{Changes, Database, SystemDisk, Tree};
+use swarm_network::NetworkView;
+use swarm_proto::v1::{ContainerSpec, EndpointEntry, Task, TaskSpec};
+use swarm_proto::{NetworkId, TaskId};
+
+use super::records::{FORMAT, part_key};
+use super::*;
+use crate::assignments::state::AssignmentState;
 
 async fn open(dir: &Path) -> Result<(LocalStore, LocalState), LocalError> {
     LocalStore::open(&SystemDisk, Threads::Dedicated, dir).await
@@ -218,7 +223,7 @@ async fn a_partly_or_wholly_stale_store_is_refused() {
     // The whole database is at an earlier commit, as sled leaves it when its log tail is damaged.
     assert!(db.exists());
     let whole = std::fs::read(&mark).unwrap();
-    std::fs::write(&mark, super::mark(3)).unwrap();
+    std::fs::write(&mark, super::mark::mark(3)).unwrap();
     let error = open(dir.path()).await.unwrap_err().to_string();
     assert!(
         error.contains("commit 2") && error.contains("commit 3"),

@@ -1,0 +1,128 @@
+//! The contents of the store, decoded from its values. Pure.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use prost::Message;
+use swarm_network::NetworkView;
+use swarm_proto::v1::{EndpointEntry, Network, ServiceEntry, SessionInfo, Task, TaskStatus};
+use swarm_proto::{NetworkId, ServiceId, TaskId};
+
+use crate::assignments::state::AssignmentState;
+
+/// A task's persisted progress.
+#[derive(Clone, PartialEq, Message)]
+pub struct TaskRecord {
+    /// The newest status.
+    #[prost(message, optional, tag = "1")]
+    pub status: Option<TaskStatus>,
+    /// Whether the container may have been started. If true, it must never be created again.
+    #[prost(bool, tag = "2")]
+    pub started: bool,
+}
+
+/// A task found in the store.
+#[derive(Clone, Debug, PartialEq)]
+pub struct StoredTask {
+    /// The task as last assigned.
+    pub task: Arc<Task>,
+    /// Its persisted progress.
+    pub record: TaskRecord,
+    /// Whether the task is no longer assigned and must be stopped and removed.
+    pub removed: bool,
+}
+
+/// The contents of the store when it was opened.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct LocalState {
+    /// The assignments.
+    pub held: AssignmentState,
+    /// All tasks, including those being removed.
+    pub tasks: BTreeMap<TaskId, StoredTask>,
+    /// The last session information received from a manager.
+    pub session: Option<SessionInfo>,
+    /// Number of previous starts of the agent.
+    pub starts: u64,
+}
+
+/// The key of an invalid value, and what is wrong with it.
+pub(super) type Invalid = (String, String);
+
+pub(super) fn build_state(values: &BTreeMap<String, Vec<u8>>) -> Result<LocalState, Invalid> {
+    fn read<M: Message + Default>(key: &str, value: &[u8]) -> Result<M, Invalid> {
+        M::decode(value).map_err(|error| (key.to_owned(), error.to_string()))
+    }
+    fn number(key: &str, value: &[u8]) -> Result<u64, Invalid> {
+        let bytes = value.try_into();
+        let bytes = bytes.map_err(|_| (key.to_owned(), "not a number".to_owned()))?;
+        Ok(u64::from_be_bytes(bytes))
+    }
+    let mut state = LocalState::default();
+    let mut networks: BTreeMap<NetworkId, NetworkView> = BTreeMap::new();
+    let mut tasks: BTreeMap<TaskId, Task> = BTreeMap::new();
+    let mut records: BTreeMap<TaskId, TaskRecord> = BTreeMap::new();
+    let mut removed: BTreeSet<TaskId> = BTreeSet::new();
+    let strange = |key: &str| (key.to_owned(), "unrecognised key".to_owned());
+    // Keys "e/" sort before "n/", so rows are read before their network.
+    for (key, value) in values {
+        let (kind, rest) = key.split_once('/').ok_or_else(|| strange(key))?;
+        match (kind, rest.split_once('/')) {
+            ("m", None) if rest == "revision" => state.held.revision = number(key, value)?,
+            ("m", None) if rest == "starts" => state.starts = number(key, value)?,
+            ("m", None) if rest == "session" => state.session = Some(read(key, value)?),
+            ("t", None) => {
+                tasks.insert(TaskId::from(rest), read(key, value)?);
+            }
+            ("r", None) => {
+                records.insert(TaskId::from(rest), read(key, value)?);
+            }
+            ("x", None) => {
+                removed.insert(TaskId::from(rest));
+            }
+            ("n", None) => {
+                let network: Network = read(key, value)?;
+                networks.entry(NetworkId::from(rest)).or_default().network = network;
+            }
+            ("e", Some((network, task))) => {
+                let row: EndpointEntry = read(key, value)?;
+                let view = networks.entry(NetworkId::from(network)).or_default();
+                view.endpoints.insert(TaskId::from(task), Arc::new(row));
+            }
+            ("s", Some((network, service))) => {
+                let row: ServiceEntry = read(key, value)?;
+                let view = networks.entry(NetworkId::from(network)).or_default();
+                view.services
+                    .insert(ServiceId::from(service), Arc::new(row));
+            }
+            _ => return Err(strange(key)),
+        }
+    }
+    for (id, view) in networks {
+        if view.network.id != *id {
+            return Err((
+                format!("n/{id}"),
+                "the network itself is missing".to_owned(),
+            ));
+        }
+        state.held.networks.insert(id, Arc::new(view));
+    }
+    for (id, task) in tasks {
+        let task = Arc::new(task);
+        // A task that was assigned but not yet started has no record.
+        let record = records.remove(&id).unwrap_or_default();
+        let removed = removed.remove(&id);
+        if !removed {
+            state.held.tasks.insert(id.clone(), task.clone());
+        }
+        let stored = StoredTask {
+            task,
+            record,
+            removed,
+        };
+        state.tasks.insert(id, stored);
+    }
+    if let Some(id) = records.keys().next().or(removed.first()) {
+        return Err((format!("r/{id}"), "its task is missing".to_owned()));
+    }
+    Ok(state)
+}

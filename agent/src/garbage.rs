@@ -1,0 +1,80 @@
+//! The loop that deletes unused images and the logs of removed tasks.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use swarm_engine::tasks::spec::container_spec;
+use tokio::sync::Notify;
+use tokio_util::sync::CancellationToken;
+
+use crate::tasks::driver::Deps;
+use crate::timing::GARBAGE_RETRY;
+
+/// Deletes obsolete task logs and unused images. Runs after tasks are removed, and when an unused
+/// image's retention period ends. Never removes an image during a pull.
+pub(crate) async fn collect_garbage(
+    deps: Arc<Deps>,
+    wanted: Arc<Notify>,
+    cancel: CancellationToken,
+) {
+    let collect = async {
+        // The first pass collects what a previous run left behind.
+        let mut next = Some(GARBAGE_RETRY);
+        loop {
+            let due = async {
+                match next {
+                    Some(wait) => tokio::time::sleep(wait).await,
+                    None => std::future::pending().await,
+                }
+            };
+            tokio::select! {
+                () = wanted.notified() => {}
+                () = due => {}
+            }
+            let logs = drop_forgotten_logs(&deps).await;
+            let guard = loop {
+                match deps.images.lock.try_write() {
+                    Ok(guard) => break guard,
+                    Err(_) => deps.images.released.notified().await,
+                }
+            };
+            let keep: BTreeSet<String> = deps
+                .status_cache
+                .all()
+                .iter()
+                .filter_map(|view| container_spec(&view.task).ok())
+                .map(|spec| spec.image.clone())
+                .collect();
+            let keep: Vec<String> = keep.into_iter().collect();
+            next = match deps.runtime.collect_garbage(&keep).await {
+                Ok(next) => next,
+                Err(error) => {
+                    tracing::warn!(%error, "cannot remove unused images");
+                    Some(GARBAGE_RETRY)
+                }
+            };
+            if let Err(error) = logs {
+                tracing::warn!(%error, "cannot delete the logs of removed tasks");
+                next = next.map_or(Some(GARBAGE_RETRY), |next| Some(next.min(GARBAGE_RETRY)));
+            }
+            drop(guard);
+        }
+    };
+    tokio::select! {
+        () = cancel.cancelled() => {}
+        () = collect => {}
+    }
+}
+
+/// Deletes the retained logs of tasks that are no longer in the cluster state.
+async fn drop_forgotten_logs(deps: &Deps) -> Result<(), String> {
+    let kept = deps.runtime.retained_logs().into_iter().map(|task| task.id);
+    let kept: Vec<String> = kept.collect();
+    if kept.is_empty() {
+        return Ok(());
+    }
+    let forgotten = deps.link.forgotten(kept).await;
+    let forgotten = forgotten.map_err(|status| status.message().to_owned())?;
+    let dropped = deps.runtime.drop_logs(&forgotten).await;
+    dropped.map_err(|error| error.to_string())
+}
