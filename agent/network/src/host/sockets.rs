@@ -6,7 +6,7 @@ use std::time::Duration;
 use std::{fs, io};
 
 use super::family::address;
-use super::netlink::{DUMP, Request, Socket, as_u32, attribute};
+use super::netlink::{DUMP, Request, Socket, as_u32, attribute, code};
 
 // The kernel's `TCP_*` states.
 const ESTABLISHED: u8 = 1;
@@ -100,7 +100,7 @@ fn all(protocol: u8) -> io::Result<Vec<SocketInfo>> {
         header[4..8].copy_from_slice(&ALL_STATES.to_ne_bytes());
         let mut request = Request::default();
         request.message(SOCK_DIAG_BY_FAMILY, DUMP, &header);
-        all.extend(socket.dump(&request, |found| {
+        let dumped = socket.dump(&request, |found| {
             let known = |at: IpAddr| Some(at).filter(|at| !at.is_unspecified());
             let number = |at: usize| as_u32(found.get(at..at + 4)?);
             let info = attribute(found.get(ATTRIBUTES..)?, INFO);
@@ -120,7 +120,12 @@ fn all(protocol: u8) -> io::Result<Vec<SocketInfo>> {
                 },
                 idle: info.map_or(Duration::ZERO, idle),
             })
-        })?);
+        });
+        match dumped {
+            // The kernel lacks this protocol's `tcp_diag` or `udp_diag` module, which is optional.
+            Err(error) if code(&error) == Some(libc::ENOENT) => {}
+            dumped => all.extend(dumped?),
+        }
     }
     Ok(all)
 }

@@ -12,7 +12,7 @@ use nix::sys::time::TimeVal;
 use rtnetlink::packet_core::{NLMSG_DONE, NLMSG_ERROR};
 use rtnetlink::sys;
 
-use super::error::error_reply;
+use super::error::{error_reply, kernel_error};
 use super::message::{Reply, Request, replies};
 
 /// The size of the send and receive queues, which must hold a large batch and its acknowledgements.
@@ -109,7 +109,7 @@ impl Socket {
                             return Ok(());
                         }
                     }
-                    NLMSG_DONE => return Ok(()),
+                    NLMSG_DONE => return dump_status(reply.payload),
                     _ => take(reply),
                 }
             }
@@ -131,5 +131,39 @@ fn acknowledgement(payload: &[u8]) -> io::Result<()> {
     match i32::from_ne_bytes(*code) {
         0 => Ok(()),
         code => Err(error_reply(code, body)),
+    }
+}
+
+/// Decodes the payload of an `NLMSG_DONE`. A negative code means that the dump is incomplete.
+/// Unlike in an `NLMSG_ERROR`, the extended ACK attributes follow the code directly.
+fn dump_status(payload: &[u8]) -> io::Result<()> {
+    let Some((code, extended_ack)) = payload.split_first_chunk() else {
+        return Ok(());
+    };
+    match i32::from_ne_bytes(*code) {
+        0.. => Ok(()),
+        code => Err(kernel_error(code, extended_ack)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::host::netlink::{HEADER, code};
+
+    #[test]
+    fn a_dump_that_ends_with_an_error_code_fails() {
+        dump_status(&[]).unwrap();
+        dump_status(&0i32.to_ne_bytes()).unwrap();
+
+        let failure = (-libc::EMSGSIZE).to_ne_bytes();
+        let error = dump_status(&failure).unwrap_err();
+        assert_eq!(code(&error), Some(libc::EMSGSIZE));
+
+        let mut done = Request::default();
+        done.message(NLMSG_DONE, 0, &failure).text(1, "too large");
+        let error = dump_status(&done.bytes()[HEADER..]).unwrap_err();
+        assert_eq!(code(&error), Some(libc::EMSGSIZE));
+        assert!(error.to_string().ends_with("(too large)"), "{error}");
     }
 }
