@@ -7,6 +7,7 @@ mod client;
 mod conntrack;
 mod protocol;
 mod rule;
+mod tables;
 
 pub use batch::{Batch, Hook, Value};
 pub use client::Nft;
@@ -17,10 +18,4 @@ pub(crate) use conntrack::parse_connection;
 pub use protocol::{
     TYPE_LINK, TYPE_PORT, TYPE_PROTO_PORT, address_and_port, address_protocol_and_port, link_name,
 };
-
-/// The name of our main table, in every namespace and address family.
-pub const TABLE: &str = "swarm";
-/// The table for ports that are published through the ingress network.
-pub const INGRESS_TABLE: &str = "swarm-ingress";
-/// The table that enforces network policies inside a sandbox.
-pub const POLICY_TABLE: &str = "swarm-policy";
+pub use tables::{INGRESS_TABLE, POLICY_TABLE, TABLE};

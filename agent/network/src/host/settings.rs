@@ -4,12 +4,13 @@
 use std::collections::BTreeSet;
 use std::io;
 
+use swarm_proto::defaults::INGRESS_LINK as INGRESS;
+
 use super::family::Family;
 use super::firewall::{self, Chain};
 use super::nft::{Batch, TABLE, Value, link_name};
 use super::route::Link;
 use super::{Host, netns};
-use crate::ingress::LINK as INGRESS;
 
 /// The nftables set of interfaces on which we enabled forwarding. Packets from them are forwarded
 /// only to containers.

@@ -7,9 +7,9 @@ use std::os::fd::{AsFd as _, OwnedFd};
 
 use ipnet::IpNet;
 use swarm_proto::NetworkId;
+use swarm_proto::defaults::INGRESS_LINK as LINK;
 use swarm_sys::owner::Owner;
 
-use super::LINK;
 use super::plan::{Plan, Port, StaleFlows};
 use super::rules::{self, INGRESS_MARK};
 use crate::error::{NetworkError, failed_to};

@@ -4,9 +4,9 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use swarm_proto::NetworkId;
+use swarm_proto::defaults::INGRESS_LINK as LINK;
 use swarm_sys::owner::Owner;
 
-use super::LINK;
 use super::endpoint::IngressEndpoint;
 use super::plan::plan;
 use crate::error::{NetworkError, failed_to};

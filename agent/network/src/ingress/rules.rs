@@ -2,7 +2,8 @@
 
 use std::net::Ipv4Addr;
 
-use super::LINK;
+use swarm_proto::defaults::INGRESS_LINK as LINK;
+
 use super::plan::{Plan, Port};
 use crate::host::family::{Family, octets};
 use crate::host::nft::{

@@ -11,10 +11,10 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::os::fd::AsFd as _;
 
 use ipnet::IpNet;
+use swarm_proto::defaults::INGRESS_LINK as LINK;
 use swarm_sys::bpf;
 use swarm_sys::bpf::{CLASSIFIER, Register, instruction};
 
-use super::LINK;
 use crate::host::family::{Family, octets};
 use crate::host::netns;
 use crate::host::netns::Netns;

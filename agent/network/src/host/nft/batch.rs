@@ -4,12 +4,12 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use super::TABLE;
 use super::protocol::{
     BATCH_BEGIN, BATCH_END, DEL_CHAIN, DEL_ELEMENT, DEL_RULE, DEL_TABLE, LIST_ELEMENT, NEW_CHAIN,
     NEW_ELEMENT, NEW_RULE, NEW_SET, NEW_TABLE, TYPE_INTEGER, TYPE_LINK, UNNAMED_SET, header,
 };
 use super::rule::Rule;
+use super::tables::TABLE;
 use crate::host::family::{Family, octets};
 use crate::host::netlink::{ACK, APPEND, CREATE, Request};
 

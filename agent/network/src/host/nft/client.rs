@@ -4,7 +4,7 @@ use std::io;
 
 use super::batch::Batch;
 use super::protocol::{GET_CHAIN, GET_ELEMENT, GET_RULE, header};
-use super::{INGRESS_TABLE, TABLE};
+use super::tables::{INGRESS_TABLE, TABLE};
 use crate::host::family::Family;
 use crate::host::firewall::{self, Chain};
 use crate::host::netlink::{DUMP, Request, Socket, attribute, attributes, ignore_gone};

@@ -1,0 +1,8 @@
+//! The names of our nftables tables.
+
+/// The name of our main table, in every namespace and address family.
+pub const TABLE: &str = "swarm";
+/// The table for ports that are published through the ingress network.
+pub const INGRESS_TABLE: &str = "swarm-ingress";
+/// The table that enforces network policies inside a sandbox.
+pub const POLICY_TABLE: &str = "swarm-policy";
