@@ -115,7 +115,7 @@ impl Adopter {
     /// Returns the IP addresses that task sandboxes use. Runs before those sandboxes are adopted.
     fn addresses_of_tasks(&self) -> Result<Vec<IpAddr>, NetworkError> {
         let mut found = Vec::new();
-        for path in self.files()? {
+        for path in files(self.dir.path())? {
             let name = file_name(&path);
             if name.starts_with(STANDALONE_PREFIX) || name.starts_with(NETWORK_PREFIX) {
                 continue;
@@ -130,32 +130,45 @@ impl Adopter {
         Ok(found)
     }
 
-    fn files(&self) -> Result<Vec<PathBuf>, NetworkError> {
-        let directory = self.dir.path();
-        let list = || -> io::Result<Vec<PathBuf>> {
-            fs::read_dir(directory)?
-                .map(|entry| entry.map(|entry| entry.path()))
-                .collect()
-        };
-        list().map_err(failed_to(format!("list {}", directory.display())))
-    }
-
     /// Removes the namespace files that match `concerned` and have no live sandbox or overlay.
     fn remove_leftover_files(&self, concerned: impl Fn(&str) -> bool) -> Result<(), NetworkError> {
-        // List the files first, so that a namespace that is created meanwhile is no leftover.
-        let files = self.files()?;
-        let (owners, networks) = (self.sandboxes.existing(), self.overlays.existing());
-        let sandboxes = owners.iter().map(|owner| self.dir.sandbox(owner));
-        let overlays = networks.iter().map(|network| self.dir.network(network));
-        let known: BTreeSet<PathBuf> = sandboxes.chain(overlays).collect();
         let mut result = Ok(());
-        for path in files {
-            if concerned(&file_name(&path)) && !known.contains(&path) {
+        for path in leftover_files(self.dir.path(), || self.live_files())? {
+            if concerned(&file_name(&path)) {
                 result = result.and(remove_leftover(&path));
             }
         }
         result
     }
+
+    /// Returns the namespace files of the live sandboxes and overlays.
+    fn live_files(&self) -> BTreeSet<PathBuf> {
+        let (owners, networks) = (self.sandboxes.existing(), self.overlays.existing());
+        let sandboxes = owners.iter().map(|owner| self.dir.sandbox(owner));
+        let overlays = networks.iter().map(|network| self.dir.network(network));
+        sandboxes.chain(overlays).collect()
+    }
+}
+
+fn files(directory: &Path) -> Result<Vec<PathBuf>, NetworkError> {
+    let list = || -> io::Result<Vec<PathBuf>> {
+        fs::read_dir(directory)?
+            .map(|entry| entry.map(|entry| entry.path()))
+            .collect()
+    };
+    list().map_err(failed_to(format!("list {}", directory.display())))
+}
+
+/// Returns the files in `directory` that `live` does not return.
+fn leftover_files(
+    directory: &Path,
+    live: impl FnOnce() -> BTreeSet<PathBuf>,
+) -> Result<Vec<PathBuf>, NetworkError> {
+    // List the files first, so that a namespace that is created meanwhile is no leftover.
+    let mut found = files(directory)?;
+    let live = live();
+    found.retain(|path| !live.contains(path));
+    Ok(found)
 }
 
 /// Returns the users of each overlay: these sandboxes, and the node on its `ingress` network.
@@ -201,6 +214,21 @@ mod tests {
     use super::*;
     use crate::model::SandboxAttachment;
     use crate::testing::sandbox;
+
+    #[test]
+    fn a_namespace_created_during_cleanup_is_no_leftover() {
+        let dir = tempfile::tempdir().unwrap();
+        let [live, stale, new] = ["live", "stale", "new"].map(|name| dir.path().join(name));
+        fs::write(&live, "").unwrap();
+        fs::write(&stale, "").unwrap();
+        let leftovers = leftover_files(dir.path(), || {
+            let snapshot = BTreeSet::from([live]);
+            // Another thread creates a sandbox just after the snapshot.
+            fs::write(&new, "").unwrap();
+            snapshot
+        });
+        assert_eq!(leftovers.unwrap(), [stale]);
+    }
 
     #[test]
     fn the_node_and_its_published_tasks_use_the_ingress_overlay() {
