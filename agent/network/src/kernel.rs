@@ -327,8 +327,13 @@ impl Dataplane for KernelDataplane {
         port: u16,
     ) -> Result<(), NetworkError> {
         self.data_path.configure(node.clone(), addr, port);
-        blocking(&self.overlays, Overlays::follow_underlay).await?;
-        blocking(&self.gateway, move |gateway| gateway.set_vxlan_port(port)).await
+        // One blocking call, so that cancellation cannot leave the firewall on the old port.
+        let overlays = Arc::clone(&self.overlays);
+        blocking(&self.gateway, move |gateway| {
+            overlays.follow_underlay()?;
+            gateway.set_vxlan_port(port)
+        })
+        .await
     }
 
     async fn set_network(&self, view: NetworkView) -> Result<Duration, NetworkError> {
@@ -407,9 +412,13 @@ impl Dataplane for KernelDataplane {
         let sandboxes = self.reconcile(Vec::new()).await;
         self.dns.end().await;
         self.checker.clear();
-        let keys = blocking(&self.meshes, Meshes::reset_keys).await;
-        let gateway = blocking(&self.gateway, Gateway::teardown).await;
-        sandboxes.and(gateway).and(keys)
+        // One blocking call, so that both steps finish even if the caller times out.
+        let meshes = Arc::clone(&self.meshes);
+        let host = blocking(&self.gateway, move |gateway| {
+            let keys = meshes.reset_keys();
+            gateway.teardown().and(keys)
+        });
+        sandboxes.and(host.await)
     }
 
     async fn held_networks(&self) -> BTreeMap<NetworkId, Network> {
