@@ -85,16 +85,20 @@ pub async fn run(flags: Exec, target: &Target) -> Result {
     if let Some(flag) = standalone_flag(&flags) {
         return Err(format!("{flag} requires a standalone container, and there is none named {reference:?} on this node").into());
     }
+    if !flags.detach_keys.is_empty() {
+        crate::output::warn(
+            "WARNING: --detach-keys is ignored, because a process in a task ends with its session",
+        );
+    }
     let daemon = Daemon::connect(target).await?;
     in_task(&flags, &task, command, env, &daemon).await
 }
 
 /// Returns the first given flag that a task does not support. A process in a task ends with its
-/// session, so it can neither start detached nor be detached from.
+/// session, so it cannot start detached.
 fn standalone_flag(flags: &Exec) -> Option<&'static str> {
     let all = [
         (flags.detach, "--detach"),
-        (!flags.detach_keys.is_empty(), "--detach-keys"),
         (flags.privileged, "--privileged"),
     ];
     all.into_iter()
@@ -294,14 +298,14 @@ mod tests {
     }
 
     #[test]
-    fn a_task_rejects_detach_keys() {
+    fn a_task_rejects_detach_but_accepts_detach_keys() {
         let rejected = |words: &[&str]| {
             let command = <Exec as clap::Args>::augment_args(clap::Command::new("exec"));
             let matches = command.get_matches_from([&["exec"], words, &["web.1", "sh"]].concat());
             standalone_flag(&clap::FromArgMatches::from_arg_matches(&matches).unwrap())
         };
         assert_eq!(rejected(&["-it"]), None);
-        assert_eq!(rejected(&["--detach-keys=ctrl-a"]), Some("--detach-keys"));
+        assert_eq!(rejected(&["--detach-keys=ctrl-a"]), None);
         assert_eq!(rejected(&["-d"]), Some("--detach"));
     }
 }
