@@ -1,20 +1,19 @@
-//! Output formatting: tables, Go templates and Docker-compatible JSON.
+//! Output formatting: tables, Go templates and JSON.
 //!
 //! All output except container streams and archives goes through this module, which escapes control
 //! characters. Multi-line output is built line by line as a [`Text`].
 
 pub mod difference;
 pub mod human;
-pub mod json;
 pub mod list;
 pub mod template;
 mod text;
 
 use std::io::{BufRead as _, ErrorKind, IsTerminal as _, Write as _};
 
-use crate::failure::{Failure, Result};
-
 pub use text::Text;
+
+use crate::failure::{Failure, Result};
 
 /// Writes to standard output. A closed pipe (`| head`) ends the command without an error.
 pub fn print(text: &Text) -> Result {

@@ -3,7 +3,7 @@
 use std::fs::File;
 use std::io::Read as _;
 
-use serde_json::Value;
+use swarm_docker_api::swarm::file;
 use swarm_proto::v1::{
     Annotations, Config, CreateFileRequest, FileSpec, GetFileRequest, ListFilesRequest,
     ListServicesRequest, Meta, ObjectKind, RemoveFileRequest, Secret, Service, UpdateFileRequest,
@@ -14,8 +14,8 @@ use crate::daemon::Daemon;
 use crate::failure::{Failure, Result};
 use crate::filter::ParsedFilters;
 use crate::flag_values::key_value;
+use crate::output::human;
 use crate::output::list::{self, Columns, Format, Row};
-use crate::output::{human, json};
 use crate::pretty::Pretty;
 use crate::{output, removal};
 
@@ -325,8 +325,8 @@ async fn inspect(flags: Inspect, kind: ObjectKind, daemon: &Daemon) -> Result {
         output::print(&output::Text::paragraphs(found.iter().map(pretty)))?;
         return list::finish(&missing);
     }
-    let shown: Vec<Value> = (found.iter())
-        .map(|one| json::file(&one.id, one.meta.as_ref(), &one.spec))
+    let shown: Vec<_> = (found.iter())
+        .map(|one| file::File::new(&one.id, one.meta.as_ref(), Some(&one.spec)))
         .collect();
     list::inspected(flags.format.as_deref(), &shown, &missing)
 }

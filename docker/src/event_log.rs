@@ -1,32 +1,16 @@
 //! The log of recent cluster events, which `docker events` replays and then follows.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
+use swarm_docker_api::swarm::event::Event;
 use tokio::sync::{Notify, broadcast};
 
 /// Number of events retained for `since` queries; the same as in dockerd.
 const RETAINED_MAX: usize = 256;
 /// Number of events buffered for a slow client.
 const QUEUE_MAX: usize = 1024;
-
-/// An event in Docker's model.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Event {
-    /// The object type, such as "service" or "container".
-    pub kind: &'static str,
-    /// The action, such as "create", "update" or "remove".
-    pub action: String,
-    /// The object's ID.
-    pub id: String,
-    /// The object's name and changed values.
-    pub attributes: BTreeMap<String, String>,
-    /// "swarm", or "local" for node-local objects.
-    pub scope: &'static str,
-    /// The time in nanoseconds since the Unix epoch.
-    pub nanos: i128,
-}
 
 /// Recent cluster events and a broadcast channel for new ones.
 pub struct EventLog {
@@ -79,29 +63,27 @@ impl EventLog {
 
 #[cfg(test)]
 mod tests {
+    use swarm_docker_api::swarm::event::Actor;
+
     use super::*;
 
     #[test]
     fn only_the_latest_events_are_retained() {
         let log = EventLog::default();
-        let event = Event {
-            kind: "service",
-            action: "create".to_owned(),
-            id: "s1".to_owned(),
-            attributes: BTreeMap::new(),
-            scope: "swarm",
-            nanos: 0,
+        let event = |id: String| {
+            let actor = Actor {
+                id,
+                ..Actor::default()
+            };
+            Event::swarm("service", "create".to_owned(), actor, 0)
         };
         for number in 0..RETAINED_MAX + 10 {
-            log.publish(Event {
-                id: number.to_string(),
-                ..event.clone()
-            });
+            log.publish(event(number.to_string()));
         }
         let (last, mut new) = log.listen();
         assert_eq!(last.len(), RETAINED_MAX);
-        assert_eq!(last[0].id, "10");
-        log.publish(event);
-        assert_eq!(new.try_recv().unwrap().id, "s1");
+        assert_eq!(last[0].actor.id, "10");
+        log.publish(event("s1".to_owned()));
+        assert_eq!(new.try_recv().unwrap().actor.id, "s1");
     }
 }

@@ -5,8 +5,8 @@ use std::sync::OnceLock;
 
 use regex::bytes::{Regex, RegexBuilder};
 use serde_json::Value;
+use swarm_docker_api::time::parse_time;
 
-use crate::fields::parse_time;
 use crate::response::ApiError;
 
 /// Maximum number of values across all filters.

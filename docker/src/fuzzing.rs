@@ -10,6 +10,7 @@ use std::sync::Arc;
 pub use attach::fuzzing::docker_stream;
 use http::{HeaderMap, Method};
 use serde_json::{Value, json};
+use swarm_docker_api::swarm::service_spec;
 use swarm_engine::ContainerView;
 use swarm_proto::ContainerId;
 use swarm_proto::v1::{Container, ServiceSpec};
@@ -20,7 +21,7 @@ use crate::node::{attach, create, show};
 use crate::request::Query;
 use crate::response::ApiError;
 use crate::swarm::logs::LogQuery;
-use crate::swarm::{read, registry_auth, write};
+use crate::swarm::registry_auth;
 use crate::version::ApiVersion;
 use crate::{router, routes};
 
@@ -87,16 +88,16 @@ fn request_from_inspect(container: Container) -> Value {
 }
 
 fn service(given: Value) -> Option<ServiceSpec> {
-    let spec = match read::service_spec(given) {
+    let spec = match service_spec::from_request(given).map_err(ApiError::from) {
         Ok(spec) => spec,
         Err(error) => {
             check_error(&error);
             return None;
         }
     };
-    let shown = write::service_spec(&spec);
-    let again = read::service_spec(shown.clone()).expect("inspect output is a valid spec");
-    assert_eq!(write::service_spec(&again), shown);
+    let shown = json!(service_spec::ServiceSpec::from(&spec));
+    let again = service_spec::from_request(shown.clone()).expect("inspect output is a valid spec");
+    assert_eq!(json!(service_spec::ServiceSpec::from(&again)), shown);
     Some(spec)
 }
 

@@ -9,7 +9,6 @@ mod api;
 mod cache;
 pub mod cluster;
 mod event_log;
-pub mod fields;
 pub mod filters;
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;

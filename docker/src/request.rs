@@ -15,7 +15,7 @@ use hyper::body::{Body, Frame, Incoming, SizeHint};
 use hyper::upgrade::OnUpgrade;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
-use swarm_docker_api::decode::decode;
+use swarm_docker_api::common;
 pub use swarm_docker_http::Query;
 use swarm_runtime::standalone::ByteStream;
 use tokio::runtime::Handle;
@@ -192,7 +192,5 @@ impl ApiRequest {
 /// # Errors
 /// Fails if a field has the wrong type.
 pub fn read<T: DeserializeOwned>(value: Value) -> Result<T, ApiError> {
-    let decoded =
-        decode(value).map_err(|error| ApiError::bad_request(format!("invalid JSON: {error}")))?;
-    Ok(decoded.value)
+    Ok(common::read(value)?)
 }

@@ -86,7 +86,7 @@ impl Client {
 pub async fn serve(connections: impl Stream<Item = io::Result<Client>>, api: Arc<Api>) {
     tokio::select! {
         () = accept(connections, Arc::clone(&api), routes::of_node().into()) => {}
-        () = events::follow(&api) => {}
+        () = events::watch::follow(&api) => {}
     }
 }
 

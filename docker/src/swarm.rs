@@ -2,24 +2,20 @@
 
 pub mod cluster;
 pub mod events;
-pub mod extra;
 pub mod files;
-pub mod input;
 pub mod logs;
 pub mod networks;
 pub mod nodes;
-pub mod read;
 pub mod services;
 pub mod tasks;
 pub mod unsupported;
-pub mod write;
 
 use base64::Engine as _;
 use base64::alphabet::URL_SAFE;
 use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
 use http::HeaderMap;
 use serde::Deserialize;
-use swarm_proto::v1::{NodeAvailability, RegistryAuth};
+use swarm_proto::v1::RegistryAuth;
 
 use crate::request::read;
 use crate::response::ApiError;
@@ -61,18 +57,6 @@ pub fn registry_auth(headers: &HeaderMap) -> Result<Option<RegistryAuth>, ApiErr
         identity_token: given.identitytoken,
     };
     Ok((auth != RegistryAuth::default()).then_some(auth))
-}
-
-/// Parses "active", "pause" or "drain". An empty string means active.
-fn availability(text: &str) -> Result<NodeAvailability, ApiError> {
-    match text.to_ascii_lowercase().as_str() {
-        "" | "active" => Ok(NodeAvailability::Active),
-        "pause" => Ok(NodeAvailability::Pause),
-        "drain" => Ok(NodeAvailability::Drain),
-        _ => Err(ApiError::bad_request(format!(
-            "invalid Availability: {text:?}"
-        ))),
-    }
 }
 
 #[cfg(test)]

@@ -6,24 +6,22 @@ use http::StatusCode;
 use http::header::{CACHE_CONTROL, CONTENT_TYPE, HeaderName, HeaderValue, PRAGMA};
 use nix::sys::sysinfo::sysinfo;
 use nix::sys::utsname::uname;
-use serde_json::{Value, json};
+use swarm_docker_api::common::log_drivers;
 use swarm_docker_api::engine::container::STORAGE_DRIVER;
 use swarm_docker_api::engine::image::{Descriptor, DistributionInspect, OciPlatform};
 use swarm_docker_api::engine::system::{
     AuthConfig, AuthResponse, Component, DiskUsage, Info, Plugins, Product, Runtime, Version,
 };
 use swarm_docker_api::engine::volume::{Volume, VolumeUsage};
+use swarm_docker_api::serialize::to_json;
 use swarm_engine::Containers;
 use swarm_proto::id::docker_id;
 use swarm_proto::v1::{
-    ContainerPhase, GetClusterRequest, InfoRequest, InfoResponse, ListNodesRequest, LocalState,
-    NodeRole, ResolveImageRequest,
+    ContainerPhase, InfoRequest, InfoResponse, LocalState, NodeRole, ResolveImageRequest,
 };
 
 use crate::Api;
-use crate::fields::Fields;
 use crate::node::network_names::network_names;
-use crate::node::warnings::log_drivers;
 use crate::node::{self, images, show};
 use crate::request::ApiRequest;
 use crate::response::{ApiError, ApiResult, full, ok};
@@ -142,7 +140,7 @@ pub async fn described(api: &Api) -> Result<Info, ApiError> {
     let memory = sysinfo().map_or(0, |system| system.ram_total());
     let cpus = std::thread::available_parallelism().map_or(1, usize::from);
     let unified = std::path::Path::new("/sys/fs/cgroup/cgroup.controllers").exists();
-    let swarm = swarm_info(api, &info).await;
+    let swarm = to_json(&cluster::info(api, &info).await);
     let handle = api.containers();
     let containers = handle.map_or_else(Vec::new, Containers::list);
     let count = |chosen: fn(ContainerPhase) -> bool| {
@@ -212,54 +210,6 @@ fn capabilities() -> Info {
         security_options: strings(&["name=seccomp,profile=builtin"]),
         ..Info::default()
     }
-}
-
-/// Builds the `Swarm` section of `docker info`. Omits the fields whose query to the manager fails.
-async fn swarm_info(api: &Api, info: &InfoResponse) -> Value {
-    let state = match info.state() {
-        LocalState::Inactive => "inactive",
-        LocalState::Pending => "pending",
-        LocalState::Active => "active",
-        LocalState::Error => "error",
-        LocalState::Locked => "locked",
-    };
-    let address = info.advertise_addr.rsplit_once(':');
-    let address = address.map_or("", |(host, _)| host.trim_matches(['[', ']']));
-    let (mut managers, mut cluster) = (Vec::new(), None);
-    if info.control_available {
-        managers = api
-            .nodes(ListNodesRequest::default())
-            .await
-            .unwrap_or_default();
-        let response = api.control().get_cluster(GetClusterRequest {}).await;
-        cluster = response.ok().map(|response| response.into_inner());
-    }
-    let remotes = info.managers.iter().map(|addr| {
-        let named = managers.iter().find(|node| {
-            let status = node.manager_status.as_ref();
-            status.is_some_and(|status| status.addr == *addr)
-        });
-        json!({"NodeID": named.map_or("", |node| node.id.as_str()), "Addr": addr})
-    });
-    let remotes: Vec<Value> = remotes.collect();
-    Fields::new()
-        .put("NodeID", info.node_id.as_str())
-        .put("NodeAddr", address)
-        .put("LocalNodeState", state)
-        .put("ControlAvailable", info.control_available)
-        .put("Error", info.error.as_str())
-        .put(
-            "RemoteManagers",
-            if remotes.is_empty() {
-                Value::Null
-            } else {
-                remotes.into()
-            },
-        )
-        .some("Nodes", info.node_count)
-        .some("Managers", info.manager_count)
-        .maybe("Cluster", cluster.as_ref().map(cluster::to_json))
-        .into()
 }
 
 /// `docker system df`

@@ -267,19 +267,6 @@ pub(crate) fn verify(chain_pem: &[u8], root_pem: &str) -> Result<(), CertError> 
     .map_err(untrusted)
 }
 
-/// Returns the subject and public key of the first certificate, as DER.
-///
-/// # Errors
-/// Fails if the certificate cannot be parsed.
-pub fn subject_and_key(pem: &[u8]) -> Result<[Vec<u8>; 2], CertError> {
-    let chain = chain_from_pem(pem)?;
-    let parsed = parse(&chain[0])?;
-    Ok([
-        parsed.subject().as_raw().to_vec(),
-        parsed.public_key().raw.to_vec(),
-    ])
-}
-
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;

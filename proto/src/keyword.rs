@@ -1,8 +1,9 @@
 //! The keywords of enum values, as written in flags, Compose files and Docker's API.
 
 use crate::v1::{
-    EndpointMode, FailureAction, MountType, Overlap, PortProtocol, PublishMode, RestartCondition,
-    RestartWhen, UpdateOrder,
+    DependencyCondition, EndpointMode, FailureAction, LocalState, MountType, NodeAvailability,
+    NodeRole, NodeState, Overlap, PortProtocol, PublishMode, Reachability, RestartCondition,
+    RestartWhen, UpdateOrder, UpdateState,
 };
 
 /// An enum whose values are written as keywords.
@@ -37,17 +38,39 @@ macro_rules! keywords {
 }
 
 keywords! {
+    DependencyCondition {
+        Started = "service_started",
+        Healthy = "service_healthy",
+        Completed = "service_completed_successfully"
+    }
     EndpointMode { Vip = "vip", Dnsrr = "dnsrr" }
     FailureAction { Pause = "pause", Continue = "continue", Rollback = "rollback" }
+    LocalState {
+        Inactive = "inactive", Pending = "pending", Active = "active", Error = "error",
+        Locked = "locked"
+    }
     MountType { Bind = "bind", Volume = "volume", Tmpfs = "tmpfs" }
+    NodeAvailability { Active = "active", Pause = "pause", Drain = "drain" }
+    NodeRole { Worker = "worker", Manager = "manager" }
+    NodeState { Unknown = "unknown", Down = "down", Ready = "ready", Disconnected = "disconnected" }
     Overlap { Skip = "skip", Replace = "replace", Allow = "allow" }
     PortProtocol { Tcp = "tcp", Udp = "udp", Sctp = "sctp" }
     PublishMode { Ingress = "ingress", Host = "host" }
+    Reachability { Unknown = "unknown", Unreachable = "unreachable", Reachable = "reachable" }
     RestartCondition { None = "none", OnFailure = "on-failure", Any = "any" }
     RestartWhen {
         No = "no", Always = "always", OnFailure = "on-failure", UnlessStopped = "unless-stopped"
     }
     UpdateOrder { StartFirst = "start-first", StopFirst = "stop-first" }
+    UpdateState {
+        Unspecified = "",
+        Updating = "updating",
+        Paused = "paused",
+        Completed = "completed",
+        RollbackStarted = "rollback_started",
+        RollbackPaused = "rollback_paused",
+        RollbackCompleted = "rollback_completed"
+    }
 }
 
 impl FailureAction {

@@ -1,13 +1,20 @@
 //! `swarm info`
 
+use std::time::Duration;
+
 use serde_json::{Value, json};
-use swarm_proto::v1::{InfoResponse, LocalState, NodeRole};
+use swarm_docker_api::swarm::info::SwarmInfo;
+use swarm_proto::v1::{InfoResponse, ListNodesRequest, NodeRole};
+use tokio::time::timeout;
 
 use crate::daemon::Daemon;
 use crate::failure::{Failure, Result};
 use crate::output;
 use crate::output::human::rfc3339;
 use crate::output::template::Template;
+
+/// How long to wait for the cluster's state. The command must also work without a quorum.
+const CLUSTER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Display information about this node and its swarm
 #[derive(clap::Args, Debug)]
@@ -22,43 +29,36 @@ pub async fn run(flags: Info, daemon: &Daemon) -> Result {
     let info = daemon.info().await?;
     match flags.format.as_deref() {
         None | Some("") => output::print(&text(&info)),
-        Some("json") => output::line(&value(&info).to_string()),
+        Some("json") => output::line(&value(&info, daemon).await.to_string()),
         Some(template) => {
             let template = Template::parse(template, false).map_err(Failure::Plain)?;
-            output::value(&template.render(&value(&info)).map_err(Failure::Plain)?)
+            output::value(
+                &template
+                    .render(&value(&info, daemon).await)
+                    .map_err(Failure::Plain)?,
+            )
         }
     }
 }
 
-fn state(info: &InfoResponse) -> &'static str {
-    match info.state() {
-        LocalState::Inactive => "inactive",
-        LocalState::Pending => "pending",
-        LocalState::Active => "active",
-        LocalState::Error => "error",
-        LocalState::Locked => "locked",
+/// Returns the data for `--format`. Omits the fields whose query to the manager fails.
+async fn value(info: &InfoResponse, daemon: &Daemon) -> Value {
+    let (mut managers, mut cluster) = (Vec::new(), None);
+    if info.control_available {
+        let request = ListNodesRequest {
+            roles: vec![NodeRole::Manager.into()],
+            ..ListNodesRequest::default()
+        };
+        let queries = async { tokio::join!(daemon.nodes(request), daemon.cluster()) };
+        if let Ok(responses) = timeout(CLUSTER_TIMEOUT, queries).await {
+            (managers, cluster) = (responses.0.unwrap_or_default(), responses.1.ok());
+        }
     }
-}
-
-fn value(info: &InfoResponse) -> Value {
     json!({
         "Name": info.hostname,
         "ServerVersion": info.version,
         "ContainersRunning": info.containers_running,
-        "Swarm": {
-            "NodeID": info.node_id,
-            "NodeAddr": info.advertise_addr,
-            "DataPathAddr": info.data_path_addr,
-            "LocalNodeState": state(info),
-            "ControlAvailable": info.control_available,
-            "Error": info.error,
-            "RemoteManagers": info.managers,
-            "Nodes": info.node_count,
-            "Managers": info.manager_count,
-            "Cluster": {"ID": info.cluster_id},
-            "FeatureLevel": info.feature_level,
-            "CertificateExpires": info.certificate_expires.as_ref().map(|at| rfc3339(Some(at))),
-        },
+        "Swarm": SwarmInfo::extended(info, &managers, cluster.as_ref()),
     })
 }
 
@@ -67,7 +67,7 @@ fn text(info: &InfoResponse) -> output::Text {
         format!("Name: {}", info.hostname),
         format!("Server Version: {}", info.version),
         format!("Containers Running: {}", info.containers_running),
-        format!("Swarm: {}", state(info)),
+        format!("Swarm: {}", info.state().word()),
     ]);
     let mut put = |label: &str, value: &str| text.line(&format!(" {label}: {value}"));
     if !info.error.is_empty() {
@@ -109,6 +109,8 @@ fn text(info: &InfoResponse) -> output::Text {
 
 #[cfg(test)]
 mod tests {
+    use swarm_proto::v1::LocalState;
+
     use super::*;
 
     #[test]

@@ -59,7 +59,11 @@ impl Inspect {
             let path = [*collection, name, end.trim_start_matches('/')];
             let path = &path[..if end.is_empty() { 2 } else { 3 }];
             match engine
-                .call(ApiRequest::get(path).flag("size", self.size))
+                .call(
+                    ApiRequest::get(path)
+                        .flag("size", self.size)
+                        .flag("insertDefaults", *collection == "services"),
+                )
                 .await
             {
                 Ok(found) => return Ok(found),

@@ -1,13 +1,17 @@
 //! `swarm show`
 
 use serde_json::{Value, json};
+use swarm_docker_api::swarm::file::File;
+use swarm_docker_api::swarm::network::Network;
+use swarm_docker_api::swarm::node::Node;
+use swarm_docker_api::swarm::service::Service;
 use swarm_proto::task_state;
-use swarm_proto::v1::{GetPastRequest, NetworkDetail, Object, Task, object};
+use swarm_proto::v1::{GetPastRequest, Object, Task, object};
 
 use crate::daemon::Daemon;
 use crate::failure::Result;
 use crate::output::human::{now, parse_time};
-use crate::output::{json, list};
+use crate::output::list;
 
 /// Display an object as it was at an earlier time
 #[derive(clap::Args, Debug)]
@@ -41,26 +45,12 @@ pub async fn run(flags: Show, daemon: &Daemon) -> Result {
 /// Converts an object of any kind into the JSON that `inspect` prints.
 pub fn as_json(object: &Object) -> Value {
     match &object.object {
-        Some(object::Object::Service(service)) => json::service(service),
-        Some(object::Object::Node(node)) => json::node(node),
-        Some(object::Object::Network(network)) => {
-            let detail = NetworkDetail {
-                network: Some(network.clone()),
-                ..NetworkDetail::default()
-            };
-            json::network(&detail, false)
-        }
+        Some(object::Object::Service(service)) => json!(Service::inspected(service.clone())),
+        Some(object::Object::Node(node)) => json!(Node::extended(node, None)),
+        Some(object::Object::Network(network)) => json!(Network::extended(network)),
         Some(object::Object::Task(found)) => task(found),
-        Some(object::Object::Secret(secret)) => json::file(
-            &secret.id,
-            secret.meta.as_ref(),
-            &secret.spec.clone().unwrap_or_default(),
-        ),
-        Some(object::Object::Config(config)) => json::file(
-            &config.id,
-            config.meta.as_ref(),
-            &config.spec.clone().unwrap_or_default(),
-        ),
+        Some(object::Object::Secret(secret)) => json!(File::from(secret)),
+        Some(object::Object::Config(config)) => json!(File::from(config)),
         Some(object::Object::ClusterContainer(container)) => json!({
             "ID": container.id,
             "Name": container.name,

@@ -1,12 +1,20 @@
 //! `swarm network inspect`
 
-use serde_json::Value;
+use std::time::Duration;
+
+use swarm_docker_api::common::read;
+use swarm_docker_api::swarm::network::Network;
 use swarm_proto::v1::{GetNetworkRequest, LocalNetwork};
+use tokio::time::timeout;
 use tonic::Code;
 
 use crate::daemon::Daemon;
+use crate::engine::ApiRequest;
 use crate::failure::Result;
-use crate::output::{json, list};
+use crate::output::list;
+
+/// How long to wait for the list of attached containers.
+const CONTAINERS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Display detailed information on one or more networks
 #[derive(clap::Args, Debug)]
@@ -25,7 +33,7 @@ pub struct Inspect {
 /// Prints the networks found, then an error for each missing one. Searches this node's local
 /// networks if the node is a worker, or if the cluster has no matching network.
 pub async fn run(flags: Inspect, daemon: &Daemon) -> Result {
-    let mut found: Vec<Value> = Vec::new();
+    let mut found: Vec<Network> = Vec::new();
     let mut missing = Vec::new();
     let held = super::local(daemon).await?;
     let worker = daemon.is_worker().await?;
@@ -37,7 +45,12 @@ pub async fn run(flags: Inspect, daemon: &Daemon) -> Result {
             };
             match daemon.control().get_network(request).await {
                 Ok(detail) => {
-                    found.push(json::network(&detail.into_inner(), flags.verbose));
+                    let detail = detail.into_inner();
+                    let network = match flags.verbose {
+                        true => Network::extended_verbose(&detail),
+                        false => Network::extended(&detail.network.unwrap_or_default()),
+                    };
+                    found.push(with_containers(network, daemon).await);
                     continue;
                 }
                 Err(status) if status.code() == Code::NotFound => {}
@@ -45,13 +58,29 @@ pub async fn run(flags: Inspect, daemon: &Daemon) -> Result {
             }
         }
         match pick(&held, reference) {
-            Some(local) => found.push(json::local_network(local)),
+            Some(LocalNetwork {
+                network: Some(network),
+                ..
+            }) => found.push(with_containers(Network::extended(network), daemon).await),
+            Some(local) => found.push(local.into()),
             None => missing.push(format!(
                 "Error response from daemon: network {reference} not found"
             )),
         }
     }
     list::inspected(flags.format.as_deref(), &found, &missing)
+}
+
+/// Adds this node's containers to a swarm network. Only the Docker API lists them, so they are left
+/// out if it is unavailable.
+async fn with_containers(mut network: Network, daemon: &Daemon) -> Network {
+    let request = ApiRequest::get(&["networks", &network.id]);
+    if let Ok(Ok(response)) = timeout(CONTAINERS_TIMEOUT, daemon.engine().call(request)).await
+        && let Ok(here) = read::<Network>(response)
+    {
+        network.containers = here.containers;
+    }
+    network
 }
 
 /// Finds a network by full ID, name, or unique ID prefix.

@@ -1,5 +1,6 @@
 //! `swarm node inspect`
 
+use swarm_docker_api::swarm::node;
 use swarm_proto::v1::Node;
 use tonic::Code;
 
@@ -7,7 +8,7 @@ use crate::daemon::Daemon;
 use crate::failure::{Failure, Result};
 use crate::output;
 use crate::output::human::{rfc3339, show_size};
-use crate::output::{json, list};
+use crate::output::list;
 use crate::pretty::Pretty;
 use crate::tasks::capitalize;
 
@@ -39,7 +40,14 @@ pub async fn run(flags: Inspect, daemon: &Daemon) -> Result {
         }
     }
     if !flags.pretty {
-        let objects: Vec<_> = found.iter().map(json::node).collect();
+        let root_ca = match found.is_empty() {
+            true => None,
+            false => daemon.cluster().await?.root_ca,
+        };
+        let objects: Vec<_> = found
+            .iter()
+            .map(|node| node::Node::extended(node, root_ca.as_ref()))
+            .collect();
         return list::inspected(flags.format.as_deref(), &objects, &missing);
     }
     output::print(&output::Text::paragraphs(found.iter().map(pretty)))?;
@@ -60,20 +68,14 @@ fn pretty(node: &Node) -> output::Text {
     let created = node.meta.and_then(|meta| meta.created_at);
     out.put("Joined at", &rfc3339(created.as_ref()));
     out.head("Status");
-    out.indented("State", &capitalize(json::node_state(status.state())));
+    out.indented("State", &capitalize(status.state().word()));
     out.indented_some("Message", &status.message);
-    out.indented(
-        "Availability",
-        &capitalize(json::availability(spec.availability())),
-    );
+    out.indented("Availability", &capitalize(spec.availability().word()));
     out.indented("Address", &status.addr);
     if let Some(manager) = &node.manager_status {
         out.head("Manager Status");
         out.indented("Address", &manager.addr);
-        out.indented(
-            "Raft Status",
-            &capitalize(json::reachability(manager.reachability())),
-        );
+        out.indented("Raft Status", &capitalize(manager.reachability().word()));
         out.indented("Leader", if manager.leader { "Yes" } else { "No" });
     }
     let platform = description.platform.unwrap_or_default();

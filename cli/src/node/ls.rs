@@ -6,7 +6,6 @@ use swarm_proto::v1::{ListNodesRequest, Node, NodeRole, Reachability};
 use crate::daemon::Daemon;
 use crate::failure::Result;
 use crate::filter::ParsedFilters;
-use crate::output::json;
 use crate::output::list::{self, Columns, Format, Row};
 use crate::tasks::capitalize;
 
@@ -87,25 +86,19 @@ fn row(node: &Node, own: &str) -> Row {
             } else {
                 match manager.reachability() {
                     Reachability::Unknown => "Unknown".to_owned(),
-                    other => capitalize(json::reachability(other)),
+                    other => capitalize(other.word()),
                 }
             }
         });
     Row::new([
-        (
-            "Availability",
-            capitalize(json::availability(spec.availability())),
-        ),
+        ("Availability", capitalize(spec.availability().word())),
         ("EngineVersion", description.engine_version.clone()),
         ("Hostname", description.hostname.clone()),
         ("ID", node.id.clone()),
         ("ManagerStatus", manager),
     ])
     .with("Self", Value::Bool(node.id == own))
-    .with(
-        "Status",
-        capitalize(json::node_state(status.state())).into(),
-    )
+    .with("Status", capitalize(status.state().word()).into())
     .with_labels(spec.annotations.unwrap_or_default().labels)
 }
 

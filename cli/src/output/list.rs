@@ -3,7 +3,8 @@
 
 use std::collections::BTreeMap;
 
-use serde_json::{Map, Value};
+use serde::Serialize;
+use serde_json::{Map, Value, json};
 use swarm_text::escape;
 
 use super::template::{LABELS, Template};
@@ -81,7 +82,7 @@ impl Row {
 
     fn template_data(&self) -> Value {
         let mut data = self.fields.clone();
-        data.insert(LABELS.to_owned(), serde_json::json!(self.labels));
+        data.insert(LABELS.to_owned(), json!(self.labels));
         Value::Object(data)
     }
 }
@@ -199,10 +200,10 @@ pub fn table(mut rows: Vec<Vec<String>>) -> Text {
 
 /// Prints the result of `inspect`: a JSON array indented by four spaces, or the template's output
 /// for each object. Then reports the errors in `missing`.
-pub fn inspected(format: Option<&str>, found: &[Value], missing: &[String]) -> Result {
+pub fn inspected(format: Option<&str>, found: &[impl Serialize], missing: &[String]) -> Result {
     match format {
         None | Some("" | "json") => {
-            let objects = Value::Array(found.to_vec());
+            let objects = json!(found);
             let json = match format {
                 Some("json") => objects.to_string(),
                 _ => indented(&objects),
@@ -212,7 +213,7 @@ pub fn inspected(format: Option<&str>, found: &[Value], missing: &[String]) -> R
         Some(text) => {
             let template = Template::parse(text, false).map_err(Failure::Plain)?;
             for object in found {
-                value(&template.render(object).map_err(Failure::Plain)?)?;
+                value(&template.render(&json!(object)).map_err(Failure::Plain)?)?;
             }
         }
     }

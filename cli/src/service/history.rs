@@ -1,13 +1,14 @@
 //! `swarm service history`
 
-use serde_json::Value;
+use serde_json::{Value, json};
+use swarm_docker_api::swarm::service_spec::ServiceSpec;
 use swarm_proto::v1::{GetServiceRequest, ServiceRevision};
 
 use crate::daemon::Daemon;
 use crate::failure::Result;
 use crate::output::difference::differences;
+use crate::output::human;
 use crate::output::list::{self, Columns, Format, Row};
-use crate::output::{human, json};
 use crate::tasks::shown_image;
 
 /// Maximum number of changes listed per version.
@@ -44,7 +45,9 @@ pub async fn run(flags: History, daemon: &Daemon) -> Result {
 
 fn rows(revisions: &[ServiceRevision]) -> Vec<Row> {
     let shown = |revision: &ServiceRevision| {
-        let mut spec = json::service_spec(&revision.spec.clone().unwrap_or_default());
+        let mut spec = json!(ServiceSpec::extended(
+            &revision.spec.clone().unwrap_or_default()
+        ));
         // Leave the mode out of the comparison: the replica count is not part of a version.
         spec["Mode"] = Value::Null;
         spec
@@ -91,7 +94,6 @@ fn named(old: &Value, new: &Value) -> String {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
     use swarm_proto::v1::{ContainerSpec, ServiceSpec, TaskSpec};
 
     use super::*;

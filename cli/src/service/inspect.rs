@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use swarm_docker_api::swarm::service;
 use swarm_proto::names::file_path;
 use swarm_proto::v1::service_mode::Mode;
 use swarm_proto::v1::{
@@ -15,7 +16,7 @@ use crate::daemon::Daemon;
 use crate::failure::{Failure, Result};
 use crate::output;
 use crate::output::human::{ago, now, show_duration, show_size};
-use crate::output::{json, list};
+use crate::output::list;
 use crate::pretty::Pretty;
 use crate::tasks::capitalize;
 
@@ -47,7 +48,7 @@ pub async fn run(flags: Inspect, daemon: &Daemon) -> Result {
         }
     }
     if !flags.pretty {
-        let objects: Vec<_> = found.iter().map(json::service).collect();
+        let objects: Vec<_> = found.into_iter().map(service::Service::inspected).collect();
         return list::inspected(flags.format.as_deref(), &objects, &missing);
     }
     for (position, service) in found.iter().enumerate() {
@@ -137,7 +138,7 @@ fn pretty(service: &Service, networks: &[String]) -> output::Text {
         && update.state() != UpdateState::Unspecified
     {
         out.head("UpdateStatus");
-        out.indented("State", json::update_state(update.state()));
+        out.indented("State", update.state().word());
         if update.started_at.is_some() {
             out.indented("Started", &ago(update.started_at.as_ref(), now()));
         }
@@ -187,7 +188,7 @@ fn pretty(service: &Service, networks: &[String]) -> output::Text {
             out.indented("Target", &mount.target);
             out.indented_some("\tSource", &mount.source);
             out.indented("\tReadOnly", if mount.read_only { "true" } else { "false" });
-            out.indented("\tType", json::mount_type(mount.r#type()));
+            out.indented("\tType", mount.r#type().word());
         }
     }
     for (head, kind, files) in [
@@ -230,7 +231,7 @@ fn pretty(service: &Service, networks: &[String]) -> output::Text {
         out.put("Networks", &networks.join(" "));
     }
     let endpoint = spec.endpoint.clone().unwrap_or_default();
-    out.put("Endpoint Mode", json::endpoint_mode(endpoint.mode()));
+    out.put("Endpoint Mode", endpoint.mode().word());
     // Prefer the endpoint's ports, which include the numbers assigned by the cluster.
     let given = service.endpoint.as_ref();
     let ports = given.map_or(&endpoint.ports, |given| &given.ports);
@@ -240,7 +241,7 @@ fn pretty(service: &Service, networks: &[String]) -> output::Text {
             out.line(&format!(" PublishedPort = {}", port.published_port));
             out.line(&format!("  Protocol = {}", port.protocol().word()));
             out.line(&format!("  TargetPort = {}", port.target_port));
-            let mode = json::publish_mode(port.publish_mode());
+            let mode = port.publish_mode().word();
             out.line(&format!("  PublishMode = {mode}"));
             if !port.address.is_empty() {
                 out.line(&format!("  Address = {}", port.address));

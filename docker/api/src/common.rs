@@ -3,11 +3,14 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use swarm_proto::keyword::Keyword as _;
+use swarm_proto::log_driver::DRIVERS;
 use swarm_proto::v1::{self, MountType};
 
+use crate::decode::decode;
 use crate::serialize::{is_default, non_default};
 use crate::time::{nanos, span};
 
@@ -43,6 +46,17 @@ impl fmt::Display for ConvertError {
 
 impl std::error::Error for ConvertError {}
 
+/// Decodes a request or response body, ignoring unknown keys.
+///
+/// # Errors
+/// Fails if a value has the wrong type.
+pub fn read<T: DeserializeOwned>(body: Value) -> Result<T, ConvertError> {
+    match decode(body) {
+        Ok(decoded) => Ok(decoded.value),
+        Err(error) => Err(ConvertError::Invalid(format!("invalid JSON: {error}"))),
+    }
+}
+
 /// Returns whether a value is empty, zero, false or null, or an object with only such values.
 #[must_use]
 pub fn is_unset(value: &Value) -> bool {
@@ -65,6 +79,15 @@ pub fn reject_if_set(feature: &str, value: &Value) -> Result<(), ConvertError> {
         true => Ok(()),
         false => Err(ConvertError::unsupported(feature)),
     }
+}
+
+/// Returns the supported log drivers as Docker lists them: sorted and without "none".
+#[must_use]
+pub fn log_drivers() -> Vec<&'static str> {
+    let mut all = DRIVERS.to_vec();
+    all.retain(|name| *name != "none");
+    all.sort_unstable();
+    all
 }
 
 /// A mount, as given with `--mount`.
@@ -338,7 +361,6 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::decode::decode;
 
     fn mount(json: Value) -> Result<v1::Mount, ConvertError> {
         decode::<Mount>(json).unwrap().value.try_into()

@@ -25,6 +25,16 @@ impl<V> OrderedMap<V> {
         self.0.iter().map(|(key, value)| (key.as_str(), value))
     }
 
+    /// Iterates over the entries, with mutable values.
+    pub fn iter_mut(&mut self) -> impl Iterator<Item = (&str, &mut V)> {
+        self.0.iter_mut().map(|(key, value)| (key.as_str(), value))
+    }
+
+    /// Adds the entries of `other`, replacing the values of keys that both maps have.
+    pub fn append(&mut self, other: Self) {
+        *self = self.0.drain(..).chain(other.0).collect();
+    }
+
     /// Iterates over the values.
     pub fn values_mut(&mut self) -> impl Iterator<Item = &mut V> {
         self.0.iter_mut().map(|(_, value)| value)

@@ -27,6 +27,27 @@ pub fn span(nanos: i64) -> Duration {
     }
 }
 
+/// Converts nanoseconds to a duration, where zero means unset.
+#[must_use]
+pub fn nonzero_span(nanos: i64) -> Option<Duration> {
+    (nanos != 0).then(|| span(nanos))
+}
+
+/// Converts a standard duration to nanoseconds, saturating.
+#[must_use]
+pub fn std_nanos(duration: std::time::Duration) -> i64 {
+    i64::try_from(duration.as_nanos()).unwrap_or(i64::MAX)
+}
+
+/// Converts a timestamp to nanoseconds since the Unix epoch, saturating in the year 2262.
+#[must_use]
+pub fn unix_nanos(at: &Timestamp) -> i64 {
+    nanos(&Duration {
+        seconds: at.seconds,
+        nanos: at.nanos,
+    })
+}
+
 /// Parses a time from a query: Unix seconds with up to nine decimal places, or RFC 3339. Returns
 /// `None` for an empty string or "0".
 ///

@@ -7,10 +7,11 @@
 use std::collections::BTreeMap;
 
 use http::StatusCode;
-use serde_json::{Map, Value};
 use swarm_docker_api::engine::container::ContainerSummary;
 use swarm_docker_api::engine::port::ANY_ADDRESS;
 use swarm_docker_api::lossless::Lossless;
+use swarm_docker_api::ordered_map::OrderedMap;
+use swarm_docker_api::swarm::network::NetworkContainer;
 use swarm_proto::id::docker_id;
 use swarm_proto::v1::ClusterContainer;
 
@@ -87,21 +88,20 @@ pub fn replace_any_address(address: &mut String, member: &Member) {
 /// Gives cluster-wide names to the `Containers` in a node's `docker network inspect` response.
 #[must_use]
 pub fn on_network(
-    containers: &Value,
+    mut all: OrderedMap<NetworkContainer>,
     entries: &[ClusterContainer],
     member: &Member,
-) -> Map<String, Value> {
-    let mut all = containers.as_object().cloned().unwrap_or_default();
-    for (id, container) in &mut all {
-        let local_name = container["Name"].as_str().unwrap_or_default();
+) -> OrderedMap<NetworkContainer> {
+    for (id, container) in all.iter_mut() {
+        let local_name = container.name.as_str();
         // The name of a task's container ends with the task's ID.
         let is_task = local_name
             .rsplit_once('.')
-            .is_some_and(|(_, task)| docker_id(task) == *id);
+            .is_some_and(|(_, task)| docker_id(task) == id);
         let labels = BTreeMap::from_iter(is_task.then(|| (TASK_LABEL.to_owned(), String::new())));
         let entry = entry_of(entries, &member.node.id, id, &labels);
         let name = shown(entry, member, local_name, &labels);
-        container["Name"] = name.trim_start_matches('/').into();
+        container.name = name.trim_start_matches('/').into();
     }
     all
 }
@@ -222,7 +222,7 @@ mod tests {
         let members = Members::new(vec![node("n2", "h2")]);
         let member = members.by_id("n2").unwrap();
         let entries = [entry("e1", "web", "aa"), entry("e2", "api", "")];
-        let named = |id: &str, name: &str, labels: Value| {
+        let named = |id: &str, name: &str, labels: serde_json::Value| {
             let reply = json!({
                 "Id": id, "Names": [format!("/{name}")], "Labels": labels,
                 "Ports": [{"IP": "0.0.0.0", "PublicPort": 80}, {"IP": "127.0.0.1"}],

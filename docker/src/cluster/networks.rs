@@ -2,9 +2,10 @@
 //! node's user-defined bridges (as "h2/mine").
 
 use http::{Method, StatusCode};
-use serde_json::{Map, Value, json};
+use serde_json::Value;
+use swarm_docker_api::swarm::network::{Network, NetworkCreated, NetworksPruned};
 use swarm_proto::defaults::GATEWAY_BRIDGE;
-use swarm_proto::v1::{ClusterContainer, ListNetworksRequest, Network};
+use swarm_proto::v1::{self, ClusterContainer, ListNetworksRequest};
 
 use super::members::{
     ACTION_TIMEOUT, LIST_TIMEOUT, Member, Members, NodeRequest, fetch_all, fetch_json,
@@ -15,7 +16,7 @@ use crate::Api;
 use crate::filters::Filters;
 use crate::request::{ApiRequest, Query};
 use crate::response::{ApiError, ApiResult, empty, json as json_response, ok};
-use crate::swarm::networks::{self as overlays, text};
+use crate::swarm::networks as overlays;
 
 /// Returns whether every node has a built-in network with this name.
 fn is_builtin(name: &str) -> bool {
@@ -24,7 +25,7 @@ fn is_builtin(name: &str) -> bool {
 
 /// Finds a swarm-scoped network by name, ID or unique ID prefix.
 #[must_use]
-pub fn overlay<'a>(networks: &'a [Network], reference: &str) -> Option<&'a Network> {
+pub fn overlay<'a>(networks: &'a [v1::Network], reference: &str) -> Option<&'a v1::Network> {
     let named = networks.iter().find(|network| network.name() == reference);
     named.or_else(|| {
         let mut begins = networks
@@ -35,26 +36,18 @@ pub fn overlay<'a>(networks: &'a [Network], reference: &str) -> Option<&'a Netwo
     })
 }
 
-/// Merges the nodes' network lists. The `containers` callback maps the names of attached containers
-/// to their cluster-wide names.
-fn merged(
-    replies: Vec<(&Member, Vec<Value>)>,
-    containers: impl Fn(&Member, &Value) -> Map<String, Value>,
-) -> Vec<Value> {
-    let mut all: Vec<Value> = Vec::new();
+/// Merges the nodes' network lists, and gives attached containers their cluster-wide names.
+fn merged(replies: Vec<(&Member, Vec<Network>)>, entries: &[ClusterContainer]) -> Vec<Network> {
+    let mut all: Vec<Network> = Vec::new();
     for (member, networks) in replies {
         for mut network in networks {
-            let name = text(&network, "Name").to_owned();
-            let here = containers(member, &network["Containers"]);
-            if !is_builtin(&name) {
-                network["Name"] = format!("{}/{name}", member.name).into();
-            } else if let Some(known) = all.iter_mut().find(|known| text(known, "Name") == name) {
-                if let Some(known) = known["Containers"].as_object_mut() {
-                    known.extend(here);
-                }
+            network.containers = names::on_network(network.containers, entries, member);
+            if !is_builtin(&network.name) {
+                network.name = format!("{}/{}", member.name, network.name);
+            } else if let Some(known) = all.iter_mut().find(|known| known.name == network.name) {
+                known.containers.append(network.containers);
                 continue;
             }
-            network["Containers"] = here.into();
             all.push(network);
         }
     }
@@ -66,7 +59,7 @@ async fn list_all(
     api: &Api,
     members: &Members,
     entries: &[ClusterContainer],
-) -> Result<Vec<Value>, ApiError> {
+) -> Result<Vec<Network>, ApiError> {
     let local = Filters::default().with("scope", &["local"]);
     let local = Query::default().with("filters", &local.text());
     let request = NodeRequest::get("/networks").with(local);
@@ -76,15 +69,10 @@ async fn list_all(
     );
     let lists = replies
         .into_iter()
-        .filter_map(|(member, reply)| match reply {
-            Ok(Value::Array(networks)) => Some((member, networks)),
-            _ => None,
-        });
-    let of_nodes = merged(lists.collect(), |member, containers| {
-        names::on_network(containers, entries, member)
-    });
+        .filter_map(|(member, reply)| Some((member, reply.ok()?)));
+    let of_nodes = merged(lists.collect(), entries);
     let mut all = of_managers?;
-    all.retain(|network| text(network, "Scope") == "swarm");
+    all.retain(Network::is_swarm_scoped);
     all.extend(of_nodes);
     Ok(all)
 }
@@ -102,16 +90,16 @@ pub async fn inspect(req: ApiRequest) -> ApiResult {
     let (members, entries) = tokio::try_join!(Members::of(&req.api), entries::all(&req.api))?;
     let networks = list_all(&req.api, &members, &entries).await?;
     let mut network = overlays::inspected(&req, networks).await?;
-    if text(&network, "Scope") == "swarm" {
-        let request = NodeRequest::get(format!("/networks/{}", text(&network, "Id")));
-        let replies = fetch_all::<Value>(&req.api, members.ready(), &request, LIST_TIMEOUT).await;
-        let mut containers = Map::new();
+    if network.is_swarm_scoped() {
+        let request = NodeRequest::get(format!("/networks/{}", network.id));
+        let replies = fetch_all(&req.api, members.ready(), &request, LIST_TIMEOUT).await;
         for (member, reply) in replies {
             // Ignore errors: an overlay may not exist on a node that has no container attached.
-            let here = reply.unwrap_or_default();
-            containers.extend(names::on_network(&here["Containers"], &entries, member));
+            let here: Network = reply.unwrap_or_default();
+            network
+                .containers
+                .append(names::on_network(here.containers, &entries, member));
         }
-        network["Containers"] = containers.into();
     }
     ok(&network)
 }
@@ -133,7 +121,7 @@ pub async fn create(mut req: ApiRequest) -> ApiResult {
         }
         put(&mut given, "Name", local_name);
         let request = NodeRequest::post("/networks/create", Some(given));
-        let made = fetch_json::<Value>(&req.api, member, request, ACTION_TIMEOUT).await?;
+        let made: NetworkCreated = fetch_json(&req.api, member, request, ACTION_TIMEOUT).await?;
         return Ok(json_response(StatusCode::CREATED, &made));
     }
     // Clients send "" or "bridge" when the user gives no driver, so both select the default here.
@@ -150,7 +138,7 @@ pub async fn remove(req: ApiRequest) -> ApiResult {
     let members = Members::of(&req.api).await?;
     let networks = list_all(&req.api, &members, &[]).await?;
     let network = overlays::find(&networks, req.variable("id"))?;
-    let name = text(network, "Name");
+    let name = &network.name;
     if is_builtin(name) {
         return Err(ApiError::new(
             StatusCode::FORBIDDEN,
@@ -158,11 +146,11 @@ pub async fn remove(req: ApiRequest) -> ApiResult {
         ));
     }
     let (Some(member), _) = members.split(name) else {
-        return overlays::remove::remove_overlay(&req.api, text(network, "Id")).await;
+        return overlays::remove::remove_overlay(&req.api, &network.id).await;
     };
     let request = NodeRequest {
         method: Method::DELETE,
-        ..NodeRequest::get(format!("/networks/{}", text(network, "Id")))
+        ..NodeRequest::get(format!("/networks/{}", network.id))
     };
     fetch_json::<Value>(&req.api, member, request, ACTION_TIMEOUT).await?;
     Ok(empty(StatusCode::NO_CONTENT))
@@ -175,16 +163,12 @@ pub async fn prune(req: ApiRequest) -> ApiResult {
     // and report them as that node's local networks.
     let mut removed = overlays::remove::remove_unused(&req).await?;
     let request = NodeRequest::post("/networks/prune", None).with(req.query.clone());
-    for (member, reply) in
-        fetch_all::<Value>(&req.api, members.ready(), &request, ACTION_TIMEOUT).await
-    {
-        let reply = reply.unwrap_or_default();
-        let names = reply["NetworksDeleted"].as_array().into_iter().flatten();
-        let names = names.filter_map(Value::as_str);
+    for (member, reply) in fetch_all(&req.api, members.ready(), &request, ACTION_TIMEOUT).await {
+        let pruned: NetworksPruned = reply.unwrap_or_default();
+        let names = pruned.networks_deleted.into_iter().flatten();
         removed.extend(names.map(|name| format!("{}/{name}", member.name)));
     }
-    let removed = (!removed.is_empty()).then_some(removed);
-    ok(&json!({"NetworksDeleted": removed}))
+    ok(&NetworksPruned::from(removed))
 }
 
 /// `docker network connect` and `disconnect`, forwarded to the container's node.
@@ -220,17 +204,24 @@ mod tests {
     fn built_in_networks_are_listed_once_with_all_containers() {
         let members = Members::new(vec![node("n1", "h1"), node("n2", "h2")]);
         let list = |container: &str| {
+            let network = |name: &str, containers| Network {
+                name: name.to_owned(),
+                containers,
+                ..Network::local()
+            };
+            let attached = [(container.to_owned(), Default::default())]
+                .into_iter()
+                .collect();
             vec![
-                json!({"Name": "bridge", "Containers": {container: {}}}),
-                json!({"Name": "mine", "Containers": {}}),
+                network("bridge", attached),
+                network("mine", Default::default()),
             ]
         };
         let replies = members.iter().zip([list("a"), list("b")]).collect();
-        let all = merged(replies, |_, containers| {
-            containers.as_object().cloned().unwrap_or_default()
-        });
-        let names: Vec<_> = all.iter().map(|network| text(network, "Name")).collect();
+        let all = merged(replies, &[]);
+        let names: Vec<_> = all.iter().map(|network| &network.name).collect();
         assert_eq!(names, ["bridge", "h1/mine", "h2/mine"]);
-        assert_eq!(all[0]["Containers"], json!({"a": {}, "b": {}}));
+        let ids: Vec<_> = all[0].containers.iter().map(|(id, _)| id).collect();
+        assert_eq!(ids, ["a", "b"]);
     }
 }

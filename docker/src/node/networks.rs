@@ -3,43 +3,45 @@
 use std::collections::BTreeMap;
 
 use http::StatusCode;
-use serde_json::{Map, Value, json};
+use serde_json::Value;
 use swarm_docker_api::engine::endpoint::ConnectRequest;
 use swarm_docker_api::engine::stored::StoredRequest;
+use swarm_docker_api::ordered_map::OrderedMap;
+use swarm_docker_api::swarm::network::{Ipam, Network, NetworkContainer};
+use swarm_docker_api::time::time;
 use swarm_engine::{ContainerView, NetworkDriver, NetworkView};
 use swarm_proto::v1::{BridgeNetwork, IpamPool};
 
 use super::show::{addresses, endpoint_id, mac_address};
-use crate::fields::{Fields, time};
 use crate::request::{ApiRequest, read};
 use crate::response::{ApiError, ApiResult, empty};
 
 /// Returns the containers attached to a network, with their addresses. `network` holds every name
 /// and ID by which an endpoint may refer to that network.
 #[must_use]
-pub fn members(containers: &[ContainerView], network: &[&str]) -> Map<String, Value> {
+pub fn members(containers: &[ContainerView], network: &[&str]) -> OrderedMap<NetworkContainer> {
     let shown = containers.iter().filter_map(|container| {
         let endpoints = &container.container.networking.as_ref()?.endpoints;
         let mut here = (endpoints.iter())
             .filter(|endpoint| !endpoint.address.is_empty())
             .filter(|endpoint| network.contains(&endpoint.network_id.as_str()));
         let here = here.next()?;
-        let [ipv4, ipv6] = addresses(here);
-        let shown = json!({
-            "Name": container.container.name,
-            "EndpointID": endpoint_id(container, &here.network_id),
-            "MacAddress": mac_address(here),
-            "IPv4Address": ipv4,
-            "IPv6Address": ipv6,
-        });
+        let [ipv4_address, ipv6_address] = addresses(here).map(str::to_owned);
+        let shown = NetworkContainer {
+            name: container.container.name.clone(),
+            endpoint_id: endpoint_id(container, &here.network_id),
+            mac_address: mac_address(here),
+            ipv4_address,
+            ipv6_address,
+        };
         Some((container.docker_id.clone(), shown))
     });
     shown.collect()
 }
 
-/// Converts a local network to Docker's JSON.
+/// Converts a local network.
 #[must_use]
-pub fn to_json(view: &NetworkView) -> Value {
+pub fn from_view(view: &NetworkView) -> Network {
     let network = &view.network;
     let driver = match view.driver {
         NetworkDriver::Bridge => "bridge",
@@ -47,43 +49,27 @@ pub fn to_json(view: &NetworkView) -> Value {
         NetworkDriver::Null => "null",
     };
     let pool = network.pool.clone().filter(|pool| !pool.subnet.is_empty());
-    let pools = pool.iter().map(|pool| {
-        Value::from(
-            Fields::new()
-                .put("Subnet", pool.subnet.as_str())
-                .some("IPRange", pool.ip_range.as_str())
-                .some("Gateway", pool.gateway.as_str())
-                .some("AuxiliaryAddresses", json!(pool.auxiliary_addresses)),
-        )
-    });
-    let pools: Vec<Value> = pools.collect();
-    let config = match view.driver {
-        NetworkDriver::Bridge => pools.into(),
-        _ => Value::Null,
-    };
+    let is_bridge = matches!(view.driver, NetworkDriver::Bridge);
+    let config = is_bridge.then(|| pool.into_iter().map(Into::into).collect());
     let stored: Value = serde_json::from_str(&network.docker_config).unwrap_or_default();
-    let containers = members(
-        &view.containers,
-        &[&network.id, &network.name, &view.docker_id],
-    );
-    json!({
-        "Name": network.name,
-        "Id": view.docker_id,
-        "Created": time(network.created_at.as_ref()),
-        "Scope": "local",
-        "Driver": driver,
-        "EnableIPv4": true,
-        "EnableIPv6": false,
-        "IPAM": {"Driver": "default", "Options": stored["IPAM"]["Options"], "Config": config},
-        "Internal": network.internal,
-        "Attachable": false,
-        "Ingress": false,
-        "ConfigFrom": {"Network": ""},
-        "ConfigOnly": false,
-        "Containers": containers,
-        "Options": network.options,
-        "Labels": network.labels,
-    })
+    Network {
+        name: network.name.clone(),
+        id: view.docker_id.clone(),
+        created: time(network.created_at.as_ref()),
+        driver: driver.to_owned(),
+        ipam: Ipam {
+            options: read(stored["IPAM"]["Options"].clone()).unwrap_or_default(),
+            ..Ipam::with_default_driver(config)
+        },
+        internal: network.internal,
+        containers: members(
+            &view.containers,
+            &[&network.id, &network.name, &view.docker_id],
+        ),
+        options: network.options.clone(),
+        labels: network.labels.clone(),
+        ..Network::local()
+    }
 }
 
 /// Builds a bridge network from the fields of a create request.

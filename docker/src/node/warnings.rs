@@ -1,18 +1,10 @@
 //! Log driver validation, and warnings about accepted options that have no effect. Pure.
 
 use swarm_docker_api::engine::host_config::{HostConfig, LogConfig};
-use swarm_proto::log_driver::{DRIVERS, LogError};
+use swarm_proto::log_driver::LogError;
 use swarm_proto::v1::LogDriver;
 
 use crate::response::ApiError;
-
-/// Returns the supported log drivers as Docker lists them: sorted and without "none".
-pub fn log_drivers() -> Vec<&'static str> {
-    let mut all = DRIVERS.to_vec();
-    all.retain(|name| *name != "none");
-    all.sort_unstable();
-    all
-}
 
 /// Validates and converts a container's log configuration. Returns `None` if it is empty.
 ///

@@ -1,65 +1,18 @@
 //! `docker secret` and `docker config`.
 
-use std::collections::BTreeMap;
-
-use base64::prelude::{BASE64_STANDARD, Engine as _};
 use http::StatusCode;
-use serde::Deserialize;
-use serde_json::{Value, json};
+use swarm_docker_api::swarm::file::{self, File};
+use swarm_docker_api::swarm::meta::Created;
 use swarm_proto::v1::{
-    Annotations, CreateFileRequest, FileSpec, Filters as Common, GetFileRequest, ListFilesRequest,
-    Meta, RemoveFileRequest, UpdateFileRequest,
+    CreateFileRequest, FileSpec, Filters as Common, GetFileRequest, ListFilesRequest,
+    RemoveFileRequest, UpdateFileRequest,
 };
 
-use super::read::reject_if_set;
-use super::write;
-use crate::fields::Fields;
 use crate::request::ApiRequest;
 use crate::response::{ApiError, ApiResult, empty, json, ok};
 
-/// The request body for a secret or a config.
-#[derive(Default, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-struct Given {
-    name: String,
-    labels: BTreeMap<String, String>,
-    data: String,
-    driver: Value,
-    templating: Option<Templating>,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-struct Templating {
-    name: String,
-}
-
-fn to_json(id: &str, meta: Option<&Meta>, spec: Option<FileSpec>) -> Value {
-    let spec = spec.unwrap_or_default();
-    let annotations = spec.annotations.unwrap_or_default();
-    let templating =
-        (!spec.template_driver.is_empty()).then(|| json!({"Name": spec.template_driver}));
-    let fields = Fields::new()
-        .put("Name", annotations.name)
-        .put("Labels", json!(annotations.labels))
-        .some("Data", BASE64_STANDARD.encode(&spec.data))
-        .maybe("Templating", templating);
-    write::head(id, meta).put("Spec", fields).into()
-}
-
 async fn spec(req: &mut ApiRequest) -> Result<FileSpec, ApiError> {
-    let given: Given = req.json().await?;
-    reject_if_set("a secret driver", &given.driver)?;
-    let data = BASE64_STANDARD.decode(&given.data);
-    let data = data.map_err(|error| ApiError::bad_request(format!("invalid Data: {error}")))?;
-    Ok(FileSpec {
-        annotations: Some(Annotations {
-            name: given.name,
-            labels: given.labels,
-        }),
-        data: data.into(),
-        template_driver: given.templating.unwrap_or_default().name,
-    })
+    Ok(req.json::<file::FileSpec>().await?.try_into()?)
 }
 
 macro_rules! nouns {
@@ -82,11 +35,10 @@ macro_rules! nouns {
                     }),
                     ..ListFilesRequest::default()
                 };
-                let mut all: Vec<Value> = Vec::new();
+                let mut all = Vec::new();
                 loop {
                     let page = req.api.control().$list(request.clone()).await?.into_inner();
-                    let found = page.$many.into_iter();
-                    all.extend(found.map(|one| to_json(&one.id, one.meta.as_ref(), one.spec)));
+                    all.extend(page.$many.iter().map(File::from));
                     if page.next_page_token.is_empty() {
                         return ok(&all);
                     }
@@ -100,7 +52,7 @@ macro_rules! nouns {
                     r#ref: req.variable("id").to_owned(),
                 };
                 let found = req.api.control().$get(request).await?.into_inner();
-                ok(&to_json(&found.id, found.meta.as_ref(), found.spec))
+                ok(&File::from(&found))
             }
 
             /// `create`
@@ -108,7 +60,7 @@ macro_rules! nouns {
                 let spec = Some(spec(&mut req).await?);
                 let made = req.api.control().$create(CreateFileRequest { spec }).await;
                 let made = made.map_err(ApiError::from_write_status)?.into_inner();
-                Ok(json(StatusCode::CREATED, &json!({"ID": made.id})))
+                Ok(json(StatusCode::CREATED, &Created { id: made.id }))
             }
 
             /// `update`. As in Docker, only labels can change; the `swarm` CLI can also update the

@@ -12,6 +12,7 @@ use bytes::{BufMut as _, Bytes, BytesMut};
 use futures::future::join_all;
 use futures::stream::{self, BoxStream, StreamExt};
 use parking_lot::Mutex;
+use swarm_docker_api::time::{parse_time, time};
 use swarm_proto::v1::node_local_client::NodeLocalClient;
 use swarm_proto::v1::{
     GetServiceRequest, GetTaskRequest, ListTasksRequest, LogLine, LogsRequest, ObjectKind, Task,
@@ -22,7 +23,6 @@ use tonic::transport::Channel as Connection;
 use tonic::{Code, Status};
 
 use crate::Api;
-use crate::fields::{parse_time, time};
 use crate::hijack::{Channel, MULTIPLEXED, RAW, frame};
 use crate::nodes::local;
 use crate::request::{ApiRequest, Query};

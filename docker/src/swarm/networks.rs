@@ -2,19 +2,14 @@
 
 pub mod create;
 pub mod remove;
-pub mod show;
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
-use serde_json::Value;
-use swarm_proto::v1::{
-    GetNetworkRequest, ListLocalNetworksRequest, ListNetworksRequest, NetworkDetail,
-};
+use swarm_docker_api::swarm::network::Network;
+use swarm_proto::v1::{GetNetworkRequest, ListLocalNetworksRequest, ListNetworksRequest};
 use tokio::time::timeout;
 use tonic::Code;
 
-use self::show::{local, to_json};
 use crate::filters::Filters;
 use crate::request::ApiRequest;
 use crate::response::{ApiError, ApiResult, ok};
@@ -30,7 +25,7 @@ pub const PREDEFINED: &[&str] = &["bridge", "host", "none"];
 ///
 /// # Errors
 /// Fails if the node or the manager returns an error other than "unavailable".
-pub async fn list_all(api: &Api) -> Result<Vec<Value>, ApiError> {
+pub async fn list_all(api: &Api) -> Result<Vec<Network>, ApiError> {
     let request = ListLocalNetworksRequest {};
     let held = api.local().list_local_networks(request).await?.into_inner();
     let (of_cluster, of_node): (Vec<_>, Vec<_>) =
@@ -39,8 +34,8 @@ pub async fn list_all(api: &Api) -> Result<Vec<Value>, ApiError> {
         Some(handle) => handle.networks().await?,
         None => Vec::new(),
     };
-    let mut all: Vec<Value> = handle.iter().map(node::networks::to_json).collect();
-    all.extend(of_node.iter().map(local));
+    let mut all: Vec<Network> = handle.iter().map(node::networks::from_view).collect();
+    all.extend(of_node.iter().map(Network::from));
     let overlays = match api.networks(ListNetworksRequest::default()).await {
         Ok(networks) => networks,
         Err(status) if status.code() == Code::Unavailable => {
@@ -56,41 +51,21 @@ pub async fn list_all(api: &Api) -> Result<Vec<Value>, ApiError> {
         }
         Err(status) => return Err(status.into()),
     };
-    all.extend(overlays.into_iter().map(|network| {
-        let network = Some(network);
-        to_json(
-            &NetworkDetail {
-                network,
-                ..NetworkDetail::default()
-            },
-            false,
-        )
-    }));
+    all.extend(overlays.iter().map(Network::from));
     Ok(all)
 }
 
-/// Returns a string field of a network's JSON; empty if it is absent.
-#[must_use]
-pub fn text<'a>(network: &'a Value, key: &str) -> &'a str {
-    network[key].as_str().unwrap_or_default()
+fn is_predefined(network: &Network) -> bool {
+    PREDEFINED.contains(&network.name.as_str())
 }
 
-fn labels(network: &Value) -> BTreeMap<String, String> {
-    let labels = network["Labels"].as_object();
-    let labels = labels.into_iter().flatten();
-    labels
-        .map(|(key, value)| (key.clone(), value.as_str().unwrap_or_default().to_owned()))
-        .collect()
-}
-
-fn passes(filters: &Filters, network: &Value) -> bool {
-    let predefined = PREDEFINED.contains(&text(network, "Name"));
-    filters.matches("name", text(network, "Name"))
-        && filters.any("id", |id| text(network, "Id").starts_with(id))
-        && filters.any("driver", |driver| text(network, "Driver") == driver)
-        && filters.any("scope", |scope| text(network, "Scope") == scope)
-        && filters.any("type", |kind| (kind == "builtin") == predefined)
-        && filters.labels(&labels(network))
+fn passes(filters: &Filters, network: &Network) -> bool {
+    filters.matches("name", &network.name)
+        && filters.any("id", |id| network.id.starts_with(id))
+        && filters.any("driver", |driver| network.driver == *driver)
+        && filters.any("scope", |scope| network.scope == *scope)
+        && filters.any("type", |kind| (kind == "builtin") == is_predefined(network))
+        && filters.labels(&network.labels)
 }
 
 /// `network ls`
@@ -103,7 +78,7 @@ pub async fn list(req: ApiRequest) -> ApiResult {
 ///
 /// # Errors
 /// Fails if a filter is not valid for networks.
-pub async fn list_filtered(api: &Api, filters: &Filters, mut networks: Vec<Value>) -> ApiResult {
+pub async fn list_filtered(api: &Api, filters: &Filters, mut networks: Vec<Network>) -> ApiResult {
     filters.only(&["driver", "type", "name", "id", "label", "scope", "dangling"])?;
     if let Some(kind) =
         (filters.of("type").iter()).find(|kind| !matches!(kind.as_str(), "custom" | "builtin"))
@@ -126,17 +101,15 @@ pub async fn list_filtered(api: &Api, filters: &Filters, mut networks: Vec<Value
 }
 
 /// Returns whether a network is user-defined and has nothing attached.
-async fn is_unused(api: &Api, network: &Value) -> Result<bool, ApiError> {
-    if text(network, "Scope") != "swarm" {
-        let containers = network["Containers"].as_object();
-        let made = !PREDEFINED.contains(&text(network, "Name"));
-        return Ok(made && containers.is_none_or(serde_json::Map::is_empty));
+async fn is_unused(api: &Api, network: &Network) -> Result<bool, ApiError> {
+    if !network.is_swarm_scoped() {
+        return Ok(!is_predefined(network) && network.containers.iter().next().is_none());
     }
-    if network["Ingress"] == true {
+    if network.ingress {
         return Ok(false);
     }
     let request = GetNetworkRequest {
-        r#ref: text(network, "Id").to_owned(),
+        r#ref: network.id.clone(),
         verbose: true,
     };
     let detail = api.control().get_network(request).await?.into_inner();
@@ -147,11 +120,12 @@ async fn is_unused(api: &Api, network: &Value) -> Result<bool, ApiError> {
 ///
 /// # Errors
 /// Fails if no network matches, or if several do.
-pub fn find<'a>(networks: &'a [Value], reference: &str) -> Result<&'a Value, ApiError> {
-    let exact = ["Id", "Name"].into_iter();
-    for key in exact {
-        let found: Vec<_> = (networks.iter())
-            .filter(|network| text(network, key) == reference)
+pub fn find<'a>(networks: &'a [Network], reference: &str) -> Result<&'a Network, ApiError> {
+    let keys: [fn(&Network) -> &str; 2] = [|network| &network.id, |network| &network.name];
+    for key in keys {
+        let found: Vec<_> = networks
+            .iter()
+            .filter(|network| key(network) == reference)
             .collect();
         match found.as_slice() {
             [] => {}
@@ -159,7 +133,7 @@ pub fn find<'a>(networks: &'a [Value], reference: &str) -> Result<&'a Value, Api
             several => return Err(ambiguous(reference, several.len(), "name")),
         }
     }
-    let begins = |network: &&Value| text(network, "Id").starts_with(reference);
+    let begins = |network: &&Network| network.id.starts_with(reference);
     let found: Vec<_> = networks.iter().filter(begins).collect();
     match found.as_slice() {
         [one] if !reference.is_empty() => Ok(one),
@@ -181,23 +155,22 @@ pub async fn inspect(req: ApiRequest) -> ApiResult {
     let mut found = inspected(&req, list_all(&req.api).await?).await?;
     // As in Docker, list only this node's containers. Tasks on other nodes appear under "Services".
     if let Some(handle) = req.api.containers()
-        && text(&found, "Scope") == "swarm"
+        && found.is_swarm_scoped()
     {
-        let here = node::networks::members(&handle.list(), &[text(&found, "Id")]);
-        found["Containers"] = here.into();
+        found.containers = node::networks::members(&handle.list(), &[&found.id]);
     }
     ok(&found)
 }
 
-fn is_host(network: &Value) -> bool {
-    text(network, "Name") == "host"
+fn is_host(network: &Network) -> bool {
+    network.name == "host"
 }
 
 /// Finds the requested network in `networks`, applying the `scope` and `verbose` parameters.
 ///
 /// # Errors
 /// Fails if no network matches, or if several do.
-pub async fn inspected(req: &ApiRequest, mut networks: Vec<Value>) -> Result<Value, ApiError> {
+pub async fn inspected(req: &ApiRequest, mut networks: Vec<Network>) -> Result<Network, ApiError> {
     let verbose = req.query.flag("verbose");
     match req.query.get("scope") {
         "" => {}
@@ -206,21 +179,21 @@ pub async fn inspected(req: &ApiRequest, mut networks: Vec<Value>) -> Result<Val
             // look up a service's networks with `scope=swarm` first.
             let host = networks.iter_mut().find(|network| is_host(network));
             if let (Some(host), "swarm") = (host, scope) {
-                host["Scope"] = scope.into();
+                host.scope = scope.into();
             }
-            networks.retain(|network| text(network, "Scope") == scope);
+            networks.retain(|network| network.scope == scope);
         }
     }
     let network = find(&networks, req.variable("id"))?;
-    if text(network, "Scope") != "swarm" || !verbose || is_host(network) {
+    if !network.is_swarm_scoped() || !verbose || is_host(network) {
         return Ok(network.clone());
     }
     let request = GetNetworkRequest {
-        r#ref: text(network, "Id").to_owned(),
+        r#ref: network.id.clone(),
         verbose,
     };
     let detail = req.api.control().get_network(request).await?;
-    Ok(to_json(detail.get_ref(), true))
+    Ok(Network::verbose(detail.get_ref()))
 }
 
 #[cfg(test)]

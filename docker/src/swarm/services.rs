@@ -1,7 +1,8 @@
 //! `docker service`
 
 use http::StatusCode;
-use serde_json::json;
+use swarm_docker_api::swarm::service::{self, ServiceCreated, ServiceUpdated};
+use swarm_docker_api::swarm::service_spec;
 use swarm_proto::v1::{
     CreateServiceRequest, Filters as Common, GetServiceRequest, InfoRequest, ListServicesRequest,
     PortConfig, RemoveServiceRequest, RollbackServiceRequest, Service, ServiceSpec,
@@ -9,7 +10,7 @@ use swarm_proto::v1::{
 };
 use tonic::{Code, Status};
 
-use super::{read, registry_auth, write};
+use super::registry_auth;
 use crate::request::ApiRequest;
 use crate::response::{ApiError, ApiResult, empty, json, ok};
 
@@ -45,7 +46,10 @@ pub async fn list(req: ApiRequest) -> ApiResult {
     if nothing || !filters.any("runtime", |runtime| runtime == "container") {
         services.clear();
     }
-    ok(&services.iter().map(write::service).collect::<Vec<_>>())
+    ok(&services
+        .iter()
+        .map(service::Service::from)
+        .collect::<Vec<_>>())
 }
 
 /// `service inspect`
@@ -57,15 +61,17 @@ pub async fn inspect(req: ApiRequest) -> ApiResult {
         .get_service(GetServiceRequest { r#ref })
         .await?;
     let mut service = service.into_inner();
-    if req.query.flag("insertDefaults") {
-        service = write::with_defaults(service);
+    if let Some(spec) = &mut service.spec
+        && req.query.flag("insertDefaults")
+    {
+        service_spec::insert_defaults(spec);
     }
-    ok(&write::service(&service))
+    ok(&service::Service::from(&service))
 }
 
 /// Reads the spec from the request and attaches the registry credentials.
 async fn spec(req: &mut ApiRequest) -> Result<ServiceSpec, ApiError> {
-    let mut spec = read::service_spec(req.value().await?)?;
+    let mut spec = service_spec::from_request(req.value().await?)?;
     let auth = registry_auth(&req.headers)?;
     if let Some(container) = spec.task.as_mut().and_then(|task| task.container.as_mut()) {
         container.pull_auth = auth;
@@ -116,14 +122,11 @@ pub async fn create(mut req: ApiRequest) -> ApiResult {
     let warnings: Vec<_> = made
         .warnings
         .iter()
-        .map(|text| swarm_text::escape(text))
+        .map(|text| swarm_text::escape(text).into_owned())
         .collect();
     let warnings = (!warnings.is_empty()).then_some(warnings);
     let id = made.service.unwrap_or_default().id;
-    Ok(json(
-        StatusCode::CREATED,
-        &json!({"ID": id, "Warnings": warnings}),
-    ))
+    Ok(json(StatusCode::CREATED, &ServiceCreated { id, warnings }))
 }
 
 /// `service update`, `scale` and `rollback`
@@ -161,7 +164,7 @@ pub async fn update(mut req: ApiRequest) -> ApiResult {
         }
     };
     match written {
-        Ok(_) => ok(&json!({"Warnings": null})),
+        Ok(_) => ok(&ServiceUpdated::default()),
         Err(status) => Err(write_error(&req, &networks, status).await),
     }
 }

@@ -2,41 +2,27 @@
 
 use std::collections::BTreeMap;
 
-use serde_json::{Value, json};
+use swarm_docker_api::swarm::task;
 use swarm_proto::replace::{same_container, same_host_ports};
 use swarm_proto::v1::{
     Filters as Common, GetTaskRequest, ListNetworksRequest, ListServicesRequest, ListTasksRequest,
     Network, Service, Task, TaskState,
 };
 
-use super::{networks, write};
 use crate::Api;
 use crate::request::ApiRequest;
 use crate::response::{ApiError, ApiResult, ok};
 
-/// Converts a task's network attachments to Docker's JSON.
-fn attachments(task: &Task, networks: &BTreeMap<String, Value>) -> Vec<Value> {
-    let attachments = task.networks.iter();
-    let shown = attachments.map(|attachment| {
-        let network = networks.get(&attachment.network_id).cloned();
-        let unknown = || json!({"ID": attachment.network_id});
-        json!({
-            "Network": network.unwrap_or_else(unknown),
-            "Addresses": attachment.addresses,
-        })
-    });
-    shown.collect()
-}
-
 /// Returns all swarm networks by ID, or an empty map if none of `tasks` is attached to a network.
-async fn networks_of(api: &Api, tasks: &[Task]) -> Result<BTreeMap<String, Value>, ApiError> {
+async fn networks_of(api: &Api, tasks: &[Task]) -> Result<BTreeMap<String, Network>, ApiError> {
     if tasks.iter().all(|task| task.networks.is_empty()) {
         return Ok(BTreeMap::new());
     }
-    let found: Vec<Network> = api.networks(ListNetworksRequest::default()).await?;
-    let shown =
-        (found.iter()).map(|network| (network.id.clone(), networks::show::of_task(network)));
-    Ok(shown.collect())
+    let networks = api.networks(ListNetworksRequest::default()).await?;
+    Ok(networks
+        .into_iter()
+        .map(|network| (network.id.clone(), network))
+        .collect())
 }
 
 /// Returns whether a task matches its service's current spec.
@@ -139,7 +125,7 @@ pub async fn list(req: ApiRequest) -> ApiResult {
         });
     }
     let networks = networks_of(&req.api, &tasks).await?;
-    let shown = (tasks.iter()).map(|task| write::task(task, attachments(task, &networks)));
+    let shown = (tasks.iter()).map(|task| task::Task::new(task, &networks));
     ok(&shown.collect::<Vec<_>>())
 }
 
@@ -149,5 +135,5 @@ pub async fn inspect(req: ApiRequest) -> ApiResult {
     let task = req.api.control().get_task(GetTaskRequest { r#ref }).await?;
     let task = [task.into_inner()];
     let networks = networks_of(&req.api, &task).await?;
-    ok(&write::task(&task[0], attachments(&task[0], &networks)))
+    ok(&task::Task::new(&task[0], &networks))
 }

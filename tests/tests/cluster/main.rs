@@ -22,6 +22,7 @@ mod exec;
 mod faults;
 mod flags;
 mod grpc_api;
+mod inspect;
 mod invalid_input;
 mod jobs;
 mod lab_faults;

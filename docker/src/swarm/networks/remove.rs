@@ -1,13 +1,13 @@
 //! `docker network rm` and `docker network prune`.
 
 use http::StatusCode;
-use serde_json::json;
+use swarm_docker_api::swarm::network::NetworksPruned;
 use swarm_engine::NetworkView;
 use swarm_proto::defaults::GATEWAY_BRIDGE;
 use swarm_proto::v1::{InfoRequest, ListNetworksRequest, RemoveNetworkRequest};
 use tonic::Code;
 
-use super::{PREDEFINED, find, list_all, text};
+use super::{PREDEFINED, find, list_all};
 use crate::request::ApiRequest;
 use crate::response::{ApiError, ApiResult, empty, ok};
 use crate::{Api, node};
@@ -23,7 +23,7 @@ pub async fn remove(req: ApiRequest) -> ApiResult {
         ));
     }
     let network = find(&networks, reference)?;
-    if text(network, "Name") == GATEWAY_BRIDGE {
+    if network.name == GATEWAY_BRIDGE {
         return Err(ApiError::new(
             StatusCode::FORBIDDEN,
             format!(
@@ -31,12 +31,12 @@ pub async fn remove(req: ApiRequest) -> ApiResult {
             ),
         ));
     }
-    if text(network, "Scope") != "swarm" {
+    if !network.is_swarm_scoped() {
         let handle = node::containers(&req.api)?;
-        handle.remove_network(text(network, "Id")).await?;
+        handle.remove_network(&network.id).await?;
         return Ok(empty(StatusCode::NO_CONTENT));
     }
-    remove_overlay(&req.api, text(network, "Id")).await
+    remove_overlay(&req.api, &network.id).await
 }
 
 /// Removes a swarm-scoped network.
@@ -53,9 +53,7 @@ pub async fn remove_overlay(api: &Api, id: &str) -> ApiResult {
 
 /// `network prune`
 pub async fn prune(req: ApiRequest) -> ApiResult {
-    let removed = remove_unused(&req).await?;
-    let removed = (!removed.is_empty()).then_some(removed);
-    ok(&json!({"NetworksDeleted": removed}))
+    ok(&NetworksPruned::from(remove_unused(&req).await?))
 }
 
 /// Removes unused networks and returns their names.

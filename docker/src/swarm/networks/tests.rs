@@ -1,11 +1,16 @@
 //! Tests of network lookup and filters.
 
-use serde_json::json;
-
 use super::*;
 
-fn network(name: &str, id: &str) -> Value {
-    json!({"Name": name, "Id": id, "Scope": "swarm", "Driver": "overlay", "Labels": {"a": "1"}})
+fn network(name: &str, id: &str) -> Network {
+    Network {
+        name: name.to_owned(),
+        id: id.to_owned(),
+        scope: "swarm".to_owned(),
+        driver: "overlay".to_owned(),
+        labels: [("a".to_owned(), "1".to_owned())].into(),
+        ..Network::default()
+    }
 }
 
 #[test]
@@ -15,7 +20,7 @@ fn a_network_is_found_by_id_then_name_then_id_prefix() {
         network("x1", "abcd"),
         network("n", "abce"),
     ];
-    let found = |reference| find(&all, reference).map(|network| text(network, "Id"));
+    let found = |reference| find(&all, reference).map(|network| network.id.as_str());
     assert_eq!(found("x1").unwrap(), "x1");
     assert_eq!(found("abc").unwrap(), "x1");
     assert_eq!(found("abce").unwrap(), "abce");

@@ -1,17 +1,39 @@
 //! Preserves spec fields that the protobuf messages lack. They are stored as JSON in `docker_extra`
 //! and returned by `inspect`. Pure.
 
-use serde_json::{Map, Value};
+use serde::ser::Error as _;
+use serde::{Serialize, Serializer};
+use serde_json::{Map, Value, json};
 
-use crate::fields::is_empty;
+use crate::common::is_unset;
 
-/// Returns whether a value is empty, or is an object whose values are all unset.
-#[must_use]
-pub fn is_unset(value: &Value) -> bool {
-    match value {
-        Value::Object(map) => map.values().all(is_unset),
-        Value::Array(items) => items.is_empty(),
-        value => is_empty(value),
+/// A spec and its preserved fields, which are serialised as one object. The spec takes precedence.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct WithExtra<T> {
+    pub spec: T,
+    extra: Value,
+}
+
+impl<T> WithExtra<T> {
+    pub(super) fn new(spec: T, docker_extra: &str) -> Self {
+        Self {
+            spec,
+            extra: parse(docker_extra),
+        }
+    }
+
+    /// Adds the fields of the JSON text `defaults` that neither part has.
+    pub(super) fn with_defaults(mut self, defaults: &str) -> Self {
+        merge(&mut self.extra, parse(defaults));
+        self
+    }
+}
+
+impl<T: Serialize> Serialize for WithExtra<T> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let mut merged = serde_json::to_value(&self.spec).map_err(S::Error::custom)?;
+        merge(&mut merged, self.extra.clone());
+        merged.serialize(serializer)
     }
 }
 
@@ -20,9 +42,8 @@ pub fn is_unset(value: &Value) -> bool {
 ///
 /// Empty values are dropped: clients omit them when they send a spec back, which would look like a
 /// change. `false` and `{}` are kept, because some clients distinguish them from an absent field.
-#[must_use]
-pub fn extract(given: &Value, written: &Value) -> String {
-    match missing_from(given, Some(written)) {
+pub(super) fn extract(given: &Value, written: &impl Serialize) -> String {
+    match missing_from(given, Some(&json!(written))) {
         Some(Value::Object(map)) if !map.is_empty() => Value::Object(map).to_string(),
         _ => String::new(),
     }
@@ -50,18 +71,17 @@ fn missing_from(given: &Value, written: Option<&Value>) -> Option<Value> {
         }
         (_, Some(_)) => None,
         (Value::Bool(_), None) => Some(given.clone()),
-        (_, None) => (!is_empty(given)).then(|| given.clone()),
+        (_, None) => (!is_unset(given)).then(|| given.clone()),
     }
 }
 
-/// Adds the fields of the JSON text `extra` to the spec `written`, without overriding any.
-pub fn restore(written: &mut Value, extra: &str) {
+/// Parses `docker_extra` into an object.
+pub(super) fn parse(docker_extra: &str) -> Value {
     // The JSON normally comes from `extract`. Ignore invalid JSON from any other writer.
-    if let Ok(extra) = serde_json::from_str(extra) {
-        merge(written, extra);
-    }
+    Value::Object(serde_json::from_str(docker_extra).unwrap_or_default())
 }
 
+/// Adds the fields of `extra` to `written`, without overriding any.
 fn merge(written: &mut Value, extra: Value) {
     let (Value::Object(written), Value::Object(extra)) = (written, extra) else {
         return;
@@ -78,8 +98,6 @@ fn merge(written: &mut Value, extra: Value) {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
-
     use super::*;
 
     #[test]
@@ -94,13 +112,11 @@ mod tests {
             extra,
             r#"{"Alpha":[1],"Task":{"DNSConfig":{},"Init":false},"Zeta":{"X":1}}"#
         );
-        let mut shown = written.clone();
-        restore(&mut shown, &extra);
+        let shown = json!(WithExtra::new(&written, &extra));
         assert_eq!(shown["Task"]["Init"], false);
         assert_eq!(extract(&shown, &written), extra);
         // Fields from the protobuf message take precedence.
-        let mut newer = json!({"Task": {"Init": true}});
-        restore(&mut newer, &extra);
+        let newer = json!(WithExtra::new(json!({"Task": {"Init": true}}), &extra));
         assert_eq!(newer["Task"]["Init"], true);
         assert_eq!(extract(&written, &written), "");
     }

@@ -1,16 +1,29 @@
+//! Round trips of service specs, and the exact JSON of a service.
+
 use std::collections::BTreeMap;
 
 use proptest::collection::{btree_map, vec};
 use proptest::option::of;
 use proptest::prelude::*;
+use serde_json::{Value, json};
 use swarm_proto::v1::{
-    Annotations, GlobalJob, GlobalMode, NetworkAttachmentConfig, PlacementPreference, PortProtocol,
-    ReplicatedJob, ReplicatedMode, ResourceRequirements, ServiceMode, SpreadOver, Ulimit,
-    UpdateStatus, Version,
+    Annotations, ContainerSpec, EndpointSpec, FileReference, GlobalJob, GlobalMode, HealthConfig,
+    HostOptions, LogDriver, Meta, Mount, NetworkAttachmentConfig, Placement, PlacementPreference,
+    Platform, PortConfig, PortProtocol, ReplicatedJob, ReplicatedMode, ResourceRequirements,
+    Resources, RestartPolicy, Service, ServiceMode, ServiceSpec, SpreadOver, TaskSpec, Ulimit,
+    UpdateConfig, UpdateOrder, UpdateStatus, Version, placement_preference, service_mode,
 };
 
-use super::super::read;
-use super::*;
+use super::service_spec::{from_request, insert_defaults};
+use crate::time::span;
+
+fn service(service: &Service) -> Value {
+    json!(super::service::Service::from(service))
+}
+
+fn service_spec(spec: &ServiceSpec) -> Value {
+    json!(super::service_spec::ServiceSpec::from(spec))
+}
 
 fn text() -> impl Strategy<Value = String> {
     "[a-z]{1,5}"
@@ -194,13 +207,32 @@ prop_compose! {
     }
 }
 
+/// Returns whether every field of `part` has the same value in `whole`.
+fn contains(whole: &Value, part: &Value) -> bool {
+    match part {
+        Value::Object(fields) => {
+            whole.is_object()
+                && fields
+                    .iter()
+                    .all(|(key, value)| contains(&whole[key], value))
+        }
+        _ => whole == part,
+    }
+}
+
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(128))]
     #[test]
     fn a_spec_round_trips_through_json(spec in any_spec()) {
         let written = service_spec(&spec);
-        let read = read::service_spec(written.clone()).map_err(|error| TestCaseError::fail(error.message))?;
+        let read = from_request(written.clone()).map_err(|error| TestCaseError::fail(error.to_string()))?;
         prop_assert_eq!(&read, &spec, "{}", written);
+    }
+
+    #[test]
+    fn extensions_change_no_field_of_docker(spec in any_spec()) {
+        let extended = json!(super::service_spec::ServiceSpec::extended(&spec));
+        prop_assert!(contains(&extended, &service_spec(&spec)), "{}", extended);
     }
 }
 
@@ -231,7 +263,7 @@ fn shown(spec: ServiceSpec) -> Value {
 #[test]
 fn inspect_returns_a_spec_as_it_was_sent() {
     let given = from_the_command_line();
-    let spec = read::service_spec(given.clone()).unwrap();
+    let spec = from_request(given.clone()).unwrap();
     let mut inspected = shown(spec.clone());
     let runtime = inspected["TaskTemplate"]
         .as_object_mut()
@@ -243,7 +275,7 @@ fn inspect_returns_a_spec_as_it_was_sent() {
     assert_eq!(isolation, Some(json!("default")));
     assert_eq!(inspected, given);
     // An update without changes must produce the same spec.
-    assert_eq!(read::service_spec(shown(spec.clone())).unwrap(), spec);
+    assert_eq!(from_request(shown(spec.clone())).unwrap(), spec);
 }
 
 #[test]
@@ -254,7 +286,7 @@ fn keys_of_other_clients_are_understood_and_unknown_ones_kept() {
     given["Labels"] = Value::Null;
     given["Networks"] = json!([{"Target": "my-net"}]);
     given["X-Ours"] = json!({"a": 1});
-    let spec = read::service_spec(given).unwrap();
+    let spec = from_request(given).unwrap();
     assert_eq!(spec.rollback.unwrap().order(), UpdateOrder::StartFirst);
     let inspected = shown(spec);
     assert_eq!(inspected["Mode"], json!({"Replicated": {"Replicas": 3}}));
@@ -269,7 +301,7 @@ fn unsupported_features_are_rejected_by_name_unless_unset() {
         let mut given = from_the_command_line();
         *given.pointer_mut("/TaskTemplate/ContainerSpec").unwrap() =
             json!({"Image": "a", path: value});
-        read::service_spec(given).map_err(|error| error.message)
+        from_request(given).map_err(|error| error.to_string())
     };
     let nothing = json!({"CredentialSpec": null, "SELinuxContext": null, "NoNewPrivileges": false});
     assert!(with("Privileges", nothing).is_ok());
@@ -285,8 +317,8 @@ fn unsupported_features_are_rejected_by_name_unless_unset() {
 
 #[test]
 fn defaults_are_shown_on_request() {
-    let object = Service {
-        spec: Some(read::service_spec(from_the_command_line()).unwrap()),
+    let mut object = Service {
+        spec: Some(from_request(from_the_command_line()).unwrap()),
         update_status: Some(UpdateStatus::default()),
         spec_version: Some(Version { index: 1 }),
         ..Service::default()
@@ -294,7 +326,8 @@ fn defaults_are_shown_on_request() {
     let plain = service(&object);
     assert_eq!(plain["Spec"].get("UpdateConfig"), None);
     assert_eq!(plain.get("UpdateStatus"), None);
-    let inspected = service(&with_defaults(object));
+    insert_defaults(object.spec.as_mut().unwrap());
+    let inspected = service(&object);
     let task = &inspected["Spec"]["TaskTemplate"];
     assert_eq!(task["ContainerSpec"]["StopGracePeriod"], 10_000_000_000_i64);
     assert_eq!(task["RestartPolicy"]["Delay"], 5_000_000_000_i64);
@@ -306,4 +339,68 @@ fn defaults_are_shown_on_request() {
         inspected["Spec"]["EndpointSpec"]["Ports"][0]["Protocol"],
         PortProtocol::Tcp.word()
     );
+}
+
+#[test]
+fn a_ratio_is_shown_as_it_was_given() {
+    let config = UpdateConfig {
+        max_failure_ratio: 0.1,
+        ..UpdateConfig::default()
+    };
+    let shown = json!(super::service_spec::UpdateConfig::from(&config)).to_string();
+    assert!(shown.contains(r#""MaxFailureRatio":0.1,"#), "{shown}");
+}
+
+#[test]
+fn a_service_has_dockers_keys_in_dockers_order() {
+    let object = Service {
+        id: "s1".to_owned(),
+        meta: Some(Meta {
+            version: Some(Version { index: 7 }),
+            created_at: Some(prost_types::Timestamp {
+                seconds: 1_000_000_000,
+                nanos: 500_000_000,
+            }),
+            updated_at: None,
+        }),
+        spec: Some(from_request(from_the_command_line()).unwrap()),
+        ..Service::default()
+    };
+    let expected = concat!(
+        r#"{"ID":"s1","Version":{"Index":7},"CreatedAt":"2001-09-09T01:46:40.5Z","#,
+        r#""UpdatedAt":"0001-01-01T00:00:00Z","Spec":{"Name":"web","Labels":{},"TaskTemplate":{"#,
+        r#""ContainerSpec":{"Image":"nginx:alpine","Hosts":["1.2.3.4 h"],"Isolation":"default","#,
+        r#""DNSConfig":{},"Init":false},"Resources":{"Limits":{},"Reservations":{}},"#,
+        r#""Placement":{"Platforms":[{"Architecture":"amd64","OS":"linux"}]},"ForceUpdate":0,"#,
+        r#""Runtime":"container"},"Mode":{"Replicated":{"Replicas":2}},"EndpointSpec":{"#,
+        r#""Mode":"vip","Ports":[{"Protocol":"tcp","TargetPort":80,"PublishedPort":8080,"#,
+        r#""PublishMode":"ingress"}]}},"Endpoint":{"Spec":{}}}"#,
+    );
+    assert_eq!(service(&object).to_string(), expected);
+}
+
+#[test]
+fn an_extended_service_has_the_empty_fields_that_templates_read() {
+    let object = Service {
+        spec: Some(ServiceSpec::default()),
+        ..Service::default()
+    };
+    let shown = json!(super::service::Service::extended(&object));
+    let task = &shown["Spec"]["TaskTemplate"];
+    assert_eq!(task["ContainerSpec"]["Init"], false);
+    assert_eq!(task["ContainerSpec"]["DNSConfig"], json!({}));
+    assert_eq!(task["Resources"], json!({"Limits": {}, "Reservations": {}}));
+    assert_eq!(task["Placement"], json!({}));
+    assert_eq!(shown["Spec"]["EndpointSpec"]["Mode"], "vip");
+    assert_eq!(shown["Endpoint"]["Spec"]["Mode"], "vip");
+}
+
+#[test]
+fn a_request_cannot_set_an_extension() {
+    let mut given = from_the_command_line();
+    given["TaskTemplate"]["ContainerSpec"]["Privileged"] = true.into();
+    given["Schedule"] = "any type".into();
+    let spec = from_request(given).unwrap();
+    assert_eq!(spec.schedule, None);
+    assert_eq!(spec.task.unwrap().host, None);
 }
