@@ -153,8 +153,13 @@ pub fn update(old: &ServiceSpec, flags: &Update) -> Result<ServiceSpec, String> 
     files::change(&mut container.configs, &flags.config_add, &flags.config_rm)?;
     // Adding a capability cancels an earlier drop, and vice versa.
     let (add, drop) = flag_values::capabilities(&flags.cap_add, &flags.cap_drop);
-    container.capability_add.retain(|cap| !drop.contains(cap));
-    container.capability_drop.retain(|cap| !add.contains(cap));
+    // Stored names may have another spelling, such as "CAP_ALL" or "net_admin".
+    let lists = |names: &[String], stored: &str| {
+        let stored = swarm_proto::capability::parse(stored).unwrap_or(stored);
+        names.iter().any(|name| name == stored)
+    };
+    container.capability_add.retain(|cap| !lists(&drop, cap));
+    container.capability_drop.retain(|cap| !lists(&add, cap));
     change(&mut container.capability_add, add, |_| false);
     change(&mut container.capability_drop, drop, |_| false);
 

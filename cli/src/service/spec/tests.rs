@@ -250,3 +250,14 @@ fn a_global_service_has_no_replicas_to_set() {
     assert_eq!(set_replicas(&mut spec, 3), Err(()));
     assert!(updated(&spec, "--replicas 3").is_err());
 }
+
+#[test]
+fn dropping_a_capability_removes_every_stored_spelling_of_it() {
+    let mut old = created("nginx").unwrap();
+    let container = old.task.as_mut().unwrap().container.as_mut().unwrap();
+    container.capability_add = ["CAP_ALL", "net_admin", "CAP_KILL"]
+        .map(str::to_owned)
+        .to_vec();
+    let new = updated(&old, "--cap-drop CAP_ALL --cap-drop NET_ADMIN").unwrap();
+    assert_eq!(container_of(&new).capability_add, ["CAP_KILL"]);
+}
