@@ -102,7 +102,11 @@ pub fn ulimit(limit: &Ulimit) -> Result<(), Invalid> {
         )));
     }
     // -1 means no limit. The kernel reads other negative hard limits as very large numbers.
-    if limit.hard >= 0 && (limit.soft == -1 || limit.soft > limit.hard) {
+    let exceeds = match limit.soft {
+        -1 => limit.hard != -1,
+        soft => limit.hard >= 0 && soft > limit.hard,
+    };
+    if exceeds {
         return Err(Invalid::argument(format!(
             "ulimit soft limit must be less than or equal to hard limit: {} > {}",
             limit.soft, limit.hard
@@ -120,5 +124,20 @@ pub fn log_driver(driver: &LogDriver) -> Result<(), Invalid> {
         Ok(_) => Ok(()),
         Err(error @ LogError::Driver(_)) => Err(Invalid::unsupported(error.to_string())),
         Err(error) => Err(Invalid::argument(error.to_string())),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_unlimited_soft_limit_needs_an_unlimited_hard_limit() {
+        let accepts = |soft, hard| {
+            let name = "nofile".to_owned();
+            ulimit(&Ulimit { name, soft, hard }).is_ok()
+        };
+        assert!(accepts(-1, -1) && accepts(5, -1) && accepts(5, 5));
+        assert!(!accepts(-1, -2) && !accepts(-1, 5) && !accepts(6, 5));
     }
 }
