@@ -401,7 +401,8 @@ impl Servers {
         let dashboard = Dashboard::new(DashboardConfig {
             access: Arc::new(NodeQueryContext::new(node, slot.clone(), nodes.clone())),
             services: on_behalf_of(
-                Arc::new(Principal::admin("the dashboard")),
+                // Audit logs and change histories are filtered by this name, so it must not change.
+                Arc::new(Principal::admin("the web page")),
                 docker::services(services.clone()),
             ),
             nodes: nodes.clone(),
