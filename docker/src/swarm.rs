@@ -14,7 +14,7 @@ use base64::Engine as _;
 use base64::alphabet::URL_SAFE;
 use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
 use http::HeaderMap;
-use serde::Deserialize;
+use swarm_docker_api::engine::system::AuthConfig;
 use swarm_proto::v1::RegistryAuth;
 
 use crate::request::read;
@@ -25,14 +25,6 @@ const BASE64: GeneralPurpose = GeneralPurpose::new(
     &URL_SAFE,
     GeneralPurposeConfig::new().with_decode_padding_mode(DecodePaddingMode::Indifferent),
 );
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct Credentials {
-    username: String,
-    password: String,
-    identitytoken: String,
-}
 
 /// Reads the registry credentials from the `X-Registry-Auth` header, if there are any.
 ///
@@ -50,12 +42,8 @@ pub fn registry_auth(headers: &HeaderMap) -> Result<Option<RegistryAuth>, ApiErr
         return Ok(None);
     }
     let value = serde_json::from_slice(&value).map_err(|_| wrong())?;
-    let given: Credentials = read(value).map_err(|_| wrong())?;
-    let auth = RegistryAuth {
-        username: given.username,
-        password: given.password,
-        identity_token: given.identitytoken,
-    };
+    let given: AuthConfig = read(value).map_err(|_| wrong())?;
+    let auth = RegistryAuth::from(given);
     Ok((auth != RegistryAuth::default()).then_some(auth))
 }
 

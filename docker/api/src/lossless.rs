@@ -28,11 +28,25 @@ impl<T> Lossless<T> {
 }
 
 impl<T: DeserializeOwned + Default> Lossless<T> {
-    /// Wraps JSON that must be passed on even if it is not a valid `T`. The view is then empty.
+    /// Wraps JSON that must be passed on even if it is not a valid `T`. The view omits the fields
+    /// that have the wrong type.
     #[must_use]
     pub fn or_default(json: Value) -> Self {
-        let typed = decode(json.clone()).map_or_else(|_| T::default(), |read| read.value);
+        let read = |json| decode::<T>(json).ok().map(|read| read.value);
+        let typed = read(json.clone()).or_else(|| {
+            let mut fields = json.as_object()?.clone();
+            fields.retain(|key, value| {
+                read(Value::from_iter([(key.clone(), value.clone())])).is_some()
+            });
+            read(fields.into())
+        });
+        let typed = typed.unwrap_or_default();
         Self { typed, json }
+    }
+
+    /// Deserialises with [`Self::or_default`]. For JSON that a node stored unchecked and echoes.
+    pub(crate) fn lenient<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        Value::deserialize(deserializer).map(Self::or_default)
     }
 }
 
@@ -119,7 +133,16 @@ impl<'de, T: DeserializeOwned> Deserialize<'de> for Lossless<T> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::engine::container::ContainerSummary;
+    use crate::engine::container::{ContainerInspect, ContainerSummary};
+
+    #[test]
+    fn an_echoed_field_of_the_wrong_type_hides_no_other_field() {
+        let text =
+            r#"{"Config":{"AttachStdin":0,"Tty":true},"HostConfig":{"ContainerIDFile":false}}"#;
+        let container: ContainerInspect = serde_json::from_str(text).unwrap();
+        assert!(container.config.tty);
+        assert_eq!(container.config.json()["AttachStdin"], 0);
+    }
 
     #[test]
     fn an_edit_keeps_unknown_fields_and_adds_no_defaults() {

@@ -106,6 +106,7 @@ pub struct ContainerInspect {
     pub app_armor_profile: String,
     #[serde(rename = "ExecIDs")]
     pub exec_ids: Option<Vec<String>>,
+    #[serde(deserialize_with = "Lossless::lenient")]
     pub host_config: Lossless<HostConfig>,
     pub graph_driver: GraphDriver,
     #[serde(skip_serializing_if = "is_default")]
@@ -113,6 +114,7 @@ pub struct ContainerInspect {
     #[serde(skip_serializing_if = "is_default")]
     pub size_root_fs: Option<u64>,
     pub mounts: Vec<MountPoint>,
+    #[serde(deserialize_with = "Lossless::lenient")]
     pub config: Lossless<Config>,
     pub network_settings: NetworkSettings,
     /// Only the cluster endpoint sets this field.
