@@ -155,7 +155,7 @@ impl Agent {
         // A task container that the local store does not list is left over from an earlier setup.
         for Container { owner, .. } in containers {
             if matches!(&owner, Owner::Task(task) if !stored.tasks.contains_key(task)) {
-                tracing::warn!(task = %owner, "removing a container without a task");
+                tracing::warn!(task = %owner, "removing a leftover container whose task is unknown to this node");
                 config.runtime.remove(&owner).await?;
             }
         }
@@ -168,7 +168,7 @@ impl Agent {
             Ok(()) => {}
             // Only tasks on overlay networks need the data path address; they fail with this error.
             Err(NetworkError::Invalid(reason)) => {
-                tracing::warn!(%reason, "no overlay networks on this node");
+                tracing::warn!(%reason, "overlay networks are unavailable on this node");
             }
             Err(error) => return Err(error.into()),
         }
@@ -293,7 +293,7 @@ impl Agent {
     }
 
     /// Watches the session state, which includes the node's role and the list of managers. The
-    /// daemon renews the node's certificate when it names a different role.
+    /// daemon renews the node's certificate when the role differs from the certificate's.
     #[must_use]
     pub fn session(&self) -> watch::Receiver<SessionState> {
         self.session.clone()

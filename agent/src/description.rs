@@ -141,7 +141,9 @@ impl HostDescription {
                         Err(error) => tracing::warn!(%error, "cannot read the node's routes"),
                     }
                 }
-                tracing::warn!("netlink route notifications have stopped");
+                tracing::warn!(
+                    "netlink route notifications have stopped; route changes are no longer detected"
+                );
             };
             tokio::select! {
                 () = stopped.cancelled() => {}

@@ -29,7 +29,7 @@ pub enum AgentError {
         why: String,
     },
     /// A task that never had a container has no logs.
-    #[error("task {task} has no output, since it has not run: {why}")]
+    #[error("task {task} has no logs because it has not run: {why}")]
     NeverRan {
         /// Short task name, such as "web.1".
         task: String,
@@ -37,7 +37,7 @@ pub enum AgentError {
         why: String,
     },
     /// The reference names a service with several tasks on this node.
-    #[error("{service} has several tasks on this node, name one of them: {tasks}")]
+    #[error("{service} has several tasks on this node; specify one of them: {tasks}")]
     SeveralTasks {
         /// The service.
         service: String,
@@ -45,7 +45,7 @@ pub enum AgentError {
         tasks: String,
     },
     /// The ID prefix matches more than one task.
-    #[error("task {0} is ambiguous: give more of its ID")]
+    #[error("task ID prefix {0} is ambiguous: specify more characters of the ID")]
     Ambiguous(String),
     /// The agent has ended.
     #[error("the agent has stopped")]

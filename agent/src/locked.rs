@@ -45,7 +45,7 @@ pub async fn stop_tasks_without_manager(
                     tracing::warn!(
                         task = task.id,
                         ?end,
-                        "stopping the task because this node is locked (--on-silence stop)"
+                        "stopping the task because this manager is locked by autolock (--on-silence stop)"
                     );
                 }
             })

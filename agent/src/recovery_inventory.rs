@@ -72,7 +72,7 @@ fn add_files(holdings: &mut Holdings, task: &Task, pid: i32, found: &mut BTreeSe
             Ok(data) if found.insert(file.id.clone()) => data.into(),
             Ok(_) => continue,
             Err(error) => {
-                tracing::warn!(task = task.id, file = file.name, %error, "cannot read a file back from its container");
+                tracing::warn!(task = task.id, file = file.name, %error, "cannot read a secret or config from the task's container for cluster recovery");
                 continue;
             }
         };

@@ -80,7 +80,7 @@ impl Relay {
     fn reserve(&self) -> Result<(mpsc::OwnedPermit<Tunnel>, OwnedSemaphorePermit), &'static str> {
         let permit = Arc::clone(&self.permits).try_acquire_owned();
         let permit = permit
-            .map_err(|_| "the node has too many relay connections from managers; close some")?;
+            .map_err(|_| "the node has too many relay connections from managers; retry after other Docker API requests finish")?;
         let served = self.served.clone().try_reserve_owned();
         let served = served.map_err(|_| "the node does not serve Docker's API")?;
         Ok((served, permit))

@@ -96,31 +96,31 @@ pub(crate) struct SessionLoop {
 
 #[derive(Debug, thiserror::Error)]
 enum SessionError {
-    #[error("no manager is known: join a cluster first")]
+    #[error("no manager address is known: join a cluster first")]
     NoManager,
     #[error("{0}")]
     Address(String),
     #[error("manager {addr} refuses the session: {status}")]
     Refused { addr: String, status: String },
     #[error(
-        "manager {addr} reports that this node was removed from the cluster; its tasks are stopped, run `swarm leave` to reset it: {status}"
+        "manager {addr} reports that this node was removed from the cluster; the node's tasks are stopped; run `swarm leave` to reset the node: {status}"
     )]
     Removed { addr: String, status: String },
     #[error("manager {addr} did not register this node within {waited:?}")]
     Slow { addr: String, waited: Duration },
     #[error(transparent)]
     Distrusted(#[from] Distrust),
-    #[error("manager {0} ended the session")]
+    #[error("manager {0} closed the session with this node")]
     Closed(String),
     #[error("manager {0} sent an unexpected message")]
     Protocol(String),
-    #[error("manager {0} has stopped reading messages")]
+    #[error("manager {0} has stopped reading messages from this node")]
     Stuck(String),
     #[error("manager {addr} cannot reach a leader; switching to manager {other}")]
     Leaderless { addr: String, other: String },
     #[error(transparent)]
     Set(#[from] super::assignments::state::SetError),
-    #[error("cannot save assignments: {0}")]
+    #[error("cannot save the task assignments: {0}")]
     Local(#[from] super::assignments::store::LocalError),
     #[error("the agent is stopping")]
     Stopping,
@@ -182,7 +182,7 @@ impl SessionLoop {
                 Ok(_) => return,
                 Err(error) => error,
             };
-            tracing::info!(%error, "no session");
+            tracing::info!(%error, "no session with a manager");
             let registered = self.state.borrow().manager.is_some();
             self.state.send_modify(|state| {
                 state.manager = None;
@@ -290,7 +290,7 @@ impl SessionLoop {
     }
 
     fn begin(&self, addr: &str, registered: Registered) {
-        tracing::info!(manager = addr, session = %registered.session_id, "registered");
+        tracing::info!(manager = addr, session = %registered.session_id, "registered with a manager");
         self.state.send_modify(|state| {
             state.manager = Some(addr.to_owned());
             state.session_id = Some(SessionId::from(registered.session_id));
@@ -435,7 +435,9 @@ impl Live {
     fn open(&mut self, connection: u64, at: &SessionLoop) {
         if self.opening.len() >= CONNECTIONS_MAX {
             // Send no rejection: the manager's request will time out along with the pending ones.
-            tracing::warn!("too many concurrent relay requests from the manager; dropping one");
+            tracing::warn!(
+                "too many concurrent relay requests from the manager; dropping the newest request"
+            );
             return;
         }
         if let Ok(channel) = at.connector.channel(&self.addr) {
@@ -478,7 +480,7 @@ impl Live {
         if self.outbox.try_send(message(body)).is_err() {
             // The caller checked that the queue had room, so it must be closed. The next session
             // resends everything.
-            tracing::debug!("message not sent: the session is closing");
+            tracing::debug!("cannot send a message to the manager: the session is closing");
         }
     }
 

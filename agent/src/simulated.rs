@@ -27,7 +27,7 @@ use crate::session::{Connector, SessionLoop, SessionState};
 
 /// Callbacks for agent events. They run in the agents' loops and must not block.
 pub trait Observer: Send + Sync + 'static {
-    /// The agent was given a task.
+    /// Called when a task is assigned to the agent.
     fn assigned(&self, task: &Task);
     /// The agent has applied an assignment set.
     fn applied(&self, set: &AssignmentSet);

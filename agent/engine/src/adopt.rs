@@ -47,14 +47,14 @@ pub(crate) async fn adopt(
         // A container's record is written before its first start, so a started container without a
         // record has lost it. Keep such a container, because it may hold data.
         if *state != ContainerState::Created {
-            tracing::error!(container = %left, "a container has no record and is left untouched; see docs/reference/deletion.md");
+            tracing::error!(container = %left, "a container has no record in the data directory and is left untouched; see docs/reference/deletion.md");
             continue;
         }
         tracing::warn!(container = %left, "removing a container whose creation did not finish");
         shared.runtime.remove(left).await.map_err(runtime_error)?;
     }
     if let Err(error) = volume_removal::refresh_users(shared).await {
-        tracing::warn!(%error, "cannot list the volumes in use; volumes cannot be removed");
+        tracing::warn!(%error, "cannot list the volumes in use; volume removal is unavailable");
     }
     deletion::start(shared.volumes.leftovers());
     let mut begun = Vec::new();
@@ -68,7 +68,7 @@ pub(crate) async fn adopt(
             shared.attachments.hold(&id, attachments_of(&container));
             for name in volumes_of(&container) {
                 if let Err(error) = shared.volumes.acquire(name, &id).await {
-                    tracing::warn!(%error, "cannot acquire a volume of a running container");
+                    tracing::warn!(%error, "cannot mount a volume for a container that is already running");
                 }
             }
         }

@@ -198,7 +198,7 @@ impl Attachments {
 
     /// Returns the granted attachments that are missing from the assignments.
     fn missing(&self, managers: &dyn Managers) -> BTreeMap<ContainerId, Vec<TaskId>> {
-        // Borrowed first: an attachment is in the assignments before it is marked as granted.
+        // Read `held` first: an attachment is in the assignments before it is marked as granted.
         let held = self.0.held.borrow();
         let granted = managers.granted();
         let mut missing: BTreeMap<_, Vec<_>> = BTreeMap::new();
@@ -226,7 +226,7 @@ impl Attachments {
 
     /// Returns the assigned attachments that no container uses.
     fn surplus(&self, managers: &dyn Managers) -> BTreeSet<TaskId> {
-        // Read first: a container holds an attachment before it requests it.
+        // Read the assignments first: a container registers an attachment before requesting it.
         let mut surplus = managers.granted().ids;
         let held = self.0.held.borrow();
         surplus.retain(|id| !held.values().any(|ids| ids.contains_key(id)));
@@ -248,7 +248,7 @@ impl Attachments {
             if let Err(status) = released.await {
                 tracing::warn!(
                     error = status.message(),
-                    "cannot release an unused network attachment, trying again"
+                    "cannot release an unused network attachment; retrying"
                 );
                 tokio::time::sleep(RETRY).await;
                 continue;

@@ -37,7 +37,7 @@ use crate::{health, steps};
 /// Capacity of a container's request queue. Callers wait when it is full.
 const REQUESTS: usize = 16;
 
-/// The result of a step.
+/// The result of a lifecycle step, such as starting or stopping the container.
 pub(crate) enum Done {
     Event(Event),
     /// The container has started, with this networking and PID.
@@ -103,7 +103,7 @@ impl Driver {
     async fn run(mut self, mut inbox: mpsc::Receiver<PendingRequest>, mut first: Vec<Action>) {
         let mut panics = 0;
         while let Err(reason) = caught(self.drive(&mut inbox, first)).await {
-            tracing::error!(reason, "the container's loop has panicked");
+            tracing::error!(reason, "the container's lifecycle loop panicked");
             let Some(next) = self.fail(ContainerError::failed(reason), panics).await else {
                 return;
             };
@@ -169,7 +169,9 @@ impl Driver {
             .await
             .is_err()
         {
-            tracing::warn!("steps did not finish before shutdown; the next start resumes them");
+            tracing::warn!(
+                "container operations did not finish before shutdown; swarmd resumes them when it restarts"
+            );
         }
     }
 
@@ -215,7 +217,7 @@ impl Driver {
             if needs_persisting(&before, container)
                 && let Err(error) = self.shared.store.write(&self.id, container).await
             {
-                tracing::error!(%error, "cannot save the container's record");
+                tracing::error!(%error, "cannot save the container's state to disk");
                 unsaved = Some(error);
             }
             if before.name != container.name {

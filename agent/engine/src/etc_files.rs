@@ -41,7 +41,7 @@ pub fn etc_hosts(
             Address::HostGateway => sandbox.host_addr.filter(|_| has_egress),
         };
         let addr = addr.ok_or_else(|| {
-            format!("host entry {line:?}: all networks are internal, so the host cannot be reached")
+            format!("cannot resolve host entry {line:?}: all networks are internal, so the host cannot be reached from the container")
         })?;
         let _ = writeln!(text, "{addr}\t{name}");
     }
@@ -61,7 +61,8 @@ pub fn etc_hosts(
 
 /// Parses an `--add-host` entry.
 pub(crate) fn host_entry(line: &str) -> Result<(&str, Address), String> {
-    extra_host::parse(line).ok_or_else(|| format!("host entry {line:?} is not \"name:address\""))
+    extra_host::parse(line)
+        .ok_or_else(|| format!("invalid host entry {line:?}: expected \"name:address\""))
 }
 
 /// Renders /etc/resolv.conf. The spec's settings override the host's.

@@ -286,7 +286,7 @@ impl Containers {
         let view = self.find(reference)?;
         let removed = match &view.task {
             Some(_) if !how.force => Err(ContainerError::conflict(
-                "it belongs to a service: remove or scale the service, or force remove to have the task replaced",
+                "the container belongs to a service: remove or scale down the service, or use --force to replace the task",
             )),
             // The manager replaces the killed task, and the agent removes its container.
             Some(_) => self
@@ -524,7 +524,11 @@ async fn uncancellable<T: Send + 'static>(
     work: impl Future<Output = Result<T>> + Send + 'static,
 ) -> Result<T> {
     let done = tokio::spawn(work).await;
-    done.unwrap_or_else(|error| Err(ContainerError::failed(format!("ended abnormally: {error}"))))
+    done.unwrap_or_else(|error| {
+        Err(ContainerError::failed(format!(
+            "the operation was aborted by an internal error: {error}"
+        )))
+    })
 }
 
 fn missing(reference: &str) -> ContainerError {

@@ -1,4 +1,4 @@
-//! Records volume owners and checks tasks' volume claims. The rules are in `swarm_proto::volumes`.
+//! Records volume owners and checks tasks' access to volumes. See `swarm_proto::volumes`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -30,7 +30,7 @@ pub(crate) async fn reattach(
     shared.attachments.keep(&id, &attachments_of(container));
     if shared.attachments.has_surplus() {
         return Err(ContainerError::unavailable(
-            "an unused network attachment is not released yet",
+            "cannot reattach the container until this node's unused network attachments are released",
         ));
     }
     let before = container.networking.clone().unwrap_or_default().endpoints;
@@ -108,7 +108,7 @@ async fn moved(
                 network,
                 address,
                 address6,
-                "a container's address was reassigned; it has new addresses"
+                "assigned new IP addresses to a container because its previous address is no longer available"
             );
             return Ok(Some(ContainerEndpoint {
                 attachment,
@@ -121,7 +121,7 @@ async fn moved(
     tracing::warn!(
         container = name,
         network,
-        "disconnecting a container from a network that is gone or has no address for it"
+        "disconnecting a container from a network that no longer exists or has no free IP address"
     );
     Ok(None)
 }

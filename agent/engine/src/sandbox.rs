@@ -76,9 +76,9 @@ pub(crate) fn sandbox_spec(container: &Container) -> Result<Option<SandboxSpec>,
     let spec = spec(container);
     let mut nameservers = Vec::new();
     for server in &spec.dns_nameservers {
-        let addr: IpAddr = server
-            .parse()
-            .map_err(|_| ContainerError::invalid(format!("{server} is not an ip address")))?;
+        let addr: IpAddr = server.parse().map_err(|_| {
+            ContainerError::invalid(format!("DNS server {server} is not an ip address"))
+        })?;
         nameservers.push(addr);
     }
     let attachments = networking.endpoints.into_iter().map(|endpoint| {

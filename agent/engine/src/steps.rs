@@ -357,7 +357,7 @@ pub(crate) async fn stop(
         match sent {
             // A duration beyond the timer's range sleeps forever.
             Ok(()) => tokio::time::sleep(grace).await,
-            Err(error) => tracing::debug!(%error, "cannot send the stop signal"),
+            Err(error) => tracing::debug!(%error, "cannot send the stop signal to the container"),
         }
     }
     let killed = shared.runtime.kill(&owner, libc::SIGKILL).await;
@@ -388,7 +388,7 @@ async fn remove_sandbox(shared: &Shared, owner: &Owner) -> Result<(), ContainerE
         attempt += 1;
         match removed {
             Err(error) if attempt < ATTEMPTS => {
-                tracing::info!(%error, "cannot remove sandbox, trying again")
+                tracing::info!(%error, "cannot remove the network sandbox; retrying")
             }
             removed => return removed.map_err(network_error),
         }
@@ -412,7 +412,7 @@ pub(crate) async fn remove(
         match shared.runtime.remove(&owner).await {
             Ok(()) | Err(RuntimeError::NotFound(_)) => break,
             Err(error) if attempt < ATTEMPTS => {
-                tracing::info!(%error, "cannot remove container, trying again")
+                tracing::info!(%error, "cannot remove the container; retrying")
             }
             Err(error) => return Err(runtime_error(error)),
         }

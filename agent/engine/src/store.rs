@@ -50,7 +50,10 @@ impl<M: Message + Default + 'static> RecordStore<M> {
                 }
                 let bytes = disk.read(&path)?;
                 let record = M::decode(&*bytes).map_err(|error| {
-                    io::Error::other(format!("{} is damaged: {error}", path.display()))
+                    io::Error::other(format!(
+                        "record file {} is damaged: {error}",
+                        path.display()
+                    ))
                 })?;
                 records.push(record);
             }
@@ -100,7 +103,10 @@ impl<M: Message + Default + 'static> RecordStore<M> {
         work: impl Future<Output = io::Result<T>> + Send + 'static,
     ) -> Result<T, ContainerError> {
         let failed = |reason: String| {
-            ContainerError::failed(format!("cannot use {}: {reason}", self.dir.display()))
+            ContainerError::failed(format!(
+                "cannot update the records in {}: {reason}",
+                self.dir.display()
+            ))
         };
         match self.threads.blocking().run(work).await {
             Ok(done) => done.map_err(|error| failed(error.to_string())),

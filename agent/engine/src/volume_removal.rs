@@ -96,7 +96,7 @@ pub(crate) async fn remove(
     shared.emit_volume_event(name, "destroy");
     deletion::delete(removed).await.map_err(|error| {
         ContainerError::failed(format!(
-            "remove {name}: the volume is removed, but some of its files are left: {error}"
+            "remove {name}: the volume was removed, but some of its files could not be deleted: {error}"
         ))
     })
 }
@@ -112,7 +112,7 @@ pub(crate) async fn remove_anonymous(shared: &Shared, names: &[String], containe
             continue;
         }
         if let Err(error) = remove(shared, name, Some(container)).await {
-            tracing::info!(volume = %name, %error, "an anonymous volume was not removed with its container");
+            tracing::info!(volume = %name, %error, "cannot remove an anonymous volume of a removed container");
         }
     }
 }

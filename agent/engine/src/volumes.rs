@@ -270,7 +270,7 @@ impl Volumes {
         self.get(name)?;
         let path = self.path(name);
         let size = blocking(move || tree::size(&path)).await;
-        size.map_err(|error| cannot("size", name, &error))
+        size.map_err(|error| cannot("get the size of volume", name, &error))
     }
 }
 
@@ -312,7 +312,9 @@ fn check_name(name: &str) -> Result<(), ContainerError> {
         )));
     }
     if name.len() > NAME_MAX {
-        let text = format!("create {name}: a volume name has at most {NAME_MAX} characters");
+        let text = format!(
+            "create {name}: the volume name is too long: at most {NAME_MAX} characters are allowed"
+        );
         return Err(ContainerError::invalid(text));
     }
     Ok(())
@@ -430,8 +432,9 @@ fn with_address(data: &str) -> io::Result<String> {
         .map(|word| match word.strip_prefix("addr=") {
             Some(host) => {
                 let found = (host, 0).to_socket_addrs()?.next();
-                let found =
-                    found.ok_or_else(|| io::Error::other(format!("no address for {host}")))?;
+                let found = found.ok_or_else(|| {
+                    io::Error::other(format!("cannot resolve host {host}: no IP address found"))
+                })?;
                 Ok(format!("addr={}", found.ip()))
             }
             None => Ok(word.to_owned()),

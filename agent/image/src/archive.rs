@@ -220,7 +220,7 @@ impl<R: Read> Archive<R> {
             next.offset = next
                 .offset
                 .checked_add(length as u64)
-                .ok_or_else(|| io::Error::other("a sparse file is too large"))?;
+                .ok_or_else(|| io::Error::other("a sparse file in the tar archive is too large"))?;
             return Ok(Some(piece));
         }
         Ok(None)
@@ -229,7 +229,7 @@ impl<R: Read> Archive<R> {
     /// Fills the buffer to `wanted` bytes. Returns `false` if the archive ends between two entries.
     fn fill(&mut self, wanted: usize) -> io::Result<bool> {
         if wanted > 2 * MAX_HEADERS {
-            return Err(io::Error::other("a header is too large"));
+            return Err(io::Error::other("a tar header is too large"));
         }
         let missing = (wanted - self.buffer.len()) as u64;
         let mut more = (&mut self.reader).take(missing);

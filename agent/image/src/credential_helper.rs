@@ -57,7 +57,9 @@ impl Credentials {
             false => format!("docker-credential-{name}"),
         };
         let response = tokio::time::timeout(TIMEOUT, run(&program, registry)).await;
-        match response.unwrap_or_else(|_| Err(format!("timed out after {TIMEOUT:?}"))) {
+        match response
+            .unwrap_or_else(|_| Err(format!("the credential helper timed out after {TIMEOUT:?}")))
+        {
             Ok(None) => given,
             Ok(auth) => Self { auth, ..given },
             Err(reason) => {
@@ -100,8 +102,10 @@ async fn run(program: &str, registry: &str) -> Result<Option<RegistryAuth>, Stri
         };
     }
     // The error must not include the helper's output, which is secret.
-    let response: Response = serde_json::from_slice(&output.stdout)
-        .map_err(|_| "invalid response: expected {\"Username\": …, \"Secret\": …}".to_owned())?;
+    let response: Response = serde_json::from_slice(&output.stdout).map_err(|_| {
+        "invalid response from the credential helper: expected {\"Username\": …, \"Secret\": …}"
+            .to_owned()
+    })?;
     Ok(Some(match response.username.as_str() {
         "<token>" => RegistryAuth {
             identity_token: response.secret,

@@ -28,7 +28,7 @@ pub enum ImageError {
     /// Any other failure.
     #[error("{step}: {reason}")]
     Failed {
-        /// The step that failed, such as "find image".
+        /// The step that failed, such as "cannot look up the image".
         step: &'static str,
         /// The cause of the failure.
         reason: String,
@@ -40,8 +40,8 @@ pub(crate) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> Result<T, ImageError> {
     let done = tokio::task::spawn_blocking(work).await;
-    done.expect("file work does not panic")
-        .map_err(failed("use the image store"))
+    done.expect("image store I/O does not panic")
+        .map_err(failed("cannot access the image store"))
 }
 
 /// Returns a function that reports an I/O error as a failure of `step`.

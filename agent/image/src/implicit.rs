@@ -259,7 +259,7 @@ impl<'a> Stack<'a> {
         target: impl AsFd,
     ) -> io::Result<()> {
         let failed = |why: &str| {
-            let text = format!("a hard link to {}, {why}", to.display());
+            let text = format!("cannot create a hard link to {}: {why}", to.display());
             tree::with_path(path, io::Error::other(text))
         };
         let mut file = to;
@@ -270,14 +270,14 @@ impl<'a> Stack<'a> {
                 continue;
             }
             let Some((found, stat)) = self.find(file, number)? else {
-                return Err(failed("which does not exist in any layer"));
+                return Err(failed("the target does not exist in any layer"));
             };
             if self.layers[found].implicit.links.contains_key(file) {
                 number = found;
                 continue;
             }
             if tree::kind(&stat) == libc::S_IFDIR {
-                return Err(failed("which is a directory"));
+                return Err(failed("the target is a directory"));
             }
             let (from, from_name) = tree::split(file);
             let from = tree::open_dir(&self.layers[found].files, from)?;
@@ -287,6 +287,6 @@ impl<'a> Stack<'a> {
             linkat(&from, from_name, &parent, name, AtFlags::empty())?;
             return Ok(());
         }
-        Err(failed("which is part of a link cycle"))
+        Err(failed("the target is part of a link cycle"))
     }
 }

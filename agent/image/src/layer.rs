@@ -99,7 +99,7 @@ impl<R: Read> Read for HashingReader<R> {
             Some(left) => self.left = left,
             None => {
                 self.over = true;
-                return Err(io::Error::other("too large"));
+                return Err(io::Error::other("the unpacked layer is too large"));
             }
         }
         Ok(n)

@@ -105,7 +105,7 @@ impl Files {
         let mut buffer = vec![0; 128 << 10];
         while let Some(entry) = archive.next_entry()? {
             if files.len() + links.len() >= MAX_FILES {
-                return Err(io::Error::other("too many files"));
+                return Err(io::Error::other("the archive contains too many files"));
             }
             let path = plain(&entry.path);
             match entry.kind {
@@ -151,7 +151,7 @@ impl Files {
             .len();
         if size > MAX_JSON {
             return Err(failed(format!(
-                "{size} bytes exceed the limit of {MAX_JSON} bytes"
+                "the file size of {size} bytes exceeds the limit of {MAX_JSON} bytes"
             )));
         }
         fs::read(place).map_err(|err| failed(err.to_string()))

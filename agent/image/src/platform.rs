@@ -42,7 +42,9 @@ impl Platforms {
             let rank = all.rank("linux", architecture, variant)?;
             all.0.into_iter().nth(rank)
         });
-        let found = found.ok_or_else(|| format!("{platform:?} is an unknown platform"))?;
+        let found = found.ok_or_else(|| {
+            format!("unknown platform {platform:?}: expected a value such as linux/amd64")
+        })?;
         Ok(Self(vec![found]))
     }
 

@@ -63,7 +63,7 @@ impl Puller {
         Ok(Self {
             store,
             registries: registries.map_err(|err| ImageError::Failed {
-                step: "create registry client",
+                step: "cannot create the registry client",
                 reason: err.to_string(),
             })?,
             helpers,
@@ -110,7 +110,7 @@ impl Puller {
                 let store = self.store.clone();
                 return match blocking(move || Ok(store.find(&name))).await? {
                     Some(record) if reference.digest().is_none() => {
-                        tracing::warn!(image, error = %err, "registry unreachable, using the image on this node");
+                        tracing::warn!(image, error = %err, "the registry is unreachable; using the local copy of the image");
                         Ok(record)
                     }
                     _ => Err(remote.error(err)),
@@ -134,7 +134,7 @@ impl Puller {
         let needed = dedup_layers(&diff_ids);
         if needed.len() > MAX_LAYERS {
             return Err(remote.fail(format!(
-                "the image has {} different layers, the kernel's limit is {MAX_LAYERS}",
+                "the image has {} different layers, which exceeds the kernel's limit of {MAX_LAYERS}",
                 needed.len()
             )));
         }

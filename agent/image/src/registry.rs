@@ -47,10 +47,10 @@ pub(crate) enum RegistryError {
     #[error("{0}")]
     Unreachable(String),
     /// The manifest or blob does not exist.
-    #[error("not found")]
+    #[error("manifest or blob not found in the registry")]
     Missing,
     /// The credentials are missing or were rejected.
-    #[error("access refused")]
+    #[error("access refused by the registry: the credentials are missing or invalid")]
     Denied,
     /// The response is invalid or unexpected.
     #[error("{0}")]

@@ -47,7 +47,7 @@ impl ImageService {
     ) -> Result<Self, ImageError> {
         // Fails harmlessly if the process has already installed a crypto provider.
         let _ = rustls::crypto::ring::default_provider().install_default();
-        let store = ImageStore::open(root).map_err(failed("open the image store"))?;
+        let store = ImageStore::open(root).map_err(failed("cannot open the image store"))?;
         Ok(Self {
             limits: settings.limits,
             puller: Arc::new(Puller::new(store.clone(), settings)?),
@@ -100,7 +100,7 @@ impl ImageService {
             Some(record) => record,
             // The reference may be an image ID.
             None => (self.find(reference).await).map_err(|_| ImageError::Failed {
-                step: "find image",
+                step: "cannot look up the image",
                 reason: format!("image {reference} is not on this node"),
             })?,
         };
@@ -140,7 +140,7 @@ impl ImageService {
     pub async fn inspect(&self, image: &str) -> Result<Image, ImageError> {
         let (store, (image, _)) = (self.store.clone(), self.lookup(image).await?);
         let described = blocking(move || Ok(describe(&store, &image))).await?;
-        described.map_err(failed("inspect image"))
+        described.map_err(failed("cannot inspect the image"))
     }
 
     /// Returns the paths that the image with this ID declares with `VOLUME`.
@@ -235,7 +235,7 @@ impl ImageService {
             Ok(()) => Ok(true),
             Err(RegistryError::Denied) => Ok(false),
             Err(error) => Err(ImageError::Failed {
-                step: "log in",
+                step: "cannot log in to the registry",
                 reason: format!("{registry}: {error}"),
             }),
         }

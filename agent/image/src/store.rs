@@ -224,7 +224,7 @@ impl ImageStore {
         let made = implicit::supplement(&stack, &dir.join("fs")).and_then(|needed| {
             if needed && layers.len() == MAX_LAYERS {
                 let text =
-                    format!("the image needs an extra layer for its implicit directories, but already has the maximum of {MAX_LAYERS}");
+                    format!("the image needs an extra layer for its implicit directories, but already has the maximum of {MAX_LAYERS} layers");
                 return Err(io::Error::other(text));
             }
             if needed {
@@ -356,11 +356,11 @@ impl ImageStore {
         let bytes = self
             .blob(&record.config)
             .ok_or_else(|| ImageError::Failed {
-                step: "read image configuration",
-                reason: format!("{} is missing or damaged", record.config),
+                step: "cannot read image configuration",
+                reason: format!("blob {} is missing or damaged", record.config),
             })?;
         serde_json::from_slice(&bytes).map_err(|err| ImageError::Failed {
-            step: "read image configuration",
+            step: "cannot read image configuration",
             reason: err.to_string(),
         })
     }

@@ -64,7 +64,8 @@ async fn archives_that_reach_outside_are_refused() {
     let (image, _) = host.registry.put_image("linked", json!({}), &[layer]);
     let err = runtime.pull(&image, None).await.unwrap_err().to_string();
     assert!(
-        err.contains("/link: a hard link to") && err.contains("does not exist in any layer"),
+        err.contains("/link: cannot create a hard link to")
+            && err.contains("does not exist in any layer"),
         "{err}"
     );
     assert_eq!(count(&host.config.root.join("images")), 0);
@@ -807,7 +808,8 @@ async fn size_mismatches_with_the_manifest_are_detected() {
     host.registry.put_manifest("sized", "1", &kind, &other);
     let err = runtime.pull(&image, None).await.unwrap_err();
     assert!(
-        err.to_string().contains("unusable image configuration"),
+        err.to_string()
+            .contains("is too large or has an unsupported digest"),
         "{err}"
     );
     for dir in ["layers", "tmp", "images"] {

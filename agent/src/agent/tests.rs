@@ -447,7 +447,7 @@ async fn a_task_is_found_by_id_name_or_service() {
         .await;
     let several = agent.find_task("web").unwrap_err().to_string();
     assert!(
-        several.ends_with("name one of them: web.2, web.3"),
+        several.ends_with("specify one of them: web.2, web.3"),
         "{several}"
     );
     agent.stop().await;
@@ -709,7 +709,7 @@ async fn a_task_runs_only_once_it_is_healthy_and_fails_when_it_no_longer_is() {
     let received = rig
         .manager
         .received(|h| h.last("a").is_some_and(|status| !status.err.is_empty()));
-    let why = "not healthy yet: its health check ended with 1: check";
+    let why = "the container is not healthy yet: the health check exited with code 1: check";
     assert_eq!(received.await.last("a").unwrap().err, why);
     rig.runtime.change(|s| s.exec_exit = 0);
     rig.manager
@@ -718,7 +718,7 @@ async fn a_task_runs_only_once_it_is_healthy_and_fails_when_it_no_longer_is() {
     rig.runtime.change(|s| s.exec_exit = 1);
     let received = rig.manager.received(|h| h.is("a", TaskState::Failed)).await;
     let last = received.last("a").unwrap();
-    let why = "task: unhealthy container: its health check ended with 1: check";
+    let why = "task: unhealthy container: the health check exited with code 1: check";
     assert_eq!((last.err.as_str(), last.health_results.len()), (why, 2));
     assert!(rig.runtime.state().calls.contains(&"stop a".to_owned()));
     agent.stop().await;

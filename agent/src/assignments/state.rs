@@ -45,7 +45,9 @@ pub struct AssignmentState {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SetError {
     /// The incremental set does not start from the node's revision.
-    #[error("incremental assignments start at revision {applies_to}, but this node is at {held}")]
+    #[error(
+        "cannot apply incremental task assignments: they start at revision {applies_to}, but this node is at revision {held}"
+    )]
     Gap {
         /// The node's revision.
         held: u64,
@@ -54,7 +56,7 @@ pub enum SetError {
     },
     /// The set is older than the node's revision.
     #[error(
-        "the manager sent stale assignments of revision {offered}; this node is already at {held}"
+        "the manager sent stale assignments of revision {offered}; this node is already at revision {held}"
     )]
     Stale {
         /// The node's revision.
@@ -67,11 +69,11 @@ pub enum SetError {
     Invalid(String),
     /// The set needs a higher feature level than this build has.
     #[error(
-        "these assignments need feature level {0}, and this build has {LEVEL}: upgrade swarmd on this node"
+        "the task assignments need feature level {0}, but this swarmd supports only level {LEVEL}: upgrade swarmd on this node"
     )]
     LevelTooHigh(u32),
     /// The set exceeds [`SET_MAX`].
-    #[error("assignments are larger than {SET_MAX} bytes")]
+    #[error("the task assignments exceed the size limit of {SET_MAX} bytes")]
     TooLarge,
 }
 
@@ -141,7 +143,7 @@ impl Assembler {
             Ok(kind) => kind == AssignmentsType::Complete,
             Err(_) => {
                 return Err(SetError::Invalid(format!(
-                    "unknown type {} of assignments",
+                    "unknown assignment message type {}",
                     message.r#type
                 )));
             }
@@ -230,7 +232,9 @@ pub fn apply(
     let changes = set.changes()?;
     for change in &changes {
         let Some(change) = &change.change else {
-            return Err(SetError::Invalid("unknown type of change".to_owned()));
+            return Err(SetError::Invalid(
+                "unknown type of assignment change".to_owned(),
+            ));
         };
         if !apply_change(&mut next, change, node)? {
             early.push(change);
@@ -239,7 +243,7 @@ pub fn apply(
     for change in early {
         if !apply_change(&mut next, change, node)? {
             return Err(SetError::Invalid(format!(
-                "table row for a network that is not assigned: {change:?}"
+                "an endpoint or service entry refers to a network that is not assigned to this node: {change:?}"
             )));
         }
     }
@@ -279,7 +283,7 @@ fn apply_change(
             check_id("task", &task.id)?;
             if task.node_id != **node {
                 return Err(SetError::Invalid(format!(
-                    "task {} belongs to node {}",
+                    "task {} belongs to node {}, not to this node",
                     task.id, task.node_id
                 )));
             }

@@ -60,7 +60,7 @@ impl Drop for Writer {
         if let Some(WorkerHandle::Thread(thread)) = self.worker.take()
             && thread.join().is_err()
         {
-            tracing::error!("the local store's writer panicked");
+            tracing::error!("the writer thread of the agent's local store panicked");
         }
     }
 }
@@ -96,7 +96,7 @@ impl LocalStore {
         };
         let worker = threads
             .start("agent-store", write_loop(written, path, commits, breaks))
-            .map_err(|error| failed("start writer of", &dir, error.into()))?;
+            .map_err(|error| failed("start the writer thread for", &dir, error.into()))?;
         let store = Self {
             writer: Arc::new(Writer {
                 queue: Some(queue),
@@ -120,7 +120,7 @@ impl LocalStore {
         let gone = || LocalError::Io {
             step: "write to",
             path: PathBuf::from("agent/db"),
-            reason: "the writer has ended".to_owned(),
+            reason: "the database writer thread has stopped".to_owned(),
         };
         if batch.is_empty() {
             return Ok(());

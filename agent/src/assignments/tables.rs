@@ -27,7 +27,7 @@ pub(crate) struct Goal {
     pub held: AssignmentState,
     /// Networks of tasks that are still being removed.
     pub lingering: BTreeSet<NetworkId>,
-    /// Whether the node is leaving the swarm. If so, `held` is empty whatever the managers assign.
+    /// Whether the node is leaving the swarm. If so, the managers' assignments are ignored.
     pub is_leaving: bool,
 }
 
@@ -100,7 +100,7 @@ async fn program(
     let set = join_all(changed.map(|(id, view)| async move {
         let result = dataplane.set_network(view.as_ref().clone()).await;
         if let Err(error) = &result {
-            tracing::warn!(network = %id, %error, "cannot program network, trying again");
+            tracing::warn!(network = %id, %error, "cannot configure the network in the kernel; retrying");
         } else {
             // Publish each network separately: a task waits only for its own networks.
             programmed.send_modify(|state| {
@@ -130,7 +130,7 @@ async fn forget(
     let gone = join_all(unused.map(|id| async move {
         let result = dataplane.forget_network(id).await;
         if let Err(error) = &result {
-            tracing::warn!(network = %id, %error, "cannot remove network, trying again");
+            tracing::warn!(network = %id, %error, "cannot remove the network from this node; retrying");
         } else {
             programmed.send_modify(|state| {
                 state.networks.remove(id);

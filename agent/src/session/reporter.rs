@@ -184,7 +184,7 @@ impl Queue {
             let entry = self
                 .entries
                 .get_mut(task)
-                .expect("what is unsent has an entry");
+                .expect("every unsent status has a queue entry");
             let update = TaskStatusUpdate {
                 task_id: task.to_string(),
                 status: Some(entry.status.clone()),

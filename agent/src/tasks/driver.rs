@@ -192,7 +192,9 @@ pub(crate) async fn drive(
         .await
         .is_err()
     {
-        tracing::warn!("steps did not finish before shutdown; the next start resumes them");
+        tracing::warn!(
+            "task operations did not finish before shutdown; swarmd resumes them when it restarts"
+        );
     }
     false
 }
@@ -273,7 +275,7 @@ impl Driver {
 
     fn report(&self, mut status: TaskStatus) {
         status.timestamp = Some(SystemTime::now().into());
-        tracing::debug!(state = status.state, err = %status.err, "status");
+        tracing::debug!(state = status.state, err = %status.err, "task status changed");
         self.deps.reporter.push(&self.id, status);
     }
 
@@ -423,7 +425,7 @@ impl Driver {
                             Ok(Ok(exit)) => Event::Stopped(exit),
                             Ok(Err(error)) => Event::StopStuck(error.to_string()),
                             Err(_) => Event::StopStuck(format!(
-                                "still there {} s after SIGKILL",
+                                "the process is still running {} s after SIGKILL",
                                 KILL_TIMEOUT.as_secs()
                             )),
                         },
@@ -440,7 +442,7 @@ impl Driver {
                         match deps.dataplane.remove_sandbox(&owner).await {
                             Ok(()) => return Done::Event(Event::SandboxRemoved),
                             Err(error) => {
-                                tracing::warn!(%error, "cannot remove sandbox, trying again");
+                                tracing::warn!(%error, "cannot remove the network sandbox; retrying");
                             }
                         }
                     }
@@ -452,7 +454,7 @@ impl Driver {
                 let ended = log_owner(&task, self.machine.status());
                 self.step("remove container", async move {
                     if let Err(error) = deps.runtime.retain_log(&ended).await {
-                        tracing::warn!(%error, "cannot retain the log of an ended task");
+                        tracing::warn!(%error, "cannot retain the log of a stopped task");
                     }
                     for attempt in 0.. {
                         if !pause(attempt, &stop).await {
@@ -464,7 +466,7 @@ impl Driver {
                                 return Done::Event(Event::ContainerRemoved);
                             }
                             Err(error) => {
-                                tracing::warn!(%error, "cannot remove container, trying again");
+                                tracing::warn!(%error, "cannot remove the container; retrying");
                             }
                         }
                     }
@@ -491,7 +493,7 @@ impl Driver {
             tracing::debug!(
                 step = name,
                 took_ms = begin.elapsed().as_secs_f64() * 1e3,
-                "done"
+                "task step finished"
             );
             done
         }));
@@ -517,7 +519,7 @@ impl Driver {
         self.step("save", async move {
             let result = local.commit(batch).await.map_err(|error| StepFailure {
                 code: "local-store",
-                text: format!("this node cannot save the task: {error}"),
+                text: format!("this node cannot save the task to its local store: {error}"),
             });
             Done::Saved(result, after)
         });

@@ -55,7 +55,13 @@ pub(crate) fn find(tasks: Vec<TaskView>, reference: &str) -> Result<TaskView, Ag
     }
     match slots.len() {
         0 => {}
-        1 => return Ok(slots.into_values().next().expect("one").clone()),
+        1 => {
+            return Ok(slots
+                .into_values()
+                .next()
+                .expect("there is exactly one slot")
+                .clone());
+        }
         _ => {
             return Err(AgentError::SeveralTasks {
                 service: reference.to_owned(),

@@ -142,7 +142,7 @@ impl Machine {
             None if machine.started && !ended => machine.fail(
                 TaskState::Failed,
                 "container-lost",
-                "task: its container is gone from this node".to_owned(),
+                "task: the container no longer exists on this node".to_owned(),
             ),
             None => {}
             Some(ContainerState::Created) => {
@@ -221,7 +221,7 @@ impl Machine {
                 } else {
                     "connections"
                 };
-                let text = format!("waiting for {count} {connections} to end");
+                let text = format!("waiting for {count} {connections} to close");
                 self.status.reason = Some(reason("waiting-for-connections", &self.id, &text));
                 self.status.message = text;
                 return vec![Action::Report(self.status.clone())];
@@ -273,7 +273,7 @@ impl Machine {
             Event::NotHealthyYet(results) => {
                 if self.ending.is_none() && self.status.state < TaskState::Running as i32 {
                     let why = describe_last_check(&results).unwrap_or_default();
-                    let text = format!("not healthy yet: {why}");
+                    let text = format!("the container is not healthy yet: {why}");
                     self.status.reason = Some(reason("not-healthy-yet", &self.id, &text));
                     self.status.err = text;
                     return vec![Action::Report(self.status.clone())];
@@ -316,7 +316,7 @@ impl Machine {
                 } else {
                     self.stop_attempts += 1;
                     self.container = ContainerStep::Running;
-                    self.status.err = format!("task: its container does not stop: {text}");
+                    self.status.err = format!("task: cannot stop the container: {text}");
                     self.status.reason = Some(reason("stop-stuck", &self.id, &self.status.err));
                     let mut actions = vec![Action::Report(self.status.clone())];
                     actions.extend(self.steps());
@@ -603,8 +603,8 @@ fn reason(code: &str, task: &TaskId, text: &str) -> Reason {
 fn describe_last_check(results: &[HealthResult]) -> Option<String> {
     let last = results.last()?;
     let answer = match last.exit_code {
-        NO_EXIT_CODE => "its health check did not answer".to_owned(),
-        code => format!("its health check ended with {code}"),
+        NO_EXIT_CODE => "the health check did not complete".to_owned(),
+        code => format!("the health check exited with code {code}"),
     };
     Some(
         match last.output.lines().rfind(|line| !line.trim().is_empty()) {

@@ -39,7 +39,7 @@ pub(super) async fn drive_or_fail(
             Ok(gone) => return gone,
             Err(reason) => reason,
         };
-        tracing::error!(reason, "the task's loop has panicked");
+        tracing::error!(reason, "the task's lifecycle loop panicked");
         if !pause(panics, &cancel).await {
             return false;
         }
@@ -116,7 +116,7 @@ async fn fail(
     let mut batch = WriteBatch::default();
     batch.record(&id, &record);
     if let Err(error) = deps.local.commit(batch).await {
-        tracing::error!(%error, "cannot save the task's failure");
+        tracing::error!(%error, "cannot save the task's failed status to the local store");
     }
     deps.reporter.push(&id, status.clone());
     Some(status)

@@ -47,7 +47,7 @@ pub fn sandbox_spec(task: &Task) -> Result<SandboxSpec, String> {
     for server in &spec.dns_nameservers {
         let addr: IpAddr = server
             .parse()
-            .map_err(|_| format!("name server {server:?} is not an IP address"))?;
+            .map_err(|_| format!("DNS server {server:?} is not an IP address"))?;
         nameservers.push(addr);
     }
     Ok(SandboxSpec {

@@ -139,8 +139,8 @@ impl Runner {
                 },
                 Some(ended) = self.loops.join_next() => match ended {
                     Ok((id, true)) => self.gone(&id).await,
-                    Ok((id, false)) => tracing::debug!(task = %id, "task loop stopped; the task keeps running"),
-                    Err(error) => tracing::error!(%error, "a task's loop has panicked"),
+                    Ok((id, false)) => tracing::debug!(task = %id, "stopped supervising the task; its container keeps running"),
+                    Err(error) => tracing::error!(%error, "a task's lifecycle loop panicked"),
                 },
                 Ok(()) = self.session.changed() => self.save_session().await,
             }
@@ -148,7 +148,7 @@ impl Runner {
         // The same token cancels all task loops.
         while let Some(ended) = self.loops.join_next().await {
             if let Err(error) = ended {
-                tracing::error!(%error, "a task's loop has panicked");
+                tracing::error!(%error, "a task's lifecycle loop panicked");
             }
         }
     }
@@ -267,7 +267,7 @@ impl Runner {
             let mut batch = WriteBatch::default();
             batch.task(&task);
             if let Err(error) = self.deps.local.commit(batch).await {
-                tracing::error!(task = %id, %error, "cannot save the task");
+                tracing::error!(task = %id, %error, "cannot save the task to the local store");
             }
             let machine = Machine::new(id.clone(), DesiredState::of(&task, false), &record, None);
             self.spawn(id.clone(), task, false, machine);
@@ -287,7 +287,7 @@ impl Runner {
             ..Default::default()
         };
         if let Err(error) = self.switch_to(nothing).await {
-            tracing::error!(%error, "stopping the node's tasks, but cannot delete them from the local store");
+            tracing::error!(%error, "cannot delete the node's tasks from the local store; stopping them anyway");
             for id in self.actors.keys() {
                 self.update_task(id, None, true);
             }

@@ -4,7 +4,7 @@ use parking_lot::Mutex;
 use reqwest::{Client, ClientBuilder};
 use swarm_proto::errors::chain;
 
-const NO_ROOTS: &str = "this machine has no root certificates to verify TLS servers with: install the package ca-certificates";
+const NO_ROOTS: &str = "this machine has no root certificates for verifying TLS servers: install the package ca-certificates";
 
 /// A client that is built on first use. It supports only plain HTTP until root certificates are
 /// installed.

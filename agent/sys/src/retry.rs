@@ -40,7 +40,7 @@ where
     while pause(attempt, cancel).await {
         match cancel.run_until_cancelled(caught(step(attempt))).await? {
             Ok(Ok(done)) => return Some(done),
-            Ok(Err(error)) | Err(error) => tracing::warn!(error, "cannot {what}, trying again"),
+            Ok(Err(error)) | Err(error) => tracing::warn!(error, "cannot {what}; retrying"),
         }
         attempt += 1;
     }

@@ -246,7 +246,7 @@ fn rebalancing_leaves_a_task_with_an_unmounted_volume_alone() -> Result<()> {
             .wait_for("swarm rebalance --dry-run | grep -B9 -A9 'scratch\\.'")?;
         ensure!(!plan.contains("cache."), "{plan}");
         ensure!(
-            plan.contains("Skipping cache: its image has the VOLUME /data"),
+            plan.contains("Skipping cache: the image has the VOLUME /data"),
             "{plan}"
         );
         Ok(())

@@ -307,7 +307,7 @@ impl Containers {
         loop {
             let lost = self.0.attachments.lost().await;
             let mut pause = RETRY;
-            // Two passes, so that no container takes a new address that another wants to keep.
+            // Restore the old addresses first, so that no container gets another's old address.
             while !(self.reattach(&lost, false).await && self.reattach(&lost, true).await) {
                 tokio::time::sleep(pause).await;
                 pause = (pause * 2).min(RETRY_MAX);
@@ -330,7 +330,7 @@ impl Containers {
                 .change(id, &view, Change::Reattach { lost, may_move })
                 .await
             {
-                tracing::warn!(container = %id, %error, "cannot reattach a container to its networks, trying again");
+                tracing::warn!(container = %id, %error, "cannot reattach a container to its networks; retrying");
                 is_done = false;
             }
         }

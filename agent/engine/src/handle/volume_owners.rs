@@ -1,4 +1,4 @@
-//! Assigns volumes to owners, and reports the restricted ones.
+//! Assigns volumes to owners, and lists the volumes whose access is restricted.
 
 use std::collections::BTreeMap;
 

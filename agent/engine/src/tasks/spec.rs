@@ -12,7 +12,7 @@ pub fn container_spec(task: &Task) -> Result<&ContainerSpec, String> {
     task.spec
         .as_ref()
         .and_then(|spec| spec.container.as_ref())
-        .ok_or_else(|| format!("task {} has no container", task.id))
+        .ok_or_else(|| format!("task {} has no container spec", task.id))
 }
 
 /// Returns the labels by which Docker clients find a service's containers.

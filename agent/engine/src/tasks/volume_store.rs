@@ -38,7 +38,7 @@ impl TaskVolumes for Containers {
         } else if !volume.anonymous {
             let name = &volume.name;
             return Err(format!(
-                "cannot create an anonymous volume: a named volume {name} exists"
+                "cannot create an anonymous volume: a named volume {name} already exists"
             ));
         }
         let user = ContainerId::from(&task.id);

@@ -76,10 +76,12 @@ pub async fn unmounted(volumes: &dyn TaskVolumes, task: &Task) -> Option<Reason>
             let mounts: Vec<&Mount> = containers.flat_map(|spec| &spec.mounts).collect();
             let path = paths.iter().find(|path| !is_mounted(path, &mounts))?;
             format!(
-                "its image has the VOLUME {path:.200} without a mount, so a new task starts without that data: mount a volume or a tmpfs there"
+                "the image has the VOLUME {path:.200} without a mount, so its data is lost when the task is replaced: mount a volume or a tmpfs at that path"
             )
         }
-        Err(error) => format!("its image may have a VOLUME without a mount: {error}"),
+        Err(error) => {
+            format!("cannot check whether the image has a VOLUME without a mount: {error}")
+        }
     };
     Some(Reason {
         code: UNMOUNTED_VOLUME.to_owned(),

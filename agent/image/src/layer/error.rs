@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 #[derive(Debug, thiserror::Error)]
 pub enum LayerError {
     /// An entry is invalid or unsafe.
-    #[error("refused {path:?}: {why}")]
+    #[error("refused to unpack {path:?}: {why}")]
     Refused {
         /// The entry's path.
         path: PathBuf,
@@ -22,7 +22,7 @@ pub enum LayerError {
     },
     /// The archive is not the layer that the image configuration lists.
     #[error(
-        "digest mismatch: the contents are {found}, but the image configuration expects {expected}"
+        "digest mismatch: the layer has digest {found}, but the image configuration expects {expected}"
     )]
     WrongContents {
         /// The digest in the image configuration.
@@ -39,7 +39,7 @@ pub enum LayerError {
         source: io::Error,
     },
     /// The archive is corrupt or truncated.
-    #[error("damaged archive, after {after:?}: {source}")]
+    #[error("damaged archive: cannot read past entry {after:?}: {source}")]
     Damaged {
         /// The path of the last entry that was read.
         after: PathBuf,

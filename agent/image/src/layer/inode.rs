@@ -130,7 +130,10 @@ pub(super) fn set_attributes(
             Err(err) if other && err.raw_os_error() == Some(libc::ENOTSUP) => {}
             result => result.map_err(|err| {
                 let key = String::from_utf8_lossy(key);
-                io::Error::new(err.kind(), format!("extended attribute {key}: {err}"))
+                io::Error::new(
+                    err.kind(),
+                    format!("cannot set extended attribute {key}: {err}"),
+                )
             })?,
         }
     }

@@ -189,7 +189,7 @@ impl<'a> Unpacker<'a> {
             Some(stat) if tree::kind(&stat) == libc::S_IFDIR => {
                 return Err(refused(
                     path,
-                    format!("a hard link to a directory, {target:?}"),
+                    format!("cannot create a hard link to a directory ({target:?})"),
                 ));
             }
             Some(_) => {}
@@ -234,7 +234,7 @@ impl<'a> Unpacker<'a> {
                 let target = target.display();
                 return Err(refused(
                     &path,
-                    format!("a hard link to {target}, which does not exist"),
+                    format!("cannot create a hard link to {target}, which does not exist"),
                 ));
             }
             let (parent, name) = (self.parent(&path)?, tree::split(&path).1);
@@ -300,7 +300,7 @@ fn relative(path: &Path) -> Result<PathBuf, LayerError> {
             Component::ParentDir | Component::Prefix(_) => {
                 return Err(refused(
                     path,
-                    "the path escapes the root directory through ..",
+                    "the path escapes the root directory through a `..` component",
                 ));
             }
         }

@@ -51,13 +51,13 @@ impl Puller {
     ) -> Result<(), ImageError> {
         if parse_digest(&layer.digest).is_none() || parse_digest(diff_id).is_none() {
             return Err(remote.fail(format!(
-                "unsupported digest {:?} or {diff_id:?}",
+                "unsupported digest in layer {:?} (diff ID {diff_id:?}): expected sha256",
                 layer.digest
             )));
         }
         if layer.size > self.limits.layer_bytes {
             return Err(remote.fail(format!(
-                "layer {} has {} bytes, the limit is {}",
+                "layer {} has {} bytes, but the limit is {} bytes",
                 layer.digest, layer.size, self.limits.layer_bytes
             )));
         }
@@ -143,7 +143,7 @@ impl Puller {
             let _guard = guard;
             store.stack(layers)
         });
-        let made = made.await.expect("file work does not panic");
+        let made = made.await.expect("stacking layers does not panic");
         made.map_err(|err| truncated(err.to_string()))
     }
 
@@ -155,7 +155,7 @@ impl Puller {
         part: &Path,
     ) -> Result<(), ImageError> {
         let failed = |err: std::io::Error| ImageError::Failed {
-            step: "write layer",
+            step: "cannot write the layer",
             reason: format!("{}: {err}", part.display()),
         };
         let mut file = tokio::fs::OpenOptions::new()

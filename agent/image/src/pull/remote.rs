@@ -42,7 +42,7 @@ impl Remote<'_> {
             && wanted != digest
         {
             return Err(RegistryError::Unusable(format!(
-                "digest mismatch: the manifest is {digest}, not {wanted}"
+                "digest mismatch: the manifest has digest {digest}, expected {wanted}"
             )));
         }
         Ok((body, digest))
@@ -54,7 +54,10 @@ impl Remote<'_> {
 
     pub(super) async fn small_blob(&self, blob: &Descriptor) -> Result<Vec<u8>, ImageError> {
         if parse_digest(&blob.digest).is_none() || blob.size > MANIFEST_MAX as u64 {
-            return Err(self.fail(format!("unusable image configuration {}", blob.digest)));
+            return Err(self.fail(format!(
+                "image configuration {} is too large or has an unsupported digest",
+                blob.digest
+            )));
         }
         let bytes = self.repository.small_blob(&blob.digest).await;
         let bytes = bytes.map_err(|err| self.error(err))?;
@@ -123,12 +126,12 @@ impl Remote<'_> {
                 return ImageError::NoSuchImage { image };
             }
             RegistryError::Denied if !self.helper_error.is_empty() => format!(
-                "{} refuses access: {}",
+                "registry {} refuses access: {}",
                 self.reference.registry(),
                 self.helper_error
             ),
             RegistryError::Denied => format!(
-                "{} refuses access: log in, or use --with-registry-auth",
+                "registry {} refuses access: log in, or use --with-registry-auth",
                 self.reference.registry()
             ),
             RegistryError::Unreachable(reason) | RegistryError::Unusable(reason) => reason,

@@ -79,7 +79,7 @@ pub(super) fn all(store: &ImageStore) -> io::Result<BTreeMap<String, NamedImage>
 
 /// Finds an image by name, ID or ID prefix. Also returns whether it matched by ID.
 pub(super) fn find(store: &ImageStore, wanted: &str) -> Result<(NamedImage, bool), ImageError> {
-    let images = all(store).map_err(failed("find image"))?;
+    let images = all(store).map_err(failed("cannot look up the image"))?;
     if let Ok(name) = ImageRef::parse(wanted) {
         let whole = name.whole();
         let named = |image: &&NamedImage| {
@@ -102,7 +102,7 @@ pub(super) fn find(store: &ImageStore, wanted: &str) -> Result<(NamedImage, bool
     match (is_hex.then(|| found.next()).flatten(), found.next()) {
         (Some(image), None) => Ok((image.clone(), true)),
         (Some(_), Some(_)) => Err(ImageError::Invalid(format!(
-            "ambiguous image ID {wanted:?}: more digits are needed"
+            "ambiguous image ID {wanted:?}: the prefix matches several images; specify more digits"
         ))),
         _ => Err(ImageError::NoSuchImage {
             image: wanted.to_owned(),

@@ -73,7 +73,7 @@ impl ImageService {
         self.remove_references(image, names).await
     }
 
-    /// Removes the images that `options` selects and none of `users` has. Returns the removals and
+    /// Removes the images that match `options` and no container uses. Returns the removals and
     /// the bytes freed.
     pub async fn prune(
         &self,

@@ -54,7 +54,12 @@ pub(super) fn build_state(values: &BTreeMap<String, Vec<u8>>) -> Result<LocalSta
     }
     fn number(key: &str, value: &[u8]) -> Result<u64, Invalid> {
         let bytes = value.try_into();
-        let bytes = bytes.map_err(|_| (key.to_owned(), "not a number".to_owned()))?;
+        let bytes = bytes.map_err(|_| {
+            (
+                key.to_owned(),
+                "the value is not a 64-bit integer".to_owned(),
+            )
+        })?;
         Ok(u64::from_be_bytes(bytes))
     }
     let mut state = LocalState::default();
@@ -62,7 +67,12 @@ pub(super) fn build_state(values: &BTreeMap<String, Vec<u8>>) -> Result<LocalSta
     let mut tasks: BTreeMap<TaskId, Task> = BTreeMap::new();
     let mut records: BTreeMap<TaskId, TaskRecord> = BTreeMap::new();
     let mut removed: BTreeSet<TaskId> = BTreeSet::new();
-    let strange = |key: &str| (key.to_owned(), "unrecognised key".to_owned());
+    let strange = |key: &str| {
+        (
+            key.to_owned(),
+            "the database key has an unknown format".to_owned(),
+        )
+    };
     // Keys "e/" sort before "n/", so rows are read before their network.
     for (key, value) in values {
         let (kind, rest) = key.split_once('/').ok_or_else(|| strange(key))?;
@@ -101,7 +111,8 @@ pub(super) fn build_state(values: &BTreeMap<String, Vec<u8>>) -> Result<LocalSta
         if view.network.id != *id {
             return Err((
                 format!("n/{id}"),
-                "the network itself is missing".to_owned(),
+                "the network record is missing, but its endpoint or service records exist"
+                    .to_owned(),
             ));
         }
         state.held.networks.insert(id, Arc::new(view));
@@ -122,7 +133,10 @@ pub(super) fn build_state(values: &BTreeMap<String, Vec<u8>>) -> Result<LocalSta
         state.tasks.insert(id, stored);
     }
     if let Some(id) = records.keys().next().or(removed.first()) {
-        return Err((format!("r/{id}"), "its task is missing".to_owned()));
+        return Err((
+            format!("r/{id}"),
+            "the task that this record refers to is missing".to_owned(),
+        ));
     }
     Ok(state)
 }

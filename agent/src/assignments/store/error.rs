@@ -9,7 +9,7 @@ use swarm_disk::DatabaseError;
 pub enum LocalError {
     /// The store is corrupt. It was left unmodified.
     #[error(
-        "{}: {reason}; move this directory away to start empty (this node's containers are then stopped)",
+        "the agent's local store is corrupt: {}: {reason}; move this directory away to start with an empty store, which stops this node's task containers",
         path.display()
     )]
     Corrupt {
@@ -19,7 +19,7 @@ pub enum LocalError {
         reason: String,
     },
     /// The store was written in a newer format.
-    #[error("{} was written by a newer version (format {format}); upgrade this one", path.display())]
+    #[error("{} was written by a newer version of swarmd (format {format}); upgrade swarmd on this node", path.display())]
     Newer {
         /// The file.
         path: PathBuf,
@@ -27,7 +27,7 @@ pub enum LocalError {
         format: u8,
     },
     /// Disk I/O failed.
-    #[error("{step} {}: {reason}", path.display())]
+    #[error("cannot {step} {}: {reason}", path.display())]
     Io {
         /// The operation that failed.
         step: &'static str,

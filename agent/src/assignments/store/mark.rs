@@ -32,16 +32,19 @@ pub(super) async fn open_mark(
             .first_chunk()
             .map(|bytes| u64::from_be_bytes(*bytes));
         let durable = durable.filter(|durable| mark(*durable) == content);
-        let durable = durable.ok_or_else(|| corrupt("the file is damaged".to_owned()))?;
+        let durable =
+            durable.ok_or_else(|| corrupt("the commit marker file is damaged".to_owned()))?;
         if commits < durable {
             return Err(LocalError::Corrupt {
                 path: dir.join("db"),
-                reason: format!("it ends at commit {commits}, but commit {durable} was durable"),
+                reason: format!(
+                    "the database has lost data: it ends at commit {commits}, but commit {durable} was synced to disk"
+                ),
             });
         }
     } else if commits > 0 {
         return Err(corrupt(
-            "the file is missing although the database exists".to_owned(),
+            "the commit marker file is missing although the database exists".to_owned(),
         ));
     } else {
         // The mark file is created atomically before the first commit. Later writes overwrite it in

@@ -85,7 +85,7 @@ pub(super) fn digest(key: &[u8], value: &[u8]) -> u128 {
     hash.update(key);
     hash.update(value);
     let hash = hash.finalize();
-    u128::from_be_bytes(*hash.first_chunk().expect("it has 32 bytes"))
+    u128::from_be_bytes(*hash.first_chunk().expect("the hash has 32 bytes"))
 }
 
 pub(super) fn read_all(
@@ -101,13 +101,14 @@ pub(super) fn read_all(
     let mut missing: Option<(String, u16, u16)> = None;
     for item in records {
         let (key, data) = item.map_err(|error| failed("read", path, error))?;
-        let (name, part) = split_key(&key).ok_or_else(|| corrupt("?", "unrecognised key"))?;
+        let (name, part) = split_key(&key)
+            .ok_or_else(|| corrupt("?", "the database key has an unknown format"))?;
         if name != SUM {
             found.add(&key, &data);
         }
         if let Some((open, next, parts)) = missing.take() {
             if open != name || part != next {
-                return Err(corrupt(&open, "a part is missing"));
+                return Err(corrupt(&open, "a part of the stored value is missing"));
             }
             values
                 .entry(open.clone())
@@ -119,7 +120,10 @@ pub(super) fn read_all(
             continue;
         }
         if part != 0 || data.len() < 3 {
-            return Err(corrupt(&name, "its first part is missing"));
+            return Err(corrupt(
+                &name,
+                "the first part of the stored value is missing",
+            ));
         }
         if data[0] > FORMAT {
             return Err(LocalError::Newer {
@@ -134,11 +138,12 @@ pub(super) fn read_all(
         }
     }
     if let Some((open, ..)) = missing {
-        return Err(corrupt(&open, "a part is missing"));
+        return Err(corrupt(&open, "a part of the stored value is missing"));
     }
     let written = match values.remove(SUM) {
         None => Checksum::default(),
-        Some(sum) => Checksum::decode(&sum).ok_or_else(|| corrupt(SUM, "wrong length"))?,
+        Some(sum) => Checksum::decode(&sum)
+            .ok_or_else(|| corrupt(SUM, "the stored checksum has the wrong length"))?,
     };
     let state = build_state(&values).map_err(|(key, reason)| corrupt(&key, &reason))?;
     if found.total != written.total {

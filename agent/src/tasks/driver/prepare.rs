@@ -48,7 +48,7 @@ pub(super) async fn pull(deps: &Deps, task: &Task) -> Result<(), StepFailure> {
             Err(error) if error.is_fatal() || attempt + 1 == ATTEMPTS => {
                 return Err(runtime_failure("prepare-failed", &error));
             }
-            Err(error) => tracing::info!(%error, "cannot pull image, trying again"),
+            Err(error) => tracing::info!(%error, "cannot pull the image; retrying"),
         }
         attempt += 1;
         pause(attempt, &never).await;
@@ -103,7 +103,7 @@ pub(super) async fn sandbox(
                 text: error.to_string(),
             }));
         }
-        tracing::warn!(%error, "cannot create sandbox, trying again");
+        tracing::warn!(%error, "cannot create the network sandbox; retrying");
     }
     None
 }
@@ -138,7 +138,12 @@ async fn files(deps: &Deps, task: &Task) -> Result<Vec<ContainerFile>, StepFailu
                     if !may_pass || attempt == ATTEMPTS {
                         return Err(StepFailure {
                             code: "file-unavailable",
-                            text: format!("{} {}: {}", kind.word(), file.name, status.message()),
+                            text: format!(
+                                "cannot fetch {} {}: {}",
+                                kind.word(),
+                                file.name,
+                                status.message()
+                            ),
                         });
                     }
                     pause(attempt, &never).await;
@@ -161,7 +166,8 @@ pub(super) async fn create(
     expanded: Result<Expanded, String>,
     sandbox: Option<Sandbox>,
 ) -> Result<(), StepFailure> {
-    let sandbox = sandbox.ok_or_else(|| invalid("the sandbox is missing".to_owned()))?;
+    let sandbox =
+        sandbox.ok_or_else(|| invalid("the task's network sandbox is missing".to_owned()))?;
     let Expanded { task, env } = expanded.map_err(invalid)?;
     let mut config = container_config(&task, &sandbox).map_err(invalid)?;
     if in_host_network(&task) {

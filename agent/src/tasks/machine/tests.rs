@@ -296,7 +296,7 @@ fn a_container_that_does_not_stop_is_reported_and_tried_again() {
     let actions = machine.on(Event::Drained);
     assert_eq!(actions, [Action::Stop { attempt: 0 }]);
     let actions = machine.on(Event::StopStuck("test".to_owned()));
-    assert!(matches!(&actions[0], Action::Report(status) if status.err.contains("does not stop")));
+    assert!(matches!(&actions[0], Action::Report(status) if status.err.contains("cannot stop")));
     assert_eq!(actions[1], Action::Stop { attempt: 1 });
     assert_eq!(machine.on(Event::Stopped(ENDED)), [Action::RemoveSandbox]);
 }

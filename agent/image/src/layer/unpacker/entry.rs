@@ -65,7 +65,7 @@ impl Unpacker<'_> {
         }
         if path.as_os_str().is_empty() {
             if !matches!(entry.kind, Kind::Directory) {
-                return Err(refused(path, "the root is not a directory"));
+                return Err(refused(path, "the archive's root entry is not a directory"));
             }
             set_owner_and_mode(self.root, OsStr::new("."), uid, gid, Some(entry.mode))
                 .map_err(sys)?;
@@ -195,7 +195,7 @@ impl Unpacker<'_> {
     fn hard_link(&mut self, node: Node<'_>, target: &Path) -> Result<(), LayerError> {
         let (path, target) = (node.path, self.place(target)?);
         if target.as_os_str().is_empty() {
-            return Err(refused(path, "a hard link with an empty target"));
+            return Err(refused(path, "the hard link has an empty target"));
         }
         if !self.link(path, &target)? {
             self.charge_path(path, path.as_os_str().len() + target.as_os_str().len())?;
@@ -239,7 +239,7 @@ impl Unpacker<'_> {
         while let Some(piece) = archive.read_piece(&mut buffer).map_err(damaged)? {
             end = piece.offset.saturating_add(piece.length as u64);
             if end > size {
-                let text = "a sparse file has data beyond its end";
+                let text = "a sparse file has data beyond its declared size";
                 return Err(damaged(io::Error::other(text)));
             }
             to.write_all_at(&buffer[..piece.length], piece.offset)
@@ -255,7 +255,7 @@ impl Unpacker<'_> {
 impl Node<'_> {
     fn symlink(&self, target: &Path) -> Result<(), LayerError> {
         if target.as_os_str().is_empty() {
-            return Err(refused(self.path, "a symbolic link with an empty target"));
+            return Err(refused(self.path, "the symbolic link has an empty target"));
         }
         self.remove_existing()?;
         // Store the target unchanged, because it is only ever resolved inside the container.
@@ -295,7 +295,7 @@ impl Node<'_> {
         remove_existing(self.parent, self.name, is_directory).map_err(|err| self.failed(err))
     }
 
-    /// Opens the destination without following a symlink. A file that this creates is private.
+    /// Opens the destination without following a symlink. A newly created file is owner-only.
     fn open(&self, flags: OFlag) -> Result<OwnedFd, LayerError> {
         let flags = flags | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
         openat(
