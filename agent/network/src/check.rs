@@ -43,7 +43,7 @@ const ROUNDS_MAX: usize = 5;
 /// Maximum number of denials to report, because a port scan causes thousands.
 const DENIALS_MAX: usize = 256;
 
-/// The parts that are checked.
+/// The data plane components that the checks inspect.
 #[derive(Debug)]
 pub struct Subjects {
     pub meshes: Arc<Meshes>,
@@ -120,7 +120,7 @@ impl Checker {
     ) -> Result<CheckNodeResponse, NetworkError> {
         if trials.len() > TRIALS_MAX {
             return Err(NetworkError::Invalid(format!(
-                "a check can test at most {TRIALS_MAX} connections"
+                "a network check can test at most {TRIALS_MAX} connections"
             )));
         }
         let probed = async {
@@ -237,7 +237,7 @@ impl Checker {
         });
         let (mut found, cost) = audited.await?;
         let log = format!(
-            "if it happens again: see {}, and find out what stalls or kills that process",
+            "if it happens again, check {} to find out what stalls or kills the DNS server",
             self.dns_log.display()
         );
         let is_unresponsive = !self.subjects.dns.is_responsive().await;

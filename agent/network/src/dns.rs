@@ -64,10 +64,11 @@ pub(super) fn helper_main(args: impl IntoIterator<Item = OsString>) -> Result<()
     let args = parse(args)?;
     // SAFETY: the agent passed these descriptors to this process, and nothing has used them yet.
     let inherited = unsafe { Inherited::from_raw_fds(&args.sockets) };
-    let inherited = inherited.map_err(|error| format!("names: take over sockets: {error}"))?;
+    let inherited = inherited
+        .map_err(|error| format!("names: cannot take over the inherited DNS sockets: {error}"))?;
     tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
-        .map_err(|error| format!("names: start the runtime: {error}"))?
+        .map_err(|error| format!("names: cannot start the async runtime: {error}"))?
         .block_on(server::run(args.run_dir, args.resolv_conf, inherited))
 }

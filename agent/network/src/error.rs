@@ -24,7 +24,7 @@ pub enum NetworkError {
     #[error("{0}")]
     Invalid(String),
     /// A kernel call failed.
-    #[error("{step}: {reason}")]
+    #[error("failed to {step}: {reason}")]
     Kernel {
         /// The failed operation and its object: "create vxlan link of network 3k2…".
         step: String,

@@ -59,7 +59,7 @@ pub struct EgressRequest {
     pub ipv6: Ipv6Addrs,
 }
 
-/// What a sandbox holds on the host.
+/// The host resources that are allocated to a sandbox.
 #[derive(Clone, Debug, Default)]
 pub struct Granted {
     /// The address on the gateway bridge.
@@ -298,7 +298,7 @@ impl Gateway {
             .adopt_standalone(&host, plans, sandboxes, tasks)
     }
 
-    /// Records the IPv6 addresses of an adopted sandbox, and returns what it holds on the host.
+    /// Records the IPv6 addresses of an adopted sandbox, and returns its host resources.
     pub fn resume(&self, owner: &Owner, ipv6: Ipv6Addrs) -> Granted {
         let state = self.state.lock();
         let lease = state.lease(&gateway_id(), owner);
@@ -382,7 +382,7 @@ impl Gateway {
         self.ipv6
             .lock()
             .sync(host, state, uplink)
-            .map_err(failed_to("prepare this host for containers with IPv6"))
+            .map_err(failed_to("configure the host for IPv6 containers"))
     }
 }
 

@@ -392,7 +392,7 @@ impl Dataplane for KernelDataplane {
     async fn remove_sandbox(&self, owner: &Owner) -> Result<(), NetworkError> {
         let netns = self.sandboxes.netns_path(owner);
         if let Err(error) = self.drains.flush(owner, &netns).await {
-            tracing::warn!(%owner, %error, "cannot wait for the container's last responses");
+            tracing::warn!(%owner, %error, "cannot wait for the container's pending TCP data to be delivered");
         }
         // Close DNS sockets first, because they would keep the namespace alive.
         let unregistered = self.dns.remove_sandbox(owner).await;
@@ -482,5 +482,5 @@ fn open_host(config: &DataplaneConfig) -> Result<Host, NetworkError> {
         .host_netns
         .as_ref()
         .map(|path| fs::File::open(path).map_err(failed_to(format!("open {}", path.display()))));
-    Host::open(netns.transpose()?).map_err(failed_to("open netlink sockets (is this root?)"))
+    Host::open(netns.transpose()?).map_err(failed_to("open netlink sockets (requires root)"))
 }

@@ -30,7 +30,7 @@ use crate::model::NetworkView;
 use crate::tables::Tables;
 use crate::underlay::Underlay;
 
-/// What the probes have found so far.
+/// The current results of the probes to other nodes.
 #[derive(Debug)]
 pub struct ProbeResults {
     /// The state of the path to each other node.
@@ -93,7 +93,7 @@ impl Meshes {
     ) -> Result<T, NetworkError> {
         let mut state = self.state.lock();
         let outside = state.join(view, underlay).map_err(failed_to(format!(
-            "set up WireGuard at UDP port {}",
+            "set up WireGuard on UDP port {}",
             tunnel_port(underlay.port)
         )))?;
         let created = create_devices(outside);
@@ -121,7 +121,7 @@ impl Meshes {
         self.state
             .lock()
             .tidy()
-            .map_err(failed_to("remove unused mesh namespaces"))
+            .map_err(failed_to("remove unused WireGuard and probe namespaces"))
     }
 
     /// Syncs the WireGuard device with the known peers. Returns true while a first handshake with

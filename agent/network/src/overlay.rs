@@ -153,7 +153,7 @@ impl Overlays {
             if let (Some(overlay), Some(view)) =
                 (slot.lock().as_mut(), self.tables.assigned(&network))
             {
-                let step = format!("read the network {}", view.network.name());
+                let step = format!("read the kernel state of network {}", view.network.name());
                 let changes = overlay.read_back().map_err(failed_to(step));
                 report(
                     &view,
@@ -214,9 +214,9 @@ impl Overlays {
         };
         overlay.adopt_users(users);
         if complete {
-            overlay
-                .remove_orphans()
-                .map_err(failed_to(format!("remove leftovers in network {network}")))?;
+            overlay.remove_orphans().map_err(failed_to(format!(
+                "remove orphaned interfaces from network {network}"
+            )))?;
         }
         Ok(())
     }
@@ -234,7 +234,7 @@ impl Overlays {
         let programs = overlay
             .attach_programs(view.network.policy().is_some())
             .map_err(failed_to(format!(
-                "enable anti-spoofing on network {network} (needs cls_bpf)"
+                "enable anti-spoofing on network {network} (requires the cls_bpf kernel module)"
             )));
         let wanted = Forwarding::plan(
             view.endpoints.values().map(AsRef::as_ref),
@@ -246,7 +246,7 @@ impl Overlays {
             wanted.of_ipv4()
         });
         made.and(programs).and(forwarded.map_err(failed_to(format!(
-            "program forwarding of network {network}"
+            "write the forwarding entries of network {network}"
         ))))
     }
 
@@ -266,7 +266,7 @@ impl Overlays {
             io::ErrorKind::AlreadyExists => {
                 NetworkError::Invalid(format!("network {}: {error}", config.id))
             }
-            _ => failed_to(format!("create vxlan links of network {}", config.id))(error),
+            _ => failed_to(format!("create the VXLAN devices of network {}", config.id))(error),
         })
     }
 }

@@ -1,5 +1,5 @@
 //! Brings the kernel in line with the desired state. Each of the three causes of a difference has
-//! its own part.
+//! its own component.
 //!
 //! | Cause | Part |
 //! |---|---|

@@ -62,7 +62,7 @@ impl<K: Clone + Eq + Hash, T> Slots<K, T> {
     }
 }
 
-/// Runs `work` with `part` on a thread that may block on kernel calls and locks.
+/// Calls `work(part)` on a thread that may block on kernel calls and locks.
 pub async fn blocking<P: Send + Sync + 'static, T: Send + 'static>(
     part: &Arc<P>,
     work: impl FnOnce(&P) -> Result<T, NetworkError> + Send + 'static,
@@ -70,7 +70,7 @@ pub async fn blocking<P: Send + Sync + 'static, T: Send + 'static>(
     let part = Arc::clone(part);
     tokio::task::spawn_blocking(move || work(&part))
         .await
-        .map_err(failed_to("run a kernel call"))?
+        .map_err(failed_to("run a blocking network operation"))?
 }
 
 #[cfg(test)]

@@ -117,7 +117,7 @@ impl DataPath {
         self.underlay().ok_or_else(|| match &*self.settings.lock() {
             Some(settings) => failed_to(step)(no_data_path(settings.addr)),
             None => NetworkError::Invalid(
-                "this node has no address for overlay networks: see --data-path-addr".to_owned(),
+                "this node has no address for overlay networks: set --data-path-addr when joining the swarm".to_owned(),
             ),
         })
     }
@@ -129,7 +129,7 @@ impl DataPath {
         };
         let (addresses, links) = {
             let host = self.host.lock();
-            let failed = || failed_to(format!("find the link with address {addr}"));
+            let failed = || failed_to(format!("find the interface with address {addr}"));
             (
                 host.route.addresses().map_err(failed())?,
                 host.route.links().map_err(failed())?,

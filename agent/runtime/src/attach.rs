@@ -231,7 +231,7 @@ async fn on_disk<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {
     let done = tokio::task::spawn_blocking(work).await;
-    done.expect("file work does not panic")
+    done.expect("the blocking file task should not panic")
 }
 
 #[cfg(test)]

@@ -105,7 +105,7 @@ pub(super) fn write(group: &str, file: &str, value: &str) -> io::Result<bool> {
     match fs::write(&path, value) {
         Ok(()) => Ok(true),
         Err(err) => {
-            let text = format!("write {value:?} to {}: {err}", path.display());
+            let text = format!("cannot write {value:?} to {}: {err}", path.display());
             Err(io::Error::new(err.kind(), text))
         }
     }

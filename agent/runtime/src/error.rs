@@ -87,7 +87,7 @@ pub(crate) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> Result<T, RuntimeError> {
     let done = tokio::task::spawn_blocking(work).await;
-    done.expect("file work does not panic")
+    done.expect("the blocking file task should not panic")
         .map_err(failed(step))
 }
 

@@ -72,7 +72,7 @@ pub(super) async fn start(
     let request = serde_json::to_vec(&request).map_err(failed)?;
     if request.len() > MAX_FRAME {
         return Err(RuntimeError::InvalidConfig(
-            "the command is too long".into(),
+            "the exec command is too long".into(),
         ));
     }
     let (ours, theirs) = std::os::unix::net::UnixStream::pair().map_err(failed)?;
@@ -222,7 +222,7 @@ async fn run_session(
                 Ok(None) => exit_code(channel).await,
                 Ok(Some(streams)) => streams.relay(channel, input, output).await,
                 Err(err) => {
-                    tracing::warn!(%err, "cannot use the streams of an exec");
+                    tracing::warn!(%err, "cannot open the standard streams of an exec process");
                     None
                 }
             }

@@ -142,18 +142,21 @@ impl OciRuntime {
         };
         for path in [&config.root, &config.run] {
             if !path.is_absolute() {
-                return Err(failed(path, &"must be an absolute path"));
+                return Err(failed(path, &"the directory must be an absolute path"));
             }
             // Both paths are used in overlayfs mount options.
             if path.to_string_lossy().contains([',', ':', '\\']) {
                 return Err(failed(
                     path,
-                    &"must not contain a comma, colon or backslash",
+                    &"the directory path must not contain a comma, colon or backslash",
                 ));
             }
         }
         if config.run.as_os_str().len() > 60 {
-            return Err(failed(&config.run, &"is too long for sockets (60 bytes)"));
+            return Err(failed(
+                &config.run,
+                &"the run directory path is too long for sockets (limit: 60 bytes)",
+            ));
         }
         // Fails harmlessly if the process has already installed a crypto provider.
         let _ = rustls::crypto::ring::default_provider().install_default();
@@ -373,7 +376,7 @@ impl Runtime for OciRuntime {
             let ready = self.wait_until_signal_ready(owner, signal, grace / 2);
             let _ = tokio::time::timeout_at(deadline, ready).await;
             if let Err(err) = self.signal(owner, signal).await {
-                tracing::warn!(%owner, %err, "stop signal not delivered");
+                tracing::warn!(%owner, %err, "cannot send the stop signal to the container");
             }
             if let Ok(exit) = tokio::time::timeout_at(deadline, self.ended(owner, &dir)).await {
                 return exit;

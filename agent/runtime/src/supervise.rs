@@ -17,7 +17,7 @@ pub async fn watch_exit(runtime: &dyn Runtime, owner: &Owner) -> Exit {
         match runtime.wait(owner).await {
             Ok(exit) => return exit,
             Err(RuntimeError::NotFound(_)) => break,
-            Err(error) => tracing::warn!(%error, "cannot watch the container, trying again"),
+            Err(error) => tracing::warn!(%error, "cannot wait for the container to exit; retrying"),
         }
     }
     // The container was removed externally.
@@ -27,8 +27,8 @@ pub async fn watch_exit(runtime: &dyn Runtime, owner: &Owner) -> Exit {
     }
 }
 
-/// Stops the container of a loop that has panicked. Returns its exit, `Some(None)` if it never ran,
-/// or `None` if cancelled.
+/// Stops a container after its supervising loop has panicked. Returns the exit status,
+/// `Some(None)` if the container never ran, or `None` if cancelled.
 pub async fn stop_container(
     runtime: &dyn Runtime,
     owner: &Owner,

@@ -21,7 +21,7 @@ use crate::tables::Tables;
 use crate::underlay::DataPath;
 
 const REPAIRED_ADVICE: &str =
-    "no action needed; if it happens again, find the program that changes it";
+    "no action needed; if it happens again, find the program that makes the change";
 const BROKEN_ADVICE: &str = "undo the change in the container, or replace the service's tasks: `swarm service update --force SERVICE`";
 /// Interface index of loopback.
 const LOOPBACK: u32 = 1;
@@ -75,7 +75,7 @@ fn sandbox(
         .name
         .trim_end_matches(&format!(".{owner}"))
         .to_owned();
-    let failed = || failed_to(format!("read the network of {name}"));
+    let failed = || failed_to(format!("read the network configuration of {name}"));
     let mut report_repair = |kind: HopKind, what: &str| {
         found.push(
             kind.repaired(
@@ -265,7 +265,7 @@ impl EndpointAudit<'_> {
                 None => {
                     return self.broken(
                         HopKind::Route,
-                        format!("{name} has no route to {addr}, or one that drops its packets"),
+                        format!("{name} has no route to {addr}, or the route drops packets"),
                     );
                 }
             }

@@ -23,7 +23,7 @@ pub fn run(tables: &Tables, sandboxes: &Sandboxes, trial: &Trial) -> CheckedPath
     let behind = |error: io::Error| {
         vec![HopKind::Table.broken(
             error.to_string(),
-            "retry; if it persists, check the manager connection with `swarm info` on this node",
+            "retry; if the error persists, check the manager connection with `swarm info` on this node",
         )]
     };
     CheckedPath {
@@ -39,7 +39,7 @@ fn hops(tables: &Tables, sandboxes: &Sandboxes, trial: &Trial) -> io::Result<Vec
     let (answers, addrs) = (parsed(&trial.answers), parsed(&trial.addrs));
     let out_of_date = |what: &str| {
         io::Error::other(format!(
-            "this node's state of {what} is missing or out of date"
+            "this node's information about {what} is missing or out of date"
         ))
     };
     let network = (&trial.network_id).into();
@@ -99,7 +99,7 @@ fn name(name: &str, expected: &BTreeSet<IpAddr>) -> Hop {
                 listed(&found),
                 listed(expected)
             ),
-            "an alias on another network of the client may shadow it: use NAME.NETWORK",
+            "an alias on another of the client's networks may shadow this name: use NAME.NETWORK",
         ),
         Err(error) => HopKind::Name.broken(
             format!("the DNS server does not respond to a query for {name}: {error}"),
@@ -144,7 +144,7 @@ fn balancer(balance: &Balance, vip: IpAddr, addrs: &BTreeSet<IpAddr>, target: &s
         false => HopKind::Balancer.healthy(text),
         true => HopKind::Balancer.broken(
             format!("{text}, not to {target}"),
-            format!("`swarm why {target}`"),
+            format!("run `swarm why {target}`"),
         ),
     })
 }
@@ -175,7 +175,7 @@ fn test_connection(addr: IpAddr, size: u32, port: u16, target: &str) -> io::Resu
     if let Some((lost, sent)) = small.map(|_| losses(addr)).transpose()?.flatten() {
         return Ok(HopKind::Path.broken(
             format!("{addr} responds, but {lost} of {sent} small packets were lost"),
-            "look for a congested or faulty link between the nodes: `ip -s link` on both",
+            "look for a congested or faulty link between the nodes: run `ip -s link` on both",
         ));
     }
     let filter = format!(

@@ -69,22 +69,23 @@ pub async fn run(
     resolv_conf: PathBuf,
     inherited: Inherited,
 ) -> Result<(), String> {
-    let step =
-        |what: &str, error: io::Error| format!("names: {what} in {}: {error}", run_dir.display());
+    let step = |what: &str, error: io::Error| {
+        format!("names: cannot {what} in {}: {error}", run_dir.display())
+    };
     // Detach from the agent's session and terminal. Fails only if we are already a session leader.
     let _ = nix::unistd::setsid();
     let lock = fs::File::create(run_dir.join("names.lock"))
         .map_err(|e| step("create the lock file", e))?;
     // Blocks until a previous server has exited.
     let _lock = Flock::lock(lock, FlockArg::LockExclusive)
-        .map_err(|(_, error)| step("take the lock", error.into()))?;
+        .map_err(|(_, error)| step("acquire the lock file", error.into()))?;
     // Each upstream query and each connection needs a descriptor.
     if let Ok((_, most)) = getrlimit(Resource::RLIMIT_NOFILE) {
         let _ = setrlimit(Resource::RLIMIT_NOFILE, most, most);
     }
     let path = run_dir.join("names.sock");
-    let removals = Removals::watch(&run_dir).map_err(|e| step("watch for removals", e))?;
-    let mut listener = listen(&path).map_err(|e| step("open the socket", e))?;
+    let removals = Removals::watch(&run_dir).map_err(|e| step("watch for deleted files", e))?;
+    let mut listener = listen(&path).map_err(|e| step("open the control socket", e))?;
     let state = Rc::new(State {
         sandboxes: RefCell::default(),
         tables: RefCell::default(),
@@ -115,7 +116,7 @@ pub async fn run(
                     () = removals.next() => if !path.exists() {
                         match listen(&path) {
                             Ok(again) => listener = again,
-                            Err(error) => tracing::warn!(%error, "cannot recreate the control socket"),
+                            Err(error) => tracing::warn!(%error, "cannot recreate the DNS server's control socket"),
                         }
                     },
                     accepted = listener.accept() => if let Ok((stream, _)) = accepted
@@ -258,8 +259,12 @@ impl State {
 
     /// Starts serving a sandbox. Keeps its sockets open if only its configuration changed.
     async fn add_sandbox(self: &Rc<Self>, names: SandboxDns) -> Result<(), String> {
-        let failed =
-            |error: io::Error| format!("open DNS sockets in {}: {error}", names.netns.display());
+        let failed = |error: io::Error| {
+            format!(
+                "cannot open DNS sockets in {}: {error}",
+                names.netns.display()
+            )
+        };
         let inode = fs::metadata(&names.netns).map_err(failed)?.ino();
         if let Some(served) = self.sandboxes.borrow_mut().get_mut(&names.id)
             && served.inode == inode

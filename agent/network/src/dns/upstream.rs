@@ -148,7 +148,7 @@ impl Upstream {
 
     fn mark_unresponsive(self: &Rc<Self>, question: &Rc<ClientQuery>, server: &Server, of: usize) {
         if of > 1 && !self.unresponsive.borrow().contains_key(server) {
-            tracing::warn!(server = %server.addr, "upstream DNS server is unresponsive; using others");
+            tracing::warn!(server = %server.addr, "upstream DNS server is unresponsive; using the other servers");
             self.probe(question, server);
         }
     }

@@ -43,7 +43,7 @@ pub enum Request {
     Network(NetworkRecords),
     /// Forget a network.
     RemoveNetwork(String),
-    /// Exit the process.
+    /// Makes the DNS server process exit.
     End,
 }
 
@@ -128,7 +128,7 @@ pub async fn send<T: Serialize>(to: &mut (impl AsyncWrite + Unpin), message: &T)
     let length = u32::try_from(body.len())
         .ok()
         .filter(|length| *length <= FRAME_MAX)
-        .ok_or_else(|| io::Error::other("a message for the DNS server is too large"))?;
+        .ok_or_else(|| io::Error::other("DNS control message exceeds the size limit"))?;
     let mut frame = length.to_be_bytes().to_vec();
     frame.extend(body);
     to.write_all(&frame).await?;
@@ -147,7 +147,7 @@ pub async fn receive<T: DeserializeOwned>(
     let length = u32::from_be_bytes(length);
     if length > FRAME_MAX {
         return Err(io::Error::other(format!(
-            "a frame of {length} bytes is too large"
+            "DNS control message of {length} bytes is too large"
         )));
     }
     // Grow the buffer as data arrives, instead of trusting the announced length.

@@ -93,7 +93,7 @@ impl Bridge {
             }
             (None, None) => self.free().ok_or_else(|| {
                 NetworkError::Invalid(format!(
-                    "no address left on {} ({})",
+                    "no free IP address left on bridge {} ({})",
                     self.plan.link,
                     net.trunc()
                 ))
@@ -254,12 +254,12 @@ pub fn check_bridge(plan: &BridgePlan, link: Option<&Link>) -> Result<(), Networ
     let name = &plan.link;
     match link {
         Some(link) if link.kind != "bridge" => Err(NetworkError::Invalid(format!(
-            "the host interface {name} is not a bridge, and containers need that name: \
+            "the host interface {name} is not a bridge, but swarm needs that name for one: \
              remove or rename it (ip link set {name} name other)"
         ))),
         Some(link) if !plan.is_gateway() && link.group != BRIDGE_NETWORK_GROUP => {
             Err(NetworkError::Invalid(format!(
-                "the bridge {name} of this host belongs to another program: \
+                "the bridge {name} on this host belongs to another program: \
                  choose another bridge name for the network, or remove that bridge (ip link del {name})"
             )))
         }

@@ -82,7 +82,7 @@ impl PublishedPort {
             PortProtocol::Udp => libc::IPPROTO_UDP,
             other => {
                 return Err(NetworkError::Invalid(format!(
-                    "a host port of protocol {} is not supported; use tcp or udp",
+                    "protocol {} is not supported for host ports; use tcp or udp",
                     other.as_str_name()
                 )));
             }
@@ -101,7 +101,7 @@ impl PublishedPort {
                 Ok(IpAddr::V4(at)) => Some(IpAddr::V4(at)),
                 _ => {
                     return Err(NetworkError::Invalid(format!(
-                        "a port cannot be published at {address:?}: use an IPv4 address of this host"
+                        "cannot publish a port on {address:?}: use an IPv4 address of this host"
                     )));
                 }
             },

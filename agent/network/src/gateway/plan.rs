@@ -90,7 +90,7 @@ fn flag(bridge: &BridgeNetwork, name: &str, otherwise: bool) -> Result<bool, Net
         Some("1" | "t" | "T" | "true" | "TRUE" | "True") => Ok(true),
         Some("0" | "f" | "F" | "false" | "FALSE" | "False") => Ok(false),
         Some(value) => Err(invalid(format!(
-            "option {name} is {value:?}: use \"true\" or \"false\""
+            "invalid option {name}={value:?}: use \"true\" or \"false\""
         ))),
     }
 }
@@ -109,7 +109,7 @@ fn link_of(bridge: &BridgeNetwork) -> Result<String, NetworkError> {
     }
     if [GATEWAY, INGRESS].contains(&link) || link.starts_with("swg") || link.starts_with("swb") {
         return Err(invalid(format!(
-            "the interface name {link} is reserved for swarm: choose another"
+            "the interface name {link} is reserved for swarm: choose another name"
         )));
     }
     Ok(link.to_owned())
@@ -262,7 +262,7 @@ pub fn gateway_addr(pools: &[Ipv4Net], taken: &[IpNet]) -> Result<Ipv4Net, Netwo
     let is_free = |pool: &&Ipv4Net| !taken.iter().any(|other| overlap(&IpNet::V4(**pool), other));
     let pool = pools.iter().find(is_free).ok_or_else(|| {
         invalid(
-            "no subnet for the gateway bridge: routes of this host overlap all of them".to_owned(),
+            "no subnet for the gateway bridge: every candidate subnet overlaps a route on this host".to_owned(),
         )
     })?;
     let own = Ipv4Addr::from(u32::from(pool.network()) + 1);

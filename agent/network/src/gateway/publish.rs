@@ -145,7 +145,7 @@ impl HostPorts {
             let (holder, host_port) = held.map_err(|error| match (error.raw_os_error(), at) {
                 (Some(libc::EADDRINUSE), _) => taken(),
                 (Some(libc::EADDRNOTAVAIL), Some(at)) => NetworkError::Invalid(format!(
-                    "a port cannot be published at {at}: this host has no such address"
+                    "cannot publish a port on {at}: this host has no such address"
                 )),
                 _ => failed_to("bind a published port")(error),
             })?;
@@ -181,7 +181,7 @@ impl HostPorts {
         for (map, element) in bindings.iter().map(Binding::element) {
             batch.remove_elements(map, &[element]);
         }
-        ignore_gone(host.nft.commit(batch)).map_err(failed_to("withdraw a published port"))?;
+        ignore_gone(host.nft.commit(batch)).map_err(failed_to("unpublish a port"))?;
         // Delete UDP conntrack entries, or an active flow would never reach the port's next owner.
         let udp: Vec<IpAddr> = bindings
             .iter()

@@ -66,7 +66,9 @@ pub fn repair_bridges(
         bridge.index = link.index;
         if !link.up {
             host.route.set_up(link.index).map_err(step())?;
-            report.restored.push(format!("{name} was down"));
+            report
+                .restored
+                .push(format!("the link state of {name} (was down)"));
         }
         let addr = IpNet::V4(bridge.plan.addr);
         if !addresses.contains(&(bridge.index, addr)) {
@@ -109,7 +111,7 @@ pub fn repair_ports(
                 report.cut_off.insert(owner.clone());
                 continue;
             };
-            let step = || failed_to(format!("restore a port of {}", bridge.plan.link));
+            let step = || failed_to(format!("restore a port of bridge {}", bridge.plan.link));
             let attached = link.master == Some(bridge.index) && link.up;
             if !attached {
                 host.route
@@ -117,7 +119,7 @@ pub fn repair_ports(
                     .map_err(step())?;
                 report
                     .restored
-                    .push(format!("{name} in {}", bridge.plan.link));
+                    .push(format!("port {name} of bridge {}", bridge.plan.link));
             }
             if !attached || link.port != Some((isolated, hairpin)) {
                 host.route

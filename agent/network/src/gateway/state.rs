@@ -119,7 +119,7 @@ impl GatewayState {
         check_subnet(plan.addr.trunc(), &self.subnets())?;
         if self.links().contains(&plan.link) {
             return Err(NetworkError::Invalid(format!(
-                "cannot create network {}: another network has the bridge {}",
+                "cannot create network {}: another network already uses the bridge {}",
                 plan.name, plan.link
             )));
         }
@@ -130,7 +130,7 @@ impl GatewayState {
         let there = host
             .route
             .link(&plan.link)
-            .map_err(failed_to(format!("look for {what}")))?;
+            .map_err(failed_to(format!("look up {what}")))?;
         check_bridge(&plan, there.as_ref())?;
         let link = plan.link.clone();
         let made = create_bridge(host, &plan)
@@ -269,7 +269,7 @@ impl GatewayState {
         let ours = self.links();
         self.settings
             .open(host, &links, &ours)
-            .map_err(failed_to("turn on forwarding"))?;
+            .map_err(failed_to("enable IP forwarding"))?;
         self.write_rules(host)
     }
 
@@ -313,7 +313,7 @@ impl GatewayState {
         let reopened = self
             .settings
             .open(host, &links, &ours)
-            .map_err(failed_to("turn on forwarding"))?;
+            .map_err(failed_to("enable IP forwarding"))?;
         let found = read_rules(host)?;
         let complete = self.settings.written.as_ref().is_some_and(|written| {
             (&written.chains, &written.rules, &written.opened)

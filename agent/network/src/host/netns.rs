@@ -30,7 +30,11 @@ pub fn run_in<T: Send>(
                 inside()
             })?
             .join()
-            .unwrap_or_else(|_| Err(io::Error::other("a thread in a namespace panicked")))
+            .unwrap_or_else(|_| {
+                Err(io::Error::other(
+                    "a thread running in a network namespace panicked",
+                ))
+            })
     })
 }
 

@@ -92,7 +92,8 @@ impl IngressEndpoint {
     /// Removes the ingress interface, its routing rules and its nftables rules from the host.
     pub fn remove(host: &Host) -> Result<(), NetworkError> {
         for family in Family::BOTH {
-            remove_rules(host, family).map_err(failed_to("remove the rules of published ports"))?;
+            remove_rules(host, family)
+                .map_err(failed_to("remove the nftables rules for published ports"))?;
         }
         for policy in routing_rules(Family::V6) {
             // The kernel may have no IPv6.
@@ -211,7 +212,8 @@ impl IngressEndpoint {
             .into_iter()
             .try_for_each(write)
             .and_then(|()| read_rules(host));
-        self.written = Some(written.map_err(failed_to("write the rules of published ports"))?);
+        self.written =
+            Some(written.map_err(failed_to("write the nftables rules for published ports"))?);
         Ok(())
     }
 
@@ -229,7 +231,8 @@ impl IngressEndpoint {
         });
         configured.map_err(failed_to("repair the ingress interface and its routes"))?;
         self.take_ports(host)?;
-        let found = read_rules(host).map_err(failed_to("read the rules of published ports"))?;
+        let found =
+            read_rules(host).map_err(failed_to("read the nftables rules for published ports"))?;
         let missing = self
             .written
             .as_ref()

@@ -105,7 +105,7 @@ impl Ingress {
         if endpoint.repair(host)? {
             report
                 .restored
-                .push("the rules of published ports".to_owned());
+                .push("the nftables rules for published ports".to_owned());
         }
         report.problems.extend(endpoint.problems());
         Ok(())

@@ -19,12 +19,12 @@ fn measured(hostname: &str, path: &Path, full: u32) -> Vec<Hop> {
         true => HopKind::Mtu.repaired(
             format!(
                 "packets of more than {mtu} bytes are lost on the way to {hostname}, although \
-                 this node's interface carries {full}: the containers' route MTU was lowered (for \
+                 this node's interface allows {full}; the containers' route MTU was lowered (for \
                  IPv6, not below 1280)"
             ),
             "no action needed if this MTU is intended; otherwise check each link on the path",
         ),
-        false => HopKind::Mtu.healthy(format!("{mtu} bytes reach {hostname}")),
+        false => HopKind::Mtu.healthy(format!("packets of {mtu} bytes reach {hostname}")),
     };
     vec![
         HopKind::Path.healthy(format!(
@@ -46,9 +46,10 @@ pub fn plain(
         return measured(&peer.hostname, path, underlay.max_payload());
     }
     let (Peer { hostname, vtep, .. }, Underlay { addr, port, .. }) = (peer, underlay);
-    let route_advice = format!("`ip route get {vtep}` on this node shows the route");
-    let open =
-        format!("let UDP port {port} through every firewall between {addr} and {vtep}, both ways");
+    let route_advice = format!("check the route with `ip route get {vtep}` on this node");
+    let open = format!(
+        "let UDP port {port} through every firewall between {addr} and {vtep}, in both directions"
+    );
     vec![match lookup_route() {
         _ if vtep.is_ipv4() != addr.is_ipv4() => HopKind::Path.broken(
             format!(
@@ -66,14 +67,14 @@ pub fn plain(
                 "{hostname} ({vtep}) does not respond, and the route to it does not use the \
                  interface of {addr}"
             ),
-            format!("{route_advice}; if it is right, {open}"),
+            format!("{route_advice}; if it is correct, {open}"),
         ),
         Some((_, Some(gateway))) => HopKind::Path.broken(
             format!(
                 "{hostname} ({vtep}) does not respond on UDP port {port}; the route to it goes via \
                  {gateway}"
             ),
-            format!("if that route is right, {open}. Only encrypted networks work through NAT"),
+            format!("if that route is correct, {open}. Only encrypted networks work through NAT"),
         ),
         Some((_, None)) => HopKind::Path.broken(
             format!("{hostname} ({vtep}) does not respond on UDP port {port}"),
@@ -93,7 +94,7 @@ pub fn encrypted(
     let (hostname, port) = (&peer.hostname, tunnel_port(underlay.port));
     let advice = format!(
         "let UDP port {port} through the firewall of at least one of the two nodes. If {hostname} \
-         is reached at another address: `swarm node update --label-add \
+         is reachable at a different address, run `swarm node update --label-add \
          {TUNNEL_ENDPOINT}=ADDRESS:PORT {hostname}`"
     );
     match (last_endpoint, path.is_broken()) {

@@ -396,7 +396,7 @@ impl MeshState {
                     None => (HopKind::Path, "the VXLAN probe device", underlay.port),
                 };
                 let hop = kind.broken(
-                    format!("{what} cannot be set up: {last_error}"),
+                    format!("cannot set up {what}: {last_error}"),
                     format!("check whether another program uses UDP port {port}: `ss -ulpn`"),
                 );
                 all.push(Hop {

@@ -38,7 +38,7 @@ impl OverlayConfig {
             segments.push((state.vni, subnet.addr().is_ipv6()));
         }
         if segments.is_empty() {
-            return Err(wrong("it has no subnet".to_owned()));
+            return Err(wrong("no subnet is allocated".to_owned()));
         }
         let ipv6 = segments.iter().any(|(_, ipv6)| *ipv6);
         // Both addresses of a dual-stack endpoint use the VXLAN device of its primary address.

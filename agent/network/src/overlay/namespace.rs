@@ -111,7 +111,7 @@ impl Overlay {
         (self.bridge, self.mtu) = (bridge.index, bridge.mtu);
         if !bridge.up {
             route.set_up(bridge.index)?;
-            changed.push("its bridge was down".to_owned());
+            changed.push("the overlay bridge was down".to_owned());
         }
         let ports = links
             .iter()
@@ -141,7 +141,7 @@ impl Overlay {
                         format!("the forwarding entry (FDB) of {addr} was missing or wrong")
                     }
                     Step::Remove { addr, .. } => format!(
-                        "there was a stale forwarding entry (FDB) of {addr}, which no other node has"
+                        "there was a stale forwarding entry (FDB) for {addr}, an address that no other node uses"
                     ),
                 }),
         );

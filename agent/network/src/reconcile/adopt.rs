@@ -22,7 +22,7 @@ use crate::naming::{NETWORK_PREFIX, NetnsDir, STANDALONE_PREFIX, is_standalone};
 use crate::overlay::{Overlays, Users};
 use crate::sandbox::{LiveSandbox, SandboxPlan, Sandboxes};
 
-/// Hands each part the kernel objects that it had in the previous process.
+/// Passes the kernel objects of the previous process to the components that manage them.
 #[derive(Debug)]
 pub struct Adopter {
     dir: NetnsDir,
@@ -164,7 +164,7 @@ fn leftover_files(
     directory: &Path,
     live: impl FnOnce() -> BTreeSet<PathBuf>,
 ) -> Result<Vec<PathBuf>, NetworkError> {
-    // List the files first, so that a namespace that is created meanwhile is no leftover.
+    // List the files first, so that a namespace that is created meanwhile is not removed.
     let mut found = files(directory)?;
     let live = live();
     found.retain(|path| !live.contains(path));
@@ -201,7 +201,7 @@ fn file_name(path: &Path) -> String {
 }
 
 fn remove_leftover(path: &Path) -> Result<(), NetworkError> {
-    let step = || format!("remove leftover {}", path.display());
+    let step = || format!("remove the stale namespace {}", path.display());
     if let Some(found) = Netns::open(path).map_err(failed_to(step()))? {
         let _ = found.nft.clear();
         found.destroy().map_err(failed_to(step()))?;

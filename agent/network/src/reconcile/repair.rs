@@ -20,7 +20,7 @@ use crate::sandbox::Sandboxes;
 use crate::timing::{CHANGES_DEBOUNCE, CHANGES_PAUSE_MAX, RECONCILE_INTERVAL, REPAIR_RETRY_MAX};
 use crate::underlay::no_data_path;
 
-/// The result of a repair pass that met no error.
+/// The result of a repair pass that completed without an error.
 #[derive(Debug)]
 pub struct Outcome {
     /// Problems that need an operator.
@@ -29,7 +29,7 @@ pub struct Outcome {
     deferred: bool,
 }
 
-/// Has each part restore its objects in the host's namespace.
+/// Restores the kernel objects of each data plane component in the host's namespace.
 #[derive(Debug)]
 pub struct Repairer {
     wakeup: Notify,
@@ -58,7 +58,7 @@ impl Repairer {
         }
     }
 
-    /// Requests a pass after a change of the desired state.
+    /// Requests a repair pass after a change of the desired state.
     pub fn wake(&self) {
         self.wakeup.notify_one();
     }
@@ -157,9 +157,9 @@ impl Repairer {
         let mut result = Ok(());
         let mut restore = |netns: &Netns| {
             let path = netns.path().display();
-            let mounted = netns
-                .restore_mount()
-                .map_err(failed_to(format!("bind a namespace to {path} again")));
+            let mounted = netns.restore_mount().map_err(failed_to(format!(
+                "restore the namespace bind mount at {path}"
+            )));
             let noted =
                 mounted.map(|was_missing| restored.extend(was_missing.then(|| path.to_string())));
             keep_first_error(&mut result, noted);

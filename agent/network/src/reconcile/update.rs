@@ -23,7 +23,7 @@ use crate::tables::Tables;
 use crate::timing::{HANDSHAKE_POLL_INTERVAL, HANDSHAKE_TIMEOUT};
 use crate::underlay::DataPath;
 
-/// The parts that an endpoint table is applied to.
+/// The data plane components that an endpoint table is applied to.
 #[derive(Debug)]
 pub struct Targets {
     pub overlays: Arc<Overlays>,

@@ -94,11 +94,11 @@ impl LiveSandbox {
             .flat_map(|routed| routed.subnets)
         {
             let removed = route.set_unreachable_route(subnet, false);
-            result = result.and(removed.map_err(failed_to("remove a route of a sandbox")));
+            result = result.and(removed.map_err(failed_to("remove a route from a sandbox")));
         }
         if let Some(link) = self.links.remove(network) {
             let removed = route.remove_link(&link);
-            result = result.and(removed.map_err(failed_to("remove a link of a sandbox")));
+            result = result.and(removed.map_err(failed_to("remove an interface from a sandbox")));
         }
         result
     }
@@ -170,7 +170,7 @@ impl LiveSandbox {
         for (own, gateway) in self.published_at(&view, *addr) {
             let rules = ingress::sandbox::rules(Family::of(own), addr.trunc(), gateway, &wanted.0);
             self.netns.nft.commit(rules).map_err(failed_to(format!(
-                "write the rules of published ports of {}",
+                "write the nftables rules for the published ports of {}",
                 owner.describe()
             )))?;
         }
@@ -261,7 +261,7 @@ impl LiveSandbox {
             return Ok(());
         };
         let step = format!(
-            "program load balancing of {}",
+            "configure load balancing for {}",
             self.plan.spec.owner.describe()
         );
         self.set_balance(&views, gone).map_err(failed_to(step))

@@ -151,7 +151,7 @@ impl SandboxPlan {
         self.networks().filter(|network| !stays(network)).collect()
     }
 
-    /// Returns what the sandbox in `netns` requests of the host's bridges.
+    /// Returns the bridge attachments and host ports that the sandbox in `netns` requests.
     pub fn bridge_user<'a>(&'a self, netns: &'a Netns) -> BridgeUser<'a> {
         BridgeUser {
             owner: &self.spec.owner,

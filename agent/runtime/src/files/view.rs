@@ -71,9 +71,12 @@ impl View {
         };
         // The trailing slash opens the root itself rather than the link to it.
         let path = path.join("");
-        File::open(&path)
-            .map(Into::into)
-            .map_err(|err| io::Error::new(err.kind(), format!("open the container's root: {err}")))
+        File::open(&path).map(Into::into).map_err(|err| {
+            io::Error::new(
+                err.kind(),
+                format!("cannot open the container's root directory: {err}"),
+            )
+        })
     }
 }
 

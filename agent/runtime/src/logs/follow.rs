@@ -117,7 +117,7 @@ impl Follower {
             Start::Tail(tail) => LogReader::open(&log, tail),
             Start::At(position) => LogReader::open_at(&log, position),
         });
-        let reader = reader.await.expect("reading files does not panic");
+        let reader = reader.await.expect("the log reader task should not panic");
         Ok(Self {
             dir,
             reader: Some(reader.map_err(failed)?),
@@ -149,7 +149,7 @@ impl Follower {
                 std::io::Result::Ok((reader, lines))
             })
             .await
-            .expect("reading files does not panic")
+            .expect("the log reader task should not panic")
             .map_err(failed)?;
             self.reader = Some(reader);
             if !lines.is_empty() {

@@ -147,7 +147,7 @@ impl LogMetadata {
                 ".DaemonName" => "docker",
                 other => {
                     return Err(format!(
-                        "log option tag: unknown placeholder {other}: valid ones are .ID, .FullID, .Name, .ImageID, .ImageFullID, .ImageName and .DaemonName"
+                        "log option tag: unknown placeholder {other}: expected one of .ID, .FullID, .Name, .ImageID, .ImageFullID, .ImageName or .DaemonName"
                     ));
                 }
             })?;

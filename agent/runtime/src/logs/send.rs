@@ -178,7 +178,11 @@ async fn send_all(
     while done < lines.len() {
         let sending = receiver.send(metadata, lines, &mut done);
         let result = tokio::time::timeout(LOG_SEND_TIMEOUT, sending).await;
-        let late = |_| Err(SendError::Unavailable("timed out".to_owned()));
+        let late = |_| {
+            Err(SendError::Unavailable(
+                "timed out sending log lines".to_owned(),
+            ))
+        };
         let reason = match result.unwrap_or_else(late) {
             Ok(()) => return Ok(()),
             Err(SendError::Refused(reason)) => {

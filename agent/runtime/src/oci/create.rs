@@ -42,7 +42,7 @@ impl OciRuntime {
         };
         let written = tokio::task::spawn_blocking(write).await;
         written
-            .expect("file work does not panic")
+            .expect("the blocking file task should not panic")
             .map_err(failed_to_create)
     }
 
@@ -218,7 +218,7 @@ impl OciRuntime {
         let host = config.host.clone();
         let dirs = self.config.device_descriptions.clone();
         let devices = tokio::task::spawn_blocking(move || host::devices(&host, &dirs)).await;
-        let (devices, edits) = devices.expect("looking at devices does not panic")?;
+        let (devices, edits) = devices.expect("the device lookup task should not panic")?;
         Ok(HostResources {
             pid_of: first("PID", &config.host.pid_mode)?,
             ipc_of: first("IPC", &config.host.ipc_mode)?,
@@ -234,11 +234,11 @@ impl OciRuntime {
             return None;
         }
         let profile = tokio::task::spawn_blocking(apparmor::profile).await;
-        match profile.expect("reading files does not panic") {
+        match profile.expect("the AppArmor profile task should not panic") {
             Ok(profile) => profile.map(|default| wanted.unwrap_or(default).to_owned()),
             Err(reason) => {
                 if !self.warned_no_apparmor.swap(true, Ordering::Relaxed) {
-                    tracing::warn!(%reason, "containers run without an AppArmor profile");
+                    tracing::warn!(%reason, "cannot load the AppArmor profile; containers run without one");
                 }
                 None
             }

@@ -101,12 +101,12 @@ impl OciRuntime {
         }
         self.end(owner).await?;
         let failed = |err: io::Error| RuntimeError::Failed {
-            step: "remove container's files",
+            step: "remove container files",
             reason: err.to_string(),
         };
         let doomed = self.images.store().temporary();
         let (store, target) = (self.images.store().clone(), doomed.clone());
-        blocking("remove container's files", move || {
+        blocking("remove container files", move || {
             if let Ok(shim) = record::load(&dir)
                 && let Err(err) = store.touch_image(&shim.image_config)
             {

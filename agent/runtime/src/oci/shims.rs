@@ -65,7 +65,11 @@ impl OciRuntime {
             Ok(Ok(response)) if response.is_empty() => return Ok(None),
             Ok(Ok(response)) => String::from_utf8_lossy(&response).trim().to_owned(),
             Ok(Err(_)) => return Ok(None),
-            Err(_) => return Err(failed("timed out; the shim may be suspended".into())),
+            Err(_) => {
+                return Err(failed(
+                    "timed out waiting for the shim, which may be suspended".into(),
+                ));
+            }
         };
         match response.split_once(' ').unwrap_or((&response, "")) {
             ("ok", rest) => Ok(Some(rest.to_owned())),

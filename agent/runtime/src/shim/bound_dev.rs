@@ -50,7 +50,7 @@ pub(crate) fn reveal(spec: &Spec) -> Result<bool, String> {
     // also unmount it on the host.
     let (none, flags) = (None::<&str>, MsFlags::MS_BIND | MsFlags::MS_REC);
     mount(Some(STAGING), DEV, none, flags, none)
-        .map_err(|err| format!("mount {DEV}: {}", err.desc()))?;
+        .map_err(|err| format!("cannot mount {DEV}: {}", err.desc()))?;
     Ok(true)
 }
 

@@ -14,7 +14,7 @@ use nix::unistd::{ForkResult, fork};
 /// swarmd's.
 pub(crate) fn become_reaper() -> Result<SignalFd, String> {
     nix::sys::stat::umask(Mode::from_bits_truncate(0o022));
-    let failed = |err: nix::Error| format!("set up signals: {err}");
+    let failed = |err: nix::Error| format!("cannot set up signal handling: {err}");
     prctl::set_child_subreaper(true).map_err(failed)?;
     let mut ignored = SigSet::empty();
     for signal in [
@@ -34,7 +34,7 @@ pub(crate) fn become_reaper() -> Result<SignalFd, String> {
 /// Runs `work` in a forked child, so that the memory it allocates is released afterwards.
 pub(crate) fn in_child(work: impl FnOnce() -> Result<(), String>) -> Result<(), String> {
     use std::io::{Read, Write};
-    let failed = |what: &str, err: nix::Error| format!("{what}: {err}");
+    let failed = |what: &str, err: nix::Error| format!("cannot {what}: {err}");
     let (read, write) =
         nix::unistd::pipe2(nix::fcntl::OFlag::O_CLOEXEC | nix::fcntl::OFlag::O_NONBLOCK)
             .map_err(|err| failed("create pipe", err))?;
@@ -43,7 +43,9 @@ pub(crate) fn in_child(work: impl FnOnce() -> Result<(), String>) -> Result<(), 
         ForkResult::Child => {
             drop(read);
             let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(work))
-                .unwrap_or_else(|_| Err("internal error".to_owned()));
+                .unwrap_or_else(|_| {
+                    Err("internal error: the shim's child process panicked".to_owned())
+                });
             let failed = result.is_err();
             if let Err(reason) = result {
                 let end = reason.len().min(4096);

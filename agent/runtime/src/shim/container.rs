@@ -76,14 +76,16 @@ pub(super) fn run(dir: &Path) -> ExitCode {
 
 /// Starts a new session and writes the shim's PID file.
 fn register(config: &ShimConfig) -> Result<(), String> {
-    nix::unistd::setsid().map_err(|err| format!("start session: {err}"))?;
-    let own = Process::find(nix::unistd::getpid().as_raw()).ok_or("no /proc")?;
-    write_json(&config.run_dir.join(names::SHIM), &own).map_err(|err| format!("write PID: {err}"))
+    nix::unistd::setsid().map_err(|err| format!("cannot start a new session (setsid): {err}"))?;
+    let own = Process::find(nix::unistd::getpid().as_raw())
+        .ok_or("cannot find the shim process in /proc")?;
+    write_json(&config.run_dir.join(names::SHIM), &own)
+        .map_err(|err| format!("cannot write the shim's PID file: {err}"))
 }
 
 /// Mounts the container's file systems, creates the container and opens the shim's socket.
 fn prepare<'a>(config: &'a ShimConfig, dir: &'a Path) -> Result<Shim<'a>, String> {
-    let step = |what: &'static str| move |err: io::Error| format!("{what}: {err}");
+    let step = |what: &'static str| move |err: io::Error| format!("cannot {what}: {err}");
     let signals = become_reaper()?;
     if config.engine.is_some() {
         engine::hide_hybrid_cgroups()?;
@@ -91,7 +93,8 @@ fn prepare<'a>(config: &'a ShimConfig, dir: &'a Path) -> Result<Shim<'a>, String
     // Mount subpaths first: the type of each mount point depends on whether its source is a
     // file or a directory.
     rootfs::mount_subpaths(&config.parts, &dir.join(names::PARTS))?;
-    rootfs::mount_root(config, dir).map_err(|err| format!("mount root file system: {err}"))?;
+    rootfs::mount_root(config, dir)
+        .map_err(|err| format!("cannot mount root file system: {err}"))?;
     if config.has_files {
         files::receive(&dir.join(names::FILES))?;
     }
@@ -103,16 +106,19 @@ fn prepare<'a>(config: &'a ShimConfig, dir: &'a Path) -> Result<Shim<'a>, String
         max_bytes: config.log_max_bytes,
         max_files: config.log_max_files,
     };
-    let log = LogWriter::open(&dir.join(names::LOG), limits).map_err(step("open log"))?;
+    let log =
+        LogWriter::open(&dir.join(names::LOG), limits).map_err(step("open the container log"))?;
     let (stdio, pending) = streams::open(config)?;
     let init = create::create(config, dir, stdio)?;
     let streams = pending.connect(config)?;
-    write_json(&config.run_dir.join(names::INIT), &init).map_err(step("write PID"))?;
-    let listener = listen(&config.run_dir.join(names::SOCKET)).map_err(step("create socket"))?;
+    write_json(&config.run_dir.join(names::INIT), &init)
+        .map_err(step("write the container's PID file"))?;
+    let listener =
+        listen(&config.run_dir.join(names::SOCKET)).map_err(step("create the shim socket"))?;
     listener
         .set_nonblocking(true)
-        .map_err(step("create socket"))?;
-    File::create(dir.join(names::READY)).map_err(step("mark ready"))?;
+        .map_err(step("create the shim socket"))?;
+    File::create(dir.join(names::READY)).map_err(step("mark the container as ready"))?;
     let container = commands::Target::new(config, dir, init);
     Ok(Shim::new(container, signals, listener, streams, log))
 }

@@ -136,7 +136,7 @@ pub(crate) fn enter(
         let copied = fs::create_dir_all(root.join(&config.id))
             .and_then(|()| fs::copy(state(&config.engine_root), state(&root)));
         let entered = copied
-            .map_err(|err| format!("copy the container's state: {err}"))
+            .map_err(|err| format!("cannot copy the container's state: {err}"))
             .and_then(|_| builder(config, &root))
             .and_then(|builder| {
                 let builder = builder.with_executor(Launcher {
@@ -161,13 +161,17 @@ pub(crate) fn enter(
 }
 
 pub(crate) fn read_pid(file: &Path) -> Result<i32, String> {
-    let text = fs::read_to_string(file).map_err(|err| format!("read PID: {err}"))?;
-    text.trim().parse().map_err(|_| format!("bad PID {text:?}"))
+    let text =
+        fs::read_to_string(file).map_err(|err| format!("cannot read the PID file: {err}"))?;
+    text.trim()
+        .parse()
+        .map_err(|_| format!("invalid PID {text:?} in the PID file"))
 }
 
 fn write_process(path: &Path, process: &Process) -> Result<(), String> {
-    let json = serde_json::to_vec(process).map_err(|err| format!("encode the process: {err}"))?;
-    fs::write(path, json).map_err(|err| format!("write {}: {err}", path.display()))
+    let json = serde_json::to_vec(process)
+        .map_err(|err| format!("cannot encode the OCI process spec: {err}"))?;
+    fs::write(path, json).map_err(|err| format!("cannot write {}: {err}", path.display()))
 }
 
 fn builder(config: &ShimConfig, root: &Path) -> Result<ContainerBuilder, String> {
@@ -216,7 +220,7 @@ pub(crate) fn hide_hybrid_cgroups() -> Result<(), String> {
     if is_unified("/sys/fs/cgroup") || !is_unified(unified) {
         return Ok(());
     }
-    umount2(unified, MntFlags::MNT_DETACH).map_err(|err| format!("hide {unified}: {err}"))
+    umount2(unified, MntFlags::MNT_DETACH).map_err(|err| format!("cannot unmount {unified}: {err}"))
 }
 
 fn engine_log(config: &ShimConfig) -> PathBuf {
@@ -341,9 +345,9 @@ fn entry(
     dir: Option<PathBuf>,
 ) -> Result<(Entry, DeferredSetup), String> {
     let aside = config.aside.clone();
-    let aside = aside.ok_or("the container was created by an earlier version of swarmd and its record is incomplete: recreate the container")?;
+    let aside = aside.ok_or("the container was created by an earlier version of swarmd and its stored configuration is incomplete: recreate the container")?;
     let path = container.join(names::FILTER);
-    let filter = fs::read(&path).map_err(|err| format!("read {}: {err}", path.display()))?;
+    let filter = fs::read(&path).map_err(|err| format!("cannot read {}: {err}", path.display()))?;
     let entry = Entry {
         identity,
         dir: dir.unwrap_or_else(|| aside.dir.clone()),
@@ -379,7 +383,7 @@ impl Launcher {
         let name = process
             .and_then(|process| process.args().as_ref())
             .and_then(|args| args.first())
-            .ok_or("no command")?;
+            .ok_or("no command specified for the container")?;
         let path = process
             .and_then(|process| process.env().as_ref())
             .and_then(|env| env.iter().find_map(|entry| entry.strip_prefix("PATH=")))

@@ -59,12 +59,17 @@ impl Entry {
         become_user(&self.identity)?;
         // Retry as the user: some network file systems give root less access than other users.
         if entered.is_err() && enter_dir(&self.dir, false).is_err() {
-            entered.map_err(|err| format!("working directory {}: {err}", self.dir.display()))?;
+            entered.map_err(|err| {
+                format!(
+                    "cannot enter working directory {}: {err}",
+                    self.dir.display()
+                )
+            })?;
         }
         let syscall = create_syscall();
         capabilities::reset_effective(syscall.as_ref())
             .and_then(|()| capabilities::drop_privileges(&self.capabilities, syscall.as_ref()))
-            .map_err(|err| format!("drop capabilities: {err}"))
+            .map_err(|err| format!("cannot drop capabilities: {err}"))
     }
 }
 
@@ -114,7 +119,7 @@ fn make_dir(dir: &Path, links: u32) -> io::Result<()> {
 /// Lets the container's user open the standard streams by path (such as /dev/stdout), which web
 /// servers do to write their logs.
 fn give_streams(identity: &Credentials) -> Result<(), String> {
-    let failed = |err: nix::Error| format!("set up the standard streams: {err}");
+    let failed = |err: nix::Error| format!("cannot set up the standard streams: {err}");
     let null = makedev(1, 3);
     for number in 0..3 {
         // SAFETY: the standard streams stay open through this function.
@@ -131,7 +136,7 @@ fn give_streams(identity: &Credentials) -> Result<(), String> {
                 // A directory bind-mounted at /dev may have no `null`. For standard input, use a
                 // pipe without a writer instead, which also returns EOF.
                 Err(_) if number == 0 => nix::unistd::pipe2(OFlag::O_CLOEXEC).map_err(failed)?.0,
-                Err(err) => return Err(format!("open /dev/null: {err}")),
+                Err(err) => return Err(format!("cannot open /dev/null: {err}")),
             };
             // SAFETY: replaces a standard stream, which no `OwnedFd` owns.
             unsafe { libc::dup2(own.as_raw_fd(), number) };
@@ -148,14 +153,14 @@ fn give_streams(identity: &Credentials) -> Result<(), String> {
 
 /// Switches to the user and groups of `identity`, keeping the current capabilities.
 fn become_user(identity: &Credentials) -> Result<(), String> {
-    let step = |what: &str, err: nix::Error| format!("{what}: {err}");
+    let step = |what: &str, err: nix::Error| format!("cannot {what}: {err}");
     let groups = identity.groups.iter().copied().map(Gid::from_raw);
     let groups: Vec<Gid> = groups.collect();
     let (uid, gid) = (Uid::from_raw(identity.uid), Gid::from_raw(identity.gid));
     nix::sys::prctl::set_keepcaps(true).map_err(|err| step("keep capabilities", err))?;
-    nix::unistd::setgroups(&groups).map_err(|err| step("set groups", err))?;
-    nix::unistd::setresgid(gid, gid, gid).map_err(|err| step("set group", err))?;
-    nix::unistd::setresuid(uid, uid, uid).map_err(|err| step("set user", err))?;
+    nix::unistd::setgroups(&groups).map_err(|err| step("set supplementary groups", err))?;
+    nix::unistd::setresgid(gid, gid, gid).map_err(|err| step("set the group ID", err))?;
+    nix::unistd::setresuid(uid, uid, uid).map_err(|err| step("set the user ID", err))?;
     nix::sys::prctl::set_keepcaps(false).map_err(|err| step("keep capabilities", err))
 }
 
@@ -164,7 +169,7 @@ fn become_user(identity: &Credentials) -> Result<(), String> {
 pub(crate) fn finish_mounts(spec: &Spec, read_only: bool) -> Result<(), String> {
     let mounts = spec.mounts().as_deref().unwrap_or_default();
     let table = fs::read_to_string("/proc/self/mountinfo")
-        .map_err(|err| format!("read /proc/self/mountinfo: {err}"))?;
+        .map_err(|err| format!("cannot read /proc/self/mountinfo: {err}"))?;
     let locked = MsFlags::MS_RDONLY | MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_NOEXEC;
     for point in own_cgroup_mounts(&table, mounts) {
         // Remount only this mount point: the hierarchy is shared with the host.
@@ -204,7 +209,11 @@ fn change(point: &Path, flags: MsFlags) -> nix::Result<()> {
 }
 
 fn failed(point: &Path, err: nix::Error) -> String {
-    format!("change the mount at {}: {}", point.display(), err.desc())
+    format!(
+        "cannot change the mount at {}: {}",
+        point.display(),
+        err.desc()
+    )
 }
 
 /// Returns the container's default cgroup mounts from `mountinfo`, excluding those that the user

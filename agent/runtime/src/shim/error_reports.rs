@@ -34,7 +34,7 @@ impl Reports {
     /// Starts collecting error events. Call at most once per process.
     pub fn collect() -> Result<Self, String> {
         let file = memfd_create("reports", MFdFlags::MFD_CLOEXEC);
-        let file = file.map_err(|err| format!("create memfd: {err}"))?;
+        let file = file.map_err(|err| format!("cannot create memfd: {err}"))?;
         let file = Arc::new(File::from(file));
         let collector = Collector(file.clone());
         tracing::subscriber::set_global_default(collector).map_err(|err| err.to_string())?;

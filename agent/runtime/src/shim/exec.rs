@@ -71,7 +71,7 @@ pub(crate) fn take_frame(bytes: &mut Vec<u8>) -> Result<Option<(u8, Vec<u8>)>, &
     let kind = header[0];
     let length = u32::from_be_bytes([header[1], header[2], header[3], header[4]]) as usize;
     if length > MAX_FRAME {
-        return Err("a frame is too long");
+        return Err("shim protocol frame is too long");
     }
     if bytes.len() < 5 + length {
         return Ok(None);
@@ -141,15 +141,16 @@ fn request(agent: &mut UnixStream) -> Result<ExecRequest, String> {
     loop {
         if let Some((kind, data)) = take_frame(&mut received)? {
             if kind != b's' {
-                return Err("no request".into());
+                return Err("the agent sent no exec request".into());
             }
-            return serde_json::from_slice(&data).map_err(|err| format!("bad request: {err}"));
+            return serde_json::from_slice(&data)
+                .map_err(|err| format!("invalid exec request: {err}"));
         }
         let mut buffer = [0; 4096];
         match agent.read(&mut buffer) {
-            Ok(0) => return Err("no request".into()),
+            Ok(0) => return Err("the agent sent no exec request".into()),
             Ok(n) => received.extend_from_slice(&buffer[..n]),
-            Err(err) => return Err(format!("read request: {err}")),
+            Err(err) => return Err(format!("cannot read the exec request: {err}")),
         }
     }
 }
@@ -187,8 +188,9 @@ impl ExecProcess {
     /// Starts the process. Returns it with the shim's ends of its streams: stdin, stdout and
     /// stderr, or its terminal.
     fn start(dir: &Path, agent: &mut UnixStream) -> Result<(Self, Vec<OwnedFd>), String> {
-        let step = |what: &'static str| move |err: io::Error| format!("{what}: {err}");
-        nix::unistd::setsid().map_err(|err| format!("start session: {err}"))?;
+        let step = |what: &'static str| move |err: io::Error| format!("cannot {what}: {err}");
+        nix::unistd::setsid()
+            .map_err(|err| format!("cannot start a new session (setsid): {err}"))?;
         let signals = children::become_reaper()?;
         let request = request(agent)?;
         let config = record::load(dir)?;
@@ -233,7 +235,8 @@ impl ExecProcess {
             );
             let _ = remove_tree(&console_path);
             let entered = entered(pid?);
-            let terminal = stdio::receive_terminal(&console).map_err(step("get terminal"))?;
+            let terminal = stdio::receive_terminal(&console)
+                .map_err(step("receive the exec process's terminal"))?;
             stdio::set_nonblocking(&terminal).map_err(step("set up terminal"))?;
             return Ok((entered, vec![terminal.into()]));
         }

@@ -35,7 +35,7 @@ pub(crate) async fn send(
     files: &[ContainerFile],
     out: &mut (impl AsyncWrite + Unpin),
 ) -> io::Result<()> {
-    let count = postcard::to_stdvec(&files.len()).expect("an integer");
+    let count = postcard::to_stdvec(&files.len()).expect("serialising an integer cannot fail");
     out.write_all(&count).await?;
     for file in files {
         let header = (file.uid, file.gid, file.mode, file.data.len());
@@ -48,7 +48,7 @@ pub(crate) async fn send(
 
 /// Reads the files from standard input, and puts them into a new file system at `target`.
 pub(crate) fn receive(target: &Path) -> Result<(), String> {
-    let failed = |err: io::Error| format!("write secrets and configs: {err}");
+    let failed = |err: io::Error| format!("cannot write secrets and configs: {err}");
     let mut sent = Vec::new();
     io::stdin().lock().read_to_end(&mut sent).map_err(failed)?;
     let files: Vec<WireFile<'_>> =

@@ -23,7 +23,7 @@ use crate::spec::parts::MountExt;
 /// path. `own` is the directory of the files that the runtime generates, such as `/etc/hosts`.
 /// Image entries that would prevent mounting a generated file are removed.
 pub(crate) fn prepare(root: &Path, own: &Path, mounts: &mut [Mount]) -> Result<(), String> {
-    let root = File::open(root).map_err(|err| format!("open {}: {err}", root.display()))?;
+    let root = File::open(root).map_err(|err| format!("cannot open {}: {err}", root.display()))?;
     let mut covered: Vec<PathBuf> = Vec::new();
     let mut shared: Vec<PathBuf> = Vec::new();
     let parts = own.join(names::PARTS);
@@ -40,8 +40,8 @@ pub(crate) fn prepare(root: &Path, own: &Path, mounts: &mut [Mount]) -> Result<(
             _ => Kind::Directory,
         };
         let place = make(&root, &target, kind, &covered);
-        let place =
-            place.map_err(|err| format!("create mount point {}: {err}", target.display()))?;
+        let place = place
+            .map_err(|err| format!("cannot create mount point {}: {err}", target.display()))?;
         // Reject a mount inside a shared bind mount, because it would propagate to the host and
         // remain there.
         if let Some(above) = shared.iter().find(|above| place.starts_with(above)) {
@@ -123,7 +123,7 @@ fn make(root: &File, target: &Path, kind: Kind, covered: &[PathBuf]) -> io::Resu
             Ok(place)
         }
         Ok(stat) if tree::kind(&stat) == libc::S_IFDIR => {
-            let text = "is a directory in the image, and a file is to be mounted there";
+            let text = "the mount target is a directory in the image, but the source is a file";
             Err(tree::with_path(&place, io::Error::other(text)))
         }
         other => Ok(other.map(|_| place)?),

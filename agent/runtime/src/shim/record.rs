@@ -135,7 +135,7 @@ pub(crate) fn load(dir: &Path) -> Result<ShimConfig, String> {
         // signal.
         config.aside = migrate_deferred_setup(dir)
             .inspect_err(
-                |err| tracing::warn!(dir = %dir.display(), %err, "incomplete container record"),
+                |err| tracing::warn!(dir = %dir.display(), %err, "cannot migrate the container's configuration from an earlier release; exec will fail"),
             )
             .ok();
     }
@@ -162,8 +162,8 @@ fn migrate_deferred_setup(dir: &Path) -> Result<DeferredSetup, String> {
 }
 
 fn read_json<T: serde::de::DeserializeOwned>(dir: &Path, name: &str) -> Result<T, String> {
-    let bytes = fs::read(dir.join(name)).map_err(|err| format!("read {name}: {err}"))?;
-    serde_json::from_slice(&bytes).map_err(|err| format!("read {name}: {err}"))
+    let bytes = fs::read(dir.join(name)).map_err(|err| format!("cannot read {name}: {err}"))?;
+    serde_json::from_slice(&bytes).map_err(|err| format!("cannot read {name}: {err}"))
 }
 
 pub(crate) fn write_json(path: &Path, value: &impl Serialize) -> io::Result<()> {

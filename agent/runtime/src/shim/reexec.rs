@@ -30,7 +30,7 @@ pub fn reexec() -> Option<ExitCode> {
         return None;
     }
     let (Some(dir), Some(run_dir), None) = (args.next(), args.next(), args.next()) else {
-        eprintln!("{word} is started by the agent, not by hand");
+        eprintln!("{word} is an internal command and must be started by the agent");
         return Some(ExitCode::from(2));
     };
     let (dir, run_dir) = (PathBuf::from(dir), PathBuf::from(run_dir));
@@ -92,7 +92,7 @@ fn seal(word: &str, dir: &Path, run_dir: &Path, shared: &[(OwnedFd, PathBuf)]) -
     };
     let target = match private() {
         Ok(target) => target,
-        Err(err) => return format!("create mount namespace: {err}"),
+        Err(err) => return format!("cannot create mount namespace: {err}"),
     };
     let (program, _keep) = match read_only(&target) {
         Ok(()) => (target, None),
@@ -103,7 +103,7 @@ fn seal(word: &str, dir: &Path, run_dir: &Path, shared: &[(OwnedFd, PathBuf)]) -
                 PathBuf::from(format!("/proc/self/fd/{}", file.as_raw_fd())),
                 Some(file),
             ),
-            Err(err) => return format!("copy program: {err}"),
+            Err(err) => return format!("cannot copy the swarmd binary into memory: {err}"),
         },
     };
     let err = std::process::Command::new(program)

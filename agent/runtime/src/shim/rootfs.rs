@@ -30,7 +30,7 @@ fn read_table(root: impl AsFd, path: &str) -> Result<String, String> {
     let found = match tree::open(root, Path::new(path), OFlag::O_PATH) {
         Ok(found) => found,
         Err(nix::Error::ENOENT | nix::Error::ENOTDIR) => return Ok(String::new()),
-        Err(err) => return Err(format!("open {path}: {err}")),
+        Err(err) => return Err(format!("cannot open {path}: {err}")),
     };
     let read = || {
         let mut bytes = Vec::new();
@@ -40,12 +40,12 @@ fn read_table(root: impl AsFd, path: &str) -> Result<String, String> {
         }
         io::Result::Ok(String::from_utf8_lossy(&bytes).into_owned())
     };
-    read().map_err(|err| format!("read {path}: {err}"))
+    read().map_err(|err| format!("cannot read {path}: {err}"))
 }
 
 /// Resolves user and group names using the root's /etc/passwd and /etc/group.
 pub(crate) fn resolve_user(root: &Path, wanted: &UserSpec) -> Result<Credentials, String> {
-    let root = File::open(root).map_err(|err| format!("open {}: {err}", root.display()))?;
+    let root = File::open(root).map_err(|err| format!("cannot open {}: {err}", root.display()))?;
     resolve_user_in(&root, wanted)
 }
 
@@ -61,8 +61,8 @@ pub(crate) fn resolve_user_in(root: impl AsFd, wanted: &UserSpec) -> Result<Cred
 /// Creates `/.dockerenv` and `/etc/mtab`, which programs expect in a container. As in Docker, they
 /// replace the image's versions.
 pub(crate) fn complete(root: &Path) -> Result<(), String> {
-    let failed = |path: &str, err: nix::Error| format!("create {path}: {}", err.desc());
-    let root = File::open(root).map_err(|err| format!("open {}: {err}", root.display()))?;
+    let failed = |path: &str, err: nix::Error| format!("cannot create {path}: {}", err.desc());
+    let root = File::open(root).map_err(|err| format!("cannot open {}: {err}", root.display()))?;
     let _ = unlinkat(&root, ".dockerenv", UnlinkatFlags::NoRemoveDir);
     let new = OFlag::O_CREAT | OFlag::O_EXCL | OFlag::O_WRONLY | OFlag::O_CLOEXEC;
     match nix::fcntl::openat(&root, ".dockerenv", new, Mode::from_bits_truncate(0o755)) {
@@ -89,7 +89,7 @@ pub(crate) fn mount_root(config: &ShimConfig, dir: &Path) -> Result<(), String> 
     let mut lower = Vec::new();
     for (name, digest) in config.layers.iter().zip(&config.diff_ids).rev() {
         let files = open(&config.layers_dir.join(name).join("fs"));
-        lower.push(files.map_err(|err| format!("open layer {digest}: {err}"))?);
+        lower.push(files.map_err(|err| format!("cannot open layer {digest}: {err}"))?);
     }
     if lower.is_empty() {
         // The image has no layers, but overlayfs needs at least one lower directory.
@@ -122,7 +122,7 @@ pub(crate) fn mount_root(config: &ShimConfig, dir: &Path) -> Result<(), String> 
         std::env::set_current_dir("/")?;
         Ok(mount(none, &rootfs, none, MsFlags::MS_PRIVATE, none)?)
     };
-    mount().map_err(|err| format!("mount {} layers: {err}", config.layers.len()))
+    mount().map_err(|err| format!("cannot mount {} layers: {err}", config.layers.len()))
 }
 
 /// Mounts the `/dev/shm` of the container with init process `pid` at `target`. The caller must be
@@ -140,7 +140,7 @@ pub(crate) fn mount_shm_of(pid: i32, target: &Path) -> Result<(), String> {
         setns(own, CloneFlags::CLONE_NEWNS)?;
         put(&memory?, target)
     };
-    join().map_err(|err| format!("join the shared memory of another container: {err}"))
+    join().map_err(|err| format!("cannot join the shared memory of another container: {err}"))
 }
 
 /// Mounts each volume subpath at `at/INDEX`. Symlinks cannot escape the volume.
@@ -173,7 +173,7 @@ pub(crate) fn copy_shared(dir: &Path) -> Result<Vec<(OwnedFd, PathBuf)>, String>
     let shared = super::record::load(dir).map_or(Vec::new(), |config| config.shared);
     let mut copies = Vec::new();
     for (source, place) in shared {
-        let failed = |err: io::Error| format!("bind source path {source}: {err}");
+        let failed = |err: io::Error| format!("cannot access bind source path {source}: {err}");
         let file = match File::options()
             .read(true)
             .custom_flags(libc::O_PATH)

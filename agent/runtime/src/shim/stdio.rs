@@ -59,7 +59,9 @@ pub(crate) fn receive_terminal(listener: &UnixListener) -> io::Result<File> {
             return Ok(unsafe { File::from_raw_fd(*fd) });
         }
     }
-    Err(io::Error::other("no terminal was sent"))
+    Err(io::Error::other(
+        "the OCI runtime did not send a terminal descriptor",
+    ))
 }
 
 /// Sets the window size of a terminal.

@@ -51,7 +51,7 @@ impl Connection {
             _ => Ok(Vec::new()),
         };
         sockets.unwrap_or_else(|error| {
-            tracing::warn!(%error, "DNS queries may be lost while the server is replaced");
+            tracing::warn!(%error, "cannot take over the DNS server's sockets; queries may be lost while it is replaced");
             Vec::new()
         })
     }
@@ -338,7 +338,7 @@ impl Supervisor {
         let child = command.spawn().map_err(|error| {
             io::Error::new(
                 error.kind(),
-                format!("start {}: {error}", self.config.helper_exe.display()),
+                format!("cannot start {}: {error}", self.config.helper_exe.display()),
             )
         })?;
         // The child has not been reaped, so its PID cannot have been reused.
@@ -355,7 +355,7 @@ impl Supervisor {
                 is_other_version: false,
             }),
             Ok(other) => Err(io::Error::other(format!(
-                "unexpected handshake reply {other:?}"
+                "unexpected handshake reply from the DNS server: {other:?}"
             ))),
             Err(error) => {
                 kill_server(process.as_ref());

@@ -27,7 +27,7 @@ use rtnetlink::sys::{AsyncSocket, Socket, SocketAddr};
 use super::trim;
 use crate::host::netlink::{error_reply, kernel_error};
 
-/// How often a dump is tried while concurrent changes keep interrupting it.
+/// Maximum number of attempts at a dump that concurrent changes keep interrupting.
 const DUMP_ATTEMPTS: u32 = 3;
 /// The receive buffer size. The largest datagram is an interface with 64 KiB of alternative names.
 const DATAGRAM_MAX: usize = 96 << 10;

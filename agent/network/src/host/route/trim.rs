@@ -35,7 +35,7 @@ const VXLAN: &[u16] = &[
     IFLA_VXLAN_PORT,
 ];
 
-/// Appends the wanted ones among a message's attributes to a buffer.
+/// A function that copies the attributes that this crate reads from a message to a buffer.
 type Trim = fn(out: &mut Vec<u8>, body: &[u8]);
 
 /// Splits a datagram into messages, stopping at the first malformed one.

@@ -109,7 +109,9 @@ impl Server {
                     match datagrams {
                         Connection::Udp(socket) => socket.send(&message).await?,
                         Connection::Datagrams(socket) => socket.send(&message).await?,
-                        Connection::Stream(_) => unreachable!("handled above"),
+                        Connection::Stream(_) => {
+                            unreachable!("stream connections are handled above")
+                        }
                     };
                     *done += 1;
                 }
@@ -205,7 +207,9 @@ async fn connect(address: &SyslogAddress) -> Result<Connection, SendError> {
             let connected = async {
                 let to = tokio::net::lookup_host(endpoint).await?.next();
                 let to = to.ok_or_else(|| {
-                    std::io::Error::other("the hostname does not resolve to an address")
+                    std::io::Error::other(
+                        "the syslog server's hostname does not resolve to an address",
+                    )
                 })?;
                 let own = if to.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" };
                 let socket = UdpSocket::bind(own).await?;

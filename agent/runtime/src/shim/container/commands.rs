@@ -91,9 +91,9 @@ impl<'a> Target<'a> {
                     // without being recorded as started.
                     File::create(self.dir.join(names::EVER_STARTED))
                         .and_then(|_| remove_tree(&self.dir.join(names::EXIT)))
-                        .map_err(|err| format!("mark started: {err}"))?;
+                        .map_err(|err| format!("cannot mark the container as started: {err}"))?;
                     File::create(self.config.run_dir.join(names::STARTED))
-                        .map_err(|err| format!("mark started: {err}"))?;
+                        .map_err(|err| format!("cannot mark the container as started: {err}"))?;
                     in_child(|| engine::start(self.config))?;
                     self.started = true;
                 }
@@ -104,14 +104,16 @@ impl<'a> Target<'a> {
             Some(("resize", size)) => {
                 let size = size.split_once(' ');
                 let size = size.and_then(|(r, c)| Some((r.parse().ok()?, c.parse().ok()?)));
-                let (rows, columns) = size.ok_or_else(|| "bad size".to_owned())?;
+                let (rows, columns) = size.ok_or_else(|| "invalid terminal size".to_owned())?;
                 if let Some(input) = input {
                     input.resize(rows, columns);
                 }
                 Ok(String::new())
             }
             Some(("signal", number)) => {
-                let number: i32 = number.parse().map_err(|_| "bad signal".to_owned())?;
+                let number: i32 = number
+                    .parse()
+                    .map_err(|_| "invalid signal number".to_owned())?;
                 // The process is an unreaped child, so its PID cannot have been reused.
                 // SAFETY: sends a signal; invalid numbers are refused by the kernel.
                 match unsafe { libc::kill(self.init.pid, number) } {
@@ -119,7 +121,7 @@ impl<'a> Target<'a> {
                     _ => Err(io::Error::last_os_error().to_string()),
                 }
             }
-            _ => Err("unknown command".to_owned()),
+            _ => Err("unknown shim command".to_owned()),
         }
     }
 }

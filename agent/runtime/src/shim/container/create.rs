@@ -46,7 +46,7 @@ fn create_in_child(
     // lost.
     let none = SigSet::empty();
     none.thread_set_mask()
-        .map_err(|err| format!("set up signals: {err}"))?;
+        .map_err(|err| format!("cannot reset the signal mask: {err}"))?;
     let mut spec = parts::read(dir)?;
     let identity = complete_spec(&mut spec, config, dir)?;
     // On cgroup v2, libcontainer overflows when it scales the block I/O weight, and does not enforce
@@ -58,7 +58,7 @@ fn create_in_child(
         .take_if(|_| is_builtin_v2);
     let path = dir.join(parts::FILE);
     spec.save(&path)
-        .map_err(|err| format!("write {}: {err}", path.display()))?;
+        .map_err(|err| format!("cannot write {}: {err}", path.display()))?;
     engine::create(config, dir, identity, pid_file, stdio)?;
     if let (None, Some(group)) = (&config.engine, cgroup::unified(&config.cgroup)) {
         let rules = spec.edit_resources().devices().as_deref();
@@ -91,7 +91,8 @@ fn complete_spec(spec: &mut Spec, config: &ShimConfig, dir: &Path) -> Result<Cre
     // one.
     for namespace in spec.edit_linux().namespaces().iter().flatten() {
         if let Some(path) = namespace.path() {
-            fs::metadata(path).map_err(|err| format!("namespace {}: {err}", path.display()))?;
+            fs::metadata(path)
+                .map_err(|err| format!("cannot access namespace {}: {err}", path.display()))?;
         }
     }
     Ok(identity)

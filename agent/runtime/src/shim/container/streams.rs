@@ -20,7 +20,7 @@ pub(super) struct Output {
 
 impl Output {
     fn new(file: File, stderr: bool) -> Result<Self, String> {
-        set_nonblocking(&file).map_err(step("set up output"))?;
+        set_nonblocking(&file).map_err(step("set up the container's output stream"))?;
         let splitter = Splitter::default();
         Ok(Self {
             file,
@@ -63,7 +63,7 @@ pub(super) fn open(config: &ShimConfig) -> Result<(Stdio3, Pending), String> {
     let mut input = None;
     let stdin = if config.open_stdin {
         let (stdin, ours) = pipe().map_err(step("create pipe"))?;
-        set_nonblocking(&ours).map_err(step("set up input"))?;
+        set_nonblocking(&ours).map_err(step("set up the container's standard input"))?;
         input = Some(Input::new(ours.into(), false, true, config.stdin_once));
         stdin
     } else {
@@ -87,8 +87,11 @@ impl Pending {
             Self::Pipes(streams) => return Ok(streams),
             Self::Console(socket, path) => (socket, path),
         };
-        let terminal = receive_terminal(&socket).map_err(step("get terminal"))?;
-        let input = terminal.try_clone().map_err(step("get terminal"))?;
+        let terminal =
+            receive_terminal(&socket).map_err(step("receive the container's terminal"))?;
+        let input = terminal
+            .try_clone()
+            .map_err(step("receive the container's terminal"))?;
         let _ = fs::remove_file(path);
         Ok(Streams {
             outputs: vec![Output::new(terminal, false)?],
@@ -98,5 +101,5 @@ impl Pending {
 }
 
 fn step(what: &'static str) -> impl Fn(io::Error) -> String {
-    move |err| format!("{what}: {err}")
+    move |err| format!("cannot {what}: {err}")
 }
