@@ -61,7 +61,7 @@ pub(crate) fn profile() -> Result<Option<&'static str>, String> {
         return Ok(None);
     }
     let path = "/sys/kernel/security/apparmor/profiles";
-    let loaded = fs::read_to_string(path).map_err(|err| format!("read {path}: {err}"))?;
+    let loaded = fs::read_to_string(path).map_err(|err| format!("cannot read {path}: {err}"))?;
     if !is_loaded(&loaded) {
         load()?;
     }
@@ -75,7 +75,7 @@ fn is_loaded(profiles: &str) -> bool {
 }
 
 fn load() -> Result<(), String> {
-    let failed = |err: io::Error| format!("run apparmor_parser: {err}");
+    let failed = |err: io::Error| format!("cannot run apparmor_parser: {err}");
     let mut parser = Command::new("apparmor_parser")
         // `--replace` succeeds even if another process has just loaded the profile, and
         // `--skip-cache` avoids writing a cache file.

@@ -189,12 +189,12 @@ fn args(
     let all: Vec<String> = entrypoint.iter().chain(args).cloned().collect();
     if all.first().is_none_or(String::is_empty) {
         return Err(RuntimeError::InvalidConfig(
-            "no command: neither the image nor the service names one".into(),
+            "no command: neither the image nor the service specifies one".into(),
         ));
     }
     if all.iter().any(|arg| arg.contains('\0')) {
         return Err(RuntimeError::InvalidConfig(
-            "an argument contains a NUL character".into(),
+            "a command argument contains a NUL character".into(),
         ));
     }
     Ok(all)

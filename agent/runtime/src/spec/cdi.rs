@@ -86,7 +86,7 @@ pub(super) fn read(dirs: &[PathBuf]) -> Vec<Description> {
         let length = fs::metadata(path).map_err(|err| err.to_string())?.len();
         if length > LENGTH_MAX {
             return Err(format!(
-                "{length} bytes exceed the limit of {LENGTH_MAX} bytes"
+                "CDI spec size of {length} bytes exceeds the limit of {LENGTH_MAX} bytes"
             ));
         }
         let text = fs::read_to_string(path).map_err(|err| err.to_string())?;
@@ -149,7 +149,7 @@ pub(super) fn find<'a>(
         [] => "this node has no CDI specs; for NVIDIA GPUs, \
                `nvidia-ctk cdi generate --output=/etc/cdi/nvidia.yaml` writes one"
             .to_owned(),
-        known => format!("this node has {}", known.join(", ")),
+        known => format!("CDI devices available on this node: {}", known.join(", ")),
     })
 }
 
@@ -301,7 +301,10 @@ containerEdits:
     fn the_error_for_an_unknown_device_lists_the_available_ones() {
         let known = [parse(NVIDIA).unwrap()];
         let error = find(&known, "nvidia.com/gpu=7").unwrap_err();
-        assert_eq!(error, "this node has nvidia.com/gpu=0, nvidia.com/gpu=all");
+        assert_eq!(
+            error,
+            "CDI devices available on this node: nvidia.com/gpu=0, nvidia.com/gpu=all"
+        );
         assert!(
             find(&[], "nvidia.com/gpu=all")
                 .unwrap_err()

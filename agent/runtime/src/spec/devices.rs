@@ -16,7 +16,12 @@ use swarm_sys::bpf::{Register, instruction};
 
 /// Restricts the cgroup at the directory `group` to the devices that `rules` allow.
 pub(crate) fn restrict(group: &Path, rules: &[LinuxDeviceCgroup]) -> Result<(), String> {
-    let failed = |err: io::Error| format!("restrict devices in {}: {err}", group.display());
+    let failed = |err: io::Error| {
+        format!(
+            "cannot restrict device access in cgroup {}: {err}",
+            group.display()
+        )
+    };
     attach(group, &program(rules)).map_err(failed)
 }
 

@@ -37,7 +37,7 @@ impl HostFacts {
         let capabilities = capabilities().map_err(failed)?;
         Ok(Self {
             open_files: open_files()
-                .map_err(|err| failed(format!("raise the open file limit: {err}")))?,
+                .map_err(|err| failed(format!("cannot raise the open file limit: {err}")))?,
             capabilities,
             oom_score_adj: oom_score_adj(capabilities),
             masked: thermal_paths(),
@@ -210,7 +210,7 @@ fn open_files() -> nix::Result<(u64, u64)> {
 /// Returns the effective capabilities of this process, as a bit mask.
 pub(crate) fn capabilities() -> Result<u64, String> {
     let path = "/proc/self/status";
-    let status = fs::read_to_string(path).map_err(|err| format!("read {path}: {err}"))?;
+    let status = fs::read_to_string(path).map_err(|err| format!("cannot read {path}: {err}"))?;
     let line = status.lines().find_map(|line| line.strip_prefix("CapEff:"));
     let bits = line.and_then(|bits| u64::from_str_radix(bits.trim(), 16).ok());
     bits.ok_or_else(|| format!("{path} has no valid CapEff line"))

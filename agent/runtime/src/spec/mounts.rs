@@ -107,13 +107,13 @@ pub(crate) fn build(
         let Some(target) = plain_absolute(&wanted.target).filter(|path| path != Path::new("/"))
         else {
             return Err(RuntimeError::InvalidConfig(format!(
-                "invalid mount target {:?}: must be an absolute path other than / without ..",
+                "invalid mount target {:?}: must be an absolute path other than /, with no .. component",
                 wanted.target
             )));
         };
         if targets.contains(&target) {
             return Err(RuntimeError::InvalidConfig(format!(
-                "two mounts have the target {}",
+                "two mounts have the same target {}",
                 target.display()
             )));
         }

@@ -34,8 +34,8 @@ pub(crate) fn built<T>(result: Result<T, OciSpecError>) -> T {
 
 /// Reads the spec of the container in `dir`.
 pub(crate) fn read(dir: &Path) -> Result<Spec, String> {
-    let bytes = fs::read(dir.join(FILE)).map_err(|err| format!("read {FILE}: {err}"))?;
-    serde_json::from_slice(&bytes).map_err(|err| format!("read {FILE}: {err}"))
+    let bytes = fs::read(dir.join(FILE)).map_err(|err| format!("cannot read {FILE}: {err}"))?;
+    serde_json::from_slice(&bytes).map_err(|err| format!("cannot read {FILE}: {err}"))
 }
 
 /// Mutable access to the optional parts of a [`Spec`]. A missing part is added empty.

@@ -13,7 +13,7 @@ pub(crate) fn limits(wanted: &ResourceRequirements) -> Result<LinuxResources, Ru
     let mut resources = LinuxResources::default();
     if limits.memory_bytes < 0 || limits.nano_cpus < 0 || wanted.pids_limit < 0 {
         return Err(RuntimeError::InvalidConfig(
-            "a resource limit is negative".into(),
+            "memory, CPU and PID limits must not be negative".into(),
         ));
     }
     if limits.memory_bytes > 0 {

@@ -44,7 +44,7 @@ pub(crate) const UNCONFINED: &[u8] = b"unconfined";
 /// Builds the default filter for the given capabilities and architecture, such as "x86_64".
 pub(crate) fn default_filter(capabilities: &Capabilities, architecture: &str) -> LinuxSeccomp {
     let profile: Profile = serde_json::from_str(include_str!("../data/seccomp.json"))
-        .expect("the profile is part of the program and a test parses it");
+        .expect("the built-in seccomp profile should be valid JSON");
     let mut allow: BTreeSet<String> = profile.allow.into_iter().collect();
     for (capability, calls) in profile.with_capability {
         if capabilities.contains(&capability) {
@@ -101,15 +101,15 @@ fn rule(names: Vec<String>, action: Action) -> LinuxSyscall {
 /// Fails if this machine's libseccomp rejects the filter.
 pub(crate) fn compile(filter: &LinuxSeccomp) -> Result<Vec<u8>, String> {
     let program = context(filter);
-    let program = program.map_err(|err| format!("compile the seccomp filter: {err}"))?;
+    let program = program.map_err(|err| format!("cannot compile the seccomp filter: {err}"))?;
     let file = memfd_create("seccomp", MFdFlags::MFD_CLOEXEC);
-    let mut file = File::from(file.map_err(|err| format!("create memfd: {err}"))?);
+    let mut file = File::from(file.map_err(|err| format!("cannot create memfd: {err}"))?);
     let exported = program.export_bpf(&file);
-    exported.map_err(|err| format!("compile the seccomp filter: {err}"))?;
+    exported.map_err(|err| format!("cannot compile the seccomp filter: {err}"))?;
     let mut bytes = Vec::new();
     file.rewind()
         .and_then(|()| file.read_to_end(&mut bytes))
-        .map_err(|err| format!("read the seccomp filter: {err}"))?;
+        .map_err(|err| format!("cannot read the seccomp filter: {err}"))?;
     Ok(bytes)
 }
 
@@ -236,11 +236,11 @@ pub(crate) fn load(program: &[u8]) -> Result<(), String> {
         return Ok(());
     }
     const INSTRUCTION: usize = size_of::<libc::sock_filter>();
-    let failed = |why: &dyn std::fmt::Display| format!("load the seccomp filter: {why}");
+    let failed = |why: &dyn std::fmt::Display| format!("cannot load the seccomp filter: {why}");
     let length = u16::try_from(program.len() / INSTRUCTION);
-    let length = length.map_err(|_| failed(&"the program is too long"))?;
+    let length = length.map_err(|_| failed(&"the BPF program is too long"))?;
     if length == 0 || !program.len().is_multiple_of(INSTRUCTION) {
-        return Err(failed(&"the program is damaged"));
+        return Err(failed(&"the BPF program is damaged"));
     }
     let program = libc::sock_fprog {
         len: length,

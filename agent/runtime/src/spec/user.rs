@@ -73,7 +73,7 @@ fn is_number(text: &str) -> bool {
 }
 
 fn out_of_range(what: &str, number: &str) -> String {
-    format!("{what} {number} is out of range: 0 to {MAX_ID}")
+    format!("{what} {number} is out of range: expected 0 to {MAX_ID}")
 }
 
 /// Resolves "user[:group]" as Docker does. Each part is a name or a number, and a number need not
