@@ -34,7 +34,7 @@ pub struct LocalAddress {
 pub enum AddressError {
     /// The value is neither an IP address nor an interface of this host.
     #[error(
-        "{text:?} is neither an IP address (with or without a port) nor an interface of this machine"
+        "address {text:?} is neither an IP address (with an optional port) nor a network interface of this machine"
     )]
     Invalid {
         /// The value as given.
@@ -56,7 +56,7 @@ pub enum AddressError {
         list: String,
     },
     /// The unspecified address (0.0.0.0 or ::) cannot be advertised.
-    #[error("the advertise address must be a real address, not {addr}")]
+    #[error("invalid advertise address {addr}: expected a specific IP address, not a wildcard")]
     Unspecified {
         /// The address as given.
         addr: IpAddr,

@@ -201,7 +201,7 @@ impl File {
         for registry in &file.insecure_registries {
             if registry.is_empty() || registry.contains('/') {
                 problems.push(format!(
-                    "insecure-registries: {registry:?} is not host or host:port"
+                    "insecure-registries: {registry:?} is invalid: expected host or host:port"
                 ));
             }
         }
@@ -222,7 +222,7 @@ impl File {
                 .find_map(|scheme| mirror.strip_prefix(scheme));
             if host.is_none_or(|host| host.is_empty() || host.contains([' ', '?', '#'])) {
                 problems.push(format!(
-                    "registry-mirrors: {mirror:?} is not http://host:port or https://host:port"
+                    "registry-mirrors: {mirror:?} is invalid: expected http://host:port or https://host:port"
                 ));
             }
         }
@@ -256,7 +256,7 @@ impl File {
             problems.push("log-max-size: must be at least 64 KiB".to_owned());
         }
         if file.log_max_files == Some(0) {
-            problems.push("log-max-files: at least one file is needed".to_owned());
+            problems.push("log-max-files: must be at least 1".to_owned());
         }
         for line in &file.generic_resources {
             let good = |part: &str| {
@@ -268,7 +268,7 @@ impl File {
                 .is_some_and(|(kind, value)| good(kind) && good(value) && !value.starts_with('-'))
             {
                 problems.push(format!(
-                    "generic-resources: {line:?} is not KIND=NAME or KIND=COUNT, such as \"ssd=3\""
+                    "generic-resources: {line:?} is invalid: expected KIND=NAME or KIND=COUNT, such as \"ssd=3\""
                 ));
             }
         }

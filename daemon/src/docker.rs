@@ -89,7 +89,7 @@ impl NodeConnector {
     async fn connect_local(&self) -> Result<Box<dyn Io>, Status> {
         let (near, far) = tokio::io::duplex(BUFFER);
         let sent = self.own.send_timeout(far, LOCAL_CONNECT_TIMEOUT).await;
-        sent.map_err(|_| Status::unavailable("this node is too busy, or is stopping: try again"))?;
+        sent.map_err(|_| Status::unavailable("cannot connect to the local Docker API: this node is overloaded or stopping; try again"))?;
         Ok(Box::new(near))
     }
 }

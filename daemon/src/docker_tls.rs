@@ -172,7 +172,7 @@ impl DockerTls {
                         if !server.refused.is_empty() {
                             tracing::warn!(
                                 names = ?server.refused,
-                                "the Docker API certificate omits names that another node also uses"
+                                "the Docker API certificate omits host names or addresses that another node also uses"
                             );
                         }
                         retry = START_RETRY;
@@ -252,7 +252,7 @@ async fn request(
     managers: &[String],
     names: &[String],
 ) -> Result<DockerServer, String> {
-    let mut refused = "no manager is known".to_owned();
+    let mut refused = "no manager address is known".to_owned();
     for addr in managers {
         match request_server(addr, identity, names.to_vec()).await {
             Ok(server) => return Ok(server),
@@ -277,7 +277,7 @@ impl Acceptor {
                 Some(done) = self.handshakes.join_next() => match done {
                     Ok(Some(connection)) => return connection,
                     Ok(None) => {}
-                    Err(error) => tracing::error!(%error, "a TLS handshake ended abnormally"),
+                    Err(error) => tracing::error!(%error, "a TLS handshake task panicked or was cancelled"),
                 },
                 (stream, peer, ticket) = self.pool.accept(|| self.listener.accept()) => {
                     let (access, users) = (self.docker_tls.access.subscribe(), self.users.clone());

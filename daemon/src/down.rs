@@ -30,7 +30,7 @@ pub async fn take_down(
     });
     join_all(stopped).await;
     // Unmount, so that deleting the data directory does not delete data on mounted file systems.
-    unmount_all(&data_dir.join("volumes")).context("unmounting volumes")?;
+    unmount_all(&data_dir.join("volumes")).context("cannot unmount volumes")?;
     dataplane
         .reconcile_standalone(Vec::new(), Vec::new())
         .await?;

@@ -36,13 +36,13 @@ pub fn params(
         })?;
         if pool.trunc() != pool {
             return Err(format!(
-                "invalid default address pool {text}: it should be {}",
+                "invalid default address pool {text}: host bits are set; it should be {}",
                 pool.trunc()
             ));
         }
         if u32::from(pool.prefix_len()) > subnet_size {
             return Err(format!(
-                "the default address pool {pool} is smaller than one subnet of it (/{subnet_size})"
+                "the default address pool {pool} is smaller than one subnet (/{subnet_size}); use a larger pool or a longer mask length"
             ));
         }
         if let Some(other) = pools

@@ -257,7 +257,9 @@ pub(crate) async fn finish<T: Send + 'static>(
 
 fn exec_config(start: ExecStart) -> Result<ExecConfig, Status> {
     if start.command.is_empty() {
-        return Err(Status::invalid_argument("no command to run was given"));
+        return Err(Status::invalid_argument(
+            "cannot exec: no command specified",
+        ));
     }
     let tty = start.tty.then(|| {
         let size = start.size.unwrap_or_default();

@@ -167,11 +167,15 @@ fn run(args: Args) -> Result<()> {
     nix::sys::stat::umask(nix::sys::stat::Mode::from_bits_truncate(0o022));
     rustls::crypto::ring::default_provider()
         .install_default()
-        .map_err(|_| anyhow::anyhow!("another TLS provider is installed already"))?;
+        .map_err(|_| {
+            anyhow::anyhow!(
+                "cannot install the TLS crypto provider: another provider is already installed"
+            )
+        })?;
     tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .build()
-        .context("starting the async runtime")?
+        .context("cannot start the async runtime")?
         .block_on(async {
             match process.role.clone() {
                 ProcessRole::Supervisor(trial) => process.supervise(trial).await,
@@ -187,7 +191,7 @@ async fn serve(args: Args, file: File, mut process: Handover) -> Result<()> {
         // Create with mode 0700 to exclude other users. An existing directory keeps its mode, since
         // it may contain unrelated files.
         let made = DirBuilder::new().recursive(true).mode(0o700).create(dir);
-        made.with_context(|| format!("creating {}", dir.display()))?;
+        made.with_context(|| format!("cannot create directory {}", dir.display()))?;
     }
     if args.down {
         let runtime = OciRuntime::new(runtime_config(&args, &file))?;
@@ -208,7 +212,7 @@ async fn serve(args: Args, file: File, mut process: Handover) -> Result<()> {
         .and_then(|key| UnlockKey::parse(&key))
         && let Err(error) = node.keys().unlock(key)
     {
-        tracing::warn!(%error, "cannot unlock with the key passed by the previous build");
+        tracing::warn!(%error, "cannot unlock the manager with the key passed by the previous swarmd process");
     }
 
     // Hold the lock until the membership is restored, so that early requests wait for it.
@@ -221,14 +225,16 @@ async fn serve(args: Args, file: File, mut process: Handover) -> Result<()> {
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
     // Subscribe before `resume` reads the addresses, so that no change is missed.
-    let mut changes = HostChanges::watch().context("watching the addresses of this machine")?;
+    let mut changes = HostChanges::watch().context("cannot watch this host's IP addresses")?;
     node.resume(guard).await?;
     let following = async {
         while changes.next().await.is_ok() {
             local.docker_tls.addresses_changed();
             node.follow_addresses().await?;
         }
-        tracing::warn!("the netlink watch has ended; address changes will not be detected");
+        tracing::warn!(
+            "the netlink address watch stopped; IP address changes will not be detected"
+        );
         std::future::pending().await
     };
 
@@ -296,7 +302,7 @@ impl Components {
         fatal: mpsc::Sender<String>,
     ) -> Result<(Self, mpsc::Receiver<Tunnel>)> {
         let hostname = nix::unistd::gethostname()
-            .context("reading the hostname")?
+            .context("cannot read the hostname")?
             .to_string_lossy()
             .into_owned();
         let runtime = Arc::new(OciRuntime::new(runtime_config(args, file))?);
@@ -318,7 +324,7 @@ impl Components {
             threads: Threads::Dedicated,
         })
         .await
-        .context("restoring the containers of this node")?;
+        .context("cannot restore this node's standalone containers")?;
         let (relay, tunnels) = Relay::new();
         let environment = Environment {
             hostname,
@@ -470,7 +476,7 @@ async fn serve_grpc(listener: LocalListener, services: LocalRouter, stop: Cancel
 async fn listen(setting: &str, addr: Option<std::net::SocketAddr>) -> Result<Option<TcpListener>> {
     let Some(addr) = addr else { return Ok(None) };
     let listener = TcpListener::bind(addr).await;
-    let listener = listener.with_context(|| format!("listening on {addr} ({setting})"))?;
+    let listener = listener.with_context(|| format!("cannot listen on {addr} ({setting})"))?;
     Ok(Some(listener))
 }
 

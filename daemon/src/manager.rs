@@ -214,7 +214,7 @@ impl RunningManager {
         };
         let raft = unless_stopped(stop, member)
             .await
-            .context("starting the raft member")?;
+            .context("cannot start the Raft member")?;
         let replica = Arc::downgrade(&raft);
         context.identity.trust().set_replica(Some(Box::new(move || {
             let known = replica.upgrade().map(|raft| quorum_recovery::known(&raft));
@@ -299,7 +299,7 @@ impl RunningManager {
         };
         if joining && let Err(error) = unless_stopped(stop, running.raft.joined()).await {
             running.stop(context).await;
-            return Err(error.context("joining the raft group"));
+            return Err(error.context("cannot join the Raft group"));
         }
         context.slot.open(routes);
         Ok(running)

@@ -3,7 +3,7 @@
 //!
 //! Starts six loops, which:
 //!
-//! - report to the managers which root CAs this node trusts and was certified by;
+//! - report to the managers which root CA this node trusts and which issued its certificate;
 //! - pass the role and the manager addresses from the session to certificate renewal;
 //! - renew the node certificate;
 //! - maintain the certificate and client list of the Docker API over TLS;
@@ -219,10 +219,10 @@ impl Membership {
     pub async fn leave(&mut self) {
         match tokio::time::timeout(LEAVE_TIMEOUT, self.agent.leave()).await {
             Ok(Ok(())) => {}
-            Ok(Err(error)) => tracing::warn!(%error, "the agent could not leave cleanly"),
+            Ok(Err(error)) => tracing::warn!(%error, "the agent failed to leave the swarm cleanly"),
             Err(_) => tracing::warn!(
                 "some tasks did not stop within {LEAVE_TIMEOUT:?}; they will be removed at the \
-                 next start"
+                 next start of swarmd"
             ),
         }
         // Skip a manager that is still starting: either it has not joined the Raft group yet, or

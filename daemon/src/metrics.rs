@@ -242,7 +242,10 @@ impl MetricsServer {
             "swarm_disk_bytes",
             "Size of the data directory's file system",
         );
-        let free = scrape.gauge("swarm_disk_free_bytes", "Free space on that file system");
+        let free = scrape.gauge(
+            "swarm_disk_free_bytes",
+            "Free space on the data directory's file system",
+        );
         for disk in info.disks {
             let labels = vec![("path", disk.path)];
             set(&size, &labels, disk.total_bytes);
@@ -267,7 +270,7 @@ impl MetricsServer {
         set(
             &scrape.gauge(
                 "swarm_network_faults",
-                "Broken network hops detected by this node",
+                "Network faults detected by this node",
             ),
             &Vec::new(),
             broken as u64,

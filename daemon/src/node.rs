@@ -195,7 +195,7 @@ impl Node {
             .env
             .host
             .addresses()
-            .context("listing the addresses of this machine")?;
+            .context("cannot list this host's IP addresses")?;
         let location = settings.locate(&local);
         let listens = location.settings.listen_addr.ip();
         let listens = listens.is_unspecified()

@@ -142,16 +142,22 @@ pub(crate) async fn follow_epoch(
             match enter_epoch(&identity, &keys, &other.addr).await {
                 Ok(()) => {
                     let reason = format!(
-                        "the cluster was recovered without this manager, and continues at {}",
+                        "the cluster was recovered without this manager, and is now managed from {}",
                         other.addr
                     );
                     tracing::warn!("{reason}");
                     return raft.expel(reason);
                 }
                 Err(error) if reported.insert((other.addr, other.epoch)) => {
-                    tracing::warn!(error = chain(&error), "not following a later epoch");
+                    tracing::warn!(
+                        error = chain(&error),
+                        "not joining the recovered cluster that another manager reports"
+                    );
                 }
-                Err(error) => tracing::debug!(error = chain(&error), "not following a later epoch"),
+                Err(error) => tracing::debug!(
+                    error = chain(&error),
+                    "not joining the recovered cluster that another manager reports"
+                ),
             }
         }
         tokio::time::sleep(EPOCH_POLL_INTERVAL).await;
@@ -236,7 +242,7 @@ impl InventoryStore {
         if self.disk.exists(&self.dir)
             && let Err(error) = self.disk.remove_dir(&self.dir)
         {
-            tracing::warn!(%error, "cannot delete the node inventories; they remain on disk, encrypted");
+            tracing::warn!(%error, "cannot delete the node inventories uploaded for recovery; they remain on disk, encrypted");
         }
     }
 }
@@ -288,7 +294,7 @@ impl Survivor for Service {
     async fn hand_over(&self, request: Request<Holdings>) -> Result<Response<Nothing>, Status> {
         if !self.raft()?.store().state().is_gathering() {
             return Err(Status::failed_precondition(
-                "this swarm is not being recovered from its agents",
+                "this swarm is not being recovered: run `swarm recover --from-agents` first",
             ));
         }
         let (caller, holdings) = (Caller::of(&request), request.into_inner());

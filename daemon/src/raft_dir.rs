@@ -107,11 +107,11 @@ impl RaftDir {
             self.move_dir(&self.path(), &dir.join(RAFT)).await
         };
         keep.await
-            .with_context(|| format!("moving the Raft log to {}", dir.display()))?;
+            .with_context(|| format!("cannot move the Raft log to {}", dir.display()))?;
         tracing::warn!(
             ?reason,
             path = %dir.display(),
-            "the Raft log is kept until you delete it; `swarm recover --from-log` restores it"
+            "this node's former Raft log was archived and is kept until you delete it; `swarm recover --from-log` restores it"
         );
         Ok(())
     }
@@ -131,7 +131,7 @@ impl RaftDir {
     pub(crate) fn kept(&self, name: &str) -> Result<KeptLog> {
         let names = self.kept_names();
         if names.is_empty() {
-            bail!("this node has no retained log");
+            bail!("this node has no retained log to recover from");
         }
         if !names.iter().any(|known| known == name) {
             bail!(
@@ -202,7 +202,7 @@ impl RaftDir {
 fn remove_dir(disk: &dyn Disk, dir: &Path) -> Result<()> {
     match disk.remove_dir(dir) {
         Err(error) if error.kind() != ErrorKind::NotFound => {
-            Err(error).with_context(|| format!("removing {}", dir.display()))
+            Err(error).with_context(|| format!("cannot remove {}", dir.display()))
         }
         _ => Ok(()),
     }

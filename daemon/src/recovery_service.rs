@@ -57,7 +57,7 @@ impl Recovery for Service {
             Err(error) => (
                 raft.store().state(),
                 format!(
-                    "this backup has one manager's local state, and other managers may have newer changes: {error}"
+                    "this backup contains only this manager's local state; other managers may have newer changes: {error}"
                 ),
             ),
         };

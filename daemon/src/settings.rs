@@ -173,7 +173,7 @@ impl Settings {
         let settings: Self = serde_json::from_str(text).map_err(|error| error.to_string())?;
         if settings.format > FORMAT {
             return Err(format!(
-                "it has format {}, but this build supports up to {FORMAT}: use a newer swarmd",
+                "the file has format version {}, but this swarmd supports up to {FORMAT}: use a newer swarmd",
                 settings.format
             ));
         }

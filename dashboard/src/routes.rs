@@ -126,7 +126,7 @@ impl Dashboard {
             None => "",
         };
         if !self.auth.lock().is_valid_session(session, Instant::now()) {
-            let message = "log in with the link that `swarm dashboard` prints on this node";
+            let message = "not logged in: open the link that `swarm dashboard` prints on this node";
             return Err(Status::unauthenticated(message));
         }
         if admission.session.get().is_none() {

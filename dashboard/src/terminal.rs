@@ -60,7 +60,7 @@ impl Terminals {
             let mut open = self.0.lock();
             if name.is_empty() || open.contains_key(name) || open.len() >= TERMINALS_MAX {
                 return Err(Status::invalid_argument(
-                    "cannot open a terminal: the name is empty or in use, or too many are open",
+                    "cannot open a terminal: the terminal name is empty or in use, or too many terminals are open",
                 ));
             }
             open.insert(name.to_owned(), keys.clone());
@@ -77,7 +77,7 @@ impl Terminals {
         let first = ExecRequest {
             message: Some(Input::Start(start)),
         };
-        let ended = |_| Status::internal("the terminal has ended");
+        let ended = |_| Status::internal("cannot start the shell: the terminal session is closed");
         keys.send(first).await.map_err(ended)?;
         let mut node = local(nodes, node).await?;
         let output = node.exec(ReceiverStream::new(typed)).await?.into_inner();
@@ -97,7 +97,7 @@ impl Terminals {
 
     /// Forwards input or a resize to the named terminal.
     pub async fn send(&self, name: &str, message: Input) -> Result<(), Status> {
-        let missing = || Status::not_found("this terminal has ended");
+        let missing = || Status::not_found("the terminal session is closed");
         let keys = self.0.lock().get(name).cloned().ok_or_else(missing)?;
         let message = ExecRequest {
             message: Some(message),

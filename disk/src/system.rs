@@ -207,7 +207,7 @@ fn check_overrides() -> io::Result<()> {
     let _ = fs::rename("", "");
     if between == before || OVERRIDE_CALLS.load(Ordering::Relaxed) == between {
         return Err(io::Error::other(
-            "this build is not safe against power cuts: it was linked without the overrides of sync_file_range and rename",
+            "this binary could lose data on power failure: it was linked without the overrides of sync_file_range and rename",
         ));
     }
     Ok(())

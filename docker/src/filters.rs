@@ -106,7 +106,9 @@ impl Filters {
             };
             let values = values.ok_or_else(malformed)?;
             left = left.checked_sub(values.len()).ok_or_else(|| {
-                ApiError::bad_request(format!("more than {VALUES_MAX} values in filters"))
+                ApiError::bad_request(format!(
+                    "the number of filter values exceeds the limit of {VALUES_MAX}"
+                ))
             })?;
             filters.insert(name, values);
         }

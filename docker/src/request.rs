@@ -172,13 +172,14 @@ impl ApiRequest {
             return Ok(Bytes::new());
         }
         while let Some(frame) = self.body.frame().await {
-            let frame = frame
-                .map_err(|error| ApiError::bad_request(format!("reading the request: {error}")))?;
+            let frame = frame.map_err(|error| {
+                ApiError::bad_request(format!("cannot read the request body: {error}"))
+            })?;
             let data = frame.into_data().unwrap_or_default();
             if whole.len() + data.len() > max {
                 return Err(ApiError::new(
                     http::StatusCode::PAYLOAD_TOO_LARGE,
-                    format!("the request is larger than {max} bytes"),
+                    format!("the request body is larger than {max} bytes"),
                 ));
             }
             whole.extend_from_slice(&data);

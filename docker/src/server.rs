@@ -112,7 +112,7 @@ async fn accept(
                 connection = connections.next() => break connection,
                 Some(ended) = served.join_next() => {
                     if let Err(error) = ended {
-                        tracing::error!(%error, "a connection to Docker's API ended abnormally");
+                        tracing::error!(%error, "a Docker API connection task panicked or was cancelled");
                     }
                 }
             }
@@ -157,7 +157,7 @@ async fn serve_client(client: Client, api: Arc<Api>, routes: Arc<[Route]>) {
     };
     if let Err(error) = ended {
         // These errors are normal: clients disconnect once they have read enough.
-        tracing::debug!(%error, "a connection to Docker's API has ended");
+        tracing::debug!(%error, "Docker API connection closed with an error");
     }
 }
 

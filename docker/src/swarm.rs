@@ -36,7 +36,7 @@ pub fn registry_auth(headers: &HeaderMap) -> Result<Option<RegistryAuth>, ApiErr
     };
     // The error must not include the value, which is a secret.
     let wrong =
-        || ApiError::bad_request("invalid X-Registry-Auth header: it must be JSON in base64url");
+        || ApiError::bad_request("invalid X-Registry-Auth header: expected base64url-encoded JSON");
     let value = BASE64.decode(header.as_bytes()).map_err(|_| wrong())?;
     if value.is_empty() {
         return Ok(None);

@@ -248,7 +248,7 @@ impl Ticket {
             biased;
             () = self.evicted.cancelled() => Err(eviction()),
             done = tokio::time::timeout(timeout, handshake) => done.unwrap_or_else(|_| {
-                let text = format!("no TLS handshake within {timeout:?}");
+                let text = format!("TLS handshake timed out after {timeout:?}");
                 Err(io::Error::new(io::ErrorKind::TimedOut, text))
             }),
         }

@@ -347,7 +347,7 @@ fn allowed(path: &str) -> Option<Allowed> {
 /// Fails if the call is not allowed. The message names the method and the required role.
 pub fn authorize(path: &str, caller: &Caller) -> Result<(), AuthError> {
     let Some(allowed) = allowed(path) else {
-        let text = format!("{path} is not a method that {caller} may call");
+        let text = format!("{caller} is not allowed to call {path}");
         return Err(match caller {
             Caller::Anonymous => AuthError::Unauthenticated(text),
             Caller::Peer(_) | Caller::Local => AuthError::Denied(text),
@@ -358,7 +358,7 @@ pub fn authorize(path: &str, caller: &Caller) -> Result<(), AuthError> {
         (Allowed::Anyone, _) => true,
         (_, Caller::Anonymous) => {
             return Err(AuthError::Unauthenticated(format!(
-                "{path} needs a client certificate of this cluster"
+                "{path} requires a client certificate issued by this cluster"
             )));
         }
         (Allowed::Node | Allowed::Certified | Allowed::NodeOrLocal, Caller::Peer(_)) => true,
@@ -386,7 +386,7 @@ pub fn authorize(path: &str, caller: &Caller) -> Result<(), AuthError> {
         Allowed::Local(_) => "the local socket",
     };
     Err(AuthError::Denied(format!(
-        "{path} is only for {who}, not for {caller}"
+        "{path} is restricted to {who}; access denied for {caller}"
     )))
 }
 
@@ -509,7 +509,7 @@ where
                     .map(|addr| addr.to_string())
                     .or(principal)
                     .unwrap_or_default();
-                tracing::warn!(from, reason = %error, "request refused");
+                tracing::warn!(from, reason = %error, "gRPC request refused");
                 let response = Status::from(error).into_http();
                 Box::pin(std::future::ready(Ok(response)))
             }

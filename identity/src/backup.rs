@@ -22,7 +22,7 @@ pub enum BackupError {
     #[error("the passphrase must be 1 to 1024 bytes long")]
     Passphrase,
     /// The file does not start with the backup magic.
-    #[error("this is not a backup of a swarm, or it was written by a newer version")]
+    #[error("the file is not a backup of a swarm, or was written by a newer version of swarmd")]
     Foreign,
     /// Decryption failed. A wrong passphrase cannot be distinguished from a damaged file.
     #[error(

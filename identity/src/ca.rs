@@ -36,7 +36,7 @@ pub enum CaError {
     #[error("invalid certificate request: {0}")]
     Request(String),
     /// The root certificate or its key is unusable.
-    #[error("unusable root: {0}")]
+    #[error("invalid root CA: {0}")]
     Root(String),
     /// Key generation or signing failed.
     #[error("cannot create the certificate: {0}")]
@@ -147,16 +147,17 @@ impl RootCa {
         let chain = cert::chain_from_pem(next.cert_pem.as_bytes())?;
         let parsed = cert::parse(&chain[0])?;
         if chain.len() > 1 || !parsed.is_ca() {
-            return Err(unusable("it must be a single CA certificate"));
+            return Err(unusable("expected a single CA certificate"));
         }
         if cert::validity(&chain[0])?.expired(now + ROOT_LIFE_MIN) {
-            return Err(unusable("it expires within a year"));
+            return Err(unusable("the certificate expires within a year"));
         }
         let mut params = root_params(now);
         params.use_authority_key_identifier_extension = true;
         for attribute in parsed.subject().iter_attributes() {
-            let (kind, value) = name_part(attribute)
-                .ok_or_else(|| unusable("its subject has an attribute that is not a string"))?;
+            let (kind, value) = name_part(attribute).ok_or_else(|| {
+                unusable("the certificate subject has an attribute that is not a string")
+            })?;
             params.distinguished_name.push(kind, value);
         }
         for extension in parsed.extensions() {
@@ -176,7 +177,7 @@ impl RootCa {
         for root in [self, next] {
             cert::verify(trial.as_bytes(), &root.cert_pem).map_err(|error| {
                 unusable(&format!(
-                    "certificates signed with it fail verification; check that the key matches the certificate ({error})"
+                    "certificates signed by this CA fail verification; check that the key matches the certificate ({error})"
                 ))
             })?;
         }
@@ -254,12 +255,12 @@ impl RootCa {
     ) -> Result<String, CaError> {
         if csr_pem.len() > CSR_MAX {
             return Err(CaError::Request(format!(
-                "it has {} bytes, more than {CSR_MAX}",
+                "the CSR size of {} bytes exceeds the limit of {CSR_MAX}",
                 csr_pem.len()
             )));
         }
         let text = std::str::from_utf8(csr_pem)
-            .map_err(|_| CaError::Request("it is not PEM".to_owned()))?;
+            .map_err(|_| CaError::Request("the CSR is not PEM-encoded".to_owned()))?;
         let mut request = CertificateSigningRequestParams::from_pem(text)
             .map_err(|error| CaError::Request(error.to_string()))?;
         request.params = params;

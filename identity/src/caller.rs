@@ -94,10 +94,10 @@ pub struct ConnectionInfo {
     pub(crate) _slot: Option<Slot>,
 }
 
-/// What a TLS connection occupies of its listener's connection limits.
+/// The slot that a TLS connection uses under its listener's connection limits.
 #[derive(Clone, Debug)]
 pub(crate) enum Slot {
-    /// One connection of the quota that each peer node has.
+    /// A permit from the connection quota of the peer node.
     Node { _permit: Arc<QuotaPermit> },
     /// A slot in the listener's pool of unauthenticated connections, for a client without a
     /// certificate.

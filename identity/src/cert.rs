@@ -129,7 +129,9 @@ impl Leaf {
             Some(value) => (value.as_str().ok())
                 .and_then(|text| text.parse().ok())
                 .ok_or_else(|| {
-                    CertError::NotOurs("its subject's serial number is not a log index".to_owned())
+                    CertError::NotOurs(
+                        "the subject's serial number is not a Raft log index".to_owned(),
+                    )
                 })?,
         };
         let role = match ou {
@@ -137,7 +139,7 @@ impl Leaf {
             ROLE_WORKER => NodeRole::Worker,
             other => {
                 return Err(CertError::NotOurs(format!(
-                    "its organisational unit {other:?} is not a role"
+                    "organisational unit {other:?} is not a node role"
                 )));
             }
         };
@@ -203,7 +205,7 @@ fn one<'a>(
     match (value, values.next()) {
         (Some(value), None) => Ok(value),
         _ => Err(CertError::NotOurs(format!(
-            "its subject must have exactly one {what}"
+            "the certificate subject must have exactly one {what}"
         ))),
     }
 }

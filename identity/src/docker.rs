@@ -207,7 +207,7 @@ pub fn client_of(der: &[u8], cluster: &ClusterId) -> Result<Client, cert::CertEr
     let [its_cluster, unit, name] = cert::subject(der)?;
     if unit != ROLE_CLIENT || its_cluster != cluster.as_str() {
         return Err(cert::CertError::NotOurs(format!(
-            "it belongs to {unit} {name} in cluster {its_cluster} and is not a user certificate of this cluster"
+            "expected a user certificate of this cluster, found one for {unit} {name} in cluster {its_cluster}"
         )));
     }
     Ok(Client {

@@ -25,7 +25,7 @@ pub(crate) fn prove(
 /// contains, and returns that certificate.
 ///
 /// # Errors
-/// Fails if this root did not issue the certificate, or the request is not signed with its key.
+/// Fails if this root did not issue the certificate, or the renewal request is not signed with the expired certificate's key.
 pub fn holder(request: &IssueCertificateRequest, root_pem: &str) -> Result<Leaf, CertError> {
     cert::verify(&request.expired_chain_pem, root_pem)?;
     let der = &cert::chain_from_pem(&request.expired_chain_pem)?[0];
@@ -34,7 +34,11 @@ pub fn holder(request: &IssueCertificateRequest, root_pem: &str) -> Result<Leaf,
         &cert::parse(der)?.public_key().subject_public_key.data,
     )
     .verify(&request.csr_pem, &request.signature)
-    .map_err(|_| CertError::NotOurs("the request is not signed with its key".to_owned()))?;
+    .map_err(|_| {
+        CertError::NotOurs(
+            "the renewal request is not signed with the expired certificate's key".to_owned(),
+        )
+    })?;
     Leaf::from_der(der)
 }
 

@@ -101,7 +101,7 @@ pub enum IdentityError {
     #[error("cannot build a certificate verifier for this root CA: {0}")]
     Verifier(#[source] rustls::server::VerifierBuilderError),
     /// A certificate of another node or cluster.
-    #[error("the new certificate is for {new}, but this is {old}")]
+    #[error("the new certificate is for {new}, but the current one is for {old}")]
     WrongNode {
         /// Node and cluster of the new certificate.
         new: String,
@@ -352,7 +352,7 @@ impl fmt::Debug for Identity {
 
 /// An address that is not host:port.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("invalid address {addr:?}: it must be host:port")]
+#[error("invalid address {addr:?}: expected host:port")]
 pub struct AddrError {
     /// The address as given.
     pub addr: String,
@@ -423,7 +423,7 @@ fn connect_checked(
 }
 
 fn timeout_error(target: &str, waited: Duration) -> std::io::Error {
-    let message = format!("no connection to {target} within {waited:?}");
+    let message = format!("connection to {target} timed out after {waited:?}");
     std::io::Error::new(std::io::ErrorKind::TimedOut, message)
 }
 

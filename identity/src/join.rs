@@ -60,7 +60,7 @@ pub enum JoinError {
         status: Box<tonic::Status>,
     },
     /// The request timed out.
-    #[error("{addr} did not answer within {CALL_TIMEOUT:?}")]
+    #[error("manager {addr} did not respond within {CALL_TIMEOUT:?}")]
     Timeout {
         /// The manager's address.
         addr: String,
@@ -76,7 +76,7 @@ pub enum JoinError {
     },
     /// The issued certificate has already expired.
     #[error(
-        "{addr} issued a certificate that has expired already: the clock of that manager or of this machine is wrong"
+        "{addr} issued a certificate that has already expired: the clock of that manager or of this machine is wrong"
     )]
     Expired {
         /// The manager's address.

@@ -350,7 +350,7 @@ pub(crate) fn decode(text: &[u8]) -> Result<Stored, IdentityError> {
     let end = text
         .windows(begin.len())
         .rposition(|here| here == begin.as_bytes())
-        .ok_or_else(|| damaged("the checksum at its end is missing"))?;
+        .ok_or_else(|| damaged("the trailing checksum is missing"))?;
     let (text, sum) = text.split_at(end);
     let sum = pem::parse(sum).map_err(|error| damaged(&error.to_string()))?;
     if sum.contents() != Sha256::digest(text).as_slice() {
@@ -368,7 +368,7 @@ pub(crate) fn decode(text: &[u8]) -> Result<Stored, IdentityError> {
         .iter()
         .find(|block| block.tag() == TAG_DATA_KEY)
         .and_then(|block| <[u8; 32]>::try_from(block.contents()).ok())
-        .ok_or_else(|| damaged("it has no data key"))?;
+        .ok_or_else(|| damaged("the data encryption key is missing"))?;
     let stored = Stored {
         material: KeyMaterial {
             chain_pem: joined(TAG_CERTIFICATE, TAG_CERTIFICATE),

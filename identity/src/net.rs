@@ -117,7 +117,9 @@ impl Acceptor for TcpListener {
             match prepare(&stream) {
                 Ok(()) => return Ok((Box::new(stream), peer)),
                 // Only this connection is broken, so keep accepting.
-                Err(error) => tracing::warn!(%peer, %error, "connection refused"),
+                Err(error) => {
+                    tracing::warn!(%peer, %error, "cannot set socket options; closing the connection")
+                }
             }
         }
     }

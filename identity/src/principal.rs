@@ -82,10 +82,10 @@ impl Principal {
     pub fn check(&self, permission: Permission, what: &str) -> Result<(), String> {
         let needed = match permission {
             _ if self.has(permission) => return Ok(()),
-            Permission::Read => "the role read",
-            Permission::ReadAll => "a role without limits",
-            Permission::Deploy => "the role deploy",
-            Permission::Admin => "the role admin",
+            Permission::Read => "the read role",
+            Permission::ReadAll => "a role that covers the whole cluster",
+            Permission::Deploy => "the deploy role",
+            Permission::Admin => "the admin role",
         };
         Err(self.denial_message(&format!("{what} needs {needed}")))
     }

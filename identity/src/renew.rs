@@ -88,7 +88,7 @@ pub async fn keep_renewed(
                 Err(error) => tracing::warn!(
                     error = &error as &dyn std::error::Error,
                     expires = ?identity.validity().not_after,
-                    "certificate not renewed, will try again"
+                    "failed to renew the node certificate; retrying"
                 ),
             }
         }
@@ -114,7 +114,7 @@ pub async fn keep_renewed(
 #[derive(Debug, thiserror::Error)]
 pub enum RenewError {
     /// No manager address is known.
-    #[error("no manager is known")]
+    #[error("no manager address is known")]
     NoManager,
     /// No manager issued a certificate. Holds the last error.
     #[error("no manager issued a certificate")]
@@ -126,9 +126,9 @@ pub enum RenewError {
     #[error(transparent)]
     Use(#[from] crate::IdentityError),
     /// The issuer's state is older than the state that the current certificate was issued from.
-    #[error("manager {0} belongs to an earlier epoch of the cluster")]
+    #[error("manager {0} is outdated: its state predates the cluster's last recovery")]
     Outdated(String),
-    /// The issuer is in an epoch that this node does not trust.
+    /// The issuer belongs to a recovery of the cluster that this node has not approved.
     #[error(transparent)]
     Distrusted(#[from] Distrust),
 }

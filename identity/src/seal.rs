@@ -56,7 +56,7 @@ pub enum OpenError {
     #[error("record format {0} is newer than this build supports; upgrade this manager")]
     Newer(u8),
     /// Authentication failed: the record is damaged, was moved, or has another key.
-    #[error("damaged, or written with another data key")]
+    #[error("the record is damaged, or was encrypted with another data key")]
     Damaged,
 }
 

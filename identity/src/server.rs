@@ -196,13 +196,13 @@ impl Accepting {
                     Ok(Some(connection)) => match &self.urgent {
                         Some(urgent) if connection.is_urgent() => {
                             if urgent.try_send(connection).is_err() {
-                                tracing::warn!("connection refused: the queue of urgent connections is full or closed");
+                                tracing::warn!("connection refused: the queue of priority (Raft and liveness) connections is full or closed");
                             }
                         }
                         _ => return connection,
                     },
                     Ok(None) => {}
-                    Err(error) => tracing::error!(%error, "a TLS handshake ended abnormally"),
+                    Err(error) => tracing::error!(%error, "a TLS handshake task panicked or was cancelled"),
                 },
                 (stream, peer, ticket) = self.pool.accept(|| self.listener.acceptor.accept()) => {
                     self.start(stream, peer, ticket);
@@ -251,7 +251,7 @@ fn admit(
             let cluster = identity.cluster_id();
             if leaf.identity.cluster_id != cluster {
                 return Err(format!(
-                    "its certificate is for cluster {}, this is {cluster}",
+                    "the peer's certificate is for cluster {}, but this node is in cluster {cluster}",
                     leaf.identity.cluster_id
                 ));
             }
@@ -314,7 +314,7 @@ impl LocalListener {
         if UnixStream::connect(path).await.is_ok() {
             return Err(named(io::Error::new(
                 io::ErrorKind::AddrInUse,
-                "another process listens there",
+                "another process is listening on the socket",
             )));
         }
         if let Some(directory) = path.parent() {

@@ -29,7 +29,7 @@ pub enum TokenError {
     Prefix,
     /// The token does not have two parts of the right length.
     #[error(
-        "invalid join token: expected 50 characters, a dash and 25 characters after \"SWMTKN-1-\"; was it cut off?"
+        "invalid join token: expected 50 characters, a dash and 25 characters after \"SWMTKN-1-\"; check that the token was copied in full"
     )]
     Shape,
     /// A character that is not a lower-case letter or a digit.

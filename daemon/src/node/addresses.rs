@@ -20,7 +20,7 @@ impl Node {
         source: Option<std::net::IpAddr>,
     ) -> Result<Settings, Status> {
         let local = self.env.host.addresses().map_err(|error| {
-            Status::internal(format!("listing the addresses of this machine: {error}"))
+            Status::internal(format!("cannot list this host's IP addresses: {error}"))
         })?;
         let invalid = |error: address::AddressError| Status::invalid_argument(error.to_string());
         let advertise_text = advertise;
@@ -43,7 +43,7 @@ impl Node {
         };
         if !local.iter().any(|address| address.addr == data_path) && !data_path.is_loopback() {
             return Err(Status::invalid_argument(format!(
-                "the data path address must be a local address, and {data_path} is not - specify \
+                "the data path address must be a local address, but this host does not have {data_path} - specify \
                  one with --data-path-addr"
             )));
         }
@@ -130,7 +130,7 @@ impl Node {
             Ok(local) => local,
             Err(error) => {
                 // This function runs again on the next address change.
-                tracing::warn!(%error, "cannot list the addresses of this machine");
+                tracing::warn!(%error, "cannot list this host's IP addresses");
                 return Ok(());
             }
         };

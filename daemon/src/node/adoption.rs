@@ -49,7 +49,7 @@ impl Node {
         }
         if let Some(addr) = &member.agent.session().borrow().manager {
             return Err(Status::failed_precondition(format!(
-                "this node is connected to the manager at {addr}: if it has no quorum, run `swarm recover` \
+                "this node is connected to the manager at {addr}: if that manager has no quorum, run `swarm recover` \
                  there"
             )));
         }
@@ -91,7 +91,7 @@ impl Node {
 
         if let Some(alive) = quorum_recovery::any_manager(&self.env.net, member.managers()).await {
             return Err(Status::failed_precondition(format!(
-                "a manager still answers at {alive}: run `swarm recover` there, or stop it"
+                "a manager is still running at {alive}: run `swarm recover` there, or stop that manager"
             )));
         }
         let (mut settings, context) = (
@@ -215,7 +215,7 @@ impl Node {
                 response.missing.join(", ")
             };
             return Err(Status::failed_precondition(format!(
-                "this manager has not yet been accepted by {who}; use --force to finish without \
+                "`swarm recover --accept` has not been run on {who}; use --force to finish without \
                  adopting their tasks"
             )));
         }
@@ -272,7 +272,7 @@ impl Node {
         }
         Err(Status::failed_precondition(format!(
             "{text}\nShowing {shown} of {} findings; `swarm recover` lists all. Then repeat `swarm recover --finish`, with \
-             --exclude-service or --exclude-node for what you do not recognize",
+             --exclude-service or --exclude-node for any service or node that you do not recognize",
             unseen.len()
         )))
     }
@@ -291,7 +291,7 @@ fn adoption_of(
 ) -> Result<(State, Adopted), Status> {
     if !gathering.is_gathering() {
         return Err(Status::failed_precondition(
-            "this swarm is not being recovered from its agents",
+            "this swarm is not being recovered: run `swarm recover --from-agents` first",
         ));
     }
     let Adoption {

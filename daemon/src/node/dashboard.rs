@@ -19,7 +19,7 @@ impl Node {
 
     pub(super) fn dashboard(&self) -> Result<Arc<Dashboard>, Status> {
         let dashboard = self.dashboard.get().and_then(Weak::upgrade);
-        dashboard.ok_or_else(|| Status::unavailable("this node has no dashboard"))
+        dashboard.ok_or_else(|| Status::unavailable("the dashboard is not available on this node"))
     }
 
     /// Starts the dashboard and returns a single-use login link.
@@ -35,7 +35,7 @@ impl Node {
                 .unwrap_or_else(|| SocketAddr::from(([0, 0, 0, 0], DASHBOARD_PORT))),
             text => text.parse().map_err(|_| {
                 Status::invalid_argument(format!(
-                    "{text:?} is not an IP address with a port, such as 0.0.0.0:{DASHBOARD_PORT}"
+                    "invalid listen address {text:?}: expected an IP address with a port, such as 0.0.0.0:{DASHBOARD_PORT}"
                 ))
             })?,
         };

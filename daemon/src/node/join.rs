@@ -190,8 +190,9 @@ impl Node {
         start_mode: Option<StartMode>,
     ) -> anyhow::Result<Membership> {
         let made = async {
-            std::fs::create_dir_all(&self.env.data_dir)
-                .with_context(|| format!("creating {}", self.env.data_dir.display()))?;
+            std::fs::create_dir_all(&self.env.data_dir).with_context(|| {
+                format!("cannot create directory {}", self.env.data_dir.display())
+            })?;
             self.keys.save(&stored)?;
             settings.save(&self.env.data_dir)?;
             self.start(identity, stored.data_key.clone(), settings, start_mode)
@@ -203,7 +204,7 @@ impl Node {
                 self.slot.close(NOT_IN_A_SWARM);
                 self.forget(Reason::FailedStart)
                     .await
-                    .with_context(|| format!("rolling back after this error: {error:#}"))?;
+                    .with_context(|| format!("cannot roll back after this error: {error:#}"))?;
                 Err(error)
             }
         }
@@ -223,9 +224,9 @@ pub(super) async fn first_response<'a, T>(
             Err(error) => return Err(Status::failed_precondition(chain(&error))),
         }
     }
-    Err(Status::unavailable(
-        last.unwrap_or_else(|| "no manager to join".to_owned()),
-    ))
+    Err(Status::unavailable(last.unwrap_or_else(|| {
+        "cannot join the swarm: no manager address specified".to_owned()
+    })))
 }
 
 /// Appends the default API port if `remote` has no port.
@@ -249,8 +250,8 @@ fn is_cut_off(session: &SessionState) -> bool {
 fn unreachable_message(remote: &str, error: &JoinError) -> String {
     let port = remote.rsplit_once(':').map_or(remote, |(_, port)| port);
     format!(
-        "{}; is that a manager of the swarm, and does its firewall allow this node to connect to TCP port \
-         {port}?",
+        "{}; check that the host is a swarm manager and that its firewall allows this node to connect to TCP port \
+         {port}",
         chain(error)
     )
 }
@@ -267,7 +268,7 @@ async fn epoch_at(member: &Membership, remotes: &[String]) -> Result<u64, Status
         errors.push(format!("{remote}: {}", replica.error));
     }
     Err(Status::unavailable(format!(
-        "no manager reported its epoch, so nothing was changed; try again ({})",
+        "cannot query any manager for the cluster's recovery status; nothing was changed, try again ({})",
         errors.join("; ")
     )))
 }

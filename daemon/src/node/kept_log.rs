@@ -115,7 +115,7 @@ fn open_keys(kept: &KeptLog, unlock_key: &str) -> Result<Stored, Status> {
     match unlocked.and_then(|()| kept.keys.load()) {
         Ok(Some(stored)) => Ok(stored),
         Ok(None) => Err(Status::failed_precondition(format!(
-            "the retained log cannot be decrypted without its key file, {}",
+            "cannot decrypt the retained Raft log: key file {} not found",
             kept.keys.path().display()
         ))),
         Err(KeyStoreError::Locked) => Err(Status::permission_denied(

@@ -138,7 +138,7 @@ impl Node {
         let agent_dir = self.env.data_dir.join("agent");
         if self.env.disk.exists(&agent_dir) {
             (self.env.disk.remove_dir(&agent_dir))
-                .with_context(|| format!("removing {}", agent_dir.display()))?;
+                .with_context(|| format!("cannot remove {}", agent_dir.display()))?;
         }
         Ok(())
     }

@@ -126,7 +126,7 @@ impl Node {
             .validity()
             .expired(SystemTime::now())
             .then(|| {
-                "the certificate of this node has expired: if its clock is right, run `swarm \
+                "the certificate of this node has expired: if the system clock is correct, run `swarm \
                  recover --certificates` on a manager"
                     .to_owned()
             });

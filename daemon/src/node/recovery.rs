@@ -181,7 +181,7 @@ pub(super) fn credential_warnings(cluster: &Cluster, source: &str) -> Vec<String
     }
     if !cluster.unlock_key.is_empty() {
         warnings.push(format!(
-            "This manager is locked with the key of {source}. Run `swarm unlock-key` before it \
+            "This manager is locked with the unlock key of {source}. Run `swarm unlock-key` before it \
              is restarted, and keep that key."
         ));
     }
@@ -200,10 +200,9 @@ pub(super) fn credential_warnings(cluster: &Cluster, source: &str) -> Vec<String
 }
 
 pub(super) fn cluster_of(state: &State) -> Result<&Cluster, Status> {
-    state
-        .cluster()
-        .map(|cluster| &**cluster)
-        .ok_or_else(|| Status::failed_precondition("this manager has no state yet"))
+    state.cluster().map(|cluster| &**cluster).ok_or_else(|| {
+        Status::failed_precondition("this manager has not received the cluster state yet")
+    })
 }
 
 pub(super) fn begin_epoch(

@@ -59,7 +59,7 @@ impl Node {
             .filter_map(|node| Some(node.manager_status.as_ref()?.addr.clone()));
         if let Some(alive) = quorum_recovery::any_manager(&self.env.net, managers.collect()).await {
             return Err(Status::failed_precondition(format!(
-                "a manager still answers at {alive}, and may have newer state than the backup: \
+                "a manager is still running at {alive} and may have newer state than the backup: \
                  join it, or run `swarm recover` there (use --force to restore anyway)",
             )));
         }

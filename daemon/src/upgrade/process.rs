@@ -80,7 +80,7 @@ impl Handover {
     pub fn take(builds: Builds) -> Result<Self> {
         if std::env::var_os(VARIABLE).is_some() {
             let state = serde_json::from_reader(io::stdin())
-                .context("reading the state passed by the previous build")?;
+                .context("cannot read the state passed by the previous swarmd process")?;
             dup2_stdin(File::open("/dev/null")?)?;
             return Ok(state);
         }
@@ -161,7 +161,7 @@ impl Handover {
     pub fn exec(&self) -> anyhow::Error {
         let Err(error) = self.try_exec();
         error.context(format!(
-            "starting {}",
+            "cannot start {}",
             self.builds.path(&self.build).unwrap_or_default().display()
         ))
     }
@@ -186,7 +186,7 @@ impl Handover {
         tracing::info!(
             outcome = next.last_trial,
             active_build = next.build,
-            "the upgrade trial has ended"
+            "the trial run of the new swarmd finished"
         );
         Err(next.exec())
     }

@@ -100,7 +100,7 @@ impl Service {
         // Rollback requires that the running build can start again.
         if self.process.builds.is_replaced() {
             return Err(Status::failed_precondition(
-                "the installed swarmd was replaced after it started: restart swarmd first",
+                "the installed swarmd binary was replaced while swarmd was running: restart swarmd first",
             ));
         }
         crate::config::File::load(&self.config).map_err(|error| {
@@ -119,10 +119,11 @@ impl Service {
     }
 
     async fn receive(&self, first: BuildChunk, rest: Streaming<BuildChunk>) -> Result<(), Status> {
-        let _guard = self
-            .staging
-            .try_lock()
-            .map_err(|_| Status::failed_precondition("another build is being uploaded"))?;
+        let _guard = self.staging.try_lock().map_err(|_| {
+            Status::failed_precondition(
+                "another swarmd build is being uploaded to this node; try again later",
+            )
+        })?;
         let (build, path) = (first.build.clone(), self.path(&first.build)?);
         self.process.builds.prune(&self.process.build)?;
         let (mut file, mut digest, mut size) = (self.process.builds.scratch()?, Sha256::new(), 0);
@@ -169,12 +170,12 @@ impl Service {
             .with_membership(|member| member.agent.session().borrow().has_leader())
             != Some(true)
         {
-            troubles.push("its agent's heartbeats do not reach a leader".to_owned());
+            troubles.push("the node's heartbeats do not reach a leader".to_owned());
         }
         if info.role() == NodeRole::Manager {
             let read = async { self.node.raft().await.ok()?.read().await.ok() };
             if !matches!(timeout(QUORUM_TIMEOUT, read).await, Ok(Some(_))) {
-                troubles.push("its manager cannot complete a quorum read".to_owned());
+                troubles.push("the node's manager cannot complete a quorum read".to_owned());
             }
         }
         troubles
@@ -190,7 +191,7 @@ async fn check(program: &Path, config: &Path) -> Result<(), String> {
         .parse()
         .is_ok_and(|has: u32| has >= level::OPERATIONS)
     {
-        return Err("the file is not a swarmd that supports upgrades".to_owned());
+        return Err("the uploaded file is not a swarmd binary that supports upgrades".to_owned());
     }
     run(
         program,
@@ -256,7 +257,7 @@ impl Upgrade for Service {
         }
         if !self.path(&request.build)?.exists() {
             return Err(Status::failed_precondition(
-                "this build has not been uploaded to the node",
+                "the requested swarmd build has not been uploaded to the node",
             ));
         }
         let within = request
@@ -264,7 +265,7 @@ impl Upgrade for Service {
             .and_then(|within| Duration::try_from(within).ok())
             .filter(|within| *within <= TRIAL_MAX);
         let within = within.ok_or_else(|| {
-            Status::invalid_argument("a trial needs a duration of at most one hour")
+            Status::invalid_argument("invalid upgrade trial duration: expected at most one hour")
         })?;
         self.stop_for(Some(Trial {
             build: request.build,
@@ -298,7 +299,7 @@ impl Upgrade for Service {
         troubles.extend(
             tasks
                 .is_none()
-                .then(|| "its agent is not running".to_owned()),
+                .then(|| "the node's agent is not running".to_owned()),
         );
         let running = tasks
             .into_iter()

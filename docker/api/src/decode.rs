@@ -123,7 +123,7 @@ impl Lenient<'_> {
             Value::Number(number) => match (number.as_u64(), number.as_i64()) {
                 (Some(number), _) => visitor.visit_u64(number),
                 (None, Some(number)) => visitor.visit_i64(number),
-                (None, None) => Err(WrongType(format!("{number} is not a whole number"))),
+                (None, None) => Err(WrongType(format!("expected an integer, found {number}"))),
             },
             _ => self.wrong("a number"),
         }
@@ -375,7 +375,7 @@ mod tests {
             ),
             (
                 json!({"Mode": {"Replicas": 1.5}}),
-                "Mode.Replicas: 1.5 is not a whole number",
+                "Mode.Replicas: expected an integer, found 1.5",
             ),
             (json!([]), "expected an object, found a list"),
             (

@@ -55,7 +55,7 @@ where
     tokio::spawn(async move {
         if let Err(error) = connection.with_upgrades().await {
             // Only log the error: the code that reads the response body receives it too.
-            tracing::debug!(%error, "a connection to a node's API has ended");
+            tracing::debug!(%error, "connection to a node's API closed with an error");
         }
     });
     let host = HeaderValue::from_static("docker");
@@ -101,7 +101,7 @@ pub async fn channel(nodes: &dyn Nodes, node_id: &str) -> Result<Channel, Status
     let upgraded = hyper::upgrade::on(response).await;
     let mut connection = Some(upgraded.map_err(|error| connection_lost(node_id, &error))?);
     let connector = tower::service_fn(move |_: Uri| {
-        let ended = || io::Error::other("the connection has ended");
+        let ended = || io::Error::other("the connection to the node is closed");
         std::future::ready(connection.take().ok_or_else(ended))
     });
     // The host name is unused: the connector already has the connection.
@@ -114,6 +114,6 @@ pub async fn channel(nodes: &dyn Nodes, node_id: &str) -> Result<Channel, Status
 
 fn connection_lost(node_id: &str, error: &dyn std::error::Error) -> Status {
     Status::unavailable(format!(
-        "the connection to node {node_id} has ended: {error}"
+        "the connection to node {node_id} was lost: {error}"
     ))
 }

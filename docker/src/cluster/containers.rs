@@ -209,7 +209,7 @@ pub async fn remove(req: ApiRequest) -> ApiResult {
         tracing::debug!(
             name = entry.name,
             reason = status.message(),
-            "cannot remove a cluster container entry"
+            "cannot remove the container's record from the cluster store"
         );
     }
     Ok(response)
@@ -242,7 +242,7 @@ pub async fn rename(req: ApiRequest) -> ApiResult {
                     tracing::warn!(
                         name,
                         reason = error.message,
-                        "cannot undo a failed rename: the container's cluster name and node name differ"
+                        "cannot undo a failed rename: the container now has different names in the cluster and on its node"
                     );
                 }
             }

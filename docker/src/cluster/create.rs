@@ -282,7 +282,7 @@ impl Creation<'_> {
                 // match the two and record the container ID.
                 tracing::warn!(
                     reason = status.message(),
-                    "cannot record the container ID in its cluster entry"
+                    "cannot save the container ID in the cluster store"
                 );
                 created(&made)
             }
@@ -295,7 +295,7 @@ impl Creation<'_> {
             tracing::debug!(
                 name = entry.name,
                 reason = status.message(),
-                "cannot remove a cluster container entry"
+                "cannot remove the container's record from the cluster store"
             );
         }
     }

@@ -58,7 +58,7 @@ pub async fn reconcile(
                     tracing::debug!(
                         name = entry.name,
                         reason = status.message(),
-                        "cannot remove a cluster container entry"
+                        "cannot remove a stale container record from the cluster store"
                     );
                 }
                 None

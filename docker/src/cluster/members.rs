@@ -319,7 +319,9 @@ async fn json<T: DeserializeOwned>(response: http::Response<Incoming>) -> Result
         let frame = frame.map_err(|error| broken(error.to_string()))?;
         let data = frame.into_data().unwrap_or_default();
         if whole.len() + data.len() > JSON_MAX {
-            return Err(broken(format!("larger than {JSON_MAX} bytes")));
+            return Err(broken(format!(
+                "the body exceeds the limit of {JSON_MAX} bytes"
+            )));
         }
         whole.extend_from_slice(&data);
     }

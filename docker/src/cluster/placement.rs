@@ -99,7 +99,7 @@ pub fn choose<'a, 'b>(
             return Err(ApiError::new(
                 StatusCode::CONFLICT,
                 format!(
-                    "volume {volume} is ambiguous: there are {}",
+                    "volume {volume} is ambiguous: specify one of {}",
                     named.join(", ")
                 ),
             ));
@@ -152,7 +152,7 @@ fn obstacle(
     if let Some((node, what)) = other {
         let at = all.iter().find(|other| other.member.node.id == *node);
         let at = at.map_or(node.as_str(), |other| &other.member.name);
-        return Some(format!("{what} is on {at}"));
+        return Some(format!("{what} is on node {at}"));
     }
     for volume in &needs.volumes {
         let mut holders = all.iter().filter(|other| other.volumes.contains(volume));
@@ -160,11 +160,11 @@ fn obstacle(
             && !candidate.volumes.contains(volume)
         {
             let at = &holder.member.name;
-            return Some(format!("volume {volume} is on {at}"));
+            return Some(format!("volume {volume} is on node {at}"));
         }
     }
     if let Some(network) = (needs.networks.iter()).find(|name| !candidate.networks.contains(name)) {
-        return Some(format!("no network {network}"));
+        return Some(format!("network {network} not found"));
     }
     if let Some(image) = needs.image.as_ref().filter(|_| !candidate.has_image) {
         return Some(format!("image {image} is missing and cannot be pulled"));
@@ -176,7 +176,7 @@ fn obstacle(
         return Some(format!("container name {} is in use", needs.name));
     }
     let taken = needs.ports.iter().find(|port| has_port(candidate, port));
-    taken.map(|(port, protocol)| format!("port {port}/{protocol} is taken"))
+    taken.map(|(port, protocol)| format!("port {port}/{protocol} is in use"))
 }
 
 fn has_port(candidate: &Candidate<'_>, (port, protocol): &(u64, String)) -> bool {
@@ -418,7 +418,7 @@ mod tests {
         all[2].volumes = vec!["data".to_owned()];
         assert_eq!(
             chosen(&data, &all),
-            "volume data is ambiguous: there are h2/data, h3/data"
+            "volume data is ambiguous: specify one of h2/data, h3/data"
         );
         all[2].volumes.clear();
         let mine = Requirements {
@@ -427,7 +427,7 @@ mod tests {
         };
         assert_eq!(
             chosen(&mine, &all),
-            "no suitable node (h2: no network mine; h1, h3: volume data is on h2)"
+            "no suitable node (h2: network mine not found; h1, h3: volume data is on node h2)"
         );
         let tied = Requirements {
             pins: vec![("n3".to_owned(), "--volumes-from db".to_owned())],
@@ -444,7 +444,7 @@ mod tests {
             ..Requirements::default()
         };
         assert!(chosen(&web, &all).contains("h1: container name web is in use"));
-        assert!(chosen(&port, &all).contains("h1: port 80/tcp is taken"));
+        assert!(chosen(&port, &all).contains("h1: port 80/tcp is in use"));
     }
 
     #[test]

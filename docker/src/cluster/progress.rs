@@ -43,7 +43,7 @@ pub fn lines(response: Response<Incoming>) -> BoxStream<'static, Value> {
     let values = lines.map(|line| match line {
         Ok(line) if line.trim().is_empty() => Value::Null,
         Ok(line) => serde_json::from_str(&line).unwrap_or_default(),
-        Err(error) => json!({"error": format!("the connection has ended: {error}")}),
+        Err(error) => json!({"error": format!("the connection to the node was lost: {error}")}),
     });
     values
         .filter(|value| std::future::ready(!value.is_null()))
@@ -174,7 +174,7 @@ pub fn respond(
             }
             None if failed.is_empty() => None,
             None => {
-                let text = format!("{doing} has failed on {}", failed.join("; "));
+                let text = format!("{doing} failed on {}", failed.join("; "));
                 Some(ProgressMessage::error(swarm_text::escape(&text)).into())
             }
         };

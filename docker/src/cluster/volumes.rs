@@ -131,7 +131,7 @@ async fn find<'a>(
             Err(ApiError::new(
                 StatusCode::CONFLICT,
                 format!(
-                    "volume {reference} is ambiguous: there are {}",
+                    "volume {reference} is ambiguous: specify one of {}",
                     names.collect::<Vec<_>>().join(", ")
                 ),
             ))

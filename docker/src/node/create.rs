@@ -58,7 +58,7 @@ pub fn container(name: &str, given: &Value, image: &Value) -> Result<NewContaine
     })
 }
 
-/// Converts the settings that tasks have too. `request` includes the image's defaults.
+/// Converts the settings shared with service tasks. `request` includes the image's defaults.
 fn spec(request: &CreateRequest, mounts: Vec<Mount>) -> Result<ContainerSpec, ApiError> {
     let (config, host) = (request.config.clone(), &request.host_config);
     let command = config.command();

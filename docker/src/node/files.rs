@@ -18,7 +18,9 @@ use crate::response::{self, ApiError, ApiResponse, ApiResult, empty};
 /// accept a truncated file, so after a normal end of response it would look like a complete backup.
 pub fn archive(bytes: ByteStream) -> ApiResponse {
     let pieces = bytes.map(|piece| {
-        let piece = piece.inspect_err(|error| tracing::warn!(%error, "cannot complete an archive"));
+        let piece = piece.inspect_err(
+            |error| tracing::warn!(%error, "failed to stream a tar archive to the client"),
+        );
         piece.map_err(Into::into)
     });
     response::fallible_stream("application/x-tar", pieces)

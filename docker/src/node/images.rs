@@ -265,7 +265,7 @@ fn lines(steps: ProgressStream) -> impl futures::Stream<Item = Bytes> + Send + '
     })
 }
 
-/// Passes on `steps`, and runs `then` after the last one unless one of them was an error.
+/// Forwards the progress stream `steps`, and calls `then` at its end if no step failed.
 fn on_success(
     steps: ProgressStream,
     then: impl Future<Output = ()> + Send + 'static,

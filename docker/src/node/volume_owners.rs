@@ -40,7 +40,7 @@ fn ownership(owners: Vec<BTreeMap<String, String>>) -> Result<VolumeOwnership, A
     };
     if owners.len() > OWNERS_MAX || !owners.iter().all(is_valid) {
         return Err(ApiError::bad_request(format!(
-            "invalid owners: give at most {OWNERS_MAX}, each with labels that have keys and at most {LABEL_BYTES_MAX} bytes"
+            "invalid owners: expected at most {OWNERS_MAX} owners, each with non-empty label keys and at most {LABEL_BYTES_MAX} bytes of labels"
         )));
     }
     let access = match owners.is_empty() {

@@ -47,7 +47,8 @@ pub fn of(host: &HostConfig) -> Vec<String> {
     }
     if matches!(host.memory_swappiness, Some(0..)) {
         all.push(
-            "Memory swappiness has no effect: this engine leaves it to the kernel.".to_owned(),
+            "Memory swappiness has no effect: this engine uses the host's swappiness setting."
+                .to_owned(),
         );
     }
     all

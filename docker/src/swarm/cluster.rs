@@ -94,7 +94,7 @@ pub async fn init(mut req: ApiRequest) -> ApiResult {
 async fn force_new_cluster(api: &Api, given: Init, node_id: String) -> ApiResult {
     if given.data_path_port != 0 || !given.default_addr_pool.is_empty() {
         return Err(ApiError::bad_request(
-            "a recovered swarm keeps its data path port and its address pools: leave them out",
+            "--force-new-cluster cannot change the data path port or the address pools: omit those options",
         ));
     }
     let addresses = Some(NodeAddresses {

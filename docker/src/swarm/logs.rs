@@ -215,7 +215,11 @@ impl Readers {
         let opening =
             async { Ok::<_, ApiError>(self.of(&task.node_id).await?.logs(request).await) };
         let opened = tokio::time::timeout(OPEN_TIMEOUT, opening).await;
-        let timed_out = |_| ApiError::from(Status::unavailable("its node did not respond in time"));
+        let timed_out = |_| {
+            ApiError::from(Status::unavailable(
+                "the task's node did not respond in time",
+            ))
+        };
         let lines = match opened.map_err(timed_out)?? {
             Ok(lines) => lines.into_inner(),
             Err(status) if matches!(status.code(), Code::NotFound | Code::FailedPrecondition) => {
@@ -230,7 +234,7 @@ impl Readers {
                 Err(status) => {
                     tracing::debug!(%status, task = task.id, "a task's log stream was interrupted");
                     vec![remark(
-                        "log interrupted: the connection to its node has ended",
+                        "log interrupted: the connection to the task's node was lost",
                     )]
                 }
             };
@@ -245,7 +249,7 @@ impl Readers {
         let opening = async move {
             let lines = self.opened(&task, request).await;
             lines.unwrap_or_else(|error| {
-                let line = remark(&format!("the log is missing: {}", error.message));
+                let line = remark(&format!("cannot read the task's log: {}", error.message));
                 Some(stream::iter([(details(&task), line)]).boxed())
             })
         };

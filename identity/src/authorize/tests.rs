@@ -76,7 +76,7 @@ fn a_worker_may_call_neither_control_nor_raft_nor_the_local_node() {
     assert_eq!(
             rejection,
             Err(AuthError::Denied(
-                "/swarm.v1.Control/ListNodes is only for managers and the local socket, not for worker n1"
+                "/swarm.v1.Control/ListNodes is restricted to managers and the local socket; access denied for worker n1"
                     .to_owned()
             ))
         );

@@ -102,7 +102,7 @@ pub enum Distrust {
         error: String,
     },
     /// The server's state predates the latest recovery of the cluster.
-    #[error("manager {0} is from before the recovery of the cluster")]
+    #[error("manager {0} is outdated: its state predates the cluster's last recovery")]
     Outdated(String),
     /// The server has the same recovery epoch as this node, but is neither a known manager nor part
     /// of the current quorum.
@@ -111,7 +111,7 @@ pub enum Distrust {
     /// The server recovered or restored the cluster without being a current manager.
     #[error(
         "the server at {0} has recovered or restored the cluster, but is not a current manager; \
-         to follow it anyway, run `swarm join` with its address on this node"
+         to trust that server anyway, run `swarm join` with its address on this node"
     )]
     Unapproved(String),
 }
@@ -138,7 +138,7 @@ impl Server {
 #[derive(Debug, PartialEq, Eq)]
 enum Verdict {
     Trusted,
-    /// Trust the server unless a known manager [`objects`].
+    /// Trust the server unless a known manager has a quorum without it (see [`objects`]).
     CheckWithOthers,
 }
 
@@ -204,7 +204,7 @@ pub async fn query(identity: &Arc<Identity>, addr: &str) -> Result<Server, Strin
             Replica::default()
         }
         Ok(Err(status)) => return Err(with_causes(status.message().to_owned(), &status)),
-        Err(_) => return Err("the request timed out".to_owned()),
+        Err(_) => return Err("the manager status request timed out".to_owned()),
     };
     let node_id = seen
         .lock()

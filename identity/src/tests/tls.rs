@@ -187,7 +187,7 @@ async fn manager_methods_reject_workers_and_name_them() {
     assert_eq!(rejection.code(), Code::PermissionDenied);
     assert_eq!(
         rejection.message(),
-        "/swarm.v1.Liveness/Report is only for managers, not for worker n3"
+        "/swarm.v1.Liveness/Report is restricted to managers; access denied for worker n3"
     );
     let rejection = ControlClient::new(worker.channel(&manager.addr).unwrap())
         .list_nodes(ListNodesRequest::default())
@@ -649,7 +649,7 @@ async fn renewal_rejects_an_already_expired_certificate() {
     assert_eq!(
         reason.to_string(),
         format!(
-            "{} issued a certificate that has expired already: the clock of that manager or of this machine is wrong",
+            "{} issued a certificate that has already expired: the clock of that manager or of this machine is wrong",
             manager.addr
         )
     );

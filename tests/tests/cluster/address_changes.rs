@@ -173,7 +173,7 @@ fn join_error_names_the_firewalled_port() -> Result<()> {
     ensure!(
         code == Some(1)
             && output.contains("172.30.99.1:2377")
-            && output.contains("firewall allow this node to connect to TCP port 2377"),
+            && output.contains("firewall allows this node to connect to TCP port 2377"),
         "{output}"
     );
     cluster.host_sh("h1", open)?;

@@ -41,9 +41,9 @@ fn outsiders_and_workers_are_refused_and_named_in_the_log() -> Result<()> {
     })?;
     let log = cluster.log("h1")?;
     for expected in [
-        "/swarm.v1.Control/ListNodes needs a client certificate of this cluster",
-        "/swarm.v1.Control/CreateNetwork is only for managers and the local socket, not for",
-        "no TLS handshake within",
+        "/swarm.v1.Control/ListNodes requires a client certificate issued by this cluster",
+        "/swarm.v1.Control/CreateNetwork is restricted to managers and the local socket; access denied for",
+        "TLS handshake timed out after",
         "172.30.99.2",
     ] {
         ensure!(log.contains(expected), "the log lacks {expected:?}");

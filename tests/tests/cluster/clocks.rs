@@ -99,10 +99,9 @@ fn clock_past_certificate_expiry_is_reported_and_recovered_from() -> Result<()> 
         "h2 logs that certificates have expired",
         || {
             let log = cluster.log("h2")?;
-            Ok(
-                (log.contains("certificate expired") && log.contains("certificate not renewed"))
-                    .then_some(()),
-            )
+            Ok((log.contains("certificate expired")
+                && log.contains("failed to renew the node certificate"))
+            .then_some(()))
         },
     )?;
     wait_until(WAIT_TIMEOUT, "h2 is Down", || {

@@ -122,7 +122,7 @@ fn containers_of_all_nodes_are_reached_from_every_manager() -> Result<()> {
     }
     let elsewhere = format!("run --rm -v data:/data --env constraint:node==h1 {busybox} true");
     let refused = docker(&cluster, "h1", &format!("{elsewhere}; echo $?"))?;
-    ensure!(refused.contains("volume data is on h2"), "{refused}");
+    ensure!(refused.contains("volume data is on node h2"), "{refused}");
     Ok(())
 }
 

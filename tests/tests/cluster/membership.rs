@@ -199,7 +199,7 @@ fn init_flags_set_addresses_ports_and_pools() -> Result<()> {
             "--advertise-addr nonsense",
             "\"nonsense\" is neither an IP address",
         ),
-        ("--advertise-addr 0.0.0.0", "must be a real address"),
+        ("--advertise-addr 0.0.0.0", "expected a specific IP address"),
         (
             "--advertise-addr 172.30.99.1 --listen-addr 172.30.99.77:2377",
             "cannot listen on 172.30.99.77:2377",

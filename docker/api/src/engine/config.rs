@@ -51,7 +51,7 @@ pub struct Config {
     pub stop_signal: String,
     #[serde(skip_serializing_if = "is_default")]
     pub healthcheck: Option<HealthConfig>,
-    /// In seconds. A negative value means no timeout.
+    /// The stop timeout in seconds. A negative value means no timeout.
     #[serde(skip_serializing_if = "is_default")]
     pub stop_timeout: Option<i64>,
 }

@@ -29,7 +29,7 @@ pub struct ContainerSummary {
     #[serde(rename = "ImageID")]
     pub image_id: String,
     pub command: String,
-    /// In Unix seconds.
+    /// The creation time, in Unix seconds.
     pub created: i64,
     pub ports: Vec<Port>,
     #[serde(skip_serializing_if = "is_default")]
@@ -51,14 +51,14 @@ impl ContainerSummary {
     }
 }
 
-/// The part of [`HostConfig`] that lists show.
+/// The part of [`HostConfig`] that `docker ps` returns.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct SummaryHostConfig {
     pub network_mode: String,
 }
 
-/// The part of [`NetworkSettings`] that lists show.
+/// The part of [`NetworkSettings`] that `docker ps` returns.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct SummaryNetworkSettings {
@@ -162,7 +162,7 @@ pub struct HealthResult {
 }
 
 impl Health {
-    /// Converts the results. Returns `None` if the container has no health status.
+    /// Converts health check results. Returns `None` if the container has no health status.
     #[must_use]
     pub fn of(progress: &ContainerProgress) -> Option<Self> {
         (!progress.health.is_empty()).then(|| Self {
@@ -278,7 +278,7 @@ pub struct ProcessList {
 #[serde(rename_all = "PascalCase", default)]
 pub struct FilesystemChange {
     pub path: String,
-    /// One of the constants of this type.
+    /// The kind of change, as one of this struct's associated constants.
     pub kind: u8,
 }
 
@@ -294,7 +294,7 @@ impl FilesystemChange {
 pub struct PathStat {
     pub name: String,
     pub size: i64,
-    /// In the bit layout of Go's `os.FileMode`.
+    /// The file mode, in the bit layout of Go's `os.FileMode`.
     pub mode: u32,
     pub mtime: String,
     pub link_target: String,

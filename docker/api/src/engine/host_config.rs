@@ -168,7 +168,7 @@ impl HostConfig {
         self.network_mode.as_deref().unwrap_or_default()
     }
 
-    /// Converts the resource limits that tasks have too.
+    /// Converts the resource limits that apply to both tasks and standalone containers.
     #[must_use]
     pub fn resources(&self) -> v1::ResourceRequirements {
         v1::ResourceRequirements {

@@ -13,14 +13,14 @@ use crate::serialize::is_default;
 pub struct ImageSummary {
     /// The number of containers that use the image.
     pub containers: usize,
-    /// In Unix seconds.
+    /// The creation time, in Unix seconds.
     pub created: i64,
     pub id: String,
     pub labels: Option<BTreeMap<String, String>>,
     pub parent_id: String,
     pub repo_digests: Vec<String>,
     pub repo_tags: Vec<String>,
-    /// -1 if it was not calculated.
+    /// The size shared with other images; -1 if it was not calculated.
     pub shared_size: i64,
     pub size: u64,
 }
@@ -54,12 +54,12 @@ pub struct ImageInspect {
     pub container: String,
     /// The JSON of a [`Config`](super::config::Config).
     pub container_config: Value,
-    /// Only before API 1.44.
+    /// This field is sent only to clients older than API 1.44.
     #[serde(skip_serializing_if = "is_default")]
     pub virtual_size: Option<u64>,
 }
 
-/// The storage driver of an image. Its keys are in another order than a container's.
+/// The storage driver of an image. The JSON key order differs from that of a container.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct ImageGraphDriver {
@@ -87,7 +87,7 @@ pub struct ImageMetadata {
 #[serde(rename_all = "PascalCase", default)]
 pub struct HistoryItem {
     pub comment: String,
-    /// In Unix seconds.
+    /// The creation time, in Unix seconds.
     pub created: i64,
     pub created_by: String,
     pub id: String,

@@ -82,7 +82,7 @@ pub struct CpuUsage {
     pub percpu_usage: Vec<u64>,
 }
 
-/// How often and how long the CPU limit held the container back.
+/// How often and for how long the container was throttled by its CPU limit.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ThrottlingData {

@@ -27,7 +27,7 @@ pub struct StoredRequest {
 
 impl StoredRequest {
     /// Prepares the create request `json` for storage. `config` is its decoded [`Config`], and
-    /// `image` is the JSON of the image's.
+    /// `image` is the JSON of the image's configuration.
     #[must_use]
     pub fn new(json: &Value, config: &Config, image: &Value) -> Self {
         let mut fields = json.as_object().cloned().unwrap_or_default();
@@ -47,7 +47,7 @@ impl StoredRequest {
         }
     }
 
-    /// Reads the request of a container.
+    /// Reads the create request that is stored with a container.
     #[must_use]
     pub fn of(container: &Container) -> Self {
         serde_json::from_str(&container.docker_config).unwrap_or_default()
@@ -81,7 +81,7 @@ pub fn overlay(mut base: Value, over: &Value) -> Value {
     base
 }
 
-/// Returns a key as `fields` spells it.
+/// Finds `key` in `fields`, ignoring case, and returns the spelling used there.
 fn find<'a>(fields: &'a Map<String, Value>, key: &str) -> Option<&'a str> {
     let mut keys = fields.keys().map(String::as_str);
     keys.find(|known| known.eq_ignore_ascii_case(key))

@@ -44,7 +44,7 @@ pub struct Volume {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct VolumeUsage {
-    /// In bytes; -1 if the size is not available.
+    /// The size in bytes; -1 if it is not available.
     pub size: i64,
     /// The number of containers that use the volume.
     pub ref_count: usize,

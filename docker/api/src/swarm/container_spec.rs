@@ -386,7 +386,7 @@ impl TryFrom<FileReference> for v1::FileReference {
         let number = |what: &str, text: &str| match text {
             "" => Ok(0),
             text => text.parse().map_err(|_| {
-                ConvertError::invalid(format!("invalid {what} {text:?}: it must be a number"))
+                ConvertError::invalid(format!("invalid {what} {text:?}: expected a number"))
             }),
         };
         let either = |secret: Option<String>, config: Option<String>| {

@@ -22,7 +22,7 @@ impl<T> WithExtra<T> {
         }
     }
 
-    /// Adds the fields of the JSON text `defaults` that neither part has.
+    /// Adds the fields of the JSON text `defaults` that neither the spec nor its extras have.
     pub(super) fn with_defaults(mut self, defaults: &str) -> Self {
         merge(&mut self.extra, parse(defaults));
         self

@@ -26,7 +26,7 @@ pub struct File {
 pub struct FileSpec {
     pub name: String,
     pub labels: BTreeMap<String, String>,
-    /// In base64. Managers never return a secret's data.
+    /// The content, in base64. Managers never return a secret's data.
     #[serde(skip_serializing_if = "is_default")]
     pub data: String,
     /// Unsupported; rejected unless empty.
@@ -79,9 +79,9 @@ impl TryFrom<FileSpec> for v1::FileSpec {
 
     fn try_from(spec: FileSpec) -> Result<Self, ConvertError> {
         reject_if_set("a secret driver", &spec.driver)?;
-        let data = BASE64_STANDARD
-            .decode(&spec.data)
-            .map_err(|error| ConvertError::invalid(format!("invalid Data: {error}")))?;
+        let data = BASE64_STANDARD.decode(&spec.data).map_err(|error| {
+            ConvertError::invalid(format!("invalid base64 in the Data field: {error}"))
+        })?;
         Ok(Self {
             annotations: Some(v1::Annotations {
                 name: spec.name,

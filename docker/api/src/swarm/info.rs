@@ -42,7 +42,7 @@ pub struct RemoteManager {
 #[serde(untagged)]
 pub enum ClusterInfo {
     Full(Box<Cluster>),
-    /// Extension: workers know only the ID.
+    /// Only the cluster ID, which is all that a worker knows. Not part of Docker's API.
     Id {
         #[serde(rename = "ID")]
         id: String,

@@ -398,7 +398,7 @@ impl CreateNetwork {
         let has_options = self.ipam.options.is_some_and(|options| !options.is_empty());
         if !matches!(self.ipam.driver.as_str(), "" | "default") || (scope == "swarm" && has_options)
         {
-            return unsupported("an IPAM driver other than \"default\", or with options");
+            return unsupported("a custom IPAM driver or IPAM option");
         }
         if !self.scope.is_empty() && self.scope != scope {
             return Err(ConvertError::invalid(format!(

@@ -21,7 +21,7 @@ pub struct TlsInfo {
 }
 
 impl TlsInfo {
-    /// Describes the roots with the digests `issuer` and `trusted`. Omits a root that `ca` lacks.
+    /// Describes the root CAs whose digests are `issuer` and `trusted`, if `ca` contains them.
     pub(super) fn new(ca: &RootCa, issuer: &str, trusted: &str) -> Self {
         let mut info = Self::default();
         if let Some((text, _)) = find(ca, trusted) {

@@ -85,11 +85,7 @@ fn thirty_tasks_are_adopted_from_their_agents() -> Result<()> {
     cluster.script_fails("h2", &accept, "this node is connected to the manager")?;
     destroy_disk(&mut cluster, "h1")?;
     cluster.wait_script("h2", &accept)?;
-    cluster.script_fails(
-        "h4",
-        "swarm recover --finish",
-        "not yet been accepted by h3",
-    )?;
+    cluster.script_fails("h4", "swarm recover --finish", "has not been run on h3")?;
     cluster.script_fails(
         "h4",
         "swarm network create -d overlay early",
@@ -185,7 +181,11 @@ fn a_backup_is_restored_on_three_new_hosts() -> Result<()> {
         &format!("swarm restore {dir}/file"),
         "already part of a swarm",
     )?;
-    cluster.script_fails("h2", &format!("swarm restore {dir}/file"), "still answers")?;
+    cluster.script_fails(
+        "h2",
+        &format!("swarm restore {dir}/file"),
+        "is still running",
+    )?;
     drop(cluster);
 
     let cluster = Cluster::unformed(3)?;
