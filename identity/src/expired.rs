@@ -25,7 +25,8 @@ pub(crate) fn prove(
 /// contains, and returns that certificate.
 ///
 /// # Errors
-/// Fails if this root did not issue the certificate, or the renewal request is not signed with the expired certificate's key.
+/// Fails if this root did not issue the certificate, or the renewal request is not signed with the
+/// expired certificate's key.
 pub fn holder(request: &IssueCertificateRequest, root_pem: &str) -> Result<Leaf, CertError> {
     cert::verify(&request.expired_chain_pem, root_pem)?;
     let der = &cert::chain_from_pem(&request.expired_chain_pem)?[0];
