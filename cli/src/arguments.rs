@@ -131,7 +131,7 @@ pub fn usage(error: &clap::Error) -> String {
             .split_whitespace()
             .collect::<Vec<_>>()
             .join(" ")
-            .replace("invalid digit found in string", "it must be a whole number"),
+            .replace("invalid digit found in string", "expected a whole number"),
     };
     match (error.kind(), usage) {
         (ErrorKind::UnknownArgument, Some(_)) => {

@@ -78,11 +78,13 @@ fn role(text: &str) -> std::result::Result<PersonRole, &'static str> {
     [PersonRole::Read, PersonRole::Deploy, PersonRole::Admin]
         .into_iter()
         .find(|role| role.word() == text)
-        .ok_or("it must be read, deploy or admin")
+        .ok_or("the role must be read, deploy or admin")
 }
 
 fn limit(text: &str) -> std::result::Result<(String, String), &'static str> {
-    let (key, value) = text.split_once('=').ok_or("it must be key=value")?;
+    let (key, value) = text
+        .split_once('=')
+        .ok_or("the limit must be a label in the form key=value")?;
     Ok((key.to_owned(), value.to_owned()))
 }
 
@@ -107,7 +109,11 @@ pub async fn run(command: Command, daemon: &Daemon) -> Result {
 
 async fn create(flags: Create, daemon: &Daemon) -> Result {
     if flags.out.is_none() && flags.name.contains('/') {
-        return Err(format!("invalid name {:?}: it must not contain a slash", flags.name).into());
+        return Err(format!(
+            "invalid name {:?}: a user name must not contain a slash",
+            flags.name
+        )
+        .into());
     }
     let directory = flags.out.unwrap_or_else(|| PathBuf::from(&flags.name));
     let about = |error: io::Error| format!("cannot write to {}: {error}", directory.display());
@@ -172,7 +178,7 @@ async fn create(flags: Create, daemon: &Daemon) -> Result {
             absolute.display()
         ),
         "",
-        "NODE is any node with docker-listen in /etc/swarm/swarmd.toml.",
+        "Replace NODE with the address of any node that has docker-listen set in /etc/swarm/swarmd.toml.",
     ])
 }
 

@@ -113,7 +113,7 @@ fn stack(model: &Field<'_>) -> Stack {
         "configs", "models", "name", "networks", "secrets", "services", "version", "volumes",
     ]);
     if let Some(version) = model.get("version") {
-        version.warn("has no effect: remove it");
+        version.warn("has no effect: the `version` key is obsolete and can be removed");
     }
     let objects = Objects::read(&model);
     let mut services = BTreeMap::new();

@@ -87,7 +87,7 @@ pub async fn run(flags: Exec, target: &Target) -> Result {
     }
     if !flags.detach_keys.is_empty() {
         crate::output::warn(
-            "WARNING: --detach-keys is ignored, because a process in a task ends with its session",
+            "WARNING: --detach-keys is ignored, because an exec process in a task exits when the client disconnects",
         );
     }
     let daemon = Daemon::connect(target).await?;

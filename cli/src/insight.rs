@@ -58,10 +58,7 @@ fn kind(word: &str) -> std::result::Result<ObjectKind, String> {
     let found = KINDS.iter().find(|(known, _)| *known == word);
     found.map(|(_, kind)| *kind).ok_or_else(|| {
         let all: Vec<&str> = KINDS.iter().map(|(word, _)| *word).collect();
-        format!(
-            "unknown kind {word:?}: it must be one of {}",
-            all.join(", ")
-        )
+        format!("unknown kind {word:?}: must be one of {}", all.join(", "))
     })
 }
 

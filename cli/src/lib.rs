@@ -162,7 +162,7 @@ pub fn main() -> ExitCode {
     {
         Ok(runtime) => runtime,
         Err(error) => {
-            output::warn(&format!("cannot start: {error}"));
+            output::warn(&format!("cannot start the async runtime: {error}"));
             return ExitCode::FAILURE;
         }
     };

@@ -57,7 +57,7 @@ pub fn tail(text: &str) -> Result<Option<u64>> {
         Ok(number) => Ok(u64::try_from(number).ok()),
         Err(_) if text == "all" => Ok(None),
         Err(_) => {
-            Err(format!("invalid value {text:?} for --tail: it must be a number or \"all\"").into())
+            Err(format!("invalid value {text:?} for --tail: must be a number or \"all\"").into())
         }
     }
 }

@@ -43,7 +43,7 @@ impl Passphrase {
             }
         };
         match passphrase.is_empty() {
-            true => Err("a backup needs a passphrase: type it, or give --passphrase-file or SWARM_PASSPHRASE".into()),
+            true => Err("a backup needs a passphrase: enter one at the prompt, use --passphrase-file, or set SWARM_PASSPHRASE".into()),
             false => Ok(passphrase),
         }
     }

@@ -215,7 +215,7 @@ async fn change(flags: Update, kind: ObjectKind, daemon: &Daemon) -> Result {
         Some(file) => read(file, kind)?,
         None if flags.label_add.is_empty() && flags.label_rm.is_empty() => {
             let message = format!(
-                "nothing to change: name a file, as in `swarm {0} update {1} new.txt`, or \"-\" for standard input",
+                "nothing to change: specify a file, as in `swarm {0} update {1} new.txt`, or \"-\" for standard input",
                 kind.word(),
                 flags.name
             );

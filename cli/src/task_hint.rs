@@ -26,7 +26,7 @@ pub async fn add_to_error(status: Status, reference: &str, daemon: &Daemon) -> F
     }
     let hint = match find(reference, daemon).await {
         // This node cannot query the cluster state.
-        Err(_) => "`swarm service ps SERVICE` on a manager shows where its tasks are".to_owned(),
+        Err(_) => "`swarm service ps SERVICE` on a manager shows the node of each task".to_owned(),
         Ok(tasks) if tasks.is_empty() => {
             "`swarm service ps SERVICE` shows the tasks of a service".to_owned()
         }

@@ -322,7 +322,7 @@ async fn a_worker_serves_local_commands_but_not_cluster_commands() {
     assert_eq!(result.code, Some(1));
     assert_eq!(
         result.err,
-        "Error response from daemon: task web.7 not found (`swarm service ps SERVICE` on a manager shows where its tasks are)\n"
+        "Error response from daemon: task web.7 not found (`swarm service ps SERVICE` on a manager shows the node of each task)\n"
     );
 
     let result = run(&["logs", "--tail", "5", "web.1"]).await;

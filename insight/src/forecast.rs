@@ -283,10 +283,10 @@ pub fn survives_any_node(state: &State, now: Duration) -> Result<(), String> {
             let managers = state.nodes().filter(|node| node.manager_status.is_some());
             return Err(match managers.count() {
                 1 => format!(
-                    "{} is the only manager: `swarm node promote` two others",
+                    "{} is the only manager: add two more with `swarm node promote`",
                     node.hostname()
                 ),
-                2 => "with two managers, losing either breaks quorum: `swarm node promote` a third one".to_owned(),
+                2 => "with two managers, losing either breaks quorum: add a third with `swarm node promote`".to_owned(),
                 _ => format!(
                     "without {} the managers would lose their quorum",
                     node.hostname()
@@ -336,7 +336,7 @@ fn single_point_of_failure(host: &str, stuck: &[&TaskForecast]) -> Option<String
     };
     let mut causes = Vec::new();
     if !pinned.is_empty() {
-        causes.push(format!("volumes of {}", names(&pinned)));
+        causes.push(format!("it stores the volumes of {}", names(&pinned)));
     }
     if let Some(first) = others.first() {
         causes.push(format!(
@@ -460,7 +460,7 @@ mod tests {
         assert_eq!(single_point_of_failure("h4", &[]), None);
         assert_eq!(
             single_point_of_failure("h4", &[&db, &web]).unwrap(),
-            "h4 is a single point of failure (volumes of db.1; web.2 could not move: no suitable node)"
+            "h4 is a single point of failure (it stores the volumes of db.1; web.2 could not move: no suitable node)"
         );
     }
 

@@ -199,7 +199,7 @@ impl Journal {
         pending.entries.drain(..count);
         pending.after_gap = written.is_err();
         if let Err(error) = written {
-            tracing::warn!(%error, "cannot write events to the journal; they are dropped");
+            tracing::warn!(%error, "cannot write to the event journal; dropping the pending events");
         }
     }
 }

@@ -108,7 +108,7 @@ fn policy(network: &Network, from: &str, to: &str, port: u16) -> Option<Hop> {
         false => HopKind::Policy.healthy(format!("allowed by {}", rules.join(", "))),
         true => HopKind::Policy.broken(
             format!("no rule of network {name} allows {wanted}"),
-            format!("`swarm network update --allow '{wanted}' {name}`"),
+            format!("run `swarm network update --allow '{wanted}' {name}`"),
         ),
     })
 }
@@ -157,7 +157,7 @@ impl<'a> Plan<'a> {
         if plan.pairs.is_empty() {
             let (from, to) = (service_name(callers[0]), service_name(called[0]));
             return Err(Status::failed_precondition(format!(
-                "{from} and {to} share no network: `swarm service update --network-add NETWORK {from}` with an overlay that {to} is on"
+                "{from} and {to} share no network: run `swarm service update --network-add NETWORK {from}` with an overlay network that {to} is attached to"
             )));
         }
         Ok(plan)

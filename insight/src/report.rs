@@ -159,7 +159,9 @@ fn managers(view: &View<'_>, facts: &Facts, found: &mut Findings) {
             0 => {
                 "unreachable from the leader: losing one more manager would break quorum".to_owned()
             }
-            spare => format!("unreachable from the leader: quorum survives losing {spare} more"),
+            spare => format!(
+                "unreachable from the leader: quorum survives losing {spare} more of the managers"
+            ),
         };
         let name = display::host(view.state, &member.node_id);
         let subject = format!("manager {name}");
@@ -193,7 +195,7 @@ fn operations(view: &View<'_>, facts: &Facts, found: &mut Findings) {
                 Severity::Warning,
                 subject(),
                 "the root CA rotation is waiting for this node",
-                "if the node is permanently lost: `swarm node rm`",
+                "if the node is permanently lost, remove it with `swarm node rm`",
             );
         }
         if let Some(Ok(host)) = facts.hosts.get(&node.id)
@@ -274,12 +276,12 @@ fn nodes(view: &View<'_>, facts: &Facts, found: &mut Findings) {
         }
         let availability = match availability(node) {
             NodeAvailability::Active => "",
-            NodeAvailability::Pause => "paused: it gets no new tasks",
-            NodeAvailability::Drain => "drained: it gets no tasks",
+            NodeAvailability::Pause => "paused: no new tasks are scheduled on this node",
+            NodeAvailability::Drain => "drained: no tasks are scheduled on this node",
         };
         if !availability.is_empty() {
             let advice = format!(
-                "`swarm node update --availability active {name}` when maintenance is finished"
+                "run `swarm node update --availability active {name}` when maintenance is finished"
             );
             found.add(Severity::Note, subject.clone(), availability, advice);
         }
@@ -292,7 +294,7 @@ fn nodes(view: &View<'_>, facts: &Facts, found: &mut Findings) {
                 Severity::Note,
                 subject.clone(),
                 text,
-                "upgrade it: new features are unavailable until all nodes support them",
+                "upgrade swarmd on this node: new features are unavailable until all nodes support them",
             );
         }
         match facts.hosts.get(&node.id) {
@@ -328,7 +330,7 @@ fn shared_hostnames(view: &View<'_>, found: &mut Findings) {
             Severity::Warning,
             format!("node {name}"),
             text,
-            "rename a host and restart its swarmd, or `swarm node rm` the ID of a node that is gone",
+            "rename one host and restart its swarmd, or remove a stale node by ID with `swarm node rm`",
         );
     }
 }
@@ -354,7 +356,7 @@ fn hosts(view: &View<'_>, subject: &str, host: &HostFacts, found: &mut Findings)
             "behind"
         };
         let text = format!(
-            "its clock is {} {way} this manager's",
+            "the node's clock is {} {way} this manager's clock",
             format_duration(host.clock_skew)
         );
         found.add(
@@ -373,12 +375,12 @@ fn hosts(view: &View<'_>, subject: &str, host: &HostFacts, found: &mut Findings)
             } else {
                 Severity::Warning
             };
-            let text = format!("the disk with {} is {share} % full", disk.path);
+            let text = format!("the disk that contains {} is {share} % full", disk.path);
             found.add(
                 severity,
                 subject(),
                 text,
-                "`docker image prune -a` on that node removes unused images",
+                "run `docker image prune -a` on that node to remove unused images",
             );
         }
     }
@@ -394,9 +396,9 @@ fn hosts(view: &View<'_>, subject: &str, host: &HostFacts, found: &mut Findings)
         let left = ends.saturating_sub(view.now);
         if left < life.mul_f64(OVERDUE) {
             let text = match left.is_zero() {
-                true => "its certificate has expired".to_owned(),
+                true => "the node's certificate has expired".to_owned(),
                 false => format!(
-                    "its certificate expires in {}, and should have been renewed",
+                    "the node's certificate expires in {}, and should have been renewed",
                     format_duration(left)
                 ),
             };
@@ -435,7 +437,8 @@ fn networks(view: &View<'_>, found: &mut Findings) {
                 .services_on_network(&network.id)
                 .any(|service| service.name().eq_ignore_ascii_case(name))
             {
-                let text = format!("its policy names {name}, but no such service is attached");
+                let text =
+                    format!("the network policy refers to {name}, but no such service is attached");
                 found.add(
                     Severity::Note,
                     format!("network {}", network.name()),
@@ -479,7 +482,7 @@ fn certificates(view: &View<'_>, found: &mut Findings) {
                 false => format!("expires in {}", format_duration(left)),
             };
             let advice = format!(
-                "`swarm cert revoke {0}`, then `swarm cert create {0}`",
+                "run `swarm cert revoke {0}`, then `swarm cert create {0}`",
                 certificate.name
             );
             found.add(

@@ -247,7 +247,7 @@ fn changes(state: &State, request: &ForecastRequest) -> Result<Vec<Change>, Stat
     }
     match changes.is_empty() {
         true => Err(Status::invalid_argument(
-            "nothing to simulate: specify a node, new nodes, or a service",
+            "nothing to simulate: specify --down, --add, --image or --scale",
         )),
         false => Ok(changes),
     }
@@ -440,12 +440,12 @@ impl<P: ClusterAccess> Insight for InsightService<P> {
                     found.len() <= PAST_MAX
                 });
                 let from = read.await.map_err(|error| {
-                    Status::internal(format!("the journal cannot be read: {error}"))
+                    Status::internal(format!("cannot read the event journal: {error}"))
                 })?;
                 let found = std::mem::take(&mut *found.lock());
                 if found.len() > PAST_MAX {
                     return Err(Status::resource_exhausted(format!(
-                        "more than {PAST_MAX} events: use a shorter time range or a filter"
+                        "more than {PAST_MAX} events match: use a shorter time range or a filter"
                     )));
                 }
                 (found, from.max(1))
@@ -513,7 +513,9 @@ impl<P: ClusterAccess> Insight for InsightService<P> {
         let context = self.access.context().await?;
         let journal = context.journal.as_ref().ok_or_else(no_journal)?;
         let at = request.at.as_ref().map(since_epoch);
-        let at = at.ok_or_else(|| Status::invalid_argument("a time is required"))?;
+        let at = at.ok_or_else(|| {
+            Status::invalid_argument("a point in time is required to look up a past object")
+        })?;
         let state = context.consensus.store().state();
         let object = past::object_at(journal, &state, request.kind(), &request.r#ref, at).await?;
         Ok(Response::new(object))
@@ -521,5 +523,5 @@ impl<P: ClusterAccess> Insight for InsightService<P> {
 }
 
 fn no_journal() -> Status {
-    Status::unavailable("this manager has no journal")
+    Status::unavailable("the event journal is unavailable on this manager")
 }

@@ -99,7 +99,7 @@ async fn progress(daemon: &Daemon) -> Result<Vec<String>> {
     });
     lines.extend(down.map(|node| {
         format!(
-            "  waiting for {}, which is down: bring it back, or `swarm node rm` it. The rotation \
+            "  waiting for {}, which is down: restart it, or remove it with `swarm node rm`. The rotation \
              continues after Ctrl-C",
             node.hostname()
         )

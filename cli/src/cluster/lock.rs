@@ -53,7 +53,7 @@ pub async fn key(flags: UnlockKey, daemon: &Daemon) -> Result {
     }
     if flags.rotate {
         output::lines([
-            "Successfully rotated manager unlock key. A manager that is currently stopped or locked needs the old key one last time.",
+            "Successfully rotated manager unlock key. A manager that is currently stopped or locked still needs the old key for its next unlock.",
             "",
         ])?;
     }

@@ -52,5 +52,5 @@ pub async fn run(flags: Rebalance, daemon: &Daemon) -> Result {
         task.moving && moves.iter().any(|one| one.task_id == task.id)
     })
     .await?;
-    output::line("Rebalanced.")
+    output::line("Rebalance complete.")
 }

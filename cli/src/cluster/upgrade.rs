@@ -95,7 +95,7 @@ async fn select_nodes(daemon: &Daemon, named: &[String]) -> Result<Vec<Node>> {
         let name = node.hostname();
         if !is_ready(node) {
             return Err(format!(
-                "{name} is not ready: bring it back or remove it; to skip a worker, list the \
+                "{name} is not ready: restart or remove the node; to skip a worker, list the \
                  other nodes as arguments"
             )
             .into());
@@ -106,7 +106,7 @@ async fn select_nodes(daemon: &Daemon, named: &[String]) -> Result<Vec<Node>> {
             .any(|known| known.feature_level < level::OPERATIONS)
         {
             return Err(format!(
-                "swarmd on {name} is too old for this command: replace the binary there and restart \
+                "swarmd on {name} is too old for this command: replace its binary manually and restart \
                  it"
             )
             .into());
@@ -254,13 +254,13 @@ impl Rollout<'_> {
             .into_inner())
     }
 
-    /// Waits until the node responds and has no upgrade trial in progress. The node need not be
+    /// Waits until the node responds and is not trying out a new binary. The node need not be
     /// healthy, because the new build may fix it.
     async fn wait_until_idle(&self, node: &Node, within: Duration) -> Result<BuildStatus> {
         retry_within(within, async || {
             Some(self.probe(node).await?)
                 .filter(|status| !status.on_trial)
-                .ok_or("another upgrade trial is in progress on the node".into())
+                .ok_or("another upgrade is in progress on the node".into())
         })
         .await
     }
@@ -425,7 +425,7 @@ impl Rollout<'_> {
             })
         };
         match broken_hops(self.daemon).await?.into_iter().find(is_new) {
-            Some(hop) => Err(format!("on {}: {}", hop.node, hop.text).into()),
+            Some(hop) => Err(format!("network check failed on {}: {}", hop.node, hop.text).into()),
             None => Ok(()),
         }
     }

@@ -212,7 +212,9 @@ impl<'a> Context<'a> {
             ));
         }
         match (self.input.read)(path) {
-            Ok(data) if data.len() > FILE_MAX => Err("is larger than 8 MB".to_owned()),
+            Ok(data) if data.len() > FILE_MAX => {
+                Err("is larger than 8 MB, the size limit for one file".to_owned())
+            }
             Ok(data) => Ok(Some(data)),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             Err(error) => Err(format!("cannot be read: {error}")),
@@ -274,7 +276,7 @@ impl<'a> Context<'a> {
                 file: String::new(),
                 line: 0,
                 key: String::new(),
-                message: format!("there are {more} more problems"),
+                message: format!("{more} more problems are not shown"),
             });
         }
         all

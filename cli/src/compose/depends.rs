@@ -142,13 +142,13 @@ fn exists(
     if !exists && dependency.is_required {
         dependency.field.problem(match inactive.contains(name) {
             true => format!("the service {name:?} is in an inactive profile: enable it with --profile, or set required: false"),
-            false => format!("there is no service {name:?}"),
+            false => format!("there is no service {name:?} in this stack"),
         });
     }
     exists
 }
 
-/// Turns a service into a job, because another service waits for it to complete and only jobs do.
+/// Turns a service into a job, because another service waits for it and only jobs can complete.
 fn as_job(name: &str, pending: &mut PendingService<'_>, waiting: &Field<'_>) {
     let mode = pending.spec.mode.and_then(|mode| mode.mode);
     let replicas = match mode {
@@ -156,7 +156,7 @@ fn as_job(name: &str, pending: &mut PendingService<'_>, waiting: &Field<'_>) {
         Some(Mode::Replicated(replicated)) if pending.has_default_mode => replicated.replicas,
         _ => {
             waiting.problem(format!(
-                "{name} never completes: set its deploy.mode: replicated-job"
+                "{name} never completes: set `deploy.mode: replicated-job` on that service"
             ));
             return;
         }
@@ -167,7 +167,7 @@ fn as_job(name: &str, pending: &mut PendingService<'_>, waiting: &Field<'_>) {
     let restart = pending.spec.task.as_ref().and_then(|task| task.restart);
     if restart.is_some_and(|policy| policy.condition() == RestartCondition::Any) {
         waiting.problem(format!(
-            "{name} never completes: set its restart: on-failure"
+            "{name} never completes: set `restart: on-failure` on that service"
         ));
     }
     pending

@@ -271,7 +271,7 @@ impl<'a> Deploy<'a> {
 
     fn check_condition(&self, field: &Field<'_>, condition: RestartCondition) {
         if self.is_job() && condition == RestartCondition::Any {
-            field.invalid("must allow a job to complete, e.g. on-failure");
+            field.invalid("the restart policy must allow a job to complete, e.g. on-failure");
         }
     }
 
@@ -377,7 +377,7 @@ impl<'a> Deploy<'a> {
     pub fn schedule(&self) -> Option<JobSchedule> {
         let field = self.deploy.get("schedule")?;
         if !self.is_job() {
-            field.problem("applies only to jobs: add mode: replicated-job");
+            field.problem("a schedule applies only to jobs: add `mode: replicated-job`");
         }
         let (cron, zone, overlap) = match field.is_map() {
             false => (Some(field.clone()), String::new(), None),
@@ -389,7 +389,8 @@ impl<'a> Deploy<'a> {
                 (fields.get("cron"), fields.text("time_zone"), overlap)
             }
         };
-        let rule = "must be minute, hour, day, month and weekday, e.g. \"*/5 * * * *\"";
+        let rule =
+            "must be a cron expression (minute, hour, day, month, weekday), e.g. \"*/5 * * * *\"";
         let Some(cron) = cron else {
             field.invalid(rule);
             return None;

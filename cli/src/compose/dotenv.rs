@@ -33,7 +33,10 @@ pub fn read(text: &str, outer: &dyn Fn(&str) -> Option<String>) -> Result<Variab
         line += rest[..rest.len() - after.len()].matches('\n').count();
         rest = after;
         if variables.len() > 10_000 {
-            return Err((line, "there are more than 10000 variables".to_owned()));
+            return Err((
+                line,
+                "the file defines more than 10000 variables".to_owned(),
+            ));
         }
     }
     Ok(variables)
@@ -117,7 +120,9 @@ fn quoted(text: &str, quote: char) -> Result<(&str, &str), String> {
         }
         is_escaped = next == '\\' && !is_escaped && quote == '"';
     }
-    Err(format!("a value that begins with {quote} must end with it"))
+    Err(format!(
+        "unterminated quoted value: missing the closing {quote}"
+    ))
 }
 
 fn unescaped(text: &str) -> String {
@@ -198,7 +203,11 @@ mod tests {
         for (text, line, what) in [
             ("A=1\nno key=2", 2, "a line must be KEY=value, e.g. TZ=UTC"),
             ("\n=x", 2, "a line must be KEY=value, e.g. TZ=UTC"),
-            ("A='x\ny", 1, "a value that begins with ' must end with it"),
+            (
+                "A='x\ny",
+                1,
+                "unterminated quoted value: missing the closing '",
+            ),
             ("A=\"x\" y", 1, "unexpected text after the closing \""),
         ] {
             assert_eq!(read(text, &outer), Err((line, what.to_owned())));

@@ -63,7 +63,7 @@ fn limits(service: &Fields<'_>) -> CpuMemoryOptions {
     );
     for (key, field) in blkio.given() {
         if key != "weight" && !field.is_empty_or_false() {
-            field.problem("is not supported: nodes have different devices, use `weight`");
+            field.problem("per-device limits are not supported, because devices differ between nodes: use `weight`");
         }
     }
     let weight = blkio.get("weight").and_then(|field| field.integer());

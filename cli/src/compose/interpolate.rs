@@ -47,7 +47,7 @@ impl Interpolator<'_> {
             }
             filled.push_str(&self.variable(rest, depth, is_used)?);
             if filled.len() > LENGTH_MAX {
-                return Err("is larger than 8 MB after interpolation".to_owned());
+                return Err("the value is larger than 8 MB after interpolation".to_owned());
             }
         }
     }
@@ -82,7 +82,7 @@ impl Interpolator<'_> {
     fn braced(&mut self, rest: &mut &str, depth: usize, is_used: bool) -> Result<String, String> {
         let name = name(rest);
         let invalid =
-            || "`${` needs the name of a variable and `}`, e.g. ${TAG:-latest}".to_owned();
+            || "`${` must be followed by a variable name and `}`, e.g. ${TAG:-latest}".to_owned();
         if name.is_empty() {
             return Err(invalid());
         }
@@ -168,12 +168,12 @@ mod tests {
             ("${EMPTY:?}", "the variable EMPTY must be set"),
             (
                 "${A",
-                "`${` needs the name of a variable and `}`, e.g. ${TAG:-latest}",
+                "`${` must be followed by a variable name and `}`, e.g. ${TAG:-latest}",
             ),
             ("${A:-b", "`${` needs a closing `}`, e.g. ${TAG:-latest}"),
             (
                 "${}",
-                "`${` needs the name of a variable and `}`, e.g. ${TAG:-latest}",
+                "`${` must be followed by a variable name and `}`, e.g. ${TAG:-latest}",
             ),
         ] {
             assert_eq!(filled(text), Err(message.to_owned()), "{text}");

@@ -85,25 +85,28 @@ pub const IGNORED: [&str; 3] = ["attach", "develop", "expose"];
 pub const UNSUPPORTED: [(&str, &str); 17] = [
     (
         "annotations",
-        "containers have no annotations: use `labels`",
+        "containers cannot have annotations: use `labels`",
     ),
     (
         "cgroup_parent",
         "containers use a fixed cgroup parent: remove this key",
     ),
-    ("cpu_count", "it applies only to Windows: use `cpus`"),
-    ("cpu_percent", "it applies only to Windows: use `cpus`"),
+    ("cpu_count", "this key applies only to Windows: use `cpus`"),
+    (
+        "cpu_percent",
+        "this key applies only to Windows: use `cpus`",
+    ),
     (
         "cpu_rt_period",
-        "there is no real-time scheduling for containers: remove this key",
+        "containers cannot use real-time scheduling: remove this key",
     ),
     (
         "cpu_rt_runtime",
-        "there is no real-time scheduling for containers: remove this key",
+        "containers cannot use real-time scheduling: remove this key",
     ),
     (
         "credential_spec",
-        "it applies only to Windows: remove this key",
+        "credential specs apply only to Windows: remove this key",
     ),
     (
         "external_links",
@@ -115,11 +118,11 @@ pub const UNSUPPORTED: [(&str, &str); 17] = [
     ),
     (
         "models",
-        "run the model as a service of its own, and give its address in `environment`",
+        "run the model as a separate service, and set its address in `environment`",
     ),
     (
         "post_start",
-        "start it from `command`, or as a service that has `depends_on`",
+        "run the hook from `command`, or as a separate service with `depends_on`",
     ),
     ("pre_stop", "handle `stop_signal` in the program instead"),
     (
@@ -137,7 +140,7 @@ pub const UNSUPPORTED: [(&str, &str); 17] = [
     ),
     (
         "volumes_from",
-        "name the same volumes in `volumes` of both services",
+        "list the same volumes under `volumes` in both services",
     ),
 ];
 

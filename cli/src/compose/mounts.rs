@@ -50,7 +50,9 @@ fn short(field: &Field<'_>, volumes: &Volumes) -> Option<Mount> {
     };
     target.clone_into(&mut mount.target);
     if mount.apply_options(options).is_err() {
-        field.invalid("has an unknown option: valid options include ro, rw, nocopy and rslave");
+        field.invalid(
+            "the mount has an unknown option: valid options include ro, rw, nocopy and rslave",
+        );
     }
     Some(mount)
 }
@@ -100,14 +102,14 @@ fn long(field: &Field<'_>, volumes: &Volumes) -> Option<Mount> {
         "volume",
     ]);
     let Some(kind) = fields.get("type") else {
-        field.problem("must have a type, e.g. type: volume");
+        field.problem("a mount must have a type, e.g. type: volume");
         return None;
     };
     let kind = kind.keyword(MountType::WORDS)?;
     let source = fields.text("source");
     let mut mount = match kind {
         MountType::Bind if source.is_empty() => {
-            field.problem("must have a source, e.g. source: ./conf");
+            field.problem("a bind mount must have a source, e.g. source: ./conf");
             return None;
         }
         MountType::Bind => bind(&fields.get("source")?, &source)?,
@@ -129,7 +131,9 @@ fn long(field: &Field<'_>, volumes: &Volumes) -> Option<Mount> {
         };
         match kind == of {
             true => self::options(&options, kind, &mut mount),
-            false => options.problem(format!("is only for type: {key}")),
+            false => options.problem(format!(
+                "these options are valid only for a mount with `type: {key}`"
+            )),
         }
     }
     Some(mount)
@@ -171,9 +175,9 @@ fn tmpfs(field: &Field<'_>) -> Option<Mount> {
     let (target, options) = text.split_once(':').unwrap_or((text, ""));
     let report = |option: &str| {
         field.invalid(match option.split('=').next() {
-            Some("size") => "must have a size like size=64m",
-            Some("mode") => "must have an octal mode like mode=1777",
-            _ => "has an unknown option: valid options are size, mode and ro, e.g. /run:size=64m",
+            Some("size") => "the tmpfs mount must have a valid size, e.g. size=64m",
+            Some("mode") => "the tmpfs mount must have an octal mode, e.g. mode=1777",
+            _ => "the tmpfs mount has an unknown option: valid options are size, mode and ro, e.g. /run:size=64m",
         });
     };
     Mount::tmpfs(target, options).map_err(report).ok()

@@ -128,7 +128,7 @@ fn is_plain(name: &str, others: &[u8]) -> bool {
 fn check_name(field: &Field<'_>, name: &str, is_good: bool, rule: &str) {
     if !is_good {
         field.problem(format!(
-            "the name must consist of {rule} (it would be {name:?})"
+            "the name must consist of {rule} (the full name is {name:?})"
         ));
     }
 }
@@ -214,7 +214,7 @@ fn ipam(field: &Field<'_>) -> IpamOptions {
         .get("options")
         .filter(|field| !field.is_empty_or_false())
     {
-        field.problem("is not supported: remove this key");
+        field.problem("IPAM options are not supported: remove this key");
     }
     let pool = |field: Field<'_>| {
         let fields = field.map(&["aux_addresses", "gateway", "ip_range", "subnet"]);
@@ -283,7 +283,7 @@ fn file<'a>(short: &str, field: &Field<'a>, kind: ObjectKind) -> File<'a> {
         "letters, digits, -, _ and . only, at most 64 characters",
     );
     if let Some(driver) = fields.get("driver") {
-        driver.problem("is not supported: use `file` or `environment`");
+        driver.problem("secret and config drivers are not supported: use `file` or `environment`");
     }
     let sources = ["content", "environment", "file"];
     let mut sources = sources.iter().filter_map(|source| fields.get(source));
@@ -319,7 +319,7 @@ impl File<'_> {
         };
         if data.is_empty() || data.len() >= limit {
             field.problem(format!(
-                "must be 1 to {} bytes long (it is {})",
+                "the content must be 1 to {} bytes long (actual size: {})",
                 limit - 1,
                 data.len()
             ));

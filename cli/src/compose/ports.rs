@@ -86,7 +86,7 @@ fn long(field: &Field<'_>) -> Option<Vec<PortConfig>> {
     }
     let text = line.join(",");
     if fields.get("target").is_none() {
-        field.problem("must have a target, e.g. target: 80");
+        field.problem("a port must have a target, e.g. target: 80");
         return None;
     }
     Some(
@@ -147,7 +147,7 @@ fn by_networks(
         .filter(|field| !field.is_empty_or_false());
     if let Some(mode) = mode {
         if mode.node.text() != Some(HOST) {
-            mode.invalid("must be host; otherwise use `networks`");
+            mode.invalid("must be host; use `networks` to attach any other network");
         }
         if given.is_some() {
             mode.problem("cannot be combined with `networks`");

@@ -398,7 +398,7 @@ fn extends_target<'a>(field: &Field<'a>) -> Option<(String, Option<Field<'a>>)> 
     match fields.get("service") {
         Some(service) => Some((service.text()?.to_owned(), fields.get("file"))),
         None => {
-            field.problem("must name a service, e.g. service: base");
+            field.problem("`extends` must name a service, e.g. service: base");
             None
         }
     }

@@ -30,7 +30,7 @@ pub fn service<'a>(
     let full_name = format!("{}_{name}", field.context.stack);
     if !is_name(&full_name) {
         field.problem(format!(
-            "the name must consist of letters, digits, - and _ only, at most 63 characters (it would be {full_name:?})"
+            "the name must consist of letters, digits, - and _ only, at most 63 characters (the full name is {full_name:?})"
         ));
     }
     let deploy = Deploy::of(fields);
@@ -95,7 +95,7 @@ fn image(fields: &Fields<'_>) -> String {
             }
             None => fields
                 .field
-                .problem("must have an image, e.g. image: nginx:1"),
+                .problem("a service must have an image, e.g. image: nginx:1"),
         }
         return String::new();
     };
@@ -199,7 +199,7 @@ fn words(field: &Field<'_>) -> Vec<String> {
     };
     let words = flag_values::words(&line.replace("\\\n", ""));
     words.unwrap_or_else(|_| {
-        field.invalid("has an unclosed quote");
+        field.invalid("the command has an unclosed quote");
         vec![String::new()]
     })
 }
@@ -301,7 +301,7 @@ fn health(field: &Field<'_>) -> Option<HealthConfig> {
         None => {
             let words = test.texts();
             if words.is_empty() || validate::health_test(&words).is_err() {
-                test.problem("must begin with CMD, CMD-SHELL or NONE, e.g. [CMD, curl, -f, http://localhost]");
+                test.problem("the health check test must begin with CMD, CMD-SHELL or NONE, e.g. [CMD, curl, -f, http://localhost]");
             }
             words
         }

@@ -208,7 +208,7 @@ impl Builder<'_> {
         match self.context.take(values) {
             true => Ok(()),
             false => Err(format!(
-                "there are more than {VALUES_MAX} values after expanding aliases"
+                "the files contain more than {VALUES_MAX} values after expanding aliases"
             )),
         }
     }
@@ -348,7 +348,9 @@ impl Builder<'_> {
         let Some(frame) = self.frames.last_mut() else {
             self.done.push(node);
             return match self.done.len() > DOCUMENTS_MAX {
-                true => Err(format!("there are more than {DOCUMENTS_MAX} documents")),
+                true => Err(format!(
+                    "the file contains more than {DOCUMENTS_MAX} documents"
+                )),
                 false => Ok(()),
             };
         };

@@ -143,7 +143,7 @@ impl JsonLines {
                 return parse(&line).map(Some);
             }
             if self.read.len() > LINE_MAX {
-                return Err("a line in the response from swarmd is too long".into());
+                return Err("a line in the response from swarmd exceeds the limit of 1 MiB".into());
             }
             match self.body.frame().await {
                 Some(Ok(frame)) => {

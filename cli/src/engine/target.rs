@@ -77,7 +77,7 @@ impl Target {
         opened.map(Either::Right).map_err(|error| {
             format!(
                 "Cannot connect to the swarm daemon at {host}: {error}. Is docker-listen set in \
-                 its settings?"
+                 its swarmd.toml?"
             )
             .into()
         })

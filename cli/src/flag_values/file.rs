@@ -15,7 +15,7 @@ pub fn file_reference(text: &str) -> Result<FileReference, String> {
             let number = || {
                 value.parse().map_err(|_| {
                     format!(
-                        "invalid {key} {value:?} in {text:?}: it must be a number, as in {key}=1000"
+                        "invalid {key} {value:?} in {text:?}: expected a number, e.g. {key}=1000"
                     )
                 })
             };
@@ -28,7 +28,7 @@ pub fn file_reference(text: &str) -> Result<FileReference, String> {
                     let mode = u32::from_str_radix(value, 8);
                     let mode = mode.map_err(|_| {
                         format!(
-                            "invalid mode {value:?} in {text:?}: it must be octal, as in mode=0400"
+                            "invalid mode {value:?} in {text:?}: expected an octal number, e.g. mode=0400"
                         )
                     })?;
                     file.mode = Some(mode);

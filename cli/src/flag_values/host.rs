@@ -11,7 +11,11 @@ use crate::output::human;
 
 /// Parses "nofile=1024:2048" or "nofile=1024".
 pub fn ulimit(text: &str) -> Result<Ulimit, String> {
-    let invalid = || format!("invalid ulimit argument: {text}, as in \"nofile=1024:2048\"");
+    let invalid = || {
+        format!(
+            "invalid ulimit argument: {text}: expected NAME=SOFT[:HARD], e.g. \"nofile=1024:2048\""
+        )
+    };
     let (name, values) = text.split_once('=').ok_or_else(invalid)?;
     let (soft, hard) = values.split_once(':').unwrap_or((values, values));
     Ok(Ulimit {

@@ -13,7 +13,7 @@ pub fn one_of<T: Copy>(what: &str, text: &str, words: &[(&str, T)]) -> Result<T,
         return Ok(*value);
     }
     Err(format!(
-        "invalid {what} {text:?}: it must be {}",
+        "invalid {what} {text:?}: must be {}",
         choices(words)
     ))
 }

@@ -22,9 +22,9 @@ pub fn network_fields(text: &str) -> Result<(&str, Vec<NetworkField<'_>>), Strin
     }
     let (mut name, mut fields) = ("", Vec::new());
     for field in text.split(',') {
-        let (key, value) = field
-            .split_once('=')
-            .ok_or_else(|| format!("invalid field {field:?} of network {text:?}"))?;
+        let (key, value) = field.split_once('=').ok_or_else(|| {
+            format!("invalid field {field:?} of network {text:?}: expected key=value")
+        })?;
         match key.trim().to_lowercase().as_str() {
             "name" => name = value,
             "alias" => fields.push(NetworkField::Alias(value)),
@@ -44,7 +44,7 @@ pub fn network_fields(text: &str) -> Result<(&str, Vec<NetworkField<'_>>), Strin
     }
 }
 
-/// Parses `--network` for a service. Each `ip` or `ip6` field is the address of the next slot.
+/// Parses `--network` for a service. Each `ip` or `ip6` field is one replica's static address.
 pub fn network(text: &str) -> Result<NetworkAttachmentConfig, String> {
     let (name, fields) = network_fields(text)?;
     let mut attachment = NetworkAttachmentConfig {
@@ -59,7 +59,7 @@ pub fn network(text: &str) -> Result<NetworkAttachmentConfig, String> {
             }
             NetworkField::MacAddress(address) => {
                 return Err(format!(
-                    "invalid field key mac-address of network {text:?}: the tasks of a service cannot all have the address {address}"
+                    "invalid field key mac-address of network {text:?}: the tasks of a service cannot share the MAC address {address}"
                 ));
             }
             NetworkField::DriverOpt(key, value) => attachment.driver_opts.extend([(key, value)]),
@@ -80,7 +80,7 @@ pub fn extra_host(text: &str) -> Result<String, String> {
     match Address::parse(address) {
         Some(_) => Ok(format!("{name}:{address}")),
         None => Err(format!(
-            "invalid IP address in add-host: {address:?}; \"host-gateway\" stands for the host of each task"
+            "invalid IP address in add-host: {address:?}; expected an IP address, or \"host-gateway\" for the node that runs the task"
         )),
     }
 }

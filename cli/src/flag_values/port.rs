@@ -27,7 +27,7 @@ fn port(text: &str, whole: &str) -> Result<u32, String> {
                 format!("{whole:?} has no published port after the address {text}: write it as {text}:8080:80")
             }
             Err(_) => {
-                format!("invalid port {text:?} in {whole:?}: it must be a number from 1 to 65535")
+                format!("invalid port {text:?} in {whole:?}: must be a number from 1 to 65535")
             }
         })
 }
@@ -107,7 +107,7 @@ fn publish_short(text: &str) -> Result<Vec<PortConfig>, String> {
     };
     if target.as_slice() == [0] {
         return Err(format!(
-            "invalid port 0 in {text:?}: a container listens on 1 to 65535"
+            "invalid port 0 in {text:?}: the container port must be from 1 to 65535"
         ));
     }
     // Several published ports may map to one target port.
@@ -145,7 +145,9 @@ fn range(text: &str, whole: &str) -> Result<std::vec::IntoIter<u32>, String> {
     let (first, last) = (port(first, whole)?, port(last, whole)?);
     // Port 0 means "any port", so it is valid alone but cannot start a range.
     if first > last || last - first >= RANGE_MAX || (first == 0 && last > 0) {
-        return Err(format!("invalid range {text} in {whole:?}"));
+        return Err(format!(
+            "invalid range {text} in {whole:?}: expected an ascending range of at most 1000 ports, starting at 1 or above"
+        ));
     }
     Ok((first..=last).collect::<Vec<_>>().into_iter())
 }

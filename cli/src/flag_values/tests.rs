@@ -177,7 +177,7 @@ fn errors_list_every_valid_keyword() {
     );
     assert_eq!(
         keyword::<UpdateOrder>("update order", "first").unwrap_err(),
-        r#"invalid update order "first": it must be "start-first" or "stop-first""#
+        r#"invalid update order "first": must be "start-first" or "stop-first""#
     );
 }
 

@@ -74,7 +74,7 @@ fn text(report: &Report) -> Text {
     };
     let leader = match report.leader.as_str() {
         "" => "no leader".to_owned(),
-        leader => format!("{leader} leads"),
+        leader => format!("leader: {leader}"),
     };
     let mut text = Text::new();
     text.line(&format!(
@@ -97,7 +97,7 @@ fn text(report: &Report) -> Text {
         }
     }
     if report.findings.is_empty() {
-        text.line("All is well.");
+        text.line("No problems found.");
     } else if (report.findings.iter()).any(|finding| finding.advice.starts_with(WHY_HINT_PREFIX)) {
         text.line("");
         text.line("Run `swarm why service NAME` for details and advice.");
@@ -133,7 +133,7 @@ mod tests {
         let printed = text(&report);
         assert_eq!(
             printed,
-            "3 nodes, 3 managers (h1 leads), 1 service, 2 tasks running\nAll is well.\nSurvives the loss of any one node: yes\n"
+            "3 nodes, 3 managers (leader: h1), 1 service, 2 tasks running\nNo problems found.\nSurvives the loss of any one node: yes\n"
         );
         let finding = Finding {
             severity: Severity::Error.into(),

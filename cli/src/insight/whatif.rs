@@ -50,7 +50,7 @@ fn request(flags: &Whatif) -> std::result::Result<ForecastRequest, String> {
     let mut services = Vec::new();
     for pair in &flags.image {
         let (service, image) = pair.split_once('=').ok_or_else(|| {
-            format!("invalid --image {pair:?}: it should look like web=nginx:1.29")
+            format!("invalid --image {pair:?}: expected SERVICE=IMAGE, e.g. web=nginx:1.29")
         })?;
         services.push(ServiceChange {
             r#ref: service.to_owned(),
@@ -62,8 +62,9 @@ fn request(flags: &Whatif) -> std::result::Result<ForecastRequest, String> {
         let replicas = pair
             .split_once('=')
             .and_then(|(service, count)| Some((service, count.parse().ok()?)));
-        let (service, replicas) = replicas
-            .ok_or_else(|| format!("invalid --scale {pair:?}: it should look like web=10"))?;
+        let (service, replicas) = replicas.ok_or_else(|| {
+            format!("invalid --scale {pair:?}: expected SERVICE=REPLICAS, e.g. web=10")
+        })?;
         services.push(ServiceChange {
             r#ref: service.to_owned(),
             image: String::new(),
@@ -80,7 +81,8 @@ fn request(flags: &Whatif) -> std::result::Result<ForecastRequest, String> {
 
 /// Parses `--add`: "2x8GB/4" is two nodes, each with 8 GiB and 4 CPUs.
 fn new_nodes(text: &str) -> std::result::Result<NewNodes, String> {
-    let invalid = || format!("invalid --add {text:?}: it should look like 2x8GB or 2x8GB/4");
+    let invalid =
+        || format!("invalid --add {text:?}: expected COUNTxMEMORY[/CPUS], e.g. 2x8GB or 2x8GB/4");
     let (count, each) = text.split_once('x').unwrap_or(("1", text));
     let (memory, cpus) = match each.split_once('/') {
         Some((memory, cpus)) => (memory, parse_cpus(cpus).map_err(|_| invalid())?),

@@ -38,7 +38,7 @@ fn request(ends: &[String]) -> Result<CheckNetworksRequest> {
         [from, to] if to != "-" => {
             let (to, port) = to.split_once(':').unwrap_or((to, "0"));
             let port: u16 = port.trim_end_matches("/tcp").parse().map_err(|_| {
-                format!("invalid port {port:?}: it must be a TCP port from 1 to 65535")
+                format!("invalid port {port:?}: must be a TCP port from 1 to 65535")
             })?;
             Ok(CheckNetworksRequest {
                 from: from.to_owned(),
@@ -102,7 +102,7 @@ fn text(report: &CheckNetworksResponse, verbose: bool) -> output::Text {
     let first = hops
         .filter(|hop| hop.state() == worst && worst != HopState::Well)
         .min_by_key(|hop| hop.kind);
-    let mut lines = first.map_or(vec!["All is well.".to_owned()], |hop| {
+    let mut lines = first.map_or(vec!["No problems found.".to_owned()], |hop| {
         let verdict = if worst == HopState::Broken {
             "Broken"
         } else {
@@ -144,7 +144,7 @@ fn text(report: &CheckNetworksResponse, verbose: bool) -> output::Text {
     }
     if report.untried > 0 {
         lines.push(format!(
-            "{} more task pairs were not checked: to check one, name its tasks, as in web.7",
+            "{} more task pairs were not checked: to check a specific pair, pass task names such as web.7",
             report.untried
         ));
     }

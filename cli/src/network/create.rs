@@ -75,7 +75,7 @@ pub(crate) fn spec(flags: &Create) -> std::result::Result<NetworkSpec, String> {
         && scope != "swarm"
     {
         return Err(format!(
-            "invalid scope {scope:?}: networks of this cluster have the scope \"swarm\""
+            "invalid scope {scope:?}: only the scope \"swarm\" is supported"
         ));
     }
     let pairs = |texts: &[String]| -> std::result::Result<_, String> {
@@ -95,8 +95,9 @@ pub(crate) fn spec(flags: &Create) -> std::result::Result<NetworkSpec, String> {
         let given = text
             .split_once('=')
             .and_then(|(name, addr)| Some((name, addr.parse::<IpAddr>().ok()?)));
-        let (name, addr) = given
-            .ok_or_else(|| format!("invalid aux-address {text:?}: write it as router=10.0.1.5"))?;
+        let (name, addr) = given.ok_or_else(|| {
+            format!("invalid aux-address {text:?}: expected NAME=ADDRESS, e.g. router=10.0.1.5")
+        })?;
         let mut pools = ipam.iter_mut().flat_map(|ipam| &mut ipam.configs);
         let pool = pools.find(|pool| {
             pool.subnet
@@ -185,7 +186,7 @@ fn ipam(
     for gateway in gateways {
         let addr: IpAddr = gateway
             .parse()
-            .map_err(|_| format!("invalid gateway {gateway}: it must be an IP address"))?;
+            .map_err(|_| format!("invalid gateway {gateway}: must be an IP address"))?;
         let position = find(&|subnet| subnet.contains(&addr))
             .ok_or_else(|| format!("no matching subnet for gateway {gateway}"))?;
         if !configs[position].gateway.is_empty() {

@@ -117,7 +117,7 @@ fn waits_for(old: &Task, is_gone: bool, new: Option<&Task>) -> Option<String> {
         .filter(|status| status.state() < TaskState::Running || !status.healthy);
     match coming {
         Some(status) if !status.err.is_empty() && is_wanted(old) => Some(format!(
-            "stays because its replacement cannot start: {} (`node drain --force` stops it and keeps its volumes)",
+            "keeps running because its replacement cannot start: {} (`node drain --force` stops it and keeps its volumes)",
             status.err
         )),
         Some(status) if !status.err.is_empty() => {
@@ -130,8 +130,8 @@ fn waits_for(old: &Task, is_gone: bool, new: Option<&Task>) -> Option<String> {
         Some(_) => Some("its replacement is starting".to_owned()),
         None if is_gone => None,
         None if is_wanted(old) && new.is_none() => {
-            Some("queued; if this persists, run `swarm why`".to_owned())
+            Some("waiting to be moved; if this persists, run `swarm why`".to_owned())
         }
-        None => Some("is stopping".to_owned()),
+        None => Some("stopping".to_owned()),
     }
 }

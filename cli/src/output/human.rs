@@ -109,7 +109,11 @@ pub fn parse_duration(text: &str) -> Result<Duration, String> {
     while !rest.is_empty() {
         let digits = rest
             .find(|c: char| !c.is_ascii_digit() && c != '.')
-            .ok_or_else(|| format!("time: missing unit in duration {text:?}: as in 5s or 1m30s"))?;
+            .ok_or_else(|| {
+                format!(
+                    "time: missing unit in duration {text:?}: expected a value such as 5s or 1m30s"
+                )
+            })?;
         let number: f64 = rest[..digits].parse().map_err(|_| invalid())?;
         rest = &rest[digits..];
         let unit = rest

@@ -108,7 +108,9 @@ impl Template {
                 Node::Declare(name, pipeline) | Node::Assign(name, pipeline) => {
                     let value = self.value(pipeline, dot, scope)?;
                     if value.as_str().is_some_and(|text| text.len() > TEXT_MAX) {
-                        return Err("template: a variable is too long".to_owned());
+                        return Err(
+                            "template: a variable exceeds the size limit of 16 MiB".to_owned()
+                        );
                     }
                     // A declaration reuses only a variable of this block, so that repeating it does
                     // not use more memory.

@@ -75,7 +75,7 @@ fn show(schedule: Option<BackupSchedule>) -> Result {
             .unwrap_or_default(),
     );
     output::line(&format!(
-        "Each manager writes a backup into {dir} every {every}, and keeps {keep}. `swarm status` reports failed backups."
+        "Each manager writes a backup into {dir} every {every}, and keeps the newest {keep}. `swarm status` reports failed backups."
     ))
 }
 

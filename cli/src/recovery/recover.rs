@@ -14,7 +14,7 @@ use crate::terminal::prompt_secret;
 
 const SOLE_MANAGER_WARNING: &str = "WARNING! This node will become the only manager, and the other managers will become workers. If they still have a quorum elsewhere, their changes will be lost.
 A locked manager also appears unreachable: run `swarm unlock` on it instead.";
-const RETAINED_LOG_WARNING: &str = "WARNING! This node will become the only manager, with the state in the retained log. Nodes that join it will lose every later change.";
+const RETAINED_LOG_WARNING: &str = "WARNING! This node will become the only manager, with the state in the retained log. Nodes that join it will lose all changes made after that log ends.";
 const NOT_RECOVERED_NOTE: &str = "Agents do not store the following, so configure them again: swarm settings including autolock, client certificates, update policies, autoscaling ranges,
 and objects without a task (idle services, jobs, unused networks, secrets and configs). Redeploying the stacks restores most of them.
 A recreated service can start on any node: if its volumes still exist, constrain it to their node.";
@@ -85,7 +85,7 @@ pub async fn run(flags: Recover, daemon: &Daemon) -> Result {
             .await?
             .into_inner();
         return output::line(&format!(
-            "Handed over {}. After the last node, run `swarm recover --finish` on the manager.",
+            "Sent {} to the new manager. When all nodes have sent their state, run `swarm recover --finish` on the manager.",
             counted(&handed.objects)
         ));
     }
@@ -185,7 +185,7 @@ async fn restore_retained_log(name: String, flags: Recover, daemon: &Daemon) -> 
     request.dry_run = false;
     let done = restore(request).await?;
     output::lines([
-        "This node is the only manager, in a new epoch. On every other node, run:",
+        "This node is now the only manager. On every other node, run:",
         "",
         &format!("    swarm join --token {} {}", done.token, done.addr),
         "",
@@ -220,7 +220,8 @@ async fn recover_quorum(flags: Recover, daemon: &Daemon) -> Result {
     let survey = survey.map(tonic::Response::into_inner).map_err(|status| {
         Failure::Lines(vec![
             format!("Error response from daemon: {}", status.message()),
-            "If no manager is left: `swarm restore FILE`, or `swarm recover --from-agents`.".into(),
+            "If no manager is left, run `swarm restore FILE`, or `swarm recover --from-agents`."
+                .into(),
         ])
     })?;
     for name in &survey.kept_logs {
@@ -270,7 +271,7 @@ pub async fn begin_epoch(addresses: NodeAddresses, force: bool, daemon: &Daemon)
     };
     let done = daemon.recovery().recover(request).await?.into_inner();
     output::line(&format!(
-        "Swarm recovered with {}. This node is its only manager, in a new epoch.",
+        "Swarm recovered with {}. This node is now its only manager.",
         counted(&done.objects)
     ))?;
     if !done.demoted.is_empty() {

@@ -20,8 +20,9 @@ impl FromStr for Replicas {
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let number = |text: &str| {
-            text.parse()
-                .or(Err("it must be a whole number, or a range such as 2..10"))
+            text.parse().or(Err(
+                "the replica count must be a whole number, or a range such as 2..10",
+            ))
         };
         match text.split_once("..") {
             Some((min, max)) => Ok(Self::Range(number(min)?, number(max)?)),
@@ -86,7 +87,7 @@ pub fn silence(text: &str) -> Result<SilencePolicy, String> {
         None if text == "replace" => (SilenceAction::Replace, None),
         Some(("replace", after)) => (SilenceAction::Replace, Some(parse_duration(after)?)),
         Some(("stop", after)) => (SilenceAction::Stop, Some(parse_duration(after)?)),
-        _ => return Err("it must be keep, replace, replace:TIME or stop:TIME".to_owned()),
+        _ => return Err("the policy must be keep, replace, replace:TIME or stop:TIME".to_owned()),
     };
     Ok(SilencePolicy {
         action: action.into(),

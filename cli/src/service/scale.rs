@@ -23,11 +23,11 @@ pub(crate) fn parse(text: &str) -> std::result::Result<(String, u64), String> {
     })?;
     let replicas = replicas.parse().map_err(|_| {
         let hint = if replicas.contains("..") {
-            "; `service update --replicas` takes a range"
+            "; to set a range, use `service update --replicas`"
         } else {
             ""
         };
-        format!("{name}: invalid replicas value {replicas}: it must be a whole number{hint}")
+        format!("{name}: invalid replicas value {replicas}: must be a whole number{hint}")
     })?;
     Ok((name.to_owned(), replicas))
 }

@@ -270,9 +270,10 @@ fn removed(text: &str) -> Result<Removed, String> {
     }
     let (port, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
     let protocol = flag_values::protocol(protocol)?;
-    let port: u16 = port.parse().ok().filter(|port| *port > 0).ok_or_else(|| {
-        format!("invalid port {text:?}: it must be a target port from 1 to 65535")
-    })?;
+    let port: u16 =
+        port.parse().ok().filter(|port| *port > 0).ok_or_else(|| {
+            format!("invalid port {text:?}: must be a target port from 1 to 65535")
+        })?;
     Ok(Removed {
         protocol,
         target: port.into(),

@@ -121,7 +121,7 @@ pub fn config(flags: &Config) -> Result {
 pub async fn run(flags: Deploy, daemon: &Daemon) -> Result {
     if !["always", "changed", "never"].contains(&flags.resolve_image.as_str()) {
         return Err(format!(
-            "Invalid option {} for flag --resolve-image: it must be always, changed or never",
+            "Invalid option {} for flag --resolve-image: must be always, changed or never",
             flags.resolve_image
         )
         .into());

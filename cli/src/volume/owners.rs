@@ -33,7 +33,10 @@ pub async fn assign(flags: Assign, engine: &Engine) -> Result {
     let labels = |owner: &String| -> Result<BTreeMap<String, String>> {
         let label = |text: &str| match text.split_once('=') {
             Some((key, value)) if !key.is_empty() => Ok((key.to_owned(), value.to_owned())),
-            _ => Err(format!("invalid owner {owner:?}: give labels, as in team=shop").into()),
+            _ => Err(
+                format!("invalid owner {owner:?}: expected key=value labels, e.g. team=shop")
+                    .into(),
+            ),
         };
         owner.split(',').map(label).collect()
     };

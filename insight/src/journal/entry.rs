@@ -248,7 +248,7 @@ fn of_node(old: &Node, new: &Node) -> (String, String) {
     ("update".to_owned(), parts.join(", "))
 }
 
-/// Names the fields that differ between two descriptions of a node.
+/// Returns the names of the `NodeDescription` fields that differ between `old` and `new`.
 fn changed_description_fields(old: &Node, new: &Node) -> Vec<&'static str> {
     let [old, new] = [old, new].map(|node| node.description.clone().unwrap_or_default());
     let fields = [

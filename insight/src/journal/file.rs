@@ -84,7 +84,7 @@ fn pages(sealer: &Sealer, path: &Path, bytes: &[u8]) -> Vec<JournalPage> {
         match opened {
             Ok(page) => pages.push(page),
             Err(error) => {
-                tracing::warn!(path = %path.display(), error, "a part of the journal is damaged");
+                tracing::warn!(path = %path.display(), error, "cannot decode a page of the event journal; skipping the rest of the file");
                 break;
             }
         }

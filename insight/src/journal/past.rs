@@ -18,7 +18,7 @@ use super::{Journal, time_of};
 const CHANGES_MAX: usize = 10_000;
 
 fn read_error(error: &std::io::Error) -> Status {
-    Status::internal(format!("the journal cannot be read: {error}"))
+    Status::internal(format!("cannot read the event journal: {error}"))
 }
 
 /// Fills in the fields that the journal omits from a task, using a later version of the task.
@@ -62,7 +62,7 @@ pub async fn object_at(
     type Seen = Vec<(String, Option<Object>)>;
     let missing = || {
         Status::not_found(format!(
-            "there was no {} {reference} at that time, as far as this manager knows",
+            "there was no {} {reference} at that time, according to this manager's event journal",
             kind.word()
         ))
     };

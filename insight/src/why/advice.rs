@@ -6,10 +6,10 @@ pub(crate) fn of(code: &str, service: &str, text: &str) -> String {
     let has = |word: &str| text.contains(word);
     match code {
         "no-suitable-node" if has("its volumes are on") && has("drained") => {
-            "`swarm node drain --force` stops it until the node is active again, and keeps its volumes".to_owned()
+            "run `swarm node drain --force` to stop the task until the node is active again; its volumes are kept".to_owned()
         }
         "no-suitable-node" if has("its volumes are on") => {
-            "restart that node, or remove it as shown above and lose its volumes".to_owned()
+            "restart that node, or remove it as shown above, which discards the task's volumes".to_owned()
         }
         // Match port conflicts before constraints: a constraint may deliberately pin the service to
         // the node on which its port is in use, and then the port is what needs fixing.
@@ -20,32 +20,32 @@ pub(crate) fn of(code: &str, service: &str, text: &str) -> String {
             "label a node to match (`swarm node update --label-add KEY=VALUE NODE`), or remove the constraint (`swarm service update --constraint-rm … {service}`)"
         ),
         "no-suitable-node" if has("memory") || has("CPU") => format!(
-            "add a node, stop something else, or reserve less: `swarm service update --reserve-memory … --reserve-cpu … {service}`"
+            "add a node, stop other services, or lower the reservation: `swarm service update --reserve-memory … --reserve-cpu … {service}`"
         ),
         "no-suitable-node" if has("drained") || has("paused") => {
-            "`swarm node update --availability active NODE` lets a node accept tasks again".to_owned()
+            "run `swarm node update --availability active NODE` to let a node accept tasks again".to_owned()
         }
         "no-suitable-node" if has("down") => {
             "start the nodes that are down, or join new ones: `swarm join-token worker`".to_owned()
         }
         "image-not-found" => format!(
-            "check the name and the tag, then `swarm service update --image IMAGE {service}`"
+            "check the image name and tag, then run `swarm service update --image IMAGE {service}`"
         ),
         "image-pull-failed" if has("401") || has("403") || has("authori") || has("denied") => {
             format!(
-                "the registry denied access: `docker login`, then `swarm service update --with-registry-auth {service}`"
+                "the registry denied access: run `docker login`, then `swarm service update --with-registry-auth {service}`"
             )
         }
         "image-pull-failed" => {
-            "check that the node reaches the registry: `swarm pull IMAGE` on that node".to_owned()
+            "check that the node can reach the registry: run `swarm pull IMAGE` on that node".to_owned()
         }
         "address-pool-exhausted" => {
-            "add a subnet to that network (no downtime): `swarm network update --subnet-add SUBNET NETWORK`; for an overlay SUBNET may be \"auto\"".to_owned()
+            "add a subnet to that network (no downtime): `swarm network update --subnet-add SUBNET NETWORK`; for an overlay network, SUBNET may be \"auto\"".to_owned()
         }
         "out-of-memory" => format!(
             "raise the memory limit: `swarm service update --limit-memory … {service}`"
         ),
-        "non-zero-exit" => format!("`swarm service logs --tail 50 {service}` shows its output"),
+        "non-zero-exit" => format!("run `swarm service logs --tail 50 {service}` to see the container's output"),
         "unhealthy" => format!(
             "verify the health check's port and path, or allow more startup time: `swarm service update --health-start-period … {service}`"
         ),
@@ -58,9 +58,9 @@ pub(crate) fn of(code: &str, service: &str, text: &str) -> String {
         "node-down" => {
             "start swarmd on that node (`systemctl start swarmd`; with autolock also `swarm unlock`), restore its connection to the managers, or remove the node: `swarm node rm --force NODE`".to_owned()
         }
-        "port-taken" => "stop that program, or publish another port".to_owned(),
+        "port-taken" => "stop the program that uses the port, or publish another port".to_owned(),
         super::QUORUM_LOST => {
-            "start swarmd on the unreachable managers and unlock any that are locked. Until then containers keep running, but no changes are possible. If the managers are permanently lost: `swarm recover`".to_owned()
+            "start swarmd on the unreachable managers and unlock any that are locked. Until then containers keep running, but no changes are possible. If the managers are permanently lost, run `swarm recover`".to_owned()
         }
         _ => String::new(),
     }

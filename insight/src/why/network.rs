@@ -17,12 +17,12 @@ const SHOWN: usize = 8;
 pub(crate) fn overlap(view: &View<'_>, network: &Network) -> Option<(String, &'static str)> {
     let (subnet, route, node) = view.state.overlapping_route(network)?;
     let text = format!(
-        "its subnet {subnet} overlaps the route {route} of node {}: its containers cannot reach external hosts in that range",
+        "subnet {subnet} overlaps the route {route} of node {}: containers on this network cannot reach external hosts in that range",
         display::host(view.state, node)
     );
     Some((
         text,
-        "if they need those hosts, move the services to a new network, which will avoid the route",
+        "if the containers need those hosts, move the services to a new network, which gets a non-overlapping subnet",
     ))
 }
 

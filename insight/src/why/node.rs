@@ -17,7 +17,7 @@ const TASKS_SHOWN: usize = 8;
 pub(crate) fn why_down(node: &Node) -> &'static str {
     let status = node.status.as_ref();
     match status.map_or("", |status| status.message.as_str()) {
-        "left" => "it has left the swarm",
+        "left" => "the node has left the swarm",
         _ => "no heartbeat: the host or its swarmd is stopped, or it cannot reach the managers",
     }
 }
@@ -67,7 +67,7 @@ pub(super) fn explain(view: &View<'_>, node: &Arc<Node>) -> Explained {
         explanation.code = "node-down".to_owned();
         explanation.parts.push(bad(
             "state",
-            "its agent has never sent a heartbeat",
+            "the node's agent has never sent a heartbeat",
             Vec::new(),
         ));
     }
@@ -80,7 +80,7 @@ pub(super) fn explain(view: &View<'_>, node: &Arc<Node>) -> Explained {
             .parts
             .push(bad("availability", text, Vec::new()));
         explanation.advice.push(format!(
-            "`swarm node update --availability active {name}` lets it accept tasks again"
+            "run `swarm node update --availability active {name}` to let the node accept tasks again"
         ));
     }
     let problems = node.description.iter().flat_map(|known| &known.problems);

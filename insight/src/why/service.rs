@@ -115,7 +115,7 @@ pub fn service_health<'a>(view: &View<'a>, service: &'a Service) -> ServiceHealt
 
 /// An update that was paused or rolled back.
 pub(crate) struct InterruptedUpdate {
-    /// The description, such as "its update was paused: No such image: …".
+    /// The description, such as "the update was paused: No such image: …".
     pub text: String,
     /// Whether the update was rolled back, in which case no immediate action is needed.
     pub rolled_back: bool,
@@ -125,9 +125,9 @@ pub(crate) struct InterruptedUpdate {
 pub(crate) fn stopped(view: &View<'_>, service: &Service) -> Option<InterruptedUpdate> {
     let status = service.update_status.as_ref()?;
     let (what, rolled_back) = match status.state() {
-        UpdateState::Paused => ("its update was paused", false),
-        UpdateState::RollbackPaused => ("its rollback was paused", false),
-        UpdateState::RollbackCompleted => ("its last update was rolled back", true),
+        UpdateState::Paused => ("the update was paused", false),
+        UpdateState::RollbackPaused => ("the rollback was paused", false),
+        UpdateState::RollbackCompleted => ("the last update was rolled back", true),
         _ => return None,
     };
     // The status message only names the failed task; users need the cause of the failure.
@@ -207,13 +207,13 @@ pub(crate) fn closed_ports(view: &View<'_>, service: &Service) -> Vec<String> {
 fn run(service: &Service) -> Option<ExplanationPart> {
     let run = service.current_run()?;
     Some(match run.state() {
-        RunState::Running => good("run", format!("number {} is running", run.number)),
+        RunState::Running => good("run", format!("job run {} is running", run.number)),
         RunState::Failed => bad(
             "run",
-            format!("number {} has failed", run.number),
+            format!("job run {} has failed", run.number),
             Vec::new(),
         ),
-        _ => good("run", format!("number {} has ended", run.number)),
+        _ => good("run", format!("job run {} has finished", run.number)),
     })
 }
 
@@ -249,7 +249,7 @@ pub(super) fn explain(view: &View<'_>, service: &Arc<Service>) -> Explained {
     let held = stopped(view, service).filter(|stopped| !stopped.rolled_back);
     if held.is_some() {
         explanation.advice.push(format!(
-            "`swarm service rollback {name}` restores the previous version; or update it again"
+            "run `swarm service rollback {name}` to restore the previous version, or update the service again"
         ));
     }
     explanation.summary = match (&service.reason, worst) {
@@ -269,7 +269,7 @@ pub(super) fn explain(view: &View<'_>, service: &Arc<Service>) -> Explained {
             )
         }
         (None, None) if fits_nowhere => format!("{name} has no task: no node is eligible"),
-        (None, None) if health.wanted == 0 => format!("{name} needs no tasks"),
+        (None, None) if health.wanted == 0 => format!("{name} has 0 desired tasks"),
         (None, None) if !closed.is_empty() => format!("all tasks are running, but {}", closed[0]),
         (None, None) if held.is_some() => {
             let held = held.as_ref().map_or("", |held| &held.text);
@@ -328,7 +328,7 @@ pub(super) fn explain(view: &View<'_>, service: &Arc<Service>) -> Explained {
     }
     if omitted > 0 {
         let text = format!(
-            "{} with other problems: `swarm service ps {name}`",
+            "{} with other problems: see `swarm service ps {name}`",
             count(omitted, "task")
         );
         explanation.parts.push(bad("more", text, Vec::new()));

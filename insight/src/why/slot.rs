@@ -100,10 +100,10 @@ pub(crate) fn replica_state(view: &View<'_>, tasks: &[&Arc<Task>]) -> ReplicaSta
         let kept = match kept_until(view.state, task, view.now) {
             None => String::new(),
             Some(Duration::MAX) => {
-                "; it is kept (--on-silence) until the node is back, drained or removed".to_owned()
+                "; the task is kept (--on-silence) until the node reconnects, is drained or is removed".to_owned()
             }
             Some(until) => format!(
-                "; it is replaced in {} unless the node returns",
+                "; the task will be replaced in {} unless the node reconnects",
                 format_duration(until - view.now)
             ),
         };
@@ -142,7 +142,7 @@ fn running(view: &View<'_>, task: &Task, host: &str, failed: &[&Arc<Task>]) -> R
         let last_check = last.map_or_else(String::new, |last| {
             format!(": the last check exited with code {}", last.exit_code)
         });
-        let brief = "its health check has not passed";
+        let brief = "the health check has not passed";
         let text = format!("runs on {host}{elapsed}, but {brief}{last_check}");
         return ReplicaState {
             runs: true,
@@ -271,10 +271,10 @@ fn without_task(view: &View<'_>, tasks: &[&Arc<Task>]) -> ReplicaState {
 
 fn gave_up(policy: &RestartPolicy) -> String {
     match (policy.condition(), policy.max_attempts) {
-        (RestartCondition::None, _) => "its restart condition is none".to_owned(),
-        (_, 0) => "the managers have not decided yet".to_owned(),
+        (RestartCondition::None, _) => "the restart condition is none".to_owned(),
+        (_, 0) => "the managers have not applied the restart policy yet".to_owned(),
         (_, most) => format!(
-            "its restart policy allows only {}",
+            "the restart policy allows only {}",
             count(most as usize, "attempt")
         ),
     }
@@ -306,12 +306,15 @@ pub(crate) fn ending(task: &Task) -> (String, String) {
     let none = TaskStatus::default();
     let status = task.status.as_ref().unwrap_or(&none);
     if task.state() == TaskState::Complete {
-        return (ENDED.to_owned(), "it exited with code 0".to_owned());
+        return (
+            ENDED.to_owned(),
+            "the container exited with code 0".to_owned(),
+        );
     }
     let code = status.reason.as_ref().map_or("", |reason| &reason.code);
     let how = match (code, exit_code(task)) {
         ("non-zero-exit" | "", Some(exit)) => format!("exit code {exit}"),
-        ("out-of-memory", _) => "it ran out of memory".to_owned(),
+        ("out-of-memory", _) => "the container ran out of memory".to_owned(),
         _ if status.err.is_empty() => swarm_proto::task_state::name(status.state()).to_owned(),
         _ => status.err.trim_start_matches("task: ").to_owned(),
     };
@@ -356,7 +359,7 @@ pub(crate) fn details(
         };
         format!("{ago} ago{on}: {}", ending(task).1)
     }));
-    // A task that ran may have logged why it exited.
+    // Use the log of a task whose container exited with an error, as it may show the cause.
     let ran = failed.iter().find(|task| exit_code(task).is_some());
     let log_source = ran.map(|task| (task.node_id.clone(), task.id.clone()));
     (lines, log_source)
@@ -413,7 +416,7 @@ pub(super) fn explain(view: &View<'_>, task: &Arc<Task>) -> Explained {
     if let Some(service) = service {
         parts.push(spec::summary(view, service));
         if task.spec_version != service.spec_version {
-            let text = "it was created from an earlier version of the service";
+            let text = "the task was created from an earlier version of the service";
             parts.push(good("version", text));
         }
     }

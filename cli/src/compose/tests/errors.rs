@@ -29,7 +29,7 @@ fn invalid_service_keys_give_exact_messages() {
         ("xyzzy: x", "xyzzy: unknown key"),
         (
             "network_mode: service:db",
-            "network_mode: must be host; otherwise use `networks` (given: \"service:db\")",
+            "network_mode: must be host; use `networks` to attach any other network (given: \"service:db\")",
         ),
         (
             "volumes: [data:/d]",
@@ -49,7 +49,7 @@ fn invalid_service_keys_give_exact_messages() {
         ),
         (
             "ports: ['x:80']",
-            "ports: invalid port \"x\" in \"x:80\": it must be a number from 1 to 65535",
+            "ports: invalid port \"x\" in \"x:80\": must be a number from 1 to 65535",
         ),
         (
             "restart: sometimes",
@@ -71,7 +71,10 @@ fn invalid_service_keys_give_exact_messages() {
             "environment: {A: [1]}",
             "environment.A: must be a string (given: a list)",
         ),
-        ("depends_on: [db]", "depends_on: there is no service \"db\""),
+        (
+            "depends_on: [db]",
+            "depends_on: there is no service \"db\" in this stack",
+        ),
         (
             "depends_on: [web]",
             "depends_on: dependency cycle: web → web",
@@ -90,7 +93,7 @@ fn invalid_service_keys_give_exact_messages() {
         ),
         (
             "deploy: {schedule: '@daily', mode: global-job}",
-            "deploy.schedule: must be minute, hour, day, month and weekday, e.g. \"*/5 * * * *\" (given: \"@daily\")",
+            "deploy.schedule: must be a cron expression (minute, hour, day, month, weekday), e.g. \"*/5 * * * *\" (given: \"@daily\")",
         ),
         (
             "deploy: {mode: global, replicas: 2}",
@@ -141,7 +144,7 @@ fn invalid_service_keys_give_exact_messages() {
         ),
         (
             "tmpfs: '/t:size=big'",
-            "tmpfs: must have a size like size=64m (given: \"/t:size=big\")",
+            "tmpfs: the tmpfs mount must have a valid size, e.g. size=64m (given: \"/t:size=big\")",
         ),
         (
             "devices: ['/dev/a:x']",
@@ -198,7 +201,7 @@ fn files_that_cannot_be_read_are_named() {
         ),
         (
             "services: {web: {}}",
-            "compose.yaml:1: services.web: must have an image, e.g. image: nginx:1",
+            "compose.yaml:1: services.web: a service must have an image, e.g. image: nginx:1",
         ),
         (
             "services: {web: {image: 'a:${VERSION:?say which}'}}",
@@ -269,7 +272,7 @@ fn problems_are_reported_together_up_to_a_limit() {
     let problems = loaded(&many, &[], &[]).unwrap_err();
     assert_eq!(
         (problems.len(), problems[20].as_str()),
-        (21, "there are 80 more problems")
+        (21, "80 more problems are not shown")
     );
 }
 

@@ -138,7 +138,9 @@ fn objects_are_named_as_docker_names_them() {
     assert_eq!(stack.secrets[0].data.as_ref(), b"secret\n");
     assert_eq!(
         stack.warnings,
-        ["compose.yaml:2: version: has no effect: remove it"]
+        [
+            "compose.yaml:2: version: has no effect: the `version` key is obsolete and can be removed"
+        ]
     );
 }
 

@@ -25,7 +25,7 @@ pub fn volumes(texts: &[String], here: &Path) -> Result<(KeySet, Vec<String>), S
             }
             _ => {
                 return Err(format!(
-                    "invalid volume specification: {text:?}: as in NAME:/in/the/container"
+                    "invalid volume specification: {text:?}: expected SOURCE:TARGET, e.g. data:/var/lib/data"
                 ));
             }
         }

@@ -86,7 +86,7 @@ impl Extractor<'_> {
             match component {
                 _ if depth >= DEPTH_MAX => {
                     return Err(invalid(format!(
-                        "the archive has more than {DEPTH_MAX} levels of directories: copy it to \"-\" instead"
+                        "the archive has more than {DEPTH_MAX} levels of directories: use \"-\" as the destination to write the archive to standard output"
                     )));
                 }
                 Component::Normal(name) => path.push(name),
@@ -241,7 +241,7 @@ fn open_directory(parent: &OwnedFd, name: &OsStr) -> io::Result<OwnedFd> {
     openat(parent, name, LOOKUP | OFlag::O_NOFOLLOW, Mode::empty()).map_err(|errno| match errno {
         Errno::ENOTDIR | Errno::ELOOP => io::Error::new(
             ErrorKind::AlreadyExists,
-            format!("cannot copy a directory over the file or link {name:?}: remove it, or copy to another place"),
+            format!("cannot copy a directory over the file or link {name:?}: remove it, or choose another destination"),
         ),
         other => other.into(),
     })
@@ -257,7 +257,7 @@ fn temporary_name() -> OsString {
 fn file_over_directory() -> io::Error {
     io::Error::new(
         ErrorKind::AlreadyExists,
-        "cannot copy a file over the directory: remove it, or copy to another place",
+        "cannot copy a file over the directory: remove it, or choose another destination",
     )
 }
 

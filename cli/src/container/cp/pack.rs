@@ -87,7 +87,7 @@ impl Read for Exact {
             return Err(io::Error::new(
                 io::ErrorKind::UnexpectedEof,
                 format!(
-                    "the file shrank during the copy ({missing} bytes are missing): copy it again when nothing writes to it"
+                    "the file shrank during the copy ({missing} bytes are missing): retry when no process is writing to the file"
                 ),
             ));
         }

@@ -202,7 +202,7 @@ impl Progress {
         }
         let total = wanted.unwrap_or(slots.len() as u64);
         if wanted.is_none() && total == 0 {
-            // Report convergence instead of waiting: it may be long before an eligible node joins.
+            // Report convergence instead of waiting, since an eligible node may not join soon.
             let text =
                 "overall progress: no node is currently eligible for this service".to_owned();
             return View {

@@ -44,7 +44,7 @@ fn full_network_gains_a_subnet_without_replacing_containers() -> Result<()> {
         cluster.wait_output(
             "h1",
             &format!("net check {service} first:80"),
-            "All is well",
+            "No problems found",
         )?;
     }
     // The added subnet avoids h2's route.
@@ -129,7 +129,7 @@ fn services_run_on_macvlan_and_bridge_networks() -> Result<()> {
     cluster.start("h2")?;
     cluster.reaches("a", "b")?;
     ensure!(cluster.in_switch("curl -sSm 5 172.30.99.100")? == "page-of-b\n");
-    cluster.wait_output("h1", "net check b a:80", "All is well")?;
+    cluster.wait_output("h1", "net check b a:80", "No problems found")?;
     ensure!(
         cluster
             .inside("b", "ip route")?
@@ -219,7 +219,7 @@ fn stack_file_sets_static_addresses_and_may_list_an_added_subnet() -> Result<()>
         .wait_output(
             "h1",
             "status",
-            "its policy names web, but no such service is attached",
+            "the network policy refers to web, but no such service is attached",
         )
         .map(drop)
 }

@@ -19,7 +19,7 @@ fn web_and_db(flags: &str) -> Result<Cluster> {
     )?;
     cluster.server("web", "h1", "--network net")?;
     cluster.server("db", "h2", "--network net")?;
-    cluster.wait_output("h1", CHECK, "All is well")?;
+    cluster.wait_output("h1", CHECK, "No problems found")?;
     Ok(cluster)
 }
 
@@ -93,7 +93,7 @@ fn faults_within_nodes_are_diagnosed_and_managed_objects_are_repaired() -> Resul
         cluster.inside(service, fault)?;
         ensure_diagnosis(&cluster, &format!("Broken at {hop}"), cause)?;
         cluster.inside(service, undo)?;
-        cluster.wait_output("h1", CHECK, "All is well")?;
+        cluster.wait_output("h1", CHECK, "No problems found")?;
     }
     for (fault, cause) in [
         (
@@ -132,7 +132,7 @@ fn broken_path_appears_in_status_within_ten_seconds() -> Result<()> {
     ensure!(report.contains("through every firewall"), "{report}");
     ensure_diagnosis(&cluster, "Broken at path", "UDP port 4789")?;
     firewall(&cluster, "h2", "")?;
-    cluster.wait_output("h1", "net check", "All is well")?;
+    cluster.wait_output("h1", "net check", "No problems found")?;
     cluster.cli("h1", "status")?;
     firewall(&cluster, "h2", "udp dport 4789 numgen inc mod 3 0")?;
     cluster.wait_output("h1", "net check web db", "small packets were lost")?;
@@ -140,7 +140,7 @@ fn broken_path_appears_in_status_within_ten_seconds() -> Result<()> {
     cluster.host_sh("h2", "nft 'table inet theirs { chain passing { type filter hook forward priority 0; policy drop; }; }'")?;
     cluster.wait_output("h1", "net check", "Broken at route on h2")?;
     cluster.host_sh("h2", "nft delete table inet theirs")?;
-    cluster.wait_output("h1", "net check", "All is well")?;
+    cluster.wait_output("h1", "net check", "No problems found")?;
     // Keep a route for the agent's TCP connection.
     cluster.host_sh("h1", "ip route add 172.30.99.0/24 dev eth0 table 7 && ip rule add ipproto tcp table 7 && ip route add blackhole 172.30.99.2")?;
     ensure_diagnosis(&cluster, "Broken at route on h1", "no route to h2")
@@ -168,7 +168,7 @@ fn a_path_that_loses_large_packets_is_measured_and_used() -> Result<()> {
             &format!("ip route | grep 'mtu {mtu}'; ping -c 1 -w 10 -s 1300 10.77.0.5"),
         )?;
         firewall(&cluster, "h2", "")?;
-        cluster.wait_output("h1", CHECK, "All is well")?;
+        cluster.wait_output("h1", CHECK, "No problems found")?;
         cluster.inside("web", "! ip route | grep mtu")?;
     }
     Ok(())

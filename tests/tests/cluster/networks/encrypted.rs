@@ -64,7 +64,7 @@ fn encrypted_network_never_uses_cleartext_even_if_its_tunnel_fails() -> Result<(
     ensure!(pings()? == before, "a forged packet has arrived");
 
     // No packet is lost while swarmd is down or starting.
-    cluster.wait_output("h1", "net check a b", "All is well")?;
+    cluster.wait_output("h1", "net check a b", "No problems found")?;
     let old = keys(&cluster)?;
     cluster.kill("h2")?;
     ensure!(cluster.fetch("a", "b")? == "page-of-b");
@@ -78,7 +78,7 @@ fn encrypted_network_never_uses_cleartext_even_if_its_tunnel_fails() -> Result<(
         (1..=250).all(|number| pinged.contains(&format!("icmp_seq={number} ttl"))),
         "{pinged}"
     );
-    cluster.wait_output("h1", "net check a b", "All is well")?;
+    cluster.wait_output("h1", "net check a b", "No problems found")?;
     ensure!(old.len() == 2 && keys(&cluster)? == old);
 
     cluster.cli("h1", "network update --rotate-keys sealed")?;

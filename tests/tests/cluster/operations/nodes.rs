@@ -37,7 +37,7 @@ fn a_node_is_drained_and_filled_again_and_no_request_fails() -> Result<()> {
     cluster.script_fails(
         "h1",
         "swarm node drain --wait --timeout 5s h1",
-        "client.1: stays because its replacement cannot start",
+        "client.1: keeps running because its replacement cannot start",
     )?;
     workload.ensure_no_request_failed(&cluster)
 }
@@ -129,7 +129,7 @@ fn task_that_cannot_move_keeps_running_during_a_drain() -> Result<()> {
     cluster.script_fails(
         "h1",
         "swarm node drain --wait --timeout 3s h1",
-        "db.1: stays because its replacement cannot start",
+        "db.1: keeps running because its replacement cannot start",
     )?;
     cluster
         .script("h1", "swarm status | grep 'db: 1 of 1 running'")

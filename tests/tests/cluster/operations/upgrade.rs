@@ -82,7 +82,7 @@ fn a_build_that_fails_its_probe_is_rolled_back() -> Result<()> {
     cluster.script_fails(
         "h1",
         &format!("{UPGRADE} --timeout 15s"),
-        "failed its health check: on h",
+        "failed its health check: network check failed on h",
     )?;
     ensure!(cluster.script("h2", recorded)?.is_empty());
     Ok(())
