@@ -17,7 +17,7 @@ mod words;
 
 pub use file::file_reference;
 pub use health::Health;
-pub use host::{capabilities, device, gpus, memory_swap, service_device, ulimit};
+pub use host::{capabilities, device, gpu, gpus, memory_swap, service_device, ulimit};
 pub use keyword::{keyword, one_of};
 pub use mount::mount;
 pub use network::{NetworkField, extra_host, network, network_fields};

@@ -26,8 +26,14 @@ impl HostDevice {
     /// Whether the device is given by CDI name, such as "nvidia.com/gpu=all", rather than by path.
     #[must_use]
     pub fn has_name(&self) -> bool {
-        !self.path_on_host.starts_with('/') && self.path_on_host.contains('=')
+        is_cdi_name(&self.path_on_host)
     }
+}
+
+/// Whether `text` is a CDI device name, such as "nvidia.com/gpu=all", rather than a path.
+#[must_use]
+pub fn is_cdi_name(text: &str) -> bool {
+    !text.starts_with('/') && text.contains('=')
 }
 
 /// Whether `text` has only the device permissions "r", "w" and "m". An empty text grants all three.

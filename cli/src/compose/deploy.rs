@@ -14,7 +14,7 @@ use swarm_proto::v1::{
 };
 
 use super::fields::{Field, Fields};
-use crate::flag_values::{gpus, restart_policy};
+use crate::flag_values::{gpu, restart_policy};
 use crate::service::autoscale::silence;
 
 /// The keys of `deploy`. `autoscale`, `on_silence` and `schedule` are not in the Compose spec.
@@ -62,7 +62,7 @@ fn by_name(item: &Field<'_>) -> Vec<HostDevice> {
     let fields = item.map(&["capabilities", "count", "device_ids", "driver", "options"]);
     let ids = fields.texts("device_ids");
     if fields.text("driver") == "cdi" {
-        return ids.iter().map(|id| gpus(id)).collect();
+        return ids.iter().map(|id| gpu(id)).collect();
     }
     let kinds = fields.get("capabilities");
     if let Some(kinds) = kinds.filter(|kinds| !kinds.texts().iter().any(|kind| kind == "gpu")) {
@@ -73,10 +73,10 @@ fn by_name(item: &Field<'_>) -> Vec<HostDevice> {
         .filter(|count| count.node.text() != Some("all"));
     match count.and_then(|count| count.integer::<u32>()) {
         Some(count) => (0..count.min(64))
-            .map(|number| gpus(&number.to_string()))
+            .map(|number| gpu(&number.to_string()))
             .collect(),
-        None if ids.is_empty() => vec![gpus("all")],
-        None => ids.iter().map(|id| gpus(id)).collect(),
+        None if ids.is_empty() => vec![gpu("all")],
+        None => ids.iter().map(|id| gpu(id)).collect(),
     }
 }
 
@@ -210,7 +210,7 @@ impl<'a> Deploy<'a> {
         let reserved = resources.and_then(|field| field.unchecked().get("reservations"));
         let reserved = reserved.map(|field| field.unchecked().items("devices"));
         let items = match self.service.get("gpus") {
-            Some(all) if all.node.text() == Some("all") => return vec![gpus("all")],
+            Some(all) if all.node.text() == Some("all") => return vec![gpu("all")],
             Some(list) => list.items(),
             None => Vec::new(),
         };

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use swarm_proto::capability;
-use swarm_proto::host::is_device_access;
+use swarm_proto::host::{is_cdi_name, is_device_access};
 use swarm_proto::v1::{HostDevice, Ulimit};
 
 use crate::output::human;
@@ -29,7 +29,7 @@ pub fn ulimit(text: &str) -> Result<Ulimit, String> {
 /// device name ("nvidia.com/gpu=all").
 pub fn device(text: &str) -> Result<HostDevice, String> {
     let device = service_device(text);
-    match text.split(':').count() <= 3 && is_device_access(&device.access) {
+    match split_source(text).1.count() <= 2 && is_device_access(&device.access) {
         true => Ok(device),
         false => Err(format!("invalid device specification: {text}")),
     }
@@ -38,8 +38,7 @@ pub fn device(text: &str) -> Result<HostDevice, String> {
 /// Like [`device`], but ignores anything after the permissions and leaves their validation to the
 /// manager.
 pub fn service_device(text: &str) -> HostDevice {
-    let mut parts = text.split(':');
-    let source = parts.next().unwrap_or_default();
+    let (source, mut parts) = split_source(text);
     let (target, access) = match (parts.next(), parts.next()) {
         (Some(access), None) if is_device_access(access) => (None, Some(access)),
         both => both,
@@ -52,12 +51,42 @@ pub fn service_device(text: &str) -> HostDevice {
     }
 }
 
-/// Parses `--gpus`. "all" and "0" select NVIDIA GPUs; other vendors need a full CDI device name.
-pub fn gpus(text: &str) -> HostDevice {
-    match text.contains('=') {
-        true => service_device(text),
-        false => service_device(&format!("nvidia.com/gpu={text}")),
+/// Splits a device into its source and the remaining parts. A CDI name may contain colons, as in
+/// the MIG device "nvidia.com/gpu=0:1", so it extends up to a target or permissions.
+fn split_source(text: &str) -> (&str, impl Iterator<Item = &str>) {
+    let mut parts = text.split(':').peekable();
+    let first = parts.next().unwrap_or_default();
+    let mut end = first.len();
+    let in_name =
+        |part: &&str| is_cdi_name(first) && !part.contains('/') && !is_device_access(part);
+    while let Some(part) = parts.next_if(in_name) {
+        end += 1 + part.len();
     }
+    (&text[..end], parts)
+}
+
+/// Returns the GPU with this ID. "all", "0" and "0:1" select NVIDIA devices; other vendors need a
+/// full CDI device name.
+pub fn gpu(id: &str) -> HostDevice {
+    match is_cdi_name(id) {
+        true => service_device(id),
+        false => service_device(&format!("nvidia.com/gpu={id}")),
+    }
+}
+
+/// Parses `--gpus`: one [`gpu`] ID, or "device=ID[,ID...]". As in Docker, the list may be in double
+/// quotes, and a MIG device such as "0:1" needs "device=".
+pub fn gpus(text: &str) -> Result<Vec<HostDevice>, String> {
+    if let Some(ids) = text.trim_matches('"').strip_prefix("device=") {
+        return Ok(ids.split(',').map(gpu).collect());
+    }
+    let device = gpu(text);
+    if !is_cdi_name(text) && device.path_on_host.contains(':') {
+        return Err(format!(
+            "invalid --gpus value {text:?}: to select a MIG device, use \"device={text}\""
+        ));
+    }
+    Ok(vec![device])
 }
 
 /// Parses `--memory-swap`: a size, or -1 for unlimited.

@@ -166,7 +166,25 @@ fn limits_and_devices_are_read_as_docker_reads_them() {
         assert_eq!(device(invalid), Err(error));
     }
     assert_eq!(service_device("/dev/a:/dev/b:r:w").access, "r");
-    assert_eq!(gpus("all").path_on_host, "nvidia.com/gpu=all");
+    assert_eq!(gpus("all").unwrap()[0].path_on_host, "nvidia.com/gpu=all");
+}
+
+#[test]
+fn a_mig_device_never_selects_its_whole_gpu() {
+    const MIG: &str = "nvidia.com/gpu=0:1";
+    let names = |text: &str| -> Vec<String> {
+        let devices = gpus(text).unwrap().into_iter();
+        devices.map(|device| device.path_on_host).collect()
+    };
+    assert!(gpus("0:1").unwrap_err().contains("device=0:1"));
+    assert_eq!(names("device=0:1"), [MIG]);
+    assert_eq!(names(r#""device=0:1,2""#), [MIG, "nvidia.com/gpu=2"]);
+    assert_eq!(names(MIG), [MIG]);
+    assert_eq!(names("0:rw"), ["nvidia.com/gpu=0"]);
+    assert_eq!(gpu("0:1").path_on_host, MIG);
+    for suffix in ["", ":rw", ":/dev/gpu:rw"] {
+        assert_eq!(device(&format!("{MIG}{suffix}")).unwrap().path_on_host, MIG);
+    }
 }
 
 #[test]

@@ -173,8 +173,9 @@ pub(super) fn create(task: &mut TaskSpec, flags: &Create) -> Result<(), String> 
             .iter()
             .map(|text| service_device(text))
             .collect();
-        host.devices
-            .extend(flags.gpus.iter().map(|text| gpus(text)));
+        if let Some(text) = &flags.gpus {
+            host.devices.extend(gpus(text)?);
+        }
         Ok(())
     })
 }
