@@ -11,5 +11,4 @@ pub(crate) mod options;
 pub(crate) mod parts;
 pub(crate) mod resources;
 pub(crate) mod seccomp;
-pub(crate) mod signal;
 pub(crate) mod user;

@@ -101,12 +101,17 @@ pub fn ulimit(limit: &Ulimit) -> Result<(), Invalid> {
             ULIMITS.join(", ")
         )));
     }
-    // -1 means no limit. The kernel reads other negative hard limits as very large numbers.
-    let exceeds = match limit.soft {
-        -1 => limit.hard != -1,
-        soft => limit.hard >= 0 && soft > limit.hard,
-    };
-    if exceeds {
+    // Stored specs may have other negative values, so only nodes check the order of those.
+    match (limit.soft, limit.hard) {
+        (-1, _) | (0.., 0..) => ulimit_order(limit),
+        _ => Ok(()),
+    }
+}
+
+/// Validates that the soft limit does not exceed the hard limit. Compares them as the kernel does,
+/// as unsigned numbers, so -1 means no limit.
+pub fn ulimit_order(limit: &Ulimit) -> Result<(), Invalid> {
+    if limit.soft as u64 > limit.hard as u64 {
         return Err(Invalid::argument(format!(
             "ulimit soft limit must be less than or equal to hard limit: {} > {}",
             limit.soft, limit.hard

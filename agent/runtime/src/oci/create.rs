@@ -229,7 +229,7 @@ impl OciRuntime {
 
     /// Returns the AppArmor profile for a container, if the kernel supports AppArmor.
     async fn apparmor_profile(&self, host: &HostOptions) -> Option<String> {
-        let wanted = options::security_option(host, "apparmor");
+        let wanted = options::apparmor_profile(host);
         if host.privileged || wanted == Some("unconfined") {
             return None;
         }

@@ -8,11 +8,11 @@ use std::path::{Component, Path, PathBuf};
 
 use oci_spec::runtime::{LinuxNamespace, LinuxNamespaceType, PosixRlimitType, Root, Spec};
 use swarm_image::ImageProcess;
+use swarm_proto::signal;
 
 use super::capabilities::capabilities;
 use super::host::HostFacts;
 use super::parts::{SpecExt, capability_sets, empty_spec, rlimit};
-use super::signal::parse_signal;
 use super::user::UserSpec;
 use super::{mounts, resources, seccomp};
 use crate::{ContainerConfig, RuntimeError};
@@ -100,8 +100,8 @@ pub(crate) fn build(
     }
     let stop_signal = match (spec.stop_signal.as_str(), image.stop_signal.as_str()) {
         ("", "") => libc::SIGTERM,
-        ("", signal) | (signal, _) => parse_signal(signal)
-            .ok_or_else(|| RuntimeError::InvalidConfig(format!("invalid signal: {signal}")))?,
+        ("", name) | (name, _) => signal::parse(name)
+            .ok_or_else(|| RuntimeError::InvalidConfig(format!("invalid signal: {name}")))?,
     };
     let user = UserSpec {
         user: if spec.user.is_empty() {

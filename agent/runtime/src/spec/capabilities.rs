@@ -2,6 +2,7 @@
 //! removals.
 
 use oci_spec::runtime::{Capabilities, Capability};
+use swarm_proto::capability;
 
 use crate::RuntimeError;
 
@@ -23,50 +24,10 @@ const DEFAULT: [Capability; 14] = [
     Capability::SysChroot,
 ];
 
-/// All known capabilities, indexed by number.
-pub(super) const ALL: [Capability; 41] = [
-    Capability::Chown,
-    Capability::DacOverride,
-    Capability::DacReadSearch,
-    Capability::Fowner,
-    Capability::Fsetid,
-    Capability::Kill,
-    Capability::Setgid,
-    Capability::Setuid,
-    Capability::Setpcap,
-    Capability::LinuxImmutable,
-    Capability::NetBindService,
-    Capability::NetBroadcast,
-    Capability::NetAdmin,
-    Capability::NetRaw,
-    Capability::IpcLock,
-    Capability::IpcOwner,
-    Capability::SysModule,
-    Capability::SysRawio,
-    Capability::SysChroot,
-    Capability::SysPtrace,
-    Capability::SysPacct,
-    Capability::SysAdmin,
-    Capability::SysBoot,
-    Capability::SysNice,
-    Capability::SysResource,
-    Capability::SysTime,
-    Capability::SysTtyConfig,
-    Capability::Mknod,
-    Capability::Lease,
-    Capability::AuditWrite,
-    Capability::AuditControl,
-    Capability::Setfcap,
-    Capability::MacOverride,
-    Capability::MacAdmin,
-    Capability::Syslog,
-    Capability::WakeAlarm,
-    Capability::BlockSuspend,
-    Capability::AuditRead,
-    Capability::Perfmon,
-    Capability::Bpf,
-    Capability::CheckpointRestore,
-];
+/// Converts one of [`capability::NAMES`] to its OCI value.
+fn to_oci(name: &str) -> Option<Capability> {
+    name.strip_prefix("CAP_")?.parse().ok()
+}
 
 /// Returns Docker's default capabilities minus `drop` plus `add`. `held` is the bit mask of the
 /// capabilities that the node can grant. Adding "ALL" grants everything in `held`, and defaults
@@ -80,27 +41,21 @@ pub(crate) fn capabilities(
         let mut all = false;
         let mut set = Capabilities::new();
         for name in names {
-            let upper = name.to_ascii_uppercase();
-            if upper == "ALL" || upper == "CAP_ALL" {
-                all = true;
-                continue;
+            let unknown = || RuntimeError::InvalidConfig(format!("unknown capability {name:?}"));
+            match capability::parse(name).ok_or_else(unknown)? {
+                capability::ALL => all = true,
+                known => _ = set.insert(to_oci(known).ok_or_else(unknown)?),
             }
-            let bare = upper.strip_prefix("CAP_").unwrap_or(&upper);
-            set.insert(bare.parse().map_err(|_| {
-                RuntimeError::InvalidConfig(format!("unknown capability {name:?}"))
-            })?);
         }
         Ok((all, set))
     };
-    let numbered = ALL.into_iter().enumerate();
+    let numbered = capability::NAMES.into_iter().enumerate();
     let held = numbered.filter(|(number, _)| held >> number & 1 == 1);
-    let held: Capabilities = held.map(|(_, name)| name).collect();
+    let held: Capabilities = held.filter_map(|(_, name)| to_oci(name)).collect();
     let (add_all, add) = parse(add)?;
     let (drop_all, drop) = parse(drop)?;
-    if let Some(name) = ALL
-        .iter()
-        .find(|one| add.contains(one) && !held.contains(one))
-    {
+    let mut known = capability::NAMES.into_iter().filter_map(to_oci);
+    if let Some(name) = known.find(|one| add.contains(one) && !held.contains(one)) {
         return Err(RuntimeError::InvalidConfig(format!(
             "capability CAP_{name} cannot be granted on this node: swarmd does not have it"
         )));
@@ -122,6 +77,13 @@ pub(crate) fn capabilities(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn every_known_capability_has_an_oci_value() {
+        for name in capability::NAMES {
+            assert_eq!(serde_json::to_value(to_oci(name)).unwrap(), name);
+        }
+    }
 
     #[test]
     fn capabilities_are_dockers_unless_changed() {

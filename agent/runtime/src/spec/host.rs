@@ -8,6 +8,7 @@ use std::{fs, io};
 
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use oci_spec::runtime::{LinuxDevice, LinuxDeviceType};
+use swarm_proto::host::is_device_access;
 use swarm_proto::v1::{HostDevice, HostOptions};
 
 use super::cdi::{self, Edits};
@@ -84,7 +85,7 @@ pub(crate) fn devices(
         };
         let access = match wanted.access.as_str() {
             "" => "rwm",
-            access if access.chars().all(|letter| "rwm".contains(letter)) => access,
+            access if is_device_access(access) => access,
             access => return Err(refused(format!("invalid device mode: {access}"))),
         };
         if !from.is_absolute() || !to.is_absolute() {

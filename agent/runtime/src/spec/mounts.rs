@@ -1,8 +1,9 @@
 //! Builds the mount list of a container's OCI spec. Does no I/O.
 
-use std::path::{Component, Path, PathBuf};
+use std::path::{Path, PathBuf};
 
 use oci_spec::runtime::Mount as OciMount;
+use swarm_proto::mount::{self, PROPAGATIONS};
 use swarm_proto::v1::{Mount, MountType};
 
 use super::parts;
@@ -104,8 +105,7 @@ pub(crate) fn build(
     }
     let mut targets: Vec<PathBuf> = Vec::new();
     for wanted in wanted {
-        let Some(target) = plain_absolute(&wanted.target).filter(|path| path != Path::new("/"))
-        else {
+        let Some(target) = mount::target(&wanted.target) else {
             return Err(RuntimeError::InvalidConfig(format!(
                 "invalid mount target {:?}: must be an absolute path other than /, with no .. component",
                 wanted.target
@@ -142,15 +142,15 @@ pub(crate) fn build(
 }
 
 fn bind_options(wanted: &Mount) -> Result<[&str; 3], RuntimeError> {
-    if plain_absolute(&wanted.source).is_none() {
+    if mount::absolute(&wanted.source).is_none() {
         return Err(RuntimeError::InvalidConfig(format!(
             "invalid mount source {:?}: must be an absolute path",
             wanted.source
         )));
     }
     let propagation = match wanted.bind_propagation.as_str() {
-        "" => "rprivate",
-        one @ ("private" | "rprivate" | "slave" | "rslave" | "shared" | "rshared") => one,
+        "" => PROPAGATIONS[0],
+        known if PROPAGATIONS.contains(&known) => known,
         other => {
             return Err(RuntimeError::InvalidConfig(format!(
                 "unknown bind propagation {other:?}"
@@ -184,15 +184,6 @@ fn tmpfs_options(wanted: &Mount) -> Vec<String> {
         options.push(format!("size={}", wanted.tmpfs_size_bytes));
     }
     options
-}
-
-/// Removes duplicate and trailing slashes. Returns `None` if the path is relative or contains `..`
-/// or NUL.
-fn plain_absolute(path: &str) -> Option<PathBuf> {
-    let climbs = |part: Component<'_>| part == Component::ParentDir;
-    let bad = !path.starts_with('/') || path.contains('\0');
-    let parts = Path::new(path).components();
-    (!bad && !parts.clone().any(climbs)).then(|| parts.collect())
 }
 
 #[cfg(test)]

@@ -5,8 +5,9 @@
 //! [`HostResources`]. Errors use Docker's wording, because users search for those messages.
 
 use oci_spec::runtime::{LinuxNamespaceType as Namespace, PosixRlimitType, Spec};
-use swarm_proto::host::ULIMITS;
+use swarm_proto::host::{SecurityOption, SysctlNamespace};
 use swarm_proto::v1::{CpuMemoryOptions, HostOptions, Resources};
+use swarm_proto::validate::{self, Invalid};
 
 use super::bundle::Bundle;
 use super::capabilities::capabilities;
@@ -34,6 +35,10 @@ pub(crate) struct HostResources {
 
 fn refused(reason: String) -> RuntimeError {
     RuntimeError::InvalidConfig(reason)
+}
+
+fn invalid(error: Invalid) -> RuntimeError {
+    refused(error.to_string())
 }
 
 /// The sharing mode of a namespace.
@@ -217,8 +222,8 @@ fn devices(
         }));
     }
     for rule in &options.device_cgroup_rules {
-        let invalid = || refused(format!("invalid device cgroup rule format: '{rule}'"));
-        rules.push(parse_device_rule(rule).ok_or_else(invalid)?);
+        let malformed = || refused(format!("invalid device cgroup rule format: '{rule}'"));
+        rules.push(parse_device_rule(rule).ok_or_else(malformed)?);
     }
     if !side.devices.is_empty() {
         let nodes = side.devices.iter().map(|device| device.node.clone());
@@ -227,33 +232,35 @@ fn devices(
     Ok(())
 }
 
-/// Returns the value of the security option `name`, written as "apparmor=x" or "apparmor:x".
-pub(crate) fn security_option<'a>(options: &'a HostOptions, name: &str) -> Option<&'a str> {
+/// Returns the AppArmor profile that the security options name. The last one takes precedence.
+pub(crate) fn apparmor_profile(options: &HostOptions) -> Option<&str> {
     let mut all = options.security_options.iter().rev();
-    all.find_map(|option| option.strip_prefix(name)?.strip_prefix(['=', ':']))
+    all.find_map(|option| match SecurityOption::parse(option)? {
+        SecurityOption::AppArmor(profile) => Some(profile),
+        _ => None,
+    })
 }
 
 fn security(spec: &mut Spec, options: &HostOptions) -> Result<(), RuntimeError> {
     for option in &options.security_options {
-        let (name, value) = option.split_once(['=', ':']).unwrap_or((option, ""));
-        match (name, value) {
-            ("no-new-privileges", "" | "true") => {
+        let unknown = || refused(format!("invalid --security-opt: {option:?}"));
+        match SecurityOption::parse(option).ok_or_else(unknown)? {
+            SecurityOption::NoNewPrivileges(true) => {
                 spec.edit_process().set_no_new_privileges(Some(true));
             }
-            ("no-new-privileges", "false") | ("seccomp", "builtin") => {}
-            ("seccomp", "unconfined") => _ = spec.edit_linux().set_seccomp(None),
-            ("seccomp", profile) => {
+            SecurityOption::NoNewPrivileges(false) | SecurityOption::SeccompBuiltin => {}
+            SecurityOption::SeccompUnconfined => _ = spec.edit_linux().set_seccomp(None),
+            SecurityOption::SeccompProfile(profile) => {
                 let capabilities = bounding_set(spec.edit_process());
                 let filter =
                     seccomp::profile::parse(profile, &capabilities, std::env::consts::ARCH);
                 spec.edit_linux()
                     .set_seccomp(Some(filter.map_err(refused)?));
             }
-            ("systempaths", "unconfined") => unmask_paths(spec),
+            SecurityOption::SystemPathsUnconfined => unmask_paths(spec),
             // As in Docker, AppArmor and SELinux options are ignored if the kernel lacks the
             // feature. The caller applies the AppArmor profile.
-            ("apparmor" | "label", value) if !value.is_empty() => {}
-            _ => return Err(refused(format!("invalid --security-opt: {option:?}"))),
+            SecurityOption::AppArmor(_) | SecurityOption::Label(_) => {}
         }
     }
     Ok(())
@@ -261,16 +268,6 @@ fn security(spec: &mut Spec, options: &HostOptions) -> Result<(), RuntimeError> 
 
 /// Applies sysctls. Only namespaced ones are allowed, because the others would affect the host.
 fn sysctls(spec: &mut Spec, config: &ContainerConfig) -> Result<(), RuntimeError> {
-    const IPC: [&str; 8] = [
-        "kernel.msgmax",
-        "kernel.msgmnb",
-        "kernel.msgmni",
-        "kernel.sem",
-        "kernel.shmall",
-        "kernel.shmmax",
-        "kernel.shmmni",
-        "kernel.shm_rmid_forced",
-    ];
     let linux = spec.edit_linux();
     let namespace = |kind| {
         linux
@@ -283,10 +280,12 @@ fn sysctls(spec: &mut Spec, config: &ContainerConfig) -> Result<(), RuntimeError
     let ipc = namespace(Namespace::Ipc).is_some_and(|ipc| ipc.path().is_none());
     let sysctls = linux.sysctl_mut().get_or_insert_default();
     for (name, value) in &config.host.sysctls {
-        let own = match name.as_str() {
-            name if name.starts_with("net.") => network,
-            name => ipc && (IPC.contains(&name) || name.starts_with("fs.mqueue.")),
+        let own = match SysctlNamespace::of(name) {
+            Some(SysctlNamespace::Network) => network,
+            Some(SysctlNamespace::Ipc) => ipc,
+            None => false,
         };
+        // The name becomes a path below /proc/sys, and only its prefix has been checked so far.
         let plain = |letter: char| letter.is_ascii_alphanumeric() || "._-/".contains(letter);
         if !own || name.contains("..") || !name.chars().all(plain) {
             return Err(refused(format!(
@@ -296,7 +295,7 @@ fn sysctls(spec: &mut Spec, config: &ContainerConfig) -> Result<(), RuntimeError
         sysctls.insert(name.clone(), value.clone());
     }
     if !network {
-        sysctls.retain(|name, _| !name.starts_with("net."));
+        sysctls.retain(|name, _| SysctlNamespace::of(name) != Some(SysctlNamespace::Network));
     }
     Ok(())
 }
@@ -308,6 +307,8 @@ fn ulimits(spec: &mut Spec, options: &HostOptions) -> Result<(), RuntimeError> {
         let kind: PosixRlimitType = format!("RLIMIT_{}", limit.name.to_uppercase())
             .parse()
             .map_err(|_| refused(format!("invalid ulimit type: {}", limit.name)))?;
+        validate::host::ulimit(limit).map_err(invalid)?;
+        validate::host::ulimit_order(limit).map_err(invalid)?;
         limits.retain(|other| other.typ() != kind);
         // -1 is the kernel's "no limit".
         limits.push(rlimit(kind, limit.soft as u64, limit.hard as u64));
@@ -319,27 +320,8 @@ fn ulimits(spec: &mut Spec, options: &HostOptions) -> Result<(), RuntimeError> {
 /// Checks the options whose validity does not depend on the host.
 fn validate(config: &ContainerConfig) -> Result<(), RuntimeError> {
     let options = &config.host;
-    if options.shm_size < 0 {
-        return Err(refused("SHM size can not be less than 0".into()));
-    }
-    for limit in &options.ulimits {
-        if !ULIMITS.contains(&limit.name.as_str()) {
-            return Err(refused(format!("invalid ulimit type: {}", limit.name)));
-        }
-        // -1 is the kernel's "no limit".
-        if limit.soft as u64 > limit.hard as u64 {
-            return Err(refused(format!(
-                "ulimit soft limit must be less than or equal to hard limit: {} > {}",
-                limit.soft, limit.hard
-            )));
-        }
-    }
-    if !(-1000..=1000).contains(&options.oom_score_adj) {
-        return Err(refused(format!(
-            "Invalid value {}, range for oom score adj is [-1000, 1000]",
-            options.oom_score_adj
-        )));
-    }
+    validate::host::shm_size(options.shm_size).map_err(invalid)?;
+    validate::host::oom_score_adj(options.oom_score_adj).map_err(invalid)?;
     match &options.limits {
         Some(limits) => validate_limits(limits, config.resources.limits.as_ref()),
         None => Ok(()),

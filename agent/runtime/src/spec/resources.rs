@@ -1,6 +1,7 @@
 //! Converts resource limits and device rules to the `linux.resources` of an OCI spec. Does no I/O.
 
 use oci_spec::runtime::{LinuxDeviceCgroup, LinuxDeviceType, LinuxPids, LinuxResources};
+use swarm_proto::host::is_device_access;
 use swarm_proto::v1::{CpuMemoryOptions, ResourceRequirements, Resources};
 
 use crate::RuntimeError;
@@ -157,7 +158,7 @@ pub(crate) fn parse_device_rule(rule: &str) -> Option<LinuxDeviceCgroup> {
     let (major, minor) = numbers.split_once(':')?;
     let good = matches!(kind, "a" | "b" | "c")
         && (1..=3).contains(&access.len())
-        && access.chars().all(|letter| "rwm".contains(letter));
+        && is_device_access(access);
     if words.next().is_some() || !good {
         return None;
     }

@@ -95,7 +95,7 @@ fn libcontainer_understands_the_configuration() {
         .unwrap();
     assert_eq!(
         caps.effective().as_ref().unwrap().len(),
-        super::super::capabilities::ALL.len()
+        swarm_proto::capability::NAMES.len()
     );
     assert!(parsed.linux().as_ref().unwrap().seccomp().is_some());
     assert!(
