@@ -7,7 +7,7 @@ use swarm_proto::names::file_path;
 use swarm_proto::v1::service_mode::Mode;
 use swarm_proto::v1::{
     GetNetworkRequest, HealthConfig, HostOptions, ObjectKind, Resources, Service, UpdateConfig,
-    UpdateOrder, UpdateState, placement_preference,
+    UpdateState, placement_preference,
 };
 use tonic::Code;
 
@@ -303,23 +303,12 @@ fn update_config(out: &mut Pretty, name: &str, config: &UpdateConfig) {
     if let Some(delay) = span(config.delay.as_ref()) {
         out.indented("Delay", &delay);
     }
-    let action = match config.failure_action() {
-        swarm_proto::v1::FailureAction::Pause => "pause",
-        swarm_proto::v1::FailureAction::Continue => "continue",
-        swarm_proto::v1::FailureAction::Rollback => "rollback",
-    };
-    out.indented("On failure", action);
+    out.indented("On failure", config.failure_action().word());
     if let Some(monitor) = span(config.monitor.as_ref()) {
         out.indented("Monitoring Period", &monitor);
     }
     out.indented("Max failure ratio", &config.max_failure_ratio.to_string());
-    out.indented(
-        "Update order",
-        match config.order() {
-            UpdateOrder::StopFirst => "stop-first",
-            UpdateOrder::StartFirst => "start-first",
-        },
-    );
+    out.indented("Update order", config.order().word());
 }
 
 fn resources(out: &mut Pretty, name: &str, resources: Option<&Resources>) {

@@ -11,7 +11,6 @@ use swarm_docker_api::engine::container::ContainerSummary;
 use swarm_docker_api::engine::image::ImageSummary;
 use swarm_docker_api::engine::system::Info;
 use swarm_docker_api::lossless::Lossless;
-use swarm_proto::v1::NodeRole;
 
 use super::members::Member;
 use super::rules::{Rule, RuleKind};
@@ -226,10 +225,7 @@ fn of_node(candidate: &Candidate<'_>, key: &str) -> Vec<String> {
         "node.id" => vec![node.id.clone()],
         "node.hostname" | "node.name" => vec![described.hostname],
         "node.ip" => vec![member.ip().to_owned()],
-        "node.role" => vec![match member.role() {
-            NodeRole::Worker => "worker".to_owned(),
-            NodeRole::Manager => "manager".to_owned(),
-        }],
+        "node.role" => vec![member.role().word().to_owned()],
         "node.platform.os" => vec![platform.os],
         "node.platform.arch" => vec![platform.architecture],
         _ => match label(given.iter().chain(&described.engine_labels), key) {
