@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::time::SystemTime;
 
 use sha2::{Digest as _, Sha256};
-use swarm_agent::agent::{Agent, AgentError};
 use swarm_agent::outbound_connections::of_process;
+use swarm_agent::{Agent, AgentError};
 use swarm_proto::defaults::GATEWAY_BRIDGE;
 use swarm_proto::v1::{InfoResponse, LocalNetwork, LocalState, Platform, RegistryAuth, TaskCalls};
 use swarm_proto::{NetworkId, NodeId};
