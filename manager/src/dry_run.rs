@@ -63,7 +63,7 @@ impl DryRun {
         let transaction = Transaction {
             actions: actions.into_iter().collect(),
             proposed_at: Some(timestamp(self.now)),
-            proposer: "rehearsal".to_owned(),
+            proposer: "dry-run".to_owned(),
             ..Transaction::default()
         };
         let applied = self.state.apply(self.state.index() + 1, &transaction);

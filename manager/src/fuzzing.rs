@@ -24,8 +24,7 @@ use swarm_store::{Consensus as _, State};
 use tokio_util::sync::CancellationToken;
 use tonic::{Code, Request, Response, Status};
 
-use crate::control::Control;
-use crate::control::validate;
+use crate::control::{Control, validate};
 use crate::leader::ActionGroup;
 use crate::orchestrator;
 use crate::scheduler::constraint::Constraint;
@@ -204,13 +203,6 @@ fn accepted(spec: &ServiceSpec) {
             let constraint = Constraint::parse(text).expect("checked");
             let again = Constraint::parse(constraint.as_str()).expect("its printed form parses");
             assert_eq!(again.as_str(), constraint.as_str());
-        }
-        for preference in &placement.preferences {
-            if let Some(v1::placement_preference::Preference::Spread(spread)) =
-                &preference.preference
-            {
-                Spread::parse(&spread.spread_descriptor).expect("checked");
-            }
         }
     }
 }
@@ -468,5 +460,31 @@ pub mod seeds {
         ]
         .map(|text| text.as_bytes().to_vec())
         .to_vec()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::control::testing::service_spec;
+
+    /// Validation only warns about such a descriptor, and the scheduler ignores it.
+    #[test]
+    fn an_unknown_spread_descriptor_is_accepted() {
+        let mut spec = service_spec("web");
+        let placement = spec
+            .task
+            .as_mut()
+            .unwrap()
+            .placement
+            .get_or_insert_default();
+        placement.preferences.push(v1::PlacementPreference {
+            preference: Some(v1::placement_preference::Preference::Spread(
+                v1::SpreadOver {
+                    spread_descriptor: "zone".into(),
+                },
+            )),
+        });
+        assert_eq!(check_service(&spec), Ok(()));
     }
 }

@@ -21,5 +21,8 @@ pub use placement::Scheduler;
 pub use spread::{Spread, SpreadError};
 pub(crate) use volume_affinity::VolumeAffinity;
 
+/// A map with a fast hasher. Safe from hash flooding: the keys are random IDs or list indexes.
+type HashMap<K, V> = std::collections::HashMap<K, V, foldhash::fast::RandomState>;
+
 #[cfg(test)]
 mod tests;

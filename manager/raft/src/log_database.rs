@@ -10,6 +10,10 @@
 //! elsewhere can make sled return older versions of pages, which still decrypt. To detect that,
 //! each record also stores the position and term of the preceding entry.
 
+mod mark;
+mod record;
+mod recovery;
+
 use std::io;
 use std::ops::{Bound, RangeInclusive};
 use std::path::{Path, PathBuf};
@@ -17,12 +21,15 @@ use std::sync::Arc;
 
 use openraft::entry::RaftEntry as _;
 use swarm_disk::{Database, DatabaseError, File, Pairs, Tree};
-
+use swarm_identity::seal::{OVERHEAD, Sealer};
 use swarm_proto::bug_injection::Bug;
 
+pub(crate) use self::mark::Mark;
+use self::mark::seal_mark;
+pub(crate) use self::record::parse_entries;
+use self::record::{LogPosition, LogRecord, RecordHeader, decode_entry, key, key_name, parse_key};
 use crate::error::DiskError;
 use crate::types::{Entry, LogId, Vote, decode, encode};
-use swarm_identity::seal::{OVERHEAD, Sealer};
 
 /// Maximum size of a sled value in bytes.
 const RECORD_MAX: usize = 6 * 1024;
@@ -57,110 +64,8 @@ pub(crate) struct LogDatabase {
     sealer: Sealer,
 }
 
-/// Builds a record's key: first index and part number, big-endian so that keys sort in log order.
-fn key(index: u64, part: u16) -> [u8; 10] {
-    let mut key = [0; 10];
-    key[..8].copy_from_slice(&index.to_be_bytes());
-    key[8..].copy_from_slice(&part.to_be_bytes());
-    key
-}
-
-fn parse_key(key: &[u8]) -> Option<(u64, u16)> {
-    let (index, part) = key.split_at_checked(8)?;
-    Some((
-        u64::from_be_bytes(index.try_into().ok()?),
-        u16::from_be_bytes(part.try_into().ok()?),
-    ))
-}
-
-fn key_name(index: u64, part: u16) -> String {
-    format!("raft_log/{index}.{part}")
-}
-
 fn associated_data(tree: &str, key: &[u8]) -> Vec<u8> {
     [tree.as_bytes(), b"/", key].concat()
-}
-
-/// A position in the log: the index after an entry, and that entry's term. Zeros for an empty log.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct LogPosition {
-    next: u64,
-    term: u64,
-}
-
-impl From<Option<LogId>> for LogPosition {
-    fn from(last: Option<LogId>) -> Self {
-        last.map_or(Self::default(), |id| Self {
-            next: id.index + 1,
-            term: id.leader_id.term,
-        })
-    }
-}
-
-/// The header before a record's payload. After losing pages, sled can return outdated records that
-/// still decrypt; the header reveals that such a record does not match the preceding one.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct RecordHeader {
-    /// Number of keys that the entry spans.
-    parts: u16,
-    /// The end of the log before this record.
-    after: LogPosition,
-    /// Term of the record's first entry.
-    term: u64,
-}
-
-impl RecordHeader {
-    const BYTES: usize = 2 + 3 * 8;
-
-    fn encode(self) -> Vec<u8> {
-        let mut bytes = self.parts.to_le_bytes().to_vec();
-        for number in [self.after.next, self.after.term, self.term] {
-            bytes.extend_from_slice(&number.to_le_bytes());
-        }
-        bytes
-    }
-
-    fn decode(bytes: &[u8; Self::BYTES]) -> Self {
-        let number = |at: usize| {
-            let bytes = bytes[at..at + 8].try_into();
-            u64::from_le_bytes(bytes.expect("a range of eight"))
-        };
-        Self {
-            parts: u16::from_le_bytes([bytes[0], bytes[1]]),
-            after: LogPosition {
-                next: number(2),
-                term: number(10),
-            },
-            term: number(18),
-        }
-    }
-}
-
-/// The durability mark: the end of the log and the vote at the last sync.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Mark {
-    end: LogPosition,
-    /// Term of the last saved vote.
-    vote: u64,
-}
-
-impl Mark {
-    const BYTES: usize = 3 * 8;
-
-    pub(crate) fn new(last: Option<LogId>, vote: u64) -> Self {
-        Self {
-            end: last.into(),
-            vote,
-        }
-    }
-}
-
-/// One record of the log tree.
-enum LogRecord {
-    /// One or more whole entries.
-    Entries(RecordHeader, Vec<Entry>),
-    /// The first piece of an entry that spans several keys.
-    FirstPart(RecordHeader, Vec<u8>),
 }
 
 impl LogDatabase {
@@ -240,116 +145,6 @@ impl LogDatabase {
     /// Returns the path of the database file, for error messages.
     pub(crate) fn path(&self) -> &Path {
         &self.path
-    }
-
-    fn recover(&self) -> Result<Recovered, DiskError> {
-        let mut found = Recovered {
-            purged: self.read_meta("purged")?,
-            last: None,
-            vote: self.read_meta("vote")?,
-            committed: self.read_meta("committed")?,
-        };
-        let mark = self.read_mark()?;
-        found.last = found.purged;
-        self.check_mark(mark, found.last)?;
-        let floor = found.purged.map_or(0, |id| id.index + 1);
-        let mut records = self.log.range(Bound::Unbounded, Bound::Unbounded);
-        while let Some(item) = records.next() {
-            let (raw_key, value) = item.map_err(|e| self.read_failed(e))?;
-            let (first, part) = parse_key(&raw_key)
-                .ok_or_else(|| self.damaged("raft_log/?".into(), "a key of another form"))?;
-            if part != 0 && first < floor {
-                // Left over from an interrupted purge.
-                continue;
-            }
-            let (head, entries) = match self.open_record(first, part, &value)? {
-                LogRecord::Entries(head, entries) => (head, entries),
-                LogRecord::FirstPart(..) if first < floor => continue,
-                LogRecord::FirstPart(head, begun) => {
-                    match self.join_parts(first, head, begun, &mut records)? {
-                        Some(entry) => (head, vec![entry]),
-                        // A crash interrupted the write before the entry was acknowledged.
-                        None if first >= mark.end.next => {
-                            self.remove_from(first)?;
-                            break;
-                        }
-                        None => {
-                            return Err(self.damaged(key_name(first, 0), "parts are missing"));
-                        }
-                    }
-                }
-            };
-            let after = LogPosition::from(found.last);
-            if first == after.next && head.after != after {
-                return Err(self.damaged(
-                    key_name(first, 0),
-                    format!(
-                        "it expects a preceding entry of term {}, but that entry has term {}",
-                        head.after.term, after.term
-                    ),
-                ));
-            }
-            for entry in entries {
-                let id = entry.log_id();
-                if id.index < floor {
-                    // Skip a purged entry. It is still on disk because it shares a record with
-                    // later entries, or because the purge was interrupted.
-                    continue;
-                }
-                let after = LogPosition::from(found.last);
-                let reason = if id.index > after.next {
-                    format!("entry {} is missing before entry {}", after.next, id.index)
-                } else if id.index < after.next {
-                    format!("entry {} appears twice", id.index)
-                } else if id.leader_id.term < after.term {
-                    format!(
-                        "entry {} has an earlier term than the preceding entry",
-                        id.index
-                    )
-                } else {
-                    found.last = Some(id);
-                    self.check_mark(mark, found.last)?;
-                    continue;
-                };
-                return Err(self.damaged(key_name(first, 0), reason));
-            }
-        }
-        let next = LogPosition::from(found.last).next;
-        if next < mark.end.next {
-            return Err(self.damaged(
-                key_name(next, 0),
-                format!(
-                    "the log ends before entry {next}, but was durable up to entry {}",
-                    mark.end.next
-                ),
-            ));
-        }
-        let term = found.vote.map_or(0, |vote| vote.leader_id().term);
-        if term < mark.vote {
-            return Err(self.damaged(
-                "raft_meta/vote".into(),
-                format!(
-                    "the vote has term {term}, but a vote of term {} was saved",
-                    mark.vote
-                ),
-            ));
-        }
-        Ok(found)
-    }
-
-    /// Checks that the last durable entry still has the term recorded in the mark.
-    fn check_mark(&self, mark: Mark, last: Option<LogId>) -> Result<(), DiskError> {
-        let here = LogPosition::from(last);
-        if here.next == mark.end.next && here.term != mark.end.term {
-            return Err(self.damaged(
-                key_name(here.next.saturating_sub(1), 0),
-                format!(
-                    "the entry has term {}, but an entry of term {} was synced at this index",
-                    here.term, mark.end.term
-                ),
-            ));
-        }
-        Ok(())
     }
 
     /// Appends entries after the entry `after`. They are durable after [`LogDatabase::sync`].
@@ -672,40 +467,6 @@ impl LogDatabase {
             .map_err(|e| self.failed("fdatasync", e))
     }
 
-    /// Writes the durability mark without syncing it. After a power cut the mark may lag behind the
-    /// log, but is never ahead of it.
-    pub(crate) fn write_mark(&self, mark: Mark) -> Result<(), DiskError> {
-        self.mark
-            .write_at(&seal_mark(&self.sealer, mark), 0)
-            .map_err(|e| DiskError::io("write", &self.mark_path, e))
-    }
-
-    fn read_mark(&self) -> Result<Mark, DiskError> {
-        let content = self
-            .host
-            .read(&self.mark_path)
-            .map_err(|e| DiskError::io("read", &self.mark_path, e))?;
-        let damaged = |reason: String| DiskError::damaged(&self.mark_path, "the mark", reason);
-        let plain = self
-            .sealer
-            .open(b"log.mark", &content)
-            .map_err(|e| damaged(e.to_string()))?;
-        let plain: [u8; Mark::BYTES] = plain
-            .try_into()
-            .map_err(|_| damaged("wrong length".into()))?;
-        let number = |at: usize| {
-            let bytes = plain[at..at + 8].try_into();
-            u64::from_le_bytes(bytes.expect("a range of eight"))
-        };
-        Ok(Mark {
-            end: LogPosition {
-                next: number(0),
-                term: number(8),
-            },
-            vote: number(16),
-        })
-    }
-
     /// Returns the raw log tree, so that tests can restore old records.
     #[cfg(test)]
     pub(crate) fn raw(&self) -> &dyn Tree {
@@ -730,36 +491,6 @@ impl LogDatabase {
 
     fn damaged(&self, key: String, reason: impl ToString) -> DiskError {
         DiskError::damaged(&self.path, key, reason)
-    }
-}
-
-fn seal_mark(sealer: &Sealer, mark: Mark) -> Vec<u8> {
-    let numbers = [mark.end.next, mark.end.term, mark.vote];
-    sealer.seal(b"log.mark", &numbers.map(u64::to_le_bytes).concat())
-}
-
-/// Parses the length-prefixed entries of a record that starts at index `first`.
-pub(crate) fn parse_entries(first: u64, payload: &[u8]) -> Result<Vec<Entry>, String> {
-    let mut rest = payload;
-    let mut entries = Vec::new();
-    let mut next = first;
-    while !rest.is_empty() {
-        let (length, tail) = rest.split_first_chunk::<LENGTH>().ok_or("cut short")?;
-        let (bytes, tail) = tail
-            .split_at_checked(u32::from_le_bytes(*length) as usize)
-            .ok_or("cut short")?;
-        entries.push(decode_entry(next, bytes)?);
-        next = next.checked_add(1).ok_or("entry index overflow")?;
-        rest = tail;
-    }
-    Ok(entries)
-}
-
-fn decode_entry(expected: u64, bytes: &[u8]) -> Result<Entry, String> {
-    let entry: Entry = decode(bytes).map_err(|e| e.to_string())?;
-    match entry.log_id().index {
-        index if index == expected => Ok(entry),
-        index => Err(format!("expected entry {expected}, found entry {index}")),
     }
 }
 

@@ -26,16 +26,24 @@ fn spec_of(given: Option<FileSpec>, kind: ObjectKind) -> Result<FileSpec, Status
     })
 }
 
-/// Returns the old spec with the new labels, and with the new data if any is given.
-fn changed(old: Option<FileSpec>, given: &FileSpec) -> FileSpec {
+/// Returns the old spec with the new labels, and with the new data and template driver if data is
+/// given. A `labels_only` update ignores the template driver, as Docker does.
+fn changed(old: Option<FileSpec>, given: &FileSpec, labels_only: bool) -> FileSpec {
     let mut spec = old.unwrap_or_default();
     let labels = given.annotations.clone().unwrap_or_default().labels;
     spec.annotations.get_or_insert_default().labels = labels;
     if !given.data.is_empty() {
         spec.data.clone_from(&given.data);
-        spec.template_driver.clone_from(&given.template_driver);
+        if !labels_only {
+            spec.template_driver.clone_from(&given.template_driver);
+        }
     }
     spec
+}
+
+/// Whether tasks would see different content: the data or its template driver differs.
+pub(super) fn content_differs(old: &FileSpec, new: &FileSpec) -> bool {
+    old.data != new.data || old.template_driver != new.template_driver
 }
 
 /// Whether changing the data of this secret or config requires replacing the service's tasks. Jobs
@@ -93,8 +101,8 @@ macro_rules! verbs {
                 Ok(shown)
             }
 
-            /// Updates a secret or config. If the data changes, the same transaction triggers the
-            /// replacement of the tasks of all services that use it.
+            /// Updates a secret or config. If its content changes, the same transaction triggers
+            /// the replacement of the tasks of all services that use it.
             pub(super) async fn $update(&self, request: UpdateFileRequest) -> Result<$Kind, Status> {
                 let kind = ObjectKind::$Kind;
                 let given = spec_of(request.spec, kind)?;
@@ -112,9 +120,9 @@ macro_rules! verbs {
                         let message = format!("a {} cannot be renamed", kind.word());
                         return Err(Status::invalid_argument(message));
                     }
-                    let spec = changed(old.spec.clone(), &given);
+                    let spec = changed(old.spec.clone(), &given, request.labels_only);
                     validate::file(kind, &spec).map_err(error::invalid)?;
-                    let has_new_data = old.spec.as_ref().is_none_or(|old| old.data != spec.data);
+                    let has_new_data = old.spec.as_ref().is_none_or(|old| content_differs(old, &spec));
                     let mut actions = vec![update(object::Object::$Kind($Kind {
                         spec: Some(spec.clone()),
                         meta: expecting(old.version()),
@@ -287,6 +295,30 @@ mod tests {
                 .force_update,
             1
         );
+    }
+
+    #[tokio::test]
+    async fn a_new_template_driver_replaces_the_tasks_unless_only_labels_may_change() {
+        let fixture = Fixture::new();
+        let secret = made(&fixture, "motd", "{{.Service.Name}}").await.unwrap();
+        let web = with_files(&fixture, "web", &[("motd", "")]).await.unwrap();
+        for (labels_only, driver, replacements) in [(true, "", 0), (false, "golang", 1)] {
+            let request = UpdateFileRequest {
+                r#ref: "motd".to_owned(),
+                version: 0,
+                spec: Some(FileSpec {
+                    template_driver: "golang".to_owned(),
+                    ..spec("", "{{.Service.Name}}")
+                }),
+                labels_only,
+            };
+            fixture.control.update_secret(request).await.unwrap();
+            let state = fixture.control.consensus.store().state();
+            let stored = state.file(ObjectKind::Secret, &secret.id).unwrap();
+            assert_eq!(stored.template_driver, driver);
+            let spec = state.service(&web.id).unwrap().spec.as_ref().unwrap();
+            assert_eq!(spec.task.as_ref().unwrap().force_update, replacements);
+        }
     }
 
     #[tokio::test]

@@ -5,11 +5,10 @@
 
 mod plan;
 
-pub use plan::differences;
-
 use std::sync::Arc;
 use std::time::Duration;
 
+pub use plan::differences;
 use prost::Message as _;
 use swarm_proto::defaults::TRANSACTION_MAX;
 use swarm_proto::id::random_id;
@@ -21,7 +20,7 @@ use swarm_proto::v1::{
 use swarm_store::State;
 use tonic::{Code, Status, Streaming};
 
-use self::plan::{DesiredStack, Plan};
+use self::plan::{DesiredStack, Plan, history};
 use super::references::Budget;
 use super::{Control, create, remove};
 use crate::clock::since_epoch;
@@ -76,12 +75,12 @@ impl Control {
 
     pub(super) async fn undo_stack(&self, request: UndoStackRequest) -> Result<StackPlan, Status> {
         let state = self.state().await?;
-        let undone = plan::last_to_undo(&state, &request.name)?;
+        let undone = history::last_to_undo(&state, &request.name)?;
         self.execute(
             &request.name,
             request.dry_run,
             undone,
-            |state, now, budget| plan::undo(state, &request.name, undone, now, budget),
+            |state, now, budget| history::undo(state, &request.name, undone, now, budget),
         )
         .await
     }
@@ -92,7 +91,7 @@ impl Control {
     ) -> Result<StackHistory, Status> {
         let state = self.state().await?;
         let mut deployments: Vec<StackDeployment> = Vec::new();
-        for kept in plan::revisions(&state, &request.name) {
+        for kept in history::revisions(&state, &request.name) {
             let objects = kept.changes.iter();
             let objects = objects.map(|change| format!("{} {}", change.kind, change.name));
             match deployments
@@ -137,9 +136,10 @@ impl Control {
             if dry_run || (planned.actions.is_empty() && undoes == 0) {
                 return Ok(planned.shown(&state, 0));
             }
-            let number = plan::last_revision(&state, &planned.stack) + 1;
+            let number = history::last_revision(&state, &planned.stack) + 1;
             planned.record_history(&state, number, undoes);
-            let expired = plan::expired(&state, now.saturating_sub(HISTORY_RETENTION)).into_iter();
+            let expired =
+                history::expired(&state, now.saturating_sub(HISTORY_RETENTION)).into_iter();
             let expired = expired.filter(|kept| kept.stack != planned.stack);
             let expired = expired.map(|kept| remove(ObjectKind::StackRevision, &kept.id, 0));
             planned.actions.extend(expired);
@@ -252,7 +252,7 @@ impl Plan {
         }
         let new = kept.into_iter().map(object::Object::StackRevision);
         self.actions.extend(new.map(create));
-        let old = plan::revisions(state, &self.stack).into_iter();
+        let old = history::revisions(state, &self.stack).into_iter();
         let old = old.filter(|old| old.number + HISTORY_MAX <= number);
         self.actions
             .extend(old.map(|old| remove(ObjectKind::StackRevision, &old.id, 0)));

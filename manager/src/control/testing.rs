@@ -72,7 +72,7 @@ pub(super) fn cluster(id: &str) -> Cluster {
     }
 }
 
-pub(super) fn service_spec(name: &str) -> ServiceSpec {
+pub(crate) fn service_spec(name: &str) -> ServiceSpec {
     ServiceSpec {
         annotations: Some(Annotations {
             name: name.to_owned(),

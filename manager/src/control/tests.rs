@@ -1,5 +1,6 @@
 //! Tests of `control.rs`.
 
+use swarm_proto::v1::Service;
 use tonic::Code;
 
 use super::*;

@@ -12,6 +12,7 @@
 //! updated first. A slow session's share of the byte limit expires, so the hub never waits for that
 //! session.
 
+mod info;
 mod queue;
 mod window;
 
@@ -21,14 +22,15 @@ use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
 use swarm_proto::bug_injection::Bug;
-use swarm_proto::v1::{AssignmentChange, ManagerPeer, Node, SessionInfo};
-use swarm_proto::{NetworkId, NodeId, SessionId, defaults};
-use swarm_store::{Change, Consensus, Event, State, Store, Watch, WatchError};
+use swarm_proto::v1::{AssignmentChange, ManagerPeer, SessionInfo};
+use swarm_proto::{NetworkId, NodeId, SessionId};
+use swarm_store::{Change, Consensus, State, Store, Watch, WatchError};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
+use self::info::{leaderless_sessions, managers_of};
 use self::queue::{ChangeKind, NextPass, Queued, UpdateQueue};
 use self::window::{Reservation, Window};
 use super::assignments::{CommonChanges, Delta, Journal, Missed, NodeAssignments, Tables};
@@ -43,8 +45,6 @@ const COMMANDS: usize = 256;
 const SESSIONS_PER_PASS: usize = 32;
 /// Maximum number of events collected into one batch of changes.
 const EVENTS: usize = 2048;
-/// Number of sessions that are told to reconnect while contact with the leader is uncertain.
-const UNCERTAIN_SESSIONS: usize = 50;
 /// Maximum number of commands handled in one batch.
 const COMMAND_BATCH: usize = 64;
 
@@ -553,106 +553,6 @@ impl Registry {
         }
     }
 
-    /// Sends new session information to the agents affected by a change to a node, the manager list
-    /// or the cluster. Ends the sessions of removed nodes.
-    fn inform(&mut self, prior: &State, changes: &[Change]) {
-        let mut nodes = BTreeSet::new();
-        let mut everyone = false;
-        for event in changes.iter().flat_map(|change| change.events.iter()) {
-            match event {
-                Event::Node { old, new } => {
-                    nodes.insert(NodeId::from(event.id()));
-                    let manager = |node: &Option<Arc<Node>>| {
-                        let status = node.as_ref()?.manager_status.as_ref()?;
-                        Some(status.addr.clone())
-                    };
-                    everyone |= manager(old) != manager(new);
-                }
-                Event::Cluster { .. } => {
-                    everyone |= cluster_info(prior) != cluster_info(&self.state)
-                }
-                _ => {}
-            }
-        }
-        for node_id in &nodes {
-            if Bug::RemovedNodeServed.enabled() {
-                continue;
-            }
-            if self.state.node(node_id).is_none() {
-                self.end(node_id, swarm_identity::removed(removed(node_id)));
-            }
-        }
-        if everyone {
-            self.managers = managers_of(&self.state);
-            nodes = self.sessions.keys().cloned().collect();
-        }
-        for node_id in nodes
-            .iter()
-            .filter(|id| self.sessions.contains_key(*id))
-            .cloned()
-            .collect::<Vec<_>>()
-        {
-            // The agent stores its node object for disaster recovery, which rebuilds endpoint rows
-            // from the node's description and ingress endpoint.
-            let own = |state: &State| {
-                let node = state.node(&node_id)?;
-                Some((
-                    node.spec.clone(),
-                    node.role,
-                    node.description.clone(),
-                    node.ingress.clone(),
-                ))
-            };
-            if everyone || own(prior) != own(&self.state) {
-                self.send_info(&node_id);
-            }
-        }
-    }
-
-    /// Tells agents whether this manager can reach the leader. While contact is uncertain, only a
-    /// few agents are told that it cannot.
-    fn set_leader_contact(&mut self, leader_contact: LeaderContact) {
-        self.leader_contact = leader_contact;
-        let limit = leaderless_sessions(leader_contact);
-        let mut concerned = Vec::new();
-        for (position, (node_id, entry)) in self.sessions.iter_mut().enumerate() {
-            let leaderless = position < limit;
-            if std::mem::replace(&mut entry.leaderless, leaderless) != leaderless {
-                concerned.push(node_id.clone());
-            }
-        }
-        for node_id in concerned {
-            self.send_info(&node_id);
-        }
-    }
-
-    /// Sends the session its [`SessionInfo`], now or as soon as it is ready.
-    fn send_info(&mut self, node_id: &NodeId) {
-        let Some(entry) = self.sessions.get_mut(node_id) else {
-            return;
-        };
-        if entry.sending {
-            entry.info_pending = true;
-        } else {
-            let leaderless = entry.leaderless;
-            let info = self.info(node_id, leaderless);
-            self.send(node_id, Update::Info(Box::new(info)));
-        }
-    }
-
-    /// Builds the information that a session needs besides its assignments.
-    fn info(&self, node_id: &NodeId, leaderless: bool) -> SessionInfo {
-        SessionInfo {
-            node: self.state.node(node_id).map(|node| Node {
-                restricted_volumes: Default::default(),
-                ..Node::clone(node)
-            }),
-            managers: self.managers.clone(),
-            leaderless,
-            ..cluster_info(&self.state)
-        }
-    }
-
     /// Recovers from missed changes by comparing the last known state with the newest one.
     fn catch_up(&mut self, store: &Store) -> Watch {
         let (state, watch) = store.watch();
@@ -664,15 +564,6 @@ impl Registry {
         );
         self.follow(&[change]);
         watch
-    }
-}
-
-/// Returns how many sessions are told that this manager has no contact with a leader.
-fn leaderless_sessions(leader_contact: LeaderContact) -> usize {
-    match leader_contact {
-        LeaderContact::Connected => 0,
-        LeaderContact::Uncertain => UNCERTAIN_SESSIONS,
-        LeaderContact::Lost => usize::MAX,
     }
 }
 
@@ -688,47 +579,6 @@ fn release(holders: &mut HashMap<NetworkId, BTreeSet<NodeId>>, network: &Network
 /// Returns the error message for an agent whose node was removed.
 pub(super) fn removed(node_id: &NodeId) -> String {
     format!("node {node_id} has been removed from the cluster")
-}
-
-/// Builds the part of [`SessionInfo`] that is the same for all sessions.
-fn cluster_info(state: &State) -> SessionInfo {
-    let mut info = SessionInfo {
-        data_path_port: defaults::DATA_PATH_PORT.into(),
-        epoch: state.epoch(),
-        ..SessionInfo::default()
-    };
-    let Some(cluster) = state.cluster() else {
-        return info;
-    };
-    if cluster.data_path_port != 0 {
-        info.data_path_port = cluster.data_path_port;
-    }
-    if let Some(root) = &cluster.root_ca {
-        info.root_ca_pem = root.cert_pem.clone();
-        info.next_root_digest = root
-            .next
-            .as_ref()
-            .map(|next| next.digest.clone())
-            .unwrap_or_default();
-    }
-    for known in &cluster.client_certificates {
-        match known.rights {
-            None => info.docker_clients.push(known.fingerprint.clone()),
-            Some(_) => info.restricted_clients.push(known.clone()),
-        }
-    }
-    info
-}
-
-fn managers_of(state: &State) -> Vec<ManagerPeer> {
-    let managers = state.nodes().filter_map(|node| {
-        let status = node.manager_status.as_ref()?;
-        Some(ManagerPeer {
-            node_id: node.id.clone(),
-            addr: status.addr.clone(),
-        })
-    });
-    managers.collect()
 }
 
 #[cfg(test)]

@@ -30,7 +30,6 @@ use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status, Streaming};
 
 use super::liveness::Connect;
-use super::session::Outbound;
 use crate::timing::RELAY_MAX;
 
 /// Maximum message size: a 64 KiB chunk plus its envelope.
@@ -53,6 +52,11 @@ struct Inner {
     running: TaskTracker,
     cancel: CancellationToken,
 }
+
+/// The sender of a session's messages. Messages are boxed to save memory, like other large or
+/// rarely used values here: every node has a session, and a channel allocates room for 32 messages
+/// at once.
+pub(super) type Outbound = mpsc::Sender<SessionMessage>;
 
 type SessionMessage = Result<Box<ManagerMessage>, Status>;
 type Opened = Result<Tunnel, Status>;

@@ -6,6 +6,10 @@
 //! node is removed. An agent's messages are bounded and validated: it may report only on its own
 //! tasks.
 
+mod description;
+mod heartbeats;
+mod reports;
+
 use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::pin::Pin;
@@ -16,16 +20,13 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use futures::{Stream, TryStreamExt as _};
 use parking_lot::Mutex;
-use prost::Message as _;
 use swarm_identity::Caller;
 use swarm_proto::defaults::REPORTS_AHEAD;
-use swarm_proto::task_state::{WRITERS, Writer};
 use swarm_proto::v1::{
-    AgentMessage, AssignmentsType, ManagerMessage, NodeDescription, NodeObservation, NodeStatus,
-    Registered, StatusAck, StatusReport, StoreAction, TaskStatusUpdate, agent_message,
-    dispatcher_server, manager_message, store_action,
+    AgentMessage, AssignmentsType, ManagerMessage, NodeDescription, Registered, StatusAck,
+    agent_message, dispatcher_server, manager_message,
 };
-use swarm_proto::{NodeId, SessionId, level};
+use swarm_proto::{NodeId, SessionId};
 use swarm_store::{Consensus, ReadError, State};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
@@ -35,33 +36,15 @@ use tokio_util::task::TaskTracker;
 use tonic::{Request, Response, Status, Streaming};
 use tracing::Instrument;
 
+use self::heartbeats::{Missed, MissedHeartbeats, SESSION_MISSED_MAX};
 use super::assignments::{CommonChanges, messages};
 use super::hub::{Hub, Update, removed};
-use super::intake::{Intake, Report};
+use super::intake::Intake;
 use super::liveness::{Liveness, grace, heartbeat_period};
-use super::relay::Relay;
-use crate::scheduler::constraint::same;
+use super::relay::{Outbound, Relay};
 
 /// Capacity of the outbound queue. Each message holds at most 128 KiB or one object.
 const OUTBOUND: usize = 2;
-/// Maximum encoded size of a task status. The texts of a larger status are truncated.
-const STATUS_MAX: usize = 16 << 10;
-/// Maximum encoded size of a node description.
-const DESCRIPTION_MAX: usize = 256 << 10;
-/// Maximum lateness of a timer, as a fraction of the heartbeat period. A later timer means that
-/// this manager is overloaded, and that the agent's messages may be waiting unread.
-const BUSY: f64 = 0.1;
-/// Maximum number of consecutive missed heartbeats that are ignored because this manager is
-/// overloaded.
-const EXCUSED_MAX: u32 = 3;
-/// Number of consecutive missed heartbeats that ends the session. The node is marked Down much
-/// earlier, and Ready again at its next heartbeat. The limit is high because a new session costs a
-/// handshake and the complete assignment set, and thousands of new sessions would further overload
-/// a busy manager.
-const SESSION_MISSED_MAX: u32 = 30;
-/// Maximum number of actions of one report per transaction.
-const REPORT_ACTIONS: usize = 500;
-
 /// The `Dispatcher` gRPC service, with which agents open sessions.
 #[derive(Clone)]
 pub struct Sessions {
@@ -79,11 +62,6 @@ impl std::fmt::Debug for Sessions {
         f.debug_struct("Sessions").finish_non_exhaustive()
     }
 }
-
-/// The sender of a session's messages. Messages are boxed to save memory, like other large or
-/// rarely used values here: every node has a session, and a channel allocates room for 32 messages
-/// at once.
-pub(super) type Outbound = mpsc::Sender<Result<Box<ManagerMessage>, Status>>;
 
 /// A future that processes one report from the agent.
 type Processing<'a> = BoxFuture<'a, Result<(), Status>>;
@@ -250,89 +228,6 @@ impl Session {
         read.map_err(|error: ReadError| Status::unavailable(error.to_string()))
     }
 
-    /// Whether another node has this WireGuard public key. Accepting a duplicate would cut off that
-    /// node's traffic.
-    fn is_key_taken(&self, state: &State, key: &[u8]) -> bool {
-        let others = state.nodes().filter(|node| node.id != *self.node_id);
-        !key.is_empty()
-            && others
-                .filter_map(|node| node.description.as_ref())
-                .any(|known| known.tunnel_key == key)
-    }
-
-    /// Returns this node's stored hostname if the new hostname `wanted` belongs to another node.
-    /// After such a rename, placement constraints would send this node the other node's tasks and
-    /// secrets.
-    fn refuse_rename(&self, state: &State, wanted: &str) -> Option<String> {
-        let recorded = &state.node(&self.node_id)?.description.as_ref()?.hostname;
-        let mut others = state.nodes().filter(|node| node.id != *self.node_id);
-        (!same(recorded, wanted) && others.any(|node| same(node.hostname(), wanted)))
-            .then(|| recorded.clone())
-    }
-
-    /// Submits the node's description and address for writing, if they changed.
-    async fn describe(&self, state: &State, mut described: NodeDescription) -> Result<(), Status> {
-        if described.encoded_len() > DESCRIPTION_MAX {
-            return Err(Status::invalid_argument(format!(
-                "the description of the node has {} bytes, more than {DESCRIPTION_MAX}",
-                described.encoded_len()
-            )));
-        }
-        // Older managers would drop the newer fields, and all replicas must stay identical.
-        let level = state.feature_level();
-        *self.withheld.lock() = (level < level::NETWORKS).then(|| Box::new(described.clone()));
-        let recorded = state
-            .node(&self.node_id)
-            .and_then(|node| node.description.as_ref());
-        let mut kept_name = self.refuse_rename(state, &described.hostname);
-        if kept_name.is_none() && recorded.is_some_and(|old| old.hostname != described.hostname) {
-            // This replica may not know yet that another node has the hostname.
-            let newest = self.newest_state().await?;
-            kept_name = self.refuse_rename(&newest, &described.hostname);
-        }
-        if let Some(name) = kept_name {
-            *self.withheld.lock() = Some(Box::new(described.clone()));
-            let wanted = std::mem::replace(&mut described.hostname, name);
-            described.problems.push(format!(
-                "its new hostname {wanted:?} is refused because another node has it: rename this host, or \
-                 remove the other node with `swarm node rm`"
-            ));
-        }
-        if level < level::NETWORKS || self.is_key_taken(state, &described.tunnel_key) {
-            described.tunnel_key.clear();
-        }
-        if level < 2 {
-            described.taken_ports.clear();
-        }
-        let addr = self
-            .remote
-            .map(|remote| remote.ip().to_canonical().to_string())
-            .unwrap_or_default();
-        let known = state.node(&self.node_id);
-        let known_addr = known.and_then(|node| Some(node.status.as_ref()?.addr.as_str()));
-        let same_addr = addr.is_empty() || known_addr == Some(addr.as_str());
-        if same_addr && known.and_then(|node| node.description.as_ref()) == Some(&described) {
-            return Ok(());
-        }
-        let seen = NodeObservation {
-            node_id: self.node_id.to_string(),
-            // Only the leader sets the node's state; see `liveness`.
-            status: Some(NodeStatus {
-                addr,
-                ..NodeStatus::default()
-            }),
-            description: Some(described),
-        };
-        let action = store_action::Action::NodeObservation(seen);
-        let report = Report {
-            actions: vec![StoreAction {
-                action: Some(action),
-            }],
-            ack: None,
-        };
-        self.sessions.intake.put(report).await
-    }
-
     // --- Reader ------------------------------------------------------------------
 
     /// Reads the agent's messages. Keeps counting heartbeats while earlier reports wait for Raft,
@@ -435,89 +330,6 @@ impl Session {
         }
     }
 
-    /// Submits a status report or node description for writing.
-    async fn process(
-        &self,
-        message: agent_message::Message,
-        queue: &mpsc::Sender<Update>,
-    ) -> Result<(), Status> {
-        match message {
-            agent_message::Message::Status(report) => self.process_statuses(report, queue).await,
-            agent_message::Message::Description(described) => {
-                self.describe(&self.store_state(), described).await
-            }
-            _ => Ok(()),
-        }
-    }
-
-    async fn process_statuses(
-        &self,
-        report: StatusReport,
-        queue: &mpsc::Sender<Update>,
-    ) -> Result<(), Status> {
-        let mut state = self.store_state();
-        // A task that is missing from this replica was either removed, or assigned through a
-        // manager whose replica is more recent.
-        if report
-            .updates
-            .iter()
-            .any(|update| state.task(&update.task_id).is_none())
-        {
-            state = self.newest_state().await?;
-        }
-        let updates = report
-            .updates
-            .into_iter()
-            .filter_map(|update| self.checked(&state, update));
-        let mut actions: Vec<StoreAction> = updates
-            .map(|update| StoreAction {
-                action: Some(store_action::Action::TaskStatus(update)),
-            })
-            .collect();
-        // Split a large report. The parts are committed in order, so only the last one triggers the
-        // acknowledgement.
-        while actions.len() > REPORT_ACTIONS {
-            let rest = actions.split_off(REPORT_ACTIONS);
-            let part = std::mem::replace(&mut actions, rest);
-            self.sessions
-                .intake
-                .put(Report {
-                    actions: part,
-                    ack: None,
-                })
-                .await?;
-        }
-        let ack = Some((queue.clone(), report.sequence));
-        self.sessions.intake.put(Report { actions, ack }).await
-    }
-
-    /// Validates and truncates a status update. Returns `None` if the agent may not report it.
-    fn checked(&self, state: &State, mut update: TaskStatusUpdate) -> Option<TaskStatusUpdate> {
-        let task = state.task(&update.task_id)?;
-        if task.node_id != *self.node_id {
-            tracing::warn!(task = %update.task_id, "ignoring a status report for another node's task");
-            return None;
-        }
-        let status = update.status.as_mut()?;
-        let agents = |(state, writer): &(_, Writer)| {
-            *state as i32 == status.state && *writer == Writer::Agent
-        };
-        if !WRITERS.iter().any(agents) {
-            tracing::warn!(task = %update.task_id, state = status.state, "ignoring a task state that agents may not report");
-            return None;
-        }
-        if status.encoded_len() > STATUS_MAX {
-            cut(&mut status.message, 1024);
-            cut(&mut status.err, 1024);
-            status.reason = None;
-        }
-        if status.encoded_len() > STATUS_MAX {
-            status.ports.clear();
-            status.container = None;
-        }
-        Some(update)
-    }
-
     // --- Writer ------------------------------------------------------------------
 
     async fn write(&self, updates: &mut mpsc::Receiver<Update>) -> Status {
@@ -577,40 +389,6 @@ impl Session {
     }
 }
 
-/// Counters of the periods in which an agent sent nothing.
-#[derive(Debug, Default)]
-struct MissedHeartbeats {
-    /// Consecutive periods without a message.
-    missed: u32,
-    /// Periods without a message that were ignored because this manager was overloaded.
-    excused: u32,
-}
-
-#[derive(Debug, PartialEq)]
-enum Missed {
-    Wait,
-    /// This manager may have been too busy to read a message, so the period counts as a heartbeat.
-    Excused,
-    /// The agent is gone.
-    Over,
-}
-
-impl MissedHeartbeats {
-    /// Records a period without a message, whose timer fired `late` after its deadline.
-    fn missed(&mut self, late: Duration, period: Duration) -> Missed {
-        if late > period.mul_f64(BUSY) && self.excused < EXCUSED_MAX {
-            self.excused += 1;
-            self.missed = 0;
-            return Missed::Excused;
-        }
-        self.missed += 1;
-        match self.missed < SESSION_MISSED_MAX {
-            true => Missed::Wait,
-            false => Missed::Over,
-        }
-    }
-}
-
 async fn done(processing: &mut Option<Processing<'_>>) -> Result<(), Status> {
     match processing {
         Some(processing) => processing.await,
@@ -621,14 +399,3 @@ async fn done(processing: &mut Option<Processing<'_>>) -> Result<(), Status> {
 fn heartbeat_timeout(timeout: Duration) -> Status {
     Status::deadline_exceeded(format!("no message from the agent for {timeout:?}"))
 }
-
-/// Shortens a text to at most `max` bytes.
-fn cut(text: &mut String, max: usize) {
-    if text.len() > max {
-        let end = (0..=max).rev().find(|&at| text.is_char_boundary(at));
-        text.truncate(end.unwrap_or(0));
-    }
-}
-
-#[cfg(test)]
-mod tests;

@@ -5,7 +5,8 @@ use std::collections::BTreeMap;
 use swarm_proto::size;
 use swarm_store::State;
 
-use super::filter::{Needs, NodeInfo, Obstacle, capacity};
+use super::filter::{Needs, NodeInfo, Obstacle};
+use super::load::capacity;
 
 /// The number of nodes that each obstacle excludes.
 pub(crate) type Tally = BTreeMap<Obstacle, usize>;

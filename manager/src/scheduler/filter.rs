@@ -8,9 +8,10 @@ use swarm_proto::v1::{
     Node, NodeAvailability, NodeState, Platform, PublishMode, Task, placement_preference,
 };
 
+use super::HashMap;
 use super::constraint::{Constraint, canonical_arch};
 use super::generic::InUse;
-use super::load::Load;
+use super::load::{Load, capacity};
 use super::spread::Spread;
 
 /// A host port: protocol and number.
@@ -206,9 +207,6 @@ pub fn platform_fits(node: &Node, platforms: &[Platform]) -> bool {
     })
 }
 
-/// A map with a fast hasher. Safe from hash flooding: the keys are random IDs or list indexes.
-pub(crate) type HashMap<K, V> = std::collections::HashMap<K, V, foldhash::fast::RandomState>;
-
 /// A node and its free resources.
 #[derive(Debug, Default)]
 pub(crate) struct NodeInfo {
@@ -241,11 +239,4 @@ impl NodeInfo {
         self.closed = node.as_deref().and_then(closed);
         self.node = node;
     }
-}
-
-/// Returns the node's total resources as (nano-CPUs, bytes).
-pub(crate) fn capacity(node: Option<&Node>) -> (i64, i64) {
-    let description = node.and_then(|node| node.description.as_ref());
-    let resources = description.and_then(|description| description.resources);
-    resources.map_or((0, 0), |r| (r.nano_cpus.max(0), r.memory_bytes.max(0)))
 }

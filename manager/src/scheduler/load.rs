@@ -3,7 +3,7 @@
 use swarm_proto::v1::{Node, ServiceUsage, Usage};
 use swarm_store::State;
 
-use super::filter::{HashMap, capacity};
+use super::HashMap;
 
 /// The load score of a node whose CPUs or memory are fully used. Each task adds 1 to its node's
 /// score, so idle nodes are ranked by their number of tasks.
@@ -78,4 +78,11 @@ impl Measured {
             .map(ServiceUsage::mean)
             .unwrap_or_default()
     }
+}
+
+/// Returns the node's total resources as (nano-CPUs, bytes).
+pub(crate) fn capacity(node: Option<&Node>) -> (i64, i64) {
+    let description = node.and_then(|node| node.description.as_ref());
+    let resources = description.and_then(|description| description.resources);
+    resources.map_or((0, 0), |r| (r.nano_cpus.max(0), r.memory_bytes.max(0)))
 }

@@ -1,4 +1,6 @@
-//! The [`Scheduler`]: its in-memory copy of nodes and tasks, and the placement of pending tasks.
+//! The [`Scheduler`]: an in-memory copy of nodes and tasks, kept current from the store's events.
+
+mod pass;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -6,34 +8,21 @@ use std::time::Duration;
 
 use swarm_proto::bug_injection::Bug;
 use swarm_proto::task_state::is_terminal;
-use swarm_proto::v1::{
-    AssignTasks, Node, Object, Reason, StoreAction, Task, TaskAssignment, TaskState, TaskStatus,
-    object, store_action,
-};
+use swarm_proto::v1::{Node, Task, TaskState, TaskStatus};
 use swarm_proto::{NodeId, ServiceId, TaskId};
 use swarm_store::{Event, State};
 
-use super::explain::{self, Tally};
-use super::filter::{HashMap, HostPort, Needs, NodeInfo, host_ports, reserved};
+use super::HashMap;
+use super::filter::{HostPort, NodeInfo, host_ports, reserved};
 use super::generic::Given;
-use super::load::{Load, Measured};
-use super::spread::{Candidate, SpreadTree};
-use super::volume_affinity::VolumeAffinity;
-use crate::clock::{since_epoch, timestamp};
-use crate::leader::ActionGroup;
-use crate::timing::FAILURE_WINDOW;
+use super::load::Measured;
+use crate::clock::since_epoch;
 
 /// Number of failures of a service's tasks on a node, within [`FAILURE_WINDOW`], after which that
 /// node is chosen last for the service.
 const FAILURES_MAX: u32 = 5;
 /// Maximum number of failures remembered per service.
 const FAILURES_KEPT: usize = 4096;
-/// Maximum number of tasks decided per pass; the rest follow in the next.
-const PASS_MAX: usize = 4096;
-/// Number of node visits, over all services, after which a pass ends.
-const VISITS_MAX: usize = if cfg!(test) { 50 } else { 500_000 };
-/// Maximum number of tasks that one action assigns.
-const ASSIGN_MAX: usize = 500;
 /// The reason code of an unschedulable task.
 pub(crate) const NO_SUITABLE_NODE: &str = "no-suitable-node";
 
@@ -92,36 +81,6 @@ pub struct Scheduler {
     was_cut: bool,
     /// The services' resource usage as of the last [`Scheduler::measure`].
     measured: Measured,
-}
-
-/// The decisions of a pass so far.
-#[derive(Default)]
-struct Pass {
-    assignments: Vec<TaskAssignment>,
-    groups: Vec<ActionGroup>,
-    /// The number of node visits.
-    visits: usize,
-}
-
-impl Pass {
-    fn is_full(&self) -> bool {
-        self.assignments.len() + self.groups.len() >= PASS_MAX || self.visits >= VISITS_MAX
-    }
-
-    fn finish(mut self) -> Vec<ActionGroup> {
-        let mut rest = self.assignments.into_iter();
-        loop {
-            let assignments: Vec<_> = rest.by_ref().take(ASSIGN_MAX).collect();
-            if assignments.is_empty() {
-                return self.groups;
-            }
-            self.groups.push(vec![StoreAction {
-                action: Some(store_action::Action::AssignTasks(AssignTasks {
-                    assignments,
-                })),
-            }]);
-        }
-    }
 }
 
 impl Scheduler {
@@ -352,301 +311,6 @@ impl Scheduler {
         info.failures
             .push_back((node, at.map_or(Duration::ZERO, since_epoch)));
     }
-
-    /// Returns the actions that assign pending tasks to nodes, and that record why the remaining
-    /// tasks cannot be scheduled. `state` must be the result of the last observed change.
-    pub fn decide(&mut self, state: &State, now: Duration) -> Vec<ActionGroup> {
-        let all = std::mem::take(&mut self.try_all);
-        let mut keys = Vec::new();
-        for (key, waiting) in &mut self.waiting {
-            if std::mem::take(&mut waiting.fresh) || all {
-                keys.push(key.clone());
-            }
-        }
-        if !keys.is_empty() {
-            self.measure(state);
-        }
-        let mut pass = Pass::default();
-        self.was_cut = false;
-        for key in keys {
-            if pass.is_full() {
-                self.was_cut = true;
-                if let Some(waiting) = self.waiting.get_mut(&key) {
-                    waiting.fresh = true;
-                }
-                continue;
-            }
-            self.decide_group(&key, state, now, &mut pass);
-            pass.visits += self.nodes.len();
-        }
-        pass.finish()
-    }
-
-    /// Reads the nodes' usage reports from `state`, because storing a report produces no event.
-    pub(super) fn measure(&mut self, state: &State) {
-        self.measured = Measured::of(state);
-        for info in &mut self.nodes {
-            if let Some(node) = &mut info.node
-                && let Some(newest) = state.node(&node.id)
-            {
-                node.clone_from(newest);
-                let standalone = node.usage.get("").and_then(|used| used.sum);
-                info.load = Load::default().with(standalone.unwrap_or_default(), 1);
-            }
-        }
-        for service in self.measured.services() {
-            for (node, count) in self
-                .services
-                .get(service)
-                .into_iter()
-                .flat_map(|known| &known.active)
-            {
-                let info = &mut self.nodes[*node as usize];
-                info.load = info.load.with(
-                    self.measured.expected(service, info.node.as_deref()),
-                    (*count).into(),
-                );
-            }
-        }
-    }
-
-    /// Returns a node by its index, with the number of the service's desired tasks on it.
-    pub(super) fn node_with(&self, node: u32, service: &str) -> (&NodeInfo, u32) {
-        let count = self
-            .services
-            .get(service)
-            .and_then(|known| known.active.get(&node));
-        (&self.nodes[node as usize], count.copied().unwrap_or(0))
-    }
-
-    /// Returns each node with the reason why it cannot run the task, or `None` if it can.
-    #[must_use]
-    pub fn obstacles(&self, task: &Task) -> Vec<(&Arc<Node>, Option<String>)> {
-        let needs = Needs::of(task);
-        let of_service = self.services.get(task.service_id.as_str());
-        let nodes = self.nodes.iter().enumerate();
-        let nodes = nodes.filter_map(|(at, info)| Some((at, info, info.node.as_ref()?)));
-        let explained = nodes.map(|(at, info, node)| {
-            let at = u32::try_from(at).unwrap_or(u32::MAX);
-            let count = of_service.and_then(|info| info.active.get(&at)).copied();
-            let obstacle = needs.room(info, count.unwrap_or(0)).err();
-            (
-                node,
-                obstacle.map(|obstacle| explain::of_node(&needs, obstacle, info)),
-            )
-        });
-        explained.collect()
-    }
-
-    /// Whether another pass is needed even if nothing changes.
-    pub(crate) fn was_cut(&self) -> bool {
-        self.was_cut
-    }
-
-    fn decide_group(&mut self, key: &GroupKey, state: &State, now: Duration, pass: &mut Pass) {
-        let Some(waiting) = self.waiting.get_mut(key) else {
-            return;
-        };
-        let mut free = Vec::new();
-        let mut bound = Vec::new();
-        while free.len() < PASS_MAX
-            && let Some(task) = waiting.queue.pop_front()
-        {
-            match waits(&self.tasks, &task) {
-                true if is_free(&task) => free.push(task),
-                true => bound.push(task),
-                false => {}
-            }
-        }
-        let more = !waiting.queue.is_empty();
-        let Some(needs) = free.first().or(bound.first()).map(|task| Needs::of(task)) else {
-            return;
-        };
-        let mut affinity = VolumeAffinity::default();
-        if needs.has_volumes {
-            affinity = VolumeAffinity::of(state, &key.0);
-            let pinned = free.extract_if(.., |task| affinity.node_for(task).is_some());
-            bound.extend(pinned.collect::<Vec<_>>());
-        }
-        let mut unplaced = Vec::new();
-        let mut placed_bound = 0;
-        for task in bound {
-            let volume_node = affinity.node_for(&task).filter(|_| is_free(&task));
-            let node = self.index(volume_node.unwrap_or(&task.node_id));
-            let of_service = self.services.get(&key.0);
-            let of_service = of_service.and_then(|info| info.active.get(&node)).copied();
-            match needs.room(&self.nodes[node as usize], of_service.unwrap_or(0)) {
-                Ok(_) if needs.invalid.is_none() => {
-                    self.assign(key, &needs, state, &task, node, pass);
-                    placed_bound += 1;
-                    continue;
-                }
-                Ok(_) => {
-                    let error = explain::message(&needs, &Tally::new());
-                    explain_to(&task, error, now, &mut pass.groups);
-                }
-                Err(obstacle) => {
-                    let tally = Tally::from([(obstacle, 1)]);
-                    let mut error = explain::message(&needs, &tally);
-                    if let Some(volume_node) = volume_node {
-                        error = explain::with_volume_node(state, volume_node, &error);
-                    }
-                    explain_to(&task, error, now, &mut pass.groups);
-                }
-            }
-            unplaced.push(task);
-        }
-        let chosen = match free.is_empty() {
-            true => Vec::new(),
-            false => self.choose(&key.0, &needs, free.len(), now),
-        };
-        let placed = chosen.len();
-        for (task, node) in free.iter().zip(chosen) {
-            self.assign(key, &needs, state, task, node, pass);
-        }
-        if placed < free.len() {
-            // Build the error after placing the other tasks, so that it counts the nodes that just
-            // filled up.
-            let tally = self.tally(&key.0, &needs);
-            let error = explain::message(&needs, &tally);
-            for task in &free[placed..] {
-                explain_to(task, error.clone(), now, &mut pass.groups);
-            }
-        }
-        let full = placed < free.len();
-        unplaced.extend(free.drain(placed..));
-        let Some(waiting) = self.waiting.get_mut(key) else {
-            return;
-        };
-        waiting.live -= placed + placed_bound;
-        if waiting.live == 0 {
-            self.waiting.remove(key);
-            return;
-        }
-        waiting.fresh |= more && !full;
-        for task in unplaced.into_iter().rev() {
-            waiting.queue.push_front(task);
-        }
-    }
-
-    /// Chooses a node for each of up to `count` tasks with these requirements.
-    pub(crate) fn choose(
-        &mut self,
-        service: &ServiceId,
-        needs: &Needs,
-        count: usize,
-        now: Duration,
-    ) -> Vec<u32> {
-        if needs.invalid.is_some() {
-            return Vec::new();
-        }
-        let (of_service, failing) = self.counts(service, now);
-        let mut candidates = Vec::with_capacity(self.nodes.len());
-        let mut others = Vec::new();
-        for (at, info) in self.nodes.iter().enumerate() {
-            #[allow(clippy::cast_possible_truncation)] // indexes are made as u32
-            let node = at as u32;
-            match needs.room(info, of_service[at]) {
-                Ok(room) => candidates.push(Candidate {
-                    node,
-                    room,
-                    failing: failing[at] >= FAILURES_MAX
-                        || info.load.is_too_high(info.node.as_deref()),
-                    of_service: of_service[at],
-                    total: info.weight(),
-                }),
-                Err(_) if of_service[at] > 0 => others.push((node, of_service[at])),
-                Err(_) => {}
-            }
-        }
-        let nodes = &self.nodes;
-        let node = |index: u32| nodes[index as usize].node.as_deref();
-        let mut tree = SpreadTree::build(candidates, &others, &needs.preferences, &node);
-        std::iter::from_fn(|| tree.take()).take(count).collect()
-    }
-
-    /// Returns the service's task count and recent failure count for each node.
-    fn counts(&mut self, service: &ServiceId, now: Duration) -> (Vec<u32>, Vec<u32>) {
-        let mut of_service = vec![0; self.nodes.len()];
-        let mut failing = vec![0; self.nodes.len()];
-        if let Some(info) = self.services.get_mut(service) {
-            for (&node, &count) in &info.active {
-                of_service[node as usize] = count;
-            }
-            while let Some((_, at)) = info.failures.front()
-                && now.saturating_sub(*at) > FAILURE_WINDOW
-            {
-                info.failures.pop_front();
-            }
-            for (node, at) in &info.failures {
-                if now.saturating_sub(*at) <= FAILURE_WINDOW {
-                    failing[*node as usize] += 1;
-                }
-            }
-        }
-        (of_service, failing)
-    }
-
-    fn tally(&self, service: &ServiceId, needs: &Needs) -> Tally {
-        let info = self.services.get(service);
-        let mut tally = Tally::new();
-        for (at, node) in self
-            .nodes
-            .iter()
-            .enumerate()
-            .filter(|(_, n)| n.node.is_some())
-        {
-            #[allow(clippy::cast_possible_truncation)] // indexes are made as u32
-            let of_service = info.and_then(|info| info.active.get(&(at as u32))).copied();
-            if let Err(obstacle) = needs.room(node, of_service.unwrap_or(0)) {
-                *tally.entry(obstacle).or_default() += 1;
-            }
-        }
-        tally
-    }
-
-    /// Assigns a task and reserves its resources at once, so that later placements account for
-    /// them. The caller must decrement the group's `live` count.
-    fn assign(
-        &mut self,
-        key: &GroupKey,
-        needs: &Needs,
-        state: &State,
-        task: &Arc<Task>,
-        node: u32,
-        pass: &mut Pass,
-    ) {
-        let Some(chosen) = self.nodes[node as usize].node.as_ref() else {
-            return;
-        };
-        debug_assert!(
-            state.node(&chosen.id).is_some(),
-            "the mirror follows the state"
-        );
-        // The node filter has already checked that enough generic resources are free.
-        let in_use = &self.nodes[node as usize].generic;
-        let generic = in_use.choose(chosen, &needs.generic).unwrap_or_default();
-        let version = task.meta.as_ref().and_then(|meta| meta.version);
-        pass.assignments.push(TaskAssignment {
-            task_id: task.id.clone(),
-            expected_version: version.map_or(0, |version| version.index),
-            node_id: chosen.id.clone(),
-            generic_resources: generic.clone(),
-        });
-        let holding = Holding {
-            service: match task.service_id.is_empty() {
-                true => ServiceId::from(""),
-                false => key.0.clone(),
-            },
-            node,
-            cpus: needs.cpus,
-            memory: needs.memory,
-            ports: host_ports(task).collect(),
-            generic,
-            active: is_active(task),
-        };
-        self.hold(TaskId::from(&task.id), holding);
-    }
 }
 
 #[cfg(test)]
@@ -666,44 +330,6 @@ impl Scheduler {
             "{:?} {} {} {} {:?} {services:?}",
             info.closed, info.cpus_free, info.memory_free, info.active, info.ports
         )
-    }
-}
-
-/// Writes the reason why no node can run the task to its status, unless it is already there.
-fn explain_to(task: &Task, error: String, now: Duration, out: &mut Vec<ActionGroup>) {
-    let status = task.status.clone().unwrap_or_default();
-    if status.err == error {
-        return;
-    }
-    let known = status
-        .reason
-        .as_ref()
-        .filter(|reason| reason.code == NO_SUITABLE_NODE);
-    let since = known
-        .and_then(|reason| reason.since)
-        .unwrap_or_else(|| timestamp(now));
-    let explained = Task {
-        spec: None,
-        status: Some(TaskStatus {
-            err: error.clone(),
-            reason: Some(Reason {
-                code: NO_SUITABLE_NODE.to_owned(),
-                object: String::new(),
-                message: error,
-                since: Some(since),
-            }),
-            ..status
-        }),
-        ..task.clone()
-    };
-    out.push(vec![update_task(explained)]);
-}
-
-fn update_task(task: Task) -> StoreAction {
-    StoreAction {
-        action: Some(store_action::Action::Update(Object {
-            object: Some(object::Object::Task(task)),
-        })),
     }
 }
 

@@ -6,7 +6,7 @@ use swarm_proto::level;
 use swarm_proto::v1::{Task, TaskState};
 use swarm_store::State;
 
-use super::filter::HashMap;
+use super::HashMap;
 use crate::clock::since_epoch;
 
 /// For each slot, the last task that started with volumes on a node that is still in the cluster.

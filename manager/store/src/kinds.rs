@@ -10,19 +10,17 @@ mod service;
 mod stack;
 mod task;
 
-pub use files::{files_of, uses};
-pub(crate) use service::ingress_of;
-#[cfg(test)]
-pub(crate) use task::holds_addresses;
-
 use std::borrow::Borrow;
 use std::ops::Bound;
 
+pub use files::{files_of, uses};
 use swarm_proto::v1::rejection::Code;
 use swarm_proto::v1::{
     Cluster, ClusterContainer, Config, Network, Node, Object, ObjectKind, Rejection, Secret,
     Service, StackRevision, StagedPart, Task, object,
 };
+#[cfg(test)]
+pub(crate) use task::holds_addresses;
 
 use crate::draft::{Draft, Kind};
 use crate::objects::{AnyObject, Table as _};

@@ -16,6 +16,7 @@ pub mod fuzzing;
 mod index;
 mod kinds;
 mod objects;
+mod ports;
 mod rejection;
 mod revocation;
 mod snapshot;

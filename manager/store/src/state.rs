@@ -8,9 +8,8 @@ use swarm_proto::v1::{Node, NodeDescription, NodeRole, ObjectKind};
 use swarm_proto::{KINDS, NetworkId, NodeId, ServiceId, TaskId};
 
 use crate::allocator::{Ipam, Slot};
-use crate::draft::ports::Ports;
 use crate::objects::{AnyObject, Event, Objects, Table};
-use crate::unversioned::is_unversioned;
+use crate::ports::Ports;
 
 /// The replicated state after one log entry. Cloning is O(1).
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -185,6 +184,12 @@ fn reported_level(description: &NodeDescription) -> Option<u32> {
         0 => is_unversioned(description).then_some(1),
         level => Some(level),
     }
+}
+
+/// Returns whether an agent of the first release wrote the description. A joining node's
+/// placeholder description also has level 0, but has no engine version.
+pub(crate) fn is_unversioned(description: &NodeDescription) -> bool {
+    description.feature_level == 0 && !description.engine_version.is_empty()
 }
 
 #[cfg(test)]

@@ -14,13 +14,7 @@
 use swarm_proto::level;
 use swarm_proto::v1::{NodeDescription, NodeRole, StoreAction, object, store_action};
 
-use crate::state::State;
-
-/// Returns whether an agent of the first release wrote the description. A joining node's
-/// placeholder description also has level 0, but has no engine version.
-pub(crate) fn is_unversioned(description: &NodeDescription) -> bool {
-    description.feature_level == 0 && !description.engine_version.is_empty()
-}
+use crate::state::{State, is_unversioned};
 
 impl State {
     /// Returns whether any manager runs the first release. Always false once the cluster has used

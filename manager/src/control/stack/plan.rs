@@ -1,7 +1,10 @@
 //! Plans the changes that bring a stack to its desired state. Pure: each step is tried on a copy of
 //! the state.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+mod differences;
+pub(super) mod history;
+
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,16 +14,16 @@ use swarm_proto::v1::stack_change::Before;
 use swarm_proto::v1::stack_part::Part;
 use swarm_proto::v1::{
     Annotations, Config, FileSpec, Network, NetworkSpec, ObjectKind, Secret, Service, ServiceSpec,
-    StackAction, StackChange, StackPlan, StackRevision, StackStep, StoreAction, Transaction,
-    VolumeClaim, object,
+    StackAction, StackChange, StackPlan, StackStep, StoreAction, Transaction, VolumeClaim, object,
 };
 use swarm_store::{ProposeError, State};
 use tonic::Status;
 
-use super::super::files::is_replaced;
+pub use self::differences::differences;
+use super::super::files::{content_differs, is_replaced};
 use super::super::references::Budget;
 use super::super::{create, error, expecting, network, remove, service, update, validate};
-use crate::clock::{since_epoch, timestamp};
+use crate::clock::timestamp;
 
 /// Docker's label for the stack that an object belongs to.
 const NAMESPACE: &str = "com.docker.stack.namespace";
@@ -362,7 +365,7 @@ impl Planner<'_> {
             self.step(StackAction::Keep, kind, name, String::new());
             return Ok(());
         }
-        let has_new_data = old.data != spec.data || old.template_driver != spec.template_driver;
+        let has_new_data = content_differs(&old, &spec);
         if has_new_data {
             let users = self.state.services();
             let users = users.filter(|user| is_replaced(user.spec.as_ref(), kind, &id));
@@ -582,147 +585,6 @@ fn with_names(state: &State, mut spec: ServiceSpec) -> ServiceSpec {
         }
     }
     spec
-}
-
-/// Summarizes the differences between two specs for display: "image, env".
-#[must_use]
-pub fn differences(old: &ServiceSpec, new: &ServiceSpec) -> String {
-    let (old_task, new_task) = (
-        old.task.as_deref().cloned().unwrap_or_default(),
-        new.task.as_deref().cloned().unwrap_or_default(),
-    );
-    let (a, b) = (
-        old_task.container.clone().unwrap_or_default(),
-        new_task.container.clone().unwrap_or_default(),
-    );
-    let parts = [
-        ("image", a.image != b.image),
-        ("command", (&a.command, &a.args) != (&b.command, &b.args)),
-        ("env", a.env != b.env),
-        ("mounts", a.mounts != b.mounts),
-        ("secrets", a.secrets != b.secrets),
-        ("configs", a.configs != b.configs),
-        ("health check", a.healthcheck != b.healthcheck),
-        ("container labels", a.labels != b.labels),
-        ("networks", old_task.networks != new_task.networks),
-        ("resources", old_task.resources != new_task.resources),
-        ("restart policy", old_task.restart != new_task.restart),
-        ("on-silence", old_task.silence != new_task.silence),
-        ("placement", old_task.placement != new_task.placement),
-        (
-            "new data of its files",
-            old_task.force_update != new_task.force_update,
-        ),
-        ("ports", old.endpoint != new.endpoint),
-        ("replicas", old.mode != new.mode),
-        ("labels", old.annotations != new.annotations),
-        ("schedule", old.schedule != new.schedule),
-        (
-            "update rules",
-            (&old.update, &old.rollback) != (&new.update, &new.rollback),
-        ),
-    ];
-    let changed = parts.into_iter().filter(|(_, changed)| *changed);
-    let changed: Vec<&str> = changed.map(|(part, _)| part).collect();
-    match changed.is_empty() {
-        true => "other settings".to_owned(),
-        false => changed.join(", "),
-    }
-}
-
-/// Returns the records of the stack's deployments, oldest first.
-pub(super) fn revisions<'a>(state: &'a State, stack: &str) -> Vec<&'a Arc<StackRevision>> {
-    let kept = state.stack_revisions().filter(|kept| kept.stack == stack);
-    let mut kept: Vec<_> = kept.collect();
-    kept.sort_by_key(|kept| (kept.number, kept.part));
-    kept
-}
-
-/// Returns the records of removed stacks whose last deployment was earlier than `before`.
-pub(super) fn expired(state: &State, before: Duration) -> Vec<&Arc<StackRevision>> {
-    let mut last: HashMap<&str, Duration> = HashMap::new();
-    for kept in state.stack_revisions() {
-        let made = kept.meta.and_then(|meta| meta.created_at);
-        let made = made.as_ref().map_or(Duration::ZERO, since_epoch);
-        let last = last.entry(&kept.stack).or_default();
-        *last = made.max(*last);
-    }
-    last.retain(|_, last| *last < before);
-    if last.is_empty() {
-        return Vec::new();
-    }
-    let services = state
-        .services()
-        .map(|one| one.spec.as_ref().and_then(|spec| spec.annotations.as_ref()));
-    let networks = state
-        .networks_after("")
-        .map(|one| one.spec.as_ref().and_then(|spec| spec.annotations.as_ref()));
-    let secrets = state
-        .secrets_after("")
-        .map(|one| one.spec.as_ref().and_then(|spec| spec.annotations.as_ref()));
-    let configs = state
-        .configs_after("")
-        .map(|one| one.spec.as_ref().and_then(|spec| spec.annotations.as_ref()));
-    let all = services.chain(networks).chain(secrets).chain(configs);
-    for stack in all.filter_map(|annotations| annotations?.labels.get(NAMESPACE)) {
-        last.remove(stack.as_str());
-    }
-    let all = state.stack_revisions();
-    all.filter(|kept| last.contains_key(kept.stack.as_str()))
-        .collect()
-}
-
-/// Returns the number of the last deployment, or 0 if there was none.
-pub(super) fn last_revision(state: &State, stack: &str) -> u64 {
-    revisions(state, stack).last().map_or(0, |last| last.number)
-}
-
-/// Returns the last deployment that was not undone and is not itself an undo.
-pub(super) fn last_to_undo(state: &State, stack: &str) -> Result<u64, Status> {
-    let kept = revisions(state, stack);
-    let undone: HashSet<u64> = kept.iter().map(|kept| kept.undoes).collect();
-    let mut candidates = kept.iter().rev().filter(|kept| kept.undoes == 0);
-    let last = candidates.find(|kept| !undone.contains(&kept.number));
-    last.map(|kept| kept.number).ok_or_else(|| {
-        Status::failed_precondition(format!(
-            "stack {stack} has no deployment that can be undone: `swarm stack history {stack}` shows them"
-        ))
-    })
-}
-
-/// Plans the undo of the deployment `number`.
-pub(super) fn undo(
-    state: &Arc<State>,
-    stack: &str,
-    number: u64,
-    now: Duration,
-    budget: &mut Budget,
-) -> Result<Plan, Status> {
-    let mut wanted = DesiredStack {
-        stack: stack.to_owned(),
-        is_undo: true,
-        ..DesiredStack::default()
-    };
-    let of_it = revisions(state, stack).into_iter();
-    let of_it = of_it.filter(|kept| kept.number == number);
-    for change in of_it.flat_map(|kept| &kept.changes) {
-        match change.before.clone() {
-            Some(Before::Service(spec)) => {
-                wanted
-                    .claims
-                    .insert(change.name.clone(), change.volume_claims.clone());
-                wanted.services.push(spec);
-            }
-            Some(Before::Network(spec)) => wanted.networks.push(spec),
-            Some(Before::Config(spec)) => wanted.files.push((ObjectKind::Config, spec)),
-            Some(Before::Secret(spec)) => wanted.files.push((ObjectKind::Secret, spec)),
-            None => {
-                let gone = (change.kind.clone(), change.name.clone());
-                wanted.gone.insert(gone);
-            }
-        }
-    }
-    wanted.plan(state, now, budget)
 }
 
 impl Plan {

@@ -3,6 +3,7 @@ use std::collections::BTreeMap;
 use swarm_proto::v1::{ObjectKind, TaskState, TaskStatus};
 use swarm_store::testing::{LocalConsensus, create, node, remove, service, task, update};
 
+use super::info::UNCERTAIN_SESSIONS;
 use super::window::{UPDATE_OVERHEAD, WINDOW};
 use super::*;
 use crate::timing::UPDATE_MAX;

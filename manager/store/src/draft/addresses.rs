@@ -2,7 +2,6 @@
 
 use prost_types::Timestamp;
 use swarm_proto::defaults::{RESTART_DELAYED, WAITS_FOR_SERVICE};
-use swarm_proto::level;
 use swarm_proto::network::{Driver, is_ipv6};
 use swarm_proto::task_state::is_terminal;
 use swarm_proto::v1::rejection::Code;
@@ -10,11 +9,11 @@ use swarm_proto::v1::{
     EndpointMode, NetworkAttachment, NetworkAttachmentConfig, Reason, Rejection, Service, Task,
     TaskState, TaskStatus, VirtualIp,
 };
-use swarm_proto::{NetworkId, ServiceId, TaskId};
+use swarm_proto::{NetworkId, ServiceId, TaskId, level};
 
 use super::Draft;
 use crate::allocator::{Exhausted, Slot, Waiter};
-use crate::kinds::ingress_of;
+use crate::ports::ingress_of;
 use crate::rejection::reject;
 
 impl Draft {

@@ -5,9 +5,8 @@
 //! to forward the traffic that arrives at published ports.
 
 use std::collections::BTreeSet;
-use std::net::IpAddr;
 
-use imbl::{OrdMap, OrdSet};
+use swarm_proto::Shared;
 use swarm_proto::defaults::{PUBLISHED_FIRST, PUBLISHED_LAST};
 use swarm_proto::replace::{same_container, same_host_ports};
 use swarm_proto::task_state::is_terminal;
@@ -15,46 +14,11 @@ use swarm_proto::v1::rejection::Code;
 use swarm_proto::v1::{
     NetworkAttachment, Node, PortConfig, PublishMode, Rejection, Service, Task, TaskSpec, TaskState,
 };
-use swarm_proto::{ServiceId, Shared};
 
 use super::Draft;
-use crate::kinds::ingress_of;
+use crate::ports::{Holder, ingress_of};
 use crate::rejection::reject;
 use crate::state::State;
-
-/// The services that publish each port, keyed by protocol and port number.
-pub(crate) type Ports = OrdMap<(i32, u32), OrdSet<Holder>>;
-
-/// A service that is published on a port.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Holder {
-    service: ServiceId,
-    /// Whether the port is published in host mode, that is, only on nodes that run the service's
-    /// tasks. The scheduler prevents conflicts between host-mode ports.
-    host: bool,
-    address: String,
-}
-
-impl Holder {
-    fn of(service: &str, port: &PortConfig) -> Self {
-        Self {
-            service: ServiceId::from(service),
-            host: port.publish_mode() == PublishMode::Host,
-            address: port.address.clone(),
-        }
-    }
-
-    /// Returns whether the two services cannot both publish the same port number.
-    fn conflicts_with(&self, other: &Self) -> bool {
-        let addresses = (
-            self.address.parse::<IpAddr>(),
-            other.address.parse::<IpAddr>(),
-        );
-        // An address that comes from a node label cannot be resolved here, so assume a conflict.
-        let apart = matches!(addresses, (Ok(one), Ok(two)) if one != two);
-        self.service != other.service && !(self.host && other.host) && !apart
-    }
-}
 
 impl State {
     /// Returns whether any service publishes an ingress port.

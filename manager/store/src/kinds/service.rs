@@ -17,6 +17,7 @@ use crate::draft::addresses::{networks_of_service, slot_addresses};
 use crate::draft::{Draft, Kind};
 use crate::index::{add_to_index, remove_from_index};
 use crate::objects::after;
+use crate::ports::ingress_of;
 use crate::rejection::reject;
 use crate::state::State;
 
@@ -245,12 +246,6 @@ fn update_revision(new: &mut Service, old: &Service, at: Option<Timestamp>) {
         surplus += 1;
     }
     new.history.drain(..surplus);
-}
-
-/// Returns the ID of the ingress network if the service publishes ingress ports.
-pub(crate) fn ingress_of(service: &Service) -> Option<&str> {
-    let endpoint = service.endpoint.as_ref()?;
-    Some(endpoint.ingress_network.as_str()).filter(|network| !network.is_empty())
 }
 
 /// Builds the endpoint from the service's spec, without virtual IPs.

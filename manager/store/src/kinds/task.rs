@@ -13,12 +13,13 @@ use swarm_proto::v1::{
 };
 use swarm_proto::{Shared, TaskId};
 
-use super::service::{endpoint_of, ingress_of};
+use super::service::endpoint_of;
 use crate::allocator::{Exhausted, Waiter};
 use crate::draft::addresses::wants_addresses;
 use crate::draft::{Draft, Kind};
 use crate::index::{add_to_index, remove_from_index};
 use crate::objects::after;
+use crate::ports::ingress_of;
 use crate::rejection::{not_found, reject};
 use crate::state::State;
 

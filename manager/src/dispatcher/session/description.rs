@@ -1,0 +1,103 @@
+//! Validates and stores the description that an agent sends of its node.
+
+use prost::Message as _;
+use swarm_proto::level;
+use swarm_proto::v1::{NodeDescription, NodeObservation, NodeStatus, StoreAction, store_action};
+use swarm_store::State;
+use tonic::Status;
+
+use super::Session;
+use crate::dispatcher::intake::Report;
+use crate::scheduler::constraint::same;
+
+/// Maximum encoded size of a node description.
+const DESCRIPTION_MAX: usize = 256 << 10;
+
+impl Session {
+    /// Whether another node has this WireGuard public key. Accepting a duplicate would cut off that
+    /// node's traffic.
+    fn is_key_taken(&self, state: &State, key: &[u8]) -> bool {
+        let others = state.nodes().filter(|node| node.id != *self.node_id);
+        !key.is_empty()
+            && others
+                .filter_map(|node| node.description.as_ref())
+                .any(|known| known.tunnel_key == key)
+    }
+
+    /// Returns this node's stored hostname if the new hostname `wanted` belongs to another node.
+    /// After such a rename, placement constraints would send this node the other node's tasks and
+    /// secrets.
+    fn refuse_rename(&self, state: &State, wanted: &str) -> Option<String> {
+        let recorded = &state.node(&self.node_id)?.description.as_ref()?.hostname;
+        let mut others = state.nodes().filter(|node| node.id != *self.node_id);
+        (!same(recorded, wanted) && others.any(|node| same(node.hostname(), wanted)))
+            .then(|| recorded.clone())
+    }
+
+    /// Submits the node's description and address for writing, if they changed.
+    pub(super) async fn describe(
+        &self,
+        state: &State,
+        mut described: NodeDescription,
+    ) -> Result<(), Status> {
+        if described.encoded_len() > DESCRIPTION_MAX {
+            return Err(Status::invalid_argument(format!(
+                "the description of the node has {} bytes, more than {DESCRIPTION_MAX}",
+                described.encoded_len()
+            )));
+        }
+        // Older managers would drop the newer fields, and all replicas must stay identical.
+        let level = state.feature_level();
+        *self.withheld.lock() = (level < level::NETWORKS).then(|| Box::new(described.clone()));
+        let recorded = state
+            .node(&self.node_id)
+            .and_then(|node| node.description.as_ref());
+        let mut kept_name = self.refuse_rename(state, &described.hostname);
+        if kept_name.is_none() && recorded.is_some_and(|old| old.hostname != described.hostname) {
+            // This replica may not know yet that another node has the hostname.
+            let newest = self.newest_state().await?;
+            kept_name = self.refuse_rename(&newest, &described.hostname);
+        }
+        if let Some(name) = kept_name {
+            *self.withheld.lock() = Some(Box::new(described.clone()));
+            let wanted = std::mem::replace(&mut described.hostname, name);
+            described.problems.push(format!(
+                "its new hostname {wanted:?} is refused because another node has it: rename this host, or \
+                 remove the other node with `swarm node rm`"
+            ));
+        }
+        if level < level::NETWORKS || self.is_key_taken(state, &described.tunnel_key) {
+            described.tunnel_key.clear();
+        }
+        if level < 2 {
+            described.taken_ports.clear();
+        }
+        let addr = self
+            .remote
+            .map(|remote| remote.ip().to_canonical().to_string())
+            .unwrap_or_default();
+        let known = state.node(&self.node_id);
+        let known_addr = known.and_then(|node| Some(node.status.as_ref()?.addr.as_str()));
+        let same_addr = addr.is_empty() || known_addr == Some(addr.as_str());
+        if same_addr && known.and_then(|node| node.description.as_ref()) == Some(&described) {
+            return Ok(());
+        }
+        let seen = NodeObservation {
+            node_id: self.node_id.to_string(),
+            // Only the leader sets the node's state; see `liveness`.
+            status: Some(NodeStatus {
+                addr,
+                ..NodeStatus::default()
+            }),
+            description: Some(described),
+        };
+        let action = store_action::Action::NodeObservation(seen);
+        let report = Report {
+            actions: vec![StoreAction {
+                action: Some(action),
+            }],
+            ack: None,
+        };
+        self.sessions.intake.put(report).await
+    }
+}
