@@ -118,7 +118,7 @@ pub fn adopt(
         && may_be_later_epoch(second.held.revision, first.held.revision)
     {
         made.disagreements.insert(format!(
-            "{} claims a far newer revision than any other node, and wins ties",
+            "{} reports a far newer revision than any other node, so its data wins ties",
             first.name
         ));
     }

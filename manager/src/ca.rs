@@ -110,7 +110,7 @@ impl CaService {
         // certified for a worker.
         if node.role() == NodeRole::Manager && subject.as_of < node.role_since {
             return Err(Status::permission_denied(format!(
-                "{subject} was promoted after this certificate was made: demote it first"
+                "{subject} was promoted after this certificate was issued: demote it first"
             )));
         }
         let now = SystemTime::UNIX_EPOCH + (self.clock)();
@@ -241,7 +241,7 @@ fn read_status(error: ReadError) -> Status {
 }
 
 fn no_cluster() -> Status {
-    Status::unavailable("this manager has no cluster yet")
+    Status::unavailable("this manager has not initialized or joined a cluster yet")
 }
 
 #[tonic::async_trait]
@@ -295,7 +295,7 @@ impl Ca for CaService {
         let (subject, chain) = match caller {
             Caller::Peer(peer) => {
                 let Some(node) = state.node(&peer.node_id) else {
-                    tracing::warn!(from, node = %peer.node_id, "renewal refused: not a member");
+                    tracing::warn!(from, node = %peer.node_id, "certificate renewal refused: the node is not in the cluster");
                     return Err(Status::permission_denied(format!(
                         "node {} is not in the cluster any more",
                         peer.node_id
@@ -329,9 +329,9 @@ impl Ca for CaService {
         request: Request<IssueServerCertificateRequest>,
     ) -> Result<Response<IssueServerCertificateResponse>, Status> {
         let caller = Caller::of(&request);
-        let peer = caller
-            .peer()
-            .ok_or_else(|| Status::unauthenticated("only nodes serve Docker's API"))?;
+        let peer = caller.peer().ok_or_else(|| {
+            Status::unauthenticated("only nodes can request a server certificate for Docker's API")
+        })?;
         let request = request.into_inner();
         if request.names.len() > SERVER_NAMES_MAX {
             return Err(Status::invalid_argument(format!(

@@ -123,7 +123,7 @@ impl DryRun {
                 return Ok(());
             }
         }
-        Err("the simulation does not converge".to_owned())
+        Err("the dry run failed: the simulation does not converge".to_owned())
     }
 
     /// Advances the tasks of every ready node by one step. Returns whether any task advanced.

@@ -156,7 +156,7 @@ impl LoopContext {
                 // This should not happen: a group has at most one large spec, and the largest valid
                 // spec fits into a transaction.
                 Err(error @ (ProposeError::TooLarge { .. } | ProposeError::TooNew(_))) => {
-                    tracing::error!(%error, "a decision cannot be written");
+                    tracing::error!(%error, "cannot commit a control loop's changes");
                     outcome.refused.append(&mut batch);
                     break;
                 }
@@ -173,7 +173,7 @@ impl LoopContext {
                     (rejection.action as usize) < end
                 })
                 .unwrap_or(0);
-            tracing::debug!(reason = %rejection.message, "a decision was rejected after a concurrent change");
+            tracing::debug!(reason = %rejection.message, "a control loop's transaction was rejected because of a concurrent change");
             outcome.refused.push(batch.remove(culprit));
         }
         outcome
@@ -182,7 +182,7 @@ impl LoopContext {
     /// After a write with an unknown outcome, waits until the local state shows whether the write
     /// was committed. Returns `false` when the Raft term is over.
     pub async fn settle(&self, error: &ProposeError) -> bool {
-        tracing::warn!(%error, "a decision could not be written; deciding again");
+        tracing::warn!(%error, "failed to commit a control loop's changes; recomputing them");
         if matches!(error, ProposeError::Rejected(_) | ProposeError::Stopping) {
             // The term is over, although this manager may not know it yet.
             self.cancel.cancelled().await;
@@ -414,7 +414,7 @@ struct Term {
 fn start_term(context: LoopContext, loops: &[LeaderLoop]) -> Term {
     tracing::info!(
         term = context.term,
-        "this manager is the leader; starting the leader's loops"
+        "this manager is the leader; starting the control loops"
     );
     let mut set = JoinSet::new();
     for leader_loop in loops {
@@ -433,10 +433,10 @@ impl Term {
         self.cancel.cancel();
         while let Some(ended) = self.loops.join_next().await {
             if let Err(error) = ended {
-                tracing::error!(%error, "a leader's loop failed while it stopped");
+                tracing::error!(%error, "a control loop failed during shutdown");
             }
         }
-        tracing::info!(term = self.term, "the leader's loops have stopped");
+        tracing::info!(term = self.term, "the leader's control loops have stopped");
     }
 }
 
@@ -446,8 +446,8 @@ async fn supervise(leader_loop: LeaderLoop, context: LoopContext) {
         let run = AssertUnwindSafe((leader_loop.run)(context.clone())).catch_unwind();
         match run.await {
             _ if context.cancel.is_cancelled() => return,
-            Ok(()) => tracing::warn!("a leader's loop ended early; starting it again"),
-            Err(_) => tracing::error!("a leader's loop panicked; starting it again"),
+            Ok(()) => tracing::warn!("a control loop exited unexpectedly; restarting it"),
+            Err(_) => tracing::error!("a control loop panicked; restarting it"),
         }
         tokio::select! {
             () = context.cancel.cancelled() => return,

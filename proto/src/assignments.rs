@@ -20,13 +20,13 @@ const FRAME: [u8; 4] = [0x28, 0xb5, 0x2f, 0xfd];
 #[derive(Debug, thiserror::Error)]
 pub enum ChangesError {
     /// The zstd frame is invalid or expands beyond the message size limit.
-    #[error("cannot decompress a shared part: {0}")]
+    #[error("cannot decompress a shared part of the assignments: {0}")]
     Packed(#[from] std::io::Error),
     /// The protobuf message is invalid.
     #[error(transparent)]
     Message(#[from] DecodeError),
     /// The changes exceed the caller's size limit.
-    #[error("the changes are too large")]
+    #[error("the assignment changes exceed the size limit")]
     TooLarge,
 }
 

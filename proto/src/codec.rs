@@ -55,7 +55,7 @@ impl<T: Message> Encoder for Lean<T> {
         // Reserve once instead of growing repeatedly.
         buf.reserve(item.encoded_len());
         item.encode(buf)
-            .map_err(|error| Status::internal(format!("a message could not be encoded: {error}")))
+            .map_err(|error| Status::internal(format!("cannot encode a gRPC message: {error}")))
     }
 
     fn buffer_settings(&self) -> BufferSettings {
@@ -71,7 +71,7 @@ impl<T: Message + Default> Decoder for Lean<T> {
         let message = T::decode(buf);
         message
             .map(Some)
-            .map_err(|error| Status::internal(format!("a message could not be decoded: {error}")))
+            .map_err(|error| Status::internal(format!("cannot decode a gRPC message: {error}")))
     }
 
     fn buffer_settings(&self) -> BufferSettings {

@@ -35,7 +35,9 @@ impl CronSchedule {
         let zone = match schedule.time_zone.as_str() {
             "" => TimeZone::UTC,
             name => TimeZone::get(name).map_err(|_| {
-                format!("unknown time zone {name:?}: give one as in \"Europe/Berlin\"")
+                format!(
+                    "unknown time zone {name:?}: expected an IANA name, as in \"Europe/Berlin\""
+                )
             })?,
         };
         Ok(Self { cron, zone })

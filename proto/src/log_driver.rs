@@ -143,7 +143,7 @@ pub struct Otlp {
 pub enum LogError {
     /// The driver is unknown.
     #[error(
-        "log driver {0:?} is not available: use json-file, local, none, journald, syslog or otlp; `swarm service logs` reads all nodes with each of them"
+        "log driver {0:?} is not available: use json-file, local, none, journald, syslog or otlp; `swarm service logs` works across all nodes with each of these drivers"
     )]
     Driver(String),
     /// The driver has no such option.

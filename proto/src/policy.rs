@@ -16,7 +16,7 @@ const WILDCARD: &str = "*";
 /// prefix keeps a container from matching the rules of a service with the same name.
 pub const CONTAINER: &str = "container/";
 
-/// One rule.
+/// A network policy rule.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Rule {
     from: String,
@@ -73,14 +73,15 @@ impl FromStr for Rule {
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let sides = text.split_once("->").or_else(|| text.split_once('→'));
-        let (from, rest) = sides
-            .ok_or("write it as 'web->db:5432', in quotes: the shell treats > as a redirection")?;
+        let (from, rest) = sides.ok_or(
+            "write the rule as 'web->db:5432', in quotes: the shell treats > as a redirection",
+        )?;
         let (to, ports) = match rest.trim().split_once(':') {
             Some((to, text)) => (
                 to,
                 Some(
                     ports(text)
-                        .ok_or("ports are 1 to 65535, as in :5432, :53/udp or :8000-8099")?,
+                        .ok_or("ports must be 1 to 65535, as in :5432, :53/udp or :8000-8099")?,
                 ),
             ),
             None => (rest, None),
@@ -91,7 +92,7 @@ impl FromStr for Rule {
                 bare.len() == 1 && bare.bytes().all(|byte| byte.is_ascii_alphanumeric());
             let good = text == WILDCARD || is_letter || is_container_name(bare);
             good.then(|| text.to_owned())
-                .ok_or("each side is a service's name, container/NAME or *")
+                .ok_or("each side of the rule must be a service name, container/NAME or *")
         };
         Ok(Self {
             from: name(from.trim())?,

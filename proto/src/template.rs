@@ -245,8 +245,8 @@ impl Template<'_, '_> {
     fn render(&self, out: Sink<'_>) -> Result<(), String> {
         let mut rest = self.text;
         while let Some((before, action)) = rest.split_once("{{") {
-            let (action, after) =
-                split_action(action).ok_or("a placeholder that begins with {{ has no }}")?;
+            let (action, after) = split_action(action)
+                .ok_or("a placeholder that begins with {{ has no closing }}")?;
             // "{{- x -}}" trims the surrounding whitespace.
             let trimmed = action.strip_prefix("- ");
             out(match trimmed {
@@ -268,7 +268,7 @@ impl Template<'_, '_> {
         let unknown = || {
             let more = self.find.map_or("", |_| KNOWN_IN_FILES);
             let action = excerpt(action);
-            format!("{{{{{action}}}}} is not known; there are {KNOWN}{more}")
+            format!("{{{{{action}}}}} is not known; supported placeholders are {KNOWN}{more}")
         };
         if let Some(text) = quoted(action) {
             return out(&text);

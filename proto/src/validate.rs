@@ -52,7 +52,7 @@ pub fn duration(
             let parsed = Duration::new(seconds, nanos);
             if parsed > DURATION_MAX {
                 return Err(Invalid::argument(format!(
-                    "{what} is longer than ten years"
+                    "{what} must not be longer than ten years"
                 )));
             }
             Ok(Some(parsed))

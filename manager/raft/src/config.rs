@@ -90,7 +90,9 @@ impl RaftConfig {
     pub(crate) fn core(&self) -> Result<Config, StartError> {
         let ms = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
         if self.snapshot_interval == 0 {
-            return Err(StartError::Config("the snapshot interval is 0".into()));
+            return Err(StartError::Config(
+                "the snapshot interval must be at least 1".into(),
+            ));
         }
         Config {
             cluster_name: self.identity.cluster_id().to_string(),

@@ -40,7 +40,7 @@ pub fn salvage(config: &RaftConfig) -> BoxFuture<'_, Result<State, StartError>> 
             if let EntryPayload::Normal(command) = &entry.payload {
                 let transaction = command.transaction().map_err(failed)?;
                 if transaction.level > LEVEL {
-                    return Err(failed("its log needs a newer swarmd"));
+                    return Err(failed("the raft log needs a newer swarmd"));
                 }
                 // A rejected transaction changes nothing, as in normal operation.
                 let _ = store.commit(entry.log_id.index, &transaction);

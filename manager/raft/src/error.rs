@@ -87,7 +87,9 @@ pub enum StartError {
         expected: String,
     },
     /// `bootstrap` or `join` was called on a directory that already holds a member.
-    #[error("{0} already holds a member of a raft group; start it, or empty the directory")]
+    #[error(
+        "{0} already holds a member of a raft group; start that member, or empty the directory"
+    )]
     NotEmpty(PathBuf),
     /// `start` was called on a directory that holds no member.
     #[error("{0} holds no member of a raft group; bootstrap or join first")]
@@ -102,7 +104,7 @@ pub enum StartError {
     #[error("cannot join the raft group: {0}")]
     Join(String),
     /// The Raft core failed during startup.
-    #[error("the raft core did not start: {0}")]
+    #[error("failed to start the raft core: {0}")]
     Core(String),
 }
 

@@ -297,7 +297,7 @@ impl LogStore {
 }
 
 fn closed() -> io::Error {
-    io::Error::other("the log is closed")
+    io::Error::other("the raft log is closed")
 }
 
 fn bounds(range: &impl RangeBounds<u64>) -> (u64, u64) {
@@ -463,7 +463,7 @@ impl DiskWriter {
                 Err(_) => self.fail(&DiskError::io(
                     "write",
                     self.disk.path(),
-                    io::Error::other("the database panicked"),
+                    io::Error::other("the raft log database panicked"),
                 )),
             }
         }

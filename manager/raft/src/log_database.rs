@@ -318,8 +318,9 @@ impl LogDatabase {
         let mut bytes = 0;
         while let Some(item) = records.next() {
             let (raw_key, value) = item.map_err(|e| self.read_failed(e))?;
-            let (first, part) = parse_key(&raw_key)
-                .ok_or_else(|| self.damaged("raft_log/?".into(), "a key of another form"))?;
+            let (first, part) = parse_key(&raw_key).ok_or_else(|| {
+                self.damaged("raft_log/?".into(), "the key has an unexpected format")
+            })?;
             let found = match self.open_record(first, part, &value)? {
                 LogRecord::Entries(_, entries) => entries,
                 LogRecord::FirstPart(head, begun) => self

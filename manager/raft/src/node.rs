@@ -293,7 +293,7 @@ impl RaftNode {
             let result = tokio::select! {
                 () = self.group.stop.cancelled() => None,
                 () = unreached => Some(Err(format!(
-                    "no manager has reached this one at {} for {UNREACHABLE_AFTER:?}: is that port open to them?",
+                    "no manager has reached this one at {} for {UNREACHABLE_AFTER:?}: check that the other managers can connect to that port",
                     self.group.addr
                 ))),
                 result = join_result.wait_for(Option::is_some) => {
@@ -381,7 +381,7 @@ impl RaftNode {
             if self.group.raft.is_leader()
                 && let Err(error) = self.group.transfer_leadership().await
             {
-                tracing::debug!(%error, "stopping as leader");
+                tracing::debug!(%error, "this manager is stopping while it is the leader");
             }
             self.group.stop.cancel();
             self.tasks.close();
@@ -390,7 +390,7 @@ impl RaftNode {
                 return;
             };
             if let Err(error) = self.group.raft.shutdown().await {
-                tracing::warn!(%error, "the raft core ended abnormally");
+                tracing::warn!(%error, "the raft core stopped abnormally");
             }
             writer.close().await;
             self.snapshots.close().await;
@@ -435,7 +435,7 @@ pub(crate) async fn open(
             return Err(DiskError::damaged(
                 snapshot_dir,
                 "the snapshot",
-                "it is missing, and the log before it has been purged",
+                "the file is missing, and the log before it has been purged",
             ));
         }
         let machine = StateMachine::restore(snapshots, found, meter, later, fatal);

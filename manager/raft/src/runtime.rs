@@ -56,6 +56,6 @@ impl Drop for RaftRuntime {
 /// Raises the priority of the calling thread. Does nothing without the required privilege.
 pub(crate) fn raise_priority() {
     if let Err(error) = rustix::process::setpriority_process(None, NICE) {
-        tracing::debug!(%error, "raft runs without raised priority");
+        tracing::debug!(%error, "cannot raise the scheduling priority of a raft thread; using the default priority");
     }
 }

@@ -53,7 +53,9 @@ impl RaftService {
             Some(peer) => Err(Status::permission_denied(format!(
                 "{peer} is not a manager of this cluster"
             ))),
-            None => Err(Status::unauthenticated("a manager's certificate is needed")),
+            None => Err(Status::unauthenticated(
+                "raft requests require a manager's certificate",
+            )),
         }
     }
 
@@ -112,7 +114,7 @@ impl RaftService {
         while let Some(piece) = pieces.message().await? {
             if data.len() + piece.data.len() > SNAPSHOT_MAX {
                 return Err(Status::resource_exhausted(format!(
-                    "the snapshot has more than {SNAPSHOT_MAX} bytes"
+                    "the snapshot exceeds the limit of {SNAPSHOT_MAX} bytes"
                 )));
             }
             data.extend_from_slice(&piece.data);
@@ -180,7 +182,9 @@ impl raft_server::Raft for RaftService {
         let addr = &request.addr;
         let port = addr.rsplit_once(':').map(|(_, port)| port.parse::<u16>());
         if addr.len() > ADDR_MAX || !matches!(port, Some(Ok(1..))) {
-            return Err(Status::invalid_argument("the address must be host:port"));
+            return Err(Status::invalid_argument(
+                "invalid manager address: expected host:port",
+            ));
         }
         if !self.group.raft.is_leader() {
             return Err(refused(
@@ -222,11 +226,11 @@ impl raft_server::Raft for RaftService {
         let term = Some(request.leader_term).filter(|&term| term > 0);
         let transaction = request
             .transaction
-            .ok_or_else(|| Status::invalid_argument("the transaction is missing"))?;
+            .ok_or_else(|| Status::invalid_argument("the request contains no transaction"))?;
         let command = Command::new(&transaction);
         if command.size() > TRANSACTION_MAX {
             return Err(Status::invalid_argument(format!(
-                "the transaction has {} bytes, more than {TRANSACTION_MAX}",
+                "the transaction has {} bytes, more than the limit of {TRANSACTION_MAX}",
                 command.size()
             )));
         }

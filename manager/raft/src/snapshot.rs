@@ -376,7 +376,7 @@ impl<'a> SnapshotFile<'a> {
             let piece = at + LENGTH..at + LENGTH + length;
             let possible = OVERHEAD..=PIECE_MAX + OVERHEAD;
             if !possible.contains(&length) || piece.end > file.len() {
-                return Err("cut short, or a length is damaged".to_owned());
+                return Err("the snapshot is cut short, or a length field is damaged".to_owned());
             }
             at = piece.end;
             pieces.push((pieces.len() as u64, piece));

@@ -112,7 +112,7 @@ impl StateMachine {
             let transaction = entry.transaction().map_err(|error| error.to_string())?;
             if transaction.level > LEVEL {
                 return Err(format!(
-                    "it needs feature level {}, and this build has {LEVEL}: upgrade this manager",
+                    "the log entry needs feature level {}, and this build has {LEVEL}: upgrade this manager",
                     transaction.level
                 ));
             }

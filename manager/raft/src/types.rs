@@ -169,7 +169,7 @@ pub(crate) enum CodecError {
     Newer(u8),
     #[error("empty")]
     Empty,
-    #[error("not decodable: {0}")]
+    #[error("cannot decode the data: {0}")]
     Invalid(#[from] postcard::Error),
 }
 

@@ -45,7 +45,7 @@ impl Adoption {
                     families.entry(&task.service_id).or_default().push(claim);
                 } else if own_rows.contains(task.id.as_str()) {
                     self.disagreements.insert(format!(
-                        "task {} from {} is not adopted: another node's table does not have it",
+                        "task {} from {} is not adopted: another node's task table does not list it",
                         task_short_name(task),
                         source.name
                     ));

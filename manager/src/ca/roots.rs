@@ -11,8 +11,8 @@ use tonic::Status;
 use crate::clock::span;
 
 fn broken(error: CaError) -> Status {
-    tracing::error!(%error, "the cluster's root cannot be used");
-    Status::internal("the cluster's root cannot be used")
+    tracing::error!(%error, "cannot load the cluster's root CA");
+    Status::internal("cannot load the cluster's root CA")
 }
 
 pub(super) fn from_pem(cert: &[u8], key: &[u8]) -> Result<RootCa, CaError> {

@@ -42,13 +42,13 @@ pub(crate) fn begin(
         (1..=PEM_MAX, 1..=PEM_MAX) => from_pem(&given.cert_pem, &given.key_pem),
         _ => {
             return Err(Status::invalid_argument(
-                "a root needs its certificate and its key, of at most 8 KiB each",
+                "a root CA requires both a certificate and a key, of at most 8 KiB each",
             ));
         }
     };
     let next = next.map_err(|error| {
         Status::invalid_argument(format!(
-            "{error}; both must be PEM, the key in PKCS#8 (`openssl pkey -in KEY` makes that)"
+            "{error}; both must be PEM, the key in PKCS#8 (convert it with `openssl pkey -in KEY`)"
         ))
     })?;
     let present = root_of(cluster)?;
@@ -110,7 +110,7 @@ pub(crate) async fn run(context: LoopContext) {
                     .propose(vec![update(object::Object::Cluster(cluster))])
                     .await
             {
-                tracing::debug!(%error, "the new root could not be written; trying again");
+                tracing::debug!(%error, "failed to store the new root CA; retrying");
                 tokio::time::sleep(RETRY).await;
             } else if feed.next(&context).await.is_none() {
                 return;

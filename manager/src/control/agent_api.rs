@@ -45,7 +45,7 @@ fn data(state: &State, task: &Task, kind: ObjectKind, id: &str) -> Result<bytes:
     let mut container = container.unwrap_or_default();
     if !files_of(&container, kind).iter().any(|file| file.id == id) {
         return Err(Status::permission_denied(
-            "the task does not have this file",
+            "the task does not use the requested secret or config",
         ));
     }
     let gone = || Status::not_found(format!("{} {id} not found", kind.word()));

@@ -30,7 +30,7 @@ pub(super) fn node_of<T>(request: &Request<T>) -> Result<NodeId, Status> {
 impl Control {
     async fn attach(&self, request: AttachRequest, node: NodeId) -> Result<AttachResponse, Status> {
         if !is_id(&request.id) {
-            return Err(Status::invalid_argument("the attachment has no ID"));
+            return Err(Status::invalid_argument("the network attachment has no ID"));
         }
         let state = self.state().await?;
         let id = network_id(&state, &request.network)?;
@@ -56,7 +56,9 @@ impl Control {
                     attachment: Some(task),
                     network: Some(network),
                 }),
-                false => Err(Status::already_exists("the attachment's ID is taken")),
+                false => Err(Status::already_exists(
+                    "the network attachment's ID is already in use",
+                )),
             };
         }
         let named = NetworkAttachmentConfig {

@@ -74,7 +74,7 @@ impl Control {
         }
         if new.client_certificates.len() >= CERTIFICATES_MAX {
             return Err(Status::resource_exhausted(format!(
-                "there are {CERTIFICATES_MAX} certificates already: revoke one that is not used any more"
+                "the limit of {CERTIFICATES_MAX} client certificates is reached: revoke an unused one"
             )));
         }
         let root = root_of(old)?;

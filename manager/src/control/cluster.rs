@@ -135,8 +135,9 @@ impl Control {
             .root_ca
             .as_mut()
             .ok_or_else(|| Status::internal("the cluster has no root certificate"))?;
-        let digest = RootDigest::of_pem(&root.cert_pem)
-            .map_err(|error| Status::internal(format!("the cluster's root: {error}")))?;
+        let digest = RootDigest::of_pem(&root.cert_pem).map_err(|error| {
+            Status::internal(format!("invalid root CA of the cluster: {error}"))
+        })?;
         let token = JoinToken::generate(&digest).as_str().to_owned();
         let stored = root.join_tokens.get_or_insert_default();
         match role {

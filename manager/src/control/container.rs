@@ -72,7 +72,8 @@ impl Control {
 }
 
 fn checked(given: Option<ClusterContainer>) -> Result<ClusterContainer, Status> {
-    let given = given.ok_or_else(|| Status::invalid_argument("the container is missing"))?;
+    let given =
+        given.ok_or_else(|| Status::invalid_argument("the request contains no container"))?;
     if !is_container_name(&given.name) {
         return Err(Status::invalid_argument(format!(
             "Invalid container name ({}), only [a-zA-Z0-9][a-zA-Z0-9_.-] are allowed",

@@ -32,7 +32,7 @@ pub(super) fn check(
     {
         None => Ok(()),
         Some((name, number)) => Err(tonic::Status::invalid_argument(format!(
-            "filter {name} has {number} values, more than {VALUES_MAX}"
+            "filter {name} has {number} values, more than the limit of {VALUES_MAX}"
         ))),
     }
 }

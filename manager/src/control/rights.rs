@@ -149,7 +149,7 @@ struct Deployer<'a> {
 }
 
 fn for_admins<T>(what: &str) -> Result<T, String> {
-    Err(format!("{what} needs the role admin"))
+    Err(format!("{what} needs the admin role"))
 }
 
 impl Deployer<'_> {

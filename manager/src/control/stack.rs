@@ -49,8 +49,9 @@ impl Control {
         let mut wanted = DesiredStack::default();
         let (mut bytes, mut count) = (0, 0);
         while let Some(StackPart { part }) = parts.message().await? {
-            let part =
-                part.ok_or_else(|| Status::invalid_argument("a part of the stack is empty"))?;
+            let part = part.ok_or_else(|| {
+                Status::invalid_argument("the deploy request contains an empty part of the stack")
+            })?;
             bytes += match &part {
                 Part::Head(_) => 0,
                 Part::Network(spec) => spec.encoded_len(),

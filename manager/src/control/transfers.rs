@@ -27,7 +27,7 @@ const SLOTS: usize = 4;
 pub(super) struct Transfers {
     threads: Threads,
     slots: Arc<Semaphore>,
-    /// One permit for each node with a request.
+    /// A one-permit semaphore for each node that has a request in progress.
     nodes: Mutex<HashMap<NodeId, Weak<Semaphore>>>,
 }
 

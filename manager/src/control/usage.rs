@@ -86,7 +86,7 @@ impl Control {
     ) -> Result<RebalanceResponse, Status> {
         if !(1..=BUDGET_MAX).contains(&request.budget) {
             return Err(Status::invalid_argument(format!(
-                "the budget must be 1 to {BUDGET_MAX} moves"
+                "invalid rebalance budget: expected 1 to {BUDGET_MAX} task moves"
             )));
         }
         let state = self.state().await?;

@@ -37,7 +37,7 @@ fn bounded(whose: &str, spec: &impl prost::Message) -> Result<(), Invalid> {
     match spec.encoded_len() {
         size if size <= SPEC_MAX => Ok(()),
         size => Err(Invalid::argument(format!(
-            "the {whose}'s spec has {size} bytes, more than {SPEC_MAX}"
+            "the {whose}'s spec has {size} bytes, more than the limit of {SPEC_MAX}"
         ))),
     }
 }
@@ -75,7 +75,7 @@ pub fn rights(rights: &Rights) -> Result<(), Invalid> {
             "an admin cannot have limits: use the role deploy or read",
         )),
         Ok(_) if prost::Message::encoded_len(rights) > BYTES_MAX => Err(Invalid::argument(
-            format!("the limits have more than {BYTES_MAX} bytes"),
+            format!("the role's limits exceed the maximum size of {BYTES_MAX} bytes"),
         )),
         Ok(_) => text::labels("limit", &rights.labels),
     }
@@ -130,7 +130,7 @@ pub fn cluster_spec(spec: &ClusterSpec) -> Result<(), Invalid> {
         && limit > TASK_HISTORY_MAX
     {
         return Err(Invalid::argument(format!(
-            "task history limit {limit} is more than {TASK_HISTORY_MAX}"
+            "task history limit {limit} exceeds the maximum of {TASK_HISTORY_MAX}"
         )));
     }
     if let Some(period) = duration("heartbeat period", spec.heartbeat_period.as_ref())?
@@ -195,7 +195,7 @@ mod tests {
                 task_history_limit: Some(1 << 40),
                 ..Default::default()
             })
-            .contains("more than 1000")
+            .contains("exceeds the maximum of 1000")
         );
     }
 
@@ -231,7 +231,12 @@ mod tests {
             assert_eq!(result, Ok(()));
         }
         for result in results(SPEC_MAX + 1024) {
-            assert!(result.unwrap_err().to_string().contains("more than 983040"));
+            assert!(
+                result
+                    .unwrap_err()
+                    .to_string()
+                    .contains("more than the limit of 983040")
+            );
         }
     }
 

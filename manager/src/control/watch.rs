@@ -84,7 +84,7 @@ impl Control {
         } else {
             if request.resume_from > read.index() {
                 return Err(Status::out_of_range(format!(
-                    "index {} is not reached yet: the newest is {}; start again from a snapshot",
+                    "index {} is not reached yet: the latest index is {}; start again from a snapshot",
                     request.resume_from,
                     read.index()
                 )));
@@ -119,7 +119,7 @@ impl Control {
     }
 }
 
-/// One caller's watch.
+/// The state of one client's watch stream.
 struct Watcher {
     filter: Filter,
     watch: Watch,
@@ -250,7 +250,7 @@ impl Filter {
         ] {
             if number > VALUES_MAX {
                 return Err(Status::invalid_argument(format!(
-                    "{what} has {number} values, more than {VALUES_MAX}"
+                    "{what} has {number} values, more than the limit of {VALUES_MAX}"
                 )));
             }
         }

@@ -541,10 +541,10 @@ impl Registry {
         match entry.queue.try_send(update) {
             Ok(()) => entry.sending = true,
             Err(mpsc::error::TrySendError::Full(_)) => {
-                tracing::warn!(node = %node_id, "the agent does not keep up; ending its session");
+                tracing::warn!(node = %node_id, "the agent reads its assignments too slowly; closing its session");
                 self.end(
                     node_id,
-                    Status::resource_exhausted("the agent does not keep up"),
+                    Status::resource_exhausted("the agent reads its assignments too slowly"),
                 );
             }
             Err(mpsc::error::TrySendError::Closed(_)) => {

@@ -158,7 +158,7 @@ impl IntakeLoop {
                 }
                 Err(ProposeError::Stopping) => return false,
                 Err(error @ (ProposeError::TooLarge { .. } | ProposeError::TooNew(_))) => {
-                    tracing::error!(%error, "reports were dropped");
+                    tracing::error!(%error, "agents' status reports were dropped");
                     return true;
                 }
                 Err(
@@ -166,7 +166,7 @@ impl IntakeLoop {
                     | ProposeError::Unknown(_)
                     | ProposeError::Denied(_)),
                 ) => {
-                    tracing::debug!(%error, "reports are kept until there is a leader");
+                    tracing::debug!(%error, "keeping agents' status reports until there is a leader");
                     tokio::select! {
                         () = self.cancel.cancelled() => return false,
                         _ = leadership.changed() => {}

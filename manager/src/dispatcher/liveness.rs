@@ -289,7 +289,7 @@ impl Liveness {
                     // another update.
                     tracing::info!(
                         reason,
-                        "this node is no longer a manager; ending its agents' sessions"
+                        "this node is no longer a manager; closing its agents' sessions"
                     );
                     cancel.cancel();
                     return;
@@ -357,7 +357,7 @@ impl Liveness {
             return match self.receive(report, &self.shared.node_id) {
                 true => Ok(true),
                 false => Err(ReportError::later(
-                    "this manager is still starting as the leader",
+                    "this manager has just become the leader and is not ready yet",
                 )),
             };
         }
@@ -381,7 +381,7 @@ impl Liveness {
                 Err(ReportError::Demoted(status.message().to_owned()))
             }
             Ok(Err(status)) => Err(ReportError::Later(status.to_string())),
-            Err(_) => Err(ReportError::later("the report timed out")),
+            Err(_) => Err(ReportError::later("the liveness report timed out")),
         }
     }
 
@@ -512,7 +512,9 @@ impl liveness_server::Liveness for Liveness {
         }
         let report = request.into_inner();
         if report.node_ids.len().max(report.left.len()) > REPORT_MAX {
-            return Err(Status::invalid_argument("the report names too many nodes"));
+            return Err(Status::invalid_argument(
+                "the liveness report lists too many nodes",
+            ));
         }
         match self.receive(report, &peer.node_id) {
             true => Ok(Response::new(LivenessAck {})),

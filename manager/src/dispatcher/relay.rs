@@ -194,7 +194,7 @@ impl Relay {
         let message = Box::new(ManagerMessage {
             message: Some(open),
         });
-        let lost = || Status::unavailable("the session of the node has just ended: try again");
+        let lost = || Status::unavailable("the node's session has just closed: try again");
         session.send(Ok(message)).await.map_err(|_| lost())?;
         // Do not keep the session's stream open while waiting.
         drop(session);
@@ -324,7 +324,9 @@ impl relay_server::Relay for Relay {
         let session = self.session(&node_id).ok_or_else(no_session)?;
         let opened =
             tokio::time::timeout(RELAY_MAX, self.open_via_session(&node_id, session)).await;
-        let mut node = opened.map_err(|_| Status::unavailable("the node does not answer"))??;
+        let mut node = opened.map_err(|_| {
+            Status::unavailable("the node did not respond to the relayed request")
+        })??;
         let (mut caller, response) = self.tunnel(inbound);
         self.0.running.spawn(async move {
             // An error at either end closes the other.
@@ -340,8 +342,9 @@ impl relay_server::Relay for Relay {
 /// Reads the first chunk of a call, which identifies the connection.
 async fn first(inbound: &mut Streaming<RelayChunk>) -> Result<RelayChunk, Status> {
     let first = tokio::time::timeout(RELAY_MAX, inbound.message()).await;
-    let first =
-        first.map_err(|_| Status::deadline_exceeded("timed out waiting for the first chunk"))??;
+    let first = first.map_err(|_| {
+        Status::deadline_exceeded("timed out waiting for the first chunk of the relayed connection")
+    })??;
     first.ok_or_else(|| {
         Status::invalid_argument("the stream ended before the chunk that identifies the connection")
     })

@@ -79,7 +79,7 @@ impl dispatcher_server::Dispatcher for Sessions {
             Some(peer) => peer.node_id.clone(),
             None => {
                 return Err(Status::unauthenticated(
-                    "a session needs a node's certificate",
+                    "an agent session requires a node's certificate",
                 ));
             }
         };
@@ -173,7 +173,7 @@ impl Session {
             first.and_then(|first| first.message)
         else {
             return Err(Status::invalid_argument(
-                "the first message of a session must be register",
+                "the first message of a session must be a Register message",
             ));
         };
         let state = self.member_state().await?;
@@ -274,7 +274,7 @@ impl Session {
             missed_heartbeats = MissedHeartbeats::default();
             let message = match message {
                 Ok(Some(message)) => message.message,
-                Ok(None) => return Status::cancelled("the agent has ended the session"),
+                Ok(None) => return Status::cancelled("the agent closed the session"),
                 Err(status) => return status,
             };
             match message {
@@ -307,10 +307,12 @@ impl Session {
                         return refused;
                     }
                     self.sessions.liveness.left(&self.node_id);
-                    return Status::ok("the node leaves");
+                    return Status::ok("the node is leaving the swarm");
                 }
                 Some(agent_message::Message::Register(_)) => {
-                    return Status::invalid_argument("a session registers once");
+                    return Status::invalid_argument(
+                        "the agent sent a second Register message in the same session",
+                    );
                 }
                 Some(
                     report @ (agent_message::Message::Status(_)

@@ -218,7 +218,7 @@ fn holders_of(
 fn explained(task: &Task, count: usize) -> Task {
     let mut task = task.clone();
     let nodes = if count == 1 { "node" } else { "nodes" };
-    let message = format!("waiting for {count} {nodes} to acknowledge that it ends");
+    let message = format!("waiting for {count} {nodes} to acknowledge that the task is stopping");
     let status = task.status.get_or_insert_default();
     status.message.clone_from(&message);
     status.reason = Some(Reason {
@@ -353,7 +353,7 @@ mod tests {
         let status = world.state.task("t1").unwrap().status.clone().unwrap();
         assert_eq!(
             status.message,
-            "waiting for 2 nodes to acknowledge that it ends"
+            "waiting for 2 nodes to acknowledge that the task is stopping"
         );
         assert_eq!(status.state(), TaskState::Running);
         world.now += WITHDRAWAL_MAX - WITHDRAWAL_EXPLAINED;

@@ -110,14 +110,14 @@ async fn pass(context: &LoopContext, reasons: &mut BTreeMap<NodeId, String>) -> 
             match step {
                 Step::Write(group) => {
                     if let Err(error) = context.propose(group).await {
-                        tracing::debug!(%error, "a role could not be written; trying again");
+                        tracing::debug!(%error, "failed to store a node's role change; retrying");
                         done = false;
                     }
                 }
                 Step::RemoveMember { node, raft_id } => {
                     match context.consensus.remove_member(raft_id).await {
                         Ok(()) => {
-                            tracing::info!(%node, raft_id, "no longer a member of the raft group");
+                            tracing::info!(%node, raft_id, "the node is no longer a member of the raft group");
                             reasons.remove(&node);
                             removed = true;
                         }

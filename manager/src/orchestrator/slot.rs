@@ -466,7 +466,7 @@ impl<'a> Pass<'a> {
         let refused = refused.or_else(|| {
             (waits && self.has_slot_addresses()).then(|| Reason {
                 code: RESTART_DELAYED.to_owned(),
-                message: "the task before it has the slot's address until it has ended, or its node is removed".to_owned(),
+                message: "the previous task keeps the slot's address until it stops or its node is removed".to_owned(),
                 since: Some(timestamp(self.now)),
                 ..Reason::default()
             })

@@ -88,7 +88,7 @@ pub(crate) async fn run(context: LoopContext) {
                     .and_then(|network| decide(&state, network))
                     && let Err(error) = context.propose(group).await
                 {
-                    tracing::debug!(%error, "a network could not grow; trying again");
+                    tracing::debug!(%error, "failed to add a subnet to a network; retrying");
                     tokio::time::sleep(RETRY).await;
                     due.insert(id);
                 }

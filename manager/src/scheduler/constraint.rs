@@ -61,7 +61,7 @@ pub enum ConstraintError {
         expected: &'static str,
     },
     /// The text is longer than [`CONSTRAINT_MAX`].
-    #[error("constraint has {0} bytes, more than {CONSTRAINT_MAX}")]
+    #[error("constraint has {0} bytes, more than the limit of {CONSTRAINT_MAX}")]
     TooLong(usize),
 }
 

@@ -31,7 +31,9 @@ pub(crate) fn with_volume_node(state: &State, node: &str, message: &str) -> Stri
     let node = state.node(node);
     let name = node.and_then(|node| node.description.as_ref());
     let name = name.map_or("another node", |description| description.hostname.as_str());
-    format!("its volumes are on {name}: {message}; `swarm node rm --force {name}` gives them up")
+    format!(
+        "its volumes are on {name}: {message}; `swarm node rm --force {name}` abandons those volumes"
+    )
 }
 
 /// Describes one node's obstacle: "1GiB of 4GiB of memory is free, and each task reserves 2GiB".
@@ -42,7 +44,7 @@ pub(crate) fn of_node(needs: &Needs, obstacle: Obstacle, info: &NodeInfo) -> Str
         Obstacle::Down => "down".to_owned(),
         Obstacle::Paused => "paused: it takes no new tasks".to_owned(),
         Obstacle::Drained => "drained: it takes no tasks".to_owned(),
-        Obstacle::Old => "its swarmd is too old for this task".to_owned(),
+        Obstacle::Old => "the node's swarmd is too old for this task".to_owned(),
         Obstacle::Cpu => format!(
             "{} of {} CPUs are free, and each task reserves {}",
             in_cpus(info.cpus_free.max(0)),
@@ -71,7 +73,7 @@ pub(crate) fn of_node(needs: &Needs, obstacle: Obstacle, info: &NodeInfo) -> Str
             });
             format!("{own} is not among the image's platforms")
         }
-        Obstacle::Full => "it has reached its task limit".to_owned(),
+        Obstacle::Full => "the node has reached its task limit".to_owned(),
         Obstacle::Port(port) => {
             let taken = node.and_then(|node| node.description.as_ref());
             let mut taken = taken.iter().flat_map(|known| &known.taken_ports);
@@ -80,7 +82,7 @@ pub(crate) fn of_node(needs: &Needs, obstacle: Obstacle, info: &NodeInfo) -> Str
             format!("port {port} is taken: {holder} has it")
         }
         Obstacle::MaxReplicas => format!(
-            "it has {} tasks of the service, the maximum per node",
+            "the node has {} tasks of the service, the maximum per node",
             needs.max_replicas
         ),
     }

@@ -50,7 +50,7 @@ pub enum ProposeError {
     #[error("this manager is no longer allowed to write: {0}")]
     Denied(String),
     /// The transaction exceeds the size limit.
-    #[error("the transaction has {size} bytes, more than {limit}")]
+    #[error("the transaction has {size} bytes, more than the limit of {limit}")]
     TooLarge {
         /// Encoded size in bytes.
         size: usize,

@@ -57,7 +57,7 @@ impl State {
     ) -> Result<Self, Rejection> {
         let cluster = self
             .cluster()
-            .ok_or_else(|| reject(Code::NotFound, "it holds no cluster"))?;
+            .ok_or_else(|| reject(Code::NotFound, "the state contains no cluster"))?;
         let epoch = (now.as_secs() * ENTRIES_PER_SECOND).max(self.index + ENTRIES_PER_SECOND);
         let at = Timestamp::from(std::time::UNIX_EPOCH + now);
         let mut draft = Draft::new(self.at_index(epoch), epoch, Some(at));

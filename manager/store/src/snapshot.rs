@@ -170,12 +170,14 @@ impl State {
         open: impl Fn(&P) -> Result<B, String> + Sync,
     ) -> Result<Self, DecodeError> {
         let open = |piece: &P| open(piece).map_err(DecodeError::Damaged);
-        let (first, pieces) = pieces.split_first().ok_or_else(|| damaged("it is empty"))?;
+        let (first, pieces) = pieces
+            .split_first()
+            .ok_or_else(|| damaged("the file is empty"))?;
         let first = open(first)?;
         // Check the format and feature level before decoding anything else.
         let (header, rest) = split_record(first.as_ref())?;
         let Record::Header(header) = read_record(header, FORMAT)? else {
-            return Err(damaged("it does not begin with a header"));
+            return Err(damaged("the file does not begin with a header"));
         };
         let format = header.format;
         let mut restorer = Restorer::new(header)?;
@@ -206,7 +208,7 @@ impl State {
                     continue;
                 };
                 let decoded = worker.recv();
-                restorer.take(decoded.map_err(|_| damaged("it cannot be decoded"))??)?;
+                restorer.take(decoded.map_err(|_| damaged("a record cannot be decoded"))??)?;
             }
             restorer.finish()
         })
@@ -326,7 +328,7 @@ impl Restorer {
                 let queued = match wanted.kind() {
                     ObjectKind::Task => Waiter::Task(TaskId::from(wanted.id)),
                     ObjectKind::Service => Waiter::Service(ServiceId::from(wanted.id)),
-                    _ => return Err(damaged("a waiter of an unknown kind")),
+                    _ => return Err(damaged("the address queue has an entry of an unknown kind")),
                 };
                 let network = NetworkId::from(waiter.network_id);
                 let ipam = &mut self.state.ipam;
@@ -391,7 +393,7 @@ impl Restorer {
 
     fn finish(mut self) -> Result<State, DecodeError> {
         if !self.ended {
-            return Err(damaged("it is cut off"));
+            return Err(damaged("the file is cut off"));
         }
         self.flush_service_group();
         let state = self.state;
@@ -447,13 +449,14 @@ fn read_record(record: &[u8], format: u32) -> Result<Record, DecodeError> {
     Ok(match record.record {
         Some(Read::Header(header)) => Record::Header(header),
         Some(Read::Object(object)) => {
-            let object = stored(object).ok_or_else(|| damaged("an object of an unknown kind"))?;
+            let object =
+                stored(object).ok_or_else(|| damaged("found an object of an unknown kind"))?;
             Record::Object(object, spec)
         }
         Some(Read::Cursors(cursors)) => Record::Cursors(cursors),
         Some(Read::Waiter(waiter)) => Record::Waiter(waiter),
         Some(Read::End(end)) => Record::End(end),
-        None => return Err(damaged("a record of an unknown kind")),
+        None => return Err(damaged("found a record of an unknown kind")),
     })
 }
 
@@ -463,7 +466,7 @@ fn split_record(bytes: &[u8]) -> Result<(&[u8], &[u8]), DecodeError> {
     for position in 0..5 {
         let byte = *bytes
             .get(position)
-            .ok_or_else(|| damaged("it is cut off"))?;
+            .ok_or_else(|| damaged("the file is cut off"))?;
         length |= u64::from(byte & 0x7f) << (7 * position);
         if byte & 0x80 == 0 {
             if length > RECORD_MAX {
@@ -472,10 +475,10 @@ fn split_record(bytes: &[u8]) -> Result<(&[u8], &[u8]), DecodeError> {
             let rest = &bytes[position + 1..];
             let length = usize::try_from(length).unwrap_or(usize::MAX);
             let split = rest.split_at_checked(length);
-            return split.ok_or_else(|| damaged("it is cut off"));
+            return split.ok_or_else(|| damaged("the file is cut off"));
         }
     }
-    Err(damaged("a record is too long"))
+    Err(damaged("a record exceeds the size limit"))
 }
 
 #[cfg(test)]

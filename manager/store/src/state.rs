@@ -135,7 +135,7 @@ impl State {
         let all = K::all_mut(&mut self.objects);
         match all.insert(K::Id::from(object.id()), object) {
             None => Ok(()),
-            Some(_) => Err("it contains an object twice".to_owned()),
+            Some(_) => Err("the snapshot contains an object twice".to_owned()),
         }
     }
 

@@ -48,7 +48,7 @@ pub struct Watch {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum WatchError {
     /// The requested changes are no longer retained. The watcher must restart from a snapshot.
-    #[error("changes after {after} are no longer remembered; start again from a snapshot")]
+    #[error("changes after {after} are no longer available; start again from a snapshot")]
     Lagged {
         /// The last index that was delivered.
         after: u64,

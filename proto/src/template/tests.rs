@@ -123,9 +123,16 @@ fn an_unknown_placeholder_is_refused_with_the_valid_ones() {
         "{{.Service.Labels.a b}}",
     ] {
         let error = fill(text, 1).unwrap_err();
-        assert!(error.contains("there are .Service.ID"), "{error}");
+        assert!(
+            error.contains("supported placeholders are .Service.ID"),
+            "{error}"
+        );
     }
-    assert!(fill("{{.Task.Slot", 1).unwrap_err().contains("has no }}"));
+    assert!(
+        fill("{{.Task.Slot", 1)
+            .unwrap_err()
+            .contains("has no closing }}")
+    );
 }
 
 #[test]

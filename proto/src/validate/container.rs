@@ -261,7 +261,7 @@ fn volume(mount: &Mount) -> Result<(), Invalid> {
     // The name becomes a directory name on each node.
     if !name.is_empty() && !is_container_name(name) {
         return Err(Invalid::argument(format!(
-            "invalid volume name {}: only [a-zA-Z0-9][a-zA-Z0-9_.-] are allowed; a directory of the node needs type=bind",
+            "invalid volume name {}: only [a-zA-Z0-9][a-zA-Z0-9_.-] are allowed; to mount a host directory, use type=bind",
             text::quoted(name)
         )));
     }
@@ -294,7 +294,7 @@ fn tmpfs(mount: &Mount) -> Result<(), Invalid> {
     }
     if mount.tmpfs_mode > 0o7777 {
         return Err(Invalid::argument(format!(
-            "tmpfs mode {:o} is more than 7777",
+            "tmpfs mode {:o} exceeds the maximum of 7777",
             mount.tmpfs_mode
         )));
     }

@@ -31,7 +31,7 @@ pub fn host_options(options: &HostOptions) -> Result<(), Invalid> {
         text::line("device", &device.path_in_container)?;
         if device.path_on_host.is_empty() || !is_device_access(&device.access) {
             return Err(Invalid::argument(format!(
-                "invalid device {}: expected a path of the node, as in /dev/fuse or /dev/sda:/dev/xvda:r",
+                "invalid device {}: expected a path on the node, as in /dev/fuse or /dev/sda:/dev/xvda:r",
                 text::quoted(&device.path_on_host)
             )));
         }

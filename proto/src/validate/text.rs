@@ -63,7 +63,7 @@ pub fn labels(what: &str, labels: &BTreeMap<String, String>) -> Result<(), Inval
     count(what, labels.len(), LABELS_MAX)?;
     for (key, value) in labels {
         if key.is_empty() {
-            return Err(Invalid::argument(format!("{what} with an empty key")));
+            return Err(Invalid::argument(format!("{what} has an empty key")));
         }
         if key.len() > KEY_MAX || key.chars().any(|c| c.is_whitespace() || c.is_control()) {
             return Err(Invalid::argument(format!(
@@ -92,7 +92,7 @@ pub fn variable(text: &str) -> Result<(), Invalid> {
 pub fn short(what: &str, text: &str) -> Result<(), Invalid> {
     if text.len() > TEXT_MAX {
         return Err(Invalid::argument(format!(
-            "{what} has {} bytes, more than {TEXT_MAX}",
+            "{what} has {} bytes, more than the limit of {TEXT_MAX}",
             text.len()
         )));
     }
@@ -120,7 +120,7 @@ pub fn line(what: &str, text: &str) -> Result<(), Invalid> {
 pub fn count(what: &str, number: usize, limit: usize) -> Result<(), Invalid> {
     if number > limit {
         return Err(Invalid::argument(format!(
-            "{what} has {number} values, more than {limit}"
+            "{what} has {number} values, more than the limit of {limit}"
         )));
     }
     Ok(())

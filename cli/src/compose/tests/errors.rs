@@ -140,7 +140,7 @@ fn invalid_service_keys_give_exact_messages() {
         ),
         (
             "tmpfs: '/t:mode=17777'",
-            "tmpfs: tmpfs mode 17777 is more than 7777",
+            "tmpfs: tmpfs mode 17777 exceeds the maximum of 7777",
         ),
         (
             "tmpfs: '/t:size=big'",

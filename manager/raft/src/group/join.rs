@@ -56,7 +56,7 @@ impl Group {
         // promotion yet rely on the certificate to learn that this node is a manager again.
         if state.effective_role(node_id, caller.role, caller.as_of) != Some(NodeRole::Manager) {
             return Err(Status::permission_denied(format!(
-                "the certificate of node {node_id} is from before it became a manager; it must be renewed first"
+                "the certificate of node {node_id} was issued before it became a manager; it must be renewed first"
             )));
         }
         if request.raft_id == 0 {
@@ -275,7 +275,7 @@ impl Group {
                     return Err(JoinRejection::Refused(status.message().to_owned()));
                 }
                 Err(status) => {
-                    tracing::debug!(%addr, reason = status.message(), "not admitted to the raft group yet");
+                    tracing::debug!(%addr, reason = status.message(), "this manager is not admitted to the raft group yet");
                     candidates.extend(leader_hint(&status));
                 }
             }

@@ -149,7 +149,9 @@ impl Group {
                 Ok(Err(RaftError::APIError(error))) => error,
                 Ok(Err(RaftError::Fatal(error))) => return Err(failed(error)),
                 Err(_) => {
-                    return Err(failed(format!("not committed within {CHANGE_MAX:?}")));
+                    return Err(failed(format!(
+                        "the membership change was not committed within {CHANGE_MAX:?}"
+                    )));
                 }
             };
             let wait = matches!(
@@ -296,7 +298,7 @@ impl Group {
 pub(super) fn may_remove(members: &[Member], raft_id: u64) -> Result<(), String> {
     let voters: Vec<&Member> = members.iter().filter(|member| member.voter).collect();
     if voters.len() <= 1 {
-        return Err("it is the last manager".into());
+        return Err("the node is the last manager".into());
     }
     let down: Vec<&str> = voters
         .iter()
@@ -346,7 +348,7 @@ mod tests {
     fn removal_that_would_lose_quorum_is_refused_with_the_reason() {
         assert_eq!(
             may_remove(&members(&[true]), 1).unwrap_err(),
-            "it is the last manager"
+            "the node is the last manager"
         );
         let reason = may_remove(&members(&[true, true, false]), 2).unwrap_err();
         assert!(

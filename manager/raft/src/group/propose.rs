@@ -39,7 +39,9 @@ impl Group {
             }
         };
         match written {
-            Err(_) => unknown(format!("not committed within {COMMIT_MAX:?}")),
+            Err(_) => unknown(format!(
+                "the transaction was not committed within {COMMIT_MAX:?}"
+            )),
             Ok(Ok(written)) => match written.data.0 {
                 Ok(()) => Ok(written.log_id.index),
                 Err(rejection) => Err(LocalError::Failed(ProposeError::Rejected(rejection))),

@@ -33,7 +33,9 @@ impl Group {
         let confirming = self.raft.get_read_log_id(ReadPolicy::ReadIndex);
         let no_leader = |reason: String| Err(LocalError::Failed(ReadError::NoLeader(reason)));
         match tokio::time::timeout(READ_MAX, confirming).await {
-            Err(_) => no_leader(format!("no quorum has answered within {READ_MAX:?}")),
+            Err(_) => no_leader(format!(
+                "no quorum of managers responded within {READ_MAX:?}"
+            )),
             Ok(Ok((read, _))) => Ok(read.index()),
             Ok(Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(forward)))) => {
                 Err(self.not_leader(forward))

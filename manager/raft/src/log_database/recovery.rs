@@ -23,8 +23,9 @@ impl LogDatabase {
         let mut records = self.log.range(Bound::Unbounded, Bound::Unbounded);
         while let Some(item) = records.next() {
             let (raw_key, value) = item.map_err(|e| self.read_failed(e))?;
-            let (first, part) = parse_key(&raw_key)
-                .ok_or_else(|| self.damaged("raft_log/?".into(), "a key of another form"))?;
+            let (first, part) = parse_key(&raw_key).ok_or_else(|| {
+                self.damaged("raft_log/?".into(), "the key has an unexpected format")
+            })?;
             if part != 0 && first < floor {
                 // Left over from an interrupted purge.
                 continue;
@@ -41,7 +42,10 @@ impl LogDatabase {
                             break;
                         }
                         None => {
-                            return Err(self.damaged(key_name(first, 0), "parts are missing"));
+                            return Err(self.damaged(
+                                key_name(first, 0),
+                                "some of the entry's parts are missing",
+                            ));
                         }
                     }
                 }
@@ -51,7 +55,7 @@ impl LogDatabase {
                 return Err(self.damaged(
                     key_name(first, 0),
                     format!(
-                        "it expects a preceding entry of term {}, but that entry has term {}",
+                        "the entry expects a preceding entry of term {}, but that entry has term {}",
                         head.after.term, after.term
                     ),
                 ));

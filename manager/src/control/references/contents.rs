@@ -108,5 +108,5 @@ impl<'a> Contents<'a> {
 }
 
 fn text_of(spec: &FileSpec) -> Result<&str, String> {
-    std::str::from_utf8(&spec.data).map_err(|_| "a template must be text".to_owned())
+    std::str::from_utf8(&spec.data).map_err(|_| "a template must be text (valid UTF-8)".to_owned())
 }

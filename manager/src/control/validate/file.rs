@@ -36,7 +36,8 @@ pub fn file(kind: ObjectKind, spec: &FileSpec) -> Result<(), Invalid> {
         "" => Ok(()),
         "golang" => {
             let text = std::str::from_utf8(&spec.data);
-            let text = text.map_err(|_| Invalid::argument("a template must be text"))?;
+            let text =
+                text.map_err(|_| Invalid::argument("a template must be text (valid UTF-8)"))?;
             template::check(text).map_err(Invalid::argument)
         }
         other => Err(Invalid::argument(format!(

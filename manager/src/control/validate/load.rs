@@ -31,7 +31,7 @@ pub(super) fn silence(policy: &SilencePolicy, spec: &ServiceSpec) -> Result<(), 
             policy.action
         ))),
         Ok(_) if spec.is_job() => Err(Invalid::argument(
-            "the tasks of a job are replaced when their node is down: leave out --on-silence",
+            "the tasks of a job are replaced when their node is down: omit --on-silence",
         )),
         Ok(SilenceAction::Stop) if after < STOP_AFTER_MIN => Err(Invalid::argument(format!(
             "the delay of --on-silence stop must be at least {STOP_AFTER_MIN:?}: a node may need that long to reconnect to another manager"

@@ -256,7 +256,7 @@ fn usable(spec: &NetworkSpec, subnet: &IpNet) -> Result<(), Invalid> {
         }
         _ if is_reserved => "these addresses are reserved",
         IpNet::V6(_) if !spec.ipv6 => "the network must be created with --ipv6",
-        IpNet::V4(_) if spec.no_ipv4 => "the network has no IPv4",
+        IpNet::V4(_) if spec.no_ipv4 => "IPv4 is disabled on the network",
         _ => return Ok(()),
     };
     Err(Invalid::argument(format!("invalid subnet {subnet}: {why}")))

@@ -104,7 +104,7 @@ fn schedule(spec: &ServiceSpec, schedule: &JobSchedule) -> Result<(), Invalid> {
     text::line("schedule", &schedule.cron)?;
     text::line("time zone", &schedule.time_zone)?;
     Overlap::try_from(schedule.overlap)
-        .map_err(|_| Invalid::argument(format!("unknown overlap {}", schedule.overlap)))?;
+        .map_err(|_| Invalid::argument(format!("unknown overlap policy {}", schedule.overlap)))?;
     let timer = CronSchedule::parse(schedule).map_err(Invalid::argument)?;
     // Any schedule that ever fires also fires after this fixed time in 2023, so the check needs no
     // clock.
@@ -124,7 +124,10 @@ fn dependencies(service: &str, dependencies: &[Dependency]) -> Result<(), Invali
             return Err(Invalid::argument(message));
         }
         DependencyCondition::try_from(dependency.condition).map_err(|_| {
-            Invalid::argument(format!("unknown condition {}", dependency.condition))
+            Invalid::argument(format!(
+                "unknown dependency condition {}",
+                dependency.condition
+            ))
         })?;
     }
     Ok(())
@@ -200,9 +203,7 @@ fn resource_requirements(requirements: &ResourceRequirements) -> Result<(), Inva
         )));
     }
     if requirements.pids_limit < 0 {
-        return Err(Invalid::argument(
-            "the limit of processes must not be negative",
-        ));
+        return Err(Invalid::argument("the PID limit must not be negative"));
     }
     Ok(())
 }
@@ -275,7 +276,7 @@ fn slot_addresses(spec: &ServiceSpec, task: &TaskSpec) -> Result<(), Invalid> {
         } else if !matches!(mode, None | Some(service_mode::Mode::Replicated(_))) {
             "only replicated services support per-slot addresses"
         } else if starts_first {
-            "with start-first two tasks would have it at once: use the order stop-first"
+            "with start-first, two tasks would use the address at once: use the order stop-first"
         } else {
             continue;
         };
@@ -296,7 +297,7 @@ fn attachments(networks: &[NetworkAttachmentConfig]) -> Result<(), Invalid> {
             .find(|address| !address.is_empty())
         {
             return Err(Invalid::argument(format!(
-                "the tasks of a service cannot all have the address {}: leave it out",
+                "the tasks of a service cannot all have the address {}: omit the address",
                 text::quoted(address)
             )));
         }
@@ -307,7 +308,9 @@ fn attachments(networks: &[NetworkAttachmentConfig]) -> Result<(), Invalid> {
 /// Validates a network attachment of a task or standalone container.
 pub fn attachment(network: &NetworkAttachmentConfig) -> Result<(), Invalid> {
     if network.target.is_empty() {
-        return Err(Invalid::argument("a network must be named"));
+        return Err(Invalid::argument(
+            "a network attachment requires a network name or ID",
+        ));
     }
     text::line("network", &network.target)?;
     for (address, ipv6) in [(&network.address, false), (&network.address6, true)] {
@@ -467,7 +470,7 @@ fn published_address(port: &PortConfig) -> Result<(), Invalid> {
         ))),
         (Err(_), Some(key)) if !key.is_empty() => text::line("published address", address),
         _ => Err(Invalid::argument(format!(
-            "invalid published address {}: expected an IP address, as in 127.0.0.1:5432, or the label with each node's address, as in node.labels.public:5432",
+            "invalid published address {}: expected an IP address, as in 127.0.0.1:5432, or a node label that contains each node's address, as in node.labels.public:5432",
             quoted()
         ))),
     }

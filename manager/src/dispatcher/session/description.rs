@@ -42,7 +42,7 @@ impl Session {
     ) -> Result<(), Status> {
         if described.encoded_len() > DESCRIPTION_MAX {
             return Err(Status::invalid_argument(format!(
-                "the description of the node has {} bytes, more than {DESCRIPTION_MAX}",
+                "the description of the node has {} bytes, more than the limit of {DESCRIPTION_MAX}",
                 described.encoded_len()
             )));
         }

@@ -142,7 +142,7 @@ fn mounts_must_be_absolute_unique_and_of_a_supported_type() {
     assert!(refused(vec![upwards]).contains("unknown mount propagation"));
     assert!(
         refused(vec![mount(MountType::Volume, "/srv", "/data")])
-            .contains("a directory of the node needs type=bind")
+            .contains("to mount a host directory, use type=bind")
     );
     let foreign = Mount {
         volume_driver: "rexray".to_owned(),
@@ -303,13 +303,13 @@ fn everything_is_bounded() {
         text(with_container(
             |c| c.env = vec!["A=1".to_owned(); VALUES_MAX + 1]
         ))
-        .contains("more than 4096")
+        .contains("more than the limit of 4096")
     );
     assert!(
         text(with_container(
             |c| c.capability_drop = vec!["ALL".to_owned(); PARTS_MAX + 1]
         ))
-        .contains("more than 256")
+        .contains("more than the limit of 256")
     );
     assert!(
         text(with_container(|c| c.args = vec!["x".repeat(1 << 20)]))
