@@ -71,10 +71,11 @@ impl Route {
         self.dump_routes(unicast_destination)
     }
 
-    /// Returns the default gateway, preferring IPv4 if both families have one.
+    /// Returns the main table's default gateway, preferring IPv4 if both families have one.
     pub fn default_gateway(&self) -> io::Result<Option<IpAddr>> {
         let gateways = self.dump_routes(|route| {
-            gateway(route).filter(|_| route.header.destination_prefix_length == 0)
+            let is_main = route.header.table == libc::RT_TABLE_MAIN;
+            gateway(route).filter(|_| is_main && route.header.destination_prefix_length == 0)
         })?;
         Ok(gateways.first().copied())
     }

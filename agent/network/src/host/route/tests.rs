@@ -37,6 +37,24 @@ fn raw(kind: u16, value: &[u8]) -> LinkAttribute {
 
 #[test]
 #[ignore = "needs root"]
+fn the_default_gateway_comes_from_the_main_table() {
+    let netns = namespace();
+    let route = &netns.route;
+    let bridge = add_bridge(route, "br0");
+    route
+        .add_address(bridge, "10.0.0.2/24".parse().unwrap())
+        .unwrap();
+    let [other, main] = [[10, 0, 0, 9], [10, 0, 0, 1]].map(IpAddr::from);
+    route
+        .add_onlink_default_route(bridge, other, Some(100))
+        .unwrap();
+    assert_eq!(route.default_gateway().unwrap(), None);
+    route.add_onlink_default_route(bridge, main, None).unwrap();
+    assert_eq!(route.default_gateway().unwrap(), Some(main));
+}
+
+#[test]
+#[ignore = "needs root"]
 fn ipv4_and_ipv6_entries_read_back_as_written() {
     let netns = namespace();
     let route = &netns.route;
