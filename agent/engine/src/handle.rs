@@ -15,7 +15,6 @@ use swarm_network::Dataplane;
 use swarm_proto::ContainerId;
 use swarm_proto::v1::{Container, ContainerPhase, ContainerProgress};
 use swarm_runtime::image_service::Images;
-use swarm_runtime::parse_signal;
 use swarm_runtime::standalone::StandaloneRuntime;
 use swarm_runtime::supervise::watch_exit;
 use tokio::sync::oneshot;
@@ -543,7 +542,7 @@ fn with_context(what: &str, subject: &str, between: &str, error: ContainerError)
 }
 
 fn number_of(signal: &str) -> Result<i32> {
-    let number = parse_signal(signal);
+    let number = swarm_proto::signal::parse(signal);
     number.ok_or_else(|| ContainerError::invalid(format!("Invalid signal: {signal}")))
 }
 

@@ -19,7 +19,7 @@ use swarm_proto::v1::{
     Container, ContainerPhase, ContainerProgress, HealthResult, RestartRule, RestartWhen,
 };
 use swarm_runtime::health::health_check;
-use swarm_runtime::{ContainerState, Exit, parse_signal};
+use swarm_runtime::{ContainerState, Exit};
 
 pub(crate) use self::messages::{Action, Event, LifecycleEvent, Request, RequestId, StopParams};
 use crate::error::ContainerError;
@@ -498,7 +498,7 @@ impl Machine {
 
     fn stop_signal(&self) -> Option<i32> {
         let spec = self.container.spec.as_ref();
-        spec.and_then(|spec| parse_signal(&spec.stop_signal))
+        spec.and_then(|spec| swarm_proto::signal::parse(&spec.stop_signal))
     }
 
     /// Whether sending this signal counts as a manual stop, which disables the restart policy.

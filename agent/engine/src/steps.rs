@@ -348,7 +348,7 @@ pub(crate) async fn stop(
         }
     } else {
         let spec = container.spec.as_ref();
-        let own = spec.and_then(|spec| swarm_runtime::parse_signal(&spec.stop_signal));
+        let own = spec.and_then(|spec| swarm_proto::signal::parse(&spec.stop_signal));
         let signal = how.signal.or(own).unwrap_or(libc::SIGTERM);
         let sent = shared.runtime.kill(&owner, signal).await;
         if paused && let Err(error) = shared.runtime.unpause(&owner).await {

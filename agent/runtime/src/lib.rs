@@ -47,7 +47,6 @@ pub use shim::reexec::reexec;
 pub use spec::bundle::{MASKED_PATHS, READONLY_PATHS};
 pub use streams::{ExecConfig, ExecInput, ExecOutput, ExecSession, LogLine, LogOptions, LogStream};
 pub use swarm_image::ImageLimits;
-pub use swarm_proto::signal::parse as parse_signal;
 use swarm_proto::v1::{HealthConfig, Platform, RegistryAuth, Task};
 use swarm_sys::owner::Owner;
 

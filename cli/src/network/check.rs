@@ -144,7 +144,7 @@ fn text(report: &CheckNetworksResponse, verbose: bool) -> output::Text {
     }
     if report.untried > 0 {
         lines.push(format!(
-            "{} more task pairs were not checked: to check a specific pair, pass task names such as web.7",
+            "up to {} more task pairs were not checked: to check a specific pair, pass task names such as web.7",
             report.untried
         ));
     }
