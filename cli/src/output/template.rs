@@ -368,6 +368,7 @@ mod tests {
                 "abc  |00003|a|\"abc\"|%",
             ),
             ("{{slice .ID 0 2}}{{len .VIPs}}{{/* nothing */}}", "ab2"),
+            ("{{len .Missing}}[{{join .Missing \",\"}}]", "0[]"),
             ("a  {{- .N -}}  b", "a3b"),
             ("{{\"}}\"}}{{`{{`}}", "}}{{"),
             (

@@ -1,6 +1,6 @@
 //! Helpers that make serde write JSON as Go does.
 
-use serde::Serialize;
+use serde::{Serialize, Serializer};
 use serde_json::Value;
 
 /// Whether Go's `omitempty` leaves the value out. For `#[serde(skip_serializing_if)]`.
@@ -11,6 +11,15 @@ pub fn is_default<T: Default + PartialEq>(value: &T) -> bool {
 /// Returns `None` for an empty or zero value, where Go has a nil pointer, slice or map.
 pub fn non_default<T: Default + PartialEq>(value: T) -> Option<T> {
     (!is_default(&value)).then_some(value)
+}
+
+/// Writes a whole number without a fraction: `0`, not `0.0`. For `#[serde(serialize_with)]`.
+pub(crate) fn float<S: Serializer>(value: &f64, serializer: S) -> Result<S::Ok, S::Error> {
+    let whole = *value as i64;
+    match whole as f64 == *value {
+        true => serializer.serialize_i64(whole),
+        false => serializer.serialize_f64(*value),
+    }
 }
 
 /// Converts a value of one of this crate's types to JSON.

@@ -109,6 +109,8 @@ impl Comparison {
                 for (key, docker) in docker {
                     match swarm.get(key) {
                         Some(swarm) => self.add(&below(key), docker, swarm),
+                        // The `docker` command prints its own nil pointers, such as `CredentialSpec`.
+                        None if docker.is_null() => {}
                         None => self.wrong.push(format!("{} is missing", below(key))),
                     }
                 }

@@ -57,6 +57,7 @@ pub fn call(name: &str, args: &[Value]) -> Result<Value, String> {
         "len" => match args.last() {
             Some(Value::Array(items)) => items.len(),
             Some(Value::Object(map)) => map.len(),
+            Some(Value::Null) => 0,
             _ => last().len(),
         }
         .into(),
@@ -74,6 +75,7 @@ pub fn call(name: &str, args: &[Value]) -> Result<Value, String> {
                 let items: Vec<_> = items.iter().map(show).collect();
                 items.join(&text(1)).into()
             }
+            Some(Value::Null) => "".into(),
             _ => text(0).into(),
         },
         "split" => text(0).split(text(1).as_str()).map(Value::from).collect(),

@@ -308,6 +308,7 @@ pub struct UpdateConfig {
     pub failure_action: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub monitor: Option<i64>,
+    #[serde(serialize_with = "crate::serialize::float")]
     pub max_failure_ratio: f64,
     pub order: String,
 }
