@@ -10,7 +10,7 @@ use regex::Regex;
 const README_MAX_LINES: usize = 100;
 
 /// Directories with the files of other projects.
-const VENDORED: [&str; 2] = ["third_party", "node_modules"];
+const VENDORED: [&str; 1] = ["node_modules"];
 
 #[test]
 fn relative_links_and_anchors_resolve() {
