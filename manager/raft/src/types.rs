@@ -4,9 +4,8 @@
 //! Postcard identifies fields by position, so any change to openraft's types requires a new format
 //! version. This module does no I/O.
 
-use std::fmt;
-use std::io;
 use std::sync::Arc;
+use std::{fmt, io};
 
 use bytes::Bytes;
 use prost::Message as _;
@@ -194,35 +193,4 @@ pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, CodecError>
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use swarm_proto::v1::rejection::Code;
-
-    #[test]
-    fn commands_and_outcomes_survive_the_codec() {
-        let transaction = Transaction {
-            proposer: "node".into(),
-            ..Default::default()
-        };
-        let command = Command::new(&transaction);
-        let back: Command = decode(&encode(&command).unwrap()).unwrap();
-        assert_eq!(back.transaction().unwrap(), transaction);
-
-        let refused = Outcome(Err(Rejection {
-            code: Code::NameTaken.into(),
-            message: "taken".into(),
-            action: 1,
-        }));
-        for outcome in [Outcome(Ok(())), refused] {
-            let back: Outcome = decode(&encode(&outcome).unwrap()).unwrap();
-            assert_eq!(back, outcome);
-        }
-    }
-
-    #[test]
-    fn a_newer_format_is_refused_with_an_explanation() {
-        let error = decode::<u64>(&[9, 1]).unwrap_err();
-        assert!(error.to_string().contains("newer"), "{error}");
-        assert!(matches!(decode::<u64>(&[]), Err(CodecError::Empty)));
-    }
-}
+mod tests;
