@@ -71,7 +71,7 @@ pub async fn update(services: &Services, id: &str, image: &str) -> Result<(), St
     let resolved = match local.resolve_image(request).await {
         Ok(resolved) => resolved.into_inner(),
         Err(status) if status.code() == tonic::Code::NotFound => return Err(status),
-        // As in the CLI, leave the image unpinned: each node resolves the tag itself.
+        // The digest lookup failed. As in the CLI, keep the tag: each node resolves it itself.
         Err(_) => Default::default(),
     };
     change(services, id, |spec| {
@@ -108,7 +108,8 @@ pub async fn roll_back(services: &Services, id: &str) -> Result<(), Status> {
     Ok(())
 }
 
-/// Sets a node to "active", "pause" or "drain". A drain is rolling, like `swarm node drain`.
+/// Sets a node's availability to "active", "pause" or "drain". As with `swarm node drain`, a drain
+/// moves the tasks gradually.
 pub async fn set_availability(
     services: &Services,
     id: &str,

@@ -54,8 +54,8 @@ impl Auth {
         add(&mut self.links, now, LINK_LIFE)
     }
 
-    /// Exchanges a link's secret for a new session's secret. Returns `None` if the link is used,
-    /// expired or unknown.
+    /// Exchanges a login link's secret for a new session's secret. Returns `None` if the link is
+    /// unknown, has expired or was already used.
     pub fn redeem(&mut self, secret: &str, now: Instant) -> Option<String> {
         let since = self.links.remove(&digest(secret))?;
         let valid = now.duration_since(since) < LINK_LIFE;

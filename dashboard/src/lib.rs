@@ -113,7 +113,7 @@ impl Dashboard {
         })
     }
 
-    /// Listens again at the saved address if the dashboard was enabled before the restart.
+    /// Resumes listening at the saved address if the dashboard was enabled before swarmd restarted.
     pub async fn resume(self: &Arc<Self>) {
         let Ok(addr) = std::fs::read_to_string(self.address_file()) else {
             return;
@@ -156,7 +156,8 @@ impl Dashboard {
     /// Stops serving and revokes all links and sessions.
     ///
     /// # Errors
-    /// Fails if the saved address cannot be removed; the dashboard would resume after a restart.
+    /// Fails if the saved listen address cannot be deleted. In that case a restart enables the
+    /// dashboard again.
     pub async fn close(&self) -> Result<(), String> {
         self.open.lock().await.take();
         self.auth.lock().revoke_all();
@@ -202,7 +203,7 @@ impl Dashboard {
 
     async fn accept(self: Arc<Self>, listener: TcpListener, config: Arc<ServerConfig>) {
         let pool = Pool::default();
-        // When this accept loop is aborted, the set is dropped, which closes all connections.
+        // Aborting this accept loop drops the `JoinSet`, which closes all browser connections.
         let mut served = tokio::task::JoinSet::new();
         loop {
             let (stream, _, ticket) = tokio::select! {

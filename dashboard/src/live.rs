@@ -18,11 +18,11 @@ use crate::model::{Model, difference, model, whole};
 /// Changes within this window are sent together. A longer window adds lag; a shorter one costs more
 /// CPU during bursts.
 const BATCH_DELAY: Duration = Duration::from_millis(200);
-/// Each refresh is followed by a pause this many times its duration, so that a large cluster is
-/// refreshed less often.
+/// Ratio of the pause after a refresh to the time that the refresh took. A large cluster takes
+/// longer to process, so it is refreshed less often.
 const IDLE_RATIO: u32 = 9;
-/// Refresh interval when the store does not change. It is needed because the model depends on the
-/// current time, and because losing the leader produces no store event.
+/// Refresh interval while the store does not change. The view can still change: it depends on the
+/// current time, and losing the leader produces no store event.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(5);
 /// Maximum number of messages queued for a slow browser before it must resubscribe.
 const QUEUE_MAX: usize = 64;
@@ -56,9 +56,9 @@ impl Live {
         })
     }
 
-    /// Returns the full model and a receiver for later changes.
+    /// Returns a message with the full cluster view, and a receiver for later changes.
     pub async fn subscribe(self: &Arc<Self>) -> (Bytes, broadcast::Receiver<Bytes>) {
-        // Build the initial model before taking the lock. Only the first subscriber uses it.
+        // Build the model before taking the lock. It is discarded if a watch loop already runs.
         let first = self.build_model().await.unwrap_or_default();
         let mut running = self.running.lock();
         let running = running.get_or_insert_with(|| {
@@ -71,7 +71,7 @@ impl Live {
                 _follow: AbortOnDropHandle::new(tokio::spawn(follow)),
             }
         });
-        // Holding the lock ensures that no change is missed or sent twice.
+        // Subscribe while the model is locked, so that no change is missed or sent twice.
         let model = running.model.lock();
         (event(&whole(&model)), running.updates.subscribe())
     }
@@ -121,8 +121,8 @@ impl Live {
                 return;
             }
             let Ok(context) = self.access.context().await else {
-                // This node is no longer a manager. The streams end, and browsers get the reason
-                // when they reconnect.
+                // This node is no longer a manager. End the browsers' event streams; each browser
+                // gets an error with the reason when it reconnects.
                 if let Some(Running { _follow, .. }) = self.running.lock().take() {
                     drop(_follow.detach());
                 }
@@ -152,8 +152,8 @@ impl Live {
         }
     }
 
-    /// Unregisters the loop and returns true if no subscribers remain. The next subscriber starts a
-    /// new loop.
+    /// If no subscribers remain, marks the watch loop as stopped and returns true. The next
+    /// subscriber starts a new loop.
     fn stop_if_unused(&self, updates: &broadcast::Sender<Bytes>) -> bool {
         let mut running = self.running.lock();
         if updates.receiver_count() > 0 {

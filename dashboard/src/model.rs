@@ -18,7 +18,8 @@ use swarm_store::State;
 /// browsers when its text changes.
 pub type Model = BTreeMap<(&'static str, String), String>;
 
-/// Builds the full model. `facts` holds information from outside the replicated state.
+/// Builds the dashboard's view of the cluster. `facts` holds what the replicated state lacks, such
+/// as the current leader and the nodes' host information.
 #[must_use]
 pub fn model(state: &State, now: Duration, facts: &Facts) -> Model {
     let view = View::new(state, now);
@@ -108,8 +109,8 @@ pub fn model(state: &State, now: Duration, facts: &Facts) -> Model {
             json!({"name": network.name(), "subnets": subnets}),
         );
     }
-    // Omit the text of findings about services, because it contains durations. The cause is
-    // already in the service's "trouble" field.
+    // Omit the text of findings about services: it contains elapsed times, so it would change and
+    // be resent on every refresh. The service's "trouble" field already gives the cause.
     let findings = report(&view, facts).findings.into_iter();
     let findings: Vec<Value> = findings
         .filter(|finding| finding.severity() != Severity::Note)
@@ -134,7 +135,7 @@ pub fn model(state: &State, now: Duration, facts: &Facts) -> Model {
     model
 }
 
-/// The bounds of autoscaling, as in "2..10".
+/// Formats an autoscaled service's minimum and maximum replica counts, such as "2..10".
 fn range(service: &Service) -> Option<String> {
     let range = service.spec.as_ref()?.autoscale()?;
     Some(format!("{}..{}", range.min, range.max))

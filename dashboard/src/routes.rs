@@ -78,7 +78,7 @@ fn done() -> ApiResult {
 }
 
 impl Dashboard {
-    /// Responds to a request. A connection is authenticated by its first request with a session.
+    /// Responds to a request. The first request with a valid session authenticates its connection.
     pub(crate) async fn respond(
         &self,
         request: Request<Incoming>,
@@ -121,7 +121,7 @@ impl Dashboard {
         let header = request.headers().get(SESSION);
         let session = match header.and_then(|value| value.to_str().ok()) {
             Some(session) => session,
-            // A browser's EventSource cannot send custom headers.
+            // A browser's EventSource cannot send custom headers, so the secret is in the query.
             None if path == "/api/live" => query.get("session"),
             None => "",
         };
@@ -186,7 +186,7 @@ impl Dashboard {
             ["live"] => {
                 self.config.access.context().await?;
                 let (first, updates) = self.live.subscribe().await;
-                // The stream ends for a browser that lags; it reconnects and gets the full model.
+                // End the stream if the browser falls behind. It reconnects and gets the full view.
                 let updates = stream::unfold(updates, |mut updates| async move {
                     Some((updates.recv().await.ok()?, updates))
                 });
@@ -306,7 +306,8 @@ impl Dashboard {
         Ok(events)
     }
 
-    /// Returns the last hour's events for `reference` (empty for all objects), newest first.
+    /// Returns the last hour's events, newest first, for the object that `reference` names. An
+    /// empty `reference` selects all objects.
     async fn events(&self, reference: &str) -> Result<Value, Status> {
         let now = SystemTime::now()
             .duration_since(UNIX_EPOCH)

@@ -15,8 +15,9 @@ fn unusable(path: &Path, error: impl std::fmt::Display) -> String {
     format!("{}: {error}", path.display())
 }
 
-/// Loads the `given` certificate and key, or else the self-signed pair, which is generated if it is
-/// missing. Also returns the fingerprint, formatted as browsers show it.
+/// Builds the TLS configuration from the user's certificate and key (`given`), or else from a
+/// self-signed pair that is generated if missing. Also returns the certificate's fingerprint,
+/// formatted as browsers show it.
 ///
 /// # Errors
 /// Fails with a message that names the unusable file.
@@ -41,7 +42,8 @@ pub fn config(
         .with_no_client_auth()
         .with_single_cert(chain, key);
     let mut config = config.map_err(|error| unusable(certificate, error))?;
-    // Prefer HTTP/2: browsers open at most six HTTP/1.1 connections, and each stream would use one.
+    // Prefer HTTP/2. Over HTTP/1.1, each log or terminal stream would occupy one of the six
+    // connections that a browser opens per host.
     config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
     Ok((Arc::new(config), fingerprint.join(":")))
 }

@@ -1,11 +1,13 @@
-// The page of a cluster. What it shows comes over one stream; what people do goes to the manager as the command's requests do.
+// The dashboard page. Cluster state arrives over one event stream. User actions are sent to the
+// manager as the same requests that the CLI makes.
 import { html, render, useEffect, useRef, useState } from "/vendor/preact.js";
 
 const SECTIONS = ["about", "findings", "networks", "nodes", "services", "tasks"];
-// With more tasks than this a node shows them as small squares.
+// A node with more tasks than this shows them as small squares instead of by name.
 const NAMED_MAX = 24;
 
-// The link that logs in leaves the session's secret behind the #. It is kept for this page's port only, as no cookie is.
+// The login link redirects here with the session secret in the URL fragment. Store it in
+// localStorage, which is private to this port; a cookie would be sent to every port of the host.
 if (location.hash.length > 1) {
   localStorage.session = location.hash.slice(1);
   history.replaceState(null, "", "/");
@@ -16,10 +18,10 @@ const cluster = Object.fromEntries(SECTIONS.map((section) => [section, new Map()
 let connected = false;
 let trouble = "";
 let show = () => {};
-// The open confirmation: { title, effects, verb, resolve }.
+// The open confirmation dialog, if any: { title, effects, verb, resolve }.
 let question = null;
 
-// --- What comes ----------------------------------------------------------------
+// --- Live updates --------------------------------------------------------------
 
 function take(message) {
   for (const section of SECTIONS) {
@@ -42,10 +44,10 @@ function follow() {
   stream.onerror = async () => {
     connected = false;
     const answer = await fetch("/api/events", { headers: { "x-swarm": session } }).catch(() => null);
-    // It may be there again by now.
+    // The event stream may have reconnected during the request above.
     if (connected) return;
     trouble = answer && !answer.ok ? (await answer.json()).message : "Cannot connect to the manager. Retrying …";
-    // The browser tries again by itself, unless it was refused.
+    // EventSource reconnects by itself except after an HTTP error. Retry those, apart from 401.
     if (stream.readyState === EventSource.CLOSED && answer?.status !== 401) setTimeout(follow, 2000);
     show();
   };
@@ -75,7 +77,8 @@ function confirmed(content) {
   return new Promise((resolve) => { question = { ...content, resolve }; show(); });
 }
 
-// Runs a request, after a confirmation if one is given. Its buttons are disabled meanwhile, and an error is shown.
+// Runs a request, after an optional confirmation dialog. Disables the action's buttons while the
+// request is in progress, and shows the error if it fails.
 function useAction(say) {
   const [busy, setBusy] = useState(false);
   const run = async (work, confirmation) => {
@@ -221,7 +224,7 @@ function useEvery(seconds, read, parts) {
   useEffect(() => {
     let timer, gone = false;
     const again = async () => {
-      // A page that nobody sees asks nothing.
+      // Do not poll while the tab is hidden.
       if (!document.hidden) await read().catch(() => {});
       if (!gone) timer = setTimeout(again, seconds * 1000);
     };
@@ -263,7 +266,7 @@ function Events({ of }) {
     <span class="soft">${time(event)}</span><span>${event.kind} <b>${event.name}</b> ${event.action}${event.node && ` on ${event.node}`}${event.detail && event.detail !== `on ${event.node}` ? `: ${event.detail}` : ""}</span></li>`)}</ul>`;
 }
 
-// --- One object, close up -------------------------------------------------------------
+// --- Object detail view ---------------------------------------------------------------
 
 function Why({ section, id }) {
   const [told, setTold] = useState(null);
@@ -285,7 +288,7 @@ function Log({ task }) {
         const { done, value } = await reader.read();
         if (done || !box.current) return;
         const last = box.current.scrollTop + box.current.clientHeight > box.current.scrollHeight - 30;
-        // What is longer is in `swarm service logs`.
+        // Keep only the last 400,000 characters; `swarm service logs` shows the full log.
         box.current.textContent = (box.current.textContent + value).slice(-400000);
         if (last) box.current.scrollTop = box.current.scrollHeight;
       }
@@ -312,7 +315,7 @@ function Screen({ task }) {
       screen.open(box.current);
       screen.focus();
       const name = crypto.randomUUID();
-      // In order: each waits for the one before.
+      // Send input requests one at a time, so that keystrokes arrive in order.
       let sent = Promise.resolve(), typed = "";
       screen.onData((keys) => {
         typed += keys;

@@ -39,7 +39,7 @@ pub struct EngineInfo {
 }
 
 impl Api {
-    /// Creates the API. Without `containers`, it serves only swarm requests.
+    /// Creates the API. If `containers` is `None`, only swarm-mode requests are served.
     #[must_use]
     pub fn new(services: Services, containers: Option<Containers>, info: EngineInfo) -> Self {
         Self {
@@ -53,7 +53,8 @@ impl Api {
         }
     }
 
-    /// Enables connections to the other nodes' APIs. They work only while this node is a manager.
+    /// Enables connections to other nodes' APIs. Connecting works only while this node is a
+    /// manager.
     #[must_use]
     pub fn with_nodes(self, nodes: Arc<dyn Nodes>) -> Self {
         let nodes = Some(nodes);
@@ -91,7 +92,8 @@ impl Api {
         nodes.ok_or_else(|| ApiError::unsupported("this engine cannot connect to other nodes"))
     }
 
-    /// Returns the mutex that serialises placement, so that each decision sees the previous one.
+    /// Returns the mutex that serialises container placement, so that each choice of a node takes
+    /// the previously placed containers into account.
     pub(crate) fn placing(&self) -> &tokio::sync::Mutex<()> {
         &self.placing
     }

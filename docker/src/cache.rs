@@ -1,5 +1,5 @@
-//! A response cache for frequently polled routes. Each client that waits for a service polls five
-//! times a second.
+//! A response cache for frequently polled routes. For example, each Docker CLI that waits for a
+//! service to converge polls five times a second.
 //!
 //! A state mark identifies a version of the cluster state: the Raft index plus a digest of the
 //! leader and the managers' reachability. A cached response is reused until the mark changes.
@@ -29,7 +29,7 @@ const BYTES_MAX: usize = 16 << 20;
 /// are concurrent. Each query costs a round trip to all managers.
 const QUERY_INTERVAL: Duration = Duration::from_millis(25);
 
-/// Cached responses, and the query that checks whether the cluster state has changed since.
+/// Cached responses, and the query that checks whether they still match the cluster state.
 #[derive(Default)]
 pub(crate) struct ResponseCache {
     /// Response bodies, keyed by API version, path and query. Each is stored with the version of
@@ -38,8 +38,8 @@ pub(crate) struct ResponseCache {
     mark_query: Arc<MarkQuery>,
 }
 
-/// Batches queries for the state mark (the cluster state's version). A caller shares only a query
-/// that has not been sent yet, so the result reflects every write that the caller has seen.
+/// Lets concurrent callers share one query for the cluster state's version. A caller joins only a
+/// query that has not been sent yet, so the result reflects every write that the caller has seen.
 #[derive(Default)]
 struct MarkQuery {
     next: Mutex<Option<PendingMark>>,
@@ -49,7 +49,8 @@ struct MarkQuery {
     last_sent: tokio::sync::Mutex<Option<Instant>>,
 }
 
-/// A shared query. Yields `None` if it fails, for example because this node is not a manager.
+/// A query for the cluster state's version, shared by several callers. Yields `None` if it fails,
+/// for example because this node is not a manager.
 type PendingMark = Shared<BoxFuture<'static, Option<StateMark>>>;
 
 impl MarkQuery {
@@ -66,13 +67,15 @@ impl MarkQuery {
                 if let Some(last) = *last_sent {
                     tokio::time::sleep_until(last + QUERY_INTERVAL).await;
                 }
-                // Later callers join the next query.
+                // This query is about to be sent, so callers that arrive from now on need a new
+                // one.
                 let joined = {
                     let mut next = mark_query.next.lock();
                     next.take();
                     mark_query.joined.swap(0, Ordering::Relaxed)
                 };
-                // Throttle only after a shared query, so that a lone caller is never delayed.
+                // Delay the next query only if this one had several callers: a lone caller never
+                // waits.
                 *last_sent = (joined > 1).then(Instant::now);
                 fetch.await
             };
@@ -83,7 +86,8 @@ impl MarkQuery {
 }
 
 impl ResponseCache {
-    /// Returns the current response cached under `key`, or calls `handler` and caches its response.
+    /// Returns the response cached under `key` if the cluster state has not changed since it was
+    /// cached. Otherwise calls `handler` and caches its response.
     ///
     /// # Errors
     /// Fails if the handler fails.

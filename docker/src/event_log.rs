@@ -38,8 +38,8 @@ impl EventLog {
             last.pop_front();
         }
         last.push_back(Arc::clone(&event));
-        // Fails only without subscribers. Sending under the lock ensures that a new subscriber
-        // neither misses an event nor gets it twice.
+        // `send` fails only if there are no subscribers. Sending under the lock ensures that a new
+        // subscriber neither misses an event nor gets it twice.
         let _ = self.new.send(event);
     }
 

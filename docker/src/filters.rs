@@ -46,8 +46,8 @@ impl Pattern {
         !text.contains(|c: char| "\\+*?()|[]{}^$".contains(c))
     }
 
-    /// Compiles a pattern. Returns `None` if it is invalid or too large, so that it matches
-    /// nothing.
+    /// Compiles a pattern. Returns `None` if it is invalid or too large; such a filter value
+    /// matches no name.
     fn new(text: &str) -> Option<Self> {
         if Self::is_plain(text) {
             return Some(Self::Plain(text.to_owned()));
@@ -117,7 +117,7 @@ impl Filters {
         Ok(filters)
     }
 
-    /// Checks that only the `known` filters are used.
+    /// Checks that every filter name is listed in `known`.
     ///
     /// # Errors
     /// Fails with the name of the first unknown filter.

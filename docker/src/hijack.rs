@@ -69,8 +69,8 @@ where
         });
         let pieces = ReaderStream::new(reader).filter_map(async |piece| piece.ok());
         let mut response = response::stream(content_type, Box::pin(pieces));
-        // Clients that hijack the connection themselves read raw bytes until EOF. HTTP/1.0 avoids
-        // both chunked encoding and a content length.
+        // Some clients take over the connection without an upgrade and read raw bytes until EOF.
+        // An HTTP/1.0 response suits them: it needs neither chunked encoding nor a content length.
         *response.version_mut() = Version::HTTP_10;
         return response;
     };

@@ -15,7 +15,7 @@ use crate::response::{ApiError, ApiResult};
 /// Maximum concurrent requests per connection. Service logs need one per task.
 const STREAMS_MAX: u32 = 16 << 10;
 
-/// Serves the node's side of [`local`] by upgrading the request's connection to gRPC.
+/// Upgrades the request's connection and serves gRPC on it. [`local`] is the client side.
 pub async fn grpc(req: ApiRequest) -> ApiResult {
     if req.upgrade.is_none() {
         return Err(ApiError::bad_request(

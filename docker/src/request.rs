@@ -34,8 +34,8 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The body of a request.
 ///
-/// A client that is still sending when the connection closes never reads the error response. An
-/// unread body is therefore drained briefly on drop.
+/// On drop, an unread body is drained briefly. Otherwise the connection would close while the
+/// client is still sending, and the client would never read the error response.
 pub struct RequestBody(Option<Incoming>);
 
 impl RequestBody {

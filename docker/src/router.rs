@@ -20,8 +20,8 @@ pub struct Route {
     handler: Handler,
     /// Whether responses depend only on the managers' state and may be cached.
     pub(crate) is_cached: bool,
-    /// The required permission. By default, read-only HTTP methods need a user whose access scope
-    /// is the whole cluster, and all other methods need the admin role.
+    /// The required permission. By default, read-only HTTP methods need a user who may read the
+    /// whole cluster, and all other methods need the admin role.
     pub(crate) need: Permission,
 }
 

@@ -67,8 +67,8 @@ impl Client {
         }
     }
 
-    /// Creates a client that may half-close and still read the response. It counts as disconnected
-    /// when `gone` completes.
+    /// Creates a client that may half-close the connection and still read the response. The client
+    /// counts as disconnected only once the `gone` future completes.
     pub fn with_disconnect_signal(
         stream: impl Io + 'static,
         gone: impl Future<Output = ()> + Send + 'static,

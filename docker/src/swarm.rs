@@ -20,7 +20,7 @@ use swarm_proto::v1::RegistryAuth;
 use crate::request::read;
 use crate::response::ApiError;
 
-/// Base64url with optional padding, since clients differ.
+/// Base64url that accepts input with or without padding, because clients send both.
 const BASE64: GeneralPurpose = GeneralPurpose::new(
     &URL_SAFE,
     GeneralPurposeConfig::new().with_decode_padding_mode(DecodePaddingMode::Indifferent),

@@ -10,7 +10,7 @@ pub struct ApiVersion(pub u32, pub u32);
 
 /// The newest supported version.
 pub const NEWEST: ApiVersion = ApiVersion(1, 50);
-/// The oldest supported API version, as in Docker 28. Some tools always request this version.
+/// The oldest supported API version, the same as in Docker 28. Some tools always request it.
 /// Clients older than 1.40 get responses in the 1.40 format.
 pub const OLDEST: ApiVersion = ApiVersion(1, 24);
 

@@ -1,4 +1,4 @@
-//! Types that both containers and services use, and the error of their conversions.
+//! Types that both containers and services use, and the error type for converting requests.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -70,7 +70,8 @@ pub fn is_unset(value: &Value) -> bool {
     }
 }
 
-/// Checks a field that belongs to an unsupported feature. Clients send such fields empty.
+/// Rejects a field of an unsupported feature unless it is empty, which is how clients send it when
+/// the feature is not used.
 ///
 /// # Errors
 /// Fails unless the value [is unset](is_unset).
@@ -104,7 +105,7 @@ pub struct Mount {
     /// Whether the container cannot write to the mount.
     #[serde(skip_serializing_if = "is_default")]
     pub read_only: bool,
-    /// Ignored, as by Docker on Linux.
+    /// Accepted but ignored, as in Docker on Linux.
     #[serde(skip_serializing_if = "is_default")]
     pub consistency: String,
     /// Options of a bind mount.
@@ -113,13 +114,13 @@ pub struct Mount {
     /// Options of a volume mount.
     #[serde(skip_serializing_if = "is_default")]
     pub volume_options: Option<VolumeOptions>,
-    /// Unsupported.
+    /// Unsupported; rejected unless empty.
     #[serde(skip_serializing_if = "is_default")]
     pub image_options: Value,
     /// Options of a tmpfs mount.
     #[serde(skip_serializing_if = "is_default")]
     pub tmpfs_options: Option<TmpfsOptions>,
-    /// Unsupported.
+    /// Unsupported; rejected unless empty.
     #[serde(skip_serializing_if = "is_default")]
     pub cluster_options: Value,
 }
@@ -173,7 +174,7 @@ pub struct TmpfsOptions {
     /// The permission bits; 0 for the default.
     #[serde(skip_serializing_if = "is_default")]
     pub mode: u32,
-    /// Unsupported.
+    /// Unsupported; rejected unless empty.
     #[serde(skip_serializing_if = "is_default")]
     pub options: Value,
 }
@@ -309,7 +310,7 @@ pub struct HealthConfig {
     /// The time after which a check counts as failed.
     #[serde(skip_serializing_if = "is_default")]
     pub timeout: Option<i64>,
-    /// The time after the container's start in which failures do not count.
+    /// The period after the container starts during which failed checks do not count.
     #[serde(skip_serializing_if = "is_default")]
     pub start_period: Option<i64>,
     /// The time between two checks in the start period.

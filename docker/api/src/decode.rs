@@ -68,7 +68,8 @@ struct Cursor {
 }
 
 impl Cursor {
-    /// Runs `read` with `step` appended to the path. On error the path is kept for the message.
+    /// Calls `read` with `step` (a key or index) appended to the current JSON path. On error,
+    /// `step` stays in the path, so that the error message can name the offending value.
     fn under<T>(
         &self,
         step: String,

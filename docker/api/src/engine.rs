@@ -1,8 +1,8 @@
-//! Types of the endpoints for one engine's containers, images and volumes.
+//! Request and response types for a single engine's containers, images and volumes.
 //!
-//! Fields are declared in the order in which they are written. An `Option` is written as `null`
-//! unless its field is marked as skipped. A field of type `Value` belongs to an unsupported
-//! feature, unless its comment says otherwise. Read these types with [`crate::decode`].
+//! Fields are declared in the order in which they are serialised. `None` is serialised as `null`
+//! unless the field has `skip_serializing_if`. A field of type `Value` belongs to an unsupported
+//! feature, unless its comment says otherwise. Deserialise these types with [`crate::decode`].
 
 #![expect(missing_docs, reason = "Docker's API reference describes the fields")]
 

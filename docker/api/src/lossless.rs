@@ -1,4 +1,4 @@
-//! A typed view of JSON that is written back as it was read.
+//! A typed view of JSON that keeps the original JSON, so that serialising it loses nothing.
 
 use std::ops::Deref;
 
@@ -28,8 +28,8 @@ impl<T> Lossless<T> {
 }
 
 impl<T: DeserializeOwned + Default> Lossless<T> {
-    /// Wraps JSON that must be passed on even if it is not a valid `T`. The view omits the fields
-    /// that have the wrong type.
+    /// Wraps JSON that must be passed on even if it is not a valid `T`. Fields of the wrong type
+    /// stay in the JSON but are left out of the decoded `T`.
     #[must_use]
     pub fn or_default(json: Value) -> Self {
         let read = |json| decode::<T>(json).ok().map(|read| read.value);
@@ -44,15 +44,16 @@ impl<T: DeserializeOwned + Default> Lossless<T> {
         Self { typed, json }
     }
 
-    /// Deserialises with [`Self::or_default`]. For JSON that a node stored unchecked and echoes.
+    /// Deserialises with [`Self::or_default`]. Use it for client JSON that a node stored without
+    /// validation and now returns.
     pub(crate) fn lenient<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         Value::deserialize(deserializer).map(Self::or_default)
     }
 }
 
 impl<T: Serialize> Lossless<T> {
-    /// Changes the view, and copies only the changed fields into the JSON. Expects the JSON's keys
-    /// to have Docker's capitalisation, as in every response.
+    /// Applies `change` to the decoded `T`, and copies only the changed fields into the JSON. The
+    /// JSON's keys must have Docker's capitalisation, as they do in every response.
     pub fn edit(&mut self, change: impl FnOnce(&mut T)) {
         let before = to_json(&self.typed);
         change(&mut self.typed);

@@ -25,7 +25,7 @@ pub(crate) fn float<S: Serializer>(value: &f64, serializer: S) -> Result<S::Ok, 
 /// Converts a value of one of this crate's types to JSON.
 ///
 /// # Panics
-/// Panics if the type has a map whose keys are not strings. None of this crate's types has.
+/// Panics if the type contains a map with non-string keys. No type in this crate does.
 pub fn to_json(value: &impl Serialize) -> Value {
     serde_json::to_value(value).expect("the keys of Docker's maps are strings")
 }

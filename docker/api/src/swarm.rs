@@ -1,8 +1,8 @@
 //! Swarm-mode objects: services, tasks, nodes, networks, secrets, configs and the cluster.
 //!
 //! `From` converts a protobuf message to what Docker returns, and `TryFrom` converts a request to a
-//! protobuf message. `TryFrom` validates only what the managers cannot see: enum names, and
-//! features that the messages have no field for. The managers validate the rest, as for any client.
+//! protobuf message. `TryFrom` checks only what is lost in the conversion: enum names, and features
+//! that have no protobuf field. The managers validate the rest, as they do for any client.
 //!
 //! # Extensions
 //!

@@ -54,7 +54,7 @@ where
     let (mut requests, connection) = http1::handshake(connection).await.map_err(lost)?;
     tokio::spawn(async move {
         if let Err(error) = connection.with_upgrades().await {
-            // Only log the error: the code that reads the response body receives it too.
+            // Logging is enough: the code that reads the response body gets the same error.
             tracing::debug!(%error, "connection to a node's API closed with an error");
         }
     });
@@ -67,7 +67,8 @@ where
 pub const GRPC: &str = "/swarm/grpc";
 /// HTTP/2 flow control window per stream, in bytes.
 const STREAM_WINDOW: u32 = 64 << 10;
-/// The largest possible connection window, so that unread streams cannot block other streams.
+/// HTTP/2 flow control window per connection. It is the maximum allowed, so that streams that
+/// nobody reads cannot use it up and block the others.
 const CONNECTION_WINDOW: u32 = (1 << 31) - 1;
 
 /// Connects to a node's `NodeLocal` API. The connection closes once the client and its streams are

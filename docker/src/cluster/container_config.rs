@@ -20,7 +20,7 @@ pub enum ReferenceKind {
     Network,
 }
 
-/// Returns whether a network name is valid on every node.
+/// Returns whether a network name refers to a built-in network, which exists on every node.
 fn is_builtin(network: &str) -> bool {
     matches!(network, "" | "default") || PREDEFINED.contains(&network)
 }

@@ -205,7 +205,7 @@ pub async fn remove(req: ApiRequest) -> ApiResult {
     if let Some(entry) = found.entry.filter(|_| gone)
         && let Err(status) = entries::remove(&api, &entry).await
     {
-        // The failure is harmless: the next `docker ps` removes the stale store entry.
+        // A failed removal is harmless: the next `docker ps` removes the stale store entry.
         tracing::debug!(
             name = entry.name,
             reason = status.message(),

@@ -33,7 +33,8 @@ use crate::response::{ApiError, ApiResult};
 
 /// Header with the client's registry credentials.
 const AUTH: HeaderName = HeaderName::from_static("x-registry-auth");
-/// The status with which a node itself reports a failure, as opposed to a timeout.
+/// The HTTP status of a failure that the node itself reported. Unlike a timeout, it means that the
+/// container was not created.
 const INTERNAL: StatusCode = StatusCode::INTERNAL_SERVER_ERROR;
 /// Maximum number of retries when a generated name is already in use.
 const NAME_RETRIES_MAX: usize = 10;
@@ -80,9 +81,9 @@ pub async fn create(mut req: ApiRequest) -> ApiResult {
         .map_err(|error| ApiError::internal(error.to_string()))?
 }
 
-/// Rewrites the container, volume and network names in `config` to their node-local form. Returns
-/// the nodes that those objects pin the container to, the volume names, and the names of the
-/// node-local networks.
+/// Rewrites the container, volume and network names in `config` to the names used on their nodes.
+/// Returns the nodes that the container must run on to use those objects, the volume names, and the
+/// names of the node-local networks.
 async fn resolve(
     api: &Api,
     members: &Members,
@@ -106,7 +107,7 @@ async fn resolve(
                 pins.push((found.member.node.id.clone(), format!("container {name}")));
                 found.reference
             }
-            // Use the ID: a bridge on the node may have the same name.
+            // Refer to the overlay by ID, because a bridge on the node may have the same name.
             ReferenceKind::Network if let Some(overlay) = networks::overlay(&overlays, &name) => {
                 overlay.id.clone()
             }
@@ -146,8 +147,8 @@ struct Creation<'a> {
 
 impl Creation<'_> {
     async fn run(&self, mut needs: Requirements, config: Value) -> ApiResult {
-        // Read the store's container entries before querying the nodes. In this order, an entry
-        // whose container is missing from its node is known to be stale, so its name can be freed.
+        // Read the store's container entries before querying the nodes. An entry whose container is
+        // then missing from its node is stale rather than just created, so its name can be freed.
         let known = entries::all(self.api).await?;
         let queries = self.members.iter();
         let queries: Vec<_> = queries
@@ -168,8 +169,8 @@ impl Creation<'_> {
                 .find(|one| one.member.node.id == member.node.id);
             let elsewhere = candidates.iter().any(|candidate| candidate.has_image);
             if !here.is_some_and(|here| here.has_image) && elsewhere {
-                // Only other nodes have the image, so pull it on the chosen node. The client would
-                // pull it only after a "No such image" error.
+                // Only other nodes have the image, so pull it on the chosen node now. The client
+                // would not pull it unless the create failed with "No such image".
                 let fetched = fetch(self.api, member, &self.about.image, &self.auth).await;
                 if let Err(error) = fetched {
                     self.forget(&entry).await;
@@ -205,7 +206,7 @@ impl Creation<'_> {
             };
             candidate.pending = here.clone().filter(|entry| !listed(entry)).count();
             if !candidate.responded {
-                // An unreachable node still holds the volumes that its containers use.
+                // The node did not respond, so take its volumes from its containers' store entries.
                 candidate.volumes = here.flat_map(|entry| entry.volumes.clone()).collect();
             }
         }
@@ -243,8 +244,9 @@ impl Creation<'_> {
             match fetch_json(self.api, member, request, ACTION_TIMEOUT).await {
                 Ok(made) => made,
                 Err(error) => {
-                    // Keep the store entry after a timeout: the node may still create the container,
-                    // and a later `docker ps` reconciles the entry either way.
+                    // Remove the store entry only if creation definitely failed. After a timeout
+                    // the node may still create the container; a later `docker ps` reconciles the
+                    // entry.
                     if !error.status.is_server_error() || error.status == INTERNAL {
                         self.forget(&entry).await;
                     }

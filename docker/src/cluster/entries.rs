@@ -1,4 +1,5 @@
-//! Entries in the replicated store that record the name and node of each cluster container.
+//! Entries in the replicated store that record the name and node of each container created through
+//! the cluster-wide API.
 
 use std::time::Duration;
 
@@ -33,7 +34,7 @@ pub async fn all(api: &Api) -> Result<Vec<ClusterContainer>, ApiError> {
 fn is_young(entry: &ClusterContainer) -> bool {
     let made = entry.meta.as_ref().and_then(|meta| meta.created_at);
     let age = jiff::Timestamp::now().as_second() - made.unwrap_or_default().seconds;
-    // If the clock was set back, the age is negative and the entry counts as young.
+    // If the clock was set back, the age is negative, so the entry is still in its grace period.
     age < i64::try_from(CREATION_GRACE.as_secs()).unwrap_or(i64::MAX)
 }
 
@@ -68,7 +69,8 @@ pub async fn reconcile(
     join_all(settled).await.into_iter().flatten().collect()
 }
 
-/// Creates an entry, which reserves its name. Replaces a stale entry with the same name.
+/// Creates a container's store entry, which reserves the container's name cluster-wide. Replaces
+/// an entry of the same name whose container no longer exists.
 ///
 /// # Errors
 /// Fails if another container has the name.

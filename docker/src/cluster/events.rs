@@ -68,7 +68,8 @@ impl Subscription {
             let local = |scope: &str| scope == "local";
             let none = !self.filters.any("scope", |scope| local(scope));
             // Request only local events from other nodes, because this manager supplies the
-            // swarm-scoped ones. If the client excluded local events, "none" matches nothing.
+            // swarm-scoped ones. If the client excluded local events, request the nonexistent
+            // scope "none", so that the node sends nothing.
             filters = filters.with("scope", &[if none { "none" } else { "local" }]);
         }
         let query = Query::default()
@@ -201,7 +202,7 @@ async fn follow_node(
     };
     let mut lines = lines(response);
     while let Some(event) = lines.next().await {
-        // A line without a type reports a broken connection.
+        // A line without a `Type` is not an event but the error for a broken connection.
         if !event["Type"].is_string() {
             break;
         }

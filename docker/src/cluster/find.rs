@@ -79,7 +79,7 @@ pub async fn container(api: &Api, reference: &str) -> Result<Found, ApiError> {
         match reply {
             Ok(ContainerInspect { id, name, .. }) => found.push(((member, id.clone()), id, name)),
             Err(error) if error.status == StatusCode::NOT_FOUND => {}
-            // The ID prefix is ambiguous on that node.
+            // A 400 response means that the ID prefix matches several containers on that node.
             Err(error) if error.status == StatusCode::BAD_REQUEST => return Err(error),
             Err(_) => unresponsive.push(member.name.as_str()),
         }

@@ -59,7 +59,8 @@ pub fn relay_response(response: Response<Incoming>) -> ApiResponse {
     ours
 }
 
-/// Splices the two upgraded connections. Either side may half-close first.
+/// Copies bytes in both directions between the client's and the node's upgraded connections. Either
+/// side may half-close first.
 fn splice(mut response: Response<Incoming>, client: OnUpgrade) -> ApiResponse {
     let node = hyper::upgrade::on(&mut response);
     tokio::spawn(async move {

@@ -72,7 +72,7 @@ pub fn merged(lists: Vec<Vec<Lossless<ImageSummary>>>) -> Vec<Lossless<ImageSumm
     all
 }
 
-/// Collects the first occurrence of each item.
+/// Collects the items in order, without duplicates.
 fn distinct<T: PartialEq>(items: impl IntoIterator<Item = T>) -> Vec<T> {
     let mut all = Vec::new();
     for item in items {

@@ -123,7 +123,8 @@ impl Members {
         self.iter().find(|member| member.node.id == id)
     }
 
-    /// Splits "h2/data" into node h2 and "data". Other references are returned unchanged.
+    /// Splits a reference such as "h2/data" into the node h2 and the name "data". A reference
+    /// without a known node prefix is returned whole, with `None`.
     #[must_use]
     pub fn split<'a>(&self, reference: &'a str) -> (Option<&Member>, &'a str) {
         let parts = reference.split_once('/');
@@ -278,7 +279,7 @@ pub async fn fetch_json<T: DeserializeOwned>(
     reply.map_err(|_| timed_out(member))?
 }
 
-/// Queries the given nodes concurrently, applying the timeout `within` to each.
+/// Sends a request to the given nodes concurrently. `within` is the timeout for each node.
 pub fn fetch_all<'a, T: DeserializeOwned + Send + 'a>(
     api: &'a Api,
     members: impl IntoIterator<Item = &'a Member>,

@@ -35,7 +35,7 @@ pub fn entry_of<'a>(
     let label = labels.get(ENTRY_LABEL);
     let mut entries = entries.iter().filter(|entry| entry.node_id == node_id);
     entries.find(|entry| match entry.docker_id.as_str() {
-        // The ID is not recorded yet, so match by label.
+        // The entry has no container ID yet, so match the entry ID in the container's label.
         "" => label == Some(&entry.id),
         known => known == docker_id,
     })
@@ -135,8 +135,9 @@ pub enum EntryAction {
     Remove,
 }
 
-/// Decides how to reconcile a store entry with its node's `containers`, which must include stopped
-/// ones. `young` means that the entry's container may still be being created.
+/// Decides how to reconcile a store entry with its node's container list, which must include
+/// stopped containers. If `young` is true, the entry is so recent that creation may still be in
+/// progress.
 #[must_use]
 pub fn entry_action(
     entry: &ClusterContainer,
@@ -167,8 +168,8 @@ pub fn known<'a>(entries: &'a [ClusterContainer], reference: &str) -> Option<&'a
         .or_else(|| entries.iter().find(|entry| entry.name == reference))
 }
 
-/// Picks the best of the nodes' matches, each given as (node, ID, name). An exact ID wins over a
-/// name, and a name over an ID prefix.
+/// Picks the container that best matches `reference` among the nodes' results, each given as (node,
+/// ID, name). An exact ID wins over a name, and a name over an ID prefix.
 ///
 /// # Errors
 /// Fails if the best match is ambiguous.

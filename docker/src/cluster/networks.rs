@@ -116,7 +116,7 @@ pub async fn create(mut req: ApiRequest) -> ApiResult {
     if let (Some(member), local_name) = members.split(&name) {
         if driver == "overlay" {
             return Err(ApiError::bad_request(format!(
-                "an overlay network spans all nodes: name it {local_name}, without a node prefix"
+                "cannot create an overlay network on a single node: use the name {local_name} without the node prefix"
             )));
         }
         put(&mut given, "Name", local_name);
@@ -124,7 +124,7 @@ pub async fn create(mut req: ApiRequest) -> ApiResult {
         let made: NetworkCreated = fetch_json(&req.api, member, request, ACTION_TIMEOUT).await?;
         return Ok(json_response(StatusCode::CREATED, &made));
     }
-    // Clients send "" or "bridge" when the user gives no driver, so both select the default here.
+    // Clients send "" or "bridge" when the user gives no driver, so treat both as "overlay".
     if matches!(driver.as_str(), "" | "bridge") {
         put(&mut given, "Driver", "overlay");
     }

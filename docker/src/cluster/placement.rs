@@ -1,4 +1,4 @@
-//! Chooses the node for a cluster container. Pure.
+//! Chooses the node for a container that is created through the cluster-wide API. Pure.
 //!
 //! Filters nodes by the container's requirements (such as volumes and ports), then by mandatory
 //! constraints and affinities, then by preferred ones. Picks the remaining node with the fewest
@@ -23,9 +23,9 @@ pub struct Requirements {
     pub name: String,
     /// The user's constraints and affinities.
     pub rules: Vec<Rule>,
-    /// Nodes that the container is pinned to, as (node ID, cause such as "container web").
+    /// Nodes that the container must run on, as (node ID, reason such as "container web").
     pub pins: Vec<(String, String)>,
-    /// Named volumes. An existing volume pins the container to its node.
+    /// Named volumes. If one already exists, the container must run on the node that has it.
     pub volumes: Vec<String>,
     /// Node-local networks.
     pub networks: Vec<String>,
@@ -238,7 +238,8 @@ fn of_node(candidate: &Candidate<'_>, key: &str) -> Vec<String> {
     }
 }
 
-/// Maps one of classic Swarm's built-in constraint keys to its `docker info` field.
+/// Returns the getter of the `docker info` field that a built-in constraint key of classic Swarm
+/// refers to, or `None` for any other key.
 #[must_use]
 pub fn in_info(key: &str) -> Option<fn(&Info) -> &str> {
     match key {

@@ -76,7 +76,7 @@ impl NodeProgress {
             return Some(outcome(doing, node, error));
         }
         let Some(layer) = message.id.clone() else {
-            // "Digest: …" and "Loaded image: …" are the same on all nodes.
+            // "Digest: …" and "Loaded image: …" are the same on all nodes, so add no node name.
             return Some(message);
         };
         let status = ProgressMessage::status(node, format!("{doing}..."));
@@ -98,7 +98,7 @@ fn outcome(doing: &str, node: &str, result: &str) -> Message {
     ProgressMessage::status(node, format!("{doing}... : {result}")).into()
 }
 
-/// A progress line, or a node's completion as (node name, error).
+/// A progress line, or the notice that a node has finished, with its name and its error, if any.
 enum Update {
     Line(Box<Message>),
     Ended(String, Option<String>),
@@ -183,8 +183,8 @@ pub fn respond(
     Ok(response::stream("application/json", all))
 }
 
-/// Streams chunks until `None` arrives. Fails if the channel closes first, so that a truncated
-/// archive is not taken as complete.
+/// Streams archive chunks until the end marker (`None`) arrives. Fails if the channel closes first,
+/// so that a truncated archive is not mistaken for a complete one.
 fn until_end_marker(
     pieces: mpsc::Receiver<Option<Bytes>>,
 ) -> BoxStream<'static, io::Result<Frame<Bytes>>> {

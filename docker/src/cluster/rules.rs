@@ -96,7 +96,7 @@ impl Rule {
             Some(pattern) => pattern.to_owned(),
             None => format!("^{}$", regex::escape(value).replace(r"\*", ".*")),
         };
-        // Matching bytes avoids the need for Unicode tables.
+        // Match bytes rather than characters, so that the regex needs no Unicode tables.
         let pattern = RegexBuilder::new(&pattern)
             .unicode(false)
             .size_limit(PATTERN_MAX)
@@ -138,7 +138,7 @@ pub fn take(config: &mut Value) -> Result<Vec<Rule>, ApiError> {
         }
         if texts.len() > RULES_MAX {
             return Err(ApiError::bad_request(format!(
-                "{} {} rules exceed the limit of {RULES_MAX}",
+                "the container has {} {} rules, but the limit is {RULES_MAX}",
                 texts.len(),
                 kind.word()
             )));

@@ -99,12 +99,12 @@ async fn holders<'a>(
     );
     match unresponsive.is_empty() || !found.is_empty() {
         true => Ok(found),
-        // Do not report the volume as missing: the client could then create an empty duplicate on
-        // another node.
+        // The volume may be on an unreachable node. Do not report it as missing, or the client
+        // could create an empty duplicate on another node.
         false => Err(ApiError::new(
             StatusCode::SERVICE_UNAVAILABLE,
             format!(
-                "volume {name} may be on {}, which is unreachable",
+                "cannot locate volume {name}: it may be on an unreachable node ({})",
                 unresponsive.join(", ")
             ),
         )),

@@ -20,8 +20,8 @@ use crate::version::ApiVersion;
 
 /// Maximum bytes of input forwarded at once.
 const CHUNK_MAX: usize = 64 << 10;
-/// Delay that lets a client read the response headers before the stream starts. dockerd never sends
-/// data sooner.
+/// Delay between the response headers and the first stream data, so that clients read them
+/// separately. dockerd never sends data sooner than this.
 const HEADER_DELAY: Duration = Duration::from_millis(5);
 /// First API version in which the content type shows whether the stream is multiplexed.
 const MULTIPLEXED_SINCE: ApiVersion = ApiVersion(1, 42);
@@ -201,7 +201,7 @@ pub async fn attach(req: ApiRequest) -> ApiResult {
         true => Some(handle.attach(&reference, streams.stdin).await?),
         false => None,
     };
-    // Read the log after attaching, so that output in between is duplicated rather than lost.
+    // Read the log after attaching, so output between the two calls is duplicated rather than lost.
     let earlier = match query.flag("logs") {
         true => Some(handle.logs(&reference, Default::default()).await?),
         false => None,
@@ -212,7 +212,8 @@ pub async fn attach(req: ApiRequest) -> ApiResult {
         content_type,
         move |mut client| async move {
             if let Some(mut lines) = earlier {
-                // Python clients lose data that arrives together with the headers.
+                // Wait, because Python clients lose stream data that arrives together with the
+                // headers.
                 tokio::time::sleep(HEADER_DELAY).await;
                 while let Some(Ok(line)) = futures::StreamExt::next(&mut lines).await {
                     let channel = match line.stderr {
@@ -288,7 +289,7 @@ fn stored_config(exec: &ExecView) -> Result<exec::ExecConfig, ApiError> {
     read(serde_json::from_str(&exec.docker_config).unwrap_or_default())
 }
 
-/// Returns rows and columns, defaulting to 24 × 80.
+/// Returns the terminal's rows and columns, or 24 × 80 if no size is given.
 fn console(size: Option<&[u16]>) -> (u16, u16) {
     match size {
         Some([rows, columns]) if *rows > 0 && *columns > 0 => (*rows, *columns),

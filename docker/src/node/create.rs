@@ -22,7 +22,8 @@ pub fn container(name: &str, given: &Value, image: &Value) -> Result<NewContaine
     let mut request: CreateRequest = read(given.clone())?;
     validate::request(&request)?;
     let log_driver = warnings::log_driver(&request.host_config.log_config)?;
-    // Collect the mounts before applying the image's defaults: the engine adds the image's volumes.
+    // Collect the mounts before merging in the image's defaults, so that they exclude the image's
+    // volumes. The engine adds those itself.
     let mounts = request.mounts()?;
     let stored = StoredRequest::new(given, &request.config, image);
     request.config = read(stored.config.clone())?;

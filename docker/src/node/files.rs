@@ -14,8 +14,8 @@ use swarm_runtime::standalone::{self, ByteStream, UnpackOptions};
 use crate::request::ApiRequest;
 use crate::response::{self, ApiError, ApiResponse, ApiResult, empty};
 
-/// Streams a tar archive to the client, and aborts the connection on an error. Many tar readers
-/// accept a truncated file, so after a normal end of response it would look like a complete backup.
+/// Streams a tar archive to the client. On an error, aborts the connection instead of ending the
+/// response normally, because many tar readers would accept the truncated archive as complete.
 pub fn archive(bytes: ByteStream) -> ApiResponse {
     let pieces = bytes.map(|piece| {
         let piece = piece.inspect_err(

@@ -192,8 +192,8 @@ async fn emit_event(handle: &Containers, action: &str, image: &str, name: &str) 
     handle.emit(EventKind::Image, action, &id, attributes);
 }
 
-/// Emits events for removed tags and images, and converts them. `image` is the ID of the
-/// image that had the tags, or empty if unknown.
+/// Emits an event for each removed tag or image, and returns the items of the `docker rmi`
+/// response. `image` is the ID of the image that had the tags, or empty if unknown.
 fn removed(handle: &Containers, image: &str, removed: Vec<Removed>) -> Vec<ImageDeleteItem> {
     let shown = removed.into_iter().map(|removed| {
         let (action, what) = match &removed {
@@ -265,7 +265,7 @@ fn lines(steps: ProgressStream) -> impl futures::Stream<Item = Bytes> + Send + '
     })
 }
 
-/// Forwards the progress stream `steps`, and calls `then` at its end if no step failed.
+/// Forwards a progress stream. When it ends without an error, calls the `then` callback.
 fn on_success(
     steps: ProgressStream,
     then: impl Future<Output = ()> + Send + 'static,
@@ -348,7 +348,7 @@ async fn pull(req: ApiRequest) -> ApiResult {
         .fetch(&name, platform, auth)
         .await
         .map_err(unknown)?;
-    // An error before any progress fails the whole request.
+    // If the first item is an error, return it as the HTTP status instead of inside the stream.
     let first = steps.next().await.transpose().map_err(unknown)?;
     let first = stream::iter(first.map(Ok));
     let emit = async move { emit_event(&handle, "pull", &name, &name).await };

@@ -38,7 +38,7 @@ fn spec(view: &ContainerView) -> ContainerSpec {
         .unwrap_or_default()
 }
 
-/// Builds a `docker ps` item. `sizes` are those of the writable layer and of all layers, in bytes.
+/// Builds a `docker ps` item. `sizes` is (writable layer size, size of all layers), in bytes.
 #[must_use]
 pub fn summary(
     view: &ContainerView,
@@ -96,7 +96,8 @@ pub fn inspect(
     let spec = spec(view);
     let stored = StoredRequest::of(container);
     let config = config::config(view, &spec, &stored);
-    // The JSON has the image's ports before the request's; the typed view sorts them.
+    // Read the ports from the raw JSON, which lists the image's ports before the request's. The
+    // decoded `Config` would lose that order, because it sorts them.
     let exposed = config.json()["ExposedPorts"].as_object();
     let exposed = exposed.into_iter().flat_map(serde_json::Map::keys);
     let mut command = spec.command.iter().chain(&spec.args).cloned();

@@ -37,7 +37,7 @@ fn cpu(cpu: &standalone::CpuStats) -> CpuStats {
     }
 }
 
-/// Returns two entries for each disk. `counters` selects its reads and its writes.
+/// Returns a "read" and a "write" entry for each disk. `counters` returns those two values.
 fn disk_entries(disks: &[DiskStats], counters: fn(&DiskStats) -> (u64, u64)) -> Vec<BlkioEntry> {
     let entries = disks.iter().flat_map(|disk| {
         let (major, minor) = disk.device;
@@ -75,7 +75,8 @@ fn read_at(stats: &ContainerStats) -> String {
         .to_string()
 }
 
-/// Converts a sample and its predecessor. A container that is not running has no sample.
+/// Builds a `docker stats` response from the current and the previous sample. A container that is
+/// not running has no samples.
 fn convert(
     view: &ContainerView,
     sample: Option<&ContainerStats>,

@@ -1,5 +1,6 @@
-//! `swarm volume owners` and `swarm volume assign`, which show and set the users (by their access
-//! scope) who may mount this node's volumes. These endpoints are not part of Docker's API.
+//! `swarm volume owners` and `swarm volume assign`, which show and set who may mount this node's
+//! volumes. An owner is identified by an access scope: the labels that limit a user's access. These
+//! endpoints are not part of Docker's API.
 
 use std::collections::BTreeMap;
 
@@ -10,8 +11,8 @@ use swarm_proto::v1::{VolumeAccess, VolumeOwner, VolumeOwnership};
 use crate::request::ApiRequest;
 use crate::response::{ApiError, ApiResult, empty, ok};
 
-/// Maximum number of owners per volume, and maximum bytes of labels per owner. The access scope in
-/// a client certificate never exceeds these sizes.
+/// Maximum number of owners per volume, and maximum bytes of labels per owner. The labels that
+/// limit a user's access in a client certificate always fit these limits.
 const OWNERS_MAX: usize = 32;
 const LABEL_BYTES_MAX: usize = 512;
 

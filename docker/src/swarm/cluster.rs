@@ -56,7 +56,7 @@ pub async fn init(mut req: ApiRequest) -> ApiResult {
     let (mut spec, root) = spec_from_request(given.spec)?;
     if root != RotateRootRequest::default() {
         return Err(ApiError::unsupported(
-            "a new swarm generates its own root CA: install yours afterwards with `docker swarm ca --rotate`",
+            "cannot initialize a swarm with a custom root CA: install the CA afterwards with `docker swarm ca --rotate`",
         ));
     }
     spec.autolock |= given.auto_lock_managers;
@@ -204,7 +204,8 @@ pub async fn leave(req: ApiRequest) -> ApiResult {
     Ok(empty(StatusCode::OK))
 }
 
-/// Returns the `Swarm` section of `docker info`. Omits the fields whose query to the manager fails.
+/// Returns the `Swarm` section of `docker info`. If a query to the manager fails, the fields that
+/// depend on it are omitted.
 pub async fn info(api: &Api, info: &InfoResponse) -> SwarmInfo {
     if !info.control_available {
         return SwarmInfo::new(info, &[], None);
@@ -222,7 +223,7 @@ pub async fn inspect(req: ApiRequest) -> ApiResult {
     let mut control = req.api.control();
     let cluster = control.get_cluster(GetClusterRequest {}).await?;
     let tokens = match control.get_join_tokens(GetJoinTokensRequest {}).await {
-        // Read-only tools inspect the cluster too, so omit the tokens instead of failing.
+        // Read-only users may inspect the cluster but not see its join tokens, so omit those.
         Err(status) if status.code() == Code::PermissionDenied => Default::default(),
         tokens => tokens?.into_inner(),
     };
@@ -251,8 +252,8 @@ pub async fn update(mut req: ApiRequest) -> ApiResult {
     let rotates_key = spec.autolock && req.query.flag("rotateManagerUnlockKey");
     spec.rebalance_per_hour = old.rebalance_per_hour;
     spec.allowed = old.allowed;
-    // Older managers cannot store `docker_extra`. Drop it until all are upgraded, so that the rest
-    // of the spec can still be updated.
+    // Managers of older releases cannot store `docker_extra`. Clear that field until all managers
+    // are upgraded, so that the rest of the spec can still be updated.
     let info = req.api.local().info(InfoRequest {}).await?.into_inner();
     if info.feature_level < DOCKER_EXTRA_LEVEL {
         spec.docker_extra.clear();

@@ -1,8 +1,8 @@
 //! `docker events` for one node: cluster events from the managers' watch, and local events.
 //!
-//! A client that lags loses events, and its stream ends. Older events and task events come from the
-//! manager's journal. Docker has no task events, so they are sent only to clients that filter by
-//! `type=task` or `task=NAME`.
+//! If a client reads too slowly and events are dropped, its stream ends. Task events, and events
+//! too old to be in memory, come from the manager's on-disk journal. Docker has no task events, so
+//! they are sent only to clients that filter by `type=task` or `task=NAME`.
 
 mod changes;
 mod filter;

@@ -80,8 +80,9 @@ impl LogQuery {
         })
     }
 
-    /// Formats one log line, prefixed with `details` if requested and framed if `framed` is set.
-    /// Returns `None` if the line's stream was not requested.
+    /// Formats one log line, with the `details` prefix if the client asked for it. If `framed` is
+    /// true, adds Docker's multiplexing header. Returns `None` if the client did not request the
+    /// line's stream (stdout or stderr).
     #[must_use]
     pub fn written(&self, line: &LogLine, details: &str, framed: bool) -> Option<Bytes> {
         if !(if line.stderr {
@@ -319,8 +320,8 @@ async fn followed(
         let new = task.filter(|task| has_run(task) && known.insert(task.id.clone()));
         ready(new.map(|task| match there {
             true => readers.clone().shown(task, request.clone()),
-            // Read a new task's log from the start, on a new connection: a cached connection error
-            // may be stale.
+            // Read a new task's log from the start. Connect anew, because an earlier failure to
+            // reach the node is cached and may no longer apply.
             false => Readers::new(&readers.api).shown(
                 task,
                 LogsRequest {

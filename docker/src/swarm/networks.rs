@@ -175,8 +175,8 @@ pub async fn inspected(req: &ApiRequest, mut networks: Vec<Network>) -> Result<N
     match req.query.get("scope") {
         "" => {}
         scope => {
-            // Report the host network as swarm-scoped on request: services can use it, and clients
-            // look up a service's networks with `scope=swarm` first.
+            // If the query has `scope=swarm`, report the host network as swarm-scoped. Services can
+            // use it, and clients look up a service's networks in that scope first.
             let host = networks.iter_mut().find(|network| is_host(network));
             if let (Some(host), "swarm") = (host, scope) {
                 host.scope = scope.into();

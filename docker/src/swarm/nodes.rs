@@ -71,8 +71,9 @@ pub async fn update(mut req: ApiRequest) -> ApiResult {
     let node = control.get_node(GetNodeRequest { r#ref }).await?;
     let node = node.into_inner();
     let old = node.spec.unwrap_or_default();
-    // A rolling drain (tasks move gradually) continues only if this update changes the labels.
-    // Otherwise the user has repeated `--availability drain`, which drains the node immediately.
+    // Docker clients send the whole spec. If the labels changed, this is a label update, so a
+    // gradual drain in progress stays gradual. Otherwise assume that the user repeated
+    // `--availability drain`, which moves the remaining tasks immediately.
     let labels = |spec: &NodeSpec| spec.annotations.clone().unwrap_or_default().labels;
     spec.rolling_drain = old.rolling_drain
         && labels(&old) != labels(&spec)

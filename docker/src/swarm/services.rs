@@ -90,8 +90,9 @@ fn networks_of(spec: &ServiceSpec) -> Vec<String> {
     networks.map(|network| network.target.clone()).collect()
 }
 
-/// Converts the error of a failed service create or update. If a network that the managers cannot
-/// find is a local bridge, returns Docker's error that services need swarm-scoped networks.
+/// Converts the error of a failed service create or update. If the service names a node-local
+/// bridge, the managers report it as missing; Docker's error that services need swarm-scoped
+/// networks is returned instead.
 async fn write_error(req: &ApiRequest, networks: &[String], status: Status) -> ApiError {
     let is_missing = |network: &&String| {
         status.code() == Code::NotFound && status.message().contains(network.as_str())

@@ -52,7 +52,7 @@ fn is_up_to_date(task: &Task, service: &Service) -> bool {
 fn desired_state(text: &String) -> Result<i32, ApiError> {
     let state = match text.as_str() {
         "new" => TaskState::New,
-        // Docker's "accepted" means "not to be started yet".
+        // Docker's desired state "accepted" means that the task must not start yet, like `Pending`.
         "pending" | "accepted" => TaskState::Pending,
         "ready" => TaskState::Ready,
         "running" => TaskState::Running,
@@ -103,8 +103,8 @@ pub async fn list(req: ApiRequest) -> ApiResult {
         let mut ids: Vec<String> = tasks.iter().map(|task| task.service_id.clone()).collect();
         ids.sort();
         ids.dedup();
-        // Managers compare each filter ID with every service, so with more than 100 IDs it is
-        // cheaper to list all services.
+        // The manager checks every service against every ID in the filter, so with more than 100
+        // IDs it is cheaper to drop the filter and list all services.
         if ids.len() > 100 {
             ids.clear();
         }

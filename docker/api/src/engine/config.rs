@@ -1,4 +1,4 @@
-//! The part of a container's configuration that does not depend on the host. Images have it too.
+//! The host-independent configuration of a container. Images use the same type.
 
 use std::collections::BTreeMap;
 

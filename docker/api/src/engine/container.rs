@@ -117,7 +117,7 @@ pub struct ContainerInspect {
     #[serde(deserialize_with = "Lossless::lenient")]
     pub config: Lossless<Config>,
     pub network_settings: NetworkSettings,
-    /// Only the cluster endpoint sets this field.
+    /// The container's node. Set only by the cluster-wide API on `cluster.sock`.
     #[serde(skip_serializing_if = "is_default")]
     pub node: Option<ContainerNode>,
 }
@@ -192,7 +192,8 @@ pub struct GraphDriver {
     pub data: Option<BTreeMap<String, String>>,
 }
 
-/// A container's networks and ports. The endpoint fields repeat those of the default bridge.
+/// A container's networks and ports. The top-level address fields duplicate those of the
+/// container's endpoint on the default bridge.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct NetworkSettings {
@@ -227,7 +228,7 @@ pub struct NetworkSettings {
     pub networks: OrderedMap<EndpointSettings>,
 }
 
-/// The node of a container, as classic Swarm showed it.
+/// The node that a container is on, in the format of classic (standalone) Swarm.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct ContainerNode {
@@ -258,7 +259,7 @@ pub struct WaitResponse {
     pub error: Option<WaitError>,
 }
 
-/// The reason why a wait ended before the container did.
+/// The error that ended `docker wait` before the container exited.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct WaitError {

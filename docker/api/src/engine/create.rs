@@ -29,7 +29,8 @@ pub struct CreateResponse {
     pub warnings: Vec<String>,
 }
 
-// Not derived, because serde reads flattened fields without the rules of `decode`.
+// Implemented by hand: `#[serde(flatten)]` would bypass the lenient key and null handling of
+// `decode`.
 impl<'de> Deserialize<'de> for CreateRequest {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         #[derive(Default, Deserialize)]
@@ -67,7 +68,7 @@ impl CreateRequest {
         for (target, options) in host.tmpfs.iter().flatten() {
             all.push(mounts::tmpfs(target, options)?);
         }
-        // Each key is a path such as "/data", or a whole bind specification from an old client.
+        // A `Volumes` key is a path such as "/data". Old clients also send "source:target" here.
         for (text, _) in self.config.volumes.iter().flatten() {
             let target = text.trim_end_matches('/');
             let mut targets = all.iter().map(|mount| mount.target.trim_end_matches('/'));
@@ -104,7 +105,7 @@ impl CreateRequest {
         Ok(networking)
     }
 
-    /// Returns the endpoints, starting with the one on the network `primary`.
+    /// Returns the container's endpoints. The endpoint on the network named by `primary` is first.
     fn endpoints(&self, primary: &str) -> Result<Vec<ContainerEndpoint>, ConvertError> {
         let mut all = Vec::new();
         for (name, settings) in &self.networking_config.endpoints_config {
@@ -150,7 +151,7 @@ impl CreateRequest {
     }
 }
 
-/// Resolves the aliases of the default network.
+/// Maps the alternative names of the default network to its real name.
 fn network_name(name: &str) -> &str {
     match name {
         "" | "default" => "bridge",

@@ -9,7 +9,7 @@ use swarm_proto::v1::ContainerEndpoint;
 use crate::common::{ConvertError, reject_if_set};
 use crate::serialize::is_default;
 
-/// A container's settings on one network. The engine fills in the fields from `NetworkID` on.
+/// A container's settings on one network. The engine sets `NetworkID` and all later fields.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct EndpointSettings {
@@ -70,7 +70,7 @@ pub struct ConnectRequest {
 }
 
 impl EndpointSettings {
-    /// Converts the settings that a client requests on `network`.
+    /// Converts the endpoint settings that a client requested for the given network to protobuf.
     ///
     /// # Errors
     /// Fails if the settings use an unsupported feature.

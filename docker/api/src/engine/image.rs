@@ -49,8 +49,8 @@ pub struct ImageInspect {
     #[serde(rename = "RootFS")]
     pub root_fs: RootFs,
     pub metadata: ImageMetadata,
-    /// API 1.45 removed this field and the next, but docker-compose 1 needs them at every API
-    /// version to recreate a container.
+    /// API 1.45 removed `Container` and `ContainerConfig`. They are sent at every API version
+    /// anyway, because docker-compose 1 needs them to recreate a container.
     pub container: String,
     /// The JSON of a [`Config`](super::config::Config).
     pub container_config: Value,
@@ -59,7 +59,8 @@ pub struct ImageInspect {
     pub virtual_size: Option<u64>,
 }
 
-/// The storage driver of an image. The JSON key order differs from that of a container.
+/// The storage driver of an image. A separate type from the container's, because Docker orders the
+/// JSON keys differently.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct ImageGraphDriver {

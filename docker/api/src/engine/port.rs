@@ -35,7 +35,7 @@ pub struct Port {
 }
 
 impl Port {
-    /// Converts a published port of a container that is `running` or not.
+    /// Converts a published port. The host address and port are included only if `running` is true.
     #[must_use]
     pub fn new(port: &PublishedBinding, running: bool) -> Self {
         Self {
@@ -57,7 +57,7 @@ impl From<&PublishedBinding> for PortBinding {
 }
 
 impl PortBinding {
-    /// Applies this binding to a container port from [`parse`].
+    /// Returns a copy of `port` with this binding's host address and host port.
     pub(super) fn publish(
         &self,
         port: &PublishedBinding,

@@ -60,8 +60,8 @@ impl ProgressMessage {
         }
     }
 
-    /// Creates an error message. The HTTP status is already sent, so clients look for errors in
-    /// the stream.
+    /// Creates an error message. Errors are reported inside the progress stream, because the HTTP
+    /// status has already been sent.
     pub fn error(message: impl Into<String>) -> Self {
         let message = message.into();
         Self {

@@ -6,7 +6,8 @@ use serde::{Deserialize, Serialize};
 use super::image::ImageDeleteItem;
 use crate::serialize::non_default;
 
-/// A list of removed objects and the space that they took. The reports differ in the list's key.
+/// A prune response: the removed objects and the reclaimed space. Implementations differ in the
+/// JSON key of the object list.
 pub trait PruneReport: Serialize + DeserializeOwned {
     /// What the report says about one removed object.
     type Item: PartialEq;
@@ -14,7 +15,7 @@ pub trait PruneReport: Serialize + DeserializeOwned {
     /// Creates a report. `reclaimed` is in bytes.
     fn new(deleted: Vec<Self::Item>, reclaimed: u64) -> Self;
 
-    /// Returns the arguments of [`PruneReport::new`].
+    /// Returns the removed objects and the number of reclaimed bytes.
     fn into_parts(self) -> (Vec<Self::Item>, u64);
 }
 

@@ -1,4 +1,4 @@
-//! The resource usage of a container. A container that is not running has only zeros.
+//! The resource usage of a container. All counters are zero if the container is not running.
 
 use std::collections::BTreeMap;
 

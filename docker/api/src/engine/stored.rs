@@ -26,8 +26,8 @@ pub struct StoredRequest {
 }
 
 impl StoredRequest {
-    /// Prepares the create request `json` for storage. `config` is its decoded [`Config`], and
-    /// `image` is the JSON of the image's configuration.
+    /// Prepares a create request for storage. `json` is the request body, `config` is the
+    /// [`Config`] decoded from it, and `image` is the JSON of the image's configuration.
     #[must_use]
     pub fn new(json: &Value, config: &Config, image: &Value) -> Self {
         let mut fields = json.as_object().cloned().unwrap_or_default();
@@ -91,7 +91,8 @@ fn remove(fields: &mut Map<String, Value>, key: &str) {
     fields.retain(|known, _| !known.eq_ignore_ascii_case(key));
 }
 
-/// Returns the fields of `config` that the image's configuration supplies or extends, as in Docker.
+/// Returns the `Config` fields whose values come wholly or partly from the image, by Docker's
+/// merging rules.
 fn image_defaults(config: &Config, image: &Value) -> Vec<(&'static str, Value)> {
     let mut fields = Vec::new();
     match config.entrypoint.as_deref() {

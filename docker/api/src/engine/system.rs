@@ -63,7 +63,7 @@ pub struct Info {
     pub containers_stopped: usize,
     pub images: usize,
     pub driver: String,
-    /// Pairs of a name and a value, which clients print as they are.
+    /// Name-value pairs about the storage driver, which clients print verbatim.
     pub driver_status: Vec<Vec<String>>,
     pub plugins: Plugins,
     pub memory_limit: bool,
@@ -156,8 +156,8 @@ pub struct DiskUsage {
     pub build_cache: Vec<Value>,
 }
 
-/// Registry credentials: the body of `docker login`, and the content of `X-Registry-Auth`. It has
-/// no `Debug`, so that it cannot end up in a log.
+/// Registry credentials: the body of `docker login`, and the content of `X-Registry-Auth`. This
+/// type does not implement `Debug`, so that credentials cannot be logged by accident.
 #[derive(Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct AuthConfig {

@@ -84,9 +84,9 @@ impl Volume {
 #[serde(rename_all = "PascalCase", default)]
 pub struct VolumeOwners {
     pub name: String,
-    /// "unowned", "owners", "admins" or "assigned".
+    /// Who may mount the volume: "unowned", "owners", "admins" or "assigned".
     pub access: String,
-    /// Each owner's access scope, as a set of labels.
+    /// The volume's owners. Each is identified by the labels that limit that user's access.
     pub owners: Vec<BTreeMap<String, String>>,
 }
 
@@ -94,7 +94,8 @@ pub struct VolumeOwners {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct VolumeAssignment {
-    /// Each owner's access scope, as a set of labels. An empty list reserves the volume for admins.
+    /// The new owners, each identified by the labels that limit that user's access. An empty list
+    /// reserves the volume for admins.
     pub owners: Vec<BTreeMap<String, String>>,
 }
 

@@ -13,8 +13,8 @@ use crate::common::{ConvertError, read};
 use crate::serialize::non_default;
 use crate::time::{nanos, nonzero_span, std_nanos};
 
-/// Docker's defaults for the Raft settings that have no protobuf field. They have no effect, and
-/// are shown unless `docker_extra` holds other values.
+/// Docker's defaults for the Raft settings that have no protobuf field. These settings have no
+/// effect. `inspect` shows the defaults unless a client has stored other values in `docker_extra`.
 const RAFT_DEFAULTS: &str = r#"{"Raft": {
     "KeepOldSnapshots": 0, "LogEntriesForSlowFollowers": 500, "ElectionTick": 10, "HeartbeatTick": 1
 }}"#;
@@ -32,7 +32,7 @@ pub struct Cluster {
     pub default_addr_pool: Vec<String>,
     pub subnet_size: u32,
     pub data_path_port: u32,
-    /// Absent in `docker info`.
+    /// The join tokens. Omitted from `docker info`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub join_tokens: Option<JoinTokens>,
 }
@@ -63,7 +63,7 @@ impl From<&v1::Cluster> for Cluster {
     }
 }
 
-/// The cluster's settings, without `docker_extra`.
+/// The cluster's settings that have a protobuf field. The others are kept in `docker_extra`.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct ClusterSpec {
@@ -237,7 +237,7 @@ pub struct Init {
     pub data_path_addr: String,
     pub data_path_port: u32,
     pub force_new_cluster: bool,
-    /// The input of [`spec_from_request`].
+    /// The cluster spec as raw JSON, to be converted by [`spec_from_request`].
     pub spec: Value,
     pub auto_lock_managers: bool,
     pub availability: String,

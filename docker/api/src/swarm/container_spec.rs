@@ -292,7 +292,7 @@ impl Privileges {
 
     fn security_options(&self) -> Result<Vec<String>, ConvertError> {
         reject_if_set("CredentialSpec", &self.credential_spec)?;
-        // Accept `Disable`, since SELinux labelling is never applied.
+        // `Disable` is accepted: this engine never applies SELinux labels anyway.
         let mut context = self.selinux_context.clone();
         if let Some(context) = context.as_object_mut() {
             context.retain(|key, _| !key.eq_ignore_ascii_case("Disable"));

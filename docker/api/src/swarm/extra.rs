@@ -7,7 +7,8 @@ use serde_json::{Map, Value, json};
 
 use crate::common::is_unset;
 
-/// A spec and its preserved fields, which are serialised as one object. The spec takes precedence.
+/// A spec plus the client's fields that protobuf cannot represent, serialised as one JSON object.
+/// If both have the same key, the spec's value wins.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct WithExtra<T> {
     pub spec: T,
@@ -22,7 +23,7 @@ impl<T> WithExtra<T> {
         }
     }
 
-    /// Adds the fields of the JSON text `defaults` that neither the spec nor its extras have.
+    /// Fills in missing fields from `defaults`, which is the text of a JSON object.
     pub(super) fn with_defaults(mut self, defaults: &str) -> Self {
         merge(&mut self.extra, parse(defaults));
         self
@@ -40,8 +41,9 @@ impl<T: Serialize> Serialize for WithExtra<T> {
 /// Returns the fields of the client's spec (`given`) that are missing after a round trip through
 /// protobuf (`written`), as JSON with sorted keys. Returns an empty string if there are none.
 ///
-/// Empty values are dropped: clients omit them when they send a spec back, which would look like a
-/// change. `false` and `{}` are kept, because some clients distinguish them from an absent field.
+/// Empty values are dropped. Clients omit them when they send a spec back, so storing them would
+/// make an unchanged spec look changed. `false` and `{}` are kept, because some clients distinguish
+/// them from an absent field.
 pub(super) fn extract(given: &Value, written: &impl Serialize) -> String {
     match missing_from(given, Some(&json!(written))) {
         Some(Value::Object(map)) if !map.is_empty() => Value::Object(map).to_string(),
@@ -65,7 +67,7 @@ fn missing_from(given: &Value, written: Option<&Value>) -> Option<Value> {
                 })
                 .collect();
             rest.sort_by(|(a, _), (b, _)| a.cmp(b));
-            // Keep an empty object only if `written` does not have this key at all.
+            // Keep an empty object only if the round trip through protobuf lost its key entirely.
             let keep = written.is_none() || !rest.is_empty();
             keep.then(|| Value::Object(rest.into_iter().collect()))
         }
@@ -81,7 +83,7 @@ pub(super) fn parse(docker_extra: &str) -> Value {
     Value::Object(serde_json::from_str(docker_extra).unwrap_or_default())
 }
 
-/// Adds the fields of `extra` to `written`, without overriding any.
+/// Adds the fields of `extra` to the JSON in `written`, without overwriting existing values.
 fn merge(written: &mut Value, extra: Value) {
     let (Value::Object(written), Value::Object(extra)) = (written, extra) else {
         return;

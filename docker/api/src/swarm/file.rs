@@ -37,7 +37,7 @@ pub struct FileSpec {
 }
 
 impl File {
-    /// Converts the parts of a secret or a config.
+    /// Builds a secret or a config from its protobuf ID, metadata and spec.
     #[must_use]
     pub fn new(id: &str, meta: Option<&v1::Meta>, spec: Option<&v1::FileSpec>) -> Self {
         Self {

@@ -61,8 +61,8 @@ pub struct InfoExtensions {
 }
 
 impl SwarmInfo {
-    /// Converts a node's information. Only a manager can supply `nodes`, which gives the remote
-    /// managers their IDs, and `cluster`.
+    /// Converts a node's information. `nodes` and `cluster` are available only on a manager.
+    /// `nodes` is used to look up the IDs of the remote managers.
     #[must_use]
     pub fn new(info: &v1::InfoResponse, nodes: &[v1::Node], cluster: Option<&v1::Cluster>) -> Self {
         let address = info.advertise_addr.rsplit_once(':');

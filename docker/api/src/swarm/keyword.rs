@@ -4,7 +4,8 @@ use swarm_proto::keyword::Keyword;
 
 use crate::common::ConvertError;
 
-/// Parses the request field `what`. An empty string selects the default value.
+/// Parses `word` as an enum value; an empty string selects the default. `what` names the request
+/// field in the error.
 pub(super) fn parse<T: Keyword + Default>(what: &str, word: &str) -> Result<T, ConvertError> {
     match word {
         "" => Ok(T::default()),
@@ -12,7 +13,8 @@ pub(super) fn parse<T: Keyword + Default>(what: &str, word: &str) -> Result<T, C
     }
 }
 
-/// Parses the request field `what`, which has no default and is case-insensitive.
+/// Parses `word` as an enum value that has no default, ignoring case. `what` names the request
+/// field in the error.
 pub(super) fn required<T: Keyword>(what: &str, word: &str) -> Result<T, ConvertError> {
     T::from_word(&word.to_ascii_lowercase()).ok_or_else(|| invalid(what, word))
 }

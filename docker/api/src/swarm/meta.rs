@@ -1,4 +1,4 @@
-//! Parts that several kinds of object share.
+//! Types that several kinds of swarm object share.
 
 use serde::{Deserialize, Serialize};
 use swarm_proto::v1;

@@ -108,7 +108,7 @@ pub struct NetworkService {
     #[serde(rename = "LocalLBIndex")]
     pub local_lb_index: u32,
     pub tasks: Vec<NetworkTask>,
-    /// Extension: the ports as objects.
+    /// Extension: the published ports as structured objects rather than strings.
     #[serde(skip_serializing_if = "is_default")]
     pub port_configs: Vec<PortConfig>,
 }

@@ -96,7 +96,7 @@ pub struct ManagerStatus {
 }
 
 impl Node {
-    /// Converts a node. Without the cluster's `root_ca`, `TLSInfo` is empty.
+    /// Converts a node. `TLSInfo` is left empty if `root_ca` is `None`.
     #[must_use]
     pub fn new(node: &v1::Node, root_ca: Option<&v1::RootCa>) -> Self {
         let description = node.description.clone().unwrap_or_default();

@@ -19,7 +19,7 @@ use crate::common::{ConvertError, read};
 use crate::serialize::is_default;
 use crate::time::{nanos, nonzero_span, span, std_nanos};
 
-/// A service's spec, without `docker_extra`.
+/// The part of a service's spec that protobuf can represent. The rest is kept in `docker_extra`.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct ServiceSpec {
@@ -31,7 +31,8 @@ pub struct ServiceSpec {
     pub update_config: Option<UpdateConfig>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub rollback_config: Option<UpdateConfig>,
-    /// Deprecated by Docker. Stored in the task template, unless that names networks itself.
+    /// Deprecated by Docker. Moved into the task template, unless the template has its own
+    /// networks.
     #[serde(skip_serializing)]
     pub networks: Vec<NetworkAttachmentConfig>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -223,7 +224,7 @@ pub struct Autoscale {
     pub down_delay: Option<i64>,
 }
 
-/// A task's resource usage. `requests` is per second.
+/// A task's CPU, memory and request usage. `requests` is the number of requests per second.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct Usage {

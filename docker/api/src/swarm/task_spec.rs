@@ -38,7 +38,7 @@ pub struct TaskSpec {
     pub log_driver: Option<LogDriver>,
     pub force_update: u64,
     pub runtime: String,
-    /// Extension: `--on-silence`.
+    /// Extension: what happens to a task while its node is unreachable (`--on-silence`).
     #[serde(skip_deserializing, skip_serializing_if = "Option::is_none")]
     pub on_silence: Option<SilencePolicy>,
 }

@@ -21,7 +21,8 @@ pub struct TlsInfo {
 }
 
 impl TlsInfo {
-    /// Describes the root CAs whose digests are `issuer` and `trusted`, if `ca` contains them.
+    /// Builds the TLS info. `issuer` and `trusted` are digests of root certificates in `ca`. If a
+    /// digest matches none, the corresponding fields stay empty.
     pub(super) fn new(ca: &RootCa, issuer: &str, trusted: &str) -> Self {
         let mut info = Self::default();
         if let Some((text, _)) = find(ca, trusted) {
@@ -37,7 +38,8 @@ impl TlsInfo {
     }
 }
 
-/// Finds the current, next or former root with a digest, and returns it as text and decoded.
+/// Finds the root certificate (current, next or former) that has the given digest. Returns both its
+/// PEM text and the parsed PEM block.
 fn find<'a>(ca: &'a RootCa, digest: &str) -> Option<(&'a [u8], Pem)> {
     let next = ca.next.iter().map(|next| &next.cert_pem);
     let former = ca.former.iter().map(|former| &former.cert_pem);

@@ -34,7 +34,7 @@ pub async fn create(mut req: ApiRequest) -> ApiResult {
     }
     check_processors(&request.host_config)?;
     let made = handle.create(new).await.map_err(|error| match error.kind {
-        // On a 404, clients would assume that the image is missing and pull it.
+        // Return 400, because on a 404 clients assume that the image is missing and pull it.
         ErrorKind::NotFound => ApiError::bad_request(error.message),
         _ => error.into(),
     })?;

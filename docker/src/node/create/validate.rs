@@ -5,7 +5,7 @@ use swarm_docker_api::engine::create::CreateRequest;
 use swarm_docker_api::engine::host_config::HostConfig;
 use swarm_runtime::{MASKED_PATHS, READONLY_PATHS};
 
-/// Rejects unsupported or invalid options by name.
+/// Rejects unsupported or invalid options, with an error that names the option.
 pub fn request(create: &CreateRequest) -> Result<(), ConvertError> {
     if create.config.image.is_empty() {
         return Err(ConvertError::invalid("no image was specified"));
@@ -76,8 +76,8 @@ fn uses_volumes(create: &CreateRequest) -> bool {
     named.next().is_some() || create.config.volumes.iter().flatten().next().is_some()
 }
 
-/// Returns whether the request changes the masked or read-only paths. Clients may send back the
-/// defaults from `docker inspect`.
+/// Returns whether the request changes the masked or read-only paths. Sending the default lists is
+/// not a change: clients copy them from `docker inspect`.
 fn changes_masked_paths(host: &HostConfig) -> bool {
     let others = |given: &Option<Vec<String>>, known: &[&str]| {
         let given = given.as_ref().filter(|_| !host.privileged);

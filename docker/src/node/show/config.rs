@@ -1,5 +1,5 @@
-//! Builds the `Config` and `HostConfig` of `docker inspect`: the stored create request, laid over
-//! the defaults that clients expect. Pure.
+//! Builds the `Config` and `HostConfig` of `docker inspect` from the stored create request, with
+//! the defaults that clients expect for missing fields. Pure.
 
 use serde_json::{Map, Value};
 use swarm_docker_api::engine::config::Config;
@@ -15,7 +15,8 @@ use swarm_runtime::{MASKED_PATHS, READONLY_PATHS};
 const DEFAULT_LOG_DRIVER: &str = "json-file";
 const DEFAULT_SHM_BYTES: i64 = 64 << 20;
 
-/// Builds `Config`. A task's container has no stored request, so all of it comes from `spec`.
+/// Builds the `Config` of `docker inspect`. A task's container has no stored create request, so its
+/// `Config` is derived entirely from `spec`.
 pub fn config(
     view: &ContainerView,
     spec: &ContainerSpec,
@@ -81,7 +82,7 @@ pub fn host_config(
     let current = non_default_fields(&current(container, network_mode));
     let mut json = overlay(requested, &current);
 
-    // Docker writes these fields even if they are null or empty, so they are set in the JSON.
+    // Docker sends these fields even when null or empty. Serde would omit them, so set them here.
     json["PidsLimit"] = non_default(container.resources.unwrap_or_default().pids_limit).into();
     if json["MemorySwappiness"] == -1 {
         json["MemorySwappiness"] = Value::Null;
@@ -98,8 +99,8 @@ pub fn host_config(
     Lossless::or_default(json)
 }
 
-/// Returns the settings that override the create request, because the engine completes them or
-/// they can change later.
+/// Returns the container's current values for settings that may differ from its create request,
+/// because the engine filled in a default or they were changed after creation.
 fn current(container: &Container, network_mode: String) -> HostConfig {
     let limits = container
         .resources

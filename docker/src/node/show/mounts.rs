@@ -7,7 +7,7 @@ use swarm_docker_api::engine::host_config::HostConfig;
 use swarm_docker_api::engine::stored::StoredRequest;
 use swarm_proto::v1::{Container, Mount, MountType};
 
-/// Converts the `mounts` of a container. Its volumes are below `data_dir`.
+/// Converts a container's mounts for `docker inspect`. Volumes are stored under `data_dir`.
 pub fn mount_points(container: &Container, mounts: &[Mount], data_dir: &Path) -> Vec<MountPoint> {
     if mounts.is_empty() {
         return Vec::new();

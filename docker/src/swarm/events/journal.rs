@@ -11,8 +11,8 @@ use tonic::Status;
 
 use crate::Api;
 
-/// Reads events from the manager's on-disk journal between `since` and `until`. Events at or after
-/// the time `known` are excluded, because the caller gets them elsewhere.
+/// Reads events from the manager's on-disk journal between `since` and `until`. `known` is the time
+/// from which the caller already has the events; only earlier ones are returned.
 pub(super) async fn before(
     api: &Api,
     kinds: &[ObjectKind],

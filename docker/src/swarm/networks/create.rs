@@ -80,7 +80,8 @@ pub async fn create_from(req: &ApiRequest, given: Value) -> ApiResult {
         }
     }
     let spec = Some(given.into_spec("swarm")?);
-    // Errors have no "rpc error" prefix here, because dockerd validates networks itself.
+    // Omit the usual "rpc error" prefix from errors. dockerd validates networks before it calls
+    // the managers, so its errors have no such prefix.
     let made = (req.api.control())
         .create_network(CreateNetworkRequest { spec })
         .await?;
