@@ -10,7 +10,7 @@ use clap::{Arg, ArgAction, Command, CommandFactory as _, FromArgMatches as _};
 
 use crate::Cli;
 
-/// The hint for `-v` and `--volume`, which `run` accepts and services do not.
+/// The hint shown when a service command is given `-v` or `--volume`, which only `run` accepts.
 const MOUNT: &str =
     "for a service, use --mount type=bind,source=/on/the/host,target=/in/the/container";
 
@@ -50,8 +50,8 @@ pub fn parse(words: impl IntoIterator<Item = OsString>) -> Result<Cli, clap::Err
         if error.kind() != ErrorKind::TooManyValues {
             return Err(error);
         }
-        // Accept `--flag=value` only in this second attempt: otherwise the help would show a value
-        // for every boolean flag.
+        // Retry with boolean flags accepting a value (`--force=true`). The first attempt does not
+        // allow this, because `--help` would then show a value for every boolean flag.
         let adapt = |arg| allow_explicit_bool(next_word_is_the_value(arg));
         adapted(program(), &adapt).try_get_matches_from(&words)
     })?;

@@ -117,7 +117,7 @@ async fn create(flags: Create, daemon: &Daemon) -> Result {
     }
     let directory = flags.out.unwrap_or_else(|| PathBuf::from(&flags.name));
     let about = |error: io::Error| format!("cannot write to {}: {error}", directory.display());
-    // Check the directory first: a key that cannot be saved is lost.
+    // Check the directory before creating the key, because a key that cannot be saved is lost.
     let made = !directory.exists();
     DirBuilder::new()
         .recursive(true)
@@ -222,7 +222,7 @@ fn row(one: &ClientCertificate, no_trunc: bool) -> Row {
         fingerprint.truncate(FINGERPRINT_SHOWN);
     }
     Row::new([
-        // `--quiet` prints the ID field, so it holds the name.
+        // Put the name in the ID field, so that `--quiet`, which prints IDs, lists names.
         ("ID", one.name.clone()),
         ("Name", one.name.clone()),
         ("Role", one.rights.clone().unwrap_or_default().to_string()),

@@ -73,8 +73,8 @@ enum NameKind {
     Any,
 }
 
-/// Returns the kind of object that an argument names, given its clap ID. IDs mean the same in all
-/// commands.
+/// Returns the kind of object that an argument names, given the argument's clap ID. The ID alone
+/// is enough, because all commands use the same ID for the same kind.
 fn name_kind(argument: &str) -> Option<NameKind> {
     Some(match argument {
         "service" | "services" => NameKind::Service,

@@ -140,7 +140,7 @@ fn stack(model: &Field<'_>) -> Stack {
             .values()
             .flat_map(|one| files_named(one, key))
             .collect();
-        // Skip secrets and configs that only services of inactive profiles use.
+        // Skip secrets and configs that are used only by services whose profile is not enabled.
         let files = files.iter();
         let files = files.filter(|(short, file)| {
             !inactive.contains(short.as_str()) || used.contains(file.name.as_str())
@@ -156,7 +156,7 @@ fn stack(model: &Field<'_>) -> Stack {
     let used = used.filter(|(short, _)| networks.contains(short));
     let networks = used.filter_map(|(_, network)| match network.spec {
         Ok(spec) => Some(spec),
-        // The host network exists on every node.
+        // The host network exists on every node, so it needs no existence check.
         Err(_) if network.name == objects::HOST => None,
         Err(missing) => {
             external.push((network.name, missing));

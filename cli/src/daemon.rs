@@ -104,7 +104,7 @@ impl Daemon {
     }
 
     /// Calls `check` now and after each change to an object of one of `kinds`, until `check`
-    /// returns no progress lines. Unless `quiet` is set, prints the lines that are new each time.
+    /// returns no progress lines. Unless `quiet` is set, prints each call's new progress lines.
     pub async fn follow(
         &self,
         kinds: &[ObjectKind],

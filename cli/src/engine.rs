@@ -167,8 +167,8 @@ impl Engine {
         let task = found.config.label("com.docker.swarm.task.id");
         Ok(match task {
             None => Resolved::Standalone(Box::new(found)),
-            // Map a container to its task only if the reference is at least as long as a short ID.
-            // A shorter one could also be the ID prefix of a different task.
+            // Use the container's task only if the reference is at least as long as a short ID. A
+            // shorter reference might match this container by accident and mean a different task.
             Some(task) if reference.len() >= SHORT_ID => Resolved::Task(task.to_owned()),
             Some(_) => as_given,
         })

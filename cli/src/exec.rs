@@ -94,8 +94,8 @@ pub async fn run(flags: Exec, target: &Target) -> Result {
     in_task(&flags, &task, command, env, &daemon).await
 }
 
-/// Returns the first given flag that a task does not support. A process in a task ends with its
-/// session, so it cannot start detached.
+/// Returns the first given flag that works only with standalone containers. `--detach` is one,
+/// because an exec process in a task is ended when the client disconnects.
 fn standalone_flag(flags: &Exec) -> Option<&'static str> {
     let all = [
         (flags.detach, "--detach"),
@@ -239,7 +239,7 @@ async fn in_task(
             chunk = output.message() => chunk?,
             Some(()) = resized.recv(), if flags.tty => {
                 if let Some(size) = size() {
-                    // If the queue is full, the next resize corrects the size.
+                    // Drop the resize message if the queue is full; the next one corrects the size.
                     let _ = input.try_send(message(exec_request::Message::Resize(size)));
                 }
                 continue;

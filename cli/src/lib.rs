@@ -1,6 +1,6 @@
-//! The `swarm` command-line client. Its only server is swarmd, on the local or a remote node.
+//! The `swarm` command-line client. It talks only to swarmd, on the local or a remote node.
 //!
-//! Each command has its own file. Flags parse into plain data, from which pure functions build
+//! Each command has its own file. Flags are parsed into plain data, from which pure functions build
 //! specs. A failure prints one sentence to standard error and exits with status 1.
 
 // Forbid `println!` and `eprintln!`: they would bypass the control character escaping in `output`.
@@ -147,7 +147,7 @@ pub fn main() -> ExitCode {
                 _ => {
                     let usage = arguments::usage(&error);
                     output::eprint(&Text::document(&format!("{usage}\n")));
-                    // For `run`, status 1 could be mistaken for the container's exit status.
+                    // Use 125 for `run`: 1 could be mistaken for the container's exit status.
                     match usage.contains("swarm run ") {
                         true => ExitCode::from(container::EXIT_DAEMON_ERROR),
                         false => ExitCode::FAILURE,

@@ -103,7 +103,8 @@ pub async fn run(flags: Logs, target: &Target) -> Result {
     loop {
         let message = tokio::select! {
             message = stream.message() => message?,
-            // `swarm logs -f web | grep -m 1 ready` must exit without waiting for another line.
+            // Stop when stdout is closed, so that `swarm logs -f web | grep -m 1 ready` exits
+            // without waiting for another log line.
             () = &mut closed, if flags.follow => None,
         };
         let Some(message) = message else {
@@ -159,7 +160,7 @@ pub struct Log {
 }
 
 impl Log {
-    /// Sends `call` and opens its log stream. The log of a container with a TTY is unframed.
+    /// Sends `call` and opens its log stream. If `tty` is set, the stream has no frame headers.
     pub async fn open(engine: &Engine, call: ApiRequest, follow: bool, tty: bool) -> Result<Self> {
         Ok(Self {
             body: engine.stream(call).await?.into_body(),
@@ -203,7 +204,7 @@ impl Log {
 )]
 async fn stdout_closed() {
     let (sender, receiver) = oneshot::channel();
-    // Not `spawn_blocking`: the runtime would wait for that thread at exit.
+    // Use a plain thread: with `spawn_blocking`, the runtime would wait for it forever at exit.
     std::thread::spawn(move || {
         let out = std::io::stdout();
         // With no events requested, poll returns only on an error or hangup: the reader has closed.

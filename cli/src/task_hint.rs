@@ -14,7 +14,7 @@ const TASKS_MAX: u32 = 100;
 /// Appends a hint about where the task runs to an error from the daemon.
 pub async fn add_to_error(status: Status, reference: &str, daemon: &Daemon) -> Failure {
     if status.code() == Code::FailedPrecondition {
-        // The task may have run here before it was replaced on another node.
+        // The task has stopped on this node, but its replacement may run on another node.
         let Some(hint) = if_remote(reference, daemon).await else {
             return status.into();
         };
@@ -25,7 +25,7 @@ pub async fn add_to_error(status: Status, reference: &str, daemon: &Daemon) -> F
         return status.into();
     }
     let hint = match find(reference, daemon).await {
-        // This node cannot query the cluster state.
+        // The lookup failed, e.g. because this node is a worker and has no cluster state.
         Err(_) => "`swarm service ps SERVICE` on a manager shows the node of each task".to_owned(),
         Ok(tasks) if tasks.is_empty() => {
             "`swarm service ps SERVICE` shows the tasks of a service".to_owned()

@@ -230,7 +230,7 @@ fn starts_later(task: &Task, now: Duration) -> String {
     let left = at.saturating_sub(now);
     match held && !left.is_zero() {
         true => format!(
-            "starts in {}s: consecutive restart {}",
+            "starts in {}s (consecutive restarts: {})",
             left.as_secs() + 1,
             task.restarts
         ),

@@ -113,7 +113,7 @@ impl Writer {
                     break;
                 }
             }
-            // The receiver may already be dropped.
+            // Ignore a send error: it only means that the `Writer` was already dropped.
             let _ = end.send(result);
         });
         Self { chunks, ended }

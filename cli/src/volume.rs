@@ -141,7 +141,7 @@ async fn ls(flags: Ls, engine: &Engine) -> Result {
     volumes.sort_by(|a, b| a.name.cmp(&b.name));
     let rows = volumes.iter().map(|volume| {
         Row::new([
-            // `--quiet` prints the ID field, so it holds the name.
+            // Put the name in the ID field, so that `--quiet`, which prints IDs, lists names.
             ("ID", volume.name.clone()),
             ("Driver", volume.driver.clone()),
             ("Name", volume.name.clone()),

@@ -21,7 +21,7 @@ const TASKS_MAX: u64 = 20_000;
 /// How much time is simulated. It must be long enough for a rolling update, which monitors each
 /// task for some seconds.
 const SPAN: Duration = Duration::from_secs(15 * 60);
-/// Size limit, as nodes × tasks, for the check that simulates the loss of each node in turn.
+/// Maximum cluster size (nodes × tasks) for which the loss of each node is simulated in turn.
 const SURVIVAL_CHECK_MAX: usize = 100_000;
 /// Maximum number of nodes, and of tasks per node, listed in a single-point-of-failure message.
 const NAMES_SHOWN: usize = 3;
@@ -54,7 +54,8 @@ struct SlotState {
     waits: String,
 }
 
-/// Slot states by service ID, then by slot number or (for global services) node ID.
+/// The placement of each replica, keyed by service ID and then by slot number or, for a global
+/// service, node ID.
 type Slots = BTreeMap<String, BTreeMap<(u64, String), SlotState>>;
 
 fn slots(state: &State) -> Slots {
@@ -297,7 +298,7 @@ pub fn survives_any_node(state: &State, now: Duration) -> Result<(), String> {
     let tasks = state.tasks().count();
     if tasks * ready.len() > SURVIVAL_CHECK_MAX {
         return Err(format!(
-            "{tasks} tasks on {} nodes are too many to simulate for every node: use `swarm whatif --down NODE`",
+            "the swarm is too large ({tasks} tasks on {} nodes) to simulate the loss of each node: use `swarm whatif --down NODE`",
             ready.len()
         ));
     }
@@ -324,8 +325,8 @@ pub fn survives_any_node(state: &State, now: Duration) -> Result<(), String> {
 /// Describes why the `stuck` tasks would not recover from the loss of `host`. Returns `None` if
 /// there are none.
 fn single_point_of_failure(host: &str, stuck: &[&TaskForecast]) -> Option<String> {
-    // Describe tasks pinned by volumes separately. The scheduler's message for them suggests
-    // removing the node, which is wrong here because the node's failure is only simulated.
+    // Use a separate message for tasks that cannot move because their volumes are on this node. The
+    // scheduler's message suggests removing the node, which is wrong for a simulated failure.
     let (pinned, others): (Vec<&TaskForecast>, Vec<&TaskForecast>) = stuck
         .iter()
         .copied()

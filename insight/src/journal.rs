@@ -1,9 +1,9 @@
-//! The journal: about a week of changes to all objects, stored on this manager's disk.
+//! The event journal: about a week of changes to all objects, stored on this manager's disk.
 //!
 //! [`entry`] describes each change for users, and [`file`] stores it, encrypted like the Raft log.
-//! One loop ([`Journal::follow`]) watches the store. If it falls behind a burst of changes, it
-//! records only their net result. Cluster operation does not depend on the journal, so a disk error
-//! only leaves a gap in the history.
+//! One loop ([`Journal::follow`]) watches the store. If the loop cannot keep up with a burst of
+//! changes, it records only their net result. Cluster operation does not depend on the journal, so
+//! a disk error only leaves a gap in the history.
 
 pub mod entry;
 mod file;
@@ -85,7 +85,7 @@ impl Journal {
             let pending = self.pending.lock();
             let written = files.last_index();
             let index = |entry: &JournalEntry| entry.event.as_ref().map_or(0, |event| event.index);
-            // Entries that are being written appear both on disk and in `pending`.
+            // Skip pending entries that are already on disk: during a write they are in both.
             let rest = pending
                 .entries
                 .iter()
@@ -184,8 +184,8 @@ impl Journal {
         }
     }
 
-    /// Writes the pending entries to disk. On a disk error they are dropped, and the next page gets
-    /// its `after_gap` flag set.
+    /// Writes the pending entries to disk. On a disk error they are dropped, and the next batch is
+    /// flagged with `after_gap` to record that entries are missing.
     async fn write(&self) {
         let page = self.pending.lock().clone();
         if page.entries.is_empty() {

@@ -32,7 +32,7 @@ const ROOT_CERT_NOTICE: Duration = Duration::from_secs(90 * 24 * 3600);
 /// The information that each node reported, or the error from querying it, by node ID.
 pub type Hosts = BTreeMap<String, Result<HostFacts, String>>;
 
-/// Information from outside the replicated state.
+/// Inputs to the status report that are not part of the replicated state.
 #[derive(Debug, Default)]
 pub struct Facts {
     /// The Raft members, with their reachability as seen by the leader.
@@ -105,7 +105,7 @@ impl Findings {
     }
 }
 
-/// Builds the status report. The caller fills in `survives_any_node`, which is slower to compute.
+/// Builds the status report, except for `survives_any_node`. The caller computes that slow check.
 #[must_use]
 pub fn report(view: &View<'_>, facts: &Facts) -> Report {
     let state = view.state;
@@ -160,7 +160,7 @@ fn managers(view: &View<'_>, facts: &Facts, found: &mut Findings) {
                 "unreachable from the leader: losing one more manager would break quorum".to_owned()
             }
             spare => format!(
-                "unreachable from the leader: quorum survives losing {spare} more of the managers"
+                "unreachable from the leader: the swarm can lose {spare} more of its managers and keep its quorum"
             ),
         };
         let name = display::host(view.state, &member.node_id);

@@ -29,8 +29,8 @@ use crate::{ClusterAccess, QueryContext, display};
 const LEADER_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for querying one node.
 const NODE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Timeout for a node's network checks. It is long because the checks wait for each lost probe to
-/// time out.
+/// Timeout for a node's network checks. It is long because on a broken network, each probe packet
+/// waits for its own timeout.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(20);
 /// Maximum number of nodes queried concurrently.
 const CONCURRENCY_MAX: usize = 64;
@@ -301,7 +301,9 @@ fn live(
                 let change = match watch.next().await {
                     Ok(change) => change,
                     Err(error @ WatchError::Lagged { .. }) => {
-                        let text = format!("events were missed: {error}; retry with --since");
+                        let text = format!(
+                            "the event stream ended because events were missed: {error}; retry with --since"
+                        );
                         return Some((Err(Status::aborted(text)), None));
                     }
                     Err(WatchError::Closed) => return None,

@@ -25,7 +25,7 @@ pub(crate) use self::service::{closed_ports, stopped};
 pub use self::slot::ReplicaState;
 pub(crate) use self::slot::ending;
 
-/// Reason code for a cluster whose managers cannot commit changes.
+/// Machine-readable reason code for a cluster whose managers cannot commit changes.
 pub const QUORUM_LOST: &str = "quorum-lost";
 
 /// Object kinds that can be explained, in the order in which a name without a kind is looked up.

@@ -13,7 +13,7 @@ use crate::output;
 use crate::output::human::rfc3339;
 use crate::output::template::Template;
 
-/// How long to wait for the cluster's state. The command must also work without a quorum.
+/// Timeout for fetching the cluster's state, so that `swarm info` does not hang without a quorum.
 const CLUSTER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Display information about this node and its swarm

@@ -23,11 +23,11 @@ use crate::failure::{Failure, Result};
 use crate::output::human::parse_duration;
 use crate::{node, output};
 
-/// Interval between status requests to a node. A restarting node cannot serve a watch stream.
+/// Interval for polling a node's status. A watch stream would break when the node restarts.
 const PROBE_INTERVAL: Duration = Duration::from_millis(200);
-/// Timeout of one request to a node, since a faulty build may hang.
+/// Timeout of one request to a node, since a faulty swarmd binary may hang.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
-/// Time allowed for swarmd to restart with a build that is known to work.
+/// Time allowed for swarmd to restart with a binary that is known to work.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Upgrade swarmd node by node without stopping containers, and roll back if a node fails its
@@ -188,7 +188,7 @@ async fn broken_hops(daemon: &Daemon) -> Result<Vec<Hop>> {
 
 /// Retries `attempt` until it succeeds. Fails with the last error once `within` has passed.
 async fn retry_within<T>(within: Duration, attempt: impl AsyncFn() -> Result<T>) -> Result<T> {
-    let last = RefCell::new(Failure::from("the node does not respond"));
+    let last = RefCell::new(Failure::from("the node did not respond"));
     let attempts = async {
         loop {
             match timeout(REQUEST_TIMEOUT, attempt()).await {
@@ -229,8 +229,8 @@ struct Rollout<'a> {
 }
 
 impl Rollout<'_> {
-    /// Returns the `node_id` to put in a request for `node`. It is empty for the node that the CLI
-    /// is connected to, so that node handles the request itself even while its manager is down.
+    /// Returns the `node_id` to put in a request for `node`. For the node that the CLI is connected
+    /// to, the ID is empty: the request is then handled locally, which works without a manager.
     fn address(&self, node: &Node) -> String {
         if node.id == self.local_node_id {
             String::new()
@@ -254,8 +254,8 @@ impl Rollout<'_> {
             .into_inner())
     }
 
-    /// Waits until the node responds and is not trying out a new binary. The node need not be
-    /// healthy, because the new build may fix it.
+    /// Waits until the node responds and has no upgrade in progress. The node need not be healthy,
+    /// because the upgrade may be meant to fix it.
     async fn wait_until_idle(&self, node: &Node, within: Duration) -> Result<BuildStatus> {
         retry_within(within, async || {
             Some(self.probe(node).await?)
@@ -294,8 +294,8 @@ impl Rollout<'_> {
         Ok(before)
     }
 
-    /// Keeps the node's tasks from being rescheduled for `time`, even if the node is down. `None`
-    /// ends this grace period.
+    /// Sets a grace period of length `time`, during which the node's tasks are not rescheduled even
+    /// if the node is down. `None` ends the grace period.
     async fn set_grace_period(&self, node: &Node, time: Option<Duration>) -> Result {
         let excused_until = time
             .and_then(|time| SystemTime::now().checked_add(time))
@@ -367,7 +367,7 @@ impl Rollout<'_> {
             let now = self
                 .probe(node)
                 .await
-                .map_err(|_| "the node does not respond")?;
+                .map_err(|_| "the node did not respond")?;
             if now.start == before.start {
                 return Err("swarmd has not restarted".into());
             }

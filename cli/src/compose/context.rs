@@ -18,7 +18,7 @@ pub const FILE_MAX: usize = 8 << 20;
 const FILES_MAX: usize = 1000;
 /// Maximum number of YAML values in all files, after expanding aliases and variables.
 pub const VALUES_MAX: usize = 1_000_000;
-/// Number of string bytes that count as one additional value towards [`VALUES_MAX`].
+/// A string counts towards [`VALUES_MAX`] as one extra value for every this many bytes.
 pub const TEXT_UNIT: usize = 64;
 
 /// An error in a Compose file.
@@ -65,8 +65,8 @@ struct Source {
     scope: usize,
 }
 
-/// The interpolation variables of one Compose project. If `parent` includes this project, the
-/// parent's variables take precedence.
+/// The interpolation variables of one Compose project. `parent` is the scope of the project that
+/// includes this one, if any; the parent's variables take precedence.
 #[derive(Default)]
 struct Scope {
     parent: Option<usize>,
@@ -110,7 +110,7 @@ impl<'a> Context<'a> {
         }
     }
 
-    /// Counts `values` more YAML values. Returns false if the total exceeds [`VALUES_MAX`].
+    /// Adds `values` to the count of YAML values. Returns false if it exceeds [`VALUES_MAX`].
     pub fn take(&self, values: usize) -> bool {
         let left = self.values_left.get().checked_sub(values);
         self.values_left.set(left.unwrap_or(0));
@@ -298,7 +298,7 @@ impl<'a> Context<'a> {
             .collect()
     }
 
-    /// Builds a problem without recording it, for a check that the caller makes later.
+    /// Builds a problem without recording it. The caller reports it only if a later check fails.
     pub fn deferred_problem(&self, location: Location, key: &str, message: String) -> Problem {
         let key = key.to_owned();
         self.located(Finding {

@@ -10,7 +10,7 @@ use super::deploy::job;
 use super::fields::{Field, Fields};
 use super::yaml::Value;
 
-/// A converted service with unresolved dependencies. Resolving them requires all other services.
+/// A converted service whose dependencies are resolved later, once all services are converted.
 pub struct PendingService<'a> {
     pub spec: ServiceSpec,
     pub field: Field<'a>,
@@ -99,8 +99,8 @@ fn long<'a>(name: &str, field: Field<'a>) -> DependsOn<'a> {
     }
 }
 
-/// Writes each service's dependencies into its spec. `inactive` names services of inactive
-/// profiles.
+/// Writes each service's dependencies into its spec. `inactive` lists the services that are left
+/// out of the stack because none of their profiles is enabled.
 pub fn resolve(services: &mut BTreeMap<String, PendingService<'_>>, inactive: &BTreeSet<String>) {
     let names: BTreeMap<String, String> = (services.iter())
         .map(|(short, pending)| {
@@ -148,7 +148,7 @@ fn exists(
     exists
 }
 
-/// Turns a service into a job, because another service waits for it and only jobs can complete.
+/// Turns a service into a job, because another service waits for it to complete and only jobs can.
 fn as_job(name: &str, pending: &mut PendingService<'_>, waiting: &Field<'_>) {
     let mode = pending.spec.mode.and_then(|mode| mode.mode);
     let replicas = match mode {
@@ -156,7 +156,7 @@ fn as_job(name: &str, pending: &mut PendingService<'_>, waiting: &Field<'_>) {
         Some(Mode::Replicated(replicated)) if pending.has_default_mode => replicated.replicas,
         _ => {
             waiting.problem(format!(
-                "{name} never completes: set `deploy.mode: replicated-job` on that service"
+                "cannot wait for {name} to complete, because it is not a job: set `deploy.mode: replicated-job` on that service"
             ));
             return;
         }
@@ -167,7 +167,7 @@ fn as_job(name: &str, pending: &mut PendingService<'_>, waiting: &Field<'_>) {
     let restart = pending.spec.task.as_ref().and_then(|task| task.restart);
     if restart.is_some_and(|policy| policy.condition() == RestartCondition::Any) {
         waiting.problem(format!(
-            "{name} never completes: set `restart: on-failure` on that service"
+            "cannot wait for {name} to complete, because it always restarts: set `restart: on-failure` on that service"
         ));
     }
     pending

@@ -57,7 +57,8 @@ fn either<'a, T: PartialEq>(
     new_value.or(old_value)
 }
 
-/// Converts one entry of `gpus` or `reservations.devices` into CDI device names.
+/// Converts one entry of `gpus` or `reservations.devices` into Container Device Interface (CDI)
+/// device names.
 fn by_name(item: &Field<'_>) -> Vec<HostDevice> {
     let fields = item.map(&["capabilities", "count", "device_ids", "driver", "options"]);
     let ids = fields.texts("device_ids");
@@ -360,8 +361,8 @@ impl<'a> Deploy<'a> {
                 ratio.filter(|ratio| (0.0..=1.0).contains(ratio)).ok_or(())
             })
         });
-        // As in Docker, a zero `monitor` period selects the default period. A period of zero could
-        // never detect a failure.
+        // As in Docker, treat a `monitor` period of zero as unset, so that the default applies.
+        // Monitoring for zero seconds could never detect a failure.
         let monitor = fields.get("monitor").and_then(|field| field.duration());
         let monitor = monitor.filter(|span| span.seconds != 0 || span.nanos != 0);
         Some(UpdateConfig {

@@ -114,7 +114,7 @@ impl<'a> Field<'a> {
         text
     }
 
-    /// Parses the value with `read`, and reports `rule` if that fails.
+    /// Parses the value with `read`. On failure, reports a problem with `rule` as the message.
     pub fn read<T, E>(&self, rule: &str, read: impl Fn(&str) -> Result<T, E>) -> Option<T> {
         let value = self.node.text().and_then(|text| read(text.trim()).ok());
         if value.is_none() {

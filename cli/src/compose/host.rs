@@ -138,7 +138,8 @@ fn security(service: &Fields<'_>) -> Vec<String> {
     let fields = service.items("security_opt");
     let option = |field: Field<'_>| {
         let text = field.text()?;
-        // In a Compose file, a seccomp profile is the path of a file, which the loader does not read.
+        // Reject custom seccomp profiles too: Compose gives them as file paths, and this loader
+        // does not read those files.
         if let None | Some(SecurityOption::SeccompProfile(_)) = SecurityOption::parse(text) {
             field.invalid(
                 "must be a supported security option, e.g. no-new-privileges:true or seccomp=unconfined",
@@ -208,7 +209,7 @@ pub fn log_driver(service: &Fields<'_>) -> Option<LogDriver> {
             break;
         };
         let Some((_, field)) = pairs.iter().find(|(name, _)| name == option) else {
-            // The error names an option that the file omits but that another option requires.
+            // The error is about a missing option, so report it at the `options` map itself.
             (options.iter()).for_each(|options| options.problem(error.to_string()));
             break;
         };

@@ -1,4 +1,4 @@
-//! The keys of a Compose service, classified as supported, ignored or unsupported.
+//! The keys of a Compose service, classified as supported, ignored or rejected as unsupported.
 
 use super::fields::Fields;
 
@@ -81,7 +81,7 @@ pub const SUPPORTED: [&str; 72] = [
 /// Keys that are ignored because they do not affect running containers.
 pub const IGNORED: [&str; 3] = ["attach", "develop", "expose"];
 
-/// Unsupported keys, each with a hint on what to use instead.
+/// Keys that are rejected with an error, each with a hint on what to use instead.
 pub const UNSUPPORTED: [(&str, &str); 17] = [
     (
         "annotations",

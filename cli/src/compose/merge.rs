@@ -85,8 +85,8 @@ pub fn merged(base: Node, over: Node, kind: Kind) -> Option<Node> {
         Mark::Override => return apply_marks(over),
         Mark::None => {}
     }
-    // A null override keeps the base value. The exception is a command, where null restores the
-    // image's default.
+    // A null override keeps the base value, except for values that are replaced whole, such as
+    // `command`. There, null restores the image's default.
     if over.is_null() && kind != Kind::Whole {
         return Some(base);
     }
@@ -204,7 +204,8 @@ impl Identity {
             Self::Target => {
                 let mut parts = text.split(':');
                 let first = parts.next().unwrap_or(text);
-                // In a tmpfs entry such as "/run:size=64m", the second part holds options.
+                // The second part is the target only if it is a path. In a tmpfs entry such as
+                // "/run:size=64m", it holds options and the first part is the target.
                 parts
                     .next()
                     .filter(|next| next.starts_with('/'))

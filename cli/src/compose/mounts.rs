@@ -29,7 +29,8 @@ pub fn mounts(service: &Fields<'_>, volumes: &Volumes) -> Vec<Mount> {
     all
 }
 
-/// Reports an invalid mount. A mount with templates is left to the manager, which expands them first.
+/// Reports an invalid mount. If its paths contain Go templates, only the target is checked here;
+/// the manager validates the rest after expanding the templates.
 fn check(field: &Field<'_>, mount: &Mount) {
     if mount::target(&mount.target).is_none() {
         field.invalid("must have an absolute path in the container, e.g. data:/var/lib/data");

@@ -114,7 +114,8 @@ pub fn attachments(
     networks: &BTreeMap<String, Network>,
 ) -> BTreeMap<String, NetworkAttachmentConfig> {
     let mut all = by_networks(name, service, networks);
-    // Other containers resolve `container_name` through DNS, so add it as an alias of the service.
+    // In Compose, other containers can resolve `container_name` through DNS. Keep that working by
+    // adding the name as a network alias of the service.
     if let Some(field) = service
         .get("container_name")
         .filter(|field| !field.is_empty_or_false())

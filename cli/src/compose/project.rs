@@ -49,7 +49,7 @@ pub fn model(context: &Context<'_>) -> Option<Node> {
         unset: RefCell::default(),
     };
     let model = reader.project(&files, &dir, scope);
-    // With a file missing, validating the others would produce misleading errors.
+    // Return no model if a file could not be read: validating the rest would give false errors.
     model.filter(|_| reader.is_whole.get())
 }
 
@@ -107,7 +107,7 @@ struct Reader<'a> {
     including: RefCell<Vec<PathBuf>>,
     /// Whether every file so far could be read and parsed.
     is_whole: Cell<bool>,
-    /// The unset variables that a warning has already reported.
+    /// Unset variables that were already warned about, so that each gets only one warning.
     unset: RefCell<BTreeSet<String>>,
 }
 
@@ -215,7 +215,7 @@ impl Reader<'_> {
         }
     }
 
-    /// Resolves `extends` in all services of a document. `base` holds the earlier files, merged.
+    /// Resolves `extends` in all services of a document. `base` is the merge of all earlier files.
     fn with_extended(&self, mut document: Node, base: Option<&Node>) -> Node {
         let services = |node| Node::map(node)?.get("services")?.map();
         let Some(own) = services(&document) else {
@@ -374,7 +374,8 @@ impl Reader<'_> {
             };
             for (name, member) in members {
                 let old = known.get(&name).map(|old| self.context.shown(old.location));
-                // The same file may be included through several paths; that is no conflict.
+                // A duplicate from the same file and line is not a conflict: the file was merely
+                // included twice.
                 match old.filter(|old| *old != self.context.shown(member.location)) {
                     Some(old) => {
                         let key = format!("{section}.{name}");

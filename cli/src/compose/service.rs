@@ -105,7 +105,7 @@ fn image(fields: &Fields<'_>) -> String {
     }
     if let Some(build) = build {
         build.warn(format!(
-            "is ignored: {text} must already be in its registry"
+            "is ignored: images are not built, so {text} must already be in its registry"
         ));
     }
     let policy = fields.get("pull_policy");

@@ -45,14 +45,14 @@ fn value(text: &mut String, node: &Node, depth: usize) {
     }
 }
 
-/// Formats a scalar, quoting it if it could be misread.
+/// Formats a scalar, quoting it if a YAML parser could otherwise read it as a different value.
 fn scalar(text: &str, is_quoted: bool) -> String {
     let plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_./@".contains(&byte);
     let begins_well = text.starts_with(|c: char| c.is_ascii_alphanumeric() || "_./".contains(c));
     match !is_quoted && begins_well && text.bytes().all(plain) {
         true => text.to_owned(),
-        // A JSON string is valid YAML. "$" is escaped because the output will be interpolated
-        // again.
+        // Quote as JSON, which is also valid YAML. Write "$" as "$$", so that the value survives
+        // variable interpolation when this output is deployed.
         false => serde_json::Value::from(text.replace('$', "$$")).to_string(),
     }
 }

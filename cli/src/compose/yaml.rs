@@ -86,7 +86,7 @@ impl Node {
         matches!(self.value, Value::Null)
     }
 
-    /// Returns the number of values that a copy of this node counts towards [`VALUES_MAX`].
+    /// Returns the size of this node, with its descendants, in the units of [`VALUES_MAX`].
     pub fn weight(&self) -> usize {
         1 + match &self.value {
             Value::Null | Value::Invalid => 0,
@@ -329,7 +329,7 @@ impl Builder<'_> {
     }
 
     fn remember(&mut self, anchor: usize, node: &Node, height: usize) -> Result<(), String> {
-        // 0 means no anchor.
+        // The parser uses anchor ID 0 for a value without an anchor.
         if anchor == 0 {
             return Ok(());
         }

@@ -183,8 +183,8 @@ struct Target {
     name: String,
 }
 
-/// Chooses the destination by the rules of `docker cp`. `there` is `None` if `path` does not
-/// exist, and otherwise whether it is a directory.
+/// Chooses the destination by the rules of `docker cp`. `there` is `Some(true)` if `path` is a
+/// directory in the container, `Some(false)` if it is another file, and `None` if it is missing.
 fn target(
     source: &Path,
     contents: bool,

@@ -174,7 +174,7 @@ struct Attachment<'a> {
     output: [bool; 2],
     detach_keys: &'a str,
     signals: bool,
-    /// The container is removed automatically when it exits.
+    /// Whether the container is removed automatically when it exits (`--rm`).
     removed: bool,
 }
 

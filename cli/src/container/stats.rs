@@ -61,8 +61,8 @@ impl Stats {
                 }
                 false => self.containers.clone(),
             };
-            // Each request takes a second, because the daemon takes two samples. Send them in
-            // parallel.
+            // Send the requests in parallel: each takes a second, because the daemon waits that
+            // long between two samples.
             let readings = names.iter().map(|name| {
                 engine.fetch(ApiRequest::get(&["containers", name, "stats"]).with("stream", "0"))
             });

@@ -193,7 +193,8 @@ impl Frames {
     }
 }
 
-/// Detects the detach key sequence. The daemon detects it too, and closes the stream.
+/// Detects the detach key sequence in the input. The keys are still forwarded: the daemon detects
+/// them too, and then closes the stream.
 struct DetachKeys {
     keys: Vec<u8>,
     seen: usize,

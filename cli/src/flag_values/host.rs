@@ -51,8 +51,8 @@ pub fn service_device(text: &str) -> HostDevice {
     }
 }
 
-/// Splits a device into its source and the remaining parts. A CDI name may contain colons, as in
-/// the MIG device "nvidia.com/gpu=0:1", so it extends up to a target or permissions.
+/// Splits a device at colons into its source and the remaining parts. A source that is a CDI name
+/// may itself contain colons ("nvidia.com/gpu=0:1"), so it ends only at a path or at permissions.
 fn split_source(text: &str) -> (&str, impl Iterator<Item = &str>) {
     let mut parts = text.split(':').peekable();
     let first = parts.next().unwrap_or_default();
@@ -66,7 +66,7 @@ fn split_source(text: &str) -> (&str, impl Iterator<Item = &str>) {
 }
 
 /// Returns the GPU with this ID. "all", "0" and "0:1" select NVIDIA devices; other vendors need a
-/// full CDI device name.
+/// full Container Device Interface (CDI) name.
 pub fn gpu(id: &str) -> HostDevice {
     match is_cdi_name(id) {
         true => service_device(id),
@@ -75,7 +75,7 @@ pub fn gpu(id: &str) -> HostDevice {
 }
 
 /// Parses `--gpus`: one [`gpu`] ID, or "device=ID[,ID...]". As in Docker, the list may be in double
-/// quotes, and a MIG device such as "0:1" needs "device=".
+/// quotes, and the ID of a GPU partition (NVIDIA MIG), such as "0:1", needs the "device=" prefix.
 pub fn gpus(text: &str) -> Result<Vec<HostDevice>, String> {
     if let Some(ids) = text.trim_matches('"').strip_prefix("device=") {
         return Ok(ids.split(',').map(gpu).collect());

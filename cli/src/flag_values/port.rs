@@ -96,7 +96,7 @@ fn publish_short(text: &str) -> Result<Vec<PortConfig>, String> {
     let (address, published, target) = match ports.rsplit_once(':') {
         Some((published, target)) => {
             let (address, published) = at_address(published);
-            // "127.0.0.1::80" lets the published port be assigned automatically.
+            // An empty published port, as in "127.0.0.1::80", is assigned automatically.
             let published = match published {
                 "" if !address.is_empty() => None,
                 published => Some(range(published, text)?),

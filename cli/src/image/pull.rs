@@ -167,7 +167,7 @@ impl Progress {
         let detail = step.progress_detail.clone().unwrap_or_default();
         let done = detail.current;
         if !self.terminal {
-            // Skip byte counts, which change too often.
+            // Without a terminal, skip messages with byte counts: they would flood the output.
             return done.is_none().then(|| one_line(&format!("{id}: {status}")));
         }
         let bar = done.map(|done| bar(done, detail.total.unwrap_or_default()));

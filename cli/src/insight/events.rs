@@ -119,7 +119,7 @@ fn line(event: &Happening, with_author: bool) -> String {
     if !event.node.is_empty() {
         text.push_str(&format!(" on {}", event.node));
     }
-    // Skip a detail that only repeats the node.
+    // Skip the detail text if it only repeats the node's name, which is already shown.
     if !event.detail.is_empty() && event.detail != format!("on {}", event.node) {
         text.push_str(&format!(": {}", event.detail));
     }

@@ -15,7 +15,7 @@ pub struct Status {
     format: Option<String>,
 }
 
-/// The prefix of advice that merely tells the user to run `swarm why`.
+/// Advice that starts with this text only refers the user to `swarm why`.
 const WHY_HINT_PREFIX: &str = "`swarm why";
 /// Exit status when the report contains an error.
 const EXIT_ERROR: u8 = 2;

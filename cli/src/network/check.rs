@@ -7,8 +7,8 @@ use crate::daemon::Daemon;
 use crate::failure::{Failure, Result};
 use crate::output;
 
-/// Without `--verbose`, this many paths are shown with all their hops, and `DENIALS_SHOWN`
-/// connections denied by network policy are listed.
+/// Number of network paths that are shown in full without `--verbose`. `DENIALS_SHOWN` is the
+/// corresponding limit for connections that a network policy has denied.
 const PATHS_SHOWN: usize = 3;
 const DENIALS_SHOWN: usize = 10;
 
@@ -74,7 +74,7 @@ pub async fn run(flags: Check, daemon: &Daemon) -> Result {
     }
 }
 
-/// Returns the worst state among the hops of a network path.
+/// Returns the worst state among a network path's hops (the individual checks along the path).
 fn state(path: &CheckedPath) -> HopState {
     path.hops.iter().map(Hop::state).max().unwrap_or_default()
 }

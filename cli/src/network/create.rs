@@ -157,7 +157,7 @@ fn ipam(
             ..IpamPool::default()
         })
         .collect();
-    // An unparsable subnet cannot be matched; send it anyway, so that the manager reports it.
+    // If a subnet is invalid, skip the matching and send the subnets for the manager to reject.
     if parsed.iter().any(Option::is_none) {
         return Ok(Some(IpamOptions {
             configs,

@@ -71,8 +71,8 @@ pub async fn run(flags: Inspect, daemon: &Daemon) -> Result {
     list::inspected(flags.format.as_deref(), &found, &missing)
 }
 
-/// Adds this node's containers to a swarm network. Only the Docker API lists them, so they are left
-/// out if it is unavailable.
+/// Adds the containers attached on this node to a swarm network's `inspect` output. The list comes
+/// from the Docker API, and is left out if that API is unavailable.
 async fn with_containers(mut network: Network, daemon: &Daemon) -> Network {
     let request = ApiRequest::get(&["networks", &network.id]);
     if let Ok(Ok(response)) = timeout(CONTAINERS_TIMEOUT, daemon.engine().call(request)).await

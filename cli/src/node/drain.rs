@@ -60,7 +60,7 @@ pub async fn run(flags: Drain, daemon: &Daemon) -> Result {
         let waited = tokio::time::timeout(limit, wait_until_gone(daemon, leaves)).await;
         waited.map_err(|_| {
             format!(
-                "{} is not drained after {}; the drain continues; use --force to stop the remaining tasks",
+                "{} still has tasks after {}, and the drain continues in the background: use --force to stop the remaining tasks",
                 flags.node,
                 show_duration(limit)
             )

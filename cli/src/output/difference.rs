@@ -1,4 +1,4 @@
-//! Describes the differences between two objects in Docker's JSON, in readable form. No I/O.
+//! Describes, in readable form, how two objects in the Docker API's JSON format differ. No I/O.
 
 use std::time::Duration;
 

@@ -30,7 +30,7 @@ pub type Columns = &'static [(&'static str, &'static str)];
 pub struct Row {
     fields: Map<String, Value>,
     labels: BTreeMap<String, String>,
-    /// The cells of the default table that differ from the fields of the same name.
+    /// Text to show in the default table instead of a field's value, keyed by field name.
     cells: BTreeMap<&'static str, String>,
 }
 
@@ -65,8 +65,8 @@ impl Row {
         self
     }
 
-    /// Sets the text that the default table shows for a field. JSON and templates still get the
-    /// field's value, which scripts compare and which therefore must not change between releases.
+    /// Sets the text that the default table shows for a field. JSON and template output keep the
+    /// field's original value, because scripts rely on it staying the same between releases.
     pub fn displayed_as(mut self, name: &'static str, text: String) -> Self {
         self.cells.insert(name, text);
         self
@@ -139,7 +139,7 @@ pub fn render(
                 for row in rows {
                     lines.push(template.render(&row.template_data())?);
                 }
-                // Fields are escaped, so any line feeds and tabs come from the template itself.
+                // Split at tabs and line feeds. Those inside field values are already escaped.
                 let cells = |line: &str| line.split('\t').map(str::to_owned).collect();
                 let lines = lines.iter().flat_map(|text| text.split('\n'));
                 Ok(table(lines.map(cells).collect()))

@@ -97,7 +97,10 @@ impl Template {
         for node in nodes {
             scope.steps += 1;
             if scope.steps > STEPS_MAX || scope.out.len() > TEXT_MAX {
-                return Err("template: output or step limit exceeded".to_owned());
+                return Err(
+                    "template: the output is too large or takes too many steps to compute"
+                        .to_owned(),
+                );
             }
             match node {
                 Node::Text(text) => scope.out.push_str(text),
@@ -112,8 +115,8 @@ impl Template {
                             "template: a variable exceeds the size limit of 16 MiB".to_owned()
                         );
                     }
-                    // A declaration reuses only a variable of this block, so that repeating it does
-                    // not use more memory.
+                    // `:=` overwrites a variable of the same name only if this block declared it;
+                    // outer ones are shadowed. Overwriting keeps repeated `:=` from using memory.
                     let visible = match node {
                         Node::Declare(..) => &mut scope.variables[outside..],
                         _ => &mut scope.variables[..],
@@ -198,7 +201,7 @@ impl Template {
         scope: &Scope,
         escaping: bool,
     ) -> Result<Value, String> {
-        // The input of `json` is not escaped, so that JSON values stay unchanged.
+        // Do not escape fields that are piped into `json`, since that would alter its output.
         let last_json = pipeline.iter().rposition(
             |command| matches!(command.first(), Some(Part::Function(name)) if name == "json"),
         );

@@ -16,8 +16,8 @@ impl Text {
         Self::default()
     }
 
-    /// Wraps text whose line feeds and tabs are intended: a constant, JSON, YAML or file contents.
-    /// User-supplied fields belong in [`Text::line`] instead.
+    /// Wraps multi-line text, such as a constant, JSON, YAML or file contents, keeping its line
+    /// feeds and tabs. For user-supplied fields use [`Text::line`], which escapes those too.
     pub fn document(text: &str) -> Self {
         Self(escape_keeping_layout(text).into_owned())
     }

@@ -115,7 +115,7 @@ pub async fn run(flags: Recover, daemon: &Daemon) -> Result {
             Err(Failure::Lines(text.lines().map(str::to_owned).collect()))
         }
         Err(status) if flags.finish => Err(status.into()),
-        // This node is not in a `--from-agents` recovery.
+        // No `--from-agents` recovery is in progress here, so recover from a lost quorum instead.
         Err(_) => recover_quorum(flags, daemon).await,
     }
 }
@@ -151,8 +151,8 @@ fn show_adopted(found: &Adopted, dry_run: bool) -> Result {
     output::lines(NOT_RECOVERED_NOTE.lines())
 }
 
-/// Restores the swarm from `name`, a Raft log that this node retained when a recovery expelled it.
-/// Shows the log's contents and asks for confirmation first.
+/// Restores the swarm from the retained Raft log `name`: the log that this node kept when a
+/// recovery elsewhere ended its manager role. Shows the contents and asks for confirmation first.
 async fn restore_retained_log(name: String, flags: Recover, daemon: &Daemon) -> Result {
     let restore = async |request: RestoreRequest| {
         let response = daemon.recovery().restore(tokio_stream::once(request)).await;
@@ -262,8 +262,8 @@ async fn recover_quorum(flags: Recover, daemon: &Daemon) -> Result {
     begin_epoch(flags.addresses.into(), flags.force, daemon).await
 }
 
-/// Makes this node the only manager and starts a new recovery epoch (generation of the cluster).
-/// Does not ask for confirmation.
+/// Makes this node the only manager and starts a new epoch (the cluster's generation, which changes
+/// with each recovery). Does not ask for confirmation.
 pub async fn begin_epoch(addresses: NodeAddresses, force: bool, daemon: &Daemon) -> Result {
     let request = RecoverRequest {
         addresses: Some(addresses),

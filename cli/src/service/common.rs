@@ -172,8 +172,8 @@ impl<'a> Rolling<'a> {
             let action = flag_values::one_of(&what, action, self.failure_actions)?;
             config.get_or_insert_with(default).failure_action = action.into();
         }
-        // As in Docker, a zero `monitor` period selects the default period. A period of zero could
-        // never detect a failure.
+        // As in Docker, treat a `monitor` period of zero as unset, so that the default applies.
+        // Monitoring for zero seconds could never detect a failure.
         if let Some(monitor) = self.monitor {
             config.get_or_insert_with(default).monitor =
                 (!monitor.is_zero()).then(|| span(monitor));

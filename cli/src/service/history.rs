@@ -48,7 +48,7 @@ fn rows(revisions: &[ServiceRevision]) -> Vec<Row> {
         let mut spec = json!(ServiceSpec::extended(
             &revision.spec.clone().unwrap_or_default()
         ));
-        // Leave the mode out of the comparison: the replica count is not versioned.
+        // Ignore the mode: it holds the replica count, and scaling does not create a new version.
         spec["Mode"] = Value::Null;
         spec
     };

@@ -72,8 +72,8 @@ pub(super) fn set(
     })
 }
 
-/// Edits the task's host options. If all have their defaults, stores `None`, so that the service
-/// can also run on nodes with an older swarmd release.
+/// Edits the task's host options. Stores `None` if all options have their default values, so that
+/// the service can also run on older swarmd releases, which do not support host options.
 fn change(
     task: &mut TaskSpec,
     write: impl FnOnce(&mut HostOptions) -> Result<(), String>,

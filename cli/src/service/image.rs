@@ -91,7 +91,7 @@ pub fn take(spec: &mut ServiceSpec, pinned: &ServiceSpec) {
                 .platforms
                 .clone_from(&from.platforms);
         }
-        // The new image may support other platforms than the old one.
+        // Clear the old image's platforms, because the new image may support different ones.
         (None, Some(placement)) => placement.platforms.clear(),
         (None, None) => {}
     }

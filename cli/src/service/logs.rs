@@ -176,7 +176,7 @@ impl<'a> Names<'a> {
             }
         }
         let found = fetch(&["tasks", &task]).await;
-        // The Docker API numbers the slots of replicated jobs from 0.
+        // The Docker API numbers a replicated job's slots from 0, but task names count from 1.
         let of_job = !found["JobIteration"].is_null()
             && !fetch(&["services", &service]).await["Spec"]["Mode"]["ReplicatedJob"].is_null();
         let position = match found["Slot"].as_u64() {

@@ -44,7 +44,7 @@ pub async fn wait(daemon: &Daemon, service: &Service, shown: &str, quiet: bool) 
     }
 }
 
-/// Returns the warning, if a task reports one, that a `VOLUME` of the image has no mount.
+/// Returns a task's warning that a `VOLUME` declared by the image has no mount, if there is one.
 async fn unmounted_volume(service: &Service, daemon: &Daemon) -> Option<String> {
     let request = swarm_proto::v1::ListTasksRequest {
         services: vec![service.id.clone()],
@@ -95,7 +95,7 @@ async fn follow(daemon: &Daemon, service: &Service, shown: &str, mut screen: Scr
                     (true, _) => {
                         let began = *since.get_or_insert_with(Instant::now);
                         let left = monitor.saturating_sub(began.elapsed()).as_secs_f64().ceil();
-                        // Count down only on a terminal.
+                        // Count down only on a terminal; elsewhere, each second would add a line.
                         let seconds = if screen.terminal.is_some() {
                             left
                         } else {

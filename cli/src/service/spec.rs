@@ -153,7 +153,7 @@ pub fn update(old: &ServiceSpec, flags: &Update) -> Result<ServiceSpec, String> 
     files::change(&mut container.configs, &flags.config_add, &flags.config_rm)?;
     // Adding a capability cancels an earlier drop, and vice versa.
     let (add, drop) = flag_values::capabilities(&flags.cap_add, &flags.cap_drop);
-    // Stored names may have another spelling, such as "CAP_ALL" or "net_admin".
+    // Normalise before comparing: the spec may spell a capability as "CAP_ALL" or "net_admin".
     let lists = |names: &[String], stored: &str| {
         let stored = swarm_proto::capability::parse(stored).unwrap_or(stored);
         names.iter().any(|name| name == stored)

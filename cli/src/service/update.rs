@@ -14,7 +14,7 @@ pub async fn run(mut flags: Update, daemon: &Daemon) -> Result {
     if flags.rollback {
         return rollback::run(to_rollback(flags)?, daemon).await;
     }
-    // The spec refers to networks by ID.
+    // Resolve network names to IDs, because the spec refers to networks by ID.
     let others = |name: &&mut String| !["host", "bridge"].contains(&name.as_str());
     for name in flags.network_rm.iter_mut().filter(others) {
         let request = GetNetworkRequest {

@@ -28,7 +28,8 @@ pub struct Assign {
     volumes: Vec<String>,
 }
 
-/// Replaces each volume's owners: the access scopes of the users who may mount it.
+/// Replaces each volume's owners. An owner is a set of labels that selects which users with the
+/// "deploy" role may mount the volume.
 pub async fn assign(flags: Assign, engine: &Engine) -> Result {
     let labels = |owner: &String| -> Result<BTreeMap<String, String>> {
         let label = |text: &str| match text.split_once('=') {

@@ -85,7 +85,8 @@ fn entry(event: &Event, change: &Change, now: Duration) -> Option<JournalEntry> 
         }
     }
     let mut before = before.as_ref().map(shown);
-    // A task's spec never changes, so only the journal entry for the task's removal includes it.
+    // Save space by omitting a task's spec, which never changes, from every journal entry except
+    // the one for the task's removal.
     if let (
         Some(Object {
             object: Some(object::Object::Task(task)),

@@ -1,4 +1,4 @@
-//! Journal files: sequences of pages, each compressed and encrypted.
+//! Journal files: sequences of pages. A page is a compressed and encrypted batch of entries.
 //!
 //! A file's name gives the Raft index and Unix time of its first entry. A full file is compacted
 //! into a few large pages, which compress much better. The oldest file is deleted when the total
@@ -176,7 +176,8 @@ impl Files {
             .and_then(|bytes| file.write_at(&bytes, segment.bytes).map(|()| bytes.len()));
         match written {
             Ok(length) => segment.bytes += length as u64,
-            // Readers stop at a partially written page, so the next append starts a new file.
+            // The failed write may have left a partial page, and readers ignore everything after
+            // one. Make the next append start a new file.
             Err(error) => {
                 self.open = None;
                 return Err(error);
@@ -186,7 +187,8 @@ impl Files {
         Ok(())
     }
 
-    /// Compacts the last file into large pages and deletes the oldest files over the size limit.
+    /// Compacts the last file into large pages, then deletes the oldest files until the journal
+    /// fits its size limit.
     async fn compact(&mut self) -> io::Result<()> {
         if let Some(segment) = self.segments.last_mut() {
             let bytes = self.disk.read(&segment.path)?;

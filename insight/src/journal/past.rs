@@ -1,5 +1,5 @@
-//! Reconstructs past versions of objects. The journal stores each object as it was before each
-//! change.
+//! Reconstructs past versions of objects from the journal, in which each entry holds the changed
+//! object's previous version.
 
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
@@ -133,7 +133,8 @@ pub async fn changes(
     to: Duration,
     kinds: &[ObjectKind],
 ) -> Result<Vec<ObjectChange>, Status> {
-    /// An object's version at `from`, and its version at `to` if it changed again after `to`.
+    /// An object's versions at `from` and at `to`. The second is recorded only if the object
+    /// changed again after `to`; otherwise its current version applies.
     type Both = (Option<Object>, Option<Option<Object>>);
     let seen: Arc<Mutex<BTreeMap<(i32, String), Both>>> = Arc::default();
     let sink = Arc::clone(&seen);

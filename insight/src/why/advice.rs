@@ -1,4 +1,4 @@
-//! Advice for each reason code, shared by the CLI and the dashboard.
+//! Maps each reason code, such as "no-suitable-node", to advice for the CLI and the dashboard.
 
 /// Returns advice for the reason `code`, or an empty string if the user can only wait. `service` is
 /// the service's name and `text` is the reason's message.

@@ -81,7 +81,7 @@ pub fn service_health<'a>(view: &View<'a>, service: &'a Service) -> ServiceHealt
     }
     let is_job = service.spec.as_ref().is_some_and(|spec| spec.is_job());
     if is_global || is_job {
-        // In global services and jobs, a slot is a replica only while one of its tasks should run.
+        // For global services and jobs, ignore slots in which no task is meant to run any more.
         replicas.retain(|_, tasks| tasks.iter().any(|task| is_wanted(task)));
     } else {
         replicas.retain(|(slot, _), _| *slot <= wanted);
@@ -130,7 +130,7 @@ pub(crate) fn stopped(view: &View<'_>, service: &Service) -> Option<InterruptedU
         UpdateState::RollbackCompleted => ("the last update was rolled back", true),
         _ => return None,
     };
-    // The status message only names the failed task; users need the cause of the failure.
+    // The status message names the failed task but not the cause, so find that task's error.
     let is_named =
         |task: &Task| status.message.contains(&task.id) && task.state() > TaskState::Running;
     // After a rollback, the status message names no task. Look instead for a task that was created

@@ -33,7 +33,8 @@ pub struct ReplicaState {
     pub runs: bool,
     /// The reason code; empty if healthy.
     pub code: String,
-    /// A short cause without durations, such as "exit code 1"; empty if healthy.
+    /// A short description of the problem, such as "exit code 1"; empty if healthy. It omits
+    /// durations, so that it does not change over time.
     pub brief: String,
     /// The description shown after the task's name, such as "runs on h1 for 5 min".
     pub text: String,
@@ -81,7 +82,7 @@ fn current<'a>(tasks: &[&'a Arc<Task>]) -> Option<&'a Arc<Task>> {
 
 /// Returns the slot's failed tasks, newest first.
 fn failures<'a>(tasks: &[&'a Arc<Task>]) -> Vec<&'a Arc<Task>> {
-    // A job's tasks are expected to complete.
+    // Completion is not a failure for a job's task (`run > 0`), only for a service's task.
     let is_right = |task: &Task| task.state() == TaskState::Complete && task.run > 0;
     let failed = |task: &&&Arc<Task>| ended_by_itself(task) && !is_right(task);
     tasks.iter().rev().filter(failed).copied().collect()
@@ -163,7 +164,7 @@ fn running(view: &View<'_>, task: &Task, host: &str, failed: &[&Arc<Task>]) -> R
     }
 }
 
-/// Describes a recently restarted task as unhealthy, with the reason why the `last` task failed.
+/// Describes a recently restarted task as unhealthy, citing the failure of its predecessor `last`.
 fn restarted(task: &Task, last: &Task, text: &str) -> ReplicaState {
     let (code, how) = ending(last);
     let text = format!("{text}, after {}: {how}", in_a_row(task));
@@ -365,7 +366,7 @@ pub(crate) fn details(
     (lines, log_source)
 }
 
-/// Builds a placeholder task of `service` with the fields that the scheduler reads.
+/// Builds a dummy task of `service`, used to ask the scheduler where a new task could run.
 pub(super) fn next_task(service: &Service) -> Task {
     Task {
         service_id: service.id.clone(),
@@ -458,9 +459,9 @@ pub(super) fn explain(view: &View<'_>, task: &Arc<Task>) -> Explained {
         );
         let host = display::host(view.state, &task.node_id);
         let mut placed = good("node", format!("{host}{ago}"));
-        // Show whether the other nodes could run the task now, because their state at scheduling
-        // time is not recorded. Use the service's newest spec, since constraints can change without
-        // replacing the task.
+        // Show whether each other node could run the task now. Why a node was passed over at
+        // scheduling time is not recorded. Use the service's newest spec, because its placement
+        // constraints may have changed without the task being replaced.
         let newest = service.and_then(|service| next_task(service).spec);
         let probe = Task {
             spec: newest.or_else(|| task.spec.clone()),

@@ -150,7 +150,7 @@ impl Extractor<'_> {
                 let target = self.local_path(&target)?;
                 let target_parent = self.open_parent(&target)?;
                 let target_name = target.file_name().unwrap_or_default();
-                // Omit AT_SYMLINK_FOLLOW, so that a target that is a symbolic link is not followed.
+                // Omit AT_SYMLINK_FOLLOW: if the hard link's target is a symlink, do not follow it.
                 linkat(&target_parent, target_name, parent, name, AtFlags::empty())?;
             }
             EntryType::Fifo => {
@@ -163,7 +163,7 @@ impl Extractor<'_> {
                 let mut file = File::from(openat(parent, name, flags, Mode::S_IRUSR)?);
                 if io::copy(entry, &mut file)? < entry.size() {
                     return Err(invalid(
-                        "the archive is truncated within this file".to_owned(),
+                        "the archive ended before this file was complete".to_owned(),
                     ));
                 }
                 Attributes::of(entry.header())?.apply(&file)?;
@@ -194,7 +194,7 @@ impl Extractor<'_> {
         Ok(directory)
     }
 
-    /// Gives the new directories their attributes, children before their parents.
+    /// Sets the mode and modification time of each created directory, children before parents.
     fn finish(&mut self) -> io::Result<()> {
         let flags = OFlag::O_RDONLY | OFlag::O_DIRECTORY | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
         while let Some((path, attributes)) = self.created.pop() {
@@ -217,7 +217,7 @@ struct Attributes {
 impl Attributes {
     fn of(header: &Header) -> io::Result<Self> {
         let seconds = header.mtime().ok().map(Duration::from_secs);
-        // The copy belongs to the local user, often root, so it must not be setuid or setgid.
+        // Clear setuid and setgid on files, because the copy belongs to the local user, often root.
         let allowed = match header.entry_type().is_dir() {
             true => 0o7777,
             false => 0o1777,
@@ -236,7 +236,7 @@ impl Attributes {
     }
 }
 
-/// Opens a directory, but not a link to one.
+/// Opens a directory. Fails if `name` is a symbolic link, even one that points to a directory.
 fn open_directory(parent: &OwnedFd, name: &OsStr) -> io::Result<OwnedFd> {
     openat(parent, name, LOOKUP | OFlag::O_NOFOLLOW, Mode::empty()).map_err(|errno| match errno {
         Errno::ENOTDIR | Errno::ELOOP => io::Error::new(

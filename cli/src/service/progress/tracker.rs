@@ -23,7 +23,7 @@ const BAR: usize = 50;
 /// The task states that a progress bar steps through, in order.
 const STEPS: [TaskState; 9] = [
     TaskState::New,
-    // Repeated in place of Docker's "allocated" state, so that bar lengths match Docker's.
+    // `New` appears twice to stand in for Docker's "allocated" state, so bars match Docker's.
     TaskState::New,
     TaskState::Pending,
     TaskState::Assigned,
@@ -37,13 +37,13 @@ const STEPS: [TaskState; 9] = [
 /// The observed state of one service and its tasks.
 #[derive(Debug)]
 pub(super) struct Progress {
-    /// Service versions older than this are ignored.
+    /// Watch events that carry an older version of the service than this one are ignored.
     version: u64,
     id: String,
     service: Option<Service>,
     tasks: BTreeMap<String, Task>,
     removed: bool,
-    /// The spec revision whose rollout the CLI is waiting for.
+    /// The revision (version number) of the service's spec that the CLI waits to see rolled out.
     revision: u64,
     /// The reason that the update was rolled back.
     failure: String,
@@ -202,7 +202,8 @@ impl Progress {
         }
         let total = wanted.unwrap_or(slots.len() as u64);
         if wanted.is_none() && total == 0 {
-            // Report convergence instead of waiting, since an eligible node may not join soon.
+            // A global service with no eligible node counts as converged. Otherwise the command
+            // would wait indefinitely for such a node to join.
             let text =
                 "overall progress: no node is currently eligible for this service".to_owned();
             return View {
@@ -333,7 +334,7 @@ impl Progress {
                 .unwrap_or_default(),
         };
         if !error.is_empty() {
-            // Drop the retry delay, which changes constantly; `service ps` shows it.
+            // Strip the retry delay from the error, since it keeps changing. `service ps` shows it.
             let what = error.split(" (tried again after").next();
             return what.unwrap_or_default().to_owned();
         }
