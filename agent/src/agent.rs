@@ -115,8 +115,8 @@ pub struct Agent {
     programmed: watch::Receiver<Programmed>,
     goal: watch::Receiver<Goal>,
     requests: mpsc::Sender<Request>,
-    /// Ends the session. Cancelled before the other loops, so that managers get no reports from a
-    /// half-stopped node.
+    /// Ends the session with the manager. Cancelled before the other loops are stopped, so that
+    /// managers get no reports from a half-stopped node.
     session_cancel: CancellationToken,
     session_leave: CancellationToken,
     cancel: CancellationToken,
@@ -136,7 +136,8 @@ impl Agent {
         let opening = async move { LocalStore::open(&*disk, threads, &data_dir).await };
         let opened = threads.blocking().run(opening).await;
         let (local, stored) = opened.map_err(|_| AgentError::Stopped)??;
-        // Task statuses are ordered by the agent's start count, so persist it before reporting any.
+        // Managers order task statuses by the agent's start count, so persist the new count before
+        // any status is reported.
         let starts = stored.starts + 1;
         let mut begun = WriteBatch::default();
         begun.starts(starts);
@@ -152,7 +153,8 @@ impl Agent {
             .chain(ingress_sandbox_spec(&stored.held, &config.node_id))
             .collect();
         config.dataplane.reconcile(sandboxes).await?;
-        // A task container that the local store does not list is left over from an earlier setup.
+        // Remove task containers that the local store does not list: no loop would ever manage
+        // them.
         for Container { owner, .. } in containers {
             if matches!(&owner, Owner::Task(task) if !stored.tasks.contains_key(task)) {
                 tracing::warn!(task = %owner, "removing a leftover container whose task is unknown to this node");
@@ -166,7 +168,7 @@ impl Agent {
             .await
         {
             Ok(()) => {}
-            // Only tasks on overlay networks need the data path address; they fail with this error.
+            // An unusable data path address is not fatal: only tasks on overlay networks will fail.
             Err(NetworkError::Invalid(reason)) => {
                 tracing::warn!(%reason, "overlay networks are unavailable on this node");
             }
@@ -306,7 +308,8 @@ impl Agent {
         self.broken.clone()
     }
 
-    /// Returns the newest assignment revision that is fully programmed into the kernel, or 0.
+    /// Returns the newest revision (Raft index) of the node's assignments whose network tables are
+    /// all programmed into the kernel, or 0 if there is none.
     #[must_use]
     pub fn revision(&self) -> u64 {
         self.programmed.borrow().revision
@@ -379,7 +382,7 @@ impl Agent {
         Ok(self.runtime.exec(&owner, config).await?)
     }
 
-    /// Streams the logs of a task's container, including the retained log of an ended task.
+    /// Streams the logs of a task's container. Also works for an ended task whose log was kept.
     ///
     /// # Errors
     /// Fails if the task is not on this node or never had a container.
@@ -399,10 +402,11 @@ impl Agent {
         }
     }
 
-    /// Returns all tasks of this node, plus removed tasks that have a retained log.
+    /// Returns all tasks of this node, plus removed tasks whose logs are still on disk.
     fn known_tasks(&self) -> Vec<TaskView> {
         let mut tasks = self.tasks();
-        // A task whose container is being removed also has a retained log; list it only once.
+        // While a task's container is being removed, the task is in both lists; include it only
+        // once.
         let known: BTreeSet<String> = tasks.iter().map(|view| view.task.id.clone()).collect();
         let kept = self.runtime.retained_logs().into_iter();
         tasks.extend(

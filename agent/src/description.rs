@@ -62,7 +62,7 @@ pub struct DescriptionConfig {
     pub engine_labels: Vec<(String, String)>,
     /// Generic resources, each unit of which is reserved by one task at a time.
     pub generic_resources: Vec<GenericResource>,
-    /// Feature level to report; `None` = this build's level.
+    /// Feature level (the protocol version) to report; `None` = the level of this swarmd binary.
     pub feature_level: Option<u32>,
     /// The reason why the node cannot join overlay networks; empty if it can.
     pub trouble: String,
@@ -272,8 +272,8 @@ async fn routes(
     Ok(select(found, &own))
 }
 
-/// Selects the subnets that the allocator must avoid. Omits default routes, loopback, multicast and
-/// link-local ranges, and the node-local subnets in `own`.
+/// Selects the host's subnets that cluster networks must not overlap. Omits default routes,
+/// loopback, multicast and link-local ranges, and swarmd's own node-local subnets (`own`).
 fn select(found: BTreeSet<IpNet>, own: &[IpNet]) -> Vec<String> {
     found
         .into_iter()

@@ -1,4 +1,4 @@
-//! The inventory that this node hands over for `swarm recover --from-agents`.
+//! Collects this node's tasks, networks, secrets and configs for `swarm recover --from-agents`.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -53,7 +53,8 @@ pub(crate) fn collect(
 }
 
 /// Adds the task's secrets and configs to `holdings`, skipping IDs that are already in `found`. A
-/// file whose name starts with the name of the service's stack gets that stack's label.
+/// secret or config whose name starts with the service's stack name is labelled as part of that
+/// stack.
 fn add_files(holdings: &mut Holdings, task: &Task, pid: i32, found: &mut BTreeSet<String>) {
     let Some(container) = task.spec.as_ref().and_then(|spec| spec.container.as_ref()) else {
         return;

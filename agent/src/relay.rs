@@ -1,8 +1,8 @@
 //! Reverse connections through which managers reach this node's Docker API. The agent opens them on
 //! request, because nodes listen on no port.
 //!
-//! Each relay connection is a gRPC stream on its own TCP connection. The session starts the task
-//! that opens it; once open, it outlives the session and ends with the agent.
+//! Each relay connection is a gRPC stream on its own TCP connection. It is opened during a session
+//! with a manager, but survives the end of that session and is closed when the agent stops.
 
 use std::sync::Arc;
 

@@ -50,8 +50,8 @@ use crate::timing::{GOODBYE_TIMEOUT, SESSION_RETRY_MAX};
 const OUTBOX: usize = 16;
 /// Number of consecutive heartbeats that may fail on a full outgoing queue before the session ends.
 const STUCK_MAX: u32 = 3;
-/// Heartbeats are sent at this fraction of the heartbeat period, so that even late ones give the
-/// manager three within its timeout of three periods. A smaller value adds load on the managers.
+/// Heartbeats are sent at this fraction of the heartbeat period. The manager times out after three
+/// periods, so three heartbeats arrive in time even if slightly late. A smaller value adds load.
 const HEARTBEAT_FRACTION: f64 = 0.9;
 /// Maximum number of managers remembered.
 const MANAGERS_MAX: usize = 64;
@@ -100,7 +100,7 @@ enum SessionError {
     NoManager,
     #[error("{0}")]
     Address(String),
-    #[error("manager {addr} refuses the session: {status}")]
+    #[error("manager {addr} rejected the session: {status}")]
     Refused { addr: String, status: String },
     #[error(
         "manager {addr} reports that this node was removed from the cluster; the node's tasks are stopped; run `swarm leave` to reset the node: {status}"
@@ -167,8 +167,9 @@ impl SessionLoop {
                 let result = self
                     .session(addr.as_deref(), selector.register_timeout())
                     .await;
-                // A "node removed" error stops all tasks, and has no recovery epoch that would show
-                // whether its sender is outdated. So verify the manager before acting on it.
+                // A "node removed" error stops all tasks, but may come from a manager that was left
+                // out of a cluster recovery. The error itself does not show that, so verify the
+                // manager first.
                 if let Err(SessionError::Removed { addr, .. }) = &result {
                     self.connector.verify(addr, None).await?;
                 }
@@ -194,7 +195,7 @@ impl SessionLoop {
             }
             match error {
                 SessionError::Leaderless { other, .. } => selector.prefer(other),
-                // The node's tasks have been replaced, and their addresses may be reused.
+                // Stop all tasks: the managers have rescheduled them and may reuse their addresses.
                 SessionError::Removed { .. } => self.end_tasks(),
                 _ => {}
             }
@@ -264,8 +265,8 @@ impl SessionLoop {
         }
         let period = heartbeat_period(&registered);
         let mut verified = self.connector.verify(addr, Some(epoch(&registered.info)));
-        // Verification may wait for unreachable managers, so keep sending heartbeats meanwhile to
-        // avoid being marked down.
+        // Verifying this manager may involve waiting for other, unreachable managers. Keep sending
+        // heartbeats meanwhile, so that this node is not marked as down.
         loop {
             match tokio::time::timeout(period.mul_f64(HEARTBEAT_FRACTION), &mut verified).await {
                 Ok(result) => break result?,
@@ -349,7 +350,7 @@ impl Live {
                 // Wake up when the queue has room again.
                 () = has_room(&self.outbox), if !room => {}
                 _ = beat.tick() => {
-                    // Any message counts as a heartbeat. A full outbox means the session is stuck.
+                    // If the outbox stays full, the manager has stopped reading.
                     if self.outbox.try_send(message(ToManager::Heartbeat(Heartbeat {}))).is_ok() {
                         stuck = 0;
                     } else {
@@ -434,7 +435,7 @@ impl Live {
 
     fn open(&mut self, connection: u64, at: &SessionLoop) {
         if self.opening.len() >= CONNECTIONS_MAX {
-            // Send no rejection: the manager's request will time out along with the pending ones.
+            // Drop the request without a reply; it will time out on the manager.
             tracing::warn!(
                 "too many concurrent relay requests from the manager; dropping the newest request"
             );
@@ -462,8 +463,8 @@ impl Live {
         }
     }
 
-    /// Acknowledges the revision that is programmed into the kernel, but only after an assignment
-    /// set from this session has been applied.
+    /// Tells the manager which revision of the assignments is programmed into the kernel. Does
+    /// nothing until assignments received in this session have been applied.
     fn acknowledge(&mut self, at: &mut SessionLoop) {
         let revision = at.programmed.borrow_and_update().revision;
         if self.applied
@@ -478,8 +479,8 @@ impl Live {
 
     fn send(&self, body: ToManager) {
         if self.outbox.try_send(message(body)).is_err() {
-            // The caller checked that the queue had room, so it must be closed. The next session
-            // resends everything.
+            // The caller checked that the queue had room, so a failure means that the queue is
+            // closed. The next session resends everything.
             tracing::debug!("cannot send a message to the manager: the session is closing");
         }
     }

@@ -125,7 +125,7 @@ impl Drop for SimulatedAgent {
 }
 
 struct Runner {
-    /// The last applied revision.
+    /// Revision of the last assignments that were applied.
     held: u64,
     /// Each task's last reported state.
     tasks: Arc<Mutex<HashMap<TaskId, i32>>>,
@@ -180,7 +180,7 @@ impl Runner {
         }
         self.held = set.results_in;
         let mut tasks = self.tasks.lock();
-        // Handle only this node's tasks; shared parts stay encoded.
+        // Decode only this node's tasks. Network tables, which many nodes share, stay encoded.
         let own = set.messages.iter().flat_map(|message| &message.changes);
         for change in own.filter_map(|change| change.change.as_ref()) {
             match change {

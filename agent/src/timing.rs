@@ -8,12 +8,12 @@ use swarm_proto::defaults::SESSION_BACKOFF_MAX;
 
 // Tasks.
 
-/// How long a task with secrets, configs or a large environment waits for another such task to
-/// create its container. With a longer timeout, one hung mount delays these tasks more. With a
-/// shorter one, they all keep their data in memory at once on a slow node.
+/// How long a task waits for the lock that lets one task at a time load secrets, configs or a large
+/// environment. If longer, a lock holder stuck on a mount delays the other tasks more. If shorter,
+/// tasks on a slow node give up on the lock and all load their data at once.
 pub(crate) const FILES_LOCK_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long to wait for the managers to remove a task from load balancing. It exceeds the leader's
-/// own timeout for other nodes, so that it expires only when there is no leader.
+/// How long to wait for the managers to remove a task from load balancing. Longer than the leader
+/// waits for other nodes to confirm the removal, so it expires only when there is no leader.
 pub(crate) const WITHDRAWAL_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Timeout for opening a relay connection. The manager stops waiting after the same time.
@@ -33,7 +33,7 @@ pub(crate) const SESSION_RETRY: Duration = Duration::from_millis(100);
 /// Maximum delay between rounds of connection attempts. After a period without a leader, the new
 /// leader waits this long before it marks nodes as down.
 pub(crate) const SESSION_RETRY_MAX: Duration = SESSION_BACKOFF_MAX;
-/// Registration timeout in the first round; short, because another manager may be faster.
+/// Timeout for registering with a manager on the first try. Short, since another may answer sooner.
 pub(crate) const REGISTER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Upper limit of the registration timeout, which doubles each round. Without the doubling, busy
 /// managers would spend all their time on nodes that time out and retry.
@@ -47,8 +47,8 @@ pub(crate) const GOODBYE_TIMEOUT: Duration = Duration::from_secs(2);
 
 // The host's network.
 
-/// Interval for polling the host's used ports, for which the kernel sends no notification. If
-/// longer, users learn of a port conflict only after publishing the port.
+/// Interval for polling the host's used ports, for which the kernel sends no notification. With a
+/// longer one, managers more often accept a published port that the host has just started to use.
 pub(crate) const PORTS_INTERVAL: Duration = Duration::from_secs(5);
 
 // Logs.

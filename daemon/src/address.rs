@@ -163,8 +163,8 @@ pub fn advertise(text: &str, local: &[LocalAddress]) -> Result<SocketAddr, Addre
     checked(SocketAddr::new(chosen, port))
 }
 
-/// Determines how `chosen` was derived from the user's `text`. Returns `None` if `chosen` is not
-/// an address of this host.
+/// Determines how the address `chosen` was derived from `text`, the flag's value. Returns `None` if
+/// the host does not have that address.
 #[must_use]
 pub fn origin(text: &str, chosen: IpAddr, local: &[LocalAddress]) -> Option<Origin> {
     let at = local.iter().find(|address| address.addr == chosen)?;
@@ -179,7 +179,7 @@ pub fn origin(text: &str, chosen: IpAddr, local: &[LocalAddress]) -> Option<Orig
     })
 }
 
-/// Returns `known` if the host still has that address, or else its replacement.
+/// Returns the stored address `known` if the host still has it. Otherwise finds a replacement.
 ///
 /// # Errors
 /// Fails with a message for the operator if the address is gone and has no unambiguous replacement.
@@ -213,8 +213,8 @@ pub fn rediscover(
             .collect();
         match list.is_empty() {
             true => format!(
-                "this host has no address yet that other nodes could reach; the node uses {known} \
-                 and resumes as soon as the network is up"
+                "this host has no address yet that other nodes could reach; the node keeps {known} as its \
+                 address and resumes as soon as the network is up"
             ),
             false => format!(
                 "this host no longer has the node's address {known} (it has {}): restore that \

@@ -66,7 +66,7 @@ pub(crate) async fn run_schedule(
 }
 
 async fn attempt(consensus: &dyn Consensus, node: &NodeId) -> Result<Duration> {
-    // Use a linearizable read: a partitioned manager would save stale state under a new date.
+    // Use a linearizable read, or a partitioned manager would save stale state as a new backup.
     let (state, end) = (consensus.read().await?, format!("-{node}.backup"));
     tokio::task::spawn_blocking(move || write_if_due(&state, &end, Timestamp::now())).await?
 }

@@ -159,7 +159,8 @@ impl DockerTls {
                 Some((names, validity)) if *names == wanted => {
                     let validity: &swarm_identity::Validity = validity;
                     match validity.renewal(RENEW_AT, SystemTime::now()) {
-                        // A short-lived certificate may be due for renewal as soon as it is issued.
+                        // A short-lived certificate may be due as soon as it is issued, so
+                        // rate-limit renewals.
                         Renewal::Due => RENEW_INTERVAL_MIN.saturating_sub(since.elapsed()),
                         Renewal::In(wait) => wait,
                     }
@@ -339,8 +340,8 @@ async fn admit(
         }
     };
     ticket.authenticated();
-    // Duplicate the socket, so that revocation can shut it down while another task is blocked on
-    // it.
+    // Duplicate the file descriptor, so that revoking the client's certificate can shut down the
+    // socket even while another task is blocked on it.
     let socket = stream.get_ref().0.as_fd().try_clone_to_owned();
     let socket = socket.map_err(text)?;
     let from = stream
@@ -369,7 +370,8 @@ async fn admit(
 
 /// Responds to the client's first request with status 429.
 async fn refuse(stream: &mut TlsStream<TcpStream>, reason: &str) -> io::Result<()> {
-    // Clients ignore a response that precedes their request.
+    // Read the request first: HTTP clients ignore a response that arrives before they have sent
+    // one.
     let _request = stream.read(&mut vec![0; 16 << 10]).await?;
     let body = serde_json::json!({ "message": reason }).to_string();
     let response = format!(

@@ -119,7 +119,8 @@ impl NodeLocal for LocalService {
     ) -> Result<Response<ListLocalNetworksResponse>, Status> {
         let rights = &principal_of(&request).rights;
         let mut networks = self.node.local_networks().await;
-        // The gateway bridge has no `network` field set, so it passes this filter for every user.
+        // Keep only the networks that the user may see. The gateway bridge has no `network`, so it
+        // is listed for everyone.
         networks.retain(|local| {
             local
                 .network
@@ -153,7 +154,7 @@ impl NodeLocal for LocalService {
             requests.message().await?.and_then(|first| first.message)
         else {
             return Err(Status::invalid_argument(
-                "the first message of an exec stream must be a start message",
+                "the first message of an exec stream must specify the command to start",
             ));
         };
         let task = start.task.clone();
@@ -166,7 +167,7 @@ impl NodeLocal for LocalService {
                 () = pass_output(session.output, &sender) => {}
                 () = sender.closed() => {}
             }
-            // Dropping the rest of the session terminates the process.
+            // The exec session is dropped here, which terminates the process.
         });
         Ok(Response::new(Box::pin(ReceiverStream::new(responses))))
     }

@@ -17,8 +17,8 @@ const ALIASES: [(&str, &str); 5] = [
 /// For example, `swarm_agent::network::dns=debug` also sets `swarm_network::dns=debug`.
 #[must_use]
 pub fn expand(filter: &str) -> String {
-    // Of two directives for one target, the later one applies. Put the more specific aliases after
-    // the general ones, and the user's own directives last.
+    // If two directives have the same target, the later one wins. So order the generated directives
+    // from general to specific, and put the user's own directives last.
     let mut directives: Vec<_> = filter.split(',').map(split_target).collect();
     directives.sort_by_key(|(target, _)| target.len());
     let mut expanded = String::new();

@@ -48,8 +48,8 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 use tracing_subscriber::EnvFilter;
 
-/// HTTP/2 frame size limit on the local socket. Large, because `exec` can carry gigabytes and
-/// shares its connection with no other client.
+/// HTTP/2 frame size limit on the local socket. Large frames speed up `exec`, which can carry
+/// gigabytes, and delay no other client, since each has its own connection.
 const LOCAL_FRAME_MAX: u32 = 256 << 10;
 /// Log filter used when `RUST_LOG` is unset. openraft logs every vote, and a partitioned member
 /// requests votes continuously; swarmd logs leader changes itself.
@@ -145,7 +145,8 @@ fn start_log(args: &Args) {
         .unwrap_or_else(|| EnvFilter::new(DEFAULT_LOG_FILTER));
     let log = tracing_subscriber::fmt()
         .with_env_filter(filter)
-        // A failed write would be reported with `eprintln!`, which panics when stderr is full or closed.
+        // Do not report failed log writes: that uses `eprintln!`, which panics if stderr is full or
+        // closed.
         .log_internal_errors(false)
         .with_writer(|| swarm_text::LogWriter(std::io::stderr()));
     if args.log_json {
@@ -156,8 +157,8 @@ fn start_log(args: &Args) {
 }
 
 fn run(args: Args) -> Result<()> {
-    // If an uploaded build overrides the installed binary, this execs that build. Do so before
-    // reading the configuration, which may have keys that only that build knows.
+    // If an upgrade has uploaded a newer swarmd binary, this call execs it. Do so before reading
+    // the configuration, which may have keys that only the newer binary knows.
     let process = Handover::take(Builds::new(&args.data_dir, current_binary()))?;
     let file = File::load(&args.config)?;
     if !nix::unistd::geteuid().is_root() {
@@ -215,7 +216,7 @@ async fn serve(args: Args, file: File, mut process: Handover) -> Result<()> {
         tracing::warn!(%error, "cannot unlock the manager with the key passed by the previous swarmd process");
     }
 
-    // Hold the lock until the membership is restored, so that early requests wait for it.
+    // Hold the lock until the swarm membership is restored from disk, so that early requests wait.
     let guard = node.lock().await;
     let (restart, mut restarts) = mpsc::channel(1);
     let servers = Servers::start(&local, listeners, tunnels, args, file, &process, restart).await?;

@@ -47,7 +47,7 @@ pub struct ManagerContext {
     pub identity: Arc<Identity>,
     /// Encryption key for the Raft log and snapshots.
     pub(crate) data_key: Arc<Mutex<DataKey>>,
-    /// Storage for the identity and the data key.
+    /// Storage for the node's identity and the Raft log's encryption key.
     pub key_store: KeyStore,
     /// Manager addresses (host:port) from the last `swarm join`.
     pub remotes: Vec<String>,
@@ -122,14 +122,14 @@ impl ManagerContext {
             Ok(state) if is_superseded(state.epoch(), state.index()) => Reason::LaterEpoch,
             Ok(_) => Reason::Demoted,
             Err(error) => {
-                tracing::warn!(%error, "cannot read the Raft log");
+                tracing::warn!(%error, "cannot read the Raft log; archiving it instead of deleting it");
                 Reason::Unexplained
             }
         }
     }
 
-    /// Rotates the data key if it could decrypt a former Raft log under `kept-logs`. Call this
-    /// before the key file is stored unencrypted or used for a new log.
+    /// Replaces the Raft encryption key if it could decrypt an archived log under `kept-logs`. Call
+    /// this before the key file is stored unencrypted or used for a new log.
     pub(crate) fn rotate_data_key(&self) -> Result<()> {
         if self.raft_dir.rotate_data_key()?
             && let Some(stored) = self.key_store.load()?
@@ -148,8 +148,7 @@ pub enum StartMode {
     Join(Vec<String>),
     /// Resumes from the existing log.
     Resume,
-    /// Starts a recovered cluster (a new epoch) from this state, with this node as its only
-    /// manager.
+    /// Starts a recovered cluster from this state, with this node as its only manager.
     Epoch(Box<State>),
 }
 
@@ -348,7 +347,8 @@ impl RunningManager {
         self.raft.expelled()
     }
 
-    /// Returns the cluster's feature level: that of the manager with the oldest swarmd version.
+    /// Returns the cluster's feature level (protocol version), which is the lowest among its
+    /// managers.
     #[must_use]
     pub fn feature_level(&self) -> u32 {
         self.raft.store().state().feature_level()

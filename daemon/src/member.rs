@@ -368,8 +368,8 @@ async fn publish_session(
         let state = session.borrow_and_update().clone();
         if let Some(info) = state.info {
             if let Some(node) = &info.node {
-                // Ignore the root CAs of a disconnected session: the node's certificate may be
-                // newer.
+                // Use the root CAs from the session only while it is connected. Otherwise they may
+                // be older than the node's current certificate.
                 let trusted = RootDigest::of_pem(&info.root_ca_pem)
                     .ok()
                     .filter(|_| state.manager.is_some());

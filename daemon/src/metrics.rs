@@ -119,7 +119,7 @@ impl MetricsServer {
         let Some(listener) = listener else {
             return std::future::pending().await;
         };
-        // Metrics clients never authenticate, so every connection stays in the bounded pool of
+        // Metrics clients never authenticate, so all their connections count against the limit on
         // unauthenticated connections.
         let (server, pool) = (Arc::new(self), Pool::default());
         loop {

@@ -141,8 +141,9 @@ impl Node {
             return Ok(());
         };
         let identity = Identity::on(stored.material, Arc::clone(&self.env.net))?;
-        // A manager without a Raft log (its join was interrupted, or the group removed it) may have
-        // been demoted meanwhile. So do not start it here; a background loop joins the group later.
+        // Start the manager here only if it has a Raft log. Without one (its join was interrupted,
+        // or the group removed it), the node may have been demoted meanwhile; a background loop
+        // joins later.
         let resumes = identity.role() == NodeRole::Manager && self.raft_dir.has_log();
         let start_mode = resumes.then_some(StartMode::Resume);
         *member = Some(

@@ -43,8 +43,8 @@ pub(crate) fn counts(state: &State) -> BTreeMap<String, u64> {
         .collect()
 }
 
-/// Returns the cluster's recovery epoch and Raft members, according to this manager's latest log
-/// entry.
+/// Returns the Raft members and the recovery epoch (a number that increases with each recovery),
+/// according to this manager's latest log entry.
 pub(crate) fn known(raft: &RaftNode) -> Known {
     let managers = raft.members().into_iter().map(|member| ManagerPeer {
         node_id: member.node_id.to_string(),
@@ -113,10 +113,10 @@ pub(crate) async fn follow_epoch(
 ) {
     let mut reported = BTreeSet::new();
     loop {
-        // A member that has just joined has no state yet, so derive its recovery epoch from its
-        // Raft ID.
+        // A member that has just joined has no state yet, and so no recovery epoch. Its Raft ID is
+        // at least the epoch in which it joined, so use that instead.
         let own_epoch = || raft.store().state().epoch().max(raft.raft_id());
-        // Only a leader knows which members are unreachable.
+        // Without a leader, reachability is unknown, so poll all other members.
         let has_leader = raft.has_leader();
         let others = raft
             .members()
@@ -134,8 +134,8 @@ pub(crate) async fn follow_epoch(
             .map(|addr| query_replica(&identity, addr))
             .collect();
         while let Some(other) = responses.next().await {
-            // Skip if this node knows no managers yet: the trust check would then accept any
-            // server.
+            // Skip managers that report no newer recovery. Also skip while this node knows no
+            // managers, because the trust check would then accept any server.
             if other.epoch <= own_epoch() || identity.trust().known().managers.is_empty() {
                 continue;
             }
@@ -151,12 +151,12 @@ pub(crate) async fn follow_epoch(
                 Err(error) if reported.insert((other.addr, other.epoch)) => {
                     tracing::warn!(
                         error = chain(&error),
-                        "not joining the recovered cluster that another manager reports"
+                        "another manager reports that the cluster was recovered, but this node cannot join it"
                     );
                 }
                 Err(error) => tracing::debug!(
                     error = chain(&error),
-                    "not joining the recovered cluster that another manager reports"
+                    "another manager reports that the cluster was recovered, but this node cannot join it"
                 ),
             }
         }
@@ -280,8 +280,9 @@ impl Survivor for Service {
         Ok(Response::new(
             match caller.peer().and_then(|peer| state.node(&peer.node_id)) {
                 Some(_) => replica,
-                // Tell a removed node only the recovery epoch and the quorum status. It needs them
-                // to learn that the cluster was recovered and that this manager is current.
+                // Tell a removed node only whether there is a quorum and which recovery this
+                // manager belongs to (`epoch`). That is enough for it to detect a recovery and
+                // trust this manager.
                 None => Replica {
                     epoch: replica.epoch,
                     has_quorum: replica.has_quorum,

@@ -127,7 +127,7 @@ impl RaftDir {
         names
     }
 
-    /// Looks up a retained log by one of [`RaftDir::kept_names`].
+    /// Looks up an archived Raft log by name, as listed by [`RaftDir::kept_names`].
     pub(crate) fn kept(&self, name: &str) -> Result<KeptLog> {
         let names = self.kept_names();
         if names.is_empty() {
@@ -147,14 +147,15 @@ impl RaftDir {
     }
 
     /// Moves a log from `kept-logs` back to the Raft directory, which must not exist. The node's
-    /// key file must already contain the log's data key.
+    /// key file must already contain the key that decrypts the log.
     pub(crate) async fn reinstate(&self, kept: &KeptLog) -> Result<()> {
         self.move_dir(&kept.dir, &self.path()).await?;
         self.remove_stray_keys()
     }
 
-    /// Deletes key file copies under `kept-logs` that have no log because a move was interrupted.
-    /// If autolock were enabled later, these copies would stay unencrypted.
+    /// Deletes key file copies under `kept-logs` whose log is missing because a move was
+    /// interrupted. Otherwise they would stay on disk unencrypted, even if autolock is enabled
+    /// later.
     pub(crate) fn remove_stray_keys(&self) -> Result<()> {
         for dir in self
             .disk
@@ -169,8 +170,9 @@ impl RaftDir {
         Ok(())
     }
 
-    /// Rotates the data key if the current one could decrypt a log under `kept-logs`, and returns
-    /// whether it did. This is needed because a worker's key file is never encrypted.
+    /// Replaces the Raft encryption key if it could decrypt a log under `kept-logs`, and returns
+    /// whether it did. A worker stores its key file unencrypted, so the old key would expose that
+    /// log.
     pub(crate) fn rotate_data_key(&self) -> Result<bool, KeyStoreError> {
         if self.has_log() || self.kept_names().is_empty() {
             return Ok(false);

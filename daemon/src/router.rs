@@ -43,7 +43,8 @@ impl ManagerSlot {
         self.routes.store(Some(Arc::new(routes)));
     }
 
-    /// Returns why the services are unavailable. Meaningful only while the slot is closed.
+    /// Returns why the manager's services are unavailable. Meaningless while [`Self::is_open`] is
+    /// true.
     #[must_use]
     pub fn unavailable_reason(&self) -> &'static str {
         **self.reason.load()
@@ -74,8 +75,8 @@ impl LocalRouter {
         }
     }
 
-    /// Creates a router that sends paths with one of `own_prefixes` ("/swarm.v1.NodeLocal/") to
-    /// `own`.
+    /// Creates a router. Requests whose path starts with one of `own_prefixes`, such as
+    /// "/swarm.v1.NodeLocal/", go to the node's own services; all others go to the manager's.
     #[must_use]
     pub fn new(own: Routes, own_prefixes: &'static [&'static str], manager: ManagerSlot) -> Self {
         Self {

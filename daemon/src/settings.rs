@@ -29,8 +29,8 @@ pub struct Settings {
     /// How `data_path_addr` was selected.
     #[serde(default)]
     pub data_path_from: Option<Origin>,
-    /// The cluster's recovery epoch that the operator approved by running `swarm join` again on
-    /// this node; 0 if none.
+    /// Identifies the cluster recovery (by its epoch) that the operator told this node to trust, by
+    /// running `swarm join` again; 0 if none.
     #[serde(default)]
     pub approved_epoch: u64,
 }
@@ -38,7 +38,8 @@ pub struct Settings {
 /// A node's settings, resolved against the host's current addresses.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Location {
-    /// The settings, in which addresses that the host has lost are replaced by their successors.
+    /// The settings, with each address that the host has lost replaced by a current one if
+    /// possible.
     pub settings: Settings,
     /// The interface that has the data path address.
     pub interface: Option<String>,
@@ -57,8 +58,9 @@ impl Location {
     pub fn requires_restart(&self, now: &Self) -> bool {
         match now.address_error {
             None => self != now,
-            // Restart if the agent needs another address for the local manager. If the host has no
-            // address at all, the loss may be brief, so wait.
+            // A configured address is gone. Restart only if the agent now needs another address to
+            // reach the local manager. If the host has no address at all, the loss may be brief, so
+            // wait.
             Some(_) => now.address_replaced && self.local_manager != now.local_manager,
         }
     }

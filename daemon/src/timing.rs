@@ -38,7 +38,7 @@ pub(crate) const EPOCH_POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Maximum sleep of the backup loop: before retrying a failed backup, and before rereading the wall
 /// clock, which may jump.
 pub(crate) const BACKUP_RETRY: Duration = Duration::from_secs(60);
-/// Timeout for each self-check (`--feature-level`, `--check-config`) of an uploaded build.
+/// Timeout for each test run (`--feature-level`, `--check-config`) of an uploaded swarmd binary.
 pub(crate) const CHECK_TIMEOUT: Duration = Duration::from_secs(30);
-/// Maximum time that a new build may run on trial during an upgrade before it is rolled back.
+/// Maximum time that an upgraded swarmd may run without being confirmed before it is rolled back.
 pub(crate) const TRIAL_MAX: Duration = Duration::from_secs(3600);

@@ -23,7 +23,7 @@ pub async fn report(node: Arc<Node>, containers: Containers) {
     let mut usage = BTreeMap::new();
     let mut next_reading = Instant::now() + USAGE_INTERVAL;
     loop {
-        // Report a change of volumes immediately, reusing the last usage measurement.
+        // When the restricted volumes change, report at once and reuse the last usage measurement.
         let is_due = tokio::select! {
             biased;
             () = tokio::time::sleep_until(next_reading) => true,

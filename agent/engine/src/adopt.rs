@@ -44,8 +44,8 @@ pub(crate) async fn adopt(
     reconciled.map_err(network_error)?;
     let known: BTreeSet<Owner> = containers.iter().map(owner).collect();
     for (left, state) in found.iter().filter(|(owner, _)| !known.contains(owner)) {
-        // A container's record is written before its first start, so a started container without a
-        // record has lost it. Keep such a container, because it may hold data.
+        // A container's record is written before its first start. So if a started container has no
+        // record, the record was lost. Keep such a container, because it may hold data.
         if *state != ContainerState::Created {
             tracing::error!(container = %left, "a container has no record in the data directory and is left untouched; see docs/reference/deletion.md");
             continue;

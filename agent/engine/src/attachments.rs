@@ -1,9 +1,9 @@
 //! Attachments of standalone containers to cluster networks.
 //!
-//! Containers register the attachments that they use ("hold"), and the node's assignments list the
-//! attachments that the managers have granted. One loop ([`Attachments::release_unused`]) releases each granted
-//! attachment that no container holds. Attachments that the managers have lost, for example in a
-//! restore from backup, are requested again ([`Attachments::lost`]).
+//! Each container registers the attachments that it uses, and the node's assignments list the
+//! attachments that the managers have granted. [`Attachments::release_unused`] releases each
+//! granted attachment that no container has registered. Attachments that the managers have lost,
+//! for example in a restore from backup, are requested again ([`Attachments::lost`]).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -44,8 +44,8 @@ pub trait Managers: Send + Sync + 'static {
 pub struct Granted {
     /// The IDs of the attachments.
     pub ids: BTreeSet<TaskId>,
-    /// False before the first assignments arrive and while the node is leaving. `ids` is then empty
-    /// even if the managers still have the attachments.
+    /// Whether `ids` is authoritative. False before the first assignments arrive and while the node
+    /// is leaving; `ids` is then empty even if the managers still have the attachments.
     pub is_complete: bool,
 }
 
@@ -55,7 +55,8 @@ pub struct Attachments(Arc<Inner>);
 
 #[derive(Default)]
 struct Inner {
-    /// Each container's attachments, and whether the managers have granted each.
+    /// The attachments that each container uses; the flag is true once the managers have granted
+    /// one.
     held: watch::Sender<BTreeMap<ContainerId, BTreeMap<TaskId, bool>>>,
     /// The link to the managers; `None` while the node is not in a swarm.
     managers: watch::Sender<Option<Arc<dyn Managers>>>,
@@ -109,8 +110,8 @@ impl Attachments {
         Ok(attached)
     }
 
-    /// Requests an attachment from a manager; idempotent. The attachment is released again unless
-    /// a container has registered it.
+    /// Requests an attachment from a manager; idempotent. Register the attachment for a container
+    /// first, or [`Self::release_unused`] releases it.
     ///
     /// # Errors
     /// Fails if the manager rejects the request or none responds in time.
@@ -196,9 +197,11 @@ impl Attachments {
         }
     }
 
-    /// Returns the granted attachments that are missing from the assignments.
+    /// Returns the attachments that were granted earlier but are no longer in the node's
+    /// assignments.
     fn missing(&self, managers: &dyn Managers) -> BTreeMap<ContainerId, Vec<TaskId>> {
-        // Read `held` first: an attachment is in the assignments before it is marked as granted.
+        // Read `held` before the assignments. An attachment is assigned before `held` marks it as
+        // granted, so in this order a new attachment never appears to be missing.
         let held = self.0.held.borrow();
         let granted = managers.granted();
         let mut missing: BTreeMap<_, Vec<_>> = BTreeMap::new();
@@ -226,7 +229,8 @@ impl Attachments {
 
     /// Returns the assigned attachments that no container uses.
     fn surplus(&self, managers: &dyn Managers) -> BTreeSet<TaskId> {
-        // Read the assignments first: a container registers an attachment before requesting it.
+        // Read the assignments before `held`. A container registers an attachment before requesting
+        // it, so in this order a new attachment never appears to be unused.
         let mut surplus = managers.granted().ids;
         let held = self.0.held.borrow();
         surplus.retain(|id| !held.values().any(|ids| ids.contains_key(id)));

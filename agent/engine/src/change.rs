@@ -13,7 +13,8 @@ use crate::sandbox::{
 use crate::shared::Shared;
 use crate::steps::{attach, linked, runtime_error};
 
-/// Applies a change to the record and, if it is running, to the container. Returns the new record.
+/// Applies a change to the container's record, and to the container itself if it is running.
+/// Returns the new record.
 pub(crate) async fn change(
     shared: &Shared,
     mut container: Container,
@@ -113,7 +114,7 @@ pub(crate) async fn change(
                         renew_sandbox(shared, &mut container).await?;
                     }
                 }
-                // The network itself may be gone.
+                // With `force`, disconnecting from a network that no longer exists succeeds.
                 None if force && shared.networks.get(&network).is_none() => {}
                 None => {
                     let network = shared.networks.get(&network).unwrap_or_default().name;
@@ -128,7 +129,8 @@ pub(crate) async fn change(
     Ok(container)
 }
 
-/// Fails unless the container has its own sandbox, which connect and disconnect require.
+/// Fails unless the container has its own network namespace, as `docker network connect` and
+/// `disconnect` require.
 fn require_own_sandbox(container: &Container) -> Result<(), ContainerError> {
     let text = match mode(container.networking.as_ref()) {
         Mode::Own => return Ok(()),

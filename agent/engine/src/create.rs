@@ -176,7 +176,7 @@ fn take_from_image(spec: &mut ContainerSpec, image: &Image, health: Option<Healt
 }
 
 /// Adds the `--volumes-from` mounts and an anonymous volume for each `VOLUME` of the image. Returns
-/// the volumes that the user named, for this container or for a `--volumes-from` container.
+/// the volumes that the user specified by name, including those inherited with `--volumes-from`.
 fn add_mounts(
     shared: &Shared,
     mounts: &mut Vec<Mount>,

@@ -52,7 +52,7 @@ struct Driver {
     owner: Owner,
     machine: Machine,
     snapshot: watch::Sender<Snapshot>,
-    /// Requests that await a response. A [`Change`] request also has its payload here.
+    /// Requests that await a response: each one's [`Change`], if any, and its response channel.
     waiting: BTreeMap<RequestId, (Option<Change>, oneshot::Sender<Response>)>,
     last_request_id: RequestId,
     steps: FuturesUnordered<BoxFuture<'static, Done>>,
@@ -60,7 +60,7 @@ struct Driver {
     probes: (mpsc::Sender<Event>, mpsc::Receiver<Event>),
     /// Start time, if this swarmd process started the container.
     started: Option<Instant>,
-    /// Cancelled when the container's main process exits.
+    /// Cancelled when the container's main process exits or swarmd stops.
     alive: CancellationToken,
 }
 
@@ -112,8 +112,8 @@ impl Driver {
         }
     }
 
-    /// Cleans up after a panic and returns the next actions, or `None` if the container is removed
-    /// or swarmd is stopping.
+    /// Cleans up after a panic and returns the next actions. Returns `None` if the container has
+    /// been removed or swarmd is stopping.
     async fn fail(&mut self, error: ContainerError, earlier_panics: u32) -> Option<Vec<Action>> {
         self.steps.clear();
         self.alive.cancel();
@@ -300,7 +300,7 @@ impl Driver {
             }
             Action::Stop { how, paused } => self.step(async move {
                 tokio::select! {
-                    // The container has exited; the watch step reports that.
+                    // The container has exited; `Action::Watch` reports the exit.
                     () = alive.cancelled() => Done::Nothing,
                     error = steps::stop(&shared, &container, how, paused) => Done::Event(Event::StopFailed(error)),
                 }
@@ -352,8 +352,8 @@ impl Driver {
     }
 }
 
-/// Whether the change must be persisted. A change to only the health check results need not be:
-/// they are frequent, and meaningless after a restart.
+/// Whether a change to the record must be written to disk. False if only the health check results
+/// changed: they change often, and are meaningless after a restart.
 fn needs_persisting(before: &Container, now: &Container) -> bool {
     let without_results = |container: &Container| {
         let mut container = container.clone();

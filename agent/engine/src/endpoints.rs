@@ -6,7 +6,8 @@ use swarm_proto::v1::{ContainerEndpoint, ContainerNetworking, Network};
 use crate::error::ContainerError;
 use crate::shared::Shared;
 
-/// Replaces names with IDs, and moves the endpoint of the primary network (`mode`) to the front.
+/// Replaces network and container names with IDs, and puts the endpoint of the primary network
+/// (the one given as the network mode) first.
 pub(crate) async fn resolve_networking(
     shared: &Shared,
     mut networking: ContainerNetworking,

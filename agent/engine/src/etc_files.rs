@@ -15,7 +15,7 @@ const DNS_SERVER: &str = "127.0.0.11";
 /// service names take precedence.
 const NDOTS_ZERO: &str = "ndots:0";
 
-/// Renders /etc/hosts for a container with the addresses `own`.
+/// Renders /etc/hosts for a container. `own` lists the container's IP addresses.
 ///
 /// # Errors
 /// Fails if a host entry is invalid.
@@ -67,8 +67,8 @@ pub(crate) fn host_entry(line: &str) -> Result<(&str, Address), String> {
 
 /// Renders /etc/resolv.conf. The spec's settings override the host's.
 ///
-/// If `direct` is not empty, the container queries those servers instead of the embedded DNS
-/// server, and the host's `ndots` option is kept.
+/// `direct` lists DNS servers for the container to query instead of the embedded DNS server. If
+/// there are any, the host's `ndots` option is kept.
 pub fn resolv_conf(spec: &ContainerSpec, host: &ResolvConf, direct: &[String]) -> String {
     let clean = |text: &&String| !text.is_empty() && !text.contains(char::is_whitespace);
     let search: Vec<&String> = match spec.dns_search.as_slice() {

@@ -9,7 +9,8 @@ use tokio::sync::broadcast;
 
 /// Number of past events retained, as in Docker.
 const HISTORY: usize = 256;
-/// Number of events by which a subscriber may fall behind before it misses some and gets an error.
+/// Capacity of a subscriber's buffer. A subscriber that lags further loses events and gets an
+/// error.
 const LAG_MAX: usize = 1024;
 
 /// The type of object that an event is about.

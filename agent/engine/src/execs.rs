@@ -29,7 +29,8 @@ pub(crate) struct Exec {
     pub new: NewExec,
     pub view: ExecView,
     started: bool,
-    /// Input channel of the running process. A resize request during startup waits for it.
+    /// Input channel of the process; `None` until it has started. Resize requests wait for the
+    /// channel.
     input: watch::Sender<Option<mpsc::Sender<ExecInput>>>,
 }
 
@@ -154,8 +155,8 @@ impl Execs {
         sent.map_err(|_| not_running())
     }
 
-    /// Proxies the session, so that the process survives a client disconnect. Calls `ended` with
-    /// the exit code.
+    /// Relays input and output between a client and the exec process, and keeps the process running
+    /// if the client disconnects. Calls `ended` with the exit code.
     pub fn proxy(
         &self,
         id: &str,
@@ -199,8 +200,8 @@ async fn pass_input(mut client: mpsc::Receiver<ExecInput>, process: mpsc::Sender
     std::future::pending().await
 }
 
-/// Forwards output until the process exits, even without a client. Records the exit code before
-/// sending it, so that an inspect request that follows sees it.
+/// Forwards output until the process exits, and discards it if the client has disconnected. Records
+/// the exit code before sending it, so that the client's next inspect request finds the code.
 async fn pass_output(
     mut process: mpsc::Receiver<ExecOutput>,
     client: mpsc::Sender<ExecOutput>,

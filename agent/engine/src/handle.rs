@@ -40,7 +40,7 @@ use crate::tasks::view::TaskView;
 use crate::view::{ContainerView, Ended, Pruned};
 use crate::volumes::Volumes;
 
-/// Upper bound of a grace period; stands in for "wait forever".
+/// Maximum stop grace period. Also used when a client asks to wait forever.
 const GRACE_MAX: Duration = Duration::from_secs(365 * 24 * 3600);
 
 /// Configuration and dependencies of [`Containers`].
@@ -65,8 +65,8 @@ pub struct ContainersConfig {
 /// All containers of this node. Clones share state.
 ///
 /// A `reference` is a container's name (optionally with a leading slash), its `docker_id`, a unique
-/// prefix of the `docker_id`, or its internal ID. References also match task containers, but
-/// operations that only the managers may perform on a task are rejected.
+/// prefix of the `docker_id`, or its internal ID. A reference can also match the container of a
+/// service's task, but operations such as start, pause and rename are rejected for those.
 #[derive(Clone)]
 pub struct Containers(Arc<Shared>);
 
@@ -310,9 +310,10 @@ impl Containers {
         })
     }
 
-    /// Returns a future that resolves when the container meets the condition `until`.
+    /// Returns a future that resolves when the container meets the condition given in `until`.
     ///
-    /// The future sees every event after this call, so the client may then start the container.
+    /// The future subscribes during this call, so it cannot miss the exit of a container that the
+    /// client starts afterwards.
     ///
     /// # Errors
     /// Fails if the container does not exist.
@@ -447,14 +448,14 @@ impl Containers {
         &self.0
     }
 
-    /// Stops all loops. Containers keep running, and the next swarmd process adopts them.
+    /// Stops all lifecycle loops. Containers keep running, and the next swarmd process adopts them.
     pub async fn close(&self) {
         self.0.cancel.cancel();
         self.0.loops.close();
         self.0.loops.wait().await;
     }
 
-    /// Finds a standalone container. Fails for a task's container, naming `verb` in the error.
+    /// Finds a standalone container. For a task's container, fails with "cannot `verb` container".
     fn standalone(&self, reference: &str, verb: &str) -> Result<ContainerView> {
         let view = self.find(reference)?;
         match view.task {

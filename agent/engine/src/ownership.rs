@@ -8,8 +8,7 @@ use swarm_proto::volumes::assign_command;
 
 use crate::shared::{Shared, volumes_of};
 
-/// Checks that the task may mount a named volume, and records its service as an owner if
-/// applicable.
+/// Checks that the task may mount a named volume, and updates the volume's recorded owners.
 ///
 /// # Errors
 /// Fails if the task may not mount the volume. The message includes the command that grants access.
@@ -30,12 +29,13 @@ pub(super) async fn admit(shared: &Shared, task: &Task, volume: &Volume) -> Resu
     recorded.await.map_err(|error| error.message)
 }
 
-/// Records owners for the volumes of adopted tasks, since an older swarmd may have recorded none.
+/// Records the owners of the volumes that tasks already mount when swarmd starts. An older swarmd
+/// may have started those tasks without recording owners.
 pub(super) async fn derive(shared: &Shared, tasks: &[Arc<Task>]) {
     let mut users: BTreeMap<&str, Vec<&Task>> = BTreeMap::new();
     for task in tasks {
-        // Skip volumes with a claim that is not inherited: such a claim is checked, and may be
-        // rejected, when the task acquires the volume.
+        // Skip volumes that a non-admin deployer newly added to the service. Access to those is
+        // checked, and may be denied, when the task mounts the volume.
         let is_claimed = |name: &str| {
             let mut claims = task.volume_claims.iter();
             claims.any(|claim| claim.source == name && !claim.inherited)

@@ -1,8 +1,8 @@
 //! Reattaches a container to cluster networks after the managers have lost its attachments, for
-//! example in a restore.
+//! example in a restore from backup.
 //!
 //! The container keeps its addresses if they are still free. Otherwise it gets new ones or leaves
-//! the network, so that no address is held twice.
+//! the network, so that no two containers have the same address.
 
 use swarm_proto::id::random_id;
 use swarm_proto::v1::{AttachRequest, Container, ContainerEndpoint};
@@ -14,8 +14,8 @@ use crate::error::ContainerError;
 use crate::sandbox::{attach_request, attachments_of};
 use crate::shared::Shared;
 
-/// Re-requests the `lost` attachments. With `may_move`, the container may get new addresses or
-/// leave networks. Returns true if its addresses or networks have changed.
+/// Requests the attachments in `lost` again. If `may_move` is set, the container may get new
+/// addresses or leave networks. Returns true if its addresses or networks have changed.
 ///
 /// # Errors
 /// Fails if no manager responds, or if unused attachments of this node are not released yet.

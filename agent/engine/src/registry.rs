@@ -139,7 +139,7 @@ impl Registry {
         let exactly = |view: &&ContainerView| {
             view.docker_id == wanted || view.container.name == wanted || view.container.id == wanted
         };
-        // A full ID takes precedence over a name that looks like one.
+        // If one container's name equals another container's full ID, the ID wins.
         let exact = all.iter().filter(exactly);
         if let Some(found) = exact.max_by_key(|view| view.docker_id == wanted) {
             return Ok(found.clone());

@@ -54,7 +54,7 @@ pub enum WaitUntil {
     /// The container is not running, which may already be true.
     #[default]
     NotRunning,
-    /// The container's next exit.
+    /// The container exits, after the wait has begun.
     NextExit,
     /// The container is removed.
     Removed,
@@ -65,7 +65,7 @@ pub enum WaitUntil {
 pub struct NewExec {
     /// The process.
     pub config: ExecConfig,
-    /// The client's request as JSON, returned on inspect.
+    /// The client's request as JSON, which the exec inspect endpoint returns.
     pub docker_config: String,
 }
 
@@ -80,8 +80,8 @@ pub(crate) enum Change {
         network: String,
         force: bool,
     },
-    /// Request the `lost` attachments again. With `may_move`, the container may get new addresses
-    /// or leave their networks.
+    /// Request the attachments that the managers have lost. If `may_move` is set, the container may
+    /// get new addresses or be disconnected from those networks.
     Reattach {
         lost: Vec<swarm_proto::TaskId>,
         may_move: bool,

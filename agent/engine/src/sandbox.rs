@@ -50,7 +50,7 @@ pub(crate) fn owner(container: &Container) -> Owner {
     Owner::Container(ContainerId::from(&container.id))
 }
 
-/// Returns the container spec, the part of the record that tasks also have.
+/// Returns the record's `ContainerSpec`, the configuration that it has in common with tasks.
 pub(crate) fn spec(container: &Container) -> ContainerSpec {
     container.spec.clone().unwrap_or_default()
 }
@@ -63,8 +63,8 @@ pub(crate) fn stop_grace(container: &Container) -> Duration {
         .unwrap_or(STOP_GRACE)
 }
 
-/// Returns the spec of the container's sandbox, with its current addresses and ports, or `None` if
-/// it uses another network namespace.
+/// Returns the spec of the container's sandbox, with its current addresses and ports. Returns
+/// `None` if the container uses the network namespace of the host or of another container.
 ///
 /// # Errors
 /// Fails if a DNS server is not an IP address.
@@ -293,7 +293,7 @@ fn full_name(container: &Container, hostname: &str) -> String {
     }
 }
 
-/// Whether the container is only on the default bridge, which has no DNS for containers.
+/// Whether the container's only network is the default bridge, where names are not resolved by DNS.
 fn only_on_default_bridge(container: &Container) -> bool {
     let networking = container.networking.as_ref();
     let endpoints = networking.map_or(&[][..], |networking| &networking.endpoints);

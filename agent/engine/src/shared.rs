@@ -34,9 +34,9 @@ pub(crate) struct Shared {
     pub networks: Networks,
     pub execs: Execs,
     pub events: EventLog,
-    /// Read-locked while creating a container that uses volumes or networks; write-locked while
-    /// removing a volume or network. A holder must not wait for a container's loop, because the
-    /// loops take this lock too.
+    /// Keeps a volume or network from being removed while a container that uses it is being
+    /// created. Creation takes the read lock, and removal the write lock. Never wait for a
+    /// container's loop while holding it: the loops take this lock too.
     pub uses: RwLock<()>,
     /// Stops all loops. Containers keep running.
     pub cancel: CancellationToken,

@@ -45,7 +45,7 @@ pub(crate) fn runtime_error(error: RuntimeError) -> ContainerError {
 /// Prepares and starts a container. Returns its networking state and PID.
 ///
 /// # Errors
-/// Releases all resources and returns Docker's exit code for the failure (0 if none) and the error.
+/// On failure, releases all resources and returns the error with Docker's exit code (0 if none).
 pub(crate) async fn launch(
     shared: &Shared,
     container: &Container,
@@ -130,11 +130,12 @@ fn address_on<'a>(container: &'a Container, network: &str) -> Option<&'a str> {
     Some(address).filter(|address| !address.is_empty())
 }
 
-/// Returns the container with `/etc/hosts` entries and environment variables for its links on the
-/// default bridge. On other networks, DNS resolves links.
+/// Returns a copy of the record with `/etc/hosts` entries and environment variables for each
+/// `--link` on the default bridge. On other networks, DNS resolves links.
 ///
 /// # Errors
-/// With `all`, fails if a linked container does not exist on this node or is not running.
+/// Fails if `all` is set and a linked container is missing or not running. Without `all`, such
+/// links are skipped.
 pub(crate) fn linked(
     shared: &Shared,
     container: &Container,
@@ -263,8 +264,8 @@ fn port_taken(container: &Container, port: u32, program: &str) -> ContainerError
     ))
 }
 
-/// Looks up the container `other`, whose network namespace is to be joined. Returns it with its
-/// sandbox, which is `None` if it uses host networking.
+/// Looks up the target of `--network container:NAME`. Returns that container and its sandbox, which
+/// is `None` if the container uses host networking.
 async fn sandbox_of_other(
     shared: &Shared,
     other: &ContainerId,
@@ -331,7 +332,8 @@ fn start_error(error: RuntimeError) -> (i32, ContainerError) {
     (code, error)
 }
 
-/// Stops a container. Returns only if it does not exit; on its exit the driver cancels this step.
+/// Stops a container. Returns only on failure: when the container exits, the driver drops this
+/// future.
 pub(crate) async fn stop(
     shared: &Shared,
     container: &Container,
@@ -342,7 +344,7 @@ pub(crate) async fn stop(
     let grace = how.grace.unwrap_or_else(|| stop_grace(container));
     if how.signal.is_none() && !paused {
         match shared.runtime.stop(&owner, grace).await {
-            // The watch step reports the exit.
+            // Never return: `Action::Watch` reports the exit.
             Ok(_) => return std::future::pending().await,
             Err(error) => tracing::warn!(%error, "cannot stop the container gracefully"),
         }

@@ -1,5 +1,5 @@
-//! The engine's side of tasks. The agent runs them; the engine lists their containers, emits their
-//! events and provides their volumes.
+//! Engine support for service tasks. The agent runs the tasks; the engine lists their containers,
+//! emits their events and provides their volumes.
 
 pub mod expanded;
 pub mod spec;

@@ -12,11 +12,13 @@ use crate::tasks::expanded::EnvTemplate;
 /// A snapshot of a container.
 #[derive(Clone, Debug)]
 pub struct ContainerView {
-    /// The container's owner, which identifies it in the runtime.
+    /// The key that identifies the container in the runtime: a task ID or a standalone container
+    /// ID.
     pub owner: Owner,
     /// Docker ID: 64 hex digits.
     pub docker_id: String,
-    /// The record. Its spec's mounts include volumes and mounts inherited from other containers.
+    /// The container's record. Its mounts include anonymous volumes and those from
+    /// `--volumes-from`.
     pub container: Arc<Container>,
     /// The container's task; `None` for a standalone container.
     pub task: Option<Arc<Task>>,
@@ -102,7 +104,7 @@ pub enum NetworkDriver {
     Bridge,
     /// Host networking: "host".
     Host,
-    /// No networking: driver "null" of the network "none".
+    /// No networking: "null", the driver of the network "none".
     Null,
 }
 

@@ -1,9 +1,9 @@
 //! The only code path that removes a volume, and the in-use check that guards it.
 //!
-//! A volume is in use while a standalone container or a task names it, while a container that is
-//! being created has acquired it, and while the runtime has a container that mounts it. The last
-//! check also works when the agent is not running, as on a locked manager, and when a templated
-//! name would now expand differently.
+//! A volume is in use while a standalone container or a task refers to it, while a container that
+//! is being created has reserved it, and while the runtime has a container that mounts it. The
+//! runtime check covers two cases that the others miss: the agent is not running (as on a manager
+//! locked by autolock), or a templated volume name now expands differently.
 
 use std::collections::BTreeSet;
 
@@ -71,10 +71,11 @@ pub(crate) async fn release(shared: &Shared, id: &ContainerId) {
     shared.volumes.release(id).await;
 }
 
-/// Removes a volume with its data. `leaving` is a container that is being removed, and whose record
-/// does not count as a use.
+/// Removes a volume with its data. `leaving` names a container that is being removed, whose record
+/// therefore does not count as a use of the volume.
 ///
-/// The volume's name can be reused on return. A slow file deletion finishes in the background.
+/// Once this returns, the name can be reused, even if files are still being deleted in the
+/// background.
 ///
 /// # Errors
 /// Fails if the volume does not exist, is in use (`Conflict`), or its files cannot be deleted.
@@ -101,7 +102,7 @@ pub(crate) async fn remove(
     })
 }
 
-/// Removes a removed container's anonymous volumes, except those that are still in use.
+/// Removes the anonymous volumes of a deleted container, except those that are still in use.
 pub(crate) async fn remove_anonymous(shared: &Shared, names: &[String], container: &ContainerId) {
     for name in names {
         if !shared
@@ -120,7 +121,8 @@ pub(crate) async fn remove_anonymous(shared: &Shared, names: &[String], containe
 /// Returns the container's volumes that the user did not specify by name.
 pub(crate) fn unnamed_volumes(container: &Container) -> Vec<String> {
     let named: BTreeSet<&str> = container.named_volumes.iter().map(String::as_str).collect();
-    // Records written at feature level 7 lack `named_volumes`, so also search the create request.
+    // Records from an older swarmd (feature level 7) lack `named_volumes`, so also look for the
+    // name in the container's original create request.
     let is_named = |name: &str| named.contains(name) || container.docker_config.contains(name);
     let unnamed = volumes_of(container).filter(|name| !is_named(name));
     unnamed.map(str::to_owned).collect()

@@ -30,8 +30,8 @@ pub(crate) const LOCAL: &str = "local";
 const ANONYMOUS: &str = "com.docker.volume.anonymous";
 /// Maximum length of a volume name, which is also a directory name.
 const NAME_MAX: usize = 255;
-/// Prefix to which a removed volume's directory is renamed until its files are deleted. It cannot
-/// clash with a volume, because no volume name starts with a dot.
+/// Name prefix of a removed volume's directory while its files are being deleted. It cannot clash
+/// with a volume, because no volume name starts with a dot.
 const REMOVED: &str = ".removed-";
 
 /// The containers that use each volume, by volume name.
@@ -53,7 +53,7 @@ pub(crate) struct Volumes {
 }
 
 impl Volumes {
-    /// `dir` is the directory that holds the volumes' data.
+    /// Creates the volume store from the loaded records. `dir` holds the volumes' data.
     pub fn new(dir: PathBuf, store: RecordStore<Volume>, records: Vec<Volume>) -> Self {
         let known = records.into_iter().map(|one| (one.name.clone(), one));
         Self {
@@ -156,7 +156,8 @@ impl Volumes {
         path.strip_prefix(&self.dir).ok()?.iter().next()?.to_str()
     }
 
-    /// Returns the containers that have acquired each volume.
+    /// Returns, for each volume, the containers that have called [`Self::acquire`] and not released
+    /// it.
     pub fn taken(&self) -> Users {
         self.taken.lock().clone()
     }
@@ -274,7 +275,7 @@ impl Volumes {
     }
 }
 
-/// Docker's error for a volume that has users.
+/// Returns Docker's "volume is in use" error, which lists the containers that use the volume.
 pub(super) fn in_use(name: &str, users: &BTreeSet<ContainerId>) -> ContainerError {
     let users: Vec<String> = users.iter().map(|id| docker_id(id)).collect();
     ContainerError::conflict(format!(
@@ -458,7 +459,8 @@ pub fn unmount_all(dir: &Path) -> io::Result<()> {
 }
 
 fn unmount(path: &Path) -> io::Result<()> {
-    // Unmount every stacked mount, or deleting the directory would delete the mounted files.
+    // Unmount repeatedly, since mounts can be stacked. If one remained, deleting the directory
+    // would delete the files of the mounted file system.
     while is_mounted(path)? {
         umount2(path, MntFlags::MNT_DETACH)?;
     }

@@ -3,9 +3,10 @@
 //! Pure: computes the next state and the tasks to start, update and remove. Touches neither disk
 //! nor kernel; [`crate::tasks::supervisor`] carries out the result.
 //!
-//! A complete set replaces everything: tasks absent from it are stopped and removed. An
-//! incremental set applies only to the exact current revision. A set older than the current
-//! revision is rejected, so that a lagging manager never stops a newer task.
+//! A revision is the cluster store index that a set reflects. A complete set replaces everything:
+//! tasks absent from it are stopped and removed. An incremental set applies only to the exact
+//! current revision. A set older than the current revision is rejected, so that a lagging manager
+//! never stops a newer task.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -20,7 +21,7 @@ use swarm_proto::v1::assignment_change::Change;
 use swarm_proto::v1::{AssignmentChange, Assignments, AssignmentsType, Task};
 use swarm_proto::{ChangesError, NetworkId, NodeId, ServiceId, TaskId};
 
-/// Maximum encoded size of an assignment set, in bytes.
+/// Maximum encoded size, in bytes, of one update of the node's assignments (an [`AssignmentSet`]).
 pub const SET_MAX: usize = 512 << 20;
 /// Maximum length of an ID. IDs are used in store keys, file names and link names.
 const ID_MAX: usize = 64;
@@ -40,39 +41,39 @@ pub struct AssignmentState {
     pub networks: OrdMap<NetworkId, Arc<NetworkView>>,
 }
 
-/// The reason for rejecting an assignment set. A rejection ends the session, and the next session
-/// starts with a complete set.
+/// Why an [`AssignmentSet`] from a manager was rejected. A rejection ends the session, and in the
+/// next session the manager sends all assignments again.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SetError {
-    /// The incremental set does not start from the node's revision.
+    /// An incremental update is based on a different revision than the one that this node has.
     #[error(
         "cannot apply incremental task assignments: they start at revision {applies_to}, but this node is at revision {held}"
     )]
     Gap {
-        /// The node's revision.
+        /// The revision of the node's current assignments.
         held: u64,
-        /// The revision that the set starts from.
+        /// The revision that the incremental update is based on.
         applies_to: u64,
     },
-    /// The set is older than the node's revision.
+    /// The received assignments are older than the node's current ones.
     #[error(
         "the manager sent stale assignments of revision {offered}; this node is already at revision {held}"
     )]
     Stale {
-        /// The node's revision.
+        /// The revision of the node's current assignments.
         held: u64,
-        /// The set's revision.
+        /// The revision of the received assignments.
         offered: u64,
     },
-    /// The set is malformed.
+    /// The received assignments are malformed.
     #[error("invalid assignments: {0}")]
     Invalid(String),
-    /// The set needs a higher feature level than this build has.
+    /// The received assignments need a newer swarmd; the value is the required feature level.
     #[error(
         "the task assignments need feature level {0}, but this swarmd supports only level {LEVEL}: upgrade swarmd on this node"
     )]
     LevelTooHigh(u32),
-    /// The set exceeds [`SET_MAX`].
+    /// The received assignments exceed [`SET_MAX`] bytes.
     #[error("the task assignments exceed the size limit of {SET_MAX} bytes")]
     TooLarge,
 }
@@ -86,17 +87,18 @@ impl From<ChangesError> for SetError {
     }
 }
 
-/// A complete or incremental assignment set, assembled from all of its messages.
+/// One update of the node's assignments, complete or incremental, assembled from its messages.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct AssignmentSet {
-    /// Whether the set replaces all current assignments.
+    /// True if this replaces all current assignments; false if it is incremental.
     pub complete: bool,
-    /// Revision that an incremental set starts from.
+    /// For an incremental update, the revision that the node's assignments must be at.
     pub applies_to: u64,
-    /// Revision after applying the set.
+    /// The revision of the node's assignments after this update.
     pub results_in: u64,
-    /// The messages, in order. The parts that the manager encodes once for many nodes stay encoded
-    /// until the worker loop decodes them, so that thousands of table rows do not delay heartbeats.
+    /// The messages, in order. Network table rows, which the manager encodes once for many nodes,
+    /// are decoded later by the worker loop, so that decoding thousands of rows does not delay
+    /// heartbeats.
     pub messages: Vec<Assignments>,
 }
 
@@ -104,7 +106,7 @@ impl AssignmentSet {
     /// Decodes all changes, in order.
     ///
     /// # Errors
-    /// Fails if a shared part cannot be decoded or the changes exceed [`SET_MAX`].
+    /// Fails if the pre-encoded changes cannot be decoded, or all changes exceed [`SET_MAX`] bytes.
     pub fn changes(&self) -> Result<Vec<AssignmentChange>, SetError> {
         let mut changes = Vec::new();
         let mut room = SET_MAX;
@@ -123,11 +125,11 @@ pub struct Assembler {
 }
 
 impl Assembler {
-    /// Adds the next message. Returns the set after its last message.
+    /// Adds the next message. Returns the assembled [`AssignmentSet`] if this was its last message.
     ///
     /// # Errors
-    /// Fails if the message belongs to another set or needs a higher feature level, or if the set
-    /// is too large.
+    /// Fails if the message belongs to another assignment set or needs a newer swarmd, or if the
+    /// messages together exceed [`SET_MAX`] bytes.
     pub fn push(&mut self, message: Assignments) -> Result<Option<AssignmentSet>, SetError> {
         let length = message.encoded_len();
         #[cfg(feature = "testing")]
@@ -199,10 +201,11 @@ impl Plan {
     }
 }
 
-/// Returns the state after applying `set`. Rejects tasks assigned to a node other than `node`.
+/// Returns the result of applying `set` to the current assignments, `held`.
 ///
 /// # Errors
-/// Fails if the set is stale, leaves a gap or is invalid. The caller must then change nothing.
+/// Fails if `set` is stale, is based on another revision, is malformed, or has a task of a node
+/// other than `node`. The caller must then keep its current assignments.
 pub fn apply(
     held: &AssignmentState,
     set: &AssignmentSet,

@@ -55,7 +55,8 @@ struct Writer {
 
 impl Drop for Writer {
     fn drop(&mut self) {
-        // The writer drains its queue before it ends. `drop` can join a thread, not a Tokio task.
+        // Closing the queue makes the writer finish its pending commits and exit. Wait for it only
+        // if it is a thread: a Tokio task cannot be awaited in `drop`.
         drop(self.queue.take());
         if let Some(WorkerHandle::Thread(thread)) = self.worker.take()
             && thread.join().is_err()

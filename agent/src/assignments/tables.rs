@@ -34,7 +34,8 @@ pub(crate) struct Goal {
 /// The state last programmed into the data plane.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Programmed {
-    /// Newest revision that is fully programmed and whose old DNS responses have expired; 0 = none.
+    /// Newest revision of the assignments that is fully in effect: its tables are in the kernel,
+    /// and DNS responses from earlier revisions have expired. 0 if there is none.
     pub revision: u64,
     /// The tables as last programmed.
     pub networks: OrdMap<NetworkId, Arc<NetworkView>>,
@@ -46,7 +47,8 @@ pub(crate) async fn run(
     programmed: watch::Sender<Programmed>,
     cancel: CancellationToken,
 ) {
-    // Programmed revisions, each with the time at which older DNS responses expire.
+    // Assignment revisions that are in the kernel, each with the time at which cached DNS responses
+    // from before that revision expire.
     let mut settling: VecDeque<(u64, Instant)> = VecDeque::new();
     let mut forgotten = Instant::now();
     loop {

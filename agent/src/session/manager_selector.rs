@@ -21,7 +21,7 @@ pub(crate) struct ManagerSelector {
 }
 
 impl ManagerSelector {
-    /// Sets the candidates to the managers from the session information plus the configured ones.
+    /// Sets the managers to choose from: those in the session information, plus `remotes`.
     pub(crate) fn learn(&mut self, remotes: &[String], info: Option<&SessionInfo>) {
         let told = info.into_iter().flat_map(|info| &info.managers);
         let known: BTreeSet<&str> = told

@@ -22,8 +22,8 @@ const REPORT_MAX: usize = 256 << 10;
 /// Maximum number of unacknowledged reports in one session.
 const AHEAD: u64 = REPORTS_AHEAD as u64;
 
-/// Size of the range of `TaskStatus::order` values reserved for each run of the agent. No run can
-/// exhaust it.
+/// Number of `TaskStatus::order` values reserved for each start of the agent, so that statuses
+/// after a restart sort after earlier ones. Too large to be exhausted.
 const PER_START: u64 = 1 << 40;
 
 /// The queue, shared by the tasks that fill it and the session that empties it.

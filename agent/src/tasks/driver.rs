@@ -74,8 +74,9 @@ impl Drop for Pulling {
 
 /// Dependencies shared by all task loops.
 pub(crate) struct Deps {
-    /// Bounds memory use. A task holds this lock while it fetches its secrets and configs. If those
-    /// and its expanded environment are large, it keeps the lock until its container is created.
+    /// Limits how many tasks have large data in memory at once. A task holds this lock while it
+    /// fetches its secrets and configs. If they and its environment are large, it keeps the lock
+    /// until its container is created.
     pub files_lock: FairLock,
     pub node: NodeId,
     /// The node's description, for templates.
@@ -526,7 +527,7 @@ impl Driver {
     }
 }
 
-/// Returns the task's metadata to store with its retained log.
+/// Returns the task's metadata, to be stored with the log that is kept after the task's removal.
 fn log_owner(task: &Task, status: &TaskStatus) -> Task {
     Task {
         id: task.id.clone(),
@@ -542,7 +543,7 @@ fn log_owner(task: &Task, status: &TaskStatus) -> Task {
 
 fn runtime_failure(code: &'static str, error: &RuntimeError) -> StepFailure {
     match error {
-        // Docker's wording.
+        // Use the same error message as Docker.
         RuntimeError::NoSuchImage { image } => StepFailure {
             code: "image-not-found",
             text: format!("No such image: {image}"),

@@ -7,7 +7,7 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::timing::FILES_LOCK_TIMEOUT;
 
-/// A FIFO lock whose waiters give up if one holder hangs.
+/// A FIFO lock whose waiters give up if the same holder keeps it for too long.
 #[derive(Debug, Default)]
 pub(crate) struct FairLock {
     lock: Mutex<()>,

@@ -12,9 +12,9 @@ use super::machine::Event;
 /// Number of health check results retained, as in Docker.
 const RESULTS: usize = 5;
 
-/// Runs the health check until the task becomes healthy or has failed too often. If the task has
-/// already `passed`, runs it until the task is unhealthy. Calls `notify` once, if a check fails
-/// before the first success.
+/// Runs the health check until the task becomes healthy or has failed too often. If `passed` is
+/// set, the task is already healthy, and the check runs until it turns unhealthy. Calls `notify`
+/// once if a check fails before the first success.
 pub(crate) async fn watch(
     runtime: &dyn Runtime,
     task: &Task,

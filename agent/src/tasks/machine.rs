@@ -33,9 +33,9 @@ enum Image {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum SandboxStep {
-    /// Not created, or removed.
+    /// The sandbox was never created, or has been removed.
     Absent,
-    /// May exist, for example from a previous run of the agent.
+    /// The sandbox may exist, for example from a previous run of the agent.
     Unknown,
     Creating,
     Created,
@@ -51,7 +51,7 @@ enum ContainerStep {
     Running,
     Stopping,
     Exited,
-    /// Creating or starting the container failed halfway, so it must be removed first.
+    /// Creating or starting the container failed halfway, and its remains must be removed.
     Broken,
     Removing,
 }
@@ -241,7 +241,8 @@ impl Machine {
             Event::PrepareFailed(step, failure) => {
                 match step {
                     Prepare::Image => self.image = Image::Absent,
-                    // The data plane has rolled back, but removing the sandbox again is harmless.
+                    // The data plane has rolled back the sandbox, but a redundant removal later is
+                    // harmless.
                     Prepare::Sandbox => self.net = SandboxStep::Unknown,
                     Prepare::Container => self.container = ContainerStep::Broken,
                 }
@@ -293,7 +294,8 @@ impl Machine {
                 // Do not drain the connections of an unhealthy container.
                 self.drained = true;
                 if was_fine {
-                    // Other nodes still route requests to the task, so report it before stopping.
+                    // Report the task as unhealthy before stopping it, so that other nodes stop
+                    // routing to it.
                     self.status.healthy = false;
                     self.out_of_rotation = Some(false);
                     let mut actions = vec![Action::Report(self.status.clone())];

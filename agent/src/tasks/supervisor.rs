@@ -219,7 +219,8 @@ impl Runner {
     fn start(&mut self, task: Arc<Task>) {
         let id = TaskId::from(&task.id);
         if self.actors.contains_key(&id) {
-            // The task was assigned again during its removal. It still shuts down and reports that.
+            // The task was assigned again during its removal. The shutdown continues, and the
+            // task's final status is reported to the managers.
             self.update_task(&id, Some(task), false);
             return;
         }
@@ -304,8 +305,8 @@ impl Runner {
             if let Err(error) = self.deps.runtime.drop_logs(&kept).await {
                 tracing::error!(%error, "cannot delete the retained task logs");
             }
-            // The caller may have stopped waiting. `leaving` is set again below, so that further
-            // assignment sets are rejected.
+            // The caller may have stopped waiting, so ignore a send error. Then refill `leaving`
+            // with a dummy sender: new assignments are rejected only while it is set.
             let _ = done.send(());
             let (never, _) = oneshot::channel();
             self.leaving = Some(never);
@@ -345,7 +346,7 @@ impl Runner {
             {
                 Ok(()) => self.underlay.1 = port,
                 Err(error) => {
-                    tracing::warn!(%error, "cannot use data path port {port}");
+                    tracing::warn!(%error, "cannot switch VXLAN traffic to data path port {port}");
                     return;
                 }
             }

@@ -9,8 +9,8 @@ use crate::member::Membership;
 use crate::settings::Settings;
 
 impl Node {
-    /// Resolves the user's address flags into settings. `source`, the source address of the route
-    /// to a manager, becomes the advertise address if it belongs to this host.
+    /// Resolves the user's address flags into settings. `source` is the local address of the route
+    /// to a manager, and serves as the default advertise address.
     pub(super) fn settings(
         &self,
         advertise: &str,
@@ -67,8 +67,8 @@ impl Node {
         )
     }
 
-    /// Returns `stored` with the new addresses in `at`, if any. If the listen IP or port was the
-    /// same as in the old advertise address, it changes along with the advertise address.
+    /// Returns the stored settings updated with the addresses given in `at`. A listen IP or port
+    /// that equalled that of the old advertise address follows the new advertise address.
     pub(super) async fn with_addresses(
         &self,
         stored: &Settings,

@@ -38,13 +38,13 @@ impl Node {
             .is_ok_and(|raft| raft.store().state().is_gathering())
     }
 
-    /// Returns this node's tasks, networks, secrets and configs. Fails if it is connected to a
-    /// manager or has a Raft log. A recovery manager that is still collecting inventories has no
-    /// state to lose, so it may upload its inventory to another recovery manager.
+    /// Returns this node's inventory: its tasks, networks, secrets and configs. Fails if the node
+    /// is connected to a manager or has a Raft log. The log is ignored if `is_gathering` is set: a
+    /// node that is still collecting inventories has no cluster state to lose.
     async fn holdings(&self, member: &Membership, is_gathering: bool) -> Result<Holdings, Status> {
         if self.raft_dir.has_log() && !is_gathering {
             return Err(Status::failed_precondition(
-                "this node is a manager and has the complete state: run `swarm recover`",
+                "cannot recover from agents: this node is a manager and still has the cluster state; run `swarm recover`",
             ));
         }
         if let Some(addr) = &member.agent.session().borrow().manager {
@@ -82,8 +82,8 @@ impl Node {
         Ok(recovered(&state, &state))
     }
 
-    /// Turns this worker into the manager that collects inventories. It keeps its node ID and
-    /// tasks.
+    /// Makes this worker the manager of a `recover --from-agents`, to which the other nodes upload
+    /// their state. The node keeps its ID and its tasks.
     async fn gather_as_worker(&self, at: NodeAddresses) -> Result<(), Status> {
         let mut guard = self.lock().await;
         let member = guard.0.as_ref().ok_or_else(not_in_swarm)?;
@@ -221,8 +221,8 @@ impl Node {
         }
         self.require_review(&response)?;
         let adopted = &mut response;
-        // Build the state again after the manager has stopped, since another node may have uploaded
-        // its inventory in the meantime.
+        // Rebuild the recovered state once the manager has stopped, since another node may have
+        // uploaded its tasks and networks in the meantime.
         let source = |context: ManagerContext| async move {
             let state;
             (state, *adopted) = adoption_of(

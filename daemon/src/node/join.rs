@@ -34,8 +34,8 @@ impl Node {
         self.make_cluster(request, false).await
     }
 
-    /// Creates a cluster. If `gathering` is set, the new manager waits for the nodes of a cluster
-    /// that lost all its managers to upload their inventories.
+    /// Creates a cluster. `gathering` is set for `recover --from-agents`: the new manager then
+    /// waits for the surviving nodes to upload their tasks, networks, secrets and configs.
     pub(super) async fn make_cluster(
         &self,
         request: InitRequest,
@@ -123,8 +123,8 @@ impl Node {
             let is_expired = (current.identity.validity()).expired(std::time::SystemTime::now());
             match epoch_at(current, &remotes).await {
                 Ok(epoch) => settings.approved_epoch = epoch,
-                // With an expired certificate, the node cannot ask a manager for the cluster's
-                // recovery epoch until it has renewed the certificate.
+                // Managers reject the query if this node's certificate has expired. Continue
+                // anyway: the node needs the new addresses to renew the certificate.
                 Err(_) if is_expired => {}
                 Err(status) => return Err(status),
             }
@@ -256,8 +256,8 @@ fn unreachable_message(remote: &str, error: &JoinError) -> String {
     )
 }
 
-/// Returns the cluster's recovery epoch, as reported by the first manager in `remotes` that
-/// responds.
+/// Returns the cluster's recovery epoch (a number that increases with each recovery), as reported
+/// by the first manager in `remotes` that responds.
 async fn epoch_at(member: &Membership, remotes: &[String]) -> Result<u64, Status> {
     let mut errors = Vec::new();
     for remote in remotes {
@@ -273,8 +273,8 @@ async fn epoch_at(member: &Membership, remotes: &[String]) -> Result<u64, Status
     )))
 }
 
-/// Returns whether the first of `remotes` belongs to a more recent recovery (a higher epoch) than
-/// the manager that this node is connected to.
+/// Returns whether the cluster was recovered without the manager that this node is connected to,
+/// according to the first manager in `remotes`.
 async fn is_left_behind(member: &Membership, remotes: &[String]) -> bool {
     let present = member.agent.session().borrow().manager.clone();
     let (Some(present), Some(remote)) = (present, remotes.first()) else {

@@ -73,8 +73,8 @@ impl Node {
         };
         let location = settings.locate(&self.env.host.addresses()?);
         let addr = location.settings.advertise_addr.to_string();
-        // Start from the highest log index that this node has seen, so that the new recovery epoch
-        // is higher than the one that superseded this log, even if clocks are wrong.
+        // The epoch that identifies a recovery must exceed those of all earlier recoveries, even if
+        // clocks are wrong. So start from the highest log index that this node has seen.
         let state = begin_epoch(&before.at_index(newest), &founder, &addr, |_| false)?;
         let cluster = cluster_of(&state)?;
         let subject = PeerIdentity {
@@ -108,8 +108,8 @@ impl Node {
     }
 }
 
-/// Reads the key file of a retained log. Fails with `PERMISSION_DENIED` if `unlock_key` does not
-/// unlock it.
+/// Reads the key file of an archived Raft log. Fails with `PERMISSION_DENIED` if `unlock_key` does
+/// not decrypt the file.
 fn open_keys(kept: &KeptLog, unlock_key: &str) -> Result<Stored, Status> {
     let unlocked = UnlockKey::parse(unlock_key).map_or(Ok(()), |key| kept.keys.unlock(key));
     match unlocked.and_then(|()| kept.keys.load()) {
@@ -119,8 +119,8 @@ fn open_keys(kept: &KeptLog, unlock_key: &str) -> Result<Stored, Status> {
             kept.keys.path().display()
         ))),
         Err(KeyStoreError::Locked) => Err(Status::permission_denied(
-            "the retained log is locked: it needs the unlock key that was valid when the log was set \
-             aside",
+            "the retained log is encrypted: provide the unlock key that was valid when the log was \
+             archived",
         )),
         Err(error) => Err(failed(error)),
     }

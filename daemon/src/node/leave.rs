@@ -131,8 +131,8 @@ impl Node {
     pub(super) async fn forget(&self, reason: Reason) -> anyhow::Result<()> {
         // Remove the settings first: without them the node does not resume.
         Settings::remove(&self.env.data_dir)?;
-        // Delete or archive the Raft log before wiping the keys: an archived log needs a copy of
-        // them.
+        // Delete or archive the Raft log before wiping the keys, because archiving copies the key
+        // file.
         self.raft_dir.retire(reason).await?;
         self.keys.wipe()?;
         let agent_dir = self.env.data_dir.join("agent");

@@ -113,8 +113,8 @@ impl Node {
             .await
     }
 
-    /// Stops this manager and restarts it as the only manager of the state that `source` returns,
-    /// in a new recovery epoch. On failure the node resumes from its existing log.
+    /// Stops this manager and restarts it as the only manager of a recovered cluster, whose state
+    /// comes from the `source` callback. On failure the node resumes from its existing log.
     pub(super) async fn restart_in_new_epoch<F>(
         &self,
         at: NodeAddresses,
@@ -160,8 +160,8 @@ impl Node {
     }
 }
 
-/// Returns warnings about the credentials that the restore makes valid again, even if they were
-/// revoked later. `source` names the backup or log in the messages.
+/// Returns warnings about credentials that a restore makes valid again, although they may have been
+/// revoked since. `source` is how the warnings refer to the restored backup or log.
 pub(super) fn credential_warnings(cluster: &Cluster, source: &str) -> Vec<String> {
     let mut warnings = vec![format!(
         "The join tokens were restored from {source}; run `swarm join-token --rotate` to replace \

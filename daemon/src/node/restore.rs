@@ -15,7 +15,8 @@ use crate::manager::StartMode;
 use crate::quorum_recovery;
 
 impl Node {
-    /// Creates a cluster from `before`, the state in a backup, with this node as its only manager.
+    /// Creates a cluster with this node as its only manager. `before` is the state read from the
+    /// backup.
     pub(crate) async fn restore(
         &self,
         before: State,
@@ -25,9 +26,9 @@ impl Node {
         self.check_not_in_swarm(member.as_ref())?;
         let settings = self.settings_for(&request.addresses.unwrap_or_default(), Vec::new())?;
         let params = self.founder_params(&settings)?;
-        // This host replaces the backup's node with the same hostname, and inherits its labels and
-        // volumes. If several nodes with that hostname are not down, only one of them is replaced,
-        // preferably a manager.
+        // This host replaces the node in the backup that has the same hostname, and inherits its
+        // labels and volumes. If several match, it replaces all that are down, but at most one of
+        // the others, preferably a manager.
         let is_down = |node: &v1::Node| {
             (node.status.as_ref()).is_some_and(|status| status.state() == NodeState::Down)
         };

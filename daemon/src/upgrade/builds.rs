@@ -1,4 +1,4 @@
-//! Stores uploaded builds of swarmd and records the active build, the one that swarmd runs at
+//! Stores the swarmd binaries ("builds") uploaded for upgrades, and records which one to run at
 //! startup.
 
 use std::fs::{self, File};
@@ -8,11 +8,11 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
-/// File that names the uploaded build to run at startup, followed by the size and mtime of the
-/// installed binary that this build overrides.
+/// Name of the file that records which uploaded swarmd binary to run at startup. It also holds the
+/// size and mtime of the installed binary, to detect when that one is replaced.
 const RECORD: &str = "current";
-/// Number of builds to keep besides the running one. An upgrade in progress needs two: its target
-/// and the build to roll back to.
+/// Number of uploaded swarmd binaries to keep besides the running one. An upgrade in progress needs
+/// two: the new binary and the one to roll back to.
 const OTHERS_KEPT: usize = 2;
 
 /// The swarmd executables available on a node. A build's name is its SHA-256 in hex; the empty name
@@ -36,7 +36,7 @@ impl Builds {
         }
     }
 
-    /// Returns the path of a build, whether or not it exists; `None` if the name is invalid.
+    /// Returns the path of a swarmd binary, which need not exist; `None` if the name is invalid.
     #[must_use]
     pub fn path(&self, build: &str) -> Option<PathBuf> {
         match build {
@@ -52,8 +52,8 @@ impl Builds {
         stamp(&self.installed) != self.stamp
     }
 
-    /// Returns the name of the build to run at startup. If the installed binary has been replaced,
-    /// as by a package upgrade, it takes precedence over any uploaded build.
+    /// Returns the name of the swarmd binary to run at startup. If the installed binary has been
+    /// replaced, for example by a package upgrade, it takes precedence over any uploaded one.
     #[must_use]
     pub fn current(&self) -> String {
         let record = fs::read_to_string(self.dir.join(RECORD)).unwrap_or_default();
@@ -64,7 +64,7 @@ impl Builds {
             .to_owned()
     }
 
-    /// Records `build` as the build to run at startup.
+    /// Records that `build` is the swarmd binary to run at startup.
     pub(super) fn record(&self, build: &str) -> io::Result<()> {
         let mut file = self.scratch()?;
         write!(file, "{build}{}", self.stamp)?;
@@ -79,8 +79,8 @@ impl Builds {
         tempfile::NamedTempFile::new_in(&self.dir)
     }
 
-    /// Removes incomplete uploads and old builds. Keeps the running build and the newest
-    /// `OTHERS_KEPT` other builds.
+    /// Removes incomplete uploads and old swarmd binaries. Keeps the running binary and the newest
+    /// `OTHERS_KEPT` others.
     #[expect(clippy::disallowed_methods, reason = "only swarmd writes there")]
     pub(super) fn prune(&self, running: &str) -> io::Result<()> {
         fs::create_dir_all(&self.dir)?;

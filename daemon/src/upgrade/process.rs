@@ -27,12 +27,13 @@ use super::builds::Builds;
 /// Environment variable that is set when stdin holds a [`Handover`].
 const VARIABLE: &str = "SWARM_HANDOVER";
 
-/// A trial run of a new build, which is rolled back unless it is confirmed in time.
+/// A trial run of a new swarmd binary, which is rolled back unless it is confirmed in time.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Trial {
-    /// The build's name.
+    /// The name of the new binary: its SHA-256 in hex, or empty for the installed binary.
     pub build: String,
-    /// Time after which the new build is killed, unless it was confirmed or rejected earlier.
+    /// Time after which the new swarmd is killed, unless the upgrade was confirmed or rejected
+    /// earlier.
     pub within: Duration,
 }
 
@@ -42,27 +43,27 @@ pub struct Trial {
 pub enum ProcessRole {
     /// Runs the node normally.
     Node,
-    /// Runs the node with the new build during a trial, as a child of the old build. The value is
-    /// the old build's feature level.
+    /// Runs the node with the new swarmd binary, as a child process of the old one, until the
+    /// upgrade is confirmed. The value is the old binary's feature level.
     #[serde(rename = "OnTrial")]
     Candidate(u32),
-    /// Starts the new build as a child process for a trial, and waits for it to exit.
+    /// Runs the new swarmd binary as a child process, and waits for it to exit.
     #[serde(rename = "Watch")]
     Supervisor(Trial),
 }
 
-/// State that one build passes to the next through a memfd. Later builds must be able to read it,
-/// so only add fields, and give them defaults.
+/// State that one swarmd binary passes to the next through a memfd during an upgrade. Other
+/// versions must be able to read it, so only add fields, and give them defaults.
 #[derive(Clone, Serialize, Deserialize)]
 pub struct Handover {
-    /// The swarmd builds stored on this node.
+    /// The swarmd binaries stored on this node.
     pub builds: Builds,
-    /// Name of the build that receives this state.
+    /// Name of the swarmd binary that receives this state.
     pub build: String,
     /// The role of the process that receives this state.
     #[serde(rename = "part")]
     pub role: ProcessRole,
-    /// Outcome of the last trial run of a new build.
+    /// Outcome of the last trial run of a new swarmd binary.
     pub last_trial: String,
     /// The unlock key, so that an unlocked manager stays unlocked.
     pub unlock_key: Option<String>,
@@ -72,11 +73,11 @@ pub struct Handover {
 }
 
 impl Handover {
-    /// Reads the state passed by the previous build. On a fresh start there is no such state; if an
-    /// uploaded build overrides the installed binary, execs that build and does not return.
+    /// Reads the state passed by the previous swarmd process. On a fresh start there is none; if an
+    /// uploaded binary then overrides the installed one, this execs it and does not return.
     ///
     /// # Errors
-    /// Fails if the state cannot be read or the uploaded build cannot be started.
+    /// Fails if the state cannot be read or the uploaded binary cannot be started.
     pub fn take(builds: Builds) -> Result<Self> {
         if std::env::var_os(VARIABLE).is_some() {
             let state = serde_json::from_reader(io::stdin())
@@ -100,8 +101,9 @@ impl Handover {
         }
     }
 
-    /// Returns the feature level to report to the managers. During an upgrade trial it is capped at
-    /// the previous build's level, so that nothing is written that a rollback could not read.
+    /// Returns the feature level to report to the managers. Until an upgrade is confirmed, it is
+    /// capped at the old binary's level, so that no data is written that the old binary could not
+    /// read.
     #[must_use]
     pub fn feature_level(&self) -> u32 {
         match self.role {
@@ -213,7 +215,7 @@ impl Handover {
                 .cast_signed(),
         );
         tokio::select! {
-            status = child.wait() => Ok(Some(format!("the new swarmd ended with {}", status?))),
+            status = child.wait() => Ok(Some(format!("the new swarmd terminated with {}", status?))),
             () = tokio::time::sleep(trial.within) => {
                 child.kill().await?;
                 Ok(Some(format!("the new swarmd was not confirmed healthy within {:?}", trial.within)))

@@ -28,7 +28,7 @@ use super::process::{Handover, ProcessRole, Trial};
 use crate::node::{Node, failed};
 use crate::timing::{CHECK_TIMEOUT, QUORUM_TIMEOUT, TRIAL_MAX};
 
-/// Size limit of a build in bytes; enough for one with full debug information.
+/// Size limit of an uploaded swarmd binary in bytes; enough for one with full debug information.
 const BUILD_MAX: usize = 2 << 30;
 
 /// Implements the `Upgrade` service for this process.
@@ -90,21 +90,21 @@ impl Service {
         }
     }
 
-    /// Checks that a build may be uploaded or started on trial now, and returns its path.
+    /// Checks that a swarmd binary may be uploaded or tried now, and returns its path.
     fn path(&self, build: &str) -> Result<PathBuf, Status> {
         if self.status().on_trial {
             return Err(Status::failed_precondition(
                 "an upgrade is in progress on this node: wait for it to finish",
             ));
         }
-        // Rollback requires that the running build can start again.
+        // A rollback restarts the running binary, so that binary must still be on disk.
         if self.process.builds.is_replaced() {
             return Err(Status::failed_precondition(
                 "the installed swarmd binary was replaced while swarmd was running: restart swarmd first",
             ));
         }
         crate::config::File::load(&self.config).map_err(|error| {
-            Status::failed_precondition(format!("rollback would fail, because the running build cannot load its configuration: {error}"))
+            Status::failed_precondition(format!("cannot upgrade: a rollback would fail because the running swarmd cannot load its configuration: {error}"))
         })?;
         self.process.builds.path(build).ok_or_else(|| {
             Status::invalid_argument("the build name must be a SHA-256 digest in hex")
@@ -132,7 +132,7 @@ impl Service {
             size += chunk.data.len();
             if size > BUILD_MAX {
                 return Err(Status::invalid_argument(
-                    "the build exceeds the limit of 2 GiB",
+                    "the swarmd binary exceeds the limit of 2 GiB",
                 ));
             }
             digest.update(&chunk.data);
@@ -140,7 +140,7 @@ impl Service {
         }
         if hex::encode(digest.finalize()) != build {
             return Err(Status::data_loss(
-                "the uploaded build does not match its SHA-256 digest",
+                "the uploaded binary does not match its SHA-256 digest",
             ));
         }
         file.as_file()
@@ -170,7 +170,7 @@ impl Service {
             .with_membership(|member| member.agent.session().borrow().has_leader())
             != Some(true)
         {
-            troubles.push("the node's heartbeats do not reach a leader".to_owned());
+            troubles.push("the node's heartbeats are not reaching a leader".to_owned());
         }
         if info.role() == NodeRole::Manager {
             let read = async { self.node.raft().await.ok()?.read().await.ok() };

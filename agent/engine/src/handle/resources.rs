@@ -232,7 +232,7 @@ impl Containers {
             }
             match self.remove_network(&view.network.id).await {
                 Ok(()) => removed.push(view.network.name),
-                // A container has connected, or another request has removed the network.
+                // Meanwhile, a container has connected or another request has removed the network.
                 Err(error) if matches!(error.kind, ErrorKind::Forbidden | ErrorKind::NotFound) => {}
                 Err(error) => return Err(error),
             }
@@ -307,12 +307,14 @@ impl Containers {
         loop {
             let lost = self.0.attachments.lost().await;
             let mut pause = RETRY;
-            // Restore the old addresses first, so that no container gets another's old address.
+            // First let all containers reclaim their old addresses. Only then allow new addresses,
+            // so that no container is given the old address of another.
             while !(self.reattach(&lost, false).await && self.reattach(&lost, true).await) {
                 tokio::time::sleep(pause).await;
                 pause = (pause * 2).min(RETRY_MAX);
             }
-            // The attachments count as lost until new assignments arrive, so pause first.
+            // Pause before checking again: `lost` returns the same attachments until the node
+            // receives new assignments.
             tokio::time::sleep(RETRY).await;
         }
     }

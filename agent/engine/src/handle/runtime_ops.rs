@@ -281,7 +281,7 @@ impl Containers {
         Ok(archive)
     }
 
-    /// Returns the image service. A caller that changes an image must call [`Self::emit`].
+    /// Returns the image service. After changing an image, report the event with [`Self::emit`].
     #[must_use]
     pub fn images(&self) -> &Arc<dyn Images> {
         &self.0.images

@@ -28,13 +28,14 @@ impl Containers {
         (assigned.await).map_err(|error| ContainerError::failed(error.to_string()))?
     }
 
-    /// Returns the volumes that an admin has assigned or that only admins may use, keyed by name.
+    /// Returns the ownership of each admin-only or admin-assigned volume, keyed by volume name.
     #[must_use]
     pub fn restricted_volumes(&self) -> BTreeMap<String, VolumeOwnership> {
         let all = self.shared().volumes.all().into_iter();
         all.filter_map(|volume| {
             let restriction = volume.restriction()?;
-            // Skip unassigned anonymous volumes: they last only as long as their containers.
+            // Skip anonymous volumes unless an admin assigned them: they are removed with their
+            // containers.
             (!volume.anonymous || restriction.access() == VolumeAccess::Assigned)
                 .then_some((volume.name, restriction))
         })

@@ -14,8 +14,8 @@ use super::spec::container_spec;
 /// The result of expanding a task's templates.
 #[derive(Clone, Debug)]
 pub struct Expanded {
-    /// The task with its hostname, mounts and volume claims expanded. Its environment is left
-    /// unexpanded.
+    /// The task with the templates in its hostname and mounts (and their access checks,
+    /// `volume_claims`) expanded. Its environment is left unexpanded.
     pub task: Arc<Task>,
     /// The environment template; `None` if the environment has no placeholders.
     pub env: Option<Arc<EnvTemplate>>,
@@ -78,7 +78,8 @@ pub fn expand(
         return Ok(Expanded { task, env });
     }
     let mut filled = Task::clone(task);
-    // Expand each volume claim's source too, so that it still matches its mount.
+    // A volume claim (the access check for a mount) names its volume by the same template as
+    // the mount. Expand it too, so that the two still match.
     let mounts = assigned.mounts.iter().zip(&container.mounts);
     for claim in &mut filled.volume_claims {
         if let Some((_, mount)) = mounts.clone().find(|(raw, _)| raw.source == claim.source) {

@@ -16,7 +16,7 @@ use crate::view::ContainerView;
 /// A snapshot of a task.
 #[derive(Clone, Debug)]
 pub struct TaskView {
-    /// The task as last assigned, with its hostname, mounts and volume claims expanded.
+    /// The task as last assigned, with all templates expanded except those in its environment.
     pub task: Arc<Task>,
     /// The task's environment template, if its variables have placeholders.
     pub env_template: Option<Arc<EnvTemplate>>,

@@ -56,7 +56,8 @@ impl TaskVolumes for Containers {
     }
 
     fn task_changed(&self, before: Option<&TaskView>, now: Option<&TaskView>) {
-        // After an agent restart, a task's status is RUNNING before its process is found again.
+        // Go by the status alone: after an agent restart, a RUNNING task has `running` unset until
+        // its process is found again, and that must not emit events.
         let known = |view: &TaskView| match view.status.state() {
             TaskState::Running => Some(ContainerPhase::Running),
             _ => phase(view),

@@ -14,16 +14,18 @@ use super::view::TaskView;
 /// The volume store, as used by tasks.
 #[async_trait::async_trait]
 pub trait TaskVolumes: Send + Sync + 'static {
-    /// Creates the mount's volume if necessary, acquires it for the task and returns its path.
+    /// Creates the mount's volume if necessary, marks it as used by the task and returns its path.
     ///
     /// # Errors
-    /// Returns a message for the user if the volume cannot be created, claimed or mounted.
+    /// Returns a message for the user if access is denied or the volume cannot be created or
+    /// mounted.
     async fn acquire(&self, task: &Task, mount: &Mount) -> Result<PathBuf, String>;
 
     /// Releases the volumes of a removed task container and deletes its anonymous volumes.
     async fn release(&self, task: &Task);
 
-    /// Records the volume owners for the tasks adopted at startup, whose templates are expanded.
+    /// Records the owners of the volumes of tasks found at startup. Templates must be expanded
+    /// already.
     async fn adopt(&self, _tasks: &[Arc<Task>]) {}
 
     /// Returns the paths that the image of this container declares with `VOLUME`.

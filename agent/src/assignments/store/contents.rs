@@ -73,7 +73,7 @@ pub(super) fn build_state(values: &BTreeMap<String, Vec<u8>>) -> Result<LocalSta
             "the database key has an unknown format".to_owned(),
         )
     };
-    // Keys "e/" sort before "n/", so rows are read before their network.
+    // Table rows (such as "e/" keys) sort before their network's "n/" key, so they are read first.
     for (key, value) in values {
         let (kind, rest) = key.split_once('/').ok_or_else(|| strange(key))?;
         match (kind, rest.split_once('/')) {
@@ -119,7 +119,7 @@ pub(super) fn build_state(values: &BTreeMap<String, Vec<u8>>) -> Result<LocalSta
     }
     for (id, task) in tasks {
         let task = Arc::new(task);
-        // A task that was assigned but not yet started has no record.
+        // A task that was assigned but not yet started has no progress record.
         let record = records.remove(&id).unwrap_or_default();
         let removed = removed.remove(&id);
         if !removed {

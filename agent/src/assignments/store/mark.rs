@@ -47,8 +47,8 @@ pub(super) async fn open_mark(
             "the commit marker file is missing although the database exists".to_owned(),
         ));
     } else {
-        // The mark file is created atomically before the first commit. Later writes overwrite it in
-        // place and stay within one disk sector.
+        // Create the `mark` file atomically, before the first commit. Later writes can overwrite it
+        // in place, because it fits into one disk sector and so cannot be torn.
         let aside = dir.join("mark.new");
         swarm_disk::replace(disk, &path, &aside, &[&mark(0)])
             .await

@@ -33,8 +33,8 @@ pub(super) fn split_key(key: &[u8]) -> Option<(String, u16)> {
     Some((name, u16::from_be_bytes([*high, *low])))
 }
 
-/// Splits a value into parts and returns their number. The first part starts with the format
-/// byte and the number of parts.
+/// Splits a value into parts, adds them to `batch` and returns how many there are. The first part
+/// starts with the format byte and the part count.
 pub(super) fn put_parts(batch: &mut Changes, key: &str, value: &[u8]) -> u16 {
     let parts = value.len().div_ceil(PART).max(1);
     let parts = u16::try_from(parts).expect("messages are bounded far below 65,535 parts");
@@ -49,7 +49,7 @@ pub(super) fn put_parts(batch: &mut Changes, key: &str, value: &[u8]) -> u16 {
     parts
 }
 
-/// The commit count, and a checksum over all records except the one that stores this value.
+/// The commit count and a checksum of all records, excluding the record that holds this struct.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Checksum {
     pub commits: u64,

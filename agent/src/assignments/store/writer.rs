@@ -68,7 +68,8 @@ impl StoreFiles {
             return Ok(());
         }
         self.db.sync().await?;
-        // The mark is not synced: after a power cut it may lag the database, but is never ahead.
+        // Write the commit count to the `mark` file without syncing. After a power cut the count
+        // may lag behind the database, which is harmless, but is never ahead of it.
         Ok(self.mark.write_at(&mark(self.sum.commits), 0)?)
     }
 

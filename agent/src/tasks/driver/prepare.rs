@@ -188,7 +188,8 @@ pub(super) async fn create(
     let _guard = guard.filter(|_| size + env_size > SMALL_FILES_MAX);
     if let Some(env) = env {
         let env = env.expand().map_err(invalid)?;
-        // Replace only the spec's variables, which precede those that `container_config` appended.
+        // Replace only the leading variables, which come from the spec. Keep those that
+        // `container_config` appended.
         config.spec.env.splice(..env.len(), env);
     }
     let unavailable = |text| StepFailure {

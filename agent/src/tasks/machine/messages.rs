@@ -61,9 +61,9 @@ pub enum Event {
     Created,
     /// A preparation step has failed permanently.
     PrepareFailed(Prepare, StepFailure),
-    /// The `started` flag is on disk.
+    /// The task's `started` flag, which prevents a second start, has been written to disk.
     StartSaved,
-    /// The `started` flag could not be saved.
+    /// The task's `started` flag, which prevents a second start, could not be written to disk.
     SaveFailed(StepFailure),
     /// The container is running with this PID.
     Started(i32),
@@ -105,7 +105,7 @@ pub enum Prepare {
 /// A step to perform.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Action {
-    /// Queue this status for the managers (and save it, without waiting).
+    /// Queue this status for the managers, and save it to disk in the background.
     Report(TaskStatus),
     /// Pull the image if necessary.
     Pull,
@@ -129,7 +129,8 @@ pub enum Action {
         /// Whether the check has passed before, in which case only `Unhealthy` is reported.
         passed: bool,
     },
-    /// Yield [`Event::WithdrawalTimedOut`] after the withdrawal timeout.
+    /// Start the timer that limits the wait for the managers to remove the task from DNS and load
+    /// balancing. It yields [`Event::WithdrawalTimedOut`].
     AwaitWithdrawal,
     /// Yield [`Event::OutOfRotation`] once the load balancer no longer routes to the task.
     AwaitOutOfRotation,
