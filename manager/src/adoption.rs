@@ -2,9 +2,9 @@
 //!
 //! Performs no I/O. An agent's inventory has complete copies of its own tasks and the endpoint
 //! tables of their networks. No agent is trusted more than another: submitted objects must pass the
-//! API's validation, and where agents disagree, the majority's version is used. An agent could
-//! forge its state revision, so revisions serve only to break ties. The report lists privileged
-//! services and disagreements with the nodes that submitted them.
+//! API's validation, and where agents disagree, the majority's version is used. An agent could lie
+//! about how recent its data is (its state revision), so revisions only break ties. A report lists
+//! privileged services and disagreements, and names the nodes involved.
 
 mod services;
 mod vote;
@@ -40,7 +40,7 @@ pub struct Adoption {
     pub privileged: BTreeSet<String>,
     /// Conflicts between nodes, and the version that was chosen, one line each.
     pub disagreements: BTreeSet<String>,
-    /// The labels that each node claims: one line each.
+    /// The labels that each node reports for itself, one line per node.
     pub labels: BTreeSet<String>,
 }
 
@@ -118,7 +118,7 @@ pub fn adopt(
         && may_be_later_epoch(second.held.revision, first.held.revision)
     {
         made.disagreements.insert(format!(
-            "{} reports a far newer revision than any other node, so its data wins ties",
+            "{} reports a far newer state revision than any other node, so its data is used when a vote is tied",
             first.name
         ));
     }
@@ -230,8 +230,8 @@ impl Adoption {
         checked.is_ok()
     }
 
-    /// Chooses one of the submitted versions of each network, and lists its endpoint tables newest
-    /// first. Sorts the networks by the number of nodes that submitted them, highest first.
+    /// Chooses one of the submitted versions of each network, and lists the submitted copies of its
+    /// endpoint table, newest first. Networks that more nodes submitted come first.
     fn choose_networks<'a>(
         &mut self,
         sources: &'a [Source<'a>],
@@ -288,8 +288,8 @@ impl Adoption {
         if let Some(chosen) = ports.first() {
             cluster.data_path_port = chosen.items[0];
         }
-        // Replace the join tokens, because anyone who had one could submit services during the
-        // recovery.
+        // Replace the join tokens. During the recovery, a token also let its holder submit
+        // services, so those tokens must not stay valid.
         if let Some(root) = &mut cluster.root_ca {
             root.join_tokens = RootDigest::of_pem(&root.cert_pem)
                 .ok()
@@ -354,7 +354,8 @@ impl Adoption {
                 self.labels
                     .insert(format!("{} claims {}", source.name, labels.join(", ")));
             }
-            // An ingress address that is missing from the newest table may have been reallocated.
+            // Drop the node's ingress address if the newest endpoint table does not list it: the
+            // address may have been reallocated.
             node.ingress.take_if(|place| {
                 let mut rows = tables
                     .get(place.network_id.as_str())
@@ -402,7 +403,7 @@ impl Adoption {
         }
     }
 
-    /// Reports services and nodes that appear in the tables but that no agent submitted.
+    /// Reports services and nodes that appear in endpoint tables but that no agent submitted.
     fn note_absent<'a>(
         &mut self,
         sources: &[Source<'a>],

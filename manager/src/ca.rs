@@ -41,7 +41,8 @@ pub const GATHERING: &str = "the swarm is being recovered from its agents: run `
 /// Maximum length of an applicant's hostname.
 const HOSTNAME_MAX: usize = 253;
 
-/// Length in bytes of the SHA-256 digest with which a node claims its former ID during a recovery.
+/// Length in bytes of the SHA-256 digest that identifies a node when it asks for its former ID
+/// during a recovery.
 const CLAIM_LEN: usize = 32;
 
 /// Maximum number of names and addresses in a node's server certificate.
@@ -80,7 +81,8 @@ impl CaService {
     }
 
     /// Reissues an expired certificate with a new lifetime. Needs no quorum: the new certificate
-    /// asserts nothing that the old one did not, and every request is checked against the state.
+    /// has the same identity and role, and each later use of it is checked against the cluster
+    /// state.
     fn renew_expired(
         &self,
         request: &IssueCertificateRequest,
@@ -106,11 +108,11 @@ impl CaService {
                 "{subject} is not in the cluster"
             )));
         };
-        // Otherwise the next renewal would give a manager certificate to a key that was last
-        // certified for a worker.
+        // Refuse a certificate that predates the node's promotion. Otherwise whoever has the old
+        // worker key could renew again and get a manager certificate.
         if node.role() == NodeRole::Manager && subject.as_of < node.role_since {
             return Err(Status::permission_denied(format!(
-                "{subject} was promoted after this certificate was issued: demote it first"
+                "cannot renew the expired certificate of {subject}: the node was promoted after the certificate was issued; demote the node first"
             )));
         }
         let now = SystemTime::UNIX_EPOCH + (self.clock)();
@@ -125,8 +127,8 @@ impl CaService {
         })
     }
 
-    /// Creates a node for the holder of a join token. Returns its ID, its role and the index of the
-    /// state that contains it.
+    /// Creates a node for the holder of a join token. Returns the node's ID and role, and a Raft
+    /// index at which the node exists.
     async fn admit(
         &self,
         state: &State,
@@ -140,8 +142,8 @@ impl CaService {
             tracing::warn!(from, hostname = %request.hostname, "join refused: invalid join token");
             return Err(Status::permission_denied("invalid join token"));
         };
-        // Exempt the connection from eviction. Closing it from here on would leave a node in the
-        // state that never received its certificate.
+        // Mark the connection as authenticated, so that the server does not close it to make room
+        // for others. Closing it now would leave a registered node without a certificate.
         if let Some(ticket) = ticket.upgrade() {
             ticket.authenticated();
         }
@@ -155,17 +157,17 @@ impl CaService {
             (true, "") => return Err(Status::failed_precondition(GATHERING)),
             (true, id) if id == self.node_id.as_str() => {
                 return Err(Status::permission_denied(
-                    "the former node ID is the ID of this manager",
+                    "cannot rejoin: the former node ID is the ID of this manager",
                 ));
             }
             (true, _) if request.claim.len() != CLAIM_LEN => {
                 return Err(Status::invalid_argument(
-                    "a former node ID requires a valid claim",
+                    "cannot rejoin under a former node ID: the request lacks the SHA-256 digest that identifies the node",
                 ));
             }
             (true, id) => match state.node(id) {
                 None => (id.into(), NodeRole::Worker),
-                // The node retries after an interrupted attempt.
+                // The same node is retrying an interrupted join.
                 Some(node) if node.claim == request.claim => {
                     return Ok((id.into(), NodeRole::Worker, state.index()));
                 }
@@ -365,7 +367,7 @@ impl Ca for CaService {
 /// Whether `name` is another node's hostname or address. A certificate for such a name could be
 /// used to impersonate that node.
 fn belongs_to_other_node(name: &str, node_id: &str, state: &State) -> bool {
-    // An IP address has several textual forms.
+    // Compare IP addresses in parsed form, because one address has several spellings.
     let same = |known: &str| match (known.parse::<IpAddr>(), name.parse::<IpAddr>()) {
         (Ok(known), Ok(name)) => known.to_canonical() == name.to_canonical(),
         _ => known.eq_ignore_ascii_case(name),
@@ -385,7 +387,7 @@ fn belongs_to_other_node(name: &str, node_id: &str, state: &State) -> bool {
     })
 }
 
-/// Whether the first label of `known` equals `host`. Numeric labels (IP addresses) never match.
+/// Whether the first DNS label of `known` equals `host`. Numeric labels (IP addresses) never match.
 fn same_host(known: &str, host: &str) -> bool {
     let known = known.split('.').next().unwrap_or(known);
     !known.is_empty()

@@ -158,10 +158,9 @@ impl Control {
         })
     }
 
-    /// Returns a state on which to base a conditional update. Skips the linearizable read if the
-    /// local replica satisfies the predicate `has`. Skipping is safe because the state machine
-    /// checks the object's version again, and the update depends only on the data that `has`
-    /// checks.
+    /// Returns a state on which to base a conditional update. If `has` returns true for the local
+    /// replica, skips the linearizable read. A stale replica is safe here: the update depends only
+    /// on the data that `has` checks, and the state machine checks the object's version again.
     async fn state_with(&self, has: impl Fn(&State) -> bool) -> Result<Arc<State>, Status> {
         let here = self.consensus.store().state();
         if has(&here) {
@@ -199,8 +198,8 @@ impl Control {
         self.commit(actions).await
     }
 
-    /// Like [`Self::write`], but expects that volume ownership (the volume claims) is already
-    /// recorded in the actions.
+    /// Like [`Self::write`], but the actions must already record which user mounts each volume (the
+    /// volume claims).
     async fn commit(&self, actions: Vec<StoreAction>) -> Result<Arc<State>, Status> {
         let here = self.consensus.store().state();
         if here.is_gathering() {
@@ -280,7 +279,8 @@ fn written<T: Clone>(object: Option<&Arc<T>>, kind: &str, id: &str) -> Result<T,
     })
 }
 
-/// Returns the response if it fits into one message, or an error with advice otherwise.
+/// Returns the response if it fits into one gRPC message. Otherwise fails with an error that
+/// suggests pagination or filters.
 fn bounded<M: Message>(response: M) -> Result<M, Status> {
     let size = response.encoded_len();
     if size <= swarm_proto::defaults::MESSAGE_MAX {

@@ -37,8 +37,8 @@ pub use liveness::{Connect, LeaderContact, Liveness, Tracker, Verdict, heartbeat
 pub use relay::Relay;
 pub use session::Sessions;
 
-/// Length of the pause after a leader loop has scanned all nodes, or all tasks of a network, as a
-/// multiple of the scan's duration. Applies to scans triggered by agents' reports.
+/// After a scan triggered by agents' reports, a leader loop pauses for this multiple of the scan's
+/// duration. This limits scans of all nodes, or of a network's tasks, to a tenth of the time.
 const PAUSE_FACTOR: u32 = 9;
 
 /// Owns the dispatcher's loops and sessions.

@@ -78,11 +78,11 @@ pub struct LoopContext {
     pub cancel: CancellationToken,
 }
 
-/// The outcome of proposing several groups.
+/// The outcome of proposing several groups of actions.
 #[derive(Debug, Default)]
 pub struct Proposed {
-    /// Groups that the state machine rejected because of a concurrent change. The caller should
-    /// decide again from a newer state.
+    /// Groups of actions that the state machine rejected because of a concurrent change. The caller
+    /// should decide again from a newer state.
     pub refused: Vec<ActionGroup>,
     /// Set when the outcome of some groups is not known, or there is no leader.
     pub failed: Option<ProposeError>,
@@ -123,11 +123,11 @@ impl LoopContext {
             .await
     }
 
-    /// Commits groups in transactions that are as large as allowed. A group is split only if it is
-    /// too large for one transaction, and a rejected group does not block the others.
+    /// Commits groups of actions, packing as many as fit into each transaction. A group is split
+    /// only if it is too large for one transaction, and a rejected group does not block the others.
     pub async fn propose_groups(&self, mut groups: Vec<ActionGroup>) -> Proposed {
-        // Complete the task updates before packing them into transactions, because completing makes
-        // them larger.
+        // Older managers require the spec in every task update. Add it before packing the actions
+        // into transactions, because it increases their size.
         let store = self.consensus.store();
         store
             .state()
@@ -153,8 +153,8 @@ impl LoopContext {
                 {
                     rejection
                 }
-                // This should not happen: a group has at most one large spec, and the largest valid
-                // spec fits into a transaction.
+                // This should not happen: a group of actions has at most one large spec, and the
+                // largest valid spec fits into a transaction.
                 Err(error @ (ProposeError::TooLarge { .. } | ProposeError::TooNew(_))) => {
                     tracing::error!(%error, "cannot commit a control loop's changes");
                     outcome.refused.append(&mut batch);
@@ -210,8 +210,8 @@ pub(crate) async fn sleep_until(at: Option<Instant>) {
 }
 
 /// The stream of store changes for a loop that starts by scanning the whole state. If the loop
-/// falls behind the store's change history, it receives the difference between its last state and
-/// the newest one, because another full scan would be too expensive under such load.
+/// falls so far behind that changes were discarded, it receives the difference between its last
+/// state and the newest one. A second full scan would be too expensive under such load.
 #[derive(Debug)]
 pub struct Feed {
     watch: Watch,
@@ -241,8 +241,8 @@ impl YieldBudget {
         }
     }
 
-    /// Passes events to `take` in chunks, each with the state after its change, yielding in
-    /// between.
+    /// Calls `take` with chunks of events and the state after those events, and yields to the
+    /// runtime between chunks.
     pub(crate) async fn each(
         &mut self,
         changes: &[Change],
@@ -303,7 +303,7 @@ pub(crate) fn weight(action: &StoreAction) -> usize {
     }
 }
 
-/// Packs groups into batches within the limits on action count and transaction size.
+/// Packs groups of actions into batches within the limits on action count and transaction size.
 fn pack(groups: Vec<ActionGroup>) -> Vec<Vec<ActionGroup>> {
     // Room for the transaction's own fields.
     const SIZE_MAX: usize = TRANSACTION_MAX - 1024;

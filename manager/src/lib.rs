@@ -158,7 +158,7 @@ impl Manager {
     }
 
     /// Returns the gRPC service that receives liveness reports. The caller should also serve it on
-    /// the low-latency connections.
+    /// the dedicated low-latency connections between managers.
     #[must_use]
     pub fn liveness_service(&self) -> LivenessServer<Liveness> {
         self.dispatcher.liveness_service()

@@ -47,7 +47,7 @@ pub type Ids<'a> = &'a mut dyn FnMut() -> TaskId;
 /// The orchestrator's decision for one service.
 #[derive(Debug, Default)]
 pub struct Decision {
-    /// Each group is committed as a whole or not at all; groups do not depend on each other.
+    /// Groups of actions. Each group is committed atomically and independently of the others.
     pub groups: Vec<ActionGroup>,
     /// The time at which to decide again, even if nothing changes.
     pub wake_at: Option<Duration>,

@@ -13,8 +13,9 @@ pub(crate) const MEMBERS_RETRY: Duration = Duration::from_secs(5);
 /// Delay before a panicked loop restarts. With a shorter delay, a recurring panic would flood the
 /// log.
 pub(crate) const RESPAWN: Duration = Duration::from_secs(1);
-/// Time for which small messages are batched. A longer delay keeps traffic going to a stopping task
-/// for longer; a shorter one means separate processing for each of up to ten thousand agents.
+/// Time for which agents' acknowledgements and similar events are batched. A longer delay keeps
+/// traffic flowing to a stopping task; a shorter one means processing the messages of up to ten
+/// thousand agents one by one.
 pub(crate) const BATCH_DELAY: Duration = Duration::from_millis(5);
 
 /// Timeout for a committed write to reach this manager's replica, from which the response is read.
@@ -26,17 +27,18 @@ pub(crate) const TRANSFER_WAIT_MAX: Duration = Duration::from_secs(10);
 /// concurrency limit. A longer time lets stalled nodes delay the others; a shorter one keeps more
 /// responses in memory when links are slow.
 pub(crate) const TRANSFER_SEND_MAX: Duration = Duration::from_secs(3);
-/// Maximum duration of a wake-up timer. It is capped because the wall clock may be adjusted while
-/// the timer runs.
+/// Maximum duration of an orchestrator timer. Timers are monotonic but deadlines are wall-clock
+/// times, so the cap ensures that a clock adjustment is noticed.
 pub(crate) const TIMER_MAX: Duration = Duration::from_secs(60);
 
 /// Uptime after which a task counts as stable and its restart backoff resets. A window in the
 /// restart policy overrides this value.
 pub(crate) const STABLE_AFTER: Duration = Duration::from_secs(60);
-/// Base of the minimum delay between consecutive restarts, regardless of policy. Doubles each time.
+/// Initial lower bound of the delay between consecutive restarts, regardless of the restart policy.
+/// The bound doubles with each restart.
 pub(crate) const RESTART_MIN: Duration = Duration::from_millis(100);
-/// Upper bound of the minimum restart delay: with `--restart-delay 0s`, a crashing program is
-/// retried once a second.
+/// Cap on the doubling of [`RESTART_MIN`]: with `--restart-delay 0s`, a program that keeps crashing
+/// is retried once a second.
 pub(crate) const RESTART_MIN_CAP: Duration = Duration::from_secs(1);
 /// Time for which a service avoids a node on which its tasks failed. A longer time leaves a
 /// recovered node empty; a shorter one sends tasks back to a faulty node.
@@ -50,8 +52,8 @@ pub(crate) const WITHDRAWAL_MAX: Duration = Duration::from_secs(2);
 /// load balancing.
 pub(crate) const WITHDRAWAL_EXPLAINED: Duration = Duration::from_millis(500);
 /// Time after which an agent's unacknowledged assignment update stops blocking updates to other
-/// agents. A much shorter time floods ten thousand sessions when the cluster is overloaded
-/// (observed with 100 ms).
+/// agents. A much shorter time (100 ms was tried) defeats flow control: an overloaded manager then
+/// sends to all ten thousand sessions at once.
 pub(crate) const UPDATE_MAX: Duration = Duration::from_secs(1);
 /// Minimum interval between batches of store changes while sessions are queued for updates.
 pub(crate) const CHANGES_PAUSE: Duration = Duration::from_millis(100);
@@ -74,11 +76,11 @@ pub(crate) const PERIOD_CHANGE_MAX: Duration = Duration::from_secs(15);
 /// five seconds trying each lost manager. A longer time delays rescheduling the tasks of dead
 /// nodes.
 pub(crate) const AWAITED_MAX: Duration = Duration::from_secs(30);
-/// Time for which expired certificates are renewed after an operator allows it.
+/// How long a manager accepts requests to renew expired certificates after an operator allows it.
 pub(crate) const EXPIRED_RENEWAL_WINDOW: Duration = Duration::from_secs(3600);
-/// Extra wait, after the stop grace period, before replacing a task that its unreachable node stops
-/// by itself. The node notices the disconnect some seconds later than the leader does. With a
-/// shorter margin, two tasks of a slot may run at once.
+/// Extra wait, after the stop grace period, before replacing a task that its disconnected node
+/// stops by itself (`--on-silence stop`). The node notices the disconnect some seconds after the
+/// leader does, so with a shorter margin the old and new task may run at once.
 pub(crate) const STOP_MARGIN: Duration = Duration::from_secs(10);
-/// Default time for which fewer tasks must have been enough before the autoscaler scales down.
+/// Default time for which the load must stay low before the autoscaler scales a service down.
 pub(crate) const SCALE_DOWN_DELAY: Duration = Duration::from_secs(60);

@@ -38,7 +38,8 @@ impl Adoption {
                 if excluded.iter().any(|name| is_of_service(task, name)) {
                     continue;
                 }
-                // A partitioned node still has tasks that the other nodes know to be replaced.
+                // Adopt a task with networks only if the endpoint tables list it. A partitioned
+                // node may still hold tasks that have since been replaced.
                 if task.networks.is_empty() || rows.contains_key(task.id.as_str()) {
                     self.check_files(source, task);
                     let claim = (source.name.as_str(), task);
@@ -85,7 +86,8 @@ impl Adoption {
                     continue;
                 }
                 let status = task.status.get_or_insert_default();
-                // Agents store no status for the attachments of standalone containers.
+                // Agents store no status for a standalone container's network attachment, so derive
+                // the status from its endpoint table row.
                 if task.service_id.is_empty()
                     && rows.get(task.id.as_str()).is_some_and(|row| row.ready)
                 {
@@ -100,7 +102,8 @@ impl Adoption {
         }
     }
 
-    /// Reports a secret or config that the node would receive for `task` but did not submit itself.
+    /// Reports each secret or config that `task` uses but that its node did not submit. Adopting
+    /// the task would give the node that data.
     fn check_files(&mut self, source: &Source<'_>, task: &Task) {
         for kind in [ObjectKind::Secret, ObjectKind::Config] {
             let containers = task.spec.iter().flat_map(|spec| &spec.container);
@@ -140,7 +143,8 @@ impl Adoption {
             .first()
             .is_some_and(|(_, task)| task.service_id.is_empty())
         {
-            // Attachments of standalone containers have no service, and run nothing.
+            // Tasks without a service are valid only as network attachments of standalone
+            // containers.
             tasks.retain(|(_, task)| is_attachment(task));
             return tally(tasks.into_iter().map(|claim| (claim.0, claim)), |_, _| true);
         }
@@ -184,8 +188,8 @@ impl Adoption {
             .any(|network| network.kind() == Driver::Macvlan || network.is(NetworkSpec::is_routed));
         let mut logs = spec.log_driver.iter().flat_map(LogDriver::destination);
         let is_logged_remotely = logs.any(|destination| destination.is_on_the_network());
-        // A mount with no ownership record (volume claim) can access any volume of that name, on
-        // every node.
+        // A volume claim restricts a mount to one team's volumes. Without a claim, the mount can
+        // access any volume of that name, on every node.
         let is_unclaimed = |source: &str| {
             !task
                 .volume_claims
@@ -197,7 +201,7 @@ impl Adoption {
         let privilege = host_privilege(spec)
             .or(opens_volumes.then_some("an admin's access to named volumes"))
             .or(is_on_lan.then_some("a macvlan or routed network"))
-            .or(is_logged_remotely.then_some("a log address"));
+            .or(is_logged_remotely.then_some("a remote log destination"));
         if let Some(privilege) = privilege {
             self.privileged.insert(format!(
                 "{} service {} from {holders}, image {}: {privilege}",

@@ -42,8 +42,8 @@ pub struct InitParams {
     pub heartbeat_period: Option<Duration>,
     /// The unlock key, if autolock is enabled.
     pub unlock_key: Option<UnlockKey>,
-    /// Whether this cluster replaces one that lost all managers, and waits for the nodes'
-    /// inventories.
+    /// Whether this cluster replaces one that lost all managers, and so waits for the surviving
+    /// nodes to submit their copies of the state.
     pub gathering: bool,
 }
 
@@ -78,7 +78,7 @@ pub fn initial_transaction(params: &InitParams, now: Duration) -> Result<Bootstr
         node_id: params.node_id.clone(),
         role: NodeRole::Manager,
         cluster_id: params.cluster_id.clone(),
-        // There is no state yet.
+        // The Raft index at which the role was read: 0, because the log is still empty.
         as_of: 0,
     };
     let life = params.node_cert_expiry.unwrap_or(NODE_CERT_LIFE);

@@ -63,7 +63,8 @@ pub(super) fn issuer_of(cluster: &Cluster) -> Result<RootCa, Status> {
         .with_cross(cross.collect()))
 }
 
-/// Issues a key and certificate locally, for a manager that has the state but no CA to call.
+/// Issues a key and certificate locally, for a manager that has the cluster state but cannot call a
+/// running CA service.
 ///
 /// # Errors
 /// Fails if the cluster's root CA is unusable.

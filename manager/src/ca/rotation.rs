@@ -70,7 +70,8 @@ pub(crate) fn begin(
     Ok(cluster)
 }
 
-/// Returns the cluster with the next root promoted, once no node depends on the current root.
+/// Returns the cluster object with the next root CA as the trusted root, or `None` while any node
+/// still depends on the current root.
 fn finish(state: &State) -> Option<Cluster> {
     let cluster = state.cluster()?;
     let old = cluster.root_ca.as_ref()?;

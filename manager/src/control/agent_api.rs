@@ -18,8 +18,8 @@ use super::attachment::node_of;
 use super::references::Contents;
 use super::transfers::SMALL_FILE_MAX;
 
-/// Whether the task is deleted or marked for removal. Marked tasks count because an agent may query
-/// a task before its removal is complete.
+/// Whether the task is deleted or marked for removal. An agent may ask about a task that is marked
+/// but not yet deleted, so both count as removed.
 fn is_forgotten(state: &State, task: &str) -> bool {
     let task = state.task(task);
     task.is_none_or(|task| task.desired_state() == TaskState::Remove)
@@ -68,7 +68,7 @@ fn data(state: &State, task: &Task, kind: ObjectKind, id: &str) -> Result<bytes:
     };
     // Expand the container's environment variables only if a templated file might read them.
     if has_templates(state, task) {
-        // The agent adds the file's name to the error.
+        // The error need not name the secret or config, because the agent adds the name.
         template::expand(&mut container, place).map_err(Status::invalid_argument)?;
     }
     let contents = Contents::new(&container, place, |kind, id| state.file(kind, id));
@@ -112,7 +112,8 @@ impl Tasks for Control {
         request: Request<GetTaskFileRequest>,
     ) -> Result<Response<GetTaskFileResponse>, Status> {
         let node = node_of(&request)?;
-        // Wait before reading the state, so that queued requests retain no state snapshot.
+        // Wait in the node's queue before reading the state, so that queued requests do not keep
+        // old state snapshots in memory.
         let transfer = self.transfers.begin(&node).await?;
         let state = self.state().await?;
         let request = request.into_inner();

@@ -82,7 +82,7 @@ impl Control {
                 name: request.name,
                 ..Annotations::default()
             })),
-            // The task is not scheduled: it belongs to the calling node.
+            // Create the task as already assigned to the calling node, bypassing the scheduler.
             status: Some(TaskStatus {
                 state: TaskState::Assigned.into(),
                 message: "attached by its node".to_owned(),

@@ -1,7 +1,7 @@
 //! Users' client certificates for Docker's API over TLS.
 //!
-//! The cluster stores an allow list, not a revocation list, so a node without the list rejects
-//! every client.
+//! The cluster stores a list of valid certificates instead of a revocation list, so a node that has
+//! not received the list rejects every client.
 
 use std::time::{Duration, SystemTime};
 

@@ -83,7 +83,7 @@ fn checked(given: Option<ClusterContainer>) -> Result<ClusterContainer, Status> 
     let size = given.encoded_len();
     if size > BYTES_MAX {
         return Err(Status::invalid_argument(format!(
-            "name, command and labels of the container have {size} bytes, more than the limit of {BYTES_MAX}"
+            "the container's name, command and labels total {size} bytes, more than the limit of {BYTES_MAX}"
         )));
     }
     Ok(given)

@@ -26,8 +26,8 @@ fn spec_of(given: Option<FileSpec>, kind: ObjectKind) -> Result<FileSpec, Status
     })
 }
 
-/// Returns the old spec with the new labels, and with the new data and template driver if data is
-/// given. A `labels_only` update ignores the template driver, as Docker does.
+/// Returns the old spec with the labels of `given`. If `given` has data, also takes that data and,
+/// unless `labels_only` is set, the template driver. Docker ignores the driver too.
 fn changed(old: Option<FileSpec>, given: &FileSpec, labels_only: bool) -> FileSpec {
     let mut spec = old.unwrap_or_default();
     let labels = given.annotations.clone().unwrap_or_default().labels;

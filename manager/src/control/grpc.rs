@@ -133,7 +133,8 @@ impl ControlApi for Control {
             true => self.members_mark().await?,
             false => 0,
         };
-        // Include the cluster ID: the node may have joined another cluster with the same index.
+        // Hash the cluster ID too: if this node joins another cluster that happens to be at the
+        // same Raft index, clients must still see a change.
         let cluster = state.cluster().map(|cluster| &cluster.id);
         let mut hasher = DefaultHasher::new();
         (cluster, members).hash(&mut hasher);

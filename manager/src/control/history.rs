@@ -35,7 +35,7 @@ impl Control {
             spec: Some(spec),
             revision: old.revision + 1,
             rolled_back: true,
-            // The state machine maintains the history, so the transaction omits it.
+            // Omit the spec history from the transaction: the state machine maintains it.
             previous_spec: None,
             history: Vec::new(),
             meta: expecting(old.version()),

@@ -44,7 +44,7 @@ impl Control {
             .services_on_network(&id)
             .map(|service| (service.id.as_str(), service))
             .collect();
-        // A service that has left the network may still have tasks there.
+        // Include services that were detached from the network but still have tasks on it.
         for service_id in tasks_of.keys() {
             if let Some(service) = state.service(service_id) {
                 users.insert(&service.id, service);
@@ -206,7 +206,8 @@ pub(super) fn check_node_levels(state: &State) -> Result<(), Status> {
         })
 }
 
-/// Applies the request to the network. `index` is the index of the current state.
+/// Applies the update request to the network. `index`, the current Raft index, becomes the key
+/// generation if the request rotates the keys.
 fn changed(
     mut network: Network,
     request: UpdateNetworkRequest,
@@ -247,7 +248,7 @@ fn changed(
     validate::network_spec(spec).map_err(error::invalid)?;
     if request.rotate_keys {
         if !spec.is_encrypted() {
-            return refused("is not encrypted: it has no keys");
+            return refused("is not encrypted, so it has no keys to rotate");
         }
         network.key_generation = index;
     }
@@ -276,7 +277,8 @@ pub(super) fn network_id(state: &State, reference: &str) -> Result<String, Statu
 }
 
 fn listed(network: &Network, request: &ListNetworksRequest) -> bool {
-    // A network that is being removed is not listed. Inspecting it by ID shows the remaining tasks.
+    // Do not list a network that is being removed. Users can still inspect it by ID to see its
+    // remaining tasks.
     if network.removing {
         return false;
     }

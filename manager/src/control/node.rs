@@ -76,7 +76,8 @@ impl Control {
                 .map_err(error::read)?;
             may_demote(&state, &members, &id).map_err(Status::failed_precondition)?;
             // Two concurrent demotions could each pass the check and together remove the last
-            // manager. Both write the cluster object, so apply rejects the second.
+            // manager. Make each demotion rewrite the cluster object, so that the second fails with
+            // a version conflict.
             let fence = Cluster::clone(cluster::of(&state)?);
             actions.push(update(object::Object::Cluster(fence)));
         }
@@ -123,7 +124,8 @@ impl Control {
         Ok(RemoveNodeResponse { id })
     }
 
-    /// Hashes the leader and reachability data that [`Self::observe`] uses.
+    /// Returns a hash of which manager leads and which managers are reachable, so that clients can
+    /// detect a change in either.
     pub(super) async fn members_mark(&self) -> Result<u64, Status> {
         let members = self
             .consensus

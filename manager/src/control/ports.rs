@@ -102,8 +102,8 @@ pub(super) fn check(
     check_host_ports(state, id, spec)
 }
 
-/// Returns a warning for each port that is published on an address, or on a node label holding an
-/// address, that no node currently has.
+/// Returns a warning for each port that no node can open yet: its host address is in no node's
+/// network, or no node has the label that supplies the address.
 pub(super) fn unreachable_port_warnings(state: &State, spec: &ServiceSpec) -> Vec<String> {
     let closed = ports(spec).iter().filter_map(|port| {
         let reason = match port.address.strip_prefix("node.labels.") {
@@ -188,8 +188,8 @@ fn host_ports(spec: &ServiceSpec) -> Vec<(u32, i32)> {
         .collect()
 }
 
-/// Whether both specs publish the same ports and agree on running on every node. If so, the port
-/// conflict checks need not be repeated.
+/// Whether both specs publish the same ports, and either both or neither run on every node. If so,
+/// the port conflict checks need not be repeated.
 pub(super) fn same_references(old: &ServiceSpec, new: &ServiceSpec) -> bool {
     ports(old) == ports(new) && is_everywhere(old) == is_everywhere(new)
 }

@@ -1,8 +1,8 @@
 //! Restricts a task's access to its host to the privileges that the cluster settings allow.
 //!
-//! Each privilege gives root on the nodes to any user who can create services. Access to a
-//! manager's socket already amounts to that, so this check guards against accidents and carelessly
-//! copied files. By default no privilege is allowed.
+//! Each such privilege would let any user who can create services become root on the nodes. Anyone
+//! with access to a manager's socket can do that anyway, so this check guards against accidents,
+//! such as a carelessly copied Compose file. By default no privilege is allowed.
 
 pub(crate) use swarm_proto::privileges::NAMES;
 use swarm_proto::privileges::check_allowed;

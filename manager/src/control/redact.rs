@@ -18,14 +18,14 @@ pub(super) fn cluster(cluster: &mut Cluster) {
         .for_each(|schedule| schedule.key.clear());
 }
 
-/// Removes the node's list of restricted volumes. Every user can see nodes, but must not see other
-/// teams' volumes.
+/// Removes the node's list of volumes with restricted access. Every user can see nodes, but must
+/// not see other teams' volumes.
 pub(super) fn node(node: &mut Node) {
     node.restricted_volumes.clear();
 }
 
 pub(super) fn service(service: &mut Service) {
-    // The history can be as large as ten specs, so clients fetch it with a separate request.
+    // Omit the history, which can be as large as ten specs. Clients request it separately.
     service.history.clear();
     for spec in [&mut service.spec, &mut service.previous_spec]
         .into_iter()

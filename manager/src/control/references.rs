@@ -14,8 +14,8 @@ use tonic::Status;
 pub(super) use self::contents::Contents;
 use super::error;
 
-/// Number of bytes of specs and templates that one request may process in size checks. After that,
-/// the remaining services are not checked.
+/// Maximum bytes of specs and templates that one request processes while checking the sizes of
+/// secrets and configs. Services beyond this limit are not checked.
 const WORK_MAX: usize = 8 << 20;
 
 /// Limits the work that one request spends on checking the sizes of secrets and configs. These

@@ -23,13 +23,13 @@ pub(super) fn is_scaled(old: &Service, new: &ServiceSpec) -> bool {
     })
 }
 
-/// Returns the revision number that the service `old` gets when it is updated to `spec`. Scaling
-/// does not change the number.
+/// Returns the service's revision number after an update to `spec`. Scaling does not change the
+/// number.
 pub(super) fn next(state: &State, old: &Service, spec: &ServiceSpec) -> u64 {
     let same = is_scaled(old, spec) || old.spec.as_ref() == Some(spec);
     match same || state.feature_level() < SINCE {
         true => old.revision,
-        // The old spec may predate revision numbers.
+        // A spec written before revisions were numbered has revision 0, which counts as 1.
         false => old.revision.max(1) + 1,
     }
 }

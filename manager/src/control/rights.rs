@@ -155,7 +155,8 @@ fn for_admins<T>(what: &str) -> Result<T, String> {
 impl Deployer<'_> {
     fn may(&self, action: &StoreAction) -> Result<(), String> {
         match &action.action {
-            // The first published port creates the default ingress network.
+            // Allow creating the default ingress network, which publishing the first port does
+            // implicitly.
             Some(Action::Create(Object {
                 object: Some(Kind::Network(network)),
             })) if network.spec == Some(ports::default_ingress(network.name().to_owned())) => {
@@ -170,7 +171,8 @@ impl Deployer<'_> {
                 .r#ref
                 .iter()
                 .try_for_each(|old| self.may_touch(old.kind(), &old.id).map(drop)),
-            // The staged actions were authorized when they were staged.
+            // This action commits the parts of a large transaction, which were authorized when they
+            // were stored.
             Some(Action::ApplyStaged(_)) => Ok(()),
             _ => for_admins("this change"),
         }
@@ -221,9 +223,8 @@ impl Deployer<'_> {
         }
     }
 
-    /// Checks the name of a new object, and the stack label if it changed. The label matters
-    /// because deploying a stack writes the stack's secrets into any object that has the stack's
-    /// label.
+    /// Checks the name of a new object, and the stack label if it changed. A user who could set
+    /// another team's stack label would receive that stack's secrets at its next deployment.
     fn may_name(&self, new: &Object, old: Option<&Object>) -> Result<(), String> {
         if let Some(stack) = stack_of(new).filter(|stack| old.and_then(stack_of) != Some(stack)) {
             self.names.check_stack(stack)?;
@@ -234,8 +235,8 @@ impl Deployer<'_> {
         }
     }
 
-    /// Checks a change to a secret or config as a change to each service that uses it, because the
-    /// file may contain the service's code.
+    /// Authorizes a change to a secret or config as if it changed each service that uses it,
+    /// because the file may contain code that the service runs.
     fn may_change_file(&self, file: &Object) -> Result<(), String> {
         for user in self.state.services() {
             let uses_it = |spec: &&ServiceSpec| uses(Some(spec), file.kind(), file.id());
@@ -254,8 +255,8 @@ impl Deployer<'_> {
     }
 
     /// Checks the creation or update of a service. A user with the deploy role may scale a service
-    /// that an admin made privileged, but not change it, because the new program would inherit the
-    /// privileges.
+    /// that an admin made privileged. Other changes are denied, because they could run the user's
+    /// own code with those privileges.
     fn may_run(&self, new: &Service) -> Result<(), String> {
         let old = self.state.service(&new.id).map(|old| &**old);
         let Some(spec) = new.spec.as_ref().filter(|_| !is_only_scaled(old, new)) else {
@@ -277,8 +278,8 @@ impl Deployer<'_> {
     }
 
     /// Checks that the user may give a service the access that `spec` requests. The service may
-    /// keep the networks, log address and volumes of its current spec. If `with_files` is set, also
-    /// checks the secrets and configs, which a changed program could read.
+    /// keep the networks, remote log destination and volumes of its current spec. Set `with_files`
+    /// if the task spec changes: the user must then also have access to the secrets and configs.
     fn may_get(
         &self,
         service_id: &str,

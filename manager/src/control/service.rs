@@ -80,7 +80,8 @@ impl Control {
             .ok_or_else(|| Status::invalid_argument("the service's spec is missing"))?;
         let annotations = spec.annotations.get_or_insert_default();
         if annotations.name.is_empty() {
-            // A name with an underscore would look like part of another team's stack.
+            // For a user limited to one team's objects, generate a name without an underscore.
+            // "a_b" would look like a service of another team's stack "a".
             let is_limited = self
                 .principal
                 .iter()
@@ -134,8 +135,8 @@ impl Control {
         written(state.service(&id), "service", &id).map(shown)
     }
 
-    /// Writes a service together with the ingress network that its ports need. Retries without the
-    /// network if a concurrent request created it.
+    /// Writes a service, and creates the ingress network in the same transaction if its ports need
+    /// one. If a concurrent request has created that network, retries with the service alone.
     async fn write_published(
         &self,
         network: Option<StoreAction>,
@@ -215,11 +216,12 @@ pub(super) fn change(
         spec: Some(spec),
         revision,
         rolled_back: old.rolled_back && revision == old.revision,
-        // The state machine maintains the history, so the transaction omits it.
+        // Omit the spec history from the transaction: the state machine maintains it.
         previous_spec: None,
         history: Vec::new(),
         meta: expecting(old.version()),
-        // Any change except scaling resumes or restarts a paused update.
+        // Any change except scaling clears the status of a paused rolling update, so that the
+        // update continues.
         update_status: old
             .update_status
             .filter(|status| only_scaled || !is_paused(status.state())),
@@ -278,7 +280,7 @@ pub(super) fn shown(mut service: Service) -> Service {
 }
 
 /// Builds an update that replaces all tasks of the service. The update is conditional on the
-/// service's version and creates no new revision.
+/// service's version and adds no entry to the service's spec history.
 pub(super) fn with_new_tasks(old: &Service) -> Service {
     let mut spec = old.spec.clone();
     if let Some(spec) = &mut spec {
@@ -409,7 +411,7 @@ fn resolve_networks(state: &State, spec: &mut ServiceSpec) -> Result<(), Status>
             ));
         }
     }
-    // Every task is implicitly on its node's bridge.
+    // Drop "bridge" from the list: every task is implicitly attached to its node's bridge.
     task.networks.retain(|network| network.target != "bridge");
     let mut seen = HashSet::new();
     for network in &mut task.networks {
@@ -436,8 +438,8 @@ fn resolve_networks(state: &State, spec: &mut ServiceSpec) -> Result<(), Status>
     Ok(())
 }
 
-/// Whether the new spec has the same network IDs, files and ports as the old one. If so, the update
-/// depends on no other object.
+/// Whether the new spec has the same network IDs, secrets, configs and ports as the old one. If so,
+/// the update can be validated without reading other objects.
 fn same_references(old: Option<&ServiceSpec>, new: &ServiceSpec) -> bool {
     let networks = |spec: &ServiceSpec| -> Vec<String> {
         let task = spec.task.as_ref();

@@ -133,7 +133,8 @@ impl Control {
             // written.
             self.check_rights(&state, &planned.actions)?;
             self.record_claims(&state, &mut planned.actions, undoes != 0);
-            // An undo is recorded even if it changes nothing, so the next undo goes further back.
+            // Record an undo even if it changes nothing, so that the next undo targets the
+            // deployment before this one.
             if dry_run || (planned.actions.is_empty() && undoes == 0) {
                 return Ok(planned.shown(&state, 0));
             }
@@ -153,7 +154,8 @@ impl Control {
         unreachable!("the last attempt returns")
     }
 
-    /// Commits the actions atomically, staging them in parts if they exceed one log entry.
+    /// Commits the actions atomically. If they exceed one Raft log entry, stores them in several
+    /// parts first, then applies all parts with one final entry.
     async fn write_all(
         &self,
         state: &State,
@@ -187,15 +189,16 @@ impl Control {
             self.write(vec![StoreAction { action: Some(all) }]).await
         };
         let written = written.await;
-        // Removing the staged parts is safe even if the outcome is unknown: they still exist only
-        // if they were not applied.
+        // Clean up the stored parts. This is safe even if the commit's outcome is unknown, because
+        // a successful commit has already deleted them.
         if written.is_err() {
             self.remove_parts(&ids).await;
         }
         written
     }
 
-    /// Removes staged parts, best effort. The next large transaction removes any that remain.
+    /// Removes the stored parts of a split transaction, best effort. The next split transaction
+    /// removes any that remain.
     async fn remove_parts(&self, ids: &[String]) {
         for id in ids {
             let _ = self

@@ -35,9 +35,9 @@ pub(super) struct Transfers {
 #[derive(Debug)]
 pub(super) struct Transfer {
     _node: OwnedSemaphorePermit,
-    /// The deadline for acquiring a slot.
+    /// The deadline for acquiring one of the manager-wide concurrency permits.
     deadline: Instant,
-    /// Frees the slot of a large response when dropped.
+    /// When dropped, releases the manager-wide concurrency permit that a large response holds.
     _slot: Option<oneshot::Sender<()>>,
 }
 
@@ -68,7 +68,7 @@ impl Transfers {
         if let Some(queue) = nodes.get(node).and_then(Weak::upgrade) {
             return queue;
         }
-        // Remove the entries of idle nodes when the map is full, to avoid growing it.
+        // When the map is at capacity, remove the entries of idle nodes instead of reallocating.
         if nodes.len() == nodes.capacity() {
             nodes.retain(|_, queue| queue.strong_count() > 0);
         }
@@ -102,7 +102,8 @@ impl Transfers {
     }
 }
 
-/// Holds the slot until the returned sender is dropped, for at most [`TRANSFER_SEND_MAX`].
+/// Holds the concurrency permit until the returned sender is dropped, for at most
+/// [`TRANSFER_SEND_MAX`].
 fn free_when_sent(slot: OwnedSemaphorePermit) -> oneshot::Sender<()> {
     let (sender, sent) = oneshot::channel();
     tokio::spawn(async move {

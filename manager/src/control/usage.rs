@@ -14,10 +14,10 @@ use super::Control;
 use crate::scheduler::rebalance;
 
 /// Minimum changes in nano-CPUs, memory bytes and request count that cause a usage report to be
-/// stored. The change must also be at least 10 %, so an idle cluster writes nothing.
+/// stored. The change must also be at least 10 %. This keeps an idle cluster from writing to Raft.
 const THRESHOLDS: [u64; 3] = [20_000_000, 4 << 20, 1];
-/// Maximum size in bytes of one node's list of restricted volumes in the state. Access to volumes
-/// that do not fit is checked only by the node.
+/// Maximum stored size in bytes of one node's list of access-restricted volumes. For volumes beyond
+/// the limit, only the node checks access, not the manager.
 const RESTRICTED_BYTES: usize = 64 << 10;
 /// Maximum number of task moves per rebalance request.
 const BUDGET_MAX: u32 = 1000;

@@ -66,13 +66,13 @@ pub fn node_spec(spec: &NodeSpec) -> Result<(), Invalid> {
 /// # Errors
 /// Fails if the role is unknown, or if the access scope is invalid or is set for an admin.
 pub fn rights(rights: &Rights) -> Result<(), Invalid> {
-    /// Maximum encoded size. It is small because every node receives the roles and access scopes of
-    /// all users.
+    /// Maximum encoded size of one user's rights. Kept small because every node receives the rights
+    /// of all users.
     const BYTES_MAX: usize = 512;
     match PersonRole::try_from(rights.role) {
         Err(_) => Err(Invalid::argument(format!("unknown role {}", rights.role))),
         Ok(PersonRole::Admin) if rights.are_limited() => Err(Invalid::argument(
-            "an admin cannot have limits: use the role deploy or read",
+            "the admin role cannot be limited to labels: use the role deploy or read",
         )),
         Ok(_) if prost::Message::encoded_len(rights) > BYTES_MAX => Err(Invalid::argument(
             format!("the role's limits exceed the maximum size of {BYTES_MAX} bytes"),

@@ -84,7 +84,7 @@ impl Control {
         } else {
             if request.resume_from > read.index() {
                 return Err(Status::out_of_range(format!(
-                    "index {} is not reached yet: the latest index is {}; start again from a snapshot",
+                    "cannot resume the watch from index {}: the latest index is {}; start again from a snapshot",
                     request.resume_from,
                     read.index()
                 )));
@@ -160,7 +160,8 @@ impl Watcher {
 
     /// Returns the next chunk of the snapshot, or after the last chunk the end-of-snapshot marker.
     fn next_of_snapshot(&mut self) -> WatchMessage {
-        // The index stays 0: clients resume from it, and a partial snapshot cannot be resumed.
+        // Leave the index at 0. Clients resume from the last index that they received, and must not
+        // resume from an incomplete snapshot.
         let mut message = WatchMessage::default();
         let mut size = 0;
         while let Some(object) = self.snapshot.front() {
@@ -225,8 +226,8 @@ fn ended(error: WatchError) -> Status {
     }
 }
 
-/// Converts an object for clients, without keys, tokens and credentials. Internal objects become
-/// empty.
+/// Converts an object for clients, without keys, tokens and credentials. For a kind that clients
+/// never see, returns an empty object.
 #[must_use]
 pub fn shown(object: &AnyObject) -> Object {
     let mut object = object.into();

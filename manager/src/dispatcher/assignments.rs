@@ -6,8 +6,8 @@
 //!
 //! The effect of a batch of changes on tasks and network tables is computed once ([`Delta`]), and
 //! each node's [`NodeAssignments`] selects the changes for that node. For a node that missed some
-//! deltas, the [`Journal`] builds a combined delta that covers only that node's set. A network is
-//! scanned in full only when it is new to a node.
+//! deltas, the [`Journal`] combines them into one. A network is scanned in full only when it is new
+//! to a node.
 
 mod delta;
 mod encode;

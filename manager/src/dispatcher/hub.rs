@@ -9,8 +9,8 @@
 //! fast as agents read it, so heartbeats and requests never wait for the whole fan-out. Later
 //! changes are not queued: a session's next update is the difference between the state it last
 //! received and the newest state, so batches grow with the load. Nodes whose own tasks changed are
-//! updated first. A slow session's share of the byte limit expires, so the hub never waits for that
-//! session.
+//! updated first. An update that stays unacknowledged eventually stops counting against the byte
+//! limit, so a slow session cannot block the hub.
 
 mod info;
 mod queue;
@@ -51,12 +51,12 @@ const COMMAND_BATCH: usize = 64;
 /// An item for a session to send to its agent.
 #[derive(Debug)]
 pub(super) enum Update {
-    /// The node's complete set, or a change to it.
+    /// The node's complete assignments, or a change to them.
     Assignments {
-        /// The revision that the change starts from; `None` for the complete set.
+        /// The state revision that the change applies to; `None` for the complete assignments.
         applies_to: Option<u64>,
         results_in: u64,
-        /// Table changes, applied before `own`.
+        /// Changes to network tables. The agent applies them before the node's `own` changes.
         shared: Vec<CommonChanges>,
         own: Vec<AssignmentChange>,
     },
@@ -193,7 +193,7 @@ async fn run(
     mut leader_contact: watch::Receiver<LeaderContact>,
     cancel: CancellationToken,
 ) {
-    // While sessions are queued, store changes are not read before this time.
+    // While sessions wait for updates, the loop reads no new store changes until this time.
     let mut paused_until = Instant::now();
     loop {
         let waiting = registry.serve(Instant::now());
@@ -206,8 +206,8 @@ async fn run(
             command = commands.recv() => match command {
                 Some(command) => {
                     registry.handle(command);
-                    // Batch commands: sessions that become ready together often need the same
-                    // delta.
+                    // Handle pending commands in one batch, so that sessions that need the same
+                    // delta can share its computation.
                     for _ in 1..COMMAND_BATCH {
                         match commands.try_recv() {
                             Ok(command) => registry.handle(command),
@@ -263,7 +263,7 @@ struct Registry {
     sessions: HashMap<NodeId, Subscriber>,
     /// For each network, the nodes that use the network and have a session with this manager.
     holders: HashMap<NetworkId, BTreeSet<NodeId>>,
-    /// Cached tables as of `state`.
+    /// Cached network tables as of `state`.
     tables: Tables,
     /// The recent changes that led to `state`.
     journal: Journal,
@@ -274,7 +274,7 @@ struct Registry {
 struct Subscriber {
     session_id: SessionId,
     set: NodeAssignments,
-    /// The last revision sent.
+    /// The state revision of the last update sent to the agent.
     revision: u64,
     /// Whether the session has an update that it has not sent yet.
     sending: bool,
@@ -285,7 +285,7 @@ struct Subscriber {
     queued: Queued,
     /// Whether a [`SessionInfo`] update is pending.
     info_pending: bool,
-    /// Whether the session is told that this manager has no contact with a leader.
+    /// Whether the agent is told that this manager has no contact with the leader.
     leaderless: bool,
     queue: mpsc::Sender<Update>,
     end: oneshot::Sender<Status>,
@@ -376,7 +376,8 @@ impl Registry {
                 .reserve(&node_id, &mut entry.reservation, bytes, Instant::now());
             self.sessions.insert(node_id, entry);
         } else {
-            // The session was cancelled before it was registered.
+            // The session was cancelled during registration, so remove its node from the networks'
+            // subscriber lists.
             for network in entry.set.networks() {
                 release(&mut self.holders, network, &node_id);
             }

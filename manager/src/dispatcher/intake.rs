@@ -21,7 +21,7 @@ use super::hub::Update;
 use crate::clock::{Clock, timestamp};
 use crate::timing::RETRY;
 
-/// Capacity of the report queue. When it is full, sessions are read more slowly.
+/// Capacity of the report queue. When it is full, backpressure slows the reading from agents.
 const QUEUE: usize = if cfg!(test) { 8 } else { 1024 };
 /// Maximum number of actions per transaction.
 const ACTIONS: usize = 2000;
@@ -150,8 +150,8 @@ impl IntakeLoop {
             match proposed {
                 Ok(_) => return true,
                 Err(ProposeError::Rejected(rejection)) => {
-                    // Sessions validate reports, so the state machine rejects one only if a manager
-                    // runs a different version. Drop the rejected action.
+                    // Sessions have already validated the reports, so a rejection means that
+                    // managers run different versions. Drop the rejected action.
                     let place = (rejection.action as usize).min(actions.len() - 1);
                     let action = actions.remove(place);
                     tracing::error!(reason = %rejection.message, ?action, "an agent's report was rejected");

@@ -74,13 +74,13 @@ struct LivenessInner {
     period: watch::Sender<Duration>,
     /// Signals a report that may change a node's state.
     state_changed: Notify,
-    /// Signals that a node has applied a newer revision.
+    /// Signals that a node has applied a newer revision of its assignments.
     newer: Notify,
 }
 
 #[derive(Debug, Default)]
 struct PendingReport {
-    /// The nodes that sent a heartbeat, with the revision that each has acknowledged.
+    /// The nodes that sent a heartbeat, each with the assignment revision that it has acknowledged.
     nodes: BTreeMap<NodeId, u64>,
     left: BTreeSet<NodeId>,
 }
@@ -165,15 +165,16 @@ impl Liveness {
         self.shared.urgent.notify_one();
     }
 
-    /// Returns the newest revision that the node is known to have applied. Returns 0 if none is
-    /// known or this manager does not lead.
+    /// Returns the newest assignment revision that the node is known to have applied. Returns 0 if
+    /// none is known or this manager is not the leader.
     #[must_use]
     pub fn acknowledged(&self, node: &str) -> u64 {
         let tracker = self.shared.tracker.lock();
         tracker.as_ref().map_or(0, |tracker| tracker.revision(node))
     }
 
-    /// Waits until any node has applied a newer revision. Fires only while this manager leads.
+    /// Waits until any node has applied a newer revision of its assignments. Completes only while
+    /// this manager is the leader.
     pub(super) async fn newer(&self) {
         self.shared.newer.notified().await;
     }
@@ -211,8 +212,8 @@ impl Liveness {
     /// Waits until the cluster's heartbeat period is shorter than `period`.
     pub(super) async fn period_shortened(&self, period: Duration) {
         let mut changes = self.shared.period.subscribe();
-        // The store is read because the channel may be behind it. The sender lives as long as
-        // `self`.
+        // Read the period from the store, because the watch channel may lag behind it. `changed`
+        // cannot fail: the sender lives as long as `self`.
         while heartbeat_period(&self.shared.consensus.store().state()) >= period {
             let _ = changes.changed().await;
         }
@@ -385,7 +386,8 @@ impl Liveness {
         }
     }
 
-    /// Requeues the departures of a failed report, unless their nodes have since returned.
+    /// After a failed report, queues its "node has left" entries again, except for nodes that have
+    /// since reconnected.
     fn requeue(&self, mut reported: PendingReport) {
         let mut pending = self.shared.pending.lock();
         reported
@@ -459,7 +461,8 @@ impl Liveness {
                 () = tokio::time::sleep(cost * PAUSE_FACTOR) => {}
             }
             let silence = verdict.next;
-            // Convert to tokio's clock, which may differ from the tracker's.
+            // Convert the deadline to tokio's clock, which may differ from the heartbeat tracker's
+            // clock.
             let left = silence.map(|next| next.saturating_duration_since(now()));
             let silence = left.map(|left| tokio::time::Instant::now() + left);
             tokio::select! {
@@ -500,8 +503,8 @@ impl liveness_server::Liveness for Liveness {
                 "only managers may send liveness reports",
             ));
         };
-        // If a node was demoted and promoted again without noticing, it must rejoin the Raft group
-        // before its reports are accepted.
+        // Accept reports only from members of the Raft group. A node that was demoted and promoted
+        // again without noticing has the manager role, but must first rejoin the group.
         let state = self.shared.consensus.store().state();
         let node = state.node(&peer.node_id);
         if node.is_none_or(|node| node.manager_status.is_none()) {

@@ -53,9 +53,8 @@ struct Inner {
     cancel: CancellationToken,
 }
 
-/// The sender of a session's messages. Messages are boxed to save memory, like other large or
-/// rarely used values here: every node has a session, and a channel allocates room for 32 messages
-/// at once.
+/// The sender of a session's messages. Messages are boxed to save memory: every node has a session,
+/// and each channel allocates room for 32 messages at once.
 pub(super) type Outbound = mpsc::Sender<SessionMessage>;
 
 type SessionMessage = Result<Box<ManagerMessage>, Status>;
@@ -196,7 +195,7 @@ impl Relay {
         });
         let lost = || Status::unavailable("the node's session has just closed: try again");
         session.send(Ok(message)).await.map_err(|_| lost())?;
-        // Do not keep the session's stream open while waiting.
+        // Drop the session's sender, so that waiting here does not keep its stream open.
         drop(session);
         opening.await.map_err(|_| lost())?
     }

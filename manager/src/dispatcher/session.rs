@@ -111,14 +111,15 @@ struct Session {
     remote: Option<SocketAddr>,
     node_id: NodeId,
     outbound: Outbound,
-    /// The newest revision sent to the agent that marks an endpoint as draining. The leader may be
-    /// waiting for the agent to acknowledge it.
+    /// The newest assignment revision sent to the agent that takes an endpoint out of load
+    /// balancing. The leader may be waiting for its acknowledgement before it stops that task.
     awaited: AtomicU64,
-    /// The node's full description, kept while only part of it can be stored: until all managers
-    /// are upgraded, or until no other node has the requested hostname.
+    /// The node's full description, kept for a later write while only part of it can be stored.
+    /// This happens while some managers are too old for its fields, or another node has its
+    /// hostname.
     withheld: Mutex<Option<Box<NodeDescription>>>,
-    /// The newest revision sent to the agent. Its acknowledgement frees space in the flow-control
-    /// window.
+    /// The newest assignment revision sent to the agent. Its acknowledgement frees space in the
+    /// flow-control window.
     sent: AtomicU64,
 }
 
@@ -167,8 +168,8 @@ impl Session {
     ) -> Result<(super::hub::Registered, std::time::Duration), Status> {
         let timeout = grace(heartbeat_period(&self.store_state()));
         let first = tokio::time::timeout(timeout, inbound.message()).await;
-        let first =
-            first.map_err(|_| Status::deadline_exceeded("the agent did not register"))??;
+        let first = first
+            .map_err(|_| Status::deadline_exceeded("the agent did not register in time"))??;
         let Some(agent_message::Message::Register(register)) =
             first.and_then(|first| first.message)
         else {
@@ -217,8 +218,8 @@ impl Session {
         let state = self.newest_state().await?;
         match state.node(&self.node_id) {
             Some(_) => Ok(state),
-            // Do not return the definitive "removed" error: the node may be missing only because
-            // the state was restored from a backup.
+            // Do not mark this error as permanent, so that the agent keeps retrying: the node may
+            // be missing only because the state was restored from a backup.
             None => Err(Status::permission_denied(removed(&self.node_id))),
         }
     }

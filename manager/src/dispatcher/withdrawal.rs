@@ -24,7 +24,8 @@ use crate::timing::{BATCH_DELAY, WITHDRAWAL_EXPLAINED, WITHDRAWAL_MAX};
 /// Maximum number of nodes listed in the warning about missing acknowledgements.
 const MISSING_LOGGED: usize = 5;
 
-/// Returns the leader loop that marks tasks as withdrawn.
+/// Returns the leader loop that allows tasks to stop once nodes have taken them out of load
+/// balancing.
 pub(super) fn leader_loop(liveness: Liveness) -> LeaderLoop {
     LeaderLoop::new("withdrawal", move |context| run(context, liveness.clone()))
 }
@@ -68,8 +69,8 @@ async fn run(context: LoopContext, liveness: Liveness) {
     }
 }
 
-/// The tasks that are being removed from load balancing, each with the revision that nodes must
-/// acknowledge.
+/// The tasks that are being removed from load balancing, each with the state revision that nodes
+/// must acknowledge before the task may stop.
 #[derive(Debug, Default)]
 struct Withdrawals(BTreeMap<TaskId, Withdrawal>);
 
@@ -94,7 +95,8 @@ impl Withdrawals {
         self.0.is_empty()
     }
 
-    /// Forgets earlier proposals, which may not have been committed.
+    /// Forgets which writes were proposed, so that the next pass proposes them again. They may not
+    /// have been committed.
     fn propose_again(&mut self) {
         self.0.values_mut().for_each(|entry| entry.proposed = 0);
     }
@@ -107,9 +109,8 @@ impl Withdrawals {
         }
     }
 
-    /// Adds every task in `state` that is being removed from load balancing. The revision that
-    /// removed a task is unknown, so the revision of the task's last write serves as an upper
-    /// bound.
+    /// Tracks every task in `state` that is being removed from load balancing. The state revision
+    /// at which each removal began is unknown, so the task's last write serves as an upper bound.
     fn observe_all(&mut self, state: &State, now: Instant) {
         for task in state.tasks() {
             self.add(task, task.version(), now);
@@ -141,8 +142,8 @@ impl Withdrawals {
             let Some(task) = state.task(id).filter(|task| is_waiting(task)) else {
                 return false;
             };
-            // The agent waits for the `withdrawn` flag only if the task is running and so may have
-            // traffic.
+            // Skip a task whose write is already proposed, or that is not running: only a running
+            // task gets traffic, so only then does its agent wait for permission to stop it.
             if task.state() != TaskState::Running || entry.proposed == task.version() {
                 return true;
             }
@@ -158,7 +159,7 @@ impl Withdrawals {
             if missing.is_empty() || end <= now {
                 if !missing.is_empty() {
                     let first: Vec<&NodeId> = missing.iter().take(MISSING_LOGGED).collect();
-                    tracing::warn!(task = %id, nodes = missing.len(), ?first, "some nodes have not acknowledged the task's withdrawal; stopping it anyway");
+                    tracing::warn!(task = %id, nodes = missing.len(), ?first, "some nodes have not confirmed the task's removal from load balancing; stopping it anyway");
                 }
                 entry.proposed = task.version();
                 verdict.groups.push(vec![write(Task {
@@ -180,8 +181,8 @@ impl Withdrawals {
     }
 }
 
-/// Whether the task should stop, is attached to a network and does not have the `withdrawn` flag
-/// yet.
+/// Whether the task should stop and is attached to a network, but is not yet confirmed to be out of
+/// load balancing (the `withdrawn` flag).
 fn is_waiting(task: &Task) -> bool {
     task.desired_state > TaskState::Running as i32
         && !task.withdrawn
@@ -189,7 +190,8 @@ fn is_waiting(task: &Task) -> bool {
         && is_assigned(task)
 }
 
-/// Returns the ready nodes that load-balance on a network, with each one's acknowledged revision.
+/// Returns the ready nodes that load-balance on a network, each with the newest assignment revision
+/// that it has acknowledged.
 fn holders_of(
     state: &State,
     network: &NetworkId,

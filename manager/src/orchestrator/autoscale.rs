@@ -43,8 +43,8 @@ fn target(spec: &ServiceSpec, range: Autoscale) -> Usage {
 }
 
 /// Returns the number of tasks needed to keep each task's usage at or below the target. Usage up to
-/// 10 % above the target causes no scale-up. `placed` is the number of tasks on nodes; those
-/// without a measurement count as needed.
+/// 10 % above the target causes no scale-up. `placed` is the number of tasks assigned to nodes. A
+/// task that has not reported its usage yet is assumed to be needed.
 fn needed(used: ServiceUsage, target: Usage, replicas: u64, placed: u64) -> u64 {
     let parts = used
         .sum
@@ -104,7 +104,7 @@ impl Autoscaler {
             let mut scaled = spec.clone();
             scaled.replicate(past[0].1.min(replicas).max(needed), Some(range));
             self.0.insert(service.id.clone(), past);
-            // The state machine maintains the history, so the transaction omits it.
+            // Omit the spec history from the transaction: the state machine maintains it.
             (scaled.mode != spec.mode).then(|| Service {
                 spec: Some(scaled),
                 previous_spec: None,

@@ -67,8 +67,8 @@ fn is_met(state: &State, other: &Service, dependency: &Dependency) -> bool {
         .filter(|task| task.desired_state() <= TaskState::Running)
         .peekable();
     if wanted.peek().is_none() {
-        // No task is desired: the dependency is met if the service is scaled to 0 or has run
-        // before.
+        // The other service has no task that should be running. The dependency is still met if that
+        // service is scaled to 0 or has run before.
         let spec = other.spec.as_ref();
         let mode = spec.and_then(|spec| spec.mode).and_then(|mode| mode.mode);
         let none = matches!(mode, Some(swarm_proto::v1::service_mode::Mode::Replicated(mode)) if mode.replicas == Some(0));

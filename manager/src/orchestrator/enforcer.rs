@@ -13,8 +13,8 @@ use crate::scheduler::constraint::Constraint;
 pub(crate) fn constraints(service: &Service) -> Vec<Constraint> {
     let task = service.spec.as_ref().and_then(|spec| spec.task.as_ref());
     let placement = task.and_then(|task| task.placement.as_ref());
-    // Validated constraints always parse. One that does not is ignored here, and the scheduler
-    // reports it.
+    // Ignore a constraint that does not parse; the scheduler reports it. Validation normally
+    // rejects such constraints.
     placement
         .iter()
         .flat_map(|placement| &placement.constraints)

@@ -16,7 +16,7 @@ pub(crate) fn decide<'a>(pass: &mut Pass<'a>) -> Vec<Slot<'a>> {
     let mut by_node: HashMap<&str, Vec<&Arc<Task>>> = HashMap::new();
     for task in pass.state.tasks_of_service(&pass.service.id) {
         if task.slot != 0 && task.desired_state() != TaskState::Remove {
-            // A leftover from when the service was replicated.
+            // Remove a task that is left over from when the service was replicated.
             pass.decision.push(vec![desire(task, TaskState::Remove)]);
         } else if task.slot == 0 {
             by_node.entry(&task.node_id).or_default().push(task);

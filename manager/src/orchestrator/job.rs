@@ -52,7 +52,7 @@ pub(crate) fn decide(pass: &mut Pass<'_>, mode: Mode) {
         pass.run = run.number;
         let present = present.iter().filter(|task| task.run == run.number);
         let present = present.copied().collect();
-        // The last run takes over the slots of earlier runs.
+        // Only the latest run also handles the remaining tasks of earlier runs in its slots.
         let before = match run.number == last.number {
             true => earlier.clone(),
             false => Vec::new(),
@@ -103,7 +103,7 @@ fn begin_due(pass: &mut Pass<'_>) -> Option<Service> {
 }
 
 fn write(pass: &mut Pass<'_>, service: Service) {
-    // Omit the history: the state machine maintains it, and it may be larger than a transaction.
+    // Omit the spec history: the state machine maintains it, and it may not fit into a transaction.
     let service = Service {
         previous_spec: None,
         history: Vec::new(),
@@ -195,12 +195,14 @@ fn on_nodes<'a>(
     {
         pass.decision.push(vec![desire(task, TaskState::Shutdown)]);
     }
-    // Without an eligible node, the run waits for one.
+    // Require at least one slot, so that a run without an eligible node waits instead of
+    // completing.
     let wanted = slots.len().max(1) as u64;
     (slots, wanted)
 }
 
-/// Derives the run's state from its slots. It has ended when all slots exist and are finished.
+/// Derives a job run's state from its slots. The run has ended when all slots exist and are
+/// finished.
 fn outcome(run: &JobRun, slots: &[Slot<'_>], wanted: u64, now: Duration) -> JobRun {
     let has_ended = slots.len() as u64 >= wanted && slots.iter().all(|slot| slot.finished);
     if !has_ended {

@@ -18,7 +18,7 @@ pub(crate) fn decide<'a>(pass: &mut Pass<'a>, slots: &[Slot<'a>]) {
         return;
     }
     follow_tasks(pass);
-    // If all replacements failed, cancel a move that was only for rebalancing.
+    // Cancel a rebalancing move if all its replacement tasks failed; the old task keeps running.
     for slot in slots
         .iter()
         .filter(|slot| slot.moves && slot.clean.is_none() && !slot.touched)
@@ -36,8 +36,8 @@ pub(crate) fn decide<'a>(pass: &mut Pass<'a>, slots: &[Slot<'a>]) {
     }
     let busy = match move_order(pass.service) {
         UpdateOrder::StartFirst => slots.iter().filter(|slot| has_old_and_new(slot)).count(),
-        // Count against the parallelism every replica that is missing for any reason, and every
-        // replica that an update may stop.
+        // The parallelism limits how many replicas may be unavailable, so count every replica that
+        // is missing for any reason or that a rolling update may stop.
         UpdateOrder::StopFirst => slots
             .iter()
             .filter(|slot| {
@@ -57,9 +57,9 @@ pub(crate) fn decide<'a>(pass: &mut Pass<'a>, slots: &[Slot<'a>]) {
     }
 }
 
-/// Takes tasks that are kept on a down node out of load balancing, and puts them back when the node
-/// returns. If no other task is serving, they remain in load balancing, because the node may have
-/// lost contact only with the managers.
+/// Takes tasks that keep their slot on a down node out of load balancing, and puts them back when
+/// the node returns. If the service has no other serving task, they stay in load balancing: the
+/// node may have lost contact only with the managers and still be serving.
 pub(crate) fn sideline(pass: &mut Pass<'_>, slots: &[Slot<'_>]) {
     let (state, now) = (pass.state, pass.now);
     let excuse = |task: &Task| {

@@ -37,7 +37,8 @@ pub fn kept_until(state: &State, task: &Task, now: Duration) -> Option<Duration>
 /// node stops the task by itself (`--on-silence stop`). Ignores the task's desired state, which the
 /// node may not have received.
 pub(crate) fn runs_until(state: &State, task: &Task) -> Option<Duration> {
-    // The node follows the task's own spec, even if the service's has changed.
+    // Use the task's copy of the spec, which the node follows even if the service has changed
+    // since.
     let own = task.spec.as_ref()?;
     let after = own
         .stops_after()

@@ -33,7 +33,7 @@ pub(crate) fn decide(
         restart::history_needed(&restart::policy(service))
     });
     let limit = usize::try_from(limit).unwrap_or(usize::MAX).max(needed);
-    // Volume affinity ends when the service is removed or no longer has volumes.
+    // Slots are tied to the nodes with their volumes only while the service exists and has volumes.
     let affinity = service.filter(|service| {
         let spec = service.spec.as_ref().and_then(|spec| spec.task.as_ref());
         let container = spec.and_then(|spec| spec.container.as_ref());
@@ -58,8 +58,8 @@ pub(crate) fn decide(
         if touched.contains(&task.id) {
             continue;
         }
-        // Keep the completed tasks of a job's latest or still running run. Otherwise their work
-        // would be repeated.
+        // Keep the completed tasks of a job's latest run and of runs in progress. Without them,
+        // their slots would look unfinished and run again.
         let counts = |service: &Arc<Service>| {
             let last = service.current_run().map(|run| run.number);
             let goes_on = |run: &JobRun| run.state() == RunState::Running;
@@ -95,8 +95,8 @@ pub(crate) fn decide(
     }
 }
 
-/// Removes standalone containers' attachments whose node is gone, or has been down for so long that
-/// their addresses are released.
+/// Removes the network attachments of standalone containers, and so frees their addresses, if their
+/// node was removed or has been down for too long.
 pub(crate) fn decide_attachments(state: &State, now: Duration, decision: &mut Decision) {
     for attachment in state.tasks_of_service("") {
         let node = state.node(&attachment.node_id);
@@ -117,7 +117,8 @@ struct History<'a> {
 
 impl History<'_> {
     fn trim(mut self, limit: usize, decision: &mut Decision) {
-        // A slot without a live task keeps its last task, as the record that the slot has finished.
+        // A slot without a live task keeps at least its last task. Otherwise the slot would look
+        // new and be started again.
         let keep = limit.max(usize::from(!self.live));
         let Some(surplus) = self.past.len().checked_sub(keep) else {
             return;

@@ -18,7 +18,7 @@ pub(crate) fn decide<'a>(pass: &mut Pass<'a>, replicas: u64) -> Vec<Slot<'a>> {
         if task.desired_state() == TaskState::Remove {
             leaving.entry(task.slot).or_default().push(task);
         } else if task.slot == 0 {
-            // A leftover from when the service was global.
+            // Remove a task that is left over from when the service was global.
             pass.decision.push(vec![desire(task, TaskState::Remove)]);
         } else {
             slots.entry(task.slot).or_default().push(task);
@@ -73,7 +73,7 @@ fn surplus(state: &State, slots: &BTreeMap<u64, Vec<&Arc<Task>>>, count: usize) 
         .map(|(_, number)| number.0)
         .take(count)
         .collect();
-    // Always take from the node with the most remaining slots.
+    // Remove each slot from the node that has the most remaining slots.
     let mut nodes: std::collections::BinaryHeap<_> = by_node
         .into_values()
         .map(|numbers| (numbers.len(), numbers.last().copied(), numbers))

@@ -85,7 +85,7 @@ pub(crate) fn next(
     } else {
         last.restarts
     };
-    // Without a window, attempts are counted forever, so the count is never reset.
+    // With a maximum number of attempts but no window, the restart count is never reset.
     let counts_for_ever = policy.max_attempts > 0 && window.is_zero();
     let counted = if counts_for_ever {
         last.restarts
@@ -98,12 +98,12 @@ pub(crate) fn next(
     }
 }
 
-/// Whether the task failed before its program started, so that a retry may succeed once the missing
-/// resource exists.
+/// Whether the task failed before its program started, for example because its image was missing.
 pub(crate) fn was_rejected(task: &Task) -> bool {
     let status = task.status.as_ref();
     let container = status.and_then(|status| status.container.as_ref());
-    // A program that exits immediately may never be reported as running.
+    // Check the exit code too: a program that exits immediately may never be reported as running,
+    // although it did start.
     let exited = container.is_some_and(|container| container.exit_code != 0);
     ended_by_itself(task)
         && task.state() != TaskState::Complete
@@ -111,8 +111,8 @@ pub(crate) fn was_rejected(task: &Task) -> bool {
         && !exited
 }
 
-/// Returns when the task's restart delay ends. Returns `None` if the task was created by a leader
-/// whose clock was ahead.
+/// Returns when the task's restart delay ends. Returns `None` if there is no delay, or if the
+/// task's creation time is in the future, which means that its timestamps came from a wrong clock.
 pub(crate) fn was_held_until(task: &Task, now: Duration) -> Option<Duration> {
     let knows = created_at(task) <= now + CLOCK_SKEW_MAX;
     task.not_before.as_ref().map(since_epoch).filter(|_| knows)
@@ -126,9 +126,9 @@ fn ran_stably(policy: &RestartPolicy, task: &Task) -> bool {
     ran_for(task).is_some_and(|ran| ran >= stable_after)
 }
 
-/// Counts the slot's consecutive early exits, including `last`. Returns 0 if `last` was rejected or
-/// ran stably. The count cannot exceed the number of old tasks kept, which is enough to reach the
-/// maximum backoff.
+/// Counts the slot's consecutive early exits, including `last`. Returns 0 if `last` never started
+/// or ran long enough to count as stable. The count is limited by the task history, which is long
+/// enough to reach the maximum backoff.
 fn crashes(policy: &RestartPolicy, last: &Task, slot: &[&Arc<Task>]) -> u32 {
     if was_rejected(last) || ran_stably(policy, last) {
         return 0;

@@ -73,15 +73,16 @@ pub(crate) async fn run(context: LoopContext) {
 #[derive(Debug, Default)]
 struct WorkQueue {
     dirty: BTreeSet<ServiceId>,
-    /// Services with a rejected decision. They are retried at the next change, or at `again_at` at
-    /// the latest, but not immediately: a decision that is always rejected would spin.
+    /// Services whose last write the state machine rejected. They are retried at the next change,
+    /// or at `again_at` at the latest. Retrying at once would busy-loop if the write is always
+    /// rejected.
     refused: BTreeSet<ServiceId>,
     again_at: Option<Instant>,
     /// Wake-up timers on the monotonic clock. When one fires, the service is reconciled against the
     /// wall clock.
     timers: BTreeSet<(Instant, ServiceId)>,
     timer_of: BTreeMap<ServiceId, Instant>,
-    /// For each service name, the services that wait for it.
+    /// For each service name, the services to reconcile when that service's tasks change.
     waiting: BTreeMap<String, BTreeSet<ServiceId>>,
 }
 

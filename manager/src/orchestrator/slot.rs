@@ -39,8 +39,8 @@ struct Succession {
     /// The successor's restart count.
     restarts: u32,
     not_before: Option<Duration>,
-    /// Set if the previous task was rejected. The successor is then not prepared during the restart
-    /// delay, because it would be rejected too.
+    /// Set if the node rejected the previous task. The successor then waits out the restart delay
+    /// before it is prepared (image pull, container creation), which would otherwise fail again.
     refused: Option<Reason>,
 }
 
@@ -118,7 +118,7 @@ impl<'a> Pass<'a> {
         dirty::is_dirty(task, self.service, &self.compared)
     }
 
-    /// Whether the task keeps its slot although its node is down.
+    /// Whether the task keeps its slot, instead of being replaced, although its node is down.
     pub(crate) fn keeps(&mut self, task: &Task) -> bool {
         let until = node_down::kept_until(self.state, task, self.now);
         until.inspect(|until| self.decision.wake(*until)).is_some()
@@ -313,7 +313,8 @@ impl<'a> Pass<'a> {
         let status = new.status.as_ref();
         let waits = status.and_then(|status| status.reason.as_ref());
         let held = [RESTART_DELAYED, WAITS_FOR_SERVICE];
-        // Stopping a moving task would free room only on the node that it is leaving.
+        // Stop the old task early if the new one cannot be scheduled. That does not help if the old
+        // task is leaving its node, because it would free room only there.
         let has_no_place = !enforcer::is_moving(self.state, old, &self.constraints)
             && new.node_id.is_empty()
             && waits.is_some_and(|reason| !held.contains(&reason.code.as_str()));
@@ -329,8 +330,8 @@ impl<'a> Pass<'a> {
         }
     }
 
-    /// Whether two tasks of a slot may conflict over a slot address, a host port or the per-node
-    /// replica limit.
+    /// Whether a slot's old and new task may conflict over a fixed IP address, a host port or the
+    /// per-node replica limit.
     fn conflicts_with_old_task(&self) -> bool {
         let spec = self.service.spec.as_ref();
         let task = spec.and_then(|spec| spec.task.as_ref());
@@ -356,7 +357,8 @@ impl<'a> Pass<'a> {
     /// Returns the most recent replacement task that failed while the old task kept running
     /// (start-first). The replacement is retried after the restart delay.
     fn failed_beside(&self, slot: &Slot<'a>) -> Option<&'a Arc<Task>> {
-        // The predecessors of a moving task have the same spec, but are not failed replacements.
+        // When the current task is being moved to another node, consider only newer tasks. Older
+        // ones have the same spec too, but are not failed replacements.
         let is_later =
             |task: &&Arc<Task>| !slot.moves || slot.dirty.is_none_or(|old| old.id != task.id);
         let mut newest_first = slot.tasks.iter().rev().copied().take_while(is_later);
@@ -377,7 +379,8 @@ impl<'a> Pass<'a> {
     /// predecessor has ended.
     fn release(&mut self, task: &Arc<Task>, slot: &Slot<'_>) -> Option<StoreAction> {
         if let Some(held) = &self.held {
-            // A change of the dependency triggers a new pass. Update the reason if it has changed.
+            // A change of the dependency triggers a new pass, so no timer is needed. Only update
+            // the reason in the task's status, if it has changed.
             let status = task.status.as_ref();
             let stored = status.and_then(|status| status.reason.as_ref());
             let has_changed = stored.is_some_and(|stored| stored.message != held.message);
@@ -398,13 +401,14 @@ impl<'a> Pass<'a> {
         if blocked {
             return None; // The predecessor's end triggers a new pass.
         }
-        // `was_held_until` ignores a start time that was written by a clock that was ahead.
+        // Wait for the restart delay, unless its end time came from a leader whose clock was ahead.
         match restart::was_held_until(task, self.now) {
             Some(at) if at > self.now => {
                 self.decision.wake(at);
                 None
             }
-            // The old task runs until this one is ready.
+            // In a stop-first update, only prepare the new task. The old one is stopped once the
+            // new one is ready.
             _ if slot
                 .dirty
                 .is_some_and(|old| self.order_for(old) == UpdateOrder::StopFirst) =>
@@ -441,8 +445,8 @@ impl<'a> Pass<'a> {
             }),
             Next::After { delay, restarts } => {
                 let refused = restart::was_rejected(last);
-                // If the task was rejected during its restart delay, its successor must still wait
-                // until that delay ends.
+                // If the node rejected the task while preparing it during its restart delay, the
+                // successor must also wait until that delay ends.
                 let held_until = restart::was_held_until(last, self.now).filter(|_| refused);
                 let at = (self.now + delay).max(held_until.unwrap_or_default());
                 Some(Succession {
@@ -460,9 +464,11 @@ impl<'a> Pass<'a> {
             not_before,
             refused,
         } = succession;
-        // A service that waits for a dependency has not run any task yet.
+        // Otherwise report the unmet dependency, if any. The two reasons do not overlap, because a
+        // service that waits for a dependency has not run any task yet.
         let refused = refused.or_else(|| self.held.clone());
-        // A prepared task already holds its address, so do not prepare it while the old one runs.
+        // Preparing a task configures its IP address, so a task with a fixed address must not be
+        // prepared while the old task runs.
         let refused = refused.or_else(|| {
             (waits && self.has_slot_addresses()).then(|| Reason {
                 code: RESTART_DELAYED.to_owned(),
@@ -528,7 +534,7 @@ impl<'a> Pass<'a> {
     }
 }
 
-/// Builds the reason why the successor of a rejected task waits.
+/// Builds the status reason that explains why the successor of a rejected task is waiting.
 fn retry_reason(last: &Task, at: Duration, now: Duration) -> Reason {
     let refusal = last.status.as_ref().map_or("", |status| &status.err);
     Reason {

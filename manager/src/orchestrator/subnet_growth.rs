@@ -12,7 +12,8 @@ use super::view::update;
 use crate::leader::{ActionGroup, Feed, LoopContext};
 use crate::timing::RETRY;
 
-/// Percentage of used addresses at which a network grows; below the warning threshold of 80.
+/// Percentage of used addresses at which a network gets another subnet. Lower than the 80 % at
+/// which users are warned that the network is nearly full.
 const GROWS_AT: u128 = 75;
 
 /// Returns the update that adds a subnet, if the network needs one and the pool has room. A network
@@ -23,7 +24,7 @@ fn decide(state: &State, network: &Network) -> Option<ActionGroup> {
         !spec.ingress && !spec.no_ipv4 && given.all(|pool| is_ipv6(&pool.subnet))
     });
     let (used, all) = is_from_pool.then(|| state.ipv4_usage(&network.id))?;
-    // An older agent would give its containers no route to the new subnet.
+    // Do not add a subnet while any agent is too old to give its containers a route to it.
     if used * 100 < all * GROWS_AT || state.node_older_than(level::NETWORKS).is_some() {
         return None;
     }
@@ -43,7 +44,8 @@ fn all(state: &State) -> BTreeSet<String> {
     state.networks().map(|network| network.id.clone()).collect()
 }
 
-/// Adds to `due` the networks that may need, or now be able, to grow after an event.
+/// Adds to `due` the networks to check after an event: those that may now need another subnet, or
+/// may now be able to get one.
 fn note(due: &mut BTreeSet<String>, state: &State, event: &Event) {
     let level = |node: &Node| node.description.as_ref().map(|known| known.feature_level);
     match event {

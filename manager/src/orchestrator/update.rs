@@ -1,8 +1,8 @@
 //! Rolling updates and rollbacks: replaces outdated tasks a few slots at a time and reports
 //! progress.
 //!
-//! Level-triggered: which tasks are dirty, starting or failed is read from the tasks, so a new
-//! leader continues where the old one stopped.
+//! Level-triggered: progress is derived from the tasks themselves (outdated, starting or failed),
+//! so a new leader continues where the old one stopped.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -97,7 +97,8 @@ pub(crate) fn decide<'a>(pass: &mut Pass<'a>, slots: &[Slot<'a>]) {
                 let message = format!("{} paused {why}", operation.what);
                 return set_status(pass, &status, operation.paused, message);
             }
-            // A tolerated failure does not block the other slots.
+            // Failures within the allowed failure ratio must not block the update of the other
+            // slots.
             let failed: HashSet<&str> = failed.iter().map(|task| task.id.as_str()).collect();
             let has_failed = |slot: &Slot<'_>| {
                 let mut tasks = slot.tasks.iter();
@@ -145,7 +146,7 @@ pub(crate) fn decide<'a>(pass: &mut Pass<'a>, slots: &[Slot<'a>]) {
                 spec_version: service.spec_version,
                 ..UpdateStatus::default()
             };
-            // An automatic rollback already has a message with its cause.
+            // Keep the status message of an automatic rollback, because it states the cause.
             let known = service.update_status.as_ref();
             let known = known.filter(|_| is_rolling_back(service));
             let message = match (known, service.rolled_back) {
@@ -209,7 +210,7 @@ fn roll_back(
 }
 
 fn set_status(pass: &mut Pass<'_>, before: &UpdateStatus, state: UpdateState, message: String) {
-    // Omit the history: the state machine maintains it, and it may be larger than a transaction.
+    // Omit the spec history: the state machine maintains it, and it may not fit into a transaction.
     let mut service = Service {
         previous_spec: None,
         history: Vec::new(),
@@ -229,8 +230,8 @@ fn set_status(pass: &mut Pass<'_>, before: &UpdateStatus, state: UpdateState, me
         .push(vec![update(object::Object::Service(service))]);
 }
 
-/// Whether the slot's last task has an outdated spec and has ended without the restart policy
-/// allowing a restart.
+/// Whether the slot's last task has an outdated spec, has ended, and may not be restarted under the
+/// restart policy.
 fn is_finished_dirty(pass: &Pass<'_>, slot: &Slot<'_>) -> bool {
     slot.finished && slot.tasks.last().is_some_and(|task| pass.is_dirty(task))
 }

@@ -12,13 +12,13 @@ use swarm_store::State;
 
 use crate::clock::since_epoch;
 
-/// Whether the task is desired and has not ended.
+/// Whether the task has neither ended nor been told to stop.
 #[must_use]
 pub fn is_live(task: &Task) -> bool {
     is_wanted(task) && !is_terminal(task.state())
 }
 
-/// Whether the task's desired state is running or earlier.
+/// Whether the task has not been told to stop: its desired state is Running or an earlier state.
 #[must_use]
 pub fn is_wanted(task: &Task) -> bool {
     task.desired_state() <= TaskState::Running
@@ -94,8 +94,8 @@ pub(crate) fn occupies(state: &State, task: &Task) -> bool {
 
 /// Whether the task has its slot's fixed IP address on a macvlan network. The task may still
 /// respond at that address while its node is marked down, so the address stays taken until the node
-/// is removed. Overlays need no such rule, because the endpoint tables determine which task has an
-/// address.
+/// is removed. On an overlay, the managers decide where an address is routed, so it can be reused
+/// at once.
 fn keeps_address(state: &State, task: &Task) -> bool {
     let mut networks = task.spec.iter().flat_map(|spec| &spec.networks);
     state.node(&task.node_id).is_some()

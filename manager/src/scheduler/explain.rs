@@ -79,7 +79,7 @@ pub(crate) fn of_node(needs: &Needs, obstacle: Obstacle, info: &NodeInfo) -> Str
             let mut taken = taken.iter().flat_map(|known| &known.taken_ports);
             let holder = taken.find(|taken| taken.port == port);
             let holder = holder.map_or("another task", |taken| taken.holder());
-            format!("port {port} is taken: {holder} has it")
+            format!("port {port} is in use by {holder}")
         }
         Obstacle::MaxReplicas => format!(
             "the node has {} tasks of the service, the maximum per node",

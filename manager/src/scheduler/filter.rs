@@ -20,7 +20,7 @@ pub(crate) type HostPort = (i32, u32);
 /// The first reason found why a node cannot run a task.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Obstacle {
-    /// The node is not ready, or was removed.
+    /// The node is not in the Ready state, or was removed.
     Down,
     Paused,
     Drained,

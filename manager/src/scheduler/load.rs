@@ -10,8 +10,8 @@ use super::HashMap;
 const FULL: u64 = 200;
 /// The granularity of load scores, equal to 5 % utilization. Smaller differences are noise.
 pub(super) const STEP: u32 = 10;
-/// The load score (90 % utilization) at which a node is chosen last, even for a service that has no
-/// task on it.
+/// The load score (90 % utilization) from which a node is chosen last, even if spreading a
+/// service's tasks would favor it.
 const OVERLOADED: u32 = 180;
 
 /// The CPU and memory in use on one node.
@@ -48,8 +48,8 @@ impl Load {
     }
 }
 
-/// The usage of each service over all nodes. Includes down nodes, whose last report predicts the
-/// usage of their tasks' replacements.
+/// The resource usage of each service over all nodes. Includes the last reports of down nodes, as
+/// an estimate for the tasks that replace theirs.
 #[derive(Debug, Default)]
 pub(super) struct Measured(HashMap<String, ServiceUsage>);
 

@@ -59,11 +59,11 @@ enum TaskSeen {
 
 #[derive(Debug, Default)]
 struct WaitingGroup {
-    /// Tasks in order of arrival. Entries for which [`waits`] is false are stale.
+    /// Pending tasks in order of arrival. May contain stale entries, for which [`waits`] is false.
     queue: VecDeque<Arc<Task>>,
     /// The number of entries that are not stale.
     live: usize,
-    /// Whether anything changed since the group was last tried.
+    /// Whether anything changed since the scheduler last tried to place these tasks.
     fresh: bool,
 }
 
@@ -160,8 +160,8 @@ impl Scheduler {
 
     pub(super) fn task_changed(&mut self, old: Option<&Arc<Task>>, new: Option<&Arc<Task>>) {
         let Some(task) = new.or(old) else { return };
-        // Most events leave a task's resources unchanged, including the event for this scheduler's
-        // own assignment.
+        // Detect events that do not change which resources the task holds. Most are of this kind,
+        // including those caused by this scheduler's own assignments.
         let echo = new.is_some_and(|new| self.holds_the_same(new));
         if echo && !(Bug::PlacedTwice.enabled() && new.is_some_and(|new| is_pending(new))) {
             return;
@@ -294,7 +294,7 @@ impl Scheduler {
                 }
             }
         }
-        // Freed resources matter only if tasks are pending, which is rare.
+        // Retry the pending tasks, if there are any: the freed resources may let them fit.
         self.try_all |= !self.waiting.is_empty();
     }
 
@@ -368,7 +368,7 @@ fn is_pending(task: &Task) -> bool {
 }
 
 fn group_key(task: &Task) -> GroupKey {
-    // A task without a service is a group of its own.
+    // Pending tasks are grouped by service; a task without a service forms its own group.
     let owner = if task.service_id.is_empty() {
         &task.id
     } else {

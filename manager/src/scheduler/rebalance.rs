@@ -24,7 +24,8 @@ use crate::leader::LoopContext;
 use crate::orchestrator::move_order;
 use crate::orchestrator::view::{is_good, is_live, update};
 
-/// Returns the service's tasks if it is stable, has no volumes, and keeps serving during a move.
+/// Returns the service's tasks if they may be moved: all are healthy, no update is in progress, the
+/// service has no volumes, and it would keep serving during a move.
 fn movable<'a>(state: &'a State, service: &Service) -> Option<Vec<&'a Arc<Task>>> {
     let spec = service.spec.as_ref()?;
     let replicas = spec.replicated()?.replicas.unwrap_or(1);
@@ -43,7 +44,7 @@ fn movable<'a>(state: &'a State, service: &Service) -> Option<Vec<&'a Arc<Task>>
         && tasks.iter().all(|task| is_good(task) && !task.moving);
     let serves_on = move_order(service) == UpdateOrder::StartFirst
         || (1..replicas).contains(&spec.update.map_or(1, |config| config.parallelism));
-    // Data that a task writes to its node would be left behind.
+    // Do not move a task with a writable mount: its data would stay on the old node.
     let mut mounts = spec
         .task
         .as_ref()?
@@ -85,7 +86,8 @@ pub(crate) fn skipped(state: &State) -> impl Iterator<Item = SkippedService> {
     })
 }
 
-/// Simulates moving the task in `mirror`, and keeps the move if it balances the nodes better.
+/// Simulates moving the task in `mirror`, a scratch copy of the scheduler, and keeps the move if it
+/// balances the nodes better.
 fn try_move(
     mirror: &mut Scheduler,
     task: &Arc<Task>,
@@ -189,7 +191,7 @@ pub(crate) fn plan(state: &State, budget: usize, now: Duration) -> Vec<Move> {
             let Some(task) = tasks.pop().filter(|_| moves.len() < budget) else {
                 return false;
             };
-            // The replacement gets the service's current constraints.
+            // Use the service's current constraints, because the replacement task will have those.
             let spec = state
                 .service(service)
                 .and_then(|service| service.spec.as_ref()?.task.clone());

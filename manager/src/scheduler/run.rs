@@ -31,7 +31,8 @@ pub(crate) async fn run(context: LoopContext) {
                 continue;
             }
             // If a write was rejected, or the state machine skipped an assignment, the task has
-            // changed meanwhile. The change feed will deliver that change.
+            // changed meanwhile. No retry is needed: that change arrives as an event and triggers a
+            // new pass.
             for action in refused.into_iter().flatten() {
                 match action.action {
                     Some(store_action::Action::AssignTasks(decided)) => {

@@ -91,7 +91,8 @@ pub(crate) struct Rank {
     room: u32,
 }
 
-/// The key increment for one more task: adds 1 to both the service's count and the load.
+/// The amount by which one more task increases a node's packed sort key: 1 for the service's task
+/// count (upper 32 bits) and 1 for the load (lower 32 bits).
 const ONE_MORE: u64 = (1 << 32) + 1;
 
 impl Rank {

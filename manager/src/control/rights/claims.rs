@@ -1,8 +1,8 @@
-//! Maintains a service's volume claims: records of which volumes it mounts on behalf of a deployer
-//! (a user with the deploy role). Performs no I/O.
+//! Maintains a service's volume claims. A claim records that a user with the deploy role added a
+//! volume mount, so that nodes limit the mount to that user's volumes. Performs no I/O.
 //!
-//! A claim persists through later writes and rollbacks, including those of admins: restarting a
-//! service must not give it access to a volume that a node previously denied it.
+//! A claim persists through later writes and rollbacks, even by admins: otherwise restarting a
+//! service could give it a volume that a node had refused to mount.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,9 +20,9 @@ use super::effects::{Effects, rollback_target};
 use super::is_only_scaled;
 use super::volumes::Volumes;
 
-/// Sets the volume claims of the services that `actions` write. Also adds updates for other
-/// services whose secrets or configs a non-admin user changes. `is_undo` means that the actions
-/// restore a stack's earlier specs.
+/// Sets the volume claims (records of which user added each mount) of the services that `actions`
+/// write. If a non-admin user changes a secret or config, also adds updates for the services that
+/// use it. `is_undo` means that the actions restore a stack's earlier specs.
 pub(in crate::control) fn record(
     state: &State,
     principal: &Principal,
@@ -65,8 +65,8 @@ pub(in crate::control) fn record(
             _ => {}
         }
     }
-    // A job is not updated when one of its secrets or configs changes, but its next run reads the
-    // new data, so it also needs volume claims.
+    // Changing a secret or config does not update the jobs that use it. Their next run still reads
+    // the user's data, so restrict their mounts to that user's volumes too.
     for old in fed.into_values() {
         let mut new = Service {
             previous_spec: None,
@@ -102,8 +102,8 @@ fn with_new_files<'a>(state: &'a State, actions: &[StoreAction]) -> BTreeMap<&'a
     users.map(|user| (user.id.as_str(), &**user)).collect()
 }
 
-/// Records the user's access scope as a claim on every volume in the new spec, and in the spec that
-/// a rollback would restore. Volumes that the service already mounts keep their claims.
+/// Restricts each volume mount to the user's access scope by recording a volume claim. Covers the
+/// new spec and the spec that a rollback would restore. Existing mounts keep their claims.
 fn by_deployer(
     state: &State,
     volumes: &Volumes<'_>,
@@ -132,8 +132,8 @@ fn by_deployer(
     new.volume_claims = claims.into_values().collect();
 }
 
-/// Updates the volume claims for an admin's write. Drops the claims of volumes that the admin adds.
-/// Drops the claims of all mounted volumes if the spec is privileged, because only admins can
+/// Updates the volume claims (per-user mount restrictions) for an admin's write. Mounts that the
+/// admin adds are unrestricted. So are all mounts of a privileged spec, because only admins can
 /// change such a spec.
 fn by_admin(state: &State, old: Option<&Service>, new: &mut Service, is_undo: bool) {
     let Some(spec) = new.spec.as_ref().filter(|_| !new.volume_claims.is_empty()) else {
@@ -148,9 +148,11 @@ fn by_admin(state: &State, old: Option<&Service>, new: &mut Service, is_undo: bo
     new.volume_claims.retain_mut(|claim| {
         let had = mounts(old.and_then(|old| old.spec.as_ref()), &claim.source);
         let has = mounts(Some(spec), &claim.source);
-        // If the admin removes the mount, the user loses the access inherited from it.
+        // If an admin removes the mount, revoke the access that the user had only because the
+        // service already mounted the volume.
         claim.inherited &= has || !had;
-        // If the admin relabels the service for another team, the claim follows the new labels.
+        // If the admin relabels the service for another team, restrict the mount to that team's
+        // volumes instead.
         for (key, value) in &mut claim.limits {
             if let Some(label) = labels.and_then(|labels| labels.get(key)) {
                 value.clone_from(label);
@@ -160,7 +162,8 @@ fn by_admin(state: &State, old: Option<&Service>, new: &mut Service, is_undo: bo
     });
 }
 
-/// Drops the claims of volumes that no version of the service mounts.
+/// Drops the volume claims (per-user mount restrictions) for volumes that neither the current nor
+/// any earlier spec mounts.
 fn forget_unused(old: Option<&Service>, new: &mut Service) {
     if new.volume_claims.is_empty() {
         return;

@@ -9,11 +9,12 @@ use swarm_proto::v1::{
 use swarm_proto::{privileges, volumes};
 use swarm_store::{State, files_of};
 
-/// Stands for the task's slot in a [`NamedVolume::name`]. No volume name contains it.
+/// Placeholder for the task's slot number in a [`NamedVolume::name`]. No real volume name contains
+/// this character.
 const SLOT: &str = "#";
 
-/// The privileges and objects that a service spec gives its tasks access to. Authorization checks
-/// these.
+/// The privileges and objects that a service's tasks can access under a spec. These are what a user
+/// must be authorized for.
 #[derive(Debug, Default)]
 pub(super) struct Effects<'a> {
     /// The first setting that gives the service control over a node or the nodes' LAN.
@@ -61,22 +62,22 @@ impl<'a> Effects<'a> {
     }
 }
 
-/// Returns a description of the network's type if only admins may create, change, remove and use
-/// it.
+/// Returns the kind of network, for error messages, if the network is reserved for admins. Other
+/// users may not create, change, remove or use such a network.
 pub(super) fn admin_network(network: &Network) -> Option<&'static str> {
     if network.is(|spec| spec.ingress) {
         Some("the ingress network")
     } else if network.kind() == Driver::Macvlan {
         Some("a macvlan network")
     } else {
-        // With a routed network, nodes receive the LAN traffic for any address in the network's
-        // subnets.
+        // A routed network is reserved for admins because its creator could attract the LAN's
+        // traffic for any address in its subnets.
         (network.is(NetworkSpec::is_routed)).then_some("a network with routed addresses")
     }
 }
 
-/// Returns the spec that the orchestrator would restore if the update to `new` fails. That
-/// automatic rollback has no authorization check of its own.
+/// Returns the spec that the orchestrator would restore if this update fails. It must be authorized
+/// in advance, because an automatic rollback is not checked.
 pub(super) fn rollback_target<'a>(
     old: Option<&'a Service>,
     new: &Service,
@@ -96,7 +97,8 @@ pub(super) fn rollback_target<'a>(
 pub(super) struct NamedVolume<'a> {
     /// The mount's source, with templates unexpanded.
     pub(super) source: &'a str,
-    /// The expanded name, with [`SLOT`] for the slot and markers for other per-task values.
+    /// The name with templates expanded. [`SLOT`] stands for the slot number, and other
+    /// placeholders for the remaining values that differ per task.
     pub(super) name: String,
 }
 
@@ -111,8 +113,8 @@ impl<'a> NamedVolume<'a> {
         }
     }
 
-    /// Whether a task would mount the volume `name`, as far as the spec shows. Nodes check the
-    /// names that depend on other per-task values.
+    /// Whether a task would mount the volume `name`, for any slot number. Names that depend on
+    /// other per-task values cannot be matched here; the nodes check those.
     pub(super) fn matches(&self, name: &str) -> bool {
         let rest = (self.name.split_once(SLOT)).and_then(|(before, _)| name.strip_prefix(before));
         let rest = rest.unwrap_or_default();

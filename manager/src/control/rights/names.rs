@@ -18,8 +18,8 @@ pub(super) struct Names<'a> {
     rights: &'a Rights,
     /// The user's name prefix, such as "shop_"; empty for a user without an access scope.
     prefix: String,
-    /// The known name prefixes that start with `prefix` and are longer, each with whether it
-    /// belongs to this user.
+    /// The longer name prefixes in use that start with `prefix`, such as "shop_eu_". The value is
+    /// true if the longer prefix also belongs to this user.
     longer: OnceCell<BTreeMap<String, bool>>,
 }
 
@@ -59,8 +59,8 @@ impl<'a> Names<'a> {
             .map_err(|why| format!("the name of volume {name} {why}"))
     }
 
-    /// Checks that the user may use a name. A name belongs to the owner of its longest known
-    /// prefix.
+    /// Checks that the user may use a name. If several teams' prefixes match the name, it belongs
+    /// to the team with the longest one.
     fn check(&self, name: &str) -> Result<(), String> {
         if !self.rights.are_limited() {
             return Ok(());

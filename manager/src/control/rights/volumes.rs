@@ -33,8 +33,8 @@ impl<'a> Volumes<'a> {
         }
     }
 
-    /// Checks that the user may mount `volume` in the service `old` (`None` for a new service).
-    /// `kept` means that the service's current spec already mounts the volume.
+    /// Checks that the user may mount `volume`. `old` is the service before the update, or `None`
+    /// if it is being created. `kept` means that its current spec already mounts the volume.
     pub(super) fn check(
         &self,
         old: Option<&Service>,
@@ -53,7 +53,8 @@ impl<'a> Volumes<'a> {
         for node in self.state.nodes() {
             let restricted = node.restricted_volumes.iter();
             for (name, ownership) in restricted.filter(|(name, _)| volume.matches(name)) {
-                // Ignore a volume of the same name on a node that the service does not use.
+                // For an existing mount, skip nodes that have no task of the service: a volume of
+                // the same name there is unrelated.
                 if kept && !has_task_on(&node.id) {
                     continue;
                 }
@@ -83,7 +84,7 @@ impl<'a> Volumes<'a> {
         let mut privileged = self.users().filter(|(_, has)| has.privilege.is_some());
         if privileged.any(|(_, has)| has.volumes.iter().any(is_same)) {
             return Err(format!(
-                "volume {} is mounted by a privileged service: an admin can run {} on its node",
+                "cannot mount volume {} because a privileged service uses it: an admin can run {} on its node",
                 volume.name,
                 assign_command(&volume.name, limits)
             ));
@@ -94,7 +95,8 @@ impl<'a> Volumes<'a> {
         }
     }
 
-    /// Returns [`VolumeClaim::inherited`] for a new claim.
+    /// Whether the user keeps access to the volume because one of the user's services already
+    /// mounts it. The result is stored in [`VolumeClaim::inherited`].
     pub(super) fn claim_is_inherited(
         &self,
         old: Option<&Service>,
@@ -128,8 +130,9 @@ impl<'a> Volumes<'a> {
             let mut annotations = service.spec.iter().flat_map(|spec| &spec.annotations);
             annotations.any(|named| self.rights.cover(&named.labels))
         };
-        // An admin may have removed the mount on purpose. A volume found only in earlier specs
-        // therefore also needs a volume claim, or a name that the user may use.
+        // An admin may have removed the mount on purpose. A mount found only in earlier specs
+        // therefore counts only if the service still has an ownership record (volume claim) for it,
+        // or if the user may use the volume's name.
         let in_history = |old: &Service| {
             let has_claim = claim_of(old, volume.source).is_some();
             (has_claim || self.names.check_volume(&volume.name).is_ok())

@@ -42,7 +42,7 @@ pub(super) struct DesiredStack {
     gone: BTreeSet<(String, String)>,
     /// Whether this undoes a deployment. The stack's other objects are then left alone.
     is_undo: bool,
-    /// For an undo, the volume claims to restore, by service name.
+    /// For an undo, the volume ownership records to restore, by service name.
     claims: BTreeMap<String, Vec<VolumeClaim>>,
 }
 
@@ -221,7 +221,7 @@ impl Planner<'_> {
         });
     }
 
-    /// Adds the service's volume claims to the last recorded change.
+    /// Saves the service's volume ownership records in the latest undo entry.
     fn record_claims(&mut self, old: &Service) {
         if let Some(change) = self.planned.changes.last_mut() {
             change.volume_claims = old.task_claims();
@@ -388,7 +388,8 @@ impl Planner<'_> {
         Ok(())
     }
 
-    /// Plans a service. `claims` are the volume claims that an undo restores.
+    /// Plans the creation or update of a service. For an undo, `claims` are the volume ownership
+    /// records to restore.
     fn service(&mut self, spec: &ServiceSpec, claims: &[VolumeClaim]) -> Result<(), Status> {
         let (kind, name) = (ObjectKind::Service, spec.name());
         let named = |status: Status| {
@@ -559,7 +560,7 @@ fn file_object(kind: ObjectKind, id: String, version: u64, spec: FileSpec) -> ob
     }
 }
 
-/// Returns the undo record of a secret or config. A secret's data is never retained.
+/// Returns the undo record of a secret or config. The record omits a secret's data.
 fn before_file(kind: ObjectKind, mut spec: FileSpec) -> Before {
     if kind == ObjectKind::Secret {
         spec.data.clear();

@@ -5,8 +5,8 @@ use std::time::Duration;
 use swarm_proto::v1::{ReplicatedMode, ServiceSpec, SilenceAction, SilencePolicy};
 use swarm_proto::validate::{Invalid, duration};
 
-/// Minimum delay of `--on-silence stop`. With a shorter delay, an election or a reconnect would
-/// stop tasks.
+/// Minimum delay of `--on-silence stop`, after which a disconnected node stops its tasks. With a
+/// shorter delay, an ordinary leader election or reconnect would stop them.
 const STOP_AFTER_MIN: Duration = Duration::from_secs(5);
 
 pub(super) fn autoscale(mode: &ReplicatedMode, most: u64) -> Result<(), Invalid> {
@@ -31,7 +31,7 @@ pub(super) fn silence(policy: &SilencePolicy, spec: &ServiceSpec) -> Result<(), 
             policy.action
         ))),
         Ok(_) if spec.is_job() => Err(Invalid::argument(
-            "the tasks of a job are replaced when their node is down: omit --on-silence",
+            "a job's tasks are always replaced when their node is down: omit --on-silence",
         )),
         Ok(SilenceAction::Stop) if after < STOP_AFTER_MIN => Err(Invalid::argument(format!(
             "the delay of --on-silence stop must be at least {STOP_AFTER_MIN:?}: a node may need that long to reconnect to another manager"

@@ -106,8 +106,8 @@ fn schedule(spec: &ServiceSpec, schedule: &JobSchedule) -> Result<(), Invalid> {
     Overlap::try_from(schedule.overlap)
         .map_err(|_| Invalid::argument(format!("unknown overlap policy {}", schedule.overlap)))?;
     let timer = CronSchedule::parse(schedule).map_err(Invalid::argument)?;
-    // Any schedule that ever fires also fires after this fixed time in 2023, so the check needs no
-    // clock.
+    // Search from a fixed time in 2023 instead of the current time, so that validation needs no
+    // clock. Schedules repeat, so one that ever fires also fires after that time.
     if timer.after(Duration::from_secs(1_700_000_000)).is_none() {
         let message = format!("the schedule {} never fires", text::quoted(&schedule.cron));
         return Err(Invalid::argument(message));
@@ -328,7 +328,7 @@ pub fn attachment(network: &NetworkAttachmentConfig) -> Result<(), Invalid> {
     text::labels("driver option", &network.driver_opts)
 }
 
-/// Returns a warning for each option that is accepted but ignored, as in Docker.
+/// Returns a warning for each option that has no effect. Like Docker, the API accepts them.
 pub fn ignored_options(spec: &ServiceSpec) -> Vec<String> {
     let Some(task) = &spec.task else {
         return Vec::new();

@@ -143,8 +143,8 @@ impl Delta {
                 (Some(old), Some(new)) if old == new => {
                     by_node.entry(new).or_default().push((before, after));
                 }
-                // A task never changes its node, but its ID may have been reused between the two
-                // states.
+                // A task never moves to another node, so the ID was reused for a different task.
+                // Treat this as a removal and a creation.
                 (Some(old), Some(new)) => {
                     by_node.entry(old).or_default().push((before, None));
                     by_node.entry(new).or_default().push((None, after));

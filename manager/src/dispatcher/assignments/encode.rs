@@ -11,7 +11,7 @@ use swarm_proto::{level, pack};
 /// Maximum encoded size of the changes in one message, unless a single change is larger. A session
 /// buffers a few messages at a time.
 const MESSAGE_BYTES: usize = 120 << 10;
-/// Maximum size of one part of shared changes before compression, unless a single change is larger.
+/// Maximum uncompressed size of one chunk of [`CommonChanges`], unless a single change is larger.
 const PART_BYTES: usize = 60 << 10;
 
 /// Changes that several nodes receive. They are encoded only once, because a network can have ten
@@ -44,7 +44,7 @@ impl CommonChanges {
         }
     }
 
-    /// Whether any of the changes marks an endpoint as draining.
+    /// Whether any of the changes takes an endpoint out of load balancing.
     pub(in crate::dispatcher) fn withdraws(&self) -> bool {
         self.withdraws
     }

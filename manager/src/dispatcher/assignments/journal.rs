@@ -14,8 +14,8 @@ use super::rows::{ingress_of_node, nodes_on};
 /// Maximum number of row keys in a [`Journal`]. Each takes about 100 bytes.
 const JOURNAL_ROWS: usize = 50_000;
 
-/// The keys of recently changed rows, from which a node that missed several deltas catches up in
-/// one update. The cost depends only on the node's own tasks and networks.
+/// The keys of recently changed network table rows. They let a node that missed several deltas
+/// catch up in one update, at a cost that depends only on its own tasks and networks.
 #[derive(Debug)]
 pub struct Journal {
     /// The changed rows of each delta, by the index of its resulting state, in ascending order.
@@ -69,7 +69,8 @@ impl Journal {
         }
     }
 
-    /// Builds the delta that brings a node's set to `next`, the newest state that was pushed.
+    /// Builds the delta that brings a node's assignments up to date with `next`, which must be the
+    /// newest state passed to [`Self::push`].
     pub fn catch_up(&mut self, set: &NodeAssignments, missed: Missed, next: &Arc<State>) -> Delta {
         let before = &missed.since;
         let mut tasks = BTreeMap::new();
@@ -154,7 +155,7 @@ pub struct Missed {
 }
 
 impl Missed {
-    /// Creates an empty record for a node whose set reflects `state`.
+    /// Creates an empty record for a node whose assignments are up to date with `state`.
     #[must_use]
     pub fn since(state: Arc<State>) -> Self {
         Self {

@@ -1,4 +1,4 @@
-//! One node's assignment set, and the cache of complete network tables from which sets are built.
+//! One node's assignments, and a cache of the complete network tables that they include.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
@@ -21,8 +21,8 @@ const TABLES_MAX: usize = 1024;
 pub struct Tables(HashMap<NetworkId, CommonChanges>);
 
 impl Tables {
-    /// Returns a network's table. `state` must be the result of the last delta passed to
-    /// [`Self::forget`].
+    /// Returns a network's table, from the cache if possible. `state` must be the state after the
+    /// last delta passed to [`Self::forget`].
     pub fn of(&mut self, state: &State, network: &NetworkId) -> CommonChanges {
         if let Some(known) = self.0.get(network) {
             return known.clone();
@@ -75,7 +75,7 @@ impl Advance {
 }
 
 impl NodeAssignments {
-    /// Computes the node's set in `state`.
+    /// Computes the node's assignments in `state`.
     #[must_use]
     pub fn of(state: &State, node_id: &NodeId) -> Self {
         let mut networks = BTreeMap::new();
@@ -96,8 +96,8 @@ impl NodeAssignments {
         }
     }
 
-    /// Returns the complete assignment set, expressed as changes to an empty set. `state` must be
-    /// the state that this set reflects.
+    /// Returns all of the node's assignments, expressed as additions. `state` must be the state
+    /// that the assignments were last updated to.
     pub fn complete(&self, state: &State, tables: &mut Tables) -> Advance {
         let tasks = state.tasks_on_node(&self.node_id);
         let tasks = tasks.filter(|task| is_assigned(task));
@@ -110,7 +110,7 @@ impl NodeAssignments {
         }
     }
 
-    /// Returns the networks in the set.
+    /// Returns the networks that are assigned to the node.
     pub fn networks(&self) -> impl Iterator<Item = &NetworkId> {
         self.networks.keys()
     }
@@ -128,8 +128,8 @@ impl NodeAssignments {
         }
     }
 
-    /// Advances the set by a delta, which must start at the set's current state. The delta must
-    /// already have been passed to [`Tables::forget`].
+    /// Updates the node's assignments with `delta`, which must start at the state that they
+    /// reflect. Call [`Tables::forget`] with the delta first, to evict outdated tables.
     pub fn advance(&mut self, delta: &Delta, tables: &mut Tables) -> Advance {
         let mut advance = Advance::default();
         let mut own = Vec::new();
@@ -184,8 +184,8 @@ impl NodeAssignments {
     }
 }
 
-/// Whether two versions of a task are equivalent for its agent, which ignores object versions and
-/// knows the status from its own reports.
+/// Whether two versions of a task are equivalent for its agent. Ignores the object version, which
+/// the agent does not use, and the status, which the agent itself reported.
 fn same_work(old: &Task, new: &Task) -> bool {
     old.service_id == new.service_id
         && old.slot == new.slot

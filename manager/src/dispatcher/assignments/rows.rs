@@ -17,8 +17,8 @@ use swarm_store::State;
 
 use super::{change, is_assigned};
 
-/// Returns the fields that all rows of a node share: its tunnel endpoint and peer data. Returns
-/// `None` if the node has no data path address.
+/// Returns the fields common to all endpoint table rows of a node: its VXLAN tunnel address and the
+/// data that its peers need. Returns `None` if the node has no data path address.
 pub(super) fn node_fields(node: &Node, encrypted: bool) -> Option<EndpointEntry> {
     let known = node.description.as_ref()?;
     if known.data_path_addr.is_empty() {
@@ -35,7 +35,8 @@ pub(super) fn node_fields(node: &Node, encrypted: bool) -> Option<EndpointEntry>
             .as_ref()
             .and_then(|spec| spec.annotations.as_ref());
         let configured = labels.and_then(|named| named.labels.get(TUNNEL_ENDPOINT));
-        // Behind NAT, the managers see a node at an address other than its own.
+        // Also list the address from which the managers see the node connect. Behind NAT, it
+        // differs from the node's own address.
         let seen = node.status.as_ref().map(|status| &status.addr);
         let seen = seen.filter(|addr| addr.parse::<IpAddr>().is_ok_and(|addr| !addr.is_loopback()));
         peer.tunnel_endpoints = [configured, Some(&vtep), seen]
@@ -68,7 +69,8 @@ fn endpoint(state: &State, network: &Network, task: &Task) -> Option<EndpointEnt
         network.is(NetworkSpec::is_encrypted),
     )?;
     let mut addresses = task.networks.iter().flat_map(|other| &other.addresses);
-    // A task with an IPv6 address on any network is also published over IPv6.
+    // On the ingress network, give the task an IPv6 address if it has one on any network, so that
+    // its ports are also published over IPv6.
     let addr6 = match attachment.ingress
         && (network.is(|spec| spec.ipv6) || addresses.any(|addr| is_ipv6(addr)))
     {

@@ -12,7 +12,8 @@ use swarm_store::{Change, Event, State};
 use super::{Registry, Update, removed};
 use crate::dispatcher::liveness::LeaderContact;
 
-/// Number of sessions that are told to reconnect while contact with the leader is uncertain.
+/// Number of agents that are told to try another manager while it is uncertain whether this manager
+/// can reach the leader.
 pub(super) const UNCERTAIN_SESSIONS: usize = 50;
 
 impl Registry {
@@ -55,8 +56,8 @@ impl Registry {
             .cloned()
             .collect::<Vec<_>>()
         {
-            // The agent stores its node object for disaster recovery, which rebuilds endpoint rows
-            // from the node's description and ingress endpoint.
+            // Besides the spec and role, compare the description and ingress endpoint: a disaster
+            // recovery rebuilds endpoint tables from the agent's stored copy of them.
             let own = |state: &State| {
                 let node = state.node(&node_id)?;
                 Some((
@@ -72,8 +73,8 @@ impl Registry {
         }
     }
 
-    /// Tells agents whether this manager can reach the leader. While contact is uncertain, only a
-    /// few agents are told that it cannot.
+    /// Tells agents whether this manager can reach the leader. While that is uncertain, only a few
+    /// agents are told to try another manager.
     pub(super) fn set_leader_contact(&mut self, leader_contact: LeaderContact) {
         self.leader_contact = leader_contact;
         let limit = leaderless_sessions(leader_contact);

@@ -80,6 +80,7 @@ pub(super) enum NextPass {
     Idle,
     /// Immediately.
     Now,
-    /// When an acknowledgement frees space in the window, or at this time at the latest.
+    /// When an acknowledgement frees space in the flow-control window, or at the given time at the
+    /// latest.
     Until(Instant),
 }

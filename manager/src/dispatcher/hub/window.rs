@@ -11,22 +11,23 @@ use crate::timing::UPDATE_MAX;
 /// MB/s, so heartbeats and requests wait at most a few tenths of a second behind a full window.
 pub(super) const WINDOW: usize = 8 << 20;
 
-/// Bytes charged per update on top of its size. Even the smallest update costs 150 µs of CPU time
-/// until it is acknowledged.
+/// Bytes added to each update's size for flow control, to account for its fixed cost: sending even
+/// the smallest update and handling its acknowledgement takes 150 µs of CPU time.
 pub(super) const UPDATE_OVERHEAD: usize = 16 << 10;
 
 /// Tracks the bytes of all sessions' unacknowledged updates. An update stops counting after the
 /// timeout [`UPDATE_MAX`].
 #[derive(Debug, Default)]
 pub(super) struct Window {
-    /// All reservations in time order, including those already released.
+    /// The time, node and number of each update counted against the window, oldest first. Includes
+    /// updates that have since been acknowledged.
     pub(super) reservations: VecDeque<(Instant, NodeId, u64)>,
-    /// The reserved bytes.
+    /// The bytes of the updates that currently count against the window.
     pub(super) reserved: usize,
     pub(super) last: u64,
 }
 
-/// A session's share of the window.
+/// The bytes that a session's unacknowledged update occupies in the flow-control window.
 #[derive(Debug)]
 pub(super) struct Reservation {
     pub(super) number: u64,
@@ -38,7 +39,7 @@ impl Window {
         self.reserved >= WINDOW
     }
 
-    /// Reserves space for an update to the node, releasing its previous reservation.
+    /// Counts an update to the node against the window, in place of the node's previous update.
     pub(super) fn reserve(
         &mut self,
         node_id: &NodeId,
@@ -64,7 +65,7 @@ impl Window {
         }
     }
 
-    /// Pops the next expired reservation, which may already have been released.
+    /// Pops the next update that has timed out. The update may already have been acknowledged.
     pub(super) fn overdue(&mut self, now: Instant) -> Option<(NodeId, u64)> {
         let (reserved_at, ..) = self.reservations.front()?;
         if now < *reserved_at + UPDATE_MAX {
@@ -74,7 +75,7 @@ impl Window {
         Some((node_id, number))
     }
 
-    /// Returns when the oldest reservation expires.
+    /// Returns when the oldest tracked update times out.
     pub(super) fn next(&self) -> Option<Instant> {
         self.reservations
             .front()

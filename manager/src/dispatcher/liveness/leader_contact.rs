@@ -4,12 +4,12 @@ use std::time::{Duration, Instant};
 
 /// Heartbeat periods without an accepted report after which contact is uncertain.
 pub(super) const UNCERTAIN_AFTER: f64 = 1.5;
-/// Heartbeat periods without an accepted report after which contact counts as lost. This leaves
-/// agents the rest of the three-period grace time to reconnect.
+/// Heartbeat periods without an accepted report after which contact counts as lost. A node is
+/// marked Down after three periods, so agents have the remainder to reach another manager.
 pub(super) const LOST_AFTER: f64 = 2.5;
 
-/// The state of a manager's contact with the leader. Its agents' heartbeats reach the leader only
-/// through this contact.
+/// The state of a manager's contact with the leader. Without contact, the manager cannot forward
+/// its agents' heartbeats.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum LeaderContact {
     /// The leader accepts the manager's reports.
@@ -58,8 +58,8 @@ impl ContactTracker {
     ) -> LeaderContact {
         let (since, led) = self.accepted.unwrap_or((self.began, false));
         let exceeds = |periods: f64| now >= since + period.mul_f64(periods);
-        // A leader steps down only after a timeout without quorum, so it needs no further wait
-        // here.
+        // If this manager was the leader and knows no successor, contact is uncertain at once: it
+        // stepped down only after it had already waited a full timeout for a quorum.
         let deposed = led && !another_leads;
         match () {
             () if exceeds(LOST_AFTER) => LeaderContact::Lost,

@@ -37,8 +37,9 @@ pub fn grace(period: Duration) -> Duration {
     period * HEARTBEATS_MISSED
 }
 
-/// Returns the extra grace for a node whose manager is also unreachable: enough for its agent to
-/// notice and register elsewhere. The last reported heartbeat may already have been a period old.
+/// Returns the extra time before a node is marked Down if its manager is also unreachable. It lets
+/// the agent notice the failure and register with another manager, and allows for the last reported
+/// heartbeat being up to one period old.
 pub(super) fn failover_grace(period: Duration) -> Duration {
     let noticed = SESSION_PROBE_INTERVAL + SESSION_PROBE_TIMEOUT;
     (noticed + REGISTRATION_TIME).saturating_sub(grace(period) - period)

@@ -17,7 +17,8 @@ use crate::timing::{AWAITED_MAX, PERIOD_CHANGE_MAX};
 pub(super) const DOWN_BURST: u32 = 50;
 /// Minimum rate, in nodes per second, at which nodes are marked Down after the initial burst.
 pub(super) const DOWN_PER_SECOND: u32 = 10;
-/// In large clusters the rate is higher: the number of nodes divided by this value, per second.
+/// Divisor for the rate in large clusters: per second, the number of nodes divided by this value
+/// may be marked Down, if that exceeds [`DOWN_PER_SECOND`].
 pub(super) const DOWN_PART_PER_SECOND: u32 = 200;
 /// The status message of a node that missed its heartbeats.
 pub(super) const HEARTBEAT_FAILURE: &str = "heartbeat failure";
@@ -33,12 +34,12 @@ pub struct Tracker {
     managers: BTreeMap<NodeId, Instant>,
     /// The time for which the next evaluation was scheduled; used to detect a stalled leader.
     due: Option<Instant>,
-    /// Extra grace for the nodes that exist when this leader's term begins.
+    /// Extra heartbeat timeout for the nodes that exist when this leader's term begins.
     extra: Duration,
     limiter: DownLimiter,
     /// The heartbeat period in force.
     period: Duration,
-    /// When a shorter period takes effect.
+    /// The time at which a newly configured, shorter heartbeat period takes effect.
     shortened_at: Option<Instant>,
 }
 
@@ -46,8 +47,8 @@ pub struct Tracker {
 /// time to recover.
 #[derive(Debug, Default)]
 pub(super) struct DownLimiter {
-    /// The time at which all nodes marked Down so far would have been marked at the steady rate,
-    /// without any burst.
+    /// The time at which the rate limiter regains its full burst capacity. Each node that is marked
+    /// Down moves it later by one interval of the steady rate.
     pub(super) until: Option<Instant>,
 }
 
@@ -153,7 +154,7 @@ impl Tracker {
         self.nodes.insert(node, known);
     }
 
-    /// Returns the newest revision that the node is known to have applied, or 0.
+    /// Returns the newest assignment revision that the node is known to have applied, or 0.
     #[must_use]
     pub fn revision(&self, node: &str) -> u64 {
         self.nodes.get(node).map_or(0, |known| known.revision)
@@ -220,7 +221,8 @@ impl Tracker {
                 Seen::NotYet => (stored, ""),
             };
             if wanted == NodeState::Down {
-                // Make the next heartbeat trigger a pass.
+                // Stop counting the node as alive, so that its next heartbeat triggers a new
+                // evaluation.
                 if known.seen == Seen::Alive {
                     known.seen = Seen::NotYet;
                 }

@@ -24,9 +24,9 @@ impl Session {
                 .any(|known| known.tunnel_key == key)
     }
 
-    /// Returns this node's stored hostname if the new hostname `wanted` belongs to another node.
-    /// After such a rename, placement constraints would send this node the other node's tasks and
-    /// secrets.
+    /// If another node already has the hostname `wanted`, returns this node's stored hostname to
+    /// keep instead. Allowing the rename would let this node match the other's placement
+    /// constraints and so receive its tasks and secrets.
     fn refuse_rename(&self, state: &State, wanted: &str) -> Option<String> {
         let recorded = &state.node(&self.node_id)?.description.as_ref()?.hostname;
         let mut others = state.nodes().filter(|node| node.id != *self.node_id);
@@ -46,7 +46,8 @@ impl Session {
                 described.encoded_len()
             )));
         }
-        // Older managers would drop the newer fields, and all replicas must stay identical.
+        // While any manager is too old for the newer fields, postpone storing them: that manager
+        // would drop them, and its replica would diverge.
         let level = state.feature_level();
         *self.withheld.lock() = (level < level::NETWORKS).then(|| Box::new(described.clone()));
         let recorded = state
@@ -54,7 +55,8 @@ impl Session {
             .and_then(|node| node.description.as_ref());
         let mut kept_name = self.refuse_rename(state, &described.hostname);
         if kept_name.is_none() && recorded.is_some_and(|old| old.hostname != described.hostname) {
-            // This replica may not know yet that another node has the hostname.
+            // Check again with a linearizable read: this replica may not know yet that another node
+            // has the hostname.
             let newest = self.newest_state().await?;
             kept_name = self.refuse_rename(&newest, &described.hostname);
         }

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-/// Maximum lateness of a timer, as a fraction of the heartbeat period. A later timer means that
-/// this manager is overloaded, and that the agent's messages may be waiting unread.
+/// Maximum lateness of a timer, as a fraction of the heartbeat period. If a timer fires later, this
+/// manager is overloaded, and the agent's messages may be waiting unread.
 const BUSY: f64 = 0.1;
 
 /// Maximum number of consecutive missed heartbeats that are ignored because this manager is
@@ -30,7 +30,7 @@ pub(super) enum Missed {
     Wait,
     /// This manager may have been too busy to read a message, so the period counts as a heartbeat.
     Excused,
-    /// The agent is gone.
+    /// The agent has missed too many heartbeats, so its session ends.
     Over,
 }
 

@@ -11,7 +11,7 @@ use super::Session;
 use crate::dispatcher::hub::Update;
 use crate::dispatcher::intake::Report;
 
-/// Maximum encoded size of a task status. The texts of a larger status are truncated.
+/// Maximum encoded size of a task status. In a larger status, the text fields are truncated.
 const STATUS_MAX: usize = 16 << 10;
 
 /// Maximum number of actions of one report per transaction.

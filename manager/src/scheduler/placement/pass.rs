@@ -26,7 +26,7 @@ use crate::timing::FAILURE_WINDOW;
 /// Maximum number of tasks decided per pass; the rest follow in the next.
 const PASS_MAX: usize = 4096;
 
-/// Number of node visits, over all services, after which a pass ends.
+/// Number of node evaluations, summed over all services, after which a scheduling pass ends.
 const VISITS_MAX: usize = if cfg!(test) { 50 } else { 500_000 };
 
 /// Maximum number of tasks that one action assigns.
@@ -37,7 +37,7 @@ const ASSIGN_MAX: usize = 500;
 struct Pass {
     assignments: Vec<TaskAssignment>,
     groups: Vec<ActionGroup>,
-    /// The number of node visits.
+    /// The number of node evaluations so far, summed over all services.
     visits: usize,
 }
 
@@ -316,7 +316,7 @@ impl Scheduler {
     }
 
     /// Assigns a task and reserves its resources at once, so that later placements account for
-    /// them. The caller must decrement the group's `live` count.
+    /// them. The caller must decrement `live`, the number of pending tasks in the task's group.
     fn assign(
         &mut self,
         key: &GroupKey,
