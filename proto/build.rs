@@ -31,7 +31,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .bytes(".")
         // Ordered maps, so that equal objects have equal bytes in snapshots and digests.
         .btree_map(".")
-        // Their data may be secret (src/redaction.rs).
+        // These may hold secret data, so src/redaction.rs implements `Debug` for them instead.
         .skip_debug([".swarm.v1.FileSpec", ".swarm.v1.GetTaskFileResponse"])
         .boxed(".swarm.v1.ServiceSpec.task")
         .boxed(".swarm.v1.Task.spec")
@@ -40,14 +40,14 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     share(&out.join("swarm.v1.rs"), 3)
 }
 
-/// Replaces every `Box` in the generated code with `Shared`, since prost supports only `Box`.
-/// Sharing saves memory: each task holds its service's spec, and each retained state all tasks.
+/// Replaces every `Box` in the generated code with the reference-counted `Shared`, which prost
+/// cannot generate. This saves memory: all tasks of a service can then share one copy of its spec.
 fn share(generated: &std::path::Path, expected: usize) -> Result<(), Box<dyn std::error::Error>> {
     const BOX: &str = "::prost::alloc::boxed::Box<";
     let code = std::fs::read_to_string(generated)?;
     let found = code.matches(BOX).count();
     if found != expected {
-        return Err(format!("{found} fields are in boxes instead of {expected}").into());
+        return Err(format!("expected {expected} boxed fields, but found {found}").into());
     }
     std::fs::write(generated, code.replace(BOX, "crate::Shared<"))?;
     Ok(())

@@ -6,21 +6,21 @@ use prost::{DecodeError, Message as _};
 use crate::defaults::MESSAGE_MAX;
 use crate::v1::{AssignmentChange, AssignmentChanges, Assignments};
 
-/// Minimum encoded size worth compressing, in bytes. A table row has about 150 bytes, mostly IDs
-/// (25 characters that encode 16 bytes), several of which repeat in every row of a service. In
+/// Minimum encoded size worth compressing, in bytes. An endpoint table row has about 150 bytes,
+/// mostly IDs (25 characters for 16 bytes), several of which repeat in every row of a service. In
 /// measurements, 100 rows compress to 25 % of their size, and four rows to 42 %.
 const PACKED_MIN: usize = 512;
 /// zstd's fastest compression level.
 const LEVEL: i32 = 1;
-/// Magic number of a zstd frame (RFC 8878, 3.1.1). No encoded [`AssignmentChanges`] starts with it,
-/// because its first byte is the tag of field 5, which that message does not have.
+/// Magic number of a zstd frame (RFC 8878, 3.1.1). An uncompressed [`AssignmentChanges`] never
+/// starts with it: 0x28 is the protobuf tag of field 5, which that message does not have.
 const FRAME: [u8; 4] = [0x28, 0xb5, 0x2f, 0xfd];
 
 /// An error while decoding changes.
 #[derive(Debug, thiserror::Error)]
 pub enum ChangesError {
     /// The zstd frame is invalid or expands beyond the message size limit.
-    #[error("cannot decompress a shared part of the assignments: {0}")]
+    #[error("cannot decompress the assignment changes: {0}")]
     Packed(#[from] std::io::Error),
     /// The protobuf message is invalid.
     #[error(transparent)]
@@ -52,8 +52,8 @@ fn unpack(part: Bytes) -> Result<Bytes, ChangesError> {
 }
 
 impl Assignments {
-    /// Returns all changes in order. `room` is the number of bytes still allowed; the decompressed
-    /// size of the shared parts is subtracted from it.
+    /// Decodes and returns all changes in order. `room` is the remaining size limit in bytes; the
+    /// decompressed size of [`Assignments::shared`] is subtracted from it.
     ///
     /// # Errors
     /// Fails if a part cannot be decoded or the parts exceed `room`.

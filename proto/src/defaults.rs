@@ -24,16 +24,16 @@ pub const HEARTBEAT_MIN: Duration = Duration::from_millis(100);
 /// Heartbeats that may be missed before a node is Down.
 pub const HEARTBEATS_MISSED: u32 = 3;
 /// Maximum unacknowledged status reports per agent; later changes are batched into the next report.
-/// A manager stops reading from an agent that exceeds this.
+/// A manager stops reading from an agent that exceeds this limit.
 pub const REPORTS_AHEAD: usize = 4;
 /// Idle time after which an agent pings the manager that it is connected to.
 pub const SESSION_PROBE_INTERVAL: Duration = Duration::from_secs(2);
-/// Timeout of an agent's ping, after which the agent switches managers. It detects a hung manager
-/// process; the kernel detects a dead host sooner. The leader waits this much longer before it
-/// marks the nodes of an unresponsive manager as down.
+/// Timeout of an agent's ping, after which the agent switches managers. The ping detects a hung
+/// manager process; the kernel detects a dead host sooner. When a manager stops responding, the
+/// leader gives that manager's agents this much extra time to switch before it marks them as down.
 pub const SESSION_PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum reconnect backoff of an agent. After a leaderless period, a new leader waits this long
-/// before it marks nodes as down.
+/// before it marks nodes as down, so that every agent has time to reconnect.
 pub const SESSION_BACKOFF_MAX: Duration = Duration::from_secs(8);
 /// Delay before a task is restarted. Doubles while the task keeps exiting, up to
 /// [`RESTART_BACKOFF_MAX`] times this value. A delay set in the service's spec is used unchanged.
@@ -42,7 +42,7 @@ pub const RESTART_DELAY: Duration = Duration::from_secs(5);
 pub const RESTART_BACKOFF_MAX: u32 = 6;
 /// Reason code of a task whose start is delayed because the task it replaces was rejected.
 pub const RESTART_DELAYED: &str = "restart-delayed";
-/// Reason code of a service's first tasks while they wait for a dependency.
+/// Reason code of a new service's tasks while they wait for a service that they depend on.
 pub const WAITS_FOR_SERVICE: &str = "waits-for-service";
 /// Time between the stop signal and SIGKILL.
 pub const STOP_GRACE: Duration = Duration::from_secs(10);
@@ -74,7 +74,7 @@ pub const INGRESS_NETWORK: &str = "ingress";
 pub const PUBLISHED_FIRST: u32 = 30_000;
 /// Last port of the range for automatically assigned published ports.
 pub const PUBLISHED_LAST: u32 = 32_767;
-/// Lowest VNI that is allocated. Lower VNIs are left for manual use.
+/// Lowest VNI that is allocated. Lower VNIs are left for VXLAN devices that operators create.
 pub const VNI_MIN: u32 = 4096;
 /// The last VNI (24 bits).
 pub const VNI_MAX: u32 = (1 << 24) - 1;

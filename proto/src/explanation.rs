@@ -1,10 +1,10 @@
-//! The subjects of the parts of a `swarm why` explanation.
+//! The subjects (section headings) in the output of `swarm why`.
 
 use crate::v1::ExplanationPart;
 
 impl ExplanationPart {
-    /// The subject of the part that summarises a service's spec. Programs compare subjects, so the
-    /// value must not change between releases.
+    /// The subject of the `swarm why` section that summarises a service's spec. Clients match on
+    /// this string, so it must not change between releases.
     pub const DESIRED: &'static str = "wanted";
 
     /// Returns the subject as it is shown to users.

@@ -11,7 +11,7 @@ impl HopKind {
             .to_lowercase()
     }
 
-    /// Returns a finding for a healthy hop.
+    /// Returns a finding that this stage of a connection (hop) works.
     pub fn healthy(self, text: impl Into<String>) -> Hop {
         Hop {
             kind: self.into(),
@@ -29,7 +29,7 @@ impl HopKind {
         }
     }
 
-    /// Returns a finding for a hop that drops packets.
+    /// Returns a finding that this stage of a connection (hop) drops packets.
     pub fn broken(self, text: impl Into<String>, advice: impl Into<String>) -> Hop {
         Hop {
             state: HopState::Broken.into(),
@@ -40,7 +40,7 @@ impl HopKind {
 }
 
 impl Hop {
-    /// Limits the finding to one network.
+    /// Marks the finding as applying only to this network.
     #[must_use]
     pub fn on(self, network: &str) -> Self {
         Self {
@@ -49,7 +49,7 @@ impl Hop {
         }
     }
 
-    /// Limits the finding to one task.
+    /// Marks the finding as applying only to this task.
     #[must_use]
     pub fn of(self, task: &str) -> Self {
         Self {
@@ -66,7 +66,8 @@ impl Hop {
 }
 
 impl Denial {
-    /// Merges denials with the same network, source, destination and port. Most frequent first.
+    /// Sums the counts of denied connections that have the same network, source, destination and
+    /// port. Returns the most frequent first.
     #[must_use]
     pub fn sum(all: impl IntoIterator<Item = Self>) -> Vec<Self> {
         let mut counts = std::collections::BTreeMap::new();

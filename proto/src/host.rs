@@ -36,7 +36,7 @@ pub fn is_cdi_name(text: &str) -> bool {
     !text.starts_with('/') && text.contains('=')
 }
 
-/// Whether `text` has only the device permissions "r", "w" and "m". An empty text grants all three.
+/// Whether `text` has only the device permissions "r", "w" and "m". An empty string means all.
 #[must_use]
 pub fn is_device_access(text: &str) -> bool {
     text.chars().all(|letter| "rwm".contains(letter))

@@ -30,8 +30,8 @@ fn random() -> u128 {
 /// A generator for the IDs of a batch of objects.
 ///
 /// The first sixteen IDs are independent. Later ones share their first 16 bits (about three
-/// characters) and have 106 random bits each. Objects are stored in trees ordered by ID, and a
-/// transaction copies each leaf that it touches, so adjacent IDs make large batches cheaper.
+/// characters) and have 106 random bits each. This makes large batches cheaper: objects are stored
+/// in copy-on-write trees ordered by ID, so adjacent IDs mean that fewer leaves are copied.
 #[derive(Debug)]
 pub struct Siblings {
     independent: u32,
@@ -168,7 +168,7 @@ impl Ord for Text {
     #[inline]
     fn cmp(&self, other: &Self) -> Ordering {
         match (self, other) {
-            // Zero padding sorts a prefix before the longer text; the length breaks ties.
+            // Padding is zero, so the arrays sort like the strings. Length breaks ties (NUL bytes).
             (Self::Short(length, bytes), Self::Short(other_length, other)) => {
                 bytes.cmp(other).then_with(|| length.cmp(other_length))
             }
@@ -265,51 +265,51 @@ macro_rules! id_type {
 }
 
 id_type!(
-    /// A cluster.
+    /// The ID of a cluster.
     ClusterId
 );
 id_type!(
-    /// A member of the cluster. The CA assigns the ID and never reuses it.
+    /// The ID of a node. The CA assigns it and never reuses it.
     NodeId
 );
 id_type!(
-    /// A service.
+    /// The ID of a service.
     ServiceId
 );
 id_type!(
-    /// A task: one attempt to run a replica of a service.
+    /// The ID of a task, which is one attempt to run a replica of a service.
     TaskId
 );
 id_type!(
-    /// A standalone container.
+    /// The ID of a standalone container.
     ContainerId
 );
 id_type!(
-    /// A standalone container created through the cluster-wide Docker API.
+    /// The ID of a standalone container created through the cluster-wide Docker API.
     ClusterContainerId
 );
 id_type!(
-    /// An overlay network.
+    /// The ID of an overlay network.
     NetworkId
 );
 id_type!(
-    /// A secret.
+    /// The ID of a secret.
     SecretId
 );
 id_type!(
-    /// A config.
+    /// The ID of a config.
     ConfigId
 );
 id_type!(
-    /// The saved state of a stack before one of its deployments.
+    /// The ID of a stack revision: the saved state of a stack before one of its deployments.
     StackRevisionId
 );
 id_type!(
-    /// Part of a large transaction.
+    /// The ID of one part of a transaction that is too large for a single Raft entry.
     StagedPartId
 );
 id_type!(
-    /// One registered connection of an agent.
+    /// The ID of a session: one registered connection from an agent to a manager.
     SessionId
 );
 

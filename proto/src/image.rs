@@ -1,6 +1,6 @@
 //! Image references: `nginx`, `host:5000/a/b:tag`, `…@sha256:…`.
 //!
-//! The CLI, the managers' validation and the nodes' pulls all use this parser. Pure.
+//! The CLI, the managers' validation and the nodes' pulls all use this parser. It does no I/O.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -10,7 +10,7 @@ use std::net::{Ipv4Addr, Ipv6Addr};
 const NAME_MAX: usize = 255;
 /// The default registry.
 const HUB: &str = "docker.io";
-/// Longest tag.
+/// Maximum length of a tag.
 const TAG_MAX: usize = 128;
 
 /// A well-formed reference of an image.
@@ -201,7 +201,7 @@ fn is_registry(text: &str) -> bool {
         && number.is_none_or(port)
 }
 
-/// `[a-z0-9]+((\.|_|__|-+)[a-z0-9]+)*`
+/// Whether `text` is a valid repository path component: `[a-z0-9]+((\.|_|__|-+)[a-z0-9]+)*`.
 fn is_path_component(text: &str) -> bool {
     let word = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit();
     let bytes = text.as_bytes();

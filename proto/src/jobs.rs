@@ -33,7 +33,7 @@ impl ServiceSpec {
 }
 
 impl JobRun {
-    /// Marks the run as replaced if it is still running.
+    /// Marks the run as superseded by a later run, unless it has already ended.
     pub fn replace(&mut self, at: Option<Timestamp>) {
         if self.state() == RunState::Running {
             self.set_state(RunState::Replaced);
@@ -56,8 +56,8 @@ impl Service {
         schedule.is_some_and(|schedule| schedule.overlap() == Overlap::Allow)
     }
 
-    /// Starts a new run, which replaces an active one unless runs may overlap. `due_at` is `None`
-    /// for a manual run.
+    /// Starts a new run, which replaces an active one unless runs may overlap. `due_at` is the
+    /// scheduled time, or `None` for a manual run.
     pub fn begin_run(&mut self, at: Option<Timestamp>, due_at: Option<Timestamp>) {
         if !self.runs_may_overlap() {
             self.runs.iter_mut().for_each(|run| run.replace(at));
@@ -74,7 +74,7 @@ impl Service {
 
     /// Records that a scheduled run was skipped.
     pub fn skip_run(&mut self, at: Option<Timestamp>, due_at: Option<Timestamp>) {
-        // The active run must stay last.
+        // Insert the skipped run before the last one, because the last counts as the current run.
         let before_the_last = self.runs.len().saturating_sub(1);
         let skipped = JobRun {
             state: RunState::Skipped.into(),

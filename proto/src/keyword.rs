@@ -74,7 +74,7 @@ keywords! {
 }
 
 impl FailureAction {
-    /// The keywords that are valid for a rollback, which cannot itself be rolled back.
+    /// The failure actions that are valid for a rollback: all except "rollback" itself.
     pub const ROLLBACK_WORDS: &'static [(&'static str, Self)] =
         &[("pause", Self::Pause), ("continue", Self::Continue)];
 }

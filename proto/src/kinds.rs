@@ -64,7 +64,7 @@ macro_rules! objects {
         )*
 
         impl Object {
-            /// The object's kind; `Unspecified` if it is empty or unknown to this build.
+            /// The object's kind; `Unspecified` if it is empty or unknown to this swarmd.
             #[must_use]
             pub fn kind(&self) -> ObjectKind {
                 match &self.object {

@@ -13,9 +13,9 @@ use crate::v1::{
     Task, TaskSpec, Transaction, object, store_action,
 };
 
-/// This build's feature level. Increment it for anything that an earlier build would reject, ignore
-/// or handle differently: an object kind, an action, or a field that the Raft state machine or an
-/// agent acts on.
+/// The feature level of this version. Increment it for anything that an earlier version would
+/// reject, ignore or handle differently: an object kind, an action, or a field that the Raft state
+/// machine or an agent acts on.
 ///
 /// - 2: ingress ports; service revisions and rollbacks.
 /// - 3: extra Docker API fields of services; standalone containers on cluster networks; host-mode
@@ -31,7 +31,8 @@ use crate::v1::{
 /// - 8: volume claims and restricted volumes; agents report an image's unmounted `VOLUME`.
 pub const LEVEL: u32 = 8;
 
-/// First feature level at which agents check volume claims and report an unmounted image `VOLUME`.
+/// First feature level at which agents check that a task may mount a volume (volume claims), and
+/// report an image's `VOLUME` that has no mount.
 pub const OWNERSHIP: u32 = 8;
 
 /// First feature level at which a cluster can be recovered, rotate its root CA and upgrade itself.
@@ -40,14 +41,14 @@ pub const OPERATIONS: u32 = 7;
 /// First feature level that supports networks other than plain IPv4 overlays.
 pub const NETWORKS: u32 = 6;
 
-/// First feature level at which agents open relay connections for managers.
+/// First feature level at which managers can reach a node's Docker API through its agent (relay).
 pub const RELAY: u32 = 3;
 
-/// The level that a node must have to run this task.
+/// Returns the feature level that a node must have to run this task.
 #[must_use]
 pub fn to_run(task: &Task) -> u32 {
-    // An older agent ignores volume claims, so it may only mount volumes that the service already
-    // had (inherited claims).
+    // An older agent does not check volume permissions (claims). It may therefore run the task only
+    // if all claims are inherited, meaning that the service already had access to those volumes.
     if task.volume_claims.iter().any(|claim| !claim.inherited) {
         return OWNERSHIP;
     }
@@ -86,8 +87,8 @@ pub fn to_run(task: &Task) -> u32 {
     if second { 2 } else { 1 }
 }
 
-/// The level that a node needs to join this network; 0 = any. An older node would send unencrypted
-/// traffic or ignore the network's policy.
+/// Returns the feature level that a node needs to join this network; 0 = any. An older node would
+/// send unencrypted traffic or ignore the network's policy.
 #[must_use]
 pub fn to_join(network: &Network) -> u32 {
     let is_new = network.is(|spec| {
@@ -213,7 +214,7 @@ fn has_ownership(object: &object::Object) -> bool {
     }
 }
 
-/// The level that a manager needs to apply this object.
+/// Returns the feature level that a manager needs to store this object.
 fn of_object(object: &Object) -> u32 {
     if object.object.iter().any(has_ownership) {
         return OWNERSHIP;
@@ -293,7 +294,7 @@ fn of_object(object: &Object) -> u32 {
     object.kind().since().max(needed).max(of_networks)
 }
 
-/// The level that a manager must have to apply this transaction.
+/// Returns the feature level that a manager must have to apply this transaction.
 #[must_use]
 pub fn to_apply(transaction: &Transaction) -> u32 {
     let levels = transaction.actions.iter().map(of_action);

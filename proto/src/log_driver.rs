@@ -15,7 +15,7 @@ pub const DRIVERS: [&str; 6] = ["json-file", "local", "none", "journald", "syslo
 const FILE_OPTIONS: &[&str] = &["max-size", "max-file"];
 /// Docker options that tune a driver without changing its output. Accepted and ignored.
 const NO_EFFECT: &[&str] = &["compress", "max-buffer-size", "mode"];
-/// Docker options that add metadata to each line. Ignored for local files, which are kept per task.
+/// Docker options that add metadata to each line. Local files ignore them: each task has its own.
 const METADATA_OPTIONS: &[&str] = &["env", "env-regex", "labels", "labels-regex", "tag"];
 /// Options for the local files of a forwarding driver.
 const CACHE_OPTIONS: &[&str] = &[
@@ -34,7 +34,7 @@ const SYSLOG_OPTIONS: &[&str] = &[
 ];
 const OTLP_OPTIONS: &[&str] = &["otlp-endpoint", "otlp-headers"];
 
-/// Numbered as in RFC 5424.
+/// Syslog facility names, indexed by their numbers in RFC 5424.
 const FACILITIES: [&str; 24] = [
     "kern", "user", "mail", "daemon", "auth", "syslog", "lpr", "news", "uucp", "cron", "authpriv",
     "ftp", "", "", "", "", "local0", "local1", "local2", "local3", "local4", "local5", "local6",
@@ -68,8 +68,8 @@ impl Destination {
         }
     }
 
-    /// Whether the node connects to a network address, which it does from its own network
-    /// namespace.
+    /// Whether logs are sent to a network address. The node connects from the host's network
+    /// namespace, not the container's.
     #[must_use]
     pub fn is_on_the_network(&self) -> bool {
         match self {
@@ -287,13 +287,13 @@ impl LogDriver {
                         (Some(_), None) => {
                             return Err(self.invalid(
                                 "syslog-tls-key",
-                                "the path of the key of syslog-tls-cert",
+                                "the path of the private key for syslog-tls-cert",
                             ));
                         }
                         (None, Some(_)) => {
                             return Err(self.invalid(
                                 "syslog-tls-cert",
-                                "the path of the certificate of syslog-tls-key",
+                                "the path of the certificate for syslog-tls-key",
                             ));
                         }
                     },

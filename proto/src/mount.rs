@@ -6,12 +6,12 @@ use std::path::{Component, Path, PathBuf};
 use crate::size;
 use crate::v1::{Mount, MountType};
 
-/// The values of `Mount.bind_propagation`. An empty value selects the first.
+/// The valid values of `Mount.bind_propagation`. The first is the default.
 pub const PROPAGATIONS: [&str; 6] = [
     "rprivate", "private", "rshared", "shared", "rslave", "slave",
 ];
 
-/// The values of `Mount.bind_recursive`. An empty value selects the first.
+/// The valid values of `Mount.bind_recursive`. The first is the default.
 pub const RECURSIVE_MODES: [&str; 4] = ["enabled", "disabled", "writable", "readonly"];
 
 /// Splits "[SOURCE:]TARGET[:OPTIONS]" into its three parts; a missing part is empty. Returns `None`
@@ -79,7 +79,7 @@ impl Mount {
                     mount.tmpfs_mode = u32::from_str_radix(mode, 8).map_err(|_| option)?;
                 }
                 ("ro", "") => mount.read_only = true,
-                // These are the defaults of every container tmpfs.
+                // Accepted without effect, because every container tmpfs has these by default.
                 ("rw" | "nosuid" | "nodev" | "noexec", "") => {}
                 _ => return Err(option),
             }

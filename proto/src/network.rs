@@ -1,4 +1,4 @@
-//! Interpretation of network specs and table rows, shared by managers and agents.
+//! Interpretation of network specs and endpoint table rows, shared by managers and agents.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -27,11 +27,11 @@ pub mod option {
 }
 
 /// Driver option on a service's network attachment that lists static addresses, separated by
-/// spaces. The nth address of each IP family belongs to slot n. It is a driver option so that
-/// Docker clients can set it and preserve it in updates.
+/// spaces. The nth address of each IP family belongs to replica n. A driver option is used, rather
+/// than a new field, so that Docker clients can set the addresses and preserve them in updates.
 pub const SLOT_ADDRESSES: &str = "swarm.addresses";
-/// Node label with the node's external WireGuard endpoint, "address" or "address:port", for nodes
-/// that cannot detect it.
+/// Node label that sets the node's external WireGuard endpoint, as "address" or "address:port".
+/// Needed where the endpoint cannot be detected automatically.
 pub const TUNNEL_ENDPOINT: &str = "swarm.tunnel-endpoint";
 /// The minimum MTU for IPv6 (RFC 8200).
 pub const IPV6_MTU_MIN: u32 = 1280;
@@ -53,8 +53,9 @@ pub fn embed(prefix: Ipv6Net, addr: IpAddr) -> IpNet {
     Ipv6Net::new_assert(bits.into(), prefix.prefix_len()).into()
 }
 
-/// Derives a node's address inside WireGuard tunnels from its ID, because nodes behind NAT may have
-/// identical addresses. It is in 1.0.0.0 to 126.255.255.255, and only isolated namespaces use it.
+/// Derives a node's address inside WireGuard tunnels from its ID, because the real addresses of
+/// nodes behind NAT may collide. The result is in 1.0.0.0 to 126.255.255.255. It cannot conflict
+/// with a public address, because it is used only in isolated network namespaces.
 #[must_use]
 pub fn mesh_addr(node_id: &str) -> Ipv4Addr {
     let digest = Sha256::digest(node_id);
@@ -164,7 +165,7 @@ impl Network {
 }
 
 impl NetworkAttachmentConfig {
-    /// Returns the static addresses with their slots. See [`SLOT_ADDRESSES`].
+    /// Returns the static addresses, each with its replica number. See [`SLOT_ADDRESSES`].
     pub fn slot_addresses(&self) -> impl Iterator<Item = (u64, &str)> {
         let all = self
             .driver_opts
@@ -188,7 +189,7 @@ impl NetworkAttachmentConfig {
         found.map(|(_, addr)| addr)
     }
 
-    /// Appends a static address for the next slot.
+    /// Appends a static address, for the first replica that has none of that IP family.
     pub fn add_slot_address(&mut self, addr: &str) {
         let all = self
             .driver_opts
@@ -206,7 +207,7 @@ impl EndpointEntry {
             .filter_map(|addr| without_prefix(addr).parse().ok())
     }
 
-    /// Whether the row is a node's attachment to the ingress network rather than a task's.
+    /// Whether this endpoint is a node's attachment to the ingress network rather than a task's.
     #[must_use]
     pub fn is_node(&self) -> bool {
         self.task_id == self.node_id

@@ -20,7 +20,7 @@ pub fn needed(options: &HostOptions) -> Vec<&'static str> {
         options.privileged,
         !options.device_cgroup_rules.is_empty() || devices.clone().any(|device| !device.has_name()),
         devices.any(HostDevice::has_name),
-        // Two options need no permission: one drops privileges, and the other changes nothing.
+        // Exempt no-new-privileges, which only restricts, and seccomp=builtin, the default.
         (options.security_options.iter()).any(|option| {
             !matches!(
                 SecurityOption::parse(option),
@@ -42,7 +42,7 @@ pub fn needed(options: &HostOptions) -> Vec<&'static str> {
         .collect()
 }
 
-/// Checks that the cluster allows every privilege that the `new` spec adds to the `old` one.
+/// Checks that the cluster allows every host privilege that an update adds to a service's spec.
 ///
 /// # Errors
 /// Fails with a message that names the first privilege that is not allowed.
@@ -63,7 +63,7 @@ pub fn check_allowed(
         .find(|name| !before.contains(name) && !allowed.iter().any(|allowed| allowed == name));
     refused.map_or(Ok(()), |name| {
         Err(format!(
-            "service {} asks for {name}, which this cluster does not allow: `swarm cluster update --allow {name}` allows it to all services",
+            "service {} asks for {name}, which this cluster does not allow: `swarm cluster update --allow {name}` allows it for all services",
             new.name()
         ))
     })

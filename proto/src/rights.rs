@@ -50,7 +50,7 @@ impl Rights {
     }
 }
 
-/// Whether `labels` include all of `limits`.
+/// Whether `labels` contains every key and value in `limits`.
 pub(crate) fn covers(limits: &BTreeMap<String, String>, labels: &BTreeMap<String, String>) -> bool {
     limits
         .iter()

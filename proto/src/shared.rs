@@ -23,7 +23,8 @@ impl<M> Shared<M> {
 }
 
 impl<M: PartialEq> Shared<M> {
-    /// Makes `mine` share the allocation of `theirs` if they are equal. Returns whether they are.
+    /// If both messages are equal, makes `mine` point to the allocation of `theirs` and returns
+    /// true.
     pub fn share(mine: &mut Option<Self>, theirs: Option<&Self>) -> bool {
         let equal = mine.as_ref() == theirs;
         if equal {

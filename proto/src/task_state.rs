@@ -1,7 +1,7 @@
 //! The order of task states, and the component that may set each.
 //!
-//! [`WRITERS`] lists both. A test checks that no transition goes backwards and that every state
-//! has exactly one owner.
+//! [`WRITERS`] lists the states with their components. A test checks that no transition goes
+//! backwards and that exactly one component may set each state.
 
 use crate::v1::TaskState;
 

@@ -14,7 +14,8 @@ use crate::defaults::MESSAGE_MAX;
 use crate::names::task_name;
 use crate::v1::{Annotations, ContainerSpec, NodeDescription, Task};
 
-/// Maximum total bytes that a spec's templates expand to: Linux's default limit for an environment.
+/// Maximum total size in bytes of a spec's expanded templates. Equals Linux's default limit on the
+/// size of a process's environment.
 pub const SPEC_MAX: usize = 2 << 20;
 /// Maximum bytes that a templated secret or config expands to; it must fit into one message.
 pub const FILE_MAX: usize = MESSAGE_MAX - 64;
@@ -34,7 +35,8 @@ const KNOWN: &str = ".Service.ID, .Service.Name, .Service.Labels, .Node.ID, .Nod
 /// The additional placeholders of secrets and configs.
 const KNOWN_IN_FILES: &str = ", env \"NAME\", secret \"TARGET\" and config \"TARGET\"";
 
-/// Looks up `env "NAME"`, `secret "TARGET"` or `config "TARGET"`, given the function and argument.
+/// Resolves a placeholder such as `env "NAME"`, given its function ("env", "secret" or "config")
+/// and its argument.
 type Find<'f, 'v> = &'f dyn Fn(&str, &str) -> Option<&'v [u8]>;
 
 /// The source of placeholder values.
@@ -93,8 +95,8 @@ pub fn expand(spec: &mut ContainerSpec, from: Placeholders<'_>) -> Result<(), St
     expand_env(&mut spec.env, from)
 }
 
-/// Like [`expand`], but leaves the environment unexpanded. Returns the size that the variables with
-/// placeholders would expand to.
+/// Like [`expand`], but leaves the environment unexpanded. Returns the total size in bytes that the
+/// templated environment variables would have after expansion.
 ///
 /// # Errors
 /// Fails like [`expand`].
@@ -141,7 +143,7 @@ struct SpecTexts<'a> {
 }
 
 impl SpecTexts<'_> {
-    /// Returns the expanded size of `text` and subtracts it from the bytes left.
+    /// Returns the expanded size of `text`, and charges it against the spec's size limit.
     fn measure(&mut self, what: &str, text: &str) -> Result<usize, String> {
         if !text.contains("{{") {
             return Ok(0);
@@ -200,7 +202,7 @@ pub fn check(text: &str) -> Result<(), String> {
     measure(text, sample.placeholders(), &|_, _| Some(&[][..])).map(drop)
 }
 
-/// Receives the pieces of an expansion; an error ends it.
+/// A callback that receives the expanded text piece by piece. Returning an error stops expansion.
 type Sink<'a> = &'a mut dyn FnMut(&str) -> Result<(), String>;
 
 struct Template<'a, 'v> {
@@ -366,8 +368,8 @@ fn split_action(text: &str) -> Option<(&str, &str)> {
     None
 }
 
-/// Returns the value of a Go string literal, in double quotes or backticks. It is never longer than
-/// `text`.
+/// Returns the value of a Go string literal, in double quotes or backticks. The value is never
+/// longer than `text`.
 fn quoted(text: &str) -> Option<Cow<'_, str>> {
     if let Some(raw) = text.strip_prefix('`') {
         let raw = raw.strip_suffix('`').filter(|raw| !raw.contains('`'))?;

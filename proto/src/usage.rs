@@ -82,7 +82,8 @@ impl SilencePolicy {
 }
 
 impl TaskSpec {
-    /// Returns how long the node may be without a manager before it stops the task; `None` = never.
+    /// Returns how long a node may be cut off from the managers before it stops the task itself;
+    /// `None` = it never does.
     #[must_use]
     pub fn stops_after(&self) -> Option<Duration> {
         self.silence

@@ -1,8 +1,8 @@
 //! Validation of container options, shared by managers and the Compose loader.
 //!
-//! Pure. Each function takes untrusted input and fails with an [`Invalid`] that names the first
-//! invalid part. Managers validate the whole spec on every update of a service, so a rule must not
-//! become stricter: a stored spec that it rejects could no longer be scaled or rolled back.
+//! Each function takes untrusted input, does no I/O, and fails with an [`Invalid`] that names the
+//! first invalid part. A rule must never become stricter: managers validate the whole spec on every
+//! update, so an existing service that broke the new rule could no longer be scaled or rolled back.
 
 pub mod container;
 pub mod host;
@@ -33,9 +33,9 @@ impl Invalid {
     }
 }
 
-/// Maximum length of a list of cheap values (arguments, environment variables).
+/// Maximum number of entries in a list of plain strings (arguments, environment variables).
 pub const VALUES_MAX: usize = 4096;
-/// Maximum length of a list in which each entry needs a kernel object or a rule.
+/// Maximum number of entries in a list whose entries each use kernel resources, such as mounts.
 pub const PARTS_MAX: usize = 256;
 /// Maximum duration in a spec: ten years.
 const DURATION_MAX: Duration = Duration::from_secs(10 * 365 * 24 * 3600);

@@ -1,7 +1,8 @@
-//! Volume ownership, and which users with the deploy role ("deployers") may mount a volume. Pure.
+//! Volume ownership, and which users with the deploy role ("deployers") may mount a volume. No I/O.
 //!
-//! A node records the owners with each volume. Managers attach a [`VolumeClaim`] to each volume
-//! that a deployer's service mounts, and the task's node checks the claim against the volume.
+//! A node records the owners with each volume. For each volume that a deployer's service mounts,
+//! managers record the deployer's access scope in a [`VolumeClaim`]. The task's node checks that
+//! claim against the volume's owners.
 
 use std::collections::BTreeMap;
 
@@ -13,7 +14,7 @@ use crate::v1::{
 };
 
 /// Reason code of a running task whose image has a `VOLUME` without a mount. Agents report it in
-/// the task's status, where managers of every feature level store it.
+/// the task status's existing `reason` field, so that older managers also store it.
 pub const UNMOUNTED_VOLUME: &str = "unmounted-volume";
 
 /// Returns the names of the spec's named volumes, with templates unexpanded.
@@ -25,7 +26,7 @@ pub fn sources(spec: &ServiceSpec) -> impl Iterator<Item = &str> {
         .map(|mount| mount.source.as_str())
 }
 
-/// Returns the command with which an admin assigns a volume to deployers with this access scope.
+/// Returns the command that an admin runs to give a volume to deployers limited to these labels.
 #[must_use]
 pub fn assign_command(volume: &str, limits: &BTreeMap<String, String>) -> String {
     let labels: Vec<String> = (limits.iter())
@@ -41,7 +42,8 @@ pub fn assign_command(volume: &str, limits: &BTreeMap<String, String>) -> String
 }
 
 impl Service {
-    /// Returns the volume claims for a new task: those whose volumes the current spec mounts.
+    /// Returns the service's volume access records (claims) to copy to a new task: only those for
+    /// volumes that the current spec mounts.
     #[must_use]
     pub fn task_claims(&self) -> Vec<VolumeClaim> {
         let is_mounted = |claim: &&VolumeClaim| {
@@ -57,18 +59,18 @@ impl Service {
 }
 
 impl VolumeOwnership {
-    /// Whether any owner of the volume is within the access scope `limits`.
+    /// Whether any owner of the volume has all the labels in `limits`, a user's access scope.
     #[must_use]
     pub fn has_owner_within(&self, limits: &BTreeMap<String, String>) -> bool {
         let mut owners = self.owners.iter();
         owners.any(|owner| covers(limits, &owner.labels))
     }
 
-    /// Checks whether a deployer with the access scope `limits` may mount a restricted volume (see
-    /// [`Volume::restriction`]).
+    /// Checks whether a deploy-role user, limited to the labels in `limits`, may mount a volume
+    /// that is admin-only or was assigned by an admin (see [`Volume::restriction`]).
     ///
     /// # Errors
-    /// Returns the reason for the denial, worded to follow the volume's name.
+    /// Returns the reason for the denial, as a phrase that the caller puts after the volume's name.
     pub fn check(&self, limits: &BTreeMap<String, String>) -> Result<(), &'static str> {
         match self.access() {
             VolumeAccess::Assigned if self.has_owner_within(limits) => Ok(()),
@@ -92,11 +94,11 @@ impl Volume {
         }
     }
 
-    /// Checks whether the claim lets a task of this service mount the volume. `standalone` tells
-    /// whether a standalone container also mounts it.
+    /// Checks whether a task of this service may mount the volume, given the access scope of the
+    /// deploying user in `claim`. `standalone` is true if a standalone container also mounts it.
     ///
     /// # Errors
-    /// Returns the reason for the denial, worded to follow the volume's name.
+    /// Returns the reason for the denial, as a phrase that the caller puts after the volume's name.
     pub fn check_claim(
         &self,
         claim: &VolumeClaim,
@@ -125,9 +127,9 @@ impl Volume {
 
     /// Returns the ownership that the volume has after these tasks mount it.
     ///
-    /// The first services to mount a volume own it. It is reserved for admins if they are all
-    /// privileged, or when an owner becomes privileged. A privileged service that is not an owner,
-    /// such as a backup job, does not change the ownership.
+    /// The first services to mount a volume own it. The volume becomes admin-only if those services
+    /// are all privileged, or if an owner later becomes privileged. A privileged service that is
+    /// not an owner, such as a backup job, does not change the ownership.
     #[must_use]
     pub fn ownership_with(&self, tasks: &[&Task]) -> Option<VolumeOwnership> {
         let (privileged, plain): (Vec<&Task>, Vec<&Task>) = (tasks.iter()).partition(|task| {

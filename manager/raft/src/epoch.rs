@@ -28,7 +28,7 @@ fn failed(error: impl ToString) -> StartError {
 /// included, because the lost leader may have acknowledged them.
 ///
 /// # Errors
-/// Fails if the directory is damaged or was written by a newer build.
+/// Fails if the directory is damaged or was written by a newer version of swarmd.
 pub fn salvage(config: &RaftConfig) -> BoxFuture<'_, Result<State, StartError>> {
     Box::pin(async move {
         let (mut log, writer, machine) =
@@ -40,7 +40,9 @@ pub fn salvage(config: &RaftConfig) -> BoxFuture<'_, Result<State, StartError>> 
             if let EntryPayload::Normal(command) = &entry.payload {
                 let transaction = command.transaction().map_err(failed)?;
                 if transaction.level > LEVEL {
-                    return Err(failed("the raft log needs a newer swarmd"));
+                    return Err(failed(
+                        "the raft log was written by a newer version of swarmd: upgrade this manager",
+                    ));
                 }
                 // A rejected transaction changes nothing, as in normal operation.
                 let _ = store.commit(entry.log_id.index, &transaction);
@@ -53,8 +55,8 @@ pub fn salvage(config: &RaftConfig) -> BoxFuture<'_, Result<State, StartError>> 
 /// Creates a new Raft group in the directory, with this node as its only member. `state` must come
 /// from [`State::begin_epoch`].
 ///
-/// A single snapshot, with an index beyond the end of the log, replaces the old group's state. A
-/// crash therefore leaves either the old member or the new one.
+/// The switch is atomic: a single snapshot, with an index beyond the end of the log, replaces the
+/// old group's state. After a crash, the directory holds either the old group or the new one.
 ///
 /// # Errors
 /// Fails if the directory is damaged or cannot be written.
@@ -75,7 +77,7 @@ pub fn found<'a>(
                 addr: status.addr.clone(),
             },
         );
-        // Do not delete a log that lacks a member file: `state` may have been recovered from it.
+        // `prepare` deletes an existing log. Skip it if there is one: `state` may come from it.
         if !RaftNode::exists(disk, &config.dir) && !disk.exists(&config.dir.join("log")) {
             member_file::prepare(disk, &config.dir)?;
         }

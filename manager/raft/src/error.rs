@@ -126,7 +126,7 @@ pub struct RaftFatal {
     pub reason: String,
 }
 
-/// A channel that keeps the first fatal failure; later failures are its consequences.
+/// A channel that keeps only the first fatal failure, since later ones result from the first.
 #[derive(Clone, Debug)]
 pub(crate) struct FatalReporter(watch::Sender<Option<RaftFatal>>);
 

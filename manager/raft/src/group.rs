@@ -39,7 +39,7 @@ use crate::types::{LogId, TypeConfig};
 /// A member's vote term and log indexes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Progress {
-    /// The term of the latest vote that the member reports as durable.
+    /// The term of this member's latest vote that is known to be on disk.
     pub voted_term: u64,
     /// Index of the last log entry, durable or not.
     pub last_index: u64,

@@ -39,7 +39,7 @@ const TAIL_ENTRIES: usize = 20_000;
 const TAIL_BYTES: usize = 32 << 20;
 /// Maximum size of the entries waiting to be written, in KiB. Further appends wait for the writer.
 const PENDING_KIB: u32 = 64 << 10;
-/// Capacity of the writer's job queue. Appends come in batches, so this is plenty.
+/// Capacity of the writer's job queue. One job holds a whole batch of entries, so it rarely fills.
 const QUEUE: usize = 1024;
 /// Target size of an append message in bytes. No entries are added once it is reached.
 const MESSAGE_BYTES: usize = 1 << 20;
@@ -69,7 +69,7 @@ struct LogCache {
     /// The newest entries, which are consecutive and end at `last`.
     tail: VecDeque<Entry>,
     tail_bytes: usize,
-    /// Entries before this index are in the database; the others only in `tail`.
+    /// Entries below this index are in the database; later ones are only in `tail`.
     written: u64,
 }
 
@@ -101,7 +101,7 @@ impl LogCache {
             self.tail.pop_back();
         }
         self.written = self.written.min(next);
-        // Never extend the log, and never move its end below the purged entry.
+        // Truncation only moves `last` backwards, and never below the last purged entry.
         if self.last > keep {
             self.last = keep.max(self.purged);
         }
@@ -416,7 +416,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             known.purge(log_id);
             last
         };
-        // No need to wait: a purge that is lost in a crash is repeated.
+        // Do not wait for the disk: if a crash loses the purge, it is repeated after the restart.
         self.enqueue(Job::Purge(log_id, last)).await
     }
 }
@@ -474,7 +474,7 @@ impl DiskWriter {
             };
             match job {
                 Job::Append { done, .. } => done.io_completed(result),
-                // A dropped receiver means that the core has stopped.
+                // Ignore a send error, which only means that the Raft core has stopped.
                 Job::Vote(_, done) | Job::Truncate(_, done) => drop(done.send(result)),
                 Job::Committed(_) | Job::Purge(..) | Job::Close => {}
             }

@@ -35,10 +35,10 @@ use crate::types::{Entry, LogId, Vote, decode, encode};
 const RECORD_MAX: usize = 6 * 1024;
 /// Maximum payload of a record in bytes, after the encryption overhead and the header.
 const PAYLOAD_MAX: usize = RECORD_MAX - OVERHEAD - RecordHeader::BYTES;
-/// Size of the length prefix before each entry in a record of whole entries.
+/// Size in bytes of each entry's length prefix, in records that hold unsplit entries.
 const LENGTH: usize = size_of::<u32>();
 /// Size of the largest entry that fits into one record. A larger entry is split into pieces of this
-/// size, so it always has at least two. A lone piece would be misread as a record of whole entries.
+/// size, which gives at least two pieces; a single piece would be misread as unsplit entries.
 pub(crate) const PIECE_MAX: usize = PAYLOAD_MAX - LENGTH;
 /// Size of sled's page cache in bytes; sled's default is 1 GiB.
 const CACHE_BYTES: u64 = 64 << 20;
@@ -95,12 +95,12 @@ impl LogDatabase {
             if used(&*log).is_some() || used(&*meta).is_some() {
                 return Err(DiskError::damaged(
                     &mark_path,
-                    "the mark",
+                    "the durability mark",
                     "the file is missing, but the log is not empty",
                 ));
             }
-            // Create the mark atomically before the first log write. Later updates overwrite it in
-            // place, within one sector.
+            // Create the durability mark file atomically, before the first log write. Later updates
+            // overwrite it in place, which is safe because it fits into one disk sector.
             let first = seal_mark(&sealer, Mark::default());
             let temp_path = dir.join("log.mark.writing");
             swarm_disk::replace(&*host, &mark_path, &temp_path, &[&first])
@@ -147,7 +147,7 @@ impl LogDatabase {
         &self.path
     }
 
-    /// Appends entries after the entry `after`. They are durable after [`LogDatabase::sync`].
+    /// Appends entries; `after` is the preceding entry. Durable after [`LogDatabase::sync`].
     pub(crate) fn append(&self, after: Option<LogId>, entries: &[Entry]) -> Result<(), DiskError> {
         self.append_after(after.into(), entries)
     }
@@ -295,7 +295,7 @@ impl LogDatabase {
         max_bytes: usize,
     ) -> Result<Vec<Entry>, DiskError> {
         let (from, to) = (*wanted.start(), *wanted.end());
-        // The record that holds `from` begins at or before it.
+        // Records are keyed by their first entry, so search backwards for the one that has `from`.
         let start = match self
             .records(Bound::Unbounded, Bound::Included(&key(from, 0)))
             .next_back()
@@ -304,7 +304,7 @@ impl LogDatabase {
             Some(item) => {
                 let (raw_key, _) = item.map_err(|e| self.read_failed(e))?;
                 match parse_key(&raw_key) {
-                    // A key with a non-zero part number belongs to an entry before `from`.
+                    // A non-zero part number belongs to a split entry before `from`: skip it.
                     Some((first, 0)) => first,
                     _ => from,
                 }
@@ -474,7 +474,7 @@ impl LogDatabase {
         &*self.log
     }
 
-    /// Reopens the mark file read-only, so that the next mark write fails.
+    /// Reopens the durability mark's file read-only, so that the next write to it fails.
     #[cfg(test)]
     pub(crate) fn failing(self) -> Self {
         let mark = std::fs::File::open(&self.mark_path).unwrap();

@@ -43,10 +43,10 @@ pub(crate) fn load(
     };
     let plain = sealer
         .open(FILE.as_bytes(), &sealed)
-        .map_err(|e| DiskError::damaged(&path, "the member", e))?;
+        .map_err(|e| DiskError::damaged(&path, "the member record", e))?;
     decode(&plain)
         .map(Some)
-        .map_err(|e| DiskError::damaged(&path, "the member", e))
+        .map_err(|e| DiskError::damaged(&path, "the member record", e))
 }
 
 /// Writes the member file durably.
@@ -69,8 +69,8 @@ pub(crate) async fn save(
         .map_err(|e| DiskError::io("write", &path, e))
 }
 
-/// Returns the copy of this node's member file that survives the loss of `dir`. Used only by the
-/// injected bug [`Bug::OldRaftId`].
+/// Reads a copy of this node's member file that is kept outside `dir`, and so survives a wipe. Used
+/// only by the injected bug [`Bug::OldRaftId`].
 pub(crate) fn before(
     disk: &dyn Disk,
     dir: &Path,

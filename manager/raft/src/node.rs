@@ -63,8 +63,8 @@ impl std::fmt::Debug for RaftNode {
     }
 }
 
-// The futures are boxed because the crate that polls an unboxed future also compiles it, which
-// would compile all of openraft again outside this crate.
+// These methods return boxed futures to save build time. An unboxed future is compiled in the crate
+// that polls it, so each calling crate would compile all of openraft again.
 impl RaftNode {
     /// Creates a single-member group and commits the transaction `first`, which must create the
     /// cluster and this manager's node. Adds an action to `first` that allocates the Raft ID.
@@ -110,7 +110,8 @@ impl RaftNode {
                 node.shutdown().await;
                 return Err(StartError::Bootstrap(error));
             }
-            // Writing the member file completes the bootstrap; a crash before that restarts it.
+            // The bootstrap is complete once the member file exists. After an earlier crash, it
+            // starts over.
             member_file::save(&*config.disk, &config.dir, &sealer, &member).await?;
             node.maintain_membership(Vec::new());
             Ok(node)
@@ -293,7 +294,7 @@ impl RaftNode {
             let result = tokio::select! {
                 () = self.group.stop.cancelled() => None,
                 () = unreached => Some(Err(format!(
-                    "no manager has reached this one at {} for {UNREACHABLE_AFTER:?}: check that the other managers can connect to that port",
+                    "no other manager has contacted this manager at {} within {UNREACHABLE_AFTER:?}: check that the other managers can connect to that port",
                     self.group.addr
                 ))),
                 result = join_result.wait_for(Option::is_some) => {
@@ -307,14 +308,14 @@ impl RaftNode {
     }
 
     /// Returns a receiver that holds the reason once this member is permanently removed from the
-    /// group. Its directory is then useless, and the node can only rejoin with a new Raft ID. A
-    /// network partition or an outage of the other managers never sets it.
+    /// group. The node must then discard its Raft directory and rejoin with a new Raft ID. A
+    /// network partition or an outage of the other managers never counts as a removal.
     #[must_use]
     pub fn expelled(&self) -> watch::Receiver<Option<String>> {
         self.group.expelled.subscribe()
     }
 
-    /// Records a removal from the group that the caller has detected; see [`RaftNode::expelled`].
+    /// Marks this member as permanently removed from the group; see [`RaftNode::expelled`].
     pub fn expel(&self, reason: String) {
         self.group.expelled.send_replace(Some(reason));
     }
@@ -381,7 +382,7 @@ impl RaftNode {
             if self.group.raft.is_leader()
                 && let Err(error) = self.group.transfer_leadership().await
             {
-                tracing::debug!(%error, "this manager is stopping while it is the leader");
+                tracing::debug!(%error, "cannot transfer leadership before stopping");
             }
             self.group.stop.cancel();
             self.tasks.close();
@@ -456,7 +457,7 @@ async fn request_raft_id(
     let pool = Pool::new(config.identity.clone(), Handle::current(), config.stall);
     let deadline = Instant::now() + FIND_GROUP_MAX;
     loop {
-        let mut reason = "no address of a manager is known".to_owned();
+        let mut reason = "no manager address is known".to_owned();
         let mut candidates: Vec<String> = remotes.iter().rev().cloned().collect();
         let mut tried = BTreeSet::new();
         while let Some(addr) = candidates.pop() {

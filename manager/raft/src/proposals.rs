@@ -40,7 +40,8 @@ impl Proposals {
         }
     }
 
-    /// Reports an applied transaction. Must be called before its entry is published as applied.
+    /// Passes a transaction's outcome to its proposer. Must be called before the last applied log
+    /// ID advances to this entry, or the proposer could conclude that the proposal was lost.
     pub(crate) fn applied(&self, proposal: u64, index: u64, outcome: &Outcome) {
         let waiting = self.0.lock().remove(&proposal);
         if let Some(waiting) = waiting {
@@ -49,8 +50,8 @@ impl Proposals {
         }
     }
 
-    /// Marks all pending results as unknown, because an installed snapshot has skipped entries.
-    /// Must be called before those entries are published as applied.
+    /// Marks all pending results as unknown, because the proposals may be among the entries that an
+    /// installed snapshot replaces. Must be called before the last applied log ID advances.
     pub(crate) fn skipped(&self) {
         self.0.lock().clear();
     }
@@ -90,7 +91,7 @@ impl PendingProposal {
         match self.applied.try_recv() {
             Ok((index, outcome)) => ProposalResult::Applied(index, outcome),
             Err(oneshot::error::TryRecvError::Empty) => ProposalResult::Never,
-            // The proposal may be among the entries that a snapshot skipped.
+            // An installed snapshot may include the proposal, so its result stays unknown.
             Err(oneshot::error::TryRecvError::Closed) => std::future::pending().await,
         }
     }

@@ -61,11 +61,12 @@ impl RaftService {
 
     fn for_me(&self, message: &RaftMessage) -> Result<(), Status> {
         let group = &self.group;
-        // Reject senders from before the last disaster recovery. Only the Raft ID identifies them:
-        // such a node may be a manager again, and its term can be higher or lower than this one's.
+        // Reject members of the group that the last disaster recovery replaced. Their Raft IDs are
+        // below the recovery's log index (`epoch`). Node IDs and terms cannot identify them: the
+        // node may be a manager again, and its old term can be higher or lower than the new one.
         if message.from < group.store.state().epoch() && !group.is_voter(message.from) {
             return Err(Status::failed_precondition(format!(
-                "member {} belongs to an earlier epoch of the cluster",
+                "message rejected: raft member {} belongs to a group that was replaced by a recovery or restore",
                 message.from
             )));
         }
@@ -73,7 +74,7 @@ impl RaftService {
             return Ok(());
         }
         Err(Status::failed_precondition(format!(
-            "this is member {} of cluster {}, not member {} of {}",
+            "message sent to the wrong manager: this is member {} of cluster {}, not member {} of cluster {}",
             group.raft_id, group.cluster_id, message.to, message.cluster_id
         )))
     }

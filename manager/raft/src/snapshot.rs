@@ -307,7 +307,8 @@ pub(crate) fn sealed<P: AsRef<[u8]>>(
     let id: [u8; ID] = rand::random();
     let sealer = sealer.clone();
     let seal = move |number: u64, plain: &[u8], last: bool| {
-        let length = u32::try_from(plain.len() + OVERHEAD).expect("a piece is some megabytes");
+        let length =
+            u32::try_from(plain.len() + OVERHEAD).expect("a piece is far smaller than 4 GiB");
         let mut piece = Vec::with_capacity(LENGTH + plain.len() + OVERHEAD);
         piece.extend_from_slice(&length.to_le_bytes());
         sealer.seal_to(&associated_data(id, number, last), plain, &mut piece);
@@ -329,7 +330,7 @@ pub(crate) fn sealed<P: AsRef<[u8]>>(
     Ok(std::iter::once(begin).chain(pieces))
 }
 
-/// A parsed snapshot file whose first and last pieces have been decrypted.
+/// A parsed snapshot file. Only the metadata and the end marker have been decrypted so far.
 pub(crate) struct SnapshotFile<'a> {
     meta: SnapshotMeta,
     state: EncodedState<'a>,
@@ -342,7 +343,7 @@ enum EncodedState<'a> {
     One(Bytes),
 }
 
-/// The encrypted pieces of a state.
+/// The encrypted chunks of a snapshot file that hold the encoded state.
 struct Pieces<'a> {
     sealer: &'a Sealer,
     id: [u8; ID],
@@ -365,7 +366,7 @@ impl<'a> SnapshotFile<'a> {
         }
         let (id, _) = file
             .strip_prefix(MAGIC)
-            .ok_or("not a snapshot file, or written by a newer build")?
+            .ok_or("the file is not a snapshot, or was written by a newer version of swarmd")?
             .split_first_chunk::<ID>()
             .ok_or("cut short")?;
         let mut pieces = Vec::new();

@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// Number of checkpoints within the retained log. The log is purged up to a checkpoint, so this
-/// sets the granularity of purging.
+/// Number of checkpoints (indexes with their cumulative byte counts) kept for the retained log. The
+/// log is purged only up to a checkpoint, so more checkpoints enforce the byte limit more exactly.
 const STEPS: u64 = 64;
 
 /// The last applied index, and the bytes and object changes applied since this manager started.
@@ -53,7 +53,7 @@ impl SnapshotThresholds {
         }
     }
 
-    /// Returns whether a snapshot is due, given the totals `before` at the last snapshot.
+    /// Returns whether a snapshot is due. `before` holds the totals at the last snapshot.
     pub(crate) fn is_due(self, before: AppliedTotals, now: AppliedTotals) -> bool {
         now.index >= before.index.saturating_add(self.entries)
             || now.bytes >= before.bytes.saturating_add(self.bytes)
@@ -76,8 +76,8 @@ impl IdleTimer {
     /// A sample interval counts as idle if it contains at most `1 / IDLE_FRACTION` of all changes
     /// made since the last snapshot.
     const IDLE_FRACTION: u64 = 1024;
-    /// Number of idle samples between one manager's snapshot and the next manager's. It is more
-    /// than one because managers do not sample at the same moments.
+    /// Number of idle samples by which successive managers stagger their snapshots. One would not
+    /// be enough, because managers do not sample at the same moments.
     const SAMPLES_PER_TURN: u64 = 2;
 
     pub(crate) fn new() -> Self {
@@ -88,7 +88,7 @@ impl IdleTimer {
     }
 
     /// Returns whether the cluster has been idle long enough for this manager to take a snapshot.
-    /// `rank` other managers take theirs first. `before` holds the totals at the last snapshot.
+    /// `rank` is the number of managers that go first; `before` is the totals at the last snapshot.
     pub(crate) fn is_idle(
         &mut self,
         at: Instant,
@@ -121,8 +121,8 @@ pub(crate) struct LogMeter {
     snapshot_bytes: u64,
     /// Number of log bytes to keep although a snapshot covers them.
     keep: u64,
-    /// Checkpoints of the totals, oldest first. All except the oldest are less than `keep` bytes
-    /// from the end of the log.
+    /// Earlier values of the totals, oldest first, used to find how far the log can be purged. All
+    /// except the oldest are less than `keep` bytes from the end of the log.
     checkpoints: VecDeque<AppliedTotals>,
 }
 

@@ -46,7 +46,7 @@ pub struct StateMachine {
 }
 
 impl StateMachine {
-    /// Creates the state machine from the snapshot `found`, or with an empty state if it is `None`.
+    /// Creates the state machine from the given snapshot, or with an empty state if there is none.
     pub(crate) fn restore(
         snapshots: Snapshots,
         found: Option<Restored>,

@@ -9,8 +9,8 @@ pub struct RaftTiming {
     pub heartbeat: Duration,
     /// Lower bound of the random election timeout.
     pub election_min: Duration,
-    /// Upper bound of the election timeout. Also the length of the leader lease, which must expire
-    /// before the election timeout starts.
+    /// Upper bound of the random election timeout. Also the length of the leader lease: a follower
+    /// waits for the lease to expire, and then for the election timeout.
     pub election_max: Duration,
 }
 
@@ -19,10 +19,10 @@ impl Default for RaftTiming {
     ///
     /// One lost packet must not cause an election, and Linux retransmits after at least 200 ms
     /// (`TCP_RTO_MIN`). A follower therefore waits at least 300 ms (the lease plus `election_min`)
-    /// before it becomes a candidate. Shorter values for the three fields (20, 60 and 120 ms) were
-    /// also stable on two busy cores, because Raft has its own threads, runtime and connections.
-    /// A heartbeat must be acknowledged within the heartbeat interval, so the round-trip time
-    /// between managers must not exceed that interval.
+    /// before it becomes a candidate. Shorter times (20 ms heartbeat, 60 to 120 ms election
+    /// timeout) were also stable on two busy cores, because Raft has its own threads, runtime and
+    /// connections. A heartbeat must be acknowledged within the heartbeat interval, so the
+    /// round-trip time between managers must not exceed that interval.
     fn default() -> Self {
         Self {
             heartbeat: Duration::from_millis(50),
@@ -49,7 +49,7 @@ pub(crate) const JOIN_MAX: Duration = Duration::from_secs(240);
 /// Timeout of a leadership transfer.
 pub(crate) const LEADER_TRANSFER_MAX: Duration = Duration::from_secs(3);
 
-/// Time without leader contact after which a new member reports that it is unreachable.
+/// How long a new member waits to be contacted by the leader before it fails as unreachable.
 pub(crate) const UNREACHABLE_AFTER: Duration = Duration::from_secs(60);
 /// Maximum time to find a manager that allocates a Raft ID for a new member.
 pub(crate) const FIND_GROUP_MAX: Duration = Duration::from_secs(30);
@@ -57,10 +57,10 @@ pub(crate) const FIND_GROUP_MAX: Duration = Duration::from_secs(30);
 pub(crate) const FIND_GROUP_RETRY: Duration = Duration::from_millis(250);
 /// Maximum wait for the first manager of a cluster to become leader.
 pub(crate) const FIRST_LEAD_MAX: Duration = Duration::from_secs(30);
-/// Default time without progress after which a transfer fails ([`crate::RaftConfig::stall`]).
+/// Default time without progress after which sending entries or a snapshot to a member fails.
 pub(crate) const STALLED_AFTER: Duration = Duration::from_secs(60);
 
-/// Extra timeout per MiB of entries sent. Resending too early makes a slow receiver slower.
+/// Extra timeout per MiB of entries sent. A premature resend adds load to an already slow receiver.
 pub(crate) const MIB_SENT_MAX: Duration = Duration::from_secs(8);
 /// Time allowed per MiB for a member to decode and store a received snapshot.
 pub(crate) const MIB_INSTALLED_MAX: Duration = Duration::from_secs(1);

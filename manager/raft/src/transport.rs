@@ -43,7 +43,7 @@ const CONNECTIONS_MAX: usize = 128;
 /// Metadata key that marks an error response as not executed: the member is not the leader, or was
 /// otherwise unable to start the request.
 pub(crate) const REFUSED: &str = "swarm-raft-refused";
-/// Metadata key that accompanies [`REFUSED`]: the leader's address, if known.
+/// Metadata key for the leader's address, if known, in an error response marked with [`REFUSED`].
 pub(crate) const LEADER: &str = "swarm-raft-leader";
 /// Metadata key of an error response: a quorum has committed the caller's removal from the group.
 pub(crate) const EXPELLED: &str = "swarm-raft-expelled";
@@ -101,7 +101,7 @@ impl Pool {
         self.record_progress_with_delay(raft_id, Duration::ZERO);
     }
 
-    /// Records progress, and extends the deadline by `busy` so the member can process the data.
+    /// Like `record_progress`, but gives the member `busy` extra time to process the data.
     fn record_progress_with_delay(&self, raft_id: u64, busy: Duration) {
         let until = Instant::now() + self.stall + busy;
         let mut progress_deadlines = self.progress_deadlines.lock();
@@ -109,7 +109,7 @@ impl Pool {
         *known = until.max(*known);
     }
 
-    /// Waits until the member misses its progress deadline.
+    /// Waits until a transfer to the member has stalled, that is, made no progress for too long.
     pub(crate) async fn stalled(&self, raft_id: u64) {
         loop {
             let until = self.progress_deadlines.lock().get(&raft_id).copied();
@@ -323,7 +323,7 @@ impl Remote {
 
 fn rpc_error(status: Status) -> RPCError<TypeConfig> {
     match status.code() {
-        // The member is down, or another member has its address: back off before retrying.
+        // The member is down, or its address now belongs to another member: back off and retry.
         Code::Unavailable | Code::FailedPrecondition | Code::PermissionDenied => {
             RPCError::Unreachable(Unreachable::new(&status))
         }

@@ -61,7 +61,7 @@ impl Command {
     /// Decodes the transaction.
     ///
     /// # Errors
-    /// Fails if the entry is damaged or was written by a newer build.
+    /// Fails if the entry is damaged or was written by a newer version of swarmd.
     pub fn transaction(&self) -> Result<Transaction, prost::DecodeError> {
         Transaction::decode(self.0.clone())
     }

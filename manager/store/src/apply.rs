@@ -43,7 +43,7 @@ impl State {
         Ok(draft.finish())
     }
 
-    /// Returns the state after a rejected transaction: only the index, term and level advance.
+    /// Returns the state after a rejected transaction. Only the index, term and feature level move.
     #[must_use]
     pub fn after_rejection(&self, index: u64, transaction: &Transaction) -> Self {
         let mut next = self.at_index(index);

@@ -57,7 +57,7 @@ pub enum ProposeError {
         /// Limit in bytes.
         limit: usize,
     },
-    /// The transaction needs a feature level that a manager lacks. Nothing was changed.
+    /// A manager's swarmd is too old to apply the transaction. Nothing was changed.
     #[error("{0}")]
     TooNew(String),
     /// This manager is stopping.
@@ -79,13 +79,13 @@ pub enum ReadError {
 /// An error of a membership change.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum MembershipError {
-    /// The group would no longer be able to commit.
+    /// The change was refused because the group would lose its quorum.
     #[error("can't remove member from the raft: this would result in a loss of quorum ({reason})")]
     QuorumLoss {
         /// The unreachable managers, or a note that this is the last manager.
         reason: String,
     },
-    /// Only the leader changes membership.
+    /// This manager is not the leader, and only the leader can change the membership.
     #[error("this manager is not the leader")]
     NotLeader,
     /// Any other failure. A retry may succeed.

@@ -99,8 +99,8 @@ impl Draft {
         }
     }
 
-    /// Returns an object after checking that its version is `seen`, if given. For an object already
-    /// written in this transaction, the version from before the transaction is also accepted.
+    /// Returns an object, and checks its version against `seen` if that is given. If this
+    /// transaction has already written the object, its previous version is also accepted.
     pub(crate) fn get_checked<K: Kind>(
         &self,
         id: &str,

@@ -34,7 +34,7 @@ impl State {
         self.cluster().map_or(0, |cluster| cluster.epoch)
     }
 
-    /// Returns whether `recover --from-agents` is waiting for nodes to report their assignments.
+    /// Returns whether `recover --from-agents` is still collecting the state stored on the nodes.
     #[must_use]
     pub fn is_gathering(&self) -> bool {
         self.cluster().is_some_and(|cluster| cluster.gathering)
@@ -66,7 +66,7 @@ impl State {
             meta: draft.updated_meta(&cluster.meta),
             epoch,
             gathering: false,
-            // Earlier Raft IDs are smaller than the new log index, so new IDs cannot collide.
+            // All earlier Raft IDs are below `epoch`, the new log index, so none is reused.
             next_raft_id: epoch + 1,
             ..Cluster::clone(cluster)
         });
@@ -94,16 +94,16 @@ impl State {
                 addr: addr.to_owned(),
                 ..ManagerStatus::default()
             }),
-            // Keep the recovering manager's certificate valid, even if its last log entries changed
-            // its role. Certificates from before its promotion remain revoked.
+            // Keep the recovering manager's certificate valid, even if the last log entries changed
+            // the node's role. Certificates from before its promotion remain revoked.
             role_since: known.role_since.min(founder.role_since),
             ..awaiting_reconnect(&known, NodeRole::Manager)
         });
         Ok(draft.finish().state)
     }
 
-    /// Reassigns the tasks that use volumes from node `old` to node `new`, which are the same host,
-    /// so that their replica slots keep their volume affinity.
+    /// Moves the tasks that use volumes from a removed node to the node that replaces it on the
+    /// same host, so that their replacements are scheduled where the volumes are.
     fn move_volume_affinity(&self, draft: &mut Draft, old: &Node, new: &Node) {
         for task in self
             .tasks()

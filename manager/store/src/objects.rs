@@ -125,7 +125,7 @@ macro_rules! objects {
             }
         }
 
-        /// Converts a protobuf object. Returns `None` if this build does not know its kind.
+        /// Converts a protobuf object. Returns `None` if this swarmd does not know its kind.
         pub(crate) fn stored(object: Object) -> Option<AnyObject> {
             Some(match object.object? {
                 $(object::Object::$Kind(object) => AnyObject::$Kind(Arc::new(object)),)*

@@ -9,7 +9,7 @@ use swarm_proto::v1::{PortConfig, PublishMode, Service};
 /// The services that publish each port, keyed by protocol and port number.
 pub(crate) type Ports = OrdMap<(i32, u32), OrdSet<Holder>>;
 
-/// A service that is published on a port.
+/// A service that publishes a given port.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Holder {
     pub(crate) service: ServiceId,

@@ -16,7 +16,7 @@ pub(crate) fn not_found(kind: &str, id: &str) -> Rejection {
     reject(Code::NotFound, format!("{kind} {id} not found"))
 }
 
-/// Checks the length of an ID, to keep keys small. Its format is up to the proposer.
+/// Checks that an ID has 1 to 64 bytes, to keep keys small. Any characters are allowed.
 pub(crate) fn check_id(kind: &str, id: &str) -> Result<(), Rejection> {
     match id.is_empty() || id.len() > 64 {
         true => {

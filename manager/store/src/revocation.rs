@@ -7,8 +7,8 @@ use swarm_proto::v1::NodeRole;
 
 use crate::State;
 
-/// Upper bound on a replica's lag, in log entries. An index that is further ahead comes from a
-/// disaster recovery, which makes the log index jump.
+/// Upper bound on a replica's lag, in log entries. A certificate whose log index is further ahead
+/// of the replica was issued after a disaster recovery, which makes the log index jump.
 const LAG_MAX: u64 = 1 << 32;
 
 impl State {

@@ -27,8 +27,8 @@ use crate::state::State;
 /// The snapshot format version. Increment it if an older reader would misread the records. Changes
 /// that only add fields or records raise the feature level instead.
 const FORMAT: u32 = 3;
-/// The snapshot format of the first release, and the last to use [`numeric_cursors`]. Format 1
-/// differs only in that every task stores its own copy of its spec.
+/// The snapshot format of the first release, and the last that stores allocation cursors as numbers
+/// ([`numeric_cursors`]). Format 1 differs only in that every task stores its own copy of its spec.
 const UNVERSIONED_FORMAT: u32 = 2;
 /// Target size in bytes of a piece (a chunk of whole records). A piece ends as soon as it reaches
 /// this size.
@@ -43,15 +43,15 @@ const RECORD_MAX: u64 = 16 << 20;
 /// record and its length prefix.
 pub const PIECE_MAX: usize = PIECE + RECORD_MAX as usize + 5;
 
-/// Field numbers in `SnapshotRecord` (store.proto) of the object and of the field that says where a
-/// task's spec is stored. Within `Object`, the field number equals the `ObjectKind` value. Records
-/// are encoded by hand, so that a million objects need not be copied first.
+/// Protobuf field numbers of `SnapshotRecord.object` and `SnapshotRecord.spec` (store.proto).
+/// Records are encoded by hand, to avoid copying a million objects into `SnapshotRecord` values.
+/// Within `Object`, the field number equals the `ObjectKind` value.
 const RECORD_OBJECT: u32 = 2;
 const RECORD_SPEC: u32 = 6;
 /// An error in decoding a snapshot.
 #[derive(Debug, thiserror::Error)]
 pub enum DecodeError {
-    /// The snapshot needs a higher feature level than this build has.
+    /// The snapshot uses features that this version of swarmd does not have.
     #[error(
         "the cluster's state needs feature level {needed}, and this build has {LEVEL}: upgrade this manager"
     )]
@@ -195,7 +195,8 @@ impl State {
                 let (decoded, taken) = sync_channel(AHEAD);
                 let mut mine = pieces.iter().skip(worker).step_by(threads);
                 let read = |piece| records(open(piece)?.as_ref(), format);
-                // After a damaged piece the receiver is dropped, which ends this thread.
+                // If a piece is damaged, the receiver is dropped, so `send` fails and ends
+                // this thread.
                 let decode = move || mine.try_for_each(|piece| decoded.send(read(piece)));
                 let spawned = std::thread::Builder::new().spawn_scoped(scope, decode);
                 spawned.ok().map(|_| taken)
@@ -333,7 +334,7 @@ impl Restorer {
                 let network = NetworkId::from(waiter.network_id);
                 let ipam = &mut self.state.ipam;
                 if !ipam.restore_waiting(queued, network, waiter.turn) {
-                    return Err(damaged("the queue for addresses has a duplicate entry"));
+                    return Err(damaged("the address queue has a duplicate entry"));
                 }
             }
             Record::End(end) if end.records == self.records => self.ended = true,
@@ -343,7 +344,8 @@ impl Restorer {
         Ok(())
     }
 
-    /// Gives the task its service's shared spec and annotations, and indexes it under the service.
+    /// Indexes a restored task under its service, and makes it share the spec and annotations in
+    /// memory with the service's other tasks.
     fn enter_service_group(
         &mut self,
         task: &mut Task,

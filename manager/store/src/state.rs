@@ -171,8 +171,8 @@ fn level_of(node: &Node) -> Option<u32> {
     reported_level(node.description.as_ref()?).filter(|_| node.role() == NodeRole::Manager)
 }
 
-/// Returns whether the node has reported a feature level below `level`. The first release reports 0
-/// and counts as level 1. Returns false if the node's agent has not registered yet.
+/// Returns whether the node has reported a feature level below `level`. The first release reports
+/// level 0, which counts as 1. Returns false if the node's agent has not registered yet.
 #[must_use]
 pub fn is_older_than(description: &NodeDescription, level: u32) -> bool {
     reported_level(description).is_some_and(|has| has < level)

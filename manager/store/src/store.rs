@@ -98,7 +98,7 @@ struct RetainedChange {
     author: Option<Arc<Author>>,
 }
 
-/// The ring of recent changes, oldest first, and the last index that was evicted from it.
+/// A ring buffer of recent changes, oldest first, and the index of the last evicted change.
 #[derive(Debug)]
 struct Recent {
     changes: VecDeque<RetainedChange>,
@@ -280,7 +280,7 @@ impl Watch {
     /// Fails if the watcher has lagged or the store was dropped.
     pub async fn next(&mut self) -> Result<Change, WatchError> {
         loop {
-            // Mark the state as seen before reading the ring, so that no wake-up is lost.
+            // Clear the change notification before reading the buffer, so that no wake-up is lost.
             self.newest.borrow_and_update();
             if let Some(change) = self.try_next()? {
                 return Ok(change);
@@ -317,11 +317,11 @@ impl Watch {
         self.after
     }
 
-    /// Returns `first` and the changes available after it, up to about `enough` events.
+    /// Returns `first` and the changes available after it, stopping at about `enough` events.
     ///
-    /// Old changes do not retain their own state and carry the latest state instead. For a watcher
-    /// that is so far behind, this continues beyond `enough` until it reaches a change with its own
-    /// state. The last returned state thus never includes an undelivered change.
+    /// Only recent changes keep their own state; older ones carry the latest state instead. The
+    /// batch therefore grows beyond `enough` until it ends at a change with its own state, so that
+    /// the last returned state never includes an undelivered change.
     ///
     /// # Errors
     /// Fails with [`WatchError::Lagged`] if the watcher's next change is no longer retained.

@@ -1,8 +1,8 @@
 //! Compatibility with managers of the first release, which has no feature levels.
 //!
 //! Such a manager applies every log entry, whatever level the entry needs, and its rules differ
-//! from level 1 in three ways. While the cluster has such a manager, this build follows the same
-//! rules, both when it replays that release's log and during a rolling upgrade:
+//! from level 1 in three ways. While the cluster has such a manager, newer managers follow the same
+//! rules, both when they replay that release's log and during a rolling upgrade:
 //!
 //! - A network cannot be removed while any task has an address on it or waits for one
 //!   (`kinds/network.rs`).
@@ -27,9 +27,9 @@ impl State {
                 .any(|node| node.description.as_ref().is_some_and(is_unversioned))
     }
 
-    /// Returns whether a node's full description `whole` must now replace the reduced one that was
-    /// stored for older managers. That is the case once all managers have been upgraded, or if a
-    /// leader of the first release has dropped the feature level from the stored description.
+    /// Returns whether to store a node's full description (`whole`) in place of the stored one,
+    /// which omits the fields that older managers do not know. True once all managers are upgraded,
+    /// or if a leader running the first release has dropped the stored feature level.
     #[must_use]
     pub fn needs_description(&self, node_id: &str, whole: &NodeDescription) -> bool {
         let stored = self
@@ -39,7 +39,8 @@ impl State {
             || stored.is_some_and(|stored| stored.feature_level != whole.feature_level)
     }
 
-    /// Adds the spec to task updates that omit it, if a manager would reject them without it.
+    /// Fills in the spec of task updates that omit it, if any manager runs the first release, which
+    /// rejects such updates.
     pub fn complete_task_updates<'a>(&self, actions: impl Iterator<Item = &'a mut StoreAction>) {
         if !self.has_unversioned_manager() {
             return;

@@ -267,7 +267,7 @@ fn volume(mount: &Mount) -> Result<(), Invalid> {
     }
     if !matches!(mount.volume_driver.as_str(), "" | "local") {
         return Err(Invalid::unsupported(format!(
-            "volume driver {} is not available: use \"local\", which also mounts NFS by volume-opt",
+            "volume driver {} is not available: use \"local\", which can also mount NFS with volume-opt",
             text::quoted(&mount.volume_driver)
         )));
     }
@@ -275,7 +275,7 @@ fn volume(mount: &Mount) -> Result<(), Invalid> {
     let is_below = (sub_path.components()).all(|part| matches!(part, Component::Normal(_)));
     if !is_below || mount.sub_path.contains('\0') {
         return Err(Invalid::argument(format!(
-            "invalid subpath {}: it must be a path below the volume, as in volume-subpath=data/today",
+            "invalid subpath {}: it must be a relative path inside the volume, as in volume-subpath=data/today",
             text::quoted(&mount.sub_path)
         )));
     }

@@ -96,12 +96,13 @@ pub fn shm_size(bytes: i64) -> Result<(), Invalid> {
 pub fn ulimit(limit: &Ulimit) -> Result<(), Invalid> {
     if !ULIMITS.contains(&limit.name.as_str()) {
         return Err(Invalid::argument(format!(
-            "invalid ulimit type: {}: one of {}",
+            "invalid ulimit type: {}: must be one of {}",
             text::quoted(&limit.name),
             ULIMITS.join(", ")
         )));
     }
-    // Stored specs may have other negative values, so only nodes check the order of those.
+    // Existing specs may have other negative limits and must stay valid, so skip the soft <= hard
+    // check for those here. Nodes still perform it.
     match (limit.soft, limit.hard) {
         (-1, _) | (0.., 0..) => ulimit_order(limit),
         _ => Ok(()),

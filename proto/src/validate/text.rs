@@ -105,7 +105,7 @@ pub fn short(what: &str, text: &str) -> Result<(), Invalid> {
     Ok(())
 }
 
-/// Checks that the string is one line of at most 256 bytes, fit for a line-based file or a lookup.
+/// Checks that the string has at most 256 bytes and no control characters, such as newlines.
 pub fn line(what: &str, text: &str) -> Result<(), Invalid> {
     if text.len() > KEY_MAX || text.chars().any(char::is_control) {
         return Err(Invalid::argument(format!(

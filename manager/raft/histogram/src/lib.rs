@@ -9,7 +9,7 @@
 use std::fmt;
 use std::marker::PhantomData;
 
-/// A histogram that is always empty. `T` is unused; openraft names it.
+/// A histogram that is always empty. `T` is unused, and exists only because openraft passes it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Histogram<T = ()>(PhantomData<T>);
 

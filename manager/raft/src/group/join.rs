@@ -32,8 +32,8 @@ impl Group {
         request: JoinRequest,
     ) -> Result<JoinResponse, Status> {
         let node_id = &caller.node_id;
-        // A member that learns of its removal discards its log. Use a linearizable read, so that a
-        // deposed leader that has not seen this Raft ID cannot report a removal.
+        // The caller discards its log if told that its Raft ID was removed. Use a linearizable
+        // read, so that a deposed leader with a stale state cannot report a removal by mistake.
         let state = self.newest_here().await?;
         let node = state.node(node_id).cloned();
         let node = node.ok_or_else(|| {
@@ -155,9 +155,9 @@ impl Group {
                 .is_some_and(|peer| peer.addr == self.addr)
     }
 
-    /// Makes this member a voter with its current address, then rechecks its membership whenever
-    /// it loses contact with the leader. Ends once the member is permanently removed. Only a leader
-    /// with a confirmed quorum can report such a removal.
+    /// Gets this member admitted as a voter at its current address. Afterwards, checks that it is
+    /// still a member whenever it loses contact with the leader. Returns once a leader with a
+    /// confirmed quorum reports that the member was permanently removed.
     pub(crate) async fn maintain_membership(self: Arc<Self>, remotes: Vec<String>) {
         let mut backoff = Backoff::new(Duration::ZERO);
         let mut last_rejection = None;
@@ -203,7 +203,7 @@ impl Group {
         self.join_via(remotes).await
     }
 
-    /// Updates this member's address while it is the leader.
+    /// Stores this leader's new address in its node object and in the Raft membership.
     pub(super) async fn update_own_addr(&self) {
         let me = Member {
             raft_id: self.raft_id,
@@ -223,9 +223,9 @@ impl Group {
     }
 
     /// Returns whether the manager at `addr` is in this member's epoch (each disaster recovery
-    /// starts a new one). A leader of another epoch also rejects this member's Raft ID, but has no
-    /// authority over this group. A member with an empty log has no epoch and no data to lose, so
-    /// it accepts any epoch.
+    /// starts a new epoch). If not, its claim that this member was removed must be ignored, because
+    /// it leads a different group. Always true if this member's log is empty, since the member then
+    /// has no epoch and no data to lose.
     async fn shares_epoch(&self, addr: &str) -> bool {
         let server = trust::query(self.pool.identity(), addr).await;
         server.is_ok_and(|server| {
@@ -275,7 +275,7 @@ impl Group {
                     return Err(JoinRejection::Refused(status.message().to_owned()));
                 }
                 Err(status) => {
-                    tracing::debug!(%addr, reason = status.message(), "this manager is not admitted to the raft group yet");
+                    tracing::debug!(%addr, reason = status.message(), "this manager has not been admitted to the raft group yet");
                     candidates.extend(leader_hint(&status));
                 }
             }
@@ -302,6 +302,6 @@ pub(crate) async fn join_at(
 pub(super) enum JoinRejection {
     /// The node is currently not allowed to be a manager.
     Refused(String),
-    /// The node has permanently lost this Raft ID.
+    /// The node's Raft ID was permanently removed from the group.
     Expelled(String),
 }

@@ -59,7 +59,8 @@ impl Group {
             let proportionate = due
                 .scaled_to_state(self.meter.lock().snapshot_bytes(), objects)
                 .staggered(rank);
-            // An idle cluster uses the unscaled thresholds, because a snapshot delays no requests.
+            // While the cluster is idle, a snapshot delays no requests, so use the lower
+            // thresholds that are not scaled to the size of the state.
             if proportionate.is_due(last_snapshot, now)
                 || (idle_timer.is_idle(Instant::now(), last_snapshot, now, rank)
                     && due.is_due(last_snapshot, now))
@@ -119,8 +120,8 @@ impl Group {
 
     pub(super) fn leadership_of(&self, metrics: &RaftMetrics<TypeConfig>) -> Leadership {
         let term = metrics.current_term;
-        // A leader writes the first entry of its term. Once that entry is applied, so is everything
-        // committed before the term.
+        // A new leader begins its term with a no-op entry. Once an entry of the current term is
+        // applied, so is everything committed in earlier terms.
         let applied_own = metrics
             .last_applied
             .is_some_and(|id| id.leader_id.term == term);
@@ -128,7 +129,7 @@ impl Group {
             members_of(metrics, self.raft_id, self.reach_window())
                 .into_iter()
                 .find(|member| member.raft_id == id)
-                // A change of reachability must not count as a leadership change.
+                // Always report true, or a reachability change would look like a new leader.
                 .map(|member| Member {
                     reachable: true,
                     ..member

@@ -196,9 +196,9 @@ impl Group {
         self.request_removal().await
     }
 
-    /// Returns the members, for deciding whether `raft_id` may be removed. A newly elected leader
-    /// does not know yet whether every member is reachable. If that could change the decision,
-    /// waits up to `reach_window` for the missing heartbeat responses.
+    /// Returns the members with their reachability, to decide whether `raft_id` may be removed. A
+    /// newly elected leader has not heard from every member yet. If the missing heartbeat responses
+    /// could change the decision, waits up to `reach_window` for them.
     pub(super) async fn members_without(
         &self,
         raft_id: u64,
@@ -275,7 +275,9 @@ impl Group {
                         .await
                 };
                 let response = tokio::time::timeout(CHANGE_MAX * 2, call).await;
-                match response.unwrap_or_else(|_| Err(Status::deadline_exceeded("no answer"))) {
+                match response
+                    .unwrap_or_else(|_| Err(Status::deadline_exceeded("the request timed out")))
+                {
                     Ok(_) => return Ok(()),
                     Err(status) if was_not_executed(&status) => {
                         reason = status.message().to_owned();

@@ -33,7 +33,7 @@ impl Group {
         let written = tokio::select! {
             biased;
             written = writing => written,
-            // Entries that this member wrote as leader may still commit, but it will not be told.
+            // The entry may still commit, but a removed member never learns the outcome.
             Ok(_) = expelled.wait_for(Option::is_some) => {
                 return unknown("this manager was removed from the raft group".into());
             }
@@ -200,7 +200,7 @@ impl Group {
                 .await
         };
         let response = tokio::time::timeout(COMMIT_MAX * 2, call).await;
-        match response.unwrap_or_else(|_| Err(Status::deadline_exceeded("no answer"))) {
+        match response.unwrap_or_else(|_| Err(Status::deadline_exceeded("the request timed out"))) {
             Ok(response) => match response.into_inner() {
                 response if response.rejection.is_none() => Ok(response.index),
                 response => Err(RemoteError::Failed(ProposeError::Rejected(

@@ -56,7 +56,7 @@ impl Group {
             client.read_index(ReadIndexRequest {}).await
         };
         let response = tokio::time::timeout(READ_MAX * 3, call).await;
-        match response.unwrap_or_else(|_| Err(Status::deadline_exceeded("no answer"))) {
+        match response.unwrap_or_else(|_| Err(Status::deadline_exceeded("the request timed out"))) {
             Ok(response) => Ok(response.into_inner().index),
             // A read has no side effects, so it is always safe to retry.
             Err(status) => Err(retry_error(addr, &status)),
@@ -128,7 +128,7 @@ impl Group {
             client.members(MembersRequest {}).await
         };
         let response = tokio::time::timeout(READ_MAX * 2, call).await;
-        match response.unwrap_or_else(|_| Err(Status::deadline_exceeded("no answer"))) {
+        match response.unwrap_or_else(|_| Err(Status::deadline_exceeded("the request timed out"))) {
             Ok(response) => Ok(response
                 .into_inner()
                 .members
@@ -149,8 +149,8 @@ impl Group {
         .await
     }
 
-    /// Runs a read-only query on the leader: `here` if this member leads, otherwise `at` with the
-    /// leader's address. Retries until a leader responds or the deadline passes.
+    /// Runs a read-only query on the leader. Calls `here` if this member is the leader; otherwise
+    /// calls `at` with the leader's address. Retries until a leader responds or time runs out.
     pub(super) async fn query_leader<T, H, A>(
         &self,
         mut backoff: Backoff,

@@ -9,9 +9,9 @@ use swarm_store::ReadError;
 
 use super::responses::LocalError;
 
-/// Batches reads into rounds. In each round, a quorum confirms this member's leadership. Rounds run
-/// one at a time. A reader cannot use a round in progress, which may have begun before a commit
-/// that the reader has seen. All readers that arrive during a round share the next one.
+/// Batches reads into rounds, each of which has a quorum confirm this member's leadership. Rounds
+/// run one at a time, and all readers that arrive during one round share the next. They cannot join
+/// the running round, whose read index may predate a write that they have already seen.
 #[derive(Default)]
 pub(crate) struct ReadRounds {
     /// The next round, which has not started yet.

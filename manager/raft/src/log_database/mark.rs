@@ -27,7 +27,7 @@ impl Mark {
 }
 
 impl LogDatabase {
-    /// Checks that the last durable entry still has the term recorded in the mark.
+    /// Checks that the last synced entry still has the term recorded in the durability mark.
     pub(super) fn check_mark(&self, mark: Mark, last: Option<LogId>) -> Result<(), DiskError> {
         let here = LogPosition::from(last);
         if here.next == mark.end.next && here.term != mark.end.term {
@@ -55,7 +55,8 @@ impl LogDatabase {
             .host
             .read(&self.mark_path)
             .map_err(|e| DiskError::io("read", &self.mark_path, e))?;
-        let damaged = |reason: String| DiskError::damaged(&self.mark_path, "the mark", reason);
+        let damaged =
+            |reason: String| DiskError::damaged(&self.mark_path, "the durability mark", reason);
         let plain = self
             .sealer
             .open(b"log.mark", &content)
@@ -65,7 +66,7 @@ impl LogDatabase {
             .map_err(|_| damaged("wrong length".into()))?;
         let number = |at: usize| {
             let bytes = plain[at..at + 8].try_into();
-            u64::from_le_bytes(bytes.expect("a range of eight"))
+            u64::from_le_bytes(bytes.expect("the slice has 8 bytes"))
         };
         Ok(Mark {
             end: LogPosition {

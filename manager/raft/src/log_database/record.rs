@@ -27,7 +27,7 @@ impl From<Option<LogId>> for LogPosition {
 pub(super) struct RecordHeader {
     /// Number of keys that the entry spans.
     pub(super) parts: u16,
-    /// The end of the log before this record.
+    /// The position of the preceding entry, which is where the log ended before this record.
     pub(super) after: LogPosition,
     /// Term of the record's first entry.
     pub(super) term: u64,
@@ -47,7 +47,7 @@ impl RecordHeader {
     pub(super) fn decode(bytes: &[u8; Self::BYTES]) -> Self {
         let number = |at: usize| {
             let bytes = bytes[at..at + 8].try_into();
-            u64::from_le_bytes(bytes.expect("a range of eight"))
+            u64::from_le_bytes(bytes.expect("the slice has 8 bytes"))
         };
         Self {
             parts: u16::from_le_bytes([bytes[0], bytes[1]]),

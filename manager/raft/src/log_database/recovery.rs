@@ -27,7 +27,7 @@ impl LogDatabase {
                 self.damaged("raft_log/?".into(), "the key has an unexpected format")
             })?;
             if part != 0 && first < floor {
-                // Left over from an interrupted purge.
+                // Skip a part of a purged entry, left over from an interrupted purge.
                 continue;
             }
             let (head, entries) = match self.open_record(first, part, &value)? {
@@ -36,7 +36,7 @@ impl LogDatabase {
                 LogRecord::FirstPart(head, begun) => {
                     match self.join_parts(first, head, begun, &mut records)? {
                         Some(entry) => (head, vec![entry]),
-                        // A crash interrupted the write before the entry was acknowledged.
+                        // Drop an incomplete entry that was never synced, and so not acknowledged.
                         None if first >= mark.end.next => {
                             self.remove_from(first)?;
                             break;

@@ -19,8 +19,8 @@ use swarm_proto::{NetworkId, NodeId, ServiceId, TaskId};
 use super::ranges::FreeRanges;
 use crate::rejection::reject;
 
-/// The default subnet of the nodes' gateway bridge. It is never chosen for an overlay, even if no
-/// node has reported the bridge yet.
+/// The default subnet of the nodes' gateway bridge. Overlay networks are never allocated this
+/// subnet, even before any node has reported a route to it.
 const GATEWAY_BRIDGE: IpNet = IpNet::V4(Ipv4Net::new_assert(Ipv4Addr::new(172, 18, 0, 0), 16));
 
 /// Converts an address to an integer, so that both families share the same arithmetic.
@@ -43,7 +43,7 @@ fn address(net: IpNet, number: u128) -> IpAddr {
 /// The state of all allocations.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Ipam {
-    /// The subnets of each network, in the order of its `subnets`.
+    /// The address pools of each network, one per subnet, in the order of `Network.subnets`.
     pools: OrdMap<NetworkId, Vec<Pool>>,
     /// Maps each subnet's first address to its last address and network. Subnets do not overlap.
     subnets: OrdMap<IpAddr, (IpAddr, NetworkId)>,
@@ -56,7 +56,7 @@ pub(crate) struct Ipam {
     /// The tasks and services waiting for an address on each network, keyed by sequence number.
     waiting: OrdMap<NetworkId, OrdMap<u64, Waiter>>,
     turns: OrdMap<Waiter, (NetworkId, u64)>,
-    /// The last sequence number given to a waiting task or service.
+    /// The most recently assigned sequence number in the `waiting` queues.
     next_turn: u64,
 }
 
@@ -296,7 +296,7 @@ impl Ipam {
 
     /// Chooses a subnet for the ingress network, which needs an address for every node and every
     /// task with ingress ports. Takes a sixteenth of an address pool, but no more than a /16.
-    /// Searches from the end of the pool, because users expect their own subnets at its start.
+    /// Searches from the end of the pool, so that user networks get the low subnets, as expected.
     fn choose_large_subnet(&self, cluster: Option<&Cluster>) -> Result<Option<IpNet>, Rejection> {
         for pool in address_pools(cluster)? {
             let prefix = (pool.prefix_len() + 4).max(16).min(subnet_prefix(cluster));
@@ -388,8 +388,8 @@ impl Ipam {
     }
 }
 
-/// Returns the prefix length of an additional subnet that would double the network's size. That
-/// subnet is no larger than a /16 and no smaller than the default prefix length `usual` gives.
+/// Returns the prefix length of an additional subnet that would double the network's IPv4 size,
+/// limited to the range from 16 to `usual`, the cluster's default prefix length.
 fn doubling(network: &Network, usual: u8) -> u8 {
     let subnets = network.cidrs().filter(|subnet| subnet.addr().is_ipv4());
     let size: u64 = subnets.map(|subnet| 1 << (32 - subnet.prefix_len())).sum();

@@ -60,7 +60,7 @@ impl Draft {
         taken.collect()
     }
 
-    /// Releases the static per-replica addresses of service `old` and reserves those of `new`.
+    /// Moves the reservations of static replica addresses from a service's old to its new version.
     pub(crate) fn hold_slot_addresses(
         &mut self,
         old: Option<&Service>,
@@ -112,7 +112,7 @@ impl Draft {
         task.networks = attachments;
         let status = task.status.get_or_insert_default();
         if status.state() == TaskState::New {
-            // Keep the reason if the task also waits for a restart delay or for another service.
+            // Keep the status reason if it reports a restart delay or a wait for another service.
             let reason = status.reason.take();
             let kept = [RESTART_DELAYED, WAITS_FOR_SERVICE];
             let reason = reason.filter(|reason| kept.contains(&reason.code.as_str()));

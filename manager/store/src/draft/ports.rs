@@ -145,7 +145,7 @@ impl Draft {
         }
         let now: Vec<PortConfig> = published(&service).cloned().collect();
         let requested = service.spec.as_ref().and_then(|spec| spec.task.as_ref());
-        // Cache the last comparison, because most tasks share one spec.
+        // Cache the result of the last spec comparison, because most tasks share one spec.
         let mut compared: Option<(Shared<TaskSpec>, bool)> = None;
         let mut stays = |task: &Task| {
             let (Some(old), Some(new)) = (&task.spec, requested) else {
@@ -225,8 +225,8 @@ fn ports_used_on_hosts(state: &State) -> BTreeSet<(i32, u32)> {
     taken.map(|taken| (taken.protocol, taken.port)).collect()
 }
 
-/// Returns whether a task that was created before its service published ports still needs an
-/// ingress attachment, and whether its node can add that attachment to a running task.
+/// Returns whether a task should be attached to the ingress network now: it was created before its
+/// service published ports, and its node can add the attachment while the task runs.
 fn needs_ingress_attachment(state: &State, task: &Task) -> bool {
     !is_terminal(task.state())
         && task.state() != TaskState::New

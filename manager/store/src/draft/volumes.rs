@@ -1,4 +1,4 @@
-//! Stores each node's restricted volumes: those reserved for admins or assigned by an admin.
+//! Records each node's restricted volumes: those that are admin-only or have an admin-chosen owner.
 
 use std::sync::Arc;
 

@@ -74,7 +74,7 @@ impl Kind for Network {
             let message = format!("network {} is in use by {user}", old.name());
             return Err(reject(Code::InUse, message));
         }
-        // Tasks still waiting for an address on this network are about to be removed.
+        // Dequeue the tasks that wait for an address on this network; they will be removed too.
         let waiting = draft.state.ipam.waiting().map(|(waiter, _, _)| waiter);
         let leaving = waiting.filter(|waiter| match waiter {
             Waiter::Task(task) => (draft.state.task(task))

@@ -16,7 +16,7 @@ impl Kind for Node {
         draft.check_new(&self)?;
         strip_observations(&mut self);
         self.meta = draft.created_meta();
-        // A new node has no earlier certificates to revoke.
+        // `role_since` revokes certificates issued before it, and a new node has none to revoke.
         self.role_since = 0;
         self.ingress = None;
         draft.attach_to_ingress(&mut self);
@@ -126,7 +126,7 @@ impl Draft {
             let merged = new.status.get_or_insert_default();
             if status.state() != NodeState::Unknown {
                 merged.state = status.state;
-                // The message describes the state, so both are replaced together.
+                // The message explains the node's state, so replace the two together.
                 merged.message.clone_from(&status.message);
             }
             if !status.addr.is_empty() {

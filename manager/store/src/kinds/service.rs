@@ -68,7 +68,7 @@ impl Kind for Service {
             }
         }
         update_revision(&mut self, &old, draft.at());
-        // If the update lists no job runs, keep the existing ones: its proposer may not know them.
+        // An empty list of job runs means "unchanged", because the proposer may have omitted them.
         if self.runs.is_empty() {
             self.runs.clone_from(&old.runs);
         }
@@ -216,8 +216,8 @@ fn begin_run(new: &mut Service, old: Option<&Service>, changed: bool, at: Option
     }
 }
 
-/// Updates the revision number and history. If `new` has a higher revision number than `old`, it
-/// counts as a new revision, and the spec of `old` is appended to the history.
+/// Updates the service's revision number and spec history. A proposer requests a new revision by
+/// raising the revision number; the previous spec is then appended to the history.
 fn update_revision(new: &mut Service, old: &Service, at: Option<Timestamp>) {
     new.history.clone_from(&old.history);
     if new.revision <= old.revision {
@@ -225,7 +225,7 @@ fn update_revision(new: &mut Service, old: &Service, at: Option<Timestamp>) {
         new.revised_at = old.revised_at;
         return;
     }
-    // A service that was written without a revision number has 0, which counts as revision 1.
+    // Services written by older managers have revision 0, which counts as revision 1.
     let number = old.revision.max(1);
     new.revision = number + 1;
     new.revised_at = at;
@@ -258,8 +258,8 @@ pub(super) fn endpoint_of(service: &Service) -> Endpoint {
     }
 }
 
-/// Returns whether tasks created from `old` are outdated under `new`. The service's replica count,
-/// name and labels do not affect its tasks.
+/// Returns whether changing the service's spec from `old` to `new` makes its tasks outdated. The
+/// replica count, name and labels do not affect the tasks.
 fn makes_tasks_dirty(old: &Option<ServiceSpec>, new: &Option<ServiceSpec>) -> bool {
     let kind = |spec: &ServiceSpec| match spec.mode.as_ref().and_then(|mode| mode.mode.as_ref()) {
         Some(service_mode::Mode::Replicated(_)) | None => 0,

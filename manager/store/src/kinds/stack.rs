@@ -14,7 +14,7 @@ impl Kind for StackRevision {
     fn create(mut self, draft: &mut Draft) -> Result<(), Rejection> {
         draft.check_new(&self)?;
         let number = last_revision(&draft.state, &self.stack);
-        // Reject concurrent deployments: each would record a revision that undoes the other.
+        // Reject a deployment that raced with another: its rollback data would be out of date.
         let follows = self.number == number + 1 || (self.part > 0 && self.number == number);
         if !follows {
             let message = format!(
@@ -91,7 +91,7 @@ impl State {
         self.objects.revisions.values()
     }
 
-    /// Returns the staged parts of incomplete or abandoned transactions.
+    /// Returns the stored parts of large transactions that are still incomplete or were abandoned.
     pub fn staged_parts(&self) -> impl Iterator<Item = &Arc<StagedPart>> {
         self.objects.parts.values()
     }
@@ -106,8 +106,8 @@ fn last_revision(state: &State, stack: &str) -> u64 {
 }
 
 impl Draft {
-    /// Applies the actions of the staged parts and removes the parts. If an action is rejected, the
-    /// parts stay in the store, and the manager that proposed them must remove them.
+    /// Applies a transaction that was stored in several log entries (staged parts), and removes the
+    /// parts. If an action is rejected, the parts remain, and their proposer must remove them.
     pub(crate) fn apply_staged(&mut self, staged: &ApplyStaged) -> Result<(), Rejection> {
         let parts: Result<Vec<Arc<StagedPart>>, _> = (staged.ids.iter())
             .map(|id| self.get_checked::<StagedPart>(id, None))

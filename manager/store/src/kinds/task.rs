@@ -156,8 +156,8 @@ impl Kind for Task {
         state.insert_restored(self)
     }
 
-    /// Resolves a task name. "service.slot" matches the slot's task that should be running;
-    /// "service.slot.id" matches that task in any state.
+    /// Resolves a task name. "service.slot" matches the task that should be running in that slot;
+    /// "service.slot.id" matches the task with that ID, whatever its state.
     fn named(state: &State, name: &str) -> Vec<String> {
         // A service name may itself contain dots, so try splitting at every dot.
         let splits = name
@@ -230,8 +230,8 @@ impl State {
         ids.filter_map(|id| self.objects.tasks.get(id))
     }
 
-    /// Adds `task` to the node and network indexes, skipping entries that its previous version
-    /// `old` already has.
+    /// Adds the task to the node and network indexes. Skips entries that were already added for
+    /// `old`, the task's previous version.
     fn index_node_and_networks(&mut self, id: &TaskId, task: &Task, old: Option<&Task>) {
         if !task.node_id.is_empty() && old.is_none_or(|old| old.node_id.is_empty()) {
             add_to_index(&mut self.tasks_by_node, &task.node_id, id.clone());
@@ -241,7 +241,7 @@ impl State {
         }
         let old = old.filter(|old| holds_addresses(old));
         let held = old.map_or(0, |old| old.networks.len());
-        // A running task can gain an attachment, but never loses one.
+        // Index only the new network attachments: a running task can gain one, but never loses one.
         if task.networks.len() > held {
             for attachment in &task.networks[held..] {
                 let network = &attachment.network_id;
@@ -276,7 +276,7 @@ impl Draft {
         let mut template = template
             .ok_or_else(|| reject(Code::Invalid, "the template of the tasks is missing"))?
             .clone();
-        // Make the template share the service's spec in memory, to avoid comparing specs per task.
+        // Share one copy of the spec with the service now, so that each task need not compare it.
         if let Some(service) = self.state.service(&template.service_id) {
             share_spec(&mut template.spec, service);
         }
@@ -291,7 +291,7 @@ impl Draft {
         Ok(())
     }
 
-    /// Applies each assignment independently, so that one outdated task does not block the others.
+    /// Assigns tasks to nodes. A task that has changed since it was scheduled is skipped.
     pub(crate) fn assign_tasks(&mut self, decided: &AssignTasks) {
         for assignment in &decided.assignments {
             self.assign_task(assignment);

@@ -33,7 +33,7 @@ pub(super) enum Item {
 /// An encoder of length-prefixed records.
 pub(super) struct Encoder {
     format: u32,
-    /// The piece that is being written.
+    /// The encoded records of the current chunk (piece) of the snapshot.
     pub(super) bytes: Vec<u8>,
     /// Number of records written, excluding the header and the end marker.
     records: u64,
@@ -48,7 +48,7 @@ impl Encoder {
         }
     }
 
-    /// Takes the current piece, unless it is empty.
+    /// Returns the records encoded since the last call; `None` if there are none.
     pub(super) fn take(&mut self) -> Option<Vec<u8>> {
         let next = Vec::with_capacity(self.bytes.len());
         Some(std::mem::replace(&mut self.bytes, next)).filter(|piece| !piece.is_empty())
@@ -118,7 +118,7 @@ impl Encoder {
         encode_varint(object_len as u64, bytes);
         encode_key(FIELD, WireType::LengthDelimited, bytes);
         encode_varint(task_len as u64, bytes);
-        // Fields are written in the order of their numbers.
+        // Fields are encoded in field number order, so the spec follows the ID and the metadata.
         let mut spec_at = bytes.len();
         if !task.id.is_empty() {
             spec_at += string::encoded_len(task_fields::ID, &task.id);

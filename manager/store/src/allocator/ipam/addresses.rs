@@ -10,8 +10,8 @@ use crate::allocator::ranges::FreeRanges;
 
 impl Ipam {
     /// Allocates an address from the first subnet with a free one, and returns it in CIDR form.
-    /// While tasks or services are queued for the network, fails unless the request comes from that
-    /// queue (`has_waited`).
+    /// If tasks or services are already queued for an address on this network, only they may
+    /// allocate; `has_waited` is true for them.
     pub(crate) fn take_address(
         &mut self,
         network: &str,
