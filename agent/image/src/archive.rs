@@ -83,7 +83,7 @@ pub(crate) enum Kind {
         major: u32,
         minor: u32,
     },
-    /// An entry type that image builders should not write.
+    /// An unrecognised entry type, with its tar type flag. Unpacking rejects it.
     Unknown(u8),
 }
 
@@ -92,7 +92,7 @@ pub(crate) enum Kind {
 pub(crate) struct Piece {
     /// Offset of the chunk in the file.
     pub offset: u64,
-    /// Number of bytes written to the buffer.
+    /// Length of the chunk in bytes, as copied into the caller's buffer.
     pub length: usize,
 }
 
@@ -129,7 +129,7 @@ impl<R: Read> Archive<R> {
             max_sparse_entries: MAX_PIECES,
         });
         parser.set_allow_empty_path(true);
-        // Tolerates times before 1970 and other PAX values that do not matter here.
+        // Ignore PAX header values that tar-core cannot parse, such as times before 1970.
         parser.set_ignore_pax_errors(true);
         Self {
             reader,
@@ -145,7 +145,8 @@ impl<R: Read> Archive<R> {
     pub fn next_entry(&mut self) -> io::Result<Option<Entry>> {
         self.skip(self.left)?;
         match self.skip(self.padding) {
-            // Some builders do not pad the last block.
+            // Treat EOF in the padding as the end of the archive, because some builders do not pad
+            // the last block.
             Err(err) if err.kind() == io::ErrorKind::UnexpectedEof => return Ok(None),
             other => other?,
         }
@@ -178,8 +179,8 @@ impl<R: Read> Archive<R> {
                 }
             };
             match step {
-                // Read at least one more block: the parser may request bytes that are already
-                // buffered.
+                // Always read at least one more block. The parser may ask for no more bytes than
+                // are already buffered, and the loop would then make no progress.
                 Step::Read(wanted) => {
                     if !self.fill(wanted.max(self.buffer.len() + HEADER_SIZE))? {
                         return Ok(None);
@@ -330,7 +331,8 @@ fn mtime(entry: &ParsedEntry<'_>) -> TimeSpec {
         let field = &entry.header.as_bytes()[136..148];
         let seconds = match field[0] & 0x80 {
             0 => i64::try_from(entry.mtime).unwrap_or(0),
-            // The high bit marks a binary field, which tar uses for large or negative times.
+            // A set high bit means that the field is binary (base-256) instead of octal. Tar uses
+            // this encoding for large or negative times.
             _ => i64::from_be_bytes(field[4..].try_into().expect("eight bytes")),
         };
         TimeSpec::new(seconds, 0)

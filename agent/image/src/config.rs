@@ -20,7 +20,7 @@ pub struct ImageConfig {
     /// The default process settings.
     #[serde(default, deserialize_with = "null_is_default")]
     pub config: ImageProcess,
-    /// The layers.
+    /// The image's layers, identified by their digests.
     pub rootfs: ImageRootfs,
 }
 

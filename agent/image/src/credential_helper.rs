@@ -38,8 +38,8 @@ pub(super) struct Credentials {
 }
 
 impl Credentials {
-    /// Gets credentials from the helper configured for `registry`. Falls back to `given` if there
-    /// is no helper or it returns none.
+    /// Gets credentials from the helper configured for `registry`. Falls back to the caller's
+    /// credentials (`given`) if there is no helper or the helper returns none.
     pub async fn find(
         helpers: &BTreeMap<String, String>,
         registry: &str,
@@ -101,7 +101,7 @@ async fn run(program: &str, registry: &str) -> Result<Option<RegistryAuth>, Stri
             false => Err(format!("{}: {message}", output.status)),
         };
     }
-    // The error must not include the helper's output, which is secret.
+    // Keep the helper's output out of the error message, because it may contain a password.
     let response: Response = serde_json::from_slice(&output.stdout).map_err(|_| {
         "invalid response from the credential helper: expected {\"Username\": …, \"Secret\": …}"
             .to_owned()

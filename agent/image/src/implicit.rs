@@ -25,7 +25,8 @@ use xattr::FileExt;
 /// The index of the layer that provides a path, and the path's metadata in that layer.
 type Found = (usize, FileStat);
 
-/// Maximum length of a chain of hard links.
+/// Maximum length of a chain of cross-layer hard links, in which each link's target is another
+/// link.
 const MAX_STEPS: usize = 100;
 
 /// The entries of a layer that depend on lower layers. Paths contain no symlinks.
@@ -34,8 +35,8 @@ pub struct ImplicitEntries {
     /// Directories that contain files of this layer but have no tar entry. They inherit owner and
     /// mode from lower layers.
     pub directories: BTreeSet<PathBuf>,
-    /// Hard links to files in lower layers, with their targets. The layer has an empty placeholder
-    /// file for each.
+    /// Hard links to files in lower layers, as a map from link path to target path. The layer holds
+    /// an empty placeholder file at each link path.
     pub links: BTreeMap<PathBuf, PathBuf>,
 }
 
@@ -86,9 +87,9 @@ pub struct Layer {
     pub implicit: ImplicitEntries,
 }
 
-/// Writes the supplement, an extra top layer that corrects implicit directories and cross-layer
-/// hard links in `layers` (lowest first), into the empty directory `target`. Returns `false` if no
-/// supplement is needed.
+/// Writes an extra top layer (the supplement) for `layers`, lowest first, into the empty directory
+/// `target`. It gives directories without a tar entry their correct owner and mode, and recreates
+/// cross-layer hard links. Returns `false` if no such layer is needed.
 pub(crate) fn supplement(layers: &[Layer], target: &Path) -> io::Result<bool> {
     let mut stack = Stack::new(layers);
     let target: OwnedFd = File::open(target)?.into();
@@ -183,8 +184,9 @@ impl<'a> Stack<'a> {
         Ok(found)
     }
 
-    /// Looks up `path` in `above`, the layers that contribute to its parent directory. Returns the
-    /// topmost entry for `path`, and the layers that contribute to `path` if it is a directory.
+    /// Looks up `path` in the layers that contribute to its parent directory, whose indexes are in
+    /// `above`. Returns the topmost entry for `path` and, if it is a directory, the layers that
+    /// contribute to it.
     fn step(&self, above: &[usize], path: &Path) -> io::Result<(Option<Found>, Vec<usize>)> {
         let (mut found, mut directories) = (None, Vec::new());
         for &number in above {
@@ -208,7 +210,7 @@ impl<'a> Stack<'a> {
         Ok((found, directories))
     }
 
-    /// Returns the layer that defines the owner and mode of the directory `path`.
+    /// Returns the index of the layer that defines the owner and mode of the directory `path`.
     fn owner_of(&mut self, path: &Path) -> io::Result<Option<usize>> {
         let directories = self.directories(path)?;
         let is_explicit =
@@ -217,7 +219,7 @@ impl<'a> Stack<'a> {
         Ok(owner.copied())
     }
 
-    /// Returns the mode, UID and GID of the directory `path` in layer `number`.
+    /// Returns the mode, UID and GID of the directory `path` in the layer at index `number`.
     fn mode_and_owner(&self, number: usize, path: &Path) -> io::Result<Option<(u32, u32, u32)>> {
         let stat = tree::lstat(&self.layers[number].files, path)?;
         Ok(stat.map(|stat| (stat.st_mode & 0o7777, stat.st_uid, stat.st_gid)))
@@ -249,8 +251,9 @@ impl<'a> Stack<'a> {
         })
     }
 
-    /// Recreates a cross-layer hard link in the directory `target`. The link is at `path` in layer
-    /// `number`, and points to the file `to` in a lower layer.
+    /// Recreates a cross-layer hard link under the directory `target`. `path` is the link's path,
+    /// `number` is the index of its layer, and `to` is the path of the linked file in a lower
+    /// layer.
     fn link(
         &mut self,
         path: &Path,

@@ -49,7 +49,7 @@ pub(crate) fn unpack(
         return Err(too_large);
     }
     let (implicit, last) = result?;
-    // The digest also covers any data after the end-of-archive marker.
+    // Read to EOF, because the digest also covers any data after the end-of-archive marker.
     let drained = io::copy(&mut reader, &mut io::sink());
     if reader.over {
         return Err(too_large);

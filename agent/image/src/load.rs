@@ -119,7 +119,7 @@ impl Files {
                     }
                     files.insert(path, place);
                 }
-                // Layers shared between images are stored as links.
+                // `docker save` stores a layer that several images share once, and links to it.
                 Kind::Symlink(target) => {
                     let above = path.parent().unwrap_or(Path::new(""));
                     links.push((plain(&above.join(target)), path));
@@ -190,7 +190,7 @@ impl Files {
                 "org.opencontainers.image.ref.name",
             ];
             let name = names.iter().find_map(|name| entry.annotations.get(*name));
-            // A bare tag without a repository is not a usable name.
+            // Ignore a name that is only a tag, such as "latest", because it lacks a repository.
             let name = name.filter(|name| name.contains([':', '/'])).cloned();
             let Some(mut image) = self.oci_image(&entry.digest, machine, 0)? else {
                 continue;

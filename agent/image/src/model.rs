@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::Value;
 
-/// An image of this node.
+/// An image stored on this node.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Image {
     /// The digest of the image configuration, such as "sha256:…".
@@ -45,7 +45,7 @@ impl Image {
 /// One build step in an image's history.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct HistoryEntry {
-    /// The image ID for the newest step, `<missing>` for the others.
+    /// The image ID if this is the newest build step; otherwise `<missing>`, as in Docker.
     pub id: String,
     /// Creation time in RFC 3339 format; may be empty.
     pub created: String,

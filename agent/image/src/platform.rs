@@ -74,7 +74,8 @@ impl Platforms {
         self.0[0].0
     }
 
-    /// Ranks an image platform, with 0 as the best. Returns `None` if the machine cannot run it.
+    /// Ranks an image's platform, with 0 as the best match. Returns `None` if the machine cannot
+    /// run that platform.
     pub fn rank(&self, os: &str, architecture: &str, variant: &str) -> Option<usize> {
         if !(os.is_empty() || os.eq_ignore_ascii_case("linux")) {
             return None;

@@ -19,7 +19,7 @@ pub enum Progress {
         /// Bytes done and total bytes.
         bytes: Option<(u64, u64)>,
     },
-    /// A line of text, with its newline: "Loaded image: nginx:latest\n".
+    /// A line of text including its newline, such as "Loaded image: nginx:latest\n".
     Text(String),
 }
 
@@ -53,7 +53,8 @@ impl ProgressSender {
         }
     }
 
-    /// Sends a byte count, or drops it if the channel is full: the next count supersedes it.
+    /// Sends a byte-count update. Drops it if the channel is full, because the next one supersedes
+    /// it.
     pub fn bytes(&self, id: &str, status: &str, done: u64, of: u64) {
         if let Some(sender) = &self.0 {
             let _ = sender.try_send(Ok(Progress::Status {

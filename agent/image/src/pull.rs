@@ -85,8 +85,8 @@ impl Puller {
     }
 
     /// Pulls the image for the best matching platform in `machine`. If the registry is unreachable,
-    /// falls back to a local image with the same tag, except for an explicit pull by a client
-    /// (`progress` has a receiver).
+    /// falls back to a local image with the same tag. There is no fallback for `docker pull`, which
+    /// is recognised by `progress` having a receiver.
     pub async fn pull_for(
         &self,
         image: &str,
@@ -221,8 +221,8 @@ impl Puller {
                 return Ok(None);
             };
             if record.reference != whole && store.find(&whole).is_none() {
-                // Store the new reference too, so that garbage collection can match the image by
-                // that name.
+                // The image is stored under another reference. Store it under this one too, because
+                // garbage collection looks up the images to keep by reference.
                 record.reference = whole;
                 store.put_record(&record)?;
             }
@@ -287,7 +287,7 @@ impl Puller {
         let machine = remote.machine;
         let mut manifest = remote.parse(&body)?;
         let (mut body, mut digest) = (body, digest.to_owned());
-        // Candidates still to examine, best last.
+        // The index entries still to examine, sorted so that the best platform match is last.
         let mut waiting: Vec<Descriptor> = Vec::new();
         let mut others = BTreeSet::new();
         let mut missing = None;
@@ -309,7 +309,8 @@ impl Puller {
                 match remote.image(manifest, body, digest).await? {
                     Ok(found) if known || found.runs_on(machine) => return Ok(found),
                     Ok(found) => drop(others.insert(found.platform().to_string())),
-                    // Indexes also contain signatures and other non-image entries.
+                    // Skip an entry that is not an image, because indexes also list signatures and
+                    // the like.
                     Err(_) if !known => {}
                     Err(reason) => return Err(remote.fail(reason)),
                 }
@@ -328,8 +329,8 @@ impl Puller {
                 known = entry.platform.is_some();
                 match remote.manifest(Some(&entry.digest)).await {
                     Ok((body, digest)) => break (remote.parse(&body)?, body, digest),
-                    // Try the next candidate, because an index that was copied from another
-                    // registry often lists missing images.
+                    // Try the next index entry. An index copied from another registry often lists
+                    // images that were not copied with it.
                     Err(err @ RegistryError::Missing) => missing = Some(err),
                     Err(err) => return Err(remote.error(err)),
                 }
@@ -341,7 +342,7 @@ impl Puller {
     }
 }
 
-/// Truncates an error message to 500 bytes, because registry errors end up in task statuses.
+/// Truncates an error message to 500 bytes, because it may be stored in a task's status.
 fn truncated(mut reason: String) -> String {
     if reason.len() > 500 {
         let end = (0..=500)

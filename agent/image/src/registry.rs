@@ -78,7 +78,7 @@ pub(crate) struct Repository<'a> {
     /// The mirror to use instead of the image's own registry.
     mirror: Option<String>,
     auth: Option<&'a RegistryAuth>,
-    /// The actions in the token scope: "pull" or "pull,push".
+    /// The actions to request in the bearer token's scope: "pull" or "pull,push".
     actions: &'static str,
     /// Whether the registry is on a loopback address and was found not to support TLS.
     is_plain: AtomicBool,
@@ -91,7 +91,7 @@ pub(crate) struct Repository<'a> {
 pub(crate) struct Blob {
     /// The response; read its body with `chunk`.
     pub response: Response,
-    /// Whether the body starts at the requested offset.
+    /// Whether the registry honoured the range request. If not, the body starts at offset 0.
     pub resumed: bool,
 }
 
@@ -173,7 +173,7 @@ fn configure(builder: ClientBuilder) -> ClientBuilder {
             .last()
             .is_some_and(|from| from.scheme() == "https" && attempt.url().scheme() != "https");
         if downgrade {
-            return attempt.error("the registry redirects from TLS to plain HTTP");
+            return attempt.error("refusing to follow a registry redirect from TLS to plain HTTP");
         }
         match attempt.previous().len() > REDIRECTS_MAX {
             true => attempt.error("too many redirects"),
@@ -298,8 +298,8 @@ impl Repository<'_> {
             .header(CONTENT_LENGTH, size)
             .header(CONTENT_TYPE, "application/octet-stream")
             .timeout(self.registries.timeout + Duration::from_secs(size / UPLOAD_RATE_MIN));
-        // Send credentials only to the registry's own origin. The registry has just accepted them
-        // for this upload, so no new challenge is expected.
+        // Send credentials only if the upload URL has the registry's origin. No 401 retry is
+        // needed, because the registry accepted these credentials when the upload was started.
         let request = match is_same {
             true => self.with_authorization(request),
             false => request,

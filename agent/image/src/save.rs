@@ -44,7 +44,7 @@ fn path(digest: &str) -> String {
     format!("blobs/sha256/{}", digest.trim_start_matches("sha256:"))
 }
 
-/// Writes each image with its list of tags.
+/// Writes `images`, each with its tags, to one archive.
 pub(crate) fn save<W: Write>(
     store: &ImageStore,
     images: &[(ImageRecord, Vec<String>)],
@@ -112,8 +112,8 @@ fn with_layers(config: &[u8], layers: &[(String, u64)]) -> io::Result<Vec<u8>> {
     let mut config: Value = serde_json::from_slice(config)?;
     let digests: Vec<&String> = layers.iter().map(|(digest, _)| digest).collect();
     config["rootfs"] = json!({ "type": "layers", "diff_ids": digests });
-    // The history must have one non-empty step per layer, but duplicate layers are stored only
-    // once. Mark the surplus steps as empty, starting with the earliest.
+    // The history must have exactly one step without `empty_layer` per layer. The store drops
+    // duplicate layers, which leaves too many such steps, so mark the earliest ones as empty.
     let steps = config["history"].as_array_mut().into_iter().flatten();
     let mut makers: Vec<&mut Value> = steps.filter(|step| step["empty_layer"] != true).collect();
     let surplus = makers.len().saturating_sub(layers.len());

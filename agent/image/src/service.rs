@@ -62,8 +62,9 @@ impl ImageService {
         &self.store
     }
 
-    /// Prevents the deletion of layers until the guard is dropped. Hold it from looking up a
-    /// container's image until the container is reported as using it.
+    /// Prevents the deletion of layers until the guard is dropped. When creating a container, take
+    /// the guard before looking up the image, and keep it until the `in_use` callback reports that
+    /// image.
     pub async fn hold(&self) -> RwLockReadGuard<'_, ()> {
         self.lock.read().await
     }
@@ -98,7 +99,7 @@ impl ImageService {
         .await?;
         let record = match record {
             Some(record) => record,
-            // The reference may be an image ID.
+            // No image has this name or digest, so try the reference as an image ID.
             None => (self.find(reference).await).map_err(|_| ImageError::Failed {
                 step: "cannot look up the image",
                 reason: format!("image {reference} is not on this node"),
@@ -200,7 +201,8 @@ impl ImageService {
         let _hold = self.hold().await;
         let record = ImageRecord {
             reference: name.whole(),
-            // The digests belong to the original repository, not to the new name.
+            // Do not copy the repository digests, because they are valid only in the source
+            // repository.
             digests: Vec::new(),
             kept: true,
             ..self.find(image).await?

@@ -52,8 +52,8 @@ pub struct ImageRecord {
     pub manifest: String,
     /// Digest of the image's configuration.
     pub config: String,
-    /// Digests of the unpacked layers, lowest first, without duplicates. If the image needs a
-    /// generated top layer (see `implicit.rs`), that layer comes last.
+    /// Digests of the unpacked layers, lowest first, without duplicates. May end with a generated
+    /// layer that corrects directory ownership and cross-layer hard links (see `implicit.rs`).
     pub layers: Vec<String>,
     /// Whether a user has pulled, loaded or tagged the image, which exempts it from garbage
     /// collection.
@@ -71,7 +71,7 @@ pub struct ImageStore {
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Swept {
     pub images: usize,
-    /// Layer directories that the caller must delete, which can be slow.
+    /// Directories of unused layers. The caller must delete them, which can be slow.
     pub layers: Vec<PathBuf>,
     pub blobs: usize,
     pub downloads: usize,
@@ -94,8 +94,8 @@ impl ImageStore {
             let dir = root.join(dir);
             fs::create_dir_all(&dir).map_err(|err| at(&dir, err))?;
         }
-        // The files belong to container users and must be hidden from host users. Containers reach
-        // their root through a mount, so they need no access to this directory.
+        // Restrict the store to root, because a host user may have the same UID as the owner of an
+        // image's files. Containers are unaffected: they access the layers through a mount.
         set_mode(root, 0o700)?;
         Ok(store)
     }
@@ -141,7 +141,8 @@ impl ImageStore {
         let keep = || {
             fs::write(dir.join("diff-id"), diff_id)?;
             let handle = File::open(dir)?;
-            // Sync the whole file system once, because a layer has thousands of small files.
+            // Call `syncfs` once instead of `fsync` per file, because a layer has thousands of
+            // small files.
             nix::unistd::syncfs(&handle)?;
             if target.exists() {
                 // The directory was left by an interrupted removal or, very improbably, belongs to
@@ -196,7 +197,7 @@ impl ImageStore {
             let dir = self.layers_dir().join(Self::layer_name(id));
             bytes += fs::metadata(dir.join(IMPLICIT_FILE)).map_or(0, |meta| meta.len());
             if bytes > IMPLICIT_MAX {
-                let text = "the image has too many implicit directories and cross-layer hard links";
+                let text = "the image has too many directories without a tar entry or hard links to other layers";
                 return Err(io::Error::other(text));
             }
             let implicit = match fs::read(dir.join(IMPLICIT_FILE)) {
@@ -224,7 +225,7 @@ impl ImageStore {
         let made = implicit::supplement(&stack, &dir.join("fs")).and_then(|needed| {
             if needed && layers.len() == MAX_LAYERS {
                 let text =
-                    format!("the image needs an extra layer for its implicit directories, but already has the maximum of {MAX_LAYERS} layers");
+                    format!("the image needs an extra layer to correct directory ownership and hard links, but already has the maximum of {MAX_LAYERS} layers");
                 return Err(io::Error::other(text));
             }
             if needed {
@@ -280,8 +281,8 @@ impl ImageStore {
         put().map_err(|err| at(path, err))
     }
 
-    /// Stores `record` under its reference. If the reference was the last name of another image
-    /// that a user pulled, loaded or tagged, that image is kept untagged, under its ID.
+    /// Stores `record` under its reference. If this takes the last name from another image that a
+    /// user pulled, loaded or tagged, that image stays in the store as an untagged image.
     pub(crate) fn put_record(&self, record: &ImageRecord) -> io::Result<()> {
         let mut record = record.clone();
         if let Some(before) = read_record(&self.record_path(&record.reference))
@@ -376,9 +377,9 @@ impl ImageStore {
         Ok(())
     }
 
-    /// Removes every image that is not in `keep` or `used_configs`, is not marked `kept`, and has
-    /// been unused for `unused_for`. Then removes all layers and blobs that no image or container
-    /// needs.
+    /// Removes the images that have been unused for the duration `unused_for`, then the layers and
+    /// blobs that no image or container needs. Spares an image if its reference is in `keep`, its
+    /// configuration is in `used_configs`, or a user pulled, loaded or tagged it.
     pub(crate) fn sweep(
         &self,
         keep: &BTreeSet<String>,
@@ -396,7 +397,7 @@ impl ImageStore {
             let used = record.kept
                 || keep.contains(&record.reference)
                 || used_configs.contains(&record.config);
-            // A time in the future (the clock was set back) counts as now.
+            // If the clock was set back and the mtime is in the future, treat the age as zero.
             let age = fs::metadata(&path)?.modified()?.elapsed();
             let left = unused_for.saturating_sub(age.unwrap_or_default());
             if !used && !left.is_zero() {

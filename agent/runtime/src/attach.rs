@@ -30,7 +30,7 @@ const BACKLOG_MAX: u64 = 1 << 30;
 /// Maximum bytes of input per frame.
 const PIECE: usize = 32 << 10;
 
-/// The agent's half of an attach session; the client holds the [`ExecSession`].
+/// The agent's side of an attach session. The client's side is an [`ExecSession`].
 pub(super) struct Attachment {
     /// Whether the client's input is forwarded to the container.
     stdin: bool,
@@ -61,8 +61,9 @@ impl Attachment {
         self.output.is_closed()
     }
 
-    /// Attaches to the container whose shim is at the other end of `stream`. No output is missed
-    /// after this returns. `scratch` is the directory for the temporary file.
+    /// Attaches to the container whose shim is at the other end of `stream`. The client receives
+    /// all output written after this returns. Output for a slow client spills to a temporary file
+    /// in the directory `scratch`.
     pub async fn join(self, mut stream: UnixStream, scratch: PathBuf) -> io::Result<()> {
         let line = format!("attach {}\n", u8::from(self.stdin));
         let mut response = [0; 4];
@@ -138,11 +139,11 @@ impl Attachment {
 /// Output that the client has not read yet.
 struct Backlog {
     scratch: PathBuf,
-    /// The oldest output, held in memory.
+    /// The oldest part of the unread output, buffered in memory.
     first: VecDeque<ExecOutput>,
-    /// Bytes in `first`.
+    /// Total size of the output buffered in memory, in bytes.
     held: usize,
-    /// Newer output, spilled to disk as frames.
+    /// The temporary file for output that does not fit in memory, encoded as shim protocol frames.
     file: Option<Arc<File>>,
     read: u64,
     written: u64,

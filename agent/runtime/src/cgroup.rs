@@ -16,14 +16,15 @@ use super::RuntimeError;
 const FREEZE_POLL_INTERVAL: Duration = Duration::from_millis(5);
 const FREEZE_POLLS_MAX: u32 = 2000;
 
-/// Mount points of all cgroup hierarchies of this process.
+/// Returns the mount points of all cgroup hierarchies visible to this process.
 fn hierarchies() -> io::Result<Vec<PathBuf>> {
     Ok(parse_hierarchies(&fs::read_to_string(
         "/proc/self/mountinfo",
     )?))
 }
 
-/// Parses lines such as `36 35 98:0 /root /mount/point options - cgroup source superoptions`.
+/// Extracts the cgroup mount points from mountinfo lines, which have the form `36 35 98:0 /root
+/// /mount/point options - cgroup source superoptions`.
 fn parse_hierarchies(mountinfo: &str) -> Vec<PathBuf> {
     mountinfo
         .lines()
@@ -205,8 +206,8 @@ fn kill_all(group: &str) -> io::Result<()> {
                 seen.insert(pid);
                 handles.extend(Handle::open(pid)?.map(|handle| (pid, handle)));
             }
-            // Guards against PID reuse: a PID that is still listed after its pidfd was opened
-            // belongs to the cgroup.
+            // List the PIDs again to guard against PID reuse: if a PID is still in the cgroup after
+            // its pidfd was opened, the pidfd cannot refer to an unrelated live process.
             let found = processes_in(&dir)?;
             for (_, handle) in handles.iter().filter(|(pid, _)| found.contains(pid)) {
                 handle.signal(libc::SIGKILL)?;

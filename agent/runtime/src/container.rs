@@ -8,11 +8,11 @@ use swarm_proto::defaults::STOP_GRACE;
 use swarm_proto::v1::{ContainerSpec, HostOptions, LogDriver, ResourceRequirements};
 use swarm_sys::owner::Owner;
 
-/// The configuration of one container. The container has the same ID as the task or standalone
-/// container that it belongs to.
+/// The configuration of one runtime container. Its ID is that of its owner, which is a swarm task
+/// or a standalone (`docker run`) container.
 #[derive(Clone, Debug)]
 pub struct ContainerConfig {
-    /// The task or standalone container that this container belongs to.
+    /// The owner: a swarm task or a standalone (`docker run`) container.
     pub owner: Owner,
     /// The container name, such as `web.1.<task id>`.
     pub name: String,
@@ -70,10 +70,10 @@ impl std::fmt::Debug for ContainerFile {
     }
 }
 
-/// A container as found on this node.
+/// A container that exists on this node, with its current state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Container {
-    /// The task or standalone container that this container belongs to.
+    /// The owner: a swarm task or a standalone (`docker run`) container.
     pub owner: Owner,
     /// The current lifecycle state.
     pub state: ContainerState,

@@ -29,8 +29,8 @@ const QUEUE: usize = 4;
 const PIECE: usize = 256 << 10;
 /// The read buffer is reused while it has at least this many bytes of spare capacity.
 const PIECE_MIN: usize = 8 << 10;
-/// Maximum bytes drained from a pipe after the process exits. A pipe cannot hold more. Without the
-/// limit, surviving child processes could keep the session open forever by writing.
+/// Maximum bytes read from an output pipe after the process exits; no pipe buffers more than this.
+/// Without the limit, a surviving child process that keeps writing would keep the session open.
 const DRAIN_MAX: usize = 1 << 20;
 
 fn failed(reason: impl std::fmt::Display) -> RuntimeError {
@@ -119,18 +119,19 @@ pub(super) async fn start(
         match tokio::time::timeout(SHIM_TIMEOUT, shim.wait()).await {
             Ok(Ok(_)) => {}
             Ok(Err(err)) => tracing::warn!(%err, "cannot wait for exec shim"),
-            // The shim is stuck: the container can suspend (SIGSTOP) an exec process while that
-            // process is joining the container.
+            // The shim did not exit, so kill it and its children. This happens if the container
+            // sends SIGSTOP to the exec process while that process is still entering the container.
             Err(_) => {
                 let kill = move || pid.map_or(Ok(()), |pid| kill_family(pid, all_pids));
                 let killed = tokio::task::spawn_blocking(kill).await;
                 tracing::warn!(
                     ?killed,
-                    "killed an exec process that was stuck entering the container"
+                    "killed an exec process that hung while entering the container"
                 );
             }
         }
-        // The shim may itself have been killed, so kill the process from here too.
+        // No exit code arrived, so the shim may have died without killing the process. Kill it
+        // here.
         if code.is_none()
             && let Some(process) = entered
         {
@@ -259,8 +260,8 @@ struct Streams {
 }
 
 impl Streams {
-    /// Wraps the descriptors sent by the shim, or returns `None` if it sent none. A terminal is
-    /// wrapped in tokio's pipe types too.
+    /// Wraps the descriptors sent by the shim in tokio's pipe types, even if they refer to a
+    /// terminal. Returns `None` if the shim sent no descriptors.
     fn new(streams: Vec<OwnedFd>) -> io::Result<Option<Self>> {
         let mut streams = streams.into_iter();
         let streams = match (streams.next(), streams.next(), streams.next()) {
@@ -315,8 +316,8 @@ impl Streams {
     }
 }
 
-/// Forwards input. Never returns, because output may continue after the input ends or the process
-/// stops reading.
+/// Forwards the client's input to the process. Never returns, because that would end the session,
+/// and output may continue after the input ends or the process stops reading.
 async fn pass_input(mut stdin: pipe::Sender, terminal: bool, mut input: mpsc::Receiver<ExecInput>) {
     while let Some(next) = input.recv().await {
         match next {
@@ -362,7 +363,8 @@ async fn pass_output(
             _ => return,
         }
     }
-    // Read directly from the kernel: tokio may not have seen the readiness event yet.
+    // Drain the stream with direct non-blocking reads, because tokio may not have noticed yet that
+    // the last output is readable.
     let mut left = DRAIN_MAX;
     let mut piece = vec![0; PIECE];
     while left > 0 {

@@ -55,11 +55,12 @@ pub struct FakeRuntimeState {
     pub stubborn: bool,
     /// Exit code of every exec.
     pub exec_exit: i32,
-    /// The health check that every image has.
+    /// The health check that the fake reports for every image.
     pub health: Option<HealthConfig>,
     /// If set, containers exit with this code as soon as they start.
     pub exit_at_once: Option<i32>,
-    /// How many more times each call, such as "create a", panics before taking effect.
+    /// The number of times that each call, such as "create a", will still panic before it has any
+    /// effect.
     pub panics: BTreeMap<String, u32>,
 }
 
@@ -67,7 +68,7 @@ pub struct FakeRuntimeState {
 #[derive(Debug, Default)]
 pub struct FakeRuntime {
     state: watch::Sender<FakeRuntimeState>,
-    /// Halts all calls to simulate a crash.
+    /// The crash simulator. Once it triggers, every call hangs forever.
     pub fuse: Arc<Fuse>,
 }
 
@@ -97,7 +98,7 @@ impl FakeRuntime {
         self.state.send_modify(change);
     }
 
-    /// Waits until `fact` holds for the state.
+    /// Waits until the predicate `fact` returns true for the state.
     pub async fn wait_for(&self, fact: impl FnMut(&FakeRuntimeState) -> bool) {
         let mut state = self.state.subscribe();
         // Cannot fail: `self` owns the sender.

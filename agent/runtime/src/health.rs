@@ -1,4 +1,4 @@
-//! Health checks: the effective check of a container, and one run of it.
+//! Health checks: merges the settings of the spec and the image, and runs a check.
 
 use std::time::{Duration, SystemTime};
 
@@ -30,7 +30,8 @@ pub struct HealthCheck {
     pub start_interval: Duration,
 }
 
-/// Merges the spec's health check over the image's. Returns `None` if there is no check.
+/// Combines the health check settings of the container spec and the image; the spec takes
+/// precedence. Returns `None` if there is no check.
 #[must_use]
 pub fn health_check(
     spec: Option<&HealthConfig>,

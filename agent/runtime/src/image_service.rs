@@ -41,12 +41,13 @@ pub trait Images: Send + Sync + 'static {
     async fn tag(&self, image: &str, name: &str) -> Result<(), RuntimeError>;
 
     /// Removes a tag, and deletes the image if that was its last tag. Returns
-    /// `RuntimeError::Conflict` while a container uses the image. `force` allows two more cases:
-    /// removing by ID an image that has several tags, and removing an image used by stopped
-    /// containers.
+    /// `RuntimeError::Conflict` if a container uses the image. `force` also allows removing an
+    /// image by ID when it has several tags, and removing an image that only stopped containers
+    /// use.
     async fn remove(&self, image: &str, force: bool) -> Result<Vec<Removed>, RuntimeError>;
 
-    /// Removes images that no container uses. Returns the removals and the bytes freed.
+    /// Removes images that no container uses. Returns the removed tags and IDs, and the bytes
+    /// freed.
     async fn prune(&self, options: &PruneOptions) -> Result<(Vec<Removed>, u64), RuntimeError>;
 
     /// Pulls an image from its registry or a mirror. `platform` is a value such as "linux/arm64",
@@ -74,7 +75,7 @@ pub trait Images: Send + Sync + 'static {
     ) -> Result<ProgressStream, RuntimeError>;
 
     /// Creates a single-layer image from a tar archive, plain or compressed, and returns its ID.
-    /// `config` is the image configuration without `rootfs`. `name` may be empty.
+    /// `config` is the image configuration without `rootfs`. An empty `name` leaves it untagged.
     async fn import(
         &self,
         files: ByteStream,

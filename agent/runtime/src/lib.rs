@@ -79,8 +79,8 @@ pub trait Runtime: Send + Sync + 'static {
     /// Stops the container and waits for it to exit.
     ///
     /// Sends the stop signal (from the spec, else from the image, else SIGTERM) once the container
-    /// is ready to handle it. Sends SIGKILL if the container is still running `grace` after the
-    /// call.
+    /// is ready to handle it. Sends SIGKILL if the container has not exited within the grace period
+    /// `grace`, counted from the start of this call.
     async fn stop(&self, owner: &Owner, grace: Duration) -> Result<Exit, RuntimeError>;
 
     /// Removes the container with its files and cgroup. Kills it first if it is running.
@@ -92,8 +92,8 @@ pub trait Runtime: Send + Sync + 'static {
     /// Starts a process inside a running container.
     async fn exec(&self, owner: &Owner, config: ExecConfig) -> Result<ExecSession, RuntimeError>;
 
-    /// Streams the container's log. Works until the container is removed, and afterwards if its log
-    /// was retained.
+    /// Streams the container's log. After the container is removed, the log is available only if
+    /// [`Self::retain_log`] kept it.
     async fn logs(&self, owner: &Owner, options: LogOptions) -> Result<LogStream, RuntimeError>;
 
     /// Keeps the log of a task's exited container available after the container is removed. The
@@ -114,8 +114,8 @@ pub trait Runtime: Send + Sync + 'static {
         Ok(())
     }
 
-    /// Deletes unfinished downloads and expired images. An image expires when its retention period
-    /// has passed, unless a container uses it or it is in `keep`. Returns the time until the next
-    /// unused image expires.
+    /// Deletes unfinished downloads and expired images. An image expires after it has been unused
+    /// for the retention period. Images used by a container or listed in `keep` never expire.
+    /// Returns the time until the next unused image expires.
     async fn collect_garbage(&self, keep: &[String]) -> Result<Option<Duration>, RuntimeError>;
 }

@@ -7,7 +7,8 @@ use oci_spec::runtime::LinuxResources;
 
 use super::cgroup;
 
-/// One limit to change: its description, and the file and value for cgroup v1 and for v2.
+/// One limit to change: its name for error messages, and the (cgroup file, value) pairs to try for
+/// cgroup v1 and v2. The first file that exists is written.
 type Change = (&'static str, Vec<(&'static str, String)>);
 
 /// Applies the `linux.resources` of an OCI spec to the cgroup. Limits that it omits stay unchanged.
@@ -19,7 +20,9 @@ pub(super) fn update(group: &str, resources: &LinuxResources, swap: Option<i64>)
             known = known || set(group, file, &value, resources, swap)?;
         }
         if !known {
-            let text = format!("the kernel of this node cannot limit {what}");
+            let text = format!(
+                "cannot limit {what}: this node's kernel does not support that cgroup limit"
+            );
             return Err(io::Error::other(text));
         }
     }
@@ -38,8 +41,8 @@ fn set(
     swap: Option<i64>,
 ) -> io::Result<bool> {
     match cgroup::write(group, file, value) {
-        // The memory+swap limit must not be below the memory limit, so raise the memory+swap limit
-        // and retry.
+        // Cgroup v1 rejects a memory limit above the current memory+swap limit, so raise the
+        // memory+swap limit first and retry.
         Err(_) if file == "memory.limit_in_bytes" => {
             let memory = memory_limit(resources).unwrap_or(0);
             let both = swap.map_or(-1, |swap| memory.saturating_add(swap));
@@ -115,8 +118,8 @@ fn changes(resources: &LinuxResources) -> Vec<Change> {
         }
     }
     if let Some(weight) = resources.block_io().as_ref().and_then(|io| io.weight()) {
-        // As in runc, the BFQ scheduler takes the v1 weight (10 to 1000) unchanged, and `io.weight`
-        // takes it mapped to the v2 range (1 to 10000).
+        // As in runc, write the v1 weight (10 to 1000) unchanged for the BFQ scheduler, and scale
+        // it to the v2 range (1 to 10000) for `io.weight`.
         let scaled = 1 + (u32::from(weight.clamp(10, 1000)) - 10) * 9999 / 990;
         let files = vec![
             ("blkio.weight", weight.to_string()),

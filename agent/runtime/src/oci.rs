@@ -57,7 +57,7 @@ const UNKNOWN_EXIT: Exit = Exit {
 pub enum OciEngine {
     /// libcontainer, linked in.
     Builtin,
-    /// A program with the command line of `runc`: `/usr/bin/crun`, `/usr/bin/runc`.
+    /// The path of a program with a runc-compatible command line, such as `/usr/bin/crun`.
     Path(PathBuf),
 }
 
@@ -67,8 +67,8 @@ pub struct RuntimeConfig {
     /// Persistent directory for images and containers. Must not be on overlayfs or a network file
     /// system.
     pub root: PathBuf,
-    /// Directory for sockets and PID files, lost on reboot. At most 60 bytes long, because socket
-    /// paths are limited.
+    /// Directory for sockets and PID files, lost on reboot. The path must be at most 60 bytes long,
+    /// because Unix socket paths have a length limit.
     pub run: PathBuf,
     /// The "host:port" of each registry that uses plain HTTP.
     pub insecure_registries: Vec<String>,
@@ -144,7 +144,7 @@ impl OciRuntime {
             if !path.is_absolute() {
                 return Err(failed(path, &"the directory must be an absolute path"));
             }
-            // Both paths are used in overlayfs mount options.
+            // Reject characters that have a special meaning in overlayfs mount options.
             if path.to_string_lossy().contains([',', ':', '\\']) {
                 return Err(failed(
                     path,
@@ -257,8 +257,8 @@ impl OciRuntime {
         match self.init(owner) {
             Some(init) if started => ContainerState::Running { pid: init.pid },
             _ if never_started(dir) => ContainerState::Created,
-            // Without a shim, the container can never start, so report it as exited. Read the exit
-            // status again, because the shim may have just written it.
+            // The shim is gone, so the container can never start: report it as exited. Read the
+            // exit status again, because the shim may have written it just before exiting.
             _ => ContainerState::Exited(read_exit(dir).unwrap_or(UNKNOWN_EXIT)),
         }
     }
@@ -331,8 +331,8 @@ impl Runtime for OciRuntime {
         let _step = lock.lock().await;
         let dir = self.existing(owner)?;
         let started = self.command(owner, "start").await;
-        // Forward logs only after the start, because the exit status of the previous run would end
-        // the forwarding loop.
+        // Begin log forwarding only after the start has deleted the previous run's exit status. The
+        // forwarding loop stops when it finds an exit status.
         self.send_log(owner, &dir);
         match started? {
             Some(pid) => pid.parse().map_err(|_| RuntimeError::Failed {
@@ -349,7 +349,10 @@ impl Runtime for OciRuntime {
             }
             None => Err(RuntimeError::Failed {
                 step: "start container",
-                reason: format!("the container's shim has exited ({})", dir.display()),
+                reason: format!(
+                    "the container's shim has exited (container directory: {})",
+                    dir.display()
+                ),
             }),
         }
     }
@@ -364,15 +367,16 @@ impl Runtime for OciRuntime {
         if let Some(exit) = read_exit(&dir) {
             return Ok(exit);
         }
-        // Before the container starts, its PID 1 ignores every signal except SIGKILL.
+        // Send the stop signal only to a started container: until then, its PID 1 ignores every
+        // signal except SIGKILL.
         if self.run_dir(owner).join(names::STARTED).exists() {
             let deadline = tokio::time::Instant::now() + grace;
             let signal = record::load(&dir).map_or(libc::SIGTERM, |shim| shim.stop_signal);
             self.thaw(owner).await?;
-            // Send the signal only once, because a second one makes some programs abort. A process
-            // that is still starting can miss it, so wait until the process is ready. Readiness is
-            // estimated from CPU time, which accrues slowly on a busy host, so limit that wait to
-            // half the grace period and leave the other half for shutdown.
+            // Send the stop signal only once, because a second one makes some programs abort. A
+            // starting process can miss the signal, so first wait until it has finished starting.
+            // That is estimated from its CPU time, which can take long on a busy host, so the
+            // estimate may use only half the grace period, leaving the rest for shutdown.
             let ready = self.wait_until_signal_ready(owner, signal, grace / 2);
             let _ = tokio::time::timeout_at(deadline, ready).await;
             if let Err(err) = self.signal(owner, signal).await {
@@ -403,8 +407,8 @@ impl Runtime for OciRuntime {
             for entry in fs::read_dir(dir)?.chain(fs::read_dir(run)?) {
                 let name = entry?.file_name();
                 let id = name.to_str().filter(|id| swarm_proto::id::is_id(id));
-                // Assume a task for now. The shim configuration, read below, shows whether it is a
-                // standalone container.
+                // Treat each ID as a task's for now. The shim configuration, read below, shows
+                // which IDs belong to standalone containers.
                 found.extend(id.map(|id| Owner::Task(id.into())));
             }
             Ok(found)
@@ -418,8 +422,9 @@ impl Runtime for OciRuntime {
                 let stop_grace = shim.as_ref().ok().and_then(|shim| shim.stop_grace);
                 let owner = match shim {
                     Ok(shim) => shim.owner(),
-                    // Report it as a standalone container despite the unreadable configuration,
-                    // because the agent removes the containers of unknown tasks.
+                    // The configuration is unreadable, but a marker file shows that the container
+                    // is standalone. If it were reported as an unknown task's, the agent would
+                    // remove it.
                     Err(_) if standalone::has_rootfs(&dir) => {
                         Owner::Container(owner.as_str().into())
                     }
@@ -463,7 +468,7 @@ impl Runtime for OciRuntime {
         {
             return Ok(log);
         }
-        // Look for a retained log, because the container's log may have just been moved.
+        // The container may have been removed, so look among the logs kept for finished tasks.
         let retained = match owner {
             Owner::Task(task) => self.logs.find(task),
             _ => None,

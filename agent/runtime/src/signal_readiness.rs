@@ -19,7 +19,7 @@ use crate::timing::STARTUP_CPU_TIME;
 pub(super) enum SignalEffect {
     /// The kernel would drop the signal.
     Dropped,
-    /// The signal would be caught, but the program may not be able to act on it yet.
+    /// A handler is installed, but the program is still starting and may not act on the signal.
     Early,
     /// The signal would be handled. Also the result if the process cannot be inspected.
     Handled,
@@ -62,15 +62,15 @@ fn effect_from_proc(status: &str, syscall: &str, stat: &str, signal: i32) -> Sig
 /// Returns whether the process is in `sigwait` or a similar call. During that call, the kernel
 /// shows the awaited signals as neither caught nor blocked.
 fn waits_for_signals(syscall: &str) -> bool {
-    // 177 and 421 are the `rt_sigtimedwait` numbers of 32-bit programs. No blocking 64-bit syscall
-    // has these numbers.
+    // 177 and 421 are the `rt_sigtimedwait` syscall numbers in 32-bit programs. They are
+    // unambiguous, because no blocking 64-bit syscall has either number.
     let waiting = [libc::SYS_rt_sigtimedwait, 177, 421];
     let number = syscall.split(' ').next().and_then(|n| n.parse().ok());
     number.is_some_and(|number: i64| waiting.contains(&number))
 }
 
-/// Returns whether the process is running or in disk wait, and has used too little CPU time to have
-/// finished starting.
+/// Returns whether the process seems to be still starting: it is in state R (running) or D (disk
+/// wait), and has used less than [`STARTUP_CPU_TIME`] of CPU time.
 fn is_starting(stat: &str) -> bool {
     // The command name in parentheses may contain any character, so count fields after it.
     let Some((_, rest)) = stat.rsplit_once(") ") else {

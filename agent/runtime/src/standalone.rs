@@ -49,7 +49,7 @@ pub struct CpuStats {
     pub user: u64,
     /// Time in kernel mode.
     pub system: u64,
-    /// Total time per CPU, if the kernel reports it.
+    /// CPU time that the container used on each CPU, if the kernel reports it.
     pub each: Vec<u64>,
     /// Number of CFS quota periods that have elapsed.
     pub periods: u64,
@@ -151,7 +151,7 @@ pub struct PathStat {
 pub struct UnpackOptions {
     /// Whether to refuse replacing a directory with a non-directory, and vice versa.
     pub keep_kinds: bool,
-    /// Whether files are owned by the container's user rather than by the owners in the archive.
+    /// Whether to make the container's user the owner of the files, ignoring the archive's owners.
     pub as_user: bool,
 }
 
@@ -175,8 +175,8 @@ pub trait StandaloneRuntime: Runtime {
     /// input, and all receive the output. A session opened before the container starts waits for it
     /// and misses no output. Dropping the session does not affect the container.
     ///
-    /// With `stdin`, EOF from the client closes the container's input if the container has
-    /// `stdin_once` and no terminal.
+    /// If `stdin` is set, the client's input is forwarded. Its EOF closes the container's input
+    /// only if the container has `stdin_once` set and no terminal.
     async fn attach(&self, owner: &Owner, stdin: bool) -> Result<ExecSession, RuntimeError>;
 
     /// Resizes the terminal of the container's init process.

@@ -27,7 +27,7 @@ pub struct LogOptions {
     pub tail: Option<u64>,
     /// Inclusive start time, in nanoseconds since the Unix epoch.
     pub since_nanos: Option<i128>,
-    /// Exclusive end time, in nanoseconds since the Unix epoch. The stream ends there.
+    /// Exclusive end time, in nanoseconds since the Unix epoch. The stream ends at that time.
     pub until_nanos: Option<i128>,
 }
 

@@ -20,15 +20,15 @@ pub async fn watch_exit(runtime: &dyn Runtime, owner: &Owner) -> Exit {
             Err(error) => tracing::warn!(%error, "cannot wait for the container to exit; retrying"),
         }
     }
-    // The container was removed externally.
+    // The container was removed by something else, so report it as killed (128 + SIGKILL).
     Exit {
         code: 137,
         oom_killed: false,
     }
 }
 
-/// Stops a container after its supervising loop has panicked. Returns the exit status,
-/// `Some(None)` if the container never ran, or `None` if cancelled.
+/// Stops a container after the loop that supervises it has panicked. Returns `Some(Some(exit))`
+/// with its exit status, `Some(None)` if it never ran, or `None` if `cancel` fires first.
 pub async fn stop_container(
     runtime: &dyn Runtime,
     owner: &Owner,

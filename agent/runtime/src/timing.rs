@@ -9,31 +9,37 @@ use std::time::Duration;
 /// How long to wait for a process to exit after SIGKILL. A process that is blocked on a failed disk
 /// can exceed this limit.
 pub const KILL_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long a stopping agent waits for kernel operations. The next start completes the rest.
+/// How long the agent waits for container operations in progress when it shuts down. Unfinished
+/// operations are completed after the agent restarts.
 pub const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
-/// Health check interval until the first success, as in Docker. The regular interval applies if it
-/// is shorter. A longer value delays traffic; a shorter one keeps some programs from starting.
+/// Interval between health checks until the first success, as in Docker, unless the regular
+/// interval is shorter. A higher value delays traffic to a new task; more frequent checks keep some
+/// programs from starting.
 pub(crate) const HEALTH_START_INTERVAL: Duration = Duration::from_secs(5);
 
 // Containers.
 
 /// Timeout for a shim's response. A shim responds immediately unless it is stopped or hung.
 pub(crate) const SHIM_TIMEOUT: Duration = Duration::from_secs(30);
-/// Initial interval for polling whether a process handles its stop signal yet; doubles each time.
+/// Initial interval for polling whether a process is ready for its stop signal. Doubles after each
+/// poll.
 pub(crate) const SIGNAL_READY_POLL: Duration = Duration::from_millis(5);
-/// Upper limit of [`SIGNAL_READY_POLL`]. A higher limit slows the stop of a starting container.
+/// Maximum interval for polling whether a process is ready for its stop signal. A higher value
+/// makes it slower to stop a container that is still starting.
 pub(crate) const SIGNAL_READY_POLL_MAX: Duration = Duration::from_millis(100);
-/// CPU time after which a program counts as started, whether or not it handles its stop signal.
+/// CPU time after which a busy process with a handler for its stop signal is assumed to have
+/// finished starting, so that the signal can be sent.
 pub(crate) const STARTUP_CPU_TIME: Duration = Duration::from_secs(1);
-/// Timeout for creating a container: several times what a loaded host needs.
+/// Timeout for creating a container. It is several times the time needed on a heavily loaded host.
 pub(crate) const CREATE_TIMEOUT: Duration = Duration::from_secs(120);
 
 // Logs.
 
-/// Poll interval for following a log without inotify. If longer, followers get lines later.
+/// Poll interval for following a log without inotify. A higher value delays `logs --follow` output.
 pub(crate) const LOG_POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// Timeout for sending a batch of lines to a log collector. If longer, a hang is noticed later.
+/// Timeout for sending a batch of lines to a log collector. A higher value delays the detection of
+/// a hung collector.
 pub(crate) const LOG_SEND_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long a removed container's unsent log lines are kept while the log collector is unreachable.
-/// During that time they use disk space that no command shows.
+/// Kept short, because the deleted log files use disk space that no command reports.
 pub(crate) const LOG_FLUSH_TIMEOUT: Duration = Duration::from_secs(60);

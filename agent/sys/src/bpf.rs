@@ -76,7 +76,7 @@ impl Map {
         Ok(Self(unsafe { OwnedFd::from_raw_fd(made) }))
     }
 
-    /// Adds or replaces an entry; `None` removes it.
+    /// Sets the value for `key`, or removes the entry if `value` is `None`.
     pub fn set(&self, key: [u32; 2], value: Option<[u32; 2]>) -> io::Result<()> {
         let element = Element {
             map: self.0.as_raw_fd(),

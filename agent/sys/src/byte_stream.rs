@@ -43,7 +43,8 @@ pub struct Source {
 }
 
 impl Source {
-    /// Creates the reader and its sender. Run [`feed`] with the sender while reading.
+    /// Creates a reader and the sender that supplies its data. Pass the sender to [`feed`], which
+    /// must run concurrently with the reads.
     pub fn new() -> (mpsc::Sender<io::Result<Bytes>>, Self) {
         let (sender, pieces) = mpsc::channel(QUEUE);
         let piece = Bytes::new();
@@ -74,16 +75,16 @@ pub async fn feed(mut stream: ByteStream, to: mpsc::Sender<io::Result<Bytes>>) {
     }
 }
 
-/// Streams the archive that `pack` writes on a blocking thread. An error from `pack` becomes the
-/// stream's last item.
+/// Runs `pack` on a blocking thread and streams the archive that it writes. An error from `pack`
+/// becomes the stream's last item.
 pub fn packed(pack: impl FnOnce(StreamPacker) -> io::Result<()> + Send + 'static) -> ByteStream {
     let (sender, receiver) = mpsc::channel(QUEUE);
     tokio::task::spawn_blocking(move || write_pieces(sender, pack));
     Box::pin(tokio_stream::wrappers::ReceiverStream::new(receiver))
 }
 
-/// Sends the archive that `pack` writes to `sender` in chunks, followed by its error, if any.
-/// Blocks while the channel is full.
+/// Runs `pack` and sends the archive that it writes to `sender` in chunks. If `pack` fails, its
+/// error is sent last. Blocks while the channel is full.
 pub fn write_pieces(
     sender: mpsc::Sender<io::Result<Bytes>>,
     pack: impl FnOnce(StreamPacker) -> io::Result<()>,

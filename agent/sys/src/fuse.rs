@@ -1,9 +1,9 @@
-//! Simulated crashes, shared by the fakes of the runtime and the data plane.
+//! Simulates agent crashes in tests. Shared by the fake runtime and the fake network data plane.
 
 use tokio::sync::watch;
 
-/// A crash simulator. It counts down each time a fake passes a crash point (see [`Fuse::point`]).
-/// Once the count reaches zero, every call to a fake hangs forever.
+/// A crash simulator for tests. It counts down each time a fake implementation reaches a point
+/// where the agent could crash ([`Fuse::point`]). At zero, every call to a fake hangs forever.
 #[derive(Debug)]
 pub struct Fuse {
     left: watch::Sender<Option<u32>>,

@@ -6,8 +6,8 @@ use swarm_proto::errors::chain;
 
 const NO_ROOTS: &str = "this machine has no root certificates for verifying TLS servers: install the package ca-certificates";
 
-/// A client that is built on first use. It supports only plain HTTP until root certificates are
-/// installed.
+/// An HTTP client that is built on first use. If the host has no root certificates, it supports
+/// only plain HTTP until they are installed.
 #[derive(Debug)]
 pub struct HttpClient {
     configure: fn(ClientBuilder) -> ClientBuilder,
@@ -21,7 +21,7 @@ struct Built {
 }
 
 impl HttpClient {
-    /// Creates a client whose builder `configure` adjusts on first use.
+    /// Creates a lazily built client. `configure` is applied to the `ClientBuilder` on first use.
     pub const fn new(configure: fn(ClientBuilder) -> ClientBuilder) -> Self {
         Self {
             configure,
@@ -58,8 +58,8 @@ impl HttpClient {
         Ok(client)
     }
 
-    /// Appends advice to install root certificates to `reason`, if their absence may have caused
-    /// the error.
+    /// Returns `reason`, with advice to install root certificates appended if missing certificates
+    /// may have caused `error`.
     pub fn explain(&self, error: &reqwest::Error, reason: String) -> String {
         let is_tls = error.url().is_none_or(|url| url.scheme() == "https");
         let lacks_roots = (self.built.lock().as_ref()).is_some_and(|built| !built.has_roots);

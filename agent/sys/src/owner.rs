@@ -1,11 +1,11 @@
-//! The owner of a container or sandbox.
+//! The owner of a container and its network sandbox: a task, a standalone container or the node.
 
 use std::fmt;
 
 use swarm_proto::v1::Task;
 use swarm_proto::{ContainerId, TaskId};
 
-/// The owner of a container and its sandbox, which determines their lifetime:
+/// The owner of a container and its network sandbox (namespace), which determines their lifetime:
 ///
 /// - a task's container and sandbox are removed when the managers unassign the task;
 /// - a standalone container stays until a user removes it, regardless of the managers and of swarm
@@ -19,12 +19,13 @@ pub enum Owner {
     Task(TaskId),
     /// A standalone container.
     Container(ContainerId),
-    /// The node itself, which has a sandbox and no container.
+    /// The node itself, which has a network sandbox but no container.
     Node,
 }
 
 impl Owner {
-    /// Returns the owner's unique ID, which names its files, links and cgroups.
+    /// Returns the owner's unique ID, used in the names of its files, network interfaces and
+    /// cgroups.
     #[must_use]
     pub fn as_str(&self) -> &str {
         match self {

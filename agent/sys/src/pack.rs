@@ -73,8 +73,8 @@ impl<W: Write> Packer<W> {
         self.pad(size)
     }
 
-    /// Adds the path `place` and everything below it to the archive as `name`. The parent
-    /// directories of `place` must not be symlinks.
+    /// Archives the file or directory at the path `place`, with everything below it, under the name
+    /// `name`. The parent directories in `place` must not be symlinks.
     pub fn add(&mut self, root: &OwnedFd, place: &Path, name: &str) -> io::Result<()> {
         let (parent, own) = tree::split(place);
         let parent = tree::open_dir(root, parent)?;
@@ -124,8 +124,8 @@ impl<W: Write> Packer<W> {
         self.out.write_all(&END[..padding as usize])
     }
 
-    /// Archives the entry `own` of the directory `parent` as `name`, followed by its descendants in
-    /// depth-first order.
+    /// Archives one entry of the directory `parent`, followed by its descendants in depth-first
+    /// order. `own` is the entry's name on disk, and `name` is its name in the archive.
     fn tree(&mut self, parent: OwnedFd, own: PathBuf, name: Vec<u8>) -> io::Result<()> {
         let mut todo = Vec::new();
         let mut entered = self.entry(&parent, &own, name, 0)?;
@@ -145,7 +145,8 @@ impl<W: Write> Packer<W> {
         }
     }
 
-    /// Writes one entry. Returns it if it is a directory whose contents belong in the archive.
+    /// Writes one entry. If it is a directory whose contents belong in the archive, returns the
+    /// open directory.
     fn entry(
         &mut self,
         parent: &OwnedFd,

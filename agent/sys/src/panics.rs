@@ -1,4 +1,4 @@
-//! Confines a panic to the task, container or log sender whose loop it happened in.
+//! Catches panics, so that each affects only one task, container or log forwarding loop.
 
 use std::panic::AssertUnwindSafe;
 
@@ -9,7 +9,7 @@ const MESSAGE_MAX: usize = 500;
 
 /// Runs `work` and turns a panic into an error message for the user.
 ///
-/// State that `work` shares with other loops must never be left half-updated.
+/// `work` must keep any state that it shares consistent even if it panics.
 ///
 /// # Errors
 /// Fails if `work` panics.

@@ -22,7 +22,7 @@ pub struct Process {
 }
 
 impl Process {
-    /// Returns `None` if the process does not exist or is a zombie.
+    /// Looks up the process with this PID. Returns `None` if it does not exist or is a zombie.
     pub fn find(pid: i32) -> Option<Self> {
         Stat::read(pid).map(|stat| stat.process)
     }
@@ -62,7 +62,7 @@ pub struct Stat {
 }
 
 impl Stat {
-    /// Returns `None` if the process does not exist or is a zombie.
+    /// Reads `/proc/PID/stat`. Returns `None` if the process does not exist or is a zombie.
     pub fn read(pid: i32) -> Option<Self> {
         Self::parse(pid, &fs::read_to_string(format!("/proc/{pid}/stat")).ok()?)
     }
@@ -95,7 +95,8 @@ pub fn kill_family(
     let mut killed = BTreeSet::new();
     loop {
         if Stat::read(leader.pid).is_some_and(|stat| stat.process != leader) {
-            // The PID was reused, so the session has no members left.
+            // Another process now has the leader's PID. The kernel reuses a session ID only after
+            // all members have exited, so there is nothing left to kill.
             return Ok(());
         }
         let all: Vec<Stat> = candidates()?.into_iter().filter_map(Stat::read).collect();

@@ -12,7 +12,8 @@ pub const RETRY: Duration = Duration::from_millis(500);
 /// Maximum delay between attempts of a step that is retried forever, such as removing a container.
 pub const RETRY_MAX: Duration = Duration::from_secs(30);
 
-/// Backs off before attempt number `attempt` (from 0). Returns false if `stop` is cancelled.
+/// Sleeps with exponential backoff before a retry. `attempt` counts from 0, and attempt 0 does not
+/// sleep. Returns `false` if `stop` is cancelled during the sleep.
 pub async fn pause(attempt: u32, stop: &CancellationToken) -> bool {
     if attempt == 0 {
         return true;
@@ -26,8 +27,8 @@ pub async fn pause(attempt: u32, stop: &CancellationToken) -> bool {
     }
 }
 
-/// Retries a cleanup step, passing the attempt number, until it neither fails nor panics. Returns
-/// `None` if cancelled.
+/// Calls a cleanup step with the attempt number until it completes without an error or a panic.
+/// Returns `None` if cancelled.
 pub async fn retried<T, F>(
     what: &str,
     cancel: &CancellationToken,

@@ -36,7 +36,7 @@ pub const DEPTH_MAX: usize = 1000;
 /// Maximum number of directory levels that [`remove`] keeps open.
 const OPEN_LEVELS: usize = 32;
 
-/// The largest size that is reported, 1 PiB, so that sums of sizes cannot overflow.
+/// The cap on the reported size of a tree (1 PiB), so that sums of sizes cannot overflow.
 const SIZE_MAX: u64 = 1 << 50;
 
 /// Opens `path`, following symlinks within the root.
@@ -72,8 +72,8 @@ pub fn lstat(root: impl AsFd, path: &Path) -> io::Result<Option<FileStat>> {
 }
 
 /// Resolves all symlinks in `path` and returns it relative to the root. Missing components are
-/// treated as directories. Stops resolving at the first path for which `covered` returns true, and
-/// appends the rest unchanged.
+/// treated as directories. If the predicate `covered` accepts a resolved prefix, such as a mount
+/// point, the remaining components are appended unresolved.
 pub fn resolve(
     root: impl AsFd,
     path: &Path,
@@ -109,8 +109,8 @@ pub fn resolve(
     Ok(at)
 }
 
-/// Pushes the components of `path` to the front of `todo`. An absolute path resets `at` to the
-/// root.
+/// Pushes the components of `path` to the front of `todo`, the queue of components to resolve. If
+/// `path` is absolute, also resets `at`, the path resolved so far, to the root.
 fn prepend(todo: &mut VecDeque<OsString>, at: &mut PathBuf, path: &Path) {
     for part in path.components().rev() {
         match part {
@@ -123,7 +123,7 @@ fn prepend(todo: &mut VecDeque<OsString>, at: &mut PathBuf, path: &Path) {
 }
 
 /// Creates the directory `path` and its parents. The path must be free of symlinks (see
-/// [`resolve`]). Calls `made` for each new directory, parents first.
+/// [`resolve`]). The callback `made` is called for each new directory, parents first.
 pub fn make_dirs(
     root: impl AsFd,
     path: &Path,
@@ -196,8 +196,8 @@ pub fn remove(path: &Path) -> io::Result<()> {
         let parent = &levels[levels.len() - 1].dir;
         if levels.len() >= OPEN_LEVELS {
             let moved = PathBuf::from(swarm_proto::id::random_id());
-            // The rename fails across quota projects or subvolumes; the subtree is then removed in
-            // place.
+            // Move a deep subtree to the top directory, to limit open descriptors. If the rename
+            // fails, as it does across quota projects or subvolumes, remove the subtree in place.
             if renameat(parent, &name, &levels[0].dir, &moved).is_ok() {
                 levels[0].subdirectories.push(moved);
                 continue;

@@ -62,8 +62,9 @@ pub(super) fn remove_existing(
     Ok(false)
 }
 
-/// Calls `create` with a temporary name in `parent`, then renames that file to `path`, which is in
-/// `parent`. If `create` fails, removes the temporary file and leaves `path` unchanged.
+/// Creates the file at `path` atomically: calls `create` with a temporary name in the file's
+/// directory (`parent`), then renames the result. If `create` fails, removes the temporary file and
+/// leaves `path` unchanged.
 pub(super) fn replace_file(
     parent: BorrowedFd<'_>,
     path: &Path,
@@ -102,7 +103,8 @@ pub(super) fn set_owner_and_mode(
         AtFlags::AT_SYMLINK_NOFOLLOW,
     )?;
     if let Some(mode) = mode {
-        // Never follow a symlink, which a running container may have just put there.
+        // Do not follow symlinks, because a running container may have just replaced the file with
+        // one.
         let flags = OFlag::O_PATH | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
         let file = openat(parent, name, flags, Mode::empty())?;
         let path = format!("/proc/self/fd/{}", file.as_raw_fd());
@@ -126,7 +128,8 @@ pub(super) fn set_attributes(
             continue;
         }
         match xattr_set(file, key, value) {
-            // Containers still work on a file system without extended attributes.
+            // Ignore ENOTSUP, because containers still work on a file system without extended
+            // attributes.
             Err(err) if other && err.raw_os_error() == Some(libc::ENOTSUP) => {}
             result => result.map_err(|err| {
                 let key = String::from_utf8_lossy(key);

@@ -1,5 +1,5 @@
-//! The state that spans the entries of an archive: implicit directories, whiteouts, deferred hard
-//! links and modification times, and limits.
+//! Unpacks a whole archive and tracks the state shared by its entries: directories without a tar
+//! entry, whiteouts, deferred hard links, directory mtimes and size limits.
 
 mod entry;
 
@@ -28,7 +28,8 @@ const MAX_PATHS: usize = 64 << 20;
 /// Options for unpacking into a container or volume, where whiteouts have no special meaning.
 #[derive(Clone, Debug, Default)]
 pub struct LiveTreeOptions {
-    /// The destination directory, relative to the root and free of symlinks.
+    /// The destination directory, as a symlink-free path relative to the container's or volume's
+    /// root.
     pub prefix: PathBuf,
     /// Whether to refuse replacing a directory with a non-directory, and vice versa.
     pub keep_kinds: bool,
@@ -55,7 +56,7 @@ pub(super) struct Unpacker<'a> {
     links: Vec<(PathBuf, PathBuf)>,
     /// Bytes of memory still available for storing paths.
     paths: usize,
-    /// `None` when unpacking an image layer.
+    /// Options for unpacking into a container or volume; `None` when unpacking an image layer.
     rules: Option<LiveTreeOptions>,
 }
 
@@ -73,7 +74,7 @@ impl<'a> Unpacker<'a> {
         }
     }
 
-    /// Unpacks into a container or volume instead of a layer.
+    /// Configures the unpacker to write into a container or volume instead of an image layer.
     pub fn with_rules(mut self, rules: LiveTreeOptions) -> Self {
         self.rules = Some(rules);
         self
@@ -135,8 +136,8 @@ impl<'a> Unpacker<'a> {
         tree::open_dir(self.root, &place).map_err(|err| write_error(path, err))
     }
 
-    /// If this layer has a whiteout for `place` or one of its ancestors, replaces the whiteout with
-    /// an opaque directory.
+    /// If this layer has a whiteout at the path `place` or at one of its ancestors, replaces the
+    /// whiteout with an opaque directory, which keeps the lower layers' contents hidden.
     fn recreate_removed_dir(&self, place: &Path) -> io::Result<()> {
         for dir in place.ancestors() {
             if tree::lstat(self.root, dir)?.is_some_and(|stat| is_whiteout(&stat)) {
@@ -169,7 +170,8 @@ impl<'a> Unpacker<'a> {
         }
     }
 
-    /// Records that the directory has an explicit owner and mode.
+    /// Records that the directory now has its own tar entry, so it no longer inherits its owner and
+    /// mode from lower layers.
     fn no_longer_implied(&mut self, path: &Path) -> Result<(), LayerError> {
         if !self.implied.is_empty() {
             let place = tree::resolve(self.root, path, |_| false);
@@ -271,8 +273,8 @@ impl<'a> Unpacker<'a> {
         Ok(found.is_none_or(|stat| is_whiteout(&stat)))
     }
 
-    /// Returns whether the directory still exists and no opaque directory hides its counterparts in
-    /// lower layers.
+    /// Returns whether `dir` inherits its owner and mode from lower layers: it must still exist,
+    /// and no opaque directory may hide the same path in those layers.
     fn inherits(&self, dir: &Path) -> io::Result<bool> {
         use xattr::FileExt;
         let found = tree::lstat(self.root, dir)?;

@@ -24,8 +24,8 @@ use crate::store::{at, parse_digest};
 const ATTEMPTS: usize = 4;
 
 /// Minimum download rate in bytes per second, averaged over
-/// [`crate::ImageLimits::registry_timeout`]. Without it, a registry that trickles data would block
-/// other pulls.
+/// [`crate::ImageLimits::registry_timeout`]. Only a few layers download at once, so a registry that
+/// trickles data would otherwise block other pulls.
 const RATE_MIN: u64 = 16 << 10;
 
 impl Puller {
@@ -57,7 +57,7 @@ impl Puller {
         }
         if layer.size > self.limits.layer_bytes {
             return Err(remote.fail(format!(
-                "layer {} has {} bytes, but the limit is {} bytes",
+                "layer {} is too large: its size is {} bytes, but the limit is {} bytes",
                 layer.digest, layer.size, self.limits.layer_bytes
             )));
         }
@@ -96,7 +96,7 @@ impl Puller {
         .await
         .expect("unpacking does not panic");
         unpacked.map_err(|err| {
-            let reason = format!("layer {}: {}", layer.digest, chain(&err));
+            let reason = format!("cannot unpack layer {}: {}", layer.digest, chain(&err));
             remote.fail(truncated(reason))
         })?;
         progress.status(id, "Pull complete").await;
@@ -135,8 +135,8 @@ impl Puller {
     /// # Errors
     /// Fails if the layers cannot be stacked.
     pub async fn stack(&self, layers: Vec<String>) -> Result<Vec<String>, String> {
-        // Take a lock, because creating the same supplement layer twice would replace it while a
-        // running container uses it.
+        // Serialise the creation of the extra top layer. If two pulls created the same layer, the
+        // second would replace it while a running container might be using it.
         let guard = self.lock("supplement").await;
         let store = self.store.clone();
         let made = tokio::task::spawn_blocking(move || {
@@ -147,7 +147,7 @@ impl Puller {
         made.map_err(|err| truncated(err.to_string()))
     }
 
-    /// Downloads the layer into `part`, resuming after any data already in that file.
+    /// Downloads the layer into the file at `part`, resuming after any data already in it.
     async fn download(
         &self,
         remote: &Remote<'_>,
@@ -249,7 +249,7 @@ impl Puller {
 /// A guard that enforces the minimum download rate of a blob.
 struct RateGuard {
     window: Duration,
-    /// The end of the current window, and the bytes that must still arrive within it.
+    /// The end of the current measurement window; `wanted` more bytes must arrive by then.
     until: Instant,
     wanted: u64,
 }

@@ -9,7 +9,7 @@ use crate::platform::Platforms;
 /// Maximum number of entries in an index.
 const MAX_PLATFORMS: usize = 1024;
 
-/// A manifest or an index, with the fields that matter here.
+/// The fields of an image manifest or index that a pull needs.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Manifest {
@@ -54,7 +54,8 @@ pub(super) struct FetchedImage {
 }
 
 impl Descriptor {
-    /// Ranks the entry's platform for `machine`. Entries without a platform rank last.
+    /// Ranks how well this index entry's platform matches `machine`; lower is better. Entries
+    /// without a platform rank last.
     pub(super) fn rank(&self, machine: &Platforms) -> Option<usize> {
         match &self.platform {
             Some(it) => machine.rank(&it.os, &it.architecture, &it.variant),

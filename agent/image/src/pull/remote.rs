@@ -28,8 +28,8 @@ pub(super) struct Remote<'a> {
 }
 
 impl Remote<'_> {
-    /// Fetches the manifest with `digest`, or else the one that the reference names. Returns it
-    /// with its verified digest.
+    /// Fetches the manifest with the given digest or, if `digest` is `None`, the manifest that the
+    /// image reference names. Returns the manifest and its verified digest.
     pub(super) async fn manifest(
         &self,
         digest: Option<&str>,
@@ -70,8 +70,8 @@ impl Remote<'_> {
         Ok(bytes)
     }
 
-    /// Fetches the configuration for `manifest`. The inner error explains why the manifest is not a
-    /// valid image.
+    /// Fetches the image configuration for `manifest`. The outer error is a failed fetch; the inner
+    /// error explains why the manifest does not describe a valid image.
     pub(super) async fn image(
         &self,
         manifest: Manifest,

@@ -74,8 +74,8 @@ impl Repository<'_> {
                 None => request,
             }
         } else {
-            // An identity token from `docker login` is exchanged through OAuth 2 and never sent to
-            // the registry.
+            // Exchange the identity token from `docker login` for an access token (OAuth 2). The
+            // identity token itself is never sent to the registry.
             params.extend([
                 ("grant_type", "refresh_token"),
                 ("refresh_token", identity),

@@ -12,7 +12,7 @@ use crate::model::Image;
 use crate::reference::familiar;
 use crate::store::{ImageRecord, ImageStore, digest_of, parse_digest};
 
-/// One image with the records of all its references.
+/// One image, with a store record for each tag or digest reference that points to it.
 #[derive(Clone, Debug)]
 pub(super) struct NamedImage {
     /// The digest of the image configuration.

@@ -18,9 +18,9 @@ use crate::timing::GC_RETRY;
 const FREE_DISK_MIN: f64 = 0.15;
 
 impl ImageService {
-    /// Removes a tag, and deletes the image if that was its last tag. Fails while one of `users`
-    /// has the image. `force` allows two more cases: removing by ID an image that has several
-    /// tags, and removing an image used by stopped containers.
+    /// Removes a tag, and deletes the image if that was its last tag. Fails if `users` lists a
+    /// container that uses the image. `force` also allows removing an image by ID when it has
+    /// several tags, and removing an image that only stopped containers use.
     pub async fn remove(
         &self,
         wanted: &str,
@@ -45,7 +45,7 @@ impl ImageService {
             }
             return match (tags > 1, names.contains(&whole)) {
                 (true, true) => self.remove_references(image, vec![whole]).await,
-                // The image was named by a digest, which covers all its tags.
+                // The user gave a digest, so the removal would delete all of the image's tags.
                 (true, false) if !force => conflict(format!(
                     "conflict: unable to delete {id} (must be forced) - image is referenced in multiple repositories"
                 )),
@@ -73,8 +73,8 @@ impl ImageService {
         self.remove_references(image, names).await
     }
 
-    /// Removes the images that match `options` and no container uses. Returns the removals and
-    /// the bytes freed.
+    /// Removes the images that match `options` and that no container uses. Returns the removed tags
+    /// and IDs, and the bytes freed.
     pub async fn prune(
         &self,
         options: &PruneOptions,
@@ -107,9 +107,9 @@ impl ImageService {
         Ok((removed, freed))
     }
 
-    /// Deletes unfinished downloads and expired images. An image expires when its retention period
-    /// has passed, unless a container uses it or it is in `keep`. Returns the time until the next
-    /// unused image expires.
+    /// Deletes unfinished downloads and expired images. An image expires after it has been unused
+    /// for the retention period. Images used by a container or listed in `keep` never expire.
+    /// Returns the time until the next unused image expires.
     pub async fn collect_garbage(&self, keep: &[String]) -> Result<Option<Duration>, ImageError> {
         let mut references = BTreeSet::new();
         for image in keep {
@@ -135,7 +135,7 @@ impl ImageService {
             store.sweep(&references, &used_now.configs, &used_now.layers, unused_for)
         })
         .await?;
-        // Release the lock before deleting, because a layer may have a hundred thousand files.
+        // Release the store lock first, because deleting a layer with 100,000 files is slow.
         drop(lock);
         let doomed = swept.layers.clone();
         blocking(move || doomed.iter().try_for_each(|layer| remove_tree(layer))).await?;
@@ -158,8 +158,8 @@ impl ImageService {
         .await
     }
 
-    /// Removes the references `names`, and deletes the image if it has no references left. Returns
-    /// what was removed.
+    /// Removes the image references listed in `names`, and deletes the image if it has none left.
+    /// Returns what was removed.
     async fn remove_references(
         &self,
         image: NamedImage,
@@ -198,8 +198,8 @@ impl ImageService {
     }
 }
 
-/// Returns the total size of the layers of `images` that are not `needed`, in bytes. A layer that
-/// several of the images share counts once.
+/// Returns the total size in bytes of the layers of `images`, excluding the layers listed in
+/// `needed`. A layer that several images share counts once.
 fn exclusive_size(
     store: &ImageStore,
     images: &[NamedImage],

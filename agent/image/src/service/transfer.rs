@@ -153,7 +153,7 @@ impl ImageService {
     }
 
     /// Creates a single-layer image from a tar archive, plain or compressed, and returns its ID.
-    /// `config` is the image configuration without `rootfs`. `name` may be empty.
+    /// `config` is the image configuration without `rootfs`. An empty `name` leaves it untagged.
     pub async fn import(
         &self,
         archive: ByteStream,

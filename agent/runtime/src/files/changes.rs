@@ -63,8 +63,8 @@ pub(crate) fn changes(layers: &[Layer], upper: &OwnedFd) -> io::Result<Vec<Chang
     Ok(found)
 }
 
-/// Adds the ancestors of `path` to `touched`. Stops at an ancestor that is already in the set,
-/// because all higher ones are then in the set too.
+/// Adds the ancestors of `path` to `touched`. Stops at the first ancestor that `touched` already
+/// contains, because its own ancestors were added with it.
 fn touch_parents(touched: &mut HashSet<PathBuf>, path: &Path) {
     for parent in path.ancestors().skip(1) {
         if !touched.insert(parent.to_owned()) {
@@ -80,8 +80,8 @@ struct Comparison<'a> {
 }
 
 impl Comparison<'_> {
-    /// Compares one directory of the writable layer with the image. `below` is whether the image's
-    /// entries in that directory are visible to the container.
+    /// Compares one directory of the writable layer with the image. `below` is false if an opaque
+    /// directory hides the image's entries in that directory from the container.
     fn directory(
         &mut self,
         dir: &Path,
@@ -131,8 +131,8 @@ impl Comparison<'_> {
         Ok(())
     }
 
-    /// Reports a deletion for each image entry that is hidden because the container recreated
-    /// `dir`, which made it opaque.
+    /// Reports as deleted the image's entries in `dir` that the container no longer sees. Deleting
+    /// and recreating a directory makes it opaque in overlayfs, which hides them without whiteouts.
     fn hidden(&mut self, dir: &Path, own: &OwnedFd) -> io::Result<()> {
         let now: BTreeSet<PathBuf> = tree::list(own)?.into_iter().collect();
         for name in self.stack.names(dir)?.difference(&now) {
@@ -150,8 +150,8 @@ impl Comparison<'_> {
     }
 }
 
-/// Returns whether the directory itself has changed. A directory that was copied up only because of
-/// a change inside it keeps the image's mtime.
+/// Returns whether the directory's own owner, mode or mtime differs from the image. A directory
+/// that overlayfs copied up only because a descendant changed keeps the image's mtime.
 fn differs(path: &Path, now: &FileStat, before: &FileStat) -> bool {
     let rights = |stat: &FileStat| (stat.st_mode, stat.st_uid, stat.st_gid);
     let time = |stat: &FileStat| (stat.st_mtime, stat.st_mtime_nsec);

@@ -31,7 +31,7 @@ pub(crate) fn copy(root: &OwnedFd, from: &Path, to: &Path) -> io::Result<()> {
         .and_then(|()| packer.finish())
         .map(drop);
     let unpacked = unpack.join();
-    // Report the unpacker's error first: if it failed, the packer saw only a broken pipe.
+    // Report the unpacking error first, because it makes packing fail with only "broken pipe".
     unpacked
         .map_err(|_| io::Error::other("the thread that copies files panicked"))?
         .map_err(io::Error::other)?;

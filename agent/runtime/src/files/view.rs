@@ -69,7 +69,7 @@ impl View {
                 dir.join(names::ROOTFS)
             }
         };
-        // The trailing slash opens the root itself rather than the link to it.
+        // Append a slash, so that `/proc/PID/root` resolves to the directory that it links to.
         let path = path.join("");
         File::open(&path).map(Into::into).map_err(|err| {
             io::Error::new(
@@ -94,7 +94,7 @@ fn mount_volumes(dir: &Path) -> io::Result<()> {
     });
     let root = dir.join(names::ROOTFS);
     for wanted in mounts {
-        // Mount one at a time, because a later target may be inside an earlier mount.
+        // Create each mount point just before mounting, because it may lie inside an earlier mount.
         mount_points::prepare(&root, dir, std::slice::from_mut(wanted))
             .map_err(io::Error::other)?;
         let target = wanted.destination();

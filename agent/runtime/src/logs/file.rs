@@ -88,7 +88,7 @@ struct Head {
     /// Length of the timestamp, in bytes.
     length: usize,
     stderr: bool,
-    /// Whether the record ends its line.
+    /// Whether the record is the last (or only) part of its line.
     whole: bool,
 }
 
@@ -173,8 +173,8 @@ impl LogWriter {
         if let Some(file) = &mut self.file {
             match file.write_all(records) {
                 Ok(()) => self.size += records.len() as u64,
-                // Part of a record may have been written; a newline keeps it from corrupting the
-                // next.
+                // The failed write may have left a partial record. End it with a newline, so that
+                // it does not corrupt the next record.
                 Err(_) => drop(file.write_all(b"\n")),
             }
         }
@@ -213,11 +213,11 @@ fn files(dir: &Path) -> Vec<(File, u64)> {
     files
 }
 
-/// A tracker that detects which records start a new line. A long line spans several records, which
-/// may be interleaved with those of the other output stream.
+/// Tracks which log records start a new line. A long line spans several records, and those of
+/// stdout and stderr may be interleaved.
 #[derive(Debug, Default)]
 struct Lines {
-    /// For each stream, whether its last record was a partial line.
+    /// For stdout and stderr, whether the stream's last record left a line unfinished.
     within: [bool; 2],
 }
 
@@ -298,7 +298,8 @@ pub(crate) struct LogReader {
     file: Option<(File, u64)>,
     records: Records,
     lines: Lines,
-    /// Number of lines still to skip, and whether the current line of each stream is being skipped.
+    /// Number of lines still to skip to reach the requested tail. `skipped` records, for stdout and
+    /// stderr, whether the current line is being skipped.
     skip: u64,
     skipped: [bool; 2],
 }
@@ -409,18 +410,18 @@ impl LogReader {
         let next = match (at, files.len()) {
             (Some(0), _) | (None, 0) => return Ok(false),
             (Some(at), _) => at - 1,
-            // No file is open yet, or the open file was rotated away: use the oldest file.
+            // No file is open yet, or rotation has deleted the open file, so use the oldest file.
             (None, count) => count - 1,
         };
         if at.is_some()
             && let Some((file, _)) = &mut self.file
-            // Data may have been written between the last read and the rotation.
+            // Finish the old file first: it may have grown between the last read and the rotation.
             && self.records.fill(file)? > 0
         {
             return Ok(true);
         }
         self.records = Records::default();
-        // Reset the line tracking for each file, as `count_lines` does.
+        // Reset the line tracking at each file, so that line counts agree with `count_lines`.
         self.lines = Lines::default();
         self.file = Some(files.swap_remove(next));
         Ok(true)

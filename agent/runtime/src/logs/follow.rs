@@ -33,8 +33,8 @@ impl AsRawFd for Watch {
 enum AtEnd {
     Stop,
     Watch(AsyncFd<Watch>),
-    /// Poll, because no inotify instance or watch is available. Most systems allow 128 instances
-    /// per user.
+    /// Poll for new lines, because the inotify limits are exhausted. Most systems allow only 128
+    /// inotify instances per user.
     Poll,
 }
 
@@ -133,7 +133,8 @@ impl Follower {
     /// Returns the next non-empty batch of lines, or `None` at the end.
     pub async fn next(&mut self) -> Result<Option<Vec<LogLine>>, RuntimeError> {
         loop {
-            // Check for exit before reading, so that everything written before the exit is read.
+            // Check whether the container has exited before reading, so that its last lines are not
+            // missed.
             let ended = read_exit(&self.dir).is_some() || !self.dir.exists();
             let mut reader = self
                 .reader

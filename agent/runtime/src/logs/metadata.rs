@@ -95,8 +95,8 @@ impl LogMetadata {
         self.id.get(..SHORT).unwrap_or(&self.id)
     }
 
-    /// Adds to `fields` the entries whose keys are listed in the driver option named `option`, or
-    /// match the pattern in `<option>-regex`.
+    /// Adds to `fields` the labels or environment variables that the user selected. `option` names
+    /// the log driver option that lists their keys; `<option>-regex` selects keys by pattern.
     fn take<'a>(
         &mut self,
         option: &str,

@@ -40,7 +40,8 @@ pub(crate) struct RetainedLogs {
 }
 
 impl RetainedLogs {
-    /// Loads the logs retained before the agent restarted. This and the other methods block.
+    /// Loads the logs retained before the agent restarted. All methods of this type do blocking
+    /// I/O.
     pub fn open(root: &Path) -> io::Result<Self> {
         use std::os::unix::fs::PermissionsExt;
         let root = root.join("logs");
@@ -90,7 +91,7 @@ impl RetainedLogs {
         self.remove(&mut retained, |retained| surplus.contains(&retained.number))
     }
 
-    /// Deletes the logs for which `doomed` returns true.
+    /// Deletes the retained logs that match the predicate `doomed`.
     fn remove(
         &self,
         retained: &mut Vec<RetainedLog>,
@@ -153,8 +154,8 @@ fn slot(task: &Task) -> (&str, u64) {
     (&task.service_id, task.slot)
 }
 
-/// Returns the sequence numbers of the logs to delete, because they exceed the limit per service
-/// slot or the `total` size. `retained` must be ordered oldest first.
+/// Returns the sequence numbers of the oldest logs to delete, so that no service slot has more than
+/// `TASK_HISTORY` logs and all logs fit in `total` bytes. `retained` must be oldest first.
 fn surplus(retained: &[RetainedLog], total: u64) -> Vec<u64> {
     let (mut slots, mut bytes) = (BTreeMap::new(), 0);
     let mut surplus = Vec::new();

@@ -64,8 +64,8 @@ impl Receiver {
         })
     }
 
-    /// Sends the lines from index `done` onwards. May advance `done`, so that a retry skips lines
-    /// that were already sent.
+    /// Sends `lines`, skipping the first `done`, which were sent earlier. May increase `done` as it
+    /// goes, so that a retry does not repeat lines.
     async fn send(
         &mut self,
         metadata: &LogMetadata,
@@ -89,7 +89,8 @@ fn read_position(dir: &Path) -> Position {
     }
 }
 
-/// Saves the position. Errors are ignored, because the container may have been removed.
+/// Saves the position of the last log line sent. Ignores errors, because the container's directory
+/// may have been removed.
 fn write_position(dir: &Path, at: Position) {
     let new = dir.join("sent.new");
     if fs::write(&new, format!("{} {}\n", at.inode, at.offset)).is_ok() {
@@ -145,7 +146,7 @@ where
     }
 }
 
-/// Forwards the log until the container has exited and all its lines are sent or abandoned.
+/// Forwards the log until the container has exited and every line has been sent or dropped.
 async fn follow_and_send(
     dir: &Path,
     metadata: &LogMetadata,
@@ -166,8 +167,8 @@ async fn follow_and_send(
     Ok(())
 }
 
-/// Retries until the receiver accepts or rejects the lines. Gives up [`LOG_FLUSH_TIMEOUT`] after
-/// the container is removed.
+/// Retries until the log collector accepts or rejects the lines. If the container is removed
+/// meanwhile, gives up after a further [`LOG_FLUSH_TIMEOUT`].
 async fn send_all(
     dir: &Path,
     metadata: &LogMetadata,

@@ -23,9 +23,9 @@ use crate::spec::{apparmor, bundle, host, mounts, options, resources};
 use crate::{ContainerConfig, RuntimeError};
 
 impl OciRuntime {
-    /// Writes the container's persistent directory and run directory, and returns their paths. The
-    /// saved shim configuration protects the image from garbage collection. For an existing
-    /// standalone container, `known` is its previous shim configuration, whose image is reused.
+    /// Writes the container's persistent directory and run directory, and returns their paths. Once
+    /// written, the shim configuration keeps the image from being garbage-collected. To restart a
+    /// standalone container with the same image, pass its previous shim configuration as `known`.
     pub(super) async fn prepare(
         &self,
         config: &ContainerConfig,
@@ -46,7 +46,8 @@ impl OciRuntime {
             .map_err(failed_to_create)
     }
 
-    /// Returns the image of a new container, or of the existing container `known`.
+    /// Returns the container's image: the one recorded in its previous shim configuration (`known`)
+    /// if there is one, or else the one that its spec names.
     async fn image_for(
         &self,
         config: &ContainerConfig,
@@ -65,7 +66,7 @@ impl OciRuntime {
         Ok((record, image))
     }
 
-    /// Computes the contents of the container's directory.
+    /// Builds the OCI spec, shim configuration and other files for the container's directory.
     async fn contents(
         &self,
         config: &ContainerConfig,
@@ -84,8 +85,8 @@ impl OciRuntime {
         let side = self.host_resources(config).await?;
         self.complete_bundle(&mut bundle, config, &side).await?;
         if !shared.is_empty() {
-            // Without shared propagation on the root, the OCI runtime disconnects all container
-            // mounts from the host's mounts.
+            // A shared bind mount needs shared propagation on the container's root too. Otherwise
+            // the OCI runtime stops all mount propagation from the container to the host.
             bundle
                 .spec
                 .edit_linux()
@@ -95,7 +96,8 @@ impl OciRuntime {
             OciEngine::Builtin => None,
             OciEngine::Path(_) if config.spec.init => {
                 return Err(RuntimeError::InvalidConfig(
-                    "--init needs the built-in OCI runtime on this node".into(),
+                    "--init needs the built-in OCI runtime, but this node uses an external one"
+                        .into(),
                 ));
             }
             OciEngine::Path(path) => Some(path.clone()),

@@ -1,4 +1,4 @@
-//! Writes the directories and files that a container's shim starts from. All functions block.
+//! Writes the directories and files that a container's shim reads at start-up. All functions block.
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
@@ -15,8 +15,8 @@ use crate::spec::seccomp::{Compiled, UNCONFINED};
 pub(super) struct Contents {
     pub spec: Spec,
     pub shim: ShimConfig,
-    /// The seccomp filter that the shim loads for libcontainer; `None` allows all system calls. An
-    /// external OCI runtime finds its filter in `spec` instead.
+    /// The seccomp filter that the shim loads when it uses libcontainer; `None` allows all system
+    /// calls. An external OCI runtime ignores this field and uses the filter in `spec`.
     pub filter: Option<LinuxSeccomp>,
     pub hostname: String,
     pub hosts: String,
@@ -33,8 +33,8 @@ impl Contents {
         {
             private_dir(dir).map_err(|err| named(dir, &err))?;
         }
-        // The overlayfs upper directory defines the mode of the container's `/`, so leave it
-        // unchanged if the container already exists.
+        // Set up the overlayfs upper directory only for a new container. Its mode is the mode of
+        // the container's `/`, which an existing container may have changed.
         if !dir.join(names::ROOTFS_CREATED).exists() {
             let upper = dir.join("upper");
             let made = private_dir(&upper).and_then(|()| set_mode(&upper, 0o755));

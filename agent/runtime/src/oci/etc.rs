@@ -5,7 +5,8 @@ use std::fs;
 use std::io::{self, Read as _};
 use std::path::Path;
 
-/// Maximum bytes read from one file. Host blocklists can be several megabytes.
+/// Maximum bytes read from `hosts` or `resolv.conf`. A hosts file used as a blocklist can be
+/// several megabytes.
 const LENGTH_MAX: u64 = 16 << 20;
 /// Name of the file mounted at `/etc/hosts`.
 pub(super) const HOSTS: &str = "hosts";
@@ -18,17 +19,17 @@ fn original_name(name: &str) -> String {
     format!("{name}.made")
 }
 
-/// Writes the file for a container that is about to start.
+/// Writes `hosts` or `resolv.conf`, and an unedited backup of it, before the container starts.
 pub(super) fn write(dir: &Path, name: &str, text: &str) -> io::Result<()> {
     fs::write(dir.join(name), text)?;
     fs::write(dir.join(original_name(name)), text)
 }
 
-/// Updates the file for a running container, preserving the container's own edits. Writes in place,
-/// because the file is bind-mounted.
+/// Updates `hosts` or `resolv.conf` in a running container, preserving the container's own edits.
+/// Writes in place, because the bind mount would not show a file replaced by a rename.
 pub(super) fn update(dir: &Path, name: &str, text: &str) -> io::Result<()> {
     let original = fs::read_to_string(dir.join(original_name(name)));
-    // Containers created by an earlier release have no such copy.
+    // Containers created by an earlier release have no backup of the generated file.
     let original = original.unwrap_or_default();
     let mut now = Vec::new();
     // Limit the read: the container can make the file arbitrarily large.

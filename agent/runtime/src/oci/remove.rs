@@ -46,7 +46,7 @@ impl OciRuntime {
         if let Ok(result) = tokio::time::timeout(SHIM_TIMEOUT, gone).await {
             result.map_err(failed)?;
         } else if let Some(shim) = shim {
-            // The container may be dead while its shim is suspended, so kill the shim.
+            // The wait timed out. Kill the shim, which may be suspended and thus unable to exit.
             shim.kill().map_err(failed)?;
             let gone = async {
                 for process in self.init(owner).into_iter().chain([shim]) {
@@ -93,7 +93,8 @@ impl OciRuntime {
         .await
     }
 
-    /// Kills the container and deletes all its files. No other code deletes a container's layer.
+    /// Kills the container and deletes all its files. This is the only code that deletes a
+    /// container's writable layer.
     pub(super) async fn erase(&self, owner: &Owner) -> Result<(), RuntimeError> {
         let (dir, run_dir) = (self.dir(owner), self.run_dir(owner));
         if !dir.exists() && !run_dir.exists() {

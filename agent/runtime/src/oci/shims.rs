@@ -81,8 +81,8 @@ impl OciRuntime {
     pub(super) async fn signal(&self, owner: &Owner, signal: i32) -> Result<(), RuntimeError> {
         match self.command(owner, &format!("signal {signal}")).await {
             Ok(Some(_)) => return Ok(()),
-            // If the shim is unresponsive, fail unless the signal is SIGKILL, which is then sent
-            // directly.
+            // The shim did not respond. Fail, except for SIGKILL, which is sent directly to the
+            // process below.
             Err(err) if signal != libc::SIGKILL => return Err(err),
             Ok(None) | Err(_) => {}
         }
@@ -97,9 +97,9 @@ impl OciRuntime {
         })
     }
 
-    /// Waits until the container's init process is ready to handle `signal`, because a process that
-    /// is still starting could miss it. Returns immediately if there is no such process. Waits at
-    /// most `timeout` for a process that has a handler but appears to be still starting.
+    /// Waits until the container's init process is ready to handle `signal`, because a starting
+    /// process could miss it. Returns immediately if there is no init process. `timeout` applies
+    /// only once the process has installed a handler; until then the wait is unlimited.
     pub(super) async fn wait_until_signal_ready(
         &self,
         owner: &Owner,
@@ -107,7 +107,7 @@ impl OciRuntime {
         timeout: Duration,
     ) {
         let (mut wait, mut early) = (SIGNAL_READY_POLL, None);
-        // The kernel offers no notification for this, so poll.
+        // Poll, because the kernel does not report when a process installs a signal handler.
         while let Some(init) = self.init(owner) {
             match signal_effect(init.pid, signal) {
                 SignalEffect::Handled => return,

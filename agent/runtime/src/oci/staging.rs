@@ -1,5 +1,5 @@
-//! Decides which mount sources the shim must check or stage before it creates the container. Does no
-//! I/O.
+//! Decides which mount sources the shim must verify, or mount at an intermediate (staging) path,
+//! before it creates the container. Does no I/O.
 
 use std::borrow::Cow;
 use std::path::{Path, PathBuf};
@@ -16,12 +16,13 @@ pub(super) struct Staged {
     /// Volume subpaths, as (volume, subpath). They must be resolved without leaving the volume,
     /// because other containers can create symlinks in it.
     pub parts: Vec<(String, String)>,
-    /// Bind mounts with shared propagation, as (source, staging path). They need staging because
-    /// mounts in the shim's mount namespace do not propagate to the host.
+    /// Bind mounts with shared propagation, as (source, staging path). The shim clones them before
+    /// it leaves the host's mount namespace, because its own mounts do not propagate to the host.
     pub shared: Vec<(String, PathBuf)>,
 }
 
-/// Returns `config` with the staging paths in `dir` as mount sources, and the sources to stage.
+/// Redirects the sources of volume subpaths and shared bind mounts to intermediate paths under
+/// `dir`. Returns the changed configuration, and the original sources for the shim to mount there.
 pub(super) fn staged<'a>(
     config: &'a ContainerConfig,
     dir: &Path,

@@ -96,7 +96,7 @@ impl OciRuntime {
         }
         let guard = self.step_lock(owner).lock_owned().await;
         let dir = self.existing(owner)?;
-        // The container was prepared or started while this call waited for the lock.
+        // Check again, because the container may have started while this call waited for the lock.
         if let Some(init) = self.init(owner) {
             return Ok((View::Running(init.pid), None));
         }
@@ -166,7 +166,8 @@ impl StandaloneRuntime for OciRuntime {
         let known = record::load(&dir);
         let known =
             known.map_err(|reason| failed("prepare container start")(io::Error::other(reason)))?;
-        // Kill the shim first, or it would overwrite the container's last exit status.
+        // Kill any leftover shim before the container. Otherwise the shim would record that kill
+        // and overwrite the exit status of the container's last run.
         if let Some(shim) = self.process(owner, names::SHIM) {
             shim.kill().map_err(failed("prepare container start"))?;
         }

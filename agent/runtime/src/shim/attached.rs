@@ -74,8 +74,8 @@ impl AttachedClients {
         self.0.len()
     }
 
-    /// Returns a poll entry for each client. If `input_waits` is set, the container's input is
-    /// full, so clients are not polled for reading.
+    /// Returns a poll entry for each client. Set `input_waits` while earlier input is still queued
+    /// for the container; the clients are then not polled for more.
     pub fn polled(&self, input_waits: bool) -> impl Iterator<Item = PollFd<'_>> {
         self.0.iter().map(move |client| {
             let mut events = PollFlags::empty();
@@ -100,8 +100,9 @@ impl AttachedClients {
         }
     }
 
-    /// Returns the longest time that the container may still have to wait for a lagging client, or
-    /// `None` if no client lags. Marks clients that have timed out as disconnected.
+    /// Returns how much longer the container's output may be blocked by a client whose queue is
+    /// full, or `None` if there is no such client. Marks clients that have timed out as
+    /// disconnected.
     pub fn backpressure(&mut self) -> Option<Duration> {
         let mut longest = None;
         for client in &mut self.0 {
@@ -144,8 +145,8 @@ impl AttachedClients {
         client.handle_frames(input);
     }
 
-    /// Removes disconnected clients. With `stdin_once`, closes the container's input if a removed
-    /// client was attached to it.
+    /// Removes disconnected clients. If one of them was attached to standard input and the
+    /// container has `stdin_once` set, closes the container's input.
     pub fn remove_disconnected(&mut self, input: &mut Option<Input>) {
         self.0.retain(|client| {
             if client.gone
@@ -217,7 +218,7 @@ pub(crate) struct Input {
     terminal: bool,
     /// Whether the first client to send EOF or disconnect closes the input.
     once: bool,
-    /// Whether input is disabled, so that the terminal can only be resized.
+    /// Whether client input is discarded. Clients can then still resize the terminal.
     closed: bool,
     ends: bool,
 }

@@ -24,7 +24,8 @@ pub(crate) fn stage(mounts: &mut Vec<Mount>) {
     let Some(at) = mounts.iter().position(is_bound) else {
         return;
     };
-    // The container's terminal must come from the `devpts` that the container will see.
+    // Use the `pts` directory of the user's `/dev` if it has one, so that the container's terminal
+    // is allocated from the `devpts` that the container ends up with.
     let pts = mounts[at].source_path().join("pts");
     let pts = match pts.join("ptmx").exists() && !pts.is_symlink() {
         true => Some(parts::mount("/dev/pts", "bind", pts, &["bind", "private"])),

@@ -90,8 +90,8 @@ fn prepare<'a>(config: &'a ShimConfig, dir: &'a Path) -> Result<Shim<'a>, String
     if config.engine.is_some() {
         engine::hide_hybrid_cgroups()?;
     }
-    // Mount subpaths first: the type of each mount point depends on whether its source is a
-    // file or a directory.
+    // Mount the volume subpaths before the root, because creating a mount point requires knowing
+    // whether its source is a file or a directory.
     rootfs::mount_subpaths(&config.parts, &dir.join(names::PARTS))?;
     rootfs::mount_root(config, dir)
         .map_err(|err| format!("cannot mount root file system: {err}"))?;

@@ -98,9 +98,9 @@ pub(crate) fn start(config: &ShimConfig) -> Result<(), String> {
     container.start().map_err(|err| chain(&err))
 }
 
-/// Starts a process inside a running container and returns its PID. `process` is an OCI process
-/// derived from the spec in `dir`, and runs as `identity`. `scratch` is a path for a temporary
-/// file. A `privileged` process keeps its capabilities and has no seccomp filter.
+/// Starts a process inside a running container as the user `identity`, and returns its PID.
+/// `process` is derived from the OCI spec in `dir`. `scratch` is a path for a temporary file. If
+/// `privileged` is set, the process keeps its capabilities and has no seccomp filter.
 pub(crate) fn enter(
     config: &ShimConfig,
     dir: &Path,
@@ -129,8 +129,8 @@ pub(crate) fn enter(
             entry.capabilities = own;
         }
         let reports = Reports::collect()?;
-        // Give libcontainer a temporary copy of the state file, because it leaves sockets in that
-        // file's directory.
+        // Give libcontainer a temporary copy of the container's state file, because each exec
+        // leaves sockets behind in the directory of that file.
         let root = scratch.with_extension("engine");
         let state = |root: &Path| root.join(&config.id).join("state.json");
         let copied = fs::create_dir_all(root.join(&config.id))
@@ -270,8 +270,8 @@ fn run(command: &mut Command, config: &ShimConfig) -> Result<(), String> {
 
 /// Resets all signal actions and the signal mask, so that programs do not inherit swarmd's.
 fn reset_signals() {
-    // Use the raw syscall, because libc hides two of the signals. An all-zero struct selects the
-    // default action.
+    // Use the raw syscall, because libc refuses to change the two signals that it reserves. An
+    // all-zero `sigaction` struct selects the default action.
     let default = [0u64; 8];
     for signal in 1..=64 {
         // SAFETY: the default action runs none of our code. The call fails harmlessly for SIGKILL
@@ -284,10 +284,10 @@ fn reset_signals() {
     let _ = nix::sys::signal::sigprocmask(SigmaskHow::SIG_SETMASK, Some(&SigSet::empty()), None);
 }
 
-/// Removes from the OCI spec the settings that [`Entry`] applies instead of libcontainer, and
-/// returns them. Unlike libcontainer, `Entry` also applies them to `exec` processes, reports clear
-/// errors, and uses a cached seccomp filter. If the returned filter is `None`, all system calls are
-/// allowed.
+/// Moves the settings that [`Entry`] applies itself out of the OCI spec, so that libcontainer skips
+/// them. Returns the seccomp filter (`None` allows all system calls) and the other settings. Unlike
+/// libcontainer, `Entry` also applies them to `exec` processes, reports clear errors, and uses a
+/// cached seccomp filter.
 pub(crate) fn take_deferred_setup(spec: &mut Spec) -> (Option<LinuxSeccomp>, DeferredSetup) {
     let filter = spec.edit_linux().seccomp_mut().take();
     let (dir, capabilities) = defer_process_setup(spec.edit_process());
@@ -306,8 +306,8 @@ pub(crate) fn take_deferred_setup(spec: &mut Spec) -> (Option<LinuxSeccomp>, Def
     )
 }
 
-/// Makes `process` start in `/` with the [`NEEDED`] capabilities added. Returns its own working
-/// directory and capabilities, which [`Entry`] applies after the setup.
+/// Changes `process` to start in `/` with the extra capabilities that setup needs ([`NEEDED`]).
+/// Returns the original working directory and capabilities, which [`Entry`] applies after setup.
 fn defer_process_setup(process: &mut Process) -> (PathBuf, LinuxCapabilities) {
     let (dir, mut set) = (process.cwd().clone(), bounding_set(process));
     let own = capability_sets(&set);
@@ -336,8 +336,8 @@ pub(crate) fn all_capabilities() -> Result<LinuxCapabilities, String> {
     Ok(capability_sets(&all.map_err(|err| err.to_string())?))
 }
 
-/// Builds the [`Entry`] for a process that runs as `identity` in `dir`, or in the container's
-/// working directory if `dir` is `None`.
+/// Builds the final setup ([`Entry`]) for a process that runs as the user `identity`. `dir` is its
+/// working directory; `None` uses the container's.
 fn entry(
     config: &ShimConfig,
     container: &Path,
@@ -363,8 +363,8 @@ struct Launcher {
     /// Whether to stay as PID 1 and run the program as a child (`--init`).
     small_init: bool,
     entry: Entry,
-    /// For the init process, holds whether the root file system is read-only. `None` for an `exec`
-    /// process.
+    /// `Some(read_only)` for the container's init process, where `read_only` refers to the root
+    /// file system. `None` for an `exec` process.
     first: Option<bool>,
 }
 
@@ -421,7 +421,7 @@ fn find_program(name: &str, path: &str) -> Option<PathBuf> {
 impl Executor for Launcher {
     fn validate(&self, spec: &Spec) -> Result<(), ExecutorValidationError> {
         let Some(read_only) = self.first else {
-            // For `exec`, failures are reported later as exit code 126.
+            // Skip validation for an `exec` process, which reports failures later as exit code 126.
             return Ok(());
         };
         self.prepare(spec, read_only).map_err(|reason| {
@@ -445,11 +445,12 @@ impl Executor for Launcher {
         }
         let process = spec.process().as_ref();
         if let Some(size) = process.and_then(Process::console_size) {
-            // Resize before the program starts, so that it never sees another size.
+            // Set the terminal size now, so that the program sees the right size from the start.
             let fits = |length: u64| u16::try_from(length).unwrap_or(u16::MAX);
             resize(&std::io::stdin(), fits(size.height()), fits(size.width()));
         }
-        // libcontainer has set `HOME` for root, because this process was root until now.
+        // Unless the spec sets `HOME`, use the home of the container's user. libcontainer has set
+        // it to root's, because this process was root until now.
         let has_home = |env: &Vec<String>| {
             let mut homes = env.iter().filter_map(|entry| entry.strip_prefix("HOME="));
             homes.any(|home| !home.is_empty())
@@ -509,8 +510,8 @@ fn run_init(args: &[CString]) -> ! {
     // SAFETY: this process has one thread.
     let child = match unsafe { fork() } {
         Ok(ForkResult::Child) => {
-            // Like Docker's init, put the program in its own foreground process group, so that
-            // Ctrl-C reaches the program but not init. `tcsetpgrp` fails harmlessly without a
+            // As Docker's init does, put the program in its own foreground process group, so that
+            // Ctrl-C reaches the program but not PID 1. `tcsetpgrp` fails harmlessly without a
             // terminal.
             let _ = nix::unistd::setpgid(Pid::from_raw(0), Pid::from_raw(0));
             let _ = nix::unistd::tcsetpgrp(std::io::stdin(), nix::unistd::getpid());
@@ -518,7 +519,7 @@ fn run_init(args: &[CString]) -> ! {
         }
         Ok(ForkResult::Parent { child }) => child,
         Err(err) => {
-            eprintln!("init cannot fork: {}", err.desc());
+            eprintln!("the init process (--init) cannot fork: {}", err.desc());
             exit_now(126)
         }
     };

@@ -25,7 +25,8 @@ use crate::spec::user::Credentials;
 /// The settings that this module applies instead of libcontainer.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct DeferredSetup {
-    /// The final capabilities of the container's processes. They have more during setup.
+    /// The capabilities that the container's processes keep after setup, which needs additional
+    /// ones.
     pub capabilities: LinuxCapabilities,
     /// The working directory.
     pub dir: PathBuf,
@@ -52,7 +53,7 @@ impl Entry {
 
     /// Makes the container's user the owner of the standard streams, loads the seccomp filter,
     /// switches to that user and drops capabilities. `entered` is the result of
-    /// [`Self::enter_dir`].
+    /// [`Self::enter_dir`]; if that failed, entering the working directory is retried as the user.
     pub fn confine(&self, entered: io::Result<()>) -> Result<(), String> {
         give_streams(&self.identity)?;
         seccomp::load(&self.filter)?;
@@ -172,7 +173,8 @@ pub(crate) fn finish_mounts(spec: &Spec, read_only: bool) -> Result<(), String> 
         .map_err(|err| format!("cannot read /proc/self/mountinfo: {err}"))?;
     let locked = MsFlags::MS_RDONLY | MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_NOEXEC;
     for point in own_cgroup_mounts(&table, mounts) {
-        // Remount only this mount point: the hierarchy is shared with the host.
+        // Use a bind remount, which changes only this mount point. A plain remount would make the
+        // cgroup hierarchy read-only for the host too.
         change(&point, locked | MsFlags::MS_REMOUNT | MsFlags::MS_BIND)
             .map_err(|err| failed(&point, err))?;
     }
@@ -183,8 +185,8 @@ pub(crate) fn finish_mounts(spec: &Spec, read_only: bool) -> Result<(), String> 
             change(mount.destination(), locked | MsFlags::MS_REMOUNT)
                 .map_err(|err| failed(mount.destination(), err))?;
         }
-        // Make these mounts private, because libcontainer leaves them as slaves of the host's
-        // mounts.
+        // Apply the `private` and `rprivate` options, because libcontainer leaves such mounts with
+        // slave propagation from the host.
         for (option, all) in [("rprivate", MsFlags::MS_REC), ("private", MsFlags::empty())] {
             if !has(option) {
                 continue;

@@ -77,7 +77,7 @@ impl tracing::Subscriber for Collector {
         event.record(&mut report);
         let mut line = serde_json::to_vec(&report).unwrap_or_default();
         line.push(b'\n');
-        // A failed write only makes the message less detailed.
+        // Ignore a write error, which only makes the final error message less detailed.
         let _ = (&*self.0).write_all(&line);
     }
 
@@ -155,7 +155,8 @@ fn mounted(message: &str) -> Option<(String, &str)> {
     let (text, reason) = text.rsplit_once("}: ").unwrap_or((text, ""));
     let value = |name: &str| {
         let (_, after) = text.split_once(name)?;
-        // Rust's `Debug` quoting matches JSON's, except for rare characters.
+        // Parse the quoted path as JSON, which matches Rust's `Debug` quoting except for rare
+        // characters.
         let mut values = serde_json::Deserializer::from_str(after).into_iter::<String>();
         values.next()?.ok()
     };

@@ -38,7 +38,7 @@ pub(crate) const MAX_FRAME: usize = 1 << 20;
 /// fewer wake-ups.
 const PIPE_SIZE: i32 = 256 << 10;
 
-/// The process that the agent wants the exec shim to run.
+/// The agent's request to the exec shim, which describes the process to run.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct ExecRequest {
     pub command: Vec<String>,
@@ -155,7 +155,7 @@ fn request(agent: &mut UnixStream) -> Result<ExecRequest, String> {
     }
 }
 
-/// Changes the container's OCI process into the process that `request` describes.
+/// Applies the settings in `request` to `process`, a copy of the container's OCI process spec.
 fn apply_request(
     process: &mut oci_spec::runtime::Process,
     request: &ExecRequest,

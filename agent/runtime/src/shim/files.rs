@@ -15,10 +15,12 @@ use tokio::io::{AsyncWrite, AsyncWriteExt as _};
 
 use crate::ContainerFile;
 
-/// The page size. The tmpfs has one spare page per file and one for the directory.
+/// The page size in bytes, for sizing the tmpfs. The size includes one extra page per file and one
+/// for the directory.
 const PAGE: usize = 4096;
 
-/// One file as the agent sends it to the shim. The shim names the file after its index in the list.
+/// A secret or config as the agent sends it to the shim, which uses the file's index in the list as
+/// its name.
 #[derive(Serialize, Deserialize)]
 struct WireFile<'a> {
     uid: u32,
@@ -28,9 +30,9 @@ struct WireFile<'a> {
     data: &'a [u8],
 }
 
-/// Writes the files for the shim to read, as a `Vec<WireFile>` in postcard format.
+/// Sends the secrets and configs to the shim, as a `Vec<WireFile>` in postcard format.
 ///
-/// Serde would copy the file contents one byte at a time, so it serialises only the headers.
+/// Only the headers go through serde, which would copy the file contents one byte at a time.
 pub(crate) async fn send(
     files: &[ContainerFile],
     out: &mut (impl AsyncWrite + Unpin),
@@ -46,7 +48,7 @@ pub(crate) async fn send(
     Ok(())
 }
 
-/// Reads the files from standard input, and puts them into a new file system at `target`.
+/// Reads the secrets and configs from standard input, and stores them in a new tmpfs at `target`.
 pub(crate) fn receive(target: &Path) -> Result<(), String> {
     let failed = |err: io::Error| format!("cannot write secrets and configs: {err}");
     let mut sent = Vec::new();

@@ -35,7 +35,8 @@ pub(crate) fn prepare(root: &Path, own: &Path, mounts: &mut [Mount]) -> Result<(
             "bind" if source.starts_with(own) && !source.starts_with(&parts) => Kind::OwnFile,
             "bind" if !source.is_dir() => Kind::File,
             "bind" => Kind::Directory,
-            // A kernel file system; the OCI runtime creates further mounts inside it by path.
+            // Any other top-level mount is a kernel file system, such as `/proc` or `/sys`. The OCI
+            // runtime mounts over fixed paths inside it, so its mount point must not be a symlink.
             _ if target.parent() == Some(Path::new("/")) && mount.kind() != "tmpfs" => Kind::System,
             _ => Kind::Directory,
         };
@@ -78,13 +79,14 @@ enum Kind {
 }
 
 /// Creates one mount point and returns its path, relative to the root and free of symlinks.
-/// `covered` lists the targets of earlier mounts. Mount points below those targets are left for the
-/// OCI runtime to create.
+/// `covered` lists the targets of earlier mounts. A mount point inside one of those is not created
+/// here; the OCI runtime creates it.
 fn make(root: &File, target: &Path, kind: Kind, covered: &[PathBuf]) -> io::Result<PathBuf> {
     let is_covered = |path: &Path| covered.iter().any(|mount| mount == path);
     let plain = target.strip_prefix("/").unwrap_or(target);
     if kind == Kind::System {
-        // Never follow symlinks here: programs and the masked-path rules rely on these exact paths.
+        // Replace a symlink at /proc, /sys or /dev instead of following it, because programs and
+        // the OCI masked paths rely on these exact locations.
         make_room(root, plain, libc::S_IFDIR)?;
         tree::make_dirs(root, plain, |_| Ok(()))?;
         return Ok(plain.to_owned());
@@ -136,7 +138,8 @@ fn make_room(root: &File, path: &Path, kind: u32) -> io::Result<()> {
         return Ok(());
     };
     let (found, directory) = (tree::kind(&stat), libc::S_IFDIR);
-    // A file can be mounted over everything but a directory or a link.
+    // Keep an entry that can serve as the mount point. A file can be mounted over anything except a
+    // directory or a symlink.
     if found == kind || (kind != directory && found != directory && found != libc::S_IFLNK) {
         return Ok(());
     }

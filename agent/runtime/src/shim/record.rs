@@ -20,14 +20,14 @@ use crate::spec::user::UserSpec;
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct ShimConfig {
     pub id: String,
-    /// Whether this is a standalone container rather than a task's.
+    /// Whether this is a standalone container rather than the container of a swarm task.
     #[serde(default, rename = "personal")]
     pub standalone: bool,
     /// The directory for this container's sockets and PID files.
     pub run_dir: PathBuf,
     /// The directory that holds the image layers.
     pub layers_dir: PathBuf,
-    /// Names under `layers_dir`, lowest first.
+    /// The names of the image's layer directories under `layers_dir`, lowest layer first.
     pub layers: Vec<String>,
     /// Path of an external OCI runtime such as `runc`; `None` for libcontainer.
     pub engine: Option<PathBuf>,
@@ -42,8 +42,8 @@ pub(crate) struct ShimConfig {
     /// not apply to a terminal.
     #[serde(default)]
     pub stdin_once: bool,
-    /// Whether the container shares a PID namespace, so that its other processes outlive its init
-    /// process.
+    /// Whether the container uses the PID namespace of the host or of another container. If so, its
+    /// remaining processes are not killed by the kernel when its init process exits.
     #[serde(default)]
     pub shared_pids: bool,
     /// The init PID of the container whose `/dev/shm` this container shares.
@@ -66,8 +66,8 @@ pub(crate) struct ShimConfig {
     /// by earlier releases.
     #[serde(default)]
     pub stop_grace: Option<Duration>,
-    /// Bind mount sources that must exist. The shim checks them, so that a hung file system does
-    /// not block the agent.
+    /// Bind mount sources that must exist. The shim checks them instead of the agent, so that a
+    /// hung file system cannot block the agent.
     #[serde(default)]
     pub binds: Vec<String>,
     /// The target paths of the user's mounts in the container.
@@ -76,12 +76,13 @@ pub(crate) struct ShimConfig {
     /// Volume subpath mounts, as (volume directory, subpath).
     #[serde(default)]
     pub parts: Vec<(String, String)>,
-    /// Bind mounts with shared propagation, as (host path, staging path).
+    /// Bind mounts with shared propagation, as (host path, intermediate path where the shim mounts
+    /// it).
     #[serde(default)]
     pub shared: Vec<(String, PathBuf)>,
     pub log_max_bytes: u64,
     pub log_max_files: u32,
-    /// The log driver and its metadata, if the output is also forwarded.
+    /// The log driver and its metadata; `None` if the output is only written to local files.
     #[serde(default)]
     pub sent: Option<LogMetadata>,
     /// Digest of the image configuration, which garbage collection must keep.
@@ -110,9 +111,9 @@ pub(crate) mod names {
     /// Marks a container that was started at least once.
     pub const EVER_STARTED: &str = "begun";
     pub const LOG: &str = "log";
-    /// Staging mount point for the `/dev/shm` of another container.
+    /// Intermediate mount point for another container's `/dev/shm` that this container shares.
     pub const SHM: &str = "shm";
-    /// Staging directory for volume subpaths and shared bind mounts.
+    /// Directory of the intermediate mount points for volume subpaths and shared bind mounts.
     pub const PARTS: &str = "parts";
     /// Mount point of the secrets and configs, visible only to the shim.
     pub const FILES: &str = "files";
@@ -130,9 +131,9 @@ pub(crate) mod names {
 pub(crate) fn load(dir: &Path) -> Result<ShimConfig, String> {
     let mut config: ShimConfig = read_json(dir, names::CONFIG)?;
     if config.engine.is_none() && config.aside.is_none() {
-        // Tolerate a failed migration, because only `exec` needs these settings. The rest of the
-        // configuration still protects the image from garbage collection and provides the stop
-        // signal.
+        // Continue if the old format cannot be converted, because only `exec` needs these settings.
+        // The rest of the configuration is still needed to stop the container and to protect its
+        // image from garbage collection.
         config.aside = migrate_deferred_setup(dir)
             .inspect_err(
                 |err| tracing::warn!(dir = %dir.display(), %err, "cannot migrate the container's configuration from an earlier release; exec will fail"),
@@ -150,8 +151,8 @@ fn migrate_deferred_setup(dir: &Path) -> Result<DeferredSetup, String> {
     struct FirstRelease {
         capabilities: LinuxCapabilities,
     }
-    // Ignore the capabilities in the OCI spec: they include CAP_SYS_ADMIN, which the container's
-    // processes do not keep.
+    // Read the capabilities from `shim.json`. Those in the OCI spec include CAP_SYS_ADMIN, which is
+    // granted only during setup.
     let FirstRelease { capabilities } = read_json(dir, names::CONFIG)?;
     let spec: Value = read_json(dir, "config.json")?;
     Ok(DeferredSetup {

@@ -62,8 +62,9 @@ pub fn reexec() -> Option<ExitCode> {
 }
 
 /// Re-executes this binary from a read-only mount in a private mount namespace, and attaches the
-/// `shared` mounts there. The binary must be read-only, because a container can open
-/// `/proc/PID/exe` of a process that enters it. Returns only on failure, with the reason.
+/// cloned bind mounts in `shared` there. Without the read-only mount, a container could overwrite
+/// the binary through `/proc/PID/exe` of a process that enters it. Returns only on failure, with
+/// the reason.
 fn seal(word: &str, dir: &Path, run_dir: &Path, shared: &[(OwnedFd, PathBuf)]) -> String {
     use std::os::unix::process::CommandExt;
     let private = || -> io::Result<PathBuf> {
@@ -77,8 +78,9 @@ fn seal(word: &str, dir: &Path, run_dir: &Path, shared: &[(OwnedFd, PathBuf)]) -
     };
     let read_only = |target: &Path| -> io::Result<()> {
         use std::os::unix::fs::MetadataExt;
-        // Bind by path: `/proc/self/exe` refers to a mount of the old namespace, which cannot be
-        // bound into the new one.
+        // Bind-mount the binary by its real path. `/proc/self/exe` refers to a mount in the
+        // previous mount namespace, which the kernel does not allow as a bind source in the new
+        // one.
         let path = fs::read_link("/proc/self/exe")?;
         let (own, there) = (fs::metadata("/proc/self/exe")?, fs::metadata(&path)?);
         if (own.dev(), own.ino()) != (there.dev(), there.ino()) {

@@ -96,8 +96,8 @@ pub(crate) fn mount_root(config: &ShimConfig, dir: &Path) -> Result<(), String> 
         lower.push(open(&rootfs)?);
     }
     let (upper, work) = (open(&dir.join("upper"))?, open(&dir.join("work"))?);
-    // Name the layers by descriptor number: mount options are limited to one page, and an image can
-    // have hundreds of layers.
+    // Refer to the layers by file descriptor number, relative to `/proc/self/fd`. Mount options are
+    // limited to one page, which is too small for the full paths of hundreds of layers.
     let lower: Vec<String> = lower
         .iter()
         .map(|file| file.as_raw_fd().to_string())
@@ -122,7 +122,12 @@ pub(crate) fn mount_root(config: &ShimConfig, dir: &Path) -> Result<(), String> 
         std::env::set_current_dir("/")?;
         Ok(mount(none, &rootfs, none, MsFlags::MS_PRIVATE, none)?)
     };
-    mount().map_err(|err| format!("cannot mount {} layers: {err}", config.layers.len()))
+    mount().map_err(|err| {
+        format!(
+            "cannot mount the overlay of {} image layers: {err}",
+            config.layers.len()
+        )
+    })
 }
 
 /// Mounts the `/dev/shm` of the container with init process `pid` at `target`. The caller must be
@@ -143,7 +148,8 @@ pub(crate) fn mount_shm_of(pid: i32, target: &Path) -> Result<(), String> {
     join().map_err(|err| format!("cannot join the shared memory of another container: {err}"))
 }
 
-/// Mounts each volume subpath at `at/INDEX`. Symlinks cannot escape the volume.
+/// Mounts each volume subpath under the directory `at`, named by its index in `parts`. Symlinks in
+/// a subpath cannot escape the volume.
 pub(crate) fn mount_subpaths(parts: &[(String, String)], at: &Path) -> Result<(), String> {
     for (number, (volume, path)) in parts.iter().enumerate() {
         let place = at.join(number.to_string());
@@ -169,7 +175,7 @@ pub(crate) fn mount_subpaths(parts: &[(String, String)], at: &Path) -> Result<()
 /// where the shim will attach it. Submounts then propagate both ways between container and host.
 /// Must run in the host's mount namespace.
 pub(crate) fn copy_shared(dir: &Path) -> Result<Vec<(OwnedFd, PathBuf)>, String> {
-    // An unreadable record is reported by a later step.
+    // Ignore an unreadable shim configuration here; the shim reports it when it loads it again.
     let shared = super::record::load(dir).map_or(Vec::new(), |config| config.shared);
     let mut copies = Vec::new();
     for (source, place) in shared {
@@ -180,7 +186,7 @@ pub(crate) fn copy_shared(dir: &Path) -> Result<Vec<(OwnedFd, PathBuf)>, String>
             .open(&source)
         {
             Ok(file) => file,
-            // A missing source is reported later, with the other bind sources.
+            // Skip a missing source here; the shim reports it when it checks all bind sources.
             Err(err) if err.kind() == io::ErrorKind::NotFound => continue,
             Err(err) => return Err(failed(err)),
         };
@@ -207,8 +213,9 @@ pub(crate) fn copy_shared(dir: &Path) -> Result<Vec<(OwnedFd, PathBuf)>, String>
     Ok(copies)
 }
 
-/// Returns the mount point of the mount that contains an open file, or `None` if that mount has
-/// shared propagation. Takes the contents of `/proc/self/mountinfo` and of the file's `fdinfo`.
+/// Checks whether the mount that contains an open file has shared propagation. Returns `None` if it
+/// does, and otherwise its mount point. Takes the contents of `/proc/self/mountinfo` and of the
+/// file's `fdinfo`.
 fn unshared<'a>(mountinfo: &'a str, fdinfo: &str) -> Option<&'a str> {
     let mut lines = fdinfo.lines();
     let id = lines.find_map(|line| line.strip_prefix("mnt_id:"))?.trim();

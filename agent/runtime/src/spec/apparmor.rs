@@ -85,13 +85,13 @@ fn load() -> Result<(), String> {
         .stderr(Stdio::piped())
         .spawn()
         .map_err(failed)?;
-    // Pin the ABI, because the `network` rule allows less in later versions.
+    // Pin AppArmor policy ABI 3.0, because the profile's `network` rule allows less in later ABIs.
     let abi = match Path::new("/etc/apparmor.d/abi/3.0").exists() {
         true => "abi <abi/3.0>,\n",
         false => "",
     };
     let mut input = parser.stdin.take().expect("piped");
-    // If the parser exits early, its stderr explains why.
+    // Ignore a write error: if `apparmor_parser` has exited early, its stderr explains why.
     let _ = input.write_all(format!("{abi}{PROFILE}").as_bytes());
     drop(input);
     let output = parser.wait_with_output().map_err(failed)?;

@@ -43,7 +43,8 @@ pub const READONLY_PATHS: [&str; 5] = [
 
 const DEFAULT_PATH: &str = "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 const OCI_VERSION: &str = "1.0.2";
-/// As in Docker, low ports and ping need no privilege in a private network namespace.
+/// Default sysctls. As in Docker, they let unprivileged processes bind ports below 1024 and use
+/// ping in a private network namespace.
 const SYSCTLS: [(&str, &str); 2] = [
     ("net.ipv4.ip_unprivileged_port_start", "0"),
     ("net.ipv4.ping_group_range", "0 2147483647"),
@@ -58,7 +59,7 @@ pub(crate) struct NodeFacts<'a> {
     /// The cgroup path, relative to the root of the hierarchy.
     pub cgroup: &'a str,
     pub host: &'a HostFacts,
-    /// Rust's name of this machine's architecture: "x86_64".
+    /// This machine's architecture as Rust names it, such as "x86_64".
     pub architecture: &'a str,
 }
 
@@ -156,8 +157,8 @@ pub(crate) fn build(
     })
 }
 
-/// Returns a new namespace of each kind, except that the container joins the network namespace
-/// `netns`.
+/// Returns the container's namespaces. All are new except the network namespace, which is the
+/// existing one at the path `netns`.
 fn namespaces(netns: &Path) -> Vec<LinuxNamespace> {
     use LinuxNamespaceType::{Cgroup, Ipc, Mount, Network, Pid, Uts};
     let namespace = |kind| {
@@ -230,7 +231,7 @@ fn env(
     Ok(result)
 }
 
-/// Adds, replaces or (without `=`) removes one variable.
+/// Applies one entry to `env`: "KEY=value" sets the variable, and a bare "KEY" removes it.
 pub(crate) fn merge_env(env: &mut Vec<String>, entry: &str) -> Result<(), RuntimeError> {
     let (key, value) = match entry.split_once('=') {
         Some((key, _)) => (key, Some(entry)),

@@ -29,9 +29,9 @@ fn to_oci(name: &str) -> Option<Capability> {
     name.strip_prefix("CAP_")?.parse().ok()
 }
 
-/// Returns Docker's default capabilities minus `drop` plus `add`. `held` is the bit mask of the
-/// capabilities that the node can grant. Adding "ALL" grants everything in `held`, and defaults
-/// that are not in `held` are omitted.
+/// Returns Docker's default capabilities, without those in `drop` and with those in `add`. The
+/// result is limited to the capabilities that swarmd itself has (the bit mask `held`): adding "ALL"
+/// grants exactly those, and defaults that swarmd lacks are omitted.
 pub(crate) fn capabilities(
     add: &[String],
     drop: &[String],

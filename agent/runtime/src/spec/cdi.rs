@@ -163,8 +163,9 @@ impl Edits {
         self.groups.extend_from_slice(&other.groups);
     }
 
-    /// Applies the edits to an OCI spec, except for device nodes, whose numbers must be looked up
-    /// on the host. Groups are added to `user`, because the shim replaces the spec's user.
+    /// Applies the CDI edits to an OCI spec, except for device nodes, whose major and minor numbers
+    /// the caller looks up on the host. Extra groups go into `user` instead of the spec, because
+    /// the shim later overwrites the spec's `process.user`.
     pub fn apply(&self, spec: &mut Spec, user: &mut UserSpec) {
         let env = spec.edit_process().env_mut().get_or_insert_default();
         env.extend_from_slice(&self.env);
@@ -190,7 +191,8 @@ impl Mount {
 }
 
 impl Hook {
-    /// Appends the hook to its stage. As in OCI runtimes, an unknown stage is ignored.
+    /// Adds the hook to the list for its lifecycle stage, such as `createContainer`. As in OCI
+    /// runtimes, a hook with an unknown stage is ignored.
     fn add_to(&self, hooks: &mut oci::Hooks) {
         let stage = match self.hook_name.as_str() {
             #[allow(deprecated, reason = "CDI specs may still use this stage")]

@@ -77,7 +77,7 @@ fn program(rules: &[LinuxDeviceCgroup]) -> Vec<u64> {
         let bits = [('m', 1), ('r', 2), ('w', 4)];
         let bits = bits.iter().filter(|(letter, _)| access.contains(*letter));
         let bits: i32 = bits.map(|(_, bit)| bit).sum();
-        // A negative number matches all devices.
+        // A missing or negative major or minor number is a wildcard.
         let number = |wanted: Option<i64>| i32::try_from(wanted?).ok().filter(|it| *it >= 0);
         let equal: Vec<(Register, i32)> = [
             (KIND, kind),
@@ -87,16 +87,17 @@ fn program(rules: &[LinuxDeviceCgroup]) -> Vec<u64> {
         .into_iter()
         .filter_map(|(register, value)| Some((register, value?)))
         .collect();
-        // A failed comparison jumps past the rule's last five instructions, which check the access
-        // type and return the verdict.
+        // If the device's type, major or minor number differs, jump to the next rule. The jump
+        // skips the remaining comparisons and the five instructions that check the access and
+        // return.
         for (number, (register, value)) in equal.iter().enumerate() {
             let rest = (equal.len() - 1 - number) as i16;
             program.push(skip_unless(*register, *value, rest + 5));
         }
         program.push(copy(1, ACCESS));
         match rule.allow() {
-            // An allow rule must cover every requested access; a deny rule matches if it covers
-            // any.
+            // An allow rule matches only if it lists all requested access bits (read, write,
+            // mknod). A deny rule matches if it lists any of them.
             true => program.extend([and(1, !bits), skip_unless(1, 0, 2)]),
             false => program.extend([and(1, bits), instruction(0x15, 1, 0, 2, 0)]),
         }

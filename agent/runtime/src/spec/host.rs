@@ -25,7 +25,8 @@ pub(crate) struct HostFacts {
     /// The OOM score adjustment for containers, normally 0. If swarmd's own value is higher and
     /// swarmd lacks the privilege to lower it, containers get that value.
     pub oom_score_adj: i32,
-    /// Host-specific paths under /sys to mask, because they could leak CPU activity.
+    /// Host-specific paths under /sys to hide from containers, because they are a side channel that
+    /// reveals the host's CPU activity.
     pub masked: Vec<String>,
 }
 
@@ -126,8 +127,9 @@ fn by_name(
         return Ok(edits);
     }
     let descriptions = cdi::read(descriptions);
-    let refused =
-        |name: &str, why: String| RuntimeError::InvalidConfig(format!("no device {name}: {why}"));
+    let refused = |name: &str, why: String| {
+        RuntimeError::InvalidConfig(format!("cannot find CDI device {name}: {why}"))
+    };
     let mut kinds = BTreeSet::new();
     for name in wanted.iter().map(|device| &device.path_on_host) {
         let (common, own) = cdi::find(&descriptions, name).map_err(|why| refused(name, why))?;
@@ -152,8 +154,8 @@ fn by_name(
     Ok(edits)
 }
 
-/// Collects the devices below `from` recursively, except for the standard ones that every container
-/// gets.
+/// Appends the device nodes under the host directory `from` to `found`, recursively. Skips the
+/// standard devices that every container gets.
 fn devices_below(from: &Path, to: &Path, access: &str, depth: u32, found: &mut Vec<Device>) {
     const OWN: [&str; 15] = [
         "pts", "shm", "fd", "mqueue", "console", "null", "zero", "full", "random", "urandom",

@@ -86,7 +86,8 @@ pub(crate) fn build(
         mounts.retain(|other| other.destination() != target);
         mounts.push(parts::mount(target, kind, source, options));
     };
-    // A directory bind-mounted at /dev has its own contents, so create no mount points in it.
+    // If the user bind-mounts a host directory at /dev, omit the default mounts under /dev, so that
+    // no mount points are created in that directory.
     let is_dev = |mount: &Mount| Path::new(&mount.target) == Path::new("/dev");
     let binds_dev = (wanted.iter()).any(|mount| mount.r#type() == MountType::Bind && is_dev(mount));
     for (target, kind, source, options) in DEFAULT {
@@ -157,7 +158,7 @@ fn bind_options(wanted: &Mount) -> Result<[&str; 3], RuntimeError> {
             )));
         }
     };
-    // By default, include the mounts below the source.
+    // Bind recursively by default, so that mounts under the source path are included.
     let bind = match wanted.bind_recursive.as_str() {
         "disabled" => "bind",
         _ => "rbind",

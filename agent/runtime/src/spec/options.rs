@@ -41,7 +41,7 @@ fn invalid(error: Invalid) -> RuntimeError {
     refused(error.to_string())
 }
 
-/// The sharing mode of a namespace.
+/// Whether a container's namespace is private, the host's or another container's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Sharing<'a> {
     Own,
@@ -53,7 +53,8 @@ pub(crate) enum Sharing<'a> {
 }
 
 impl<'a> Sharing<'a> {
-    /// Parses a mode. `what` names the namespace, such as "PID".
+    /// Parses a namespace mode, such as "host". `what` names the namespace in errors, such as
+    /// "PID".
     pub fn parse(what: &str, mode: &'a str) -> Result<Self, RuntimeError> {
         match mode {
             "" | "private" | "shareable" => Ok(Self::Own),
@@ -91,7 +92,8 @@ pub(crate) fn apply(
     if options.privileged {
         privileged(spec, host)?;
     }
-    // Explicit security options also apply to a privileged container.
+    // Apply `--security-opt` after `--privileged`, so that it also restricts a privileged
+    // container.
     security(spec, options)?;
     sysctls(spec, config)?;
     ulimits(spec, options)?;
@@ -197,7 +199,8 @@ fn shared_memory(spec: &mut Spec, options: &HostOptions, shm: &str) -> Result<()
         Sharing::Own => {}
         Sharing::Nothing => drop(mounts.remove(at)),
         Sharing::Container(_) => mounts[at] = bind(shm),
-        // /dev/mqueue needs no bind mount: a new mqueue mount shows the namespace's queues.
+        // Only /dev/shm is bind-mounted. The default /dev/mqueue mount already shows the message
+        // queues of the shared IPC namespace.
         Sharing::Host => mounts[at] = bind(TARGET),
     }
     Ok(())
@@ -285,7 +288,7 @@ fn sysctls(spec: &mut Spec, config: &ContainerConfig) -> Result<(), RuntimeError
             Some(SysctlNamespace::Ipc) => ipc,
             None => false,
         };
-        // The name becomes a path below /proc/sys, and only its prefix has been checked so far.
+        // Check the whole name, not just its prefix, because it becomes a path under /proc/sys.
         let plain = |letter: char| letter.is_ascii_alphanumeric() || "._-/".contains(letter);
         if !own || name.contains("..") || !name.chars().all(plain) {
             return Err(refused(format!(
@@ -310,7 +313,7 @@ fn ulimits(spec: &mut Spec, options: &HostOptions) -> Result<(), RuntimeError> {
         validate::host::ulimit(limit).map_err(invalid)?;
         validate::host::ulimit_order(limit).map_err(invalid)?;
         limits.retain(|other| other.typ() != kind);
-        // -1 is the kernel's "no limit".
+        // A limit of -1 casts to `RLIM_INFINITY`, which means unlimited.
         limits.push(rlimit(kind, limit.soft as u64, limit.hard as u64));
     }
     process.set_rlimits(Some(limits));
@@ -328,7 +331,8 @@ fn validate(config: &ContainerConfig) -> Result<(), RuntimeError> {
     }
 }
 
-/// Checks the advanced CPU, memory and block I/O limits, also against the plain limits in `basic`.
+/// Validates the advanced CPU, memory and block I/O limits, and checks that they do not conflict
+/// with the basic CPU and memory limits in `basic`.
 pub(crate) fn validate_limits(
     limits: &CpuMemoryOptions,
     basic: Option<&Resources>,

@@ -17,7 +17,8 @@ use serde::de::DeserializeOwned;
 /// The name of the spec's file in a container's directory.
 pub(crate) const FILE: &str = "config.json";
 
-/// Parses a value that has only its required fields. Unlike `Default`, this sets nothing else.
+/// Builds an OCI spec value from JSON that has only the required fields. Unlike `Default`, this
+/// leaves all optional fields unset.
 fn minimal<T: DeserializeOwned>(json: &str) -> T {
     serde_json::from_str(json).expect("all other fields are optional")
 }
@@ -38,7 +39,7 @@ pub(crate) fn read(dir: &Path) -> Result<Spec, String> {
     serde_json::from_slice(&bytes).map_err(|err| format!("cannot read {FILE}: {err}"))
 }
 
-/// Mutable access to the optional parts of a [`Spec`]. A missing part is added empty.
+/// Mutable access to the optional sections of a [`Spec`]. A missing section is created empty.
 pub(crate) trait SpecExt {
     fn edit_process(&mut self) -> &mut Process;
     fn edit_linux(&mut self) -> &mut Linux;
@@ -65,8 +66,8 @@ impl SpecExt for Spec {
     }
 }
 
-/// Returns `set` as the bounding, effective and permitted capabilities. As in Docker, there are no
-/// inheritable or ambient ones.
+/// Builds OCI capabilities whose bounding, effective and permitted sets all equal `set`. As in
+/// Docker, the inheritable and ambient sets are empty.
 pub(crate) fn capability_sets(set: &Capabilities) -> LinuxCapabilities {
     let mut sets: LinuxCapabilities = minimal("{}");
     sets.set_bounding(Some(set.clone()))

@@ -85,7 +85,7 @@ pub(crate) fn add_advanced(resources: &mut LinuxResources, limits: &CpuMemoryOpt
 }
 
 /// Returns the swap that a container may use in addition to its memory, in bytes; `None` means
-/// unlimited. Defaults to the memory limit.
+/// unlimited. By default, a container may use as much swap as its memory limit.
 pub(crate) fn swap(
     limits: Option<&CpuMemoryOptions>,
     basic: Option<&Resources>,
@@ -128,7 +128,8 @@ pub(crate) fn allow_device(
 /// create but not open other device nodes.
 pub(crate) fn default_device_rules() -> Vec<LinuxDeviceCgroup> {
     use LinuxDeviceType::{B, C};
-    /// null, zero, full, random, urandom, tty, console and ptmx, as (major, minor).
+    /// The (major, minor) numbers of the standard devices in /dev: null, zero, full, random,
+    /// urandom, tty, console and ptmx.
     const STANDARD: [(i64, i64); 8] = [
         (1, 3),
         (1, 5),

@@ -38,7 +38,7 @@ struct Architecture {
     allow: Vec<String>,
 }
 
-/// The placeholder that replaces the BPF program for a container without a seccomp filter.
+/// The marker stored instead of a BPF program for a container without a seccomp filter.
 pub(crate) const UNCONFINED: &[u8] = b"unconfined";
 
 /// Builds the default filter for the given capabilities and architecture, such as "x86_64".
@@ -66,8 +66,9 @@ pub(crate) fn default_filter(capabilities: &Capabilities, architecture: &str) ->
     };
     let mut syscalls = vec![rule(allow.into_iter().collect(), Action::ScmpActAllow)];
     if !capabilities.contains(&Capability::SysAdmin) {
-        // Allow new processes but not new namespaces. Seccomp cannot inspect clone3's flags, which
-        // are in memory, so return ENOSYS to make libraries fall back to clone.
+        // Allow `clone` only without the flags that create namespaces. Seccomp cannot read the
+        // flags of `clone3`, which are behind a pointer, so it gets ENOSYS and libc falls back to
+        // `clone`.
         let flags = profile.namespace_flags;
         syscalls.push(allow_if("clone", Operator::ScmpCmpMaskedEq, flags, 0));
         let mut clone3 = rule(vec!["clone3".to_owned()], Action::ScmpActErrno);
@@ -129,8 +130,8 @@ fn context(filter: &LinuxSeccomp) -> Result<ScmpFilterContext, SeccompError> {
         let conditions = rule.args().as_deref().unwrap_or_default();
         let args: Vec<ScmpArgCompare> = conditions.iter().map(scmp_condition).collect();
         let places: BTreeSet<usize> = conditions.iter().map(LinuxSeccompArg::index).collect();
-        // libseccomp allows one condition per argument in a rule. If an argument has several,
-        // make each condition a separate rule, as other runtimes do.
+        // libseccomp allows only one condition per syscall argument in a rule. If an argument has
+        // several conditions, emit one rule per condition, as other runtimes do.
         let all: Vec<&[ScmpArgCompare]> = match places.len() < args.len() {
             true => args.chunks(1).collect(),
             false => vec![&args],
@@ -177,7 +178,7 @@ fn scmp_condition(argument: &LinuxSeccompArg) -> ScmpArgCompare {
             argument.value_two().unwrap_or(0),
         ),
     };
-    // libseccomp rejects an index that is out of range.
+    // An oversized argument index becomes `u32::MAX`, which libseccomp then rejects.
     ScmpArgCompare::new(
         u32::try_from(argument.index()).unwrap_or(u32::MAX),
         op,
@@ -187,8 +188,8 @@ fn scmp_condition(argument: &LinuxSeccompArg) -> ScmpArgCompare {
 
 /// Returns (mask, value) pairs that together match every 32-bit value except those in `denied`.
 ///
-/// The rules for one syscall are ORed, so no rule may match a denied value. The kernel uses only
-/// the lower 32 bits of the argument, and so do the masks.
+/// Each pair becomes an allow rule, and any matching rule allows the call, so no pair may match a
+/// denied value. The masks cover only the lower 32 bits, as the kernel ignores the rest.
 fn all_but(denied: &[u64]) -> Vec<(u64, u64)> {
     let mut blocks = Vec::new();
     let mut rest = vec![(0, 0)];
@@ -209,7 +210,8 @@ fn all_but(denied: &[u64]) -> Vec<(u64, u64)> {
 pub(crate) struct Compiled(Mutex<Vec<(LinuxSeccomp, Arc<[u8]>)>>);
 
 impl Compiled {
-    /// Maximum number of cached filters. Most containers differ only in their capabilities.
+    /// Maximum number of cached filters. Few are needed, because the default filter varies only
+    /// with a container's capabilities.
     const MAX: usize = 16;
 
     /// Returns the BPF program for `filter`, compiling it on first use.
@@ -293,7 +295,8 @@ mod tests {
             place += 1;
             let jump = |holds: bool| if holds { yes } else { no };
             match code {
-                // Load, and, jump, equal, greater, greater or equal, any bit, return.
+                // The opcodes are, in order: load, bitwise AND, jump, the conditional jumps (equal,
+                // greater, greater or equal, any bit set) and return.
                 0x20 => {
                     let at = constant as usize;
                     register = u32::from_le_bytes(data[at..at + 4].try_into().unwrap());

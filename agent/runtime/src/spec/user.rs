@@ -3,8 +3,8 @@
 
 use serde::{Deserialize, Serialize};
 
-/// The highest UID or GID that Docker accepts. This excludes 2³² - 1, which the kernel treats as
-/// "leave unchanged".
+/// The highest UID or GID that Docker accepts. The limit also rules out 2³² - 1, which `setresuid`
+/// and `chown` treat as "leave the ID unchanged".
 const MAX_ID: u32 = i32::MAX as u32;
 
 /// User and groups as named by the task or the image; resolved inside the root file system.
@@ -43,7 +43,8 @@ struct User<'a>(Vec<&'a str>);
 /// A line of /etc/group: name:password:gid:members.
 struct Group<'a>(Vec<&'a str>);
 
-/// Splits `table` into entries. Skips lines without a name or with fewer than `numbers` fields.
+/// Splits the text of /etc/passwd or /etc/group into entries. Skips lines without a name or with
+/// too few fields; `numbers` is the minimum field count.
 fn entries(table: &str, numbers: usize) -> impl Iterator<Item = Vec<&str>> {
     let lines = table.lines().map(|line| line.trim().split(':').collect());
     lines.filter(move |fields: &Vec<&str>| !fields[0].is_empty() && fields.len() >= numbers)
@@ -67,7 +68,7 @@ fn id(text: &str) -> Option<u32> {
     text.parse().ok().filter(|id| *id <= MAX_ID)
 }
 
-/// Returns whether `text` is numeric, even if it is out of range.
+/// Returns whether `text` is an integer, even one that is too large for a UID or GID.
 fn is_number(text: &str) -> bool {
     text.parse::<i128>().is_ok()
 }
@@ -91,7 +92,7 @@ pub(crate) fn resolve_user(
     if uid.is_none() && is_number(user) {
         return Err(out_of_range("user", user));
     }
-    // A numeric user is never matched against names.
+    // Look up a numeric user by UID only, even if an entry has that number as its name.
     let entry = entries(passwd, 4).map(User).find(|entry| match uid {
         Some(_) => id(entry.0[2]) == uid,
         None => entry.0[0] == user,
@@ -127,7 +128,8 @@ pub(crate) fn resolve_user(
             return Err(out_of_range("group", wanted));
         }
         let listed = groups.iter().find(|group| group.0[0] == wanted);
-        let listed = listed.ok_or_else(|| format!("no group {wanted:?} in the image's /etc/group"));
+        let listed =
+            listed.ok_or_else(|| format!("group {wanted:?} is not in the image's /etc/group"));
         let bad = || format!("group {wanted:?} has no valid ID in the image's /etc/group");
         id(listed?.0[2]).ok_or_else(bad)
     };

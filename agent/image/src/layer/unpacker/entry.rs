@@ -83,8 +83,8 @@ impl Unpacker<'_> {
         let parent = parent.as_fd();
         if is_layer && name.as_bytes() == OPAQUE {
             if above.as_os_str().is_empty() {
-                // Overlayfs ignores the opaque marker on a layer's root, so ignore it too, as other
-                // container engines do.
+                // Skip an opaque marker in the layer's root directory, because overlayfs would
+                // ignore it. Other container engines do the same.
                 return Ok(());
             }
             return mark_opaque(parent).map_err(|err| write_error(path, err));
@@ -190,8 +190,8 @@ impl Unpacker<'_> {
         node.set_time()
     }
 
-    /// Creates a hard link, or defers it and keeps the existing file if the target does not exist
-    /// yet.
+    /// Creates a hard link. If the target does not exist yet, defers the link until the end of the
+    /// archive and leaves any existing file at the link's path in place.
     fn hard_link(&mut self, node: Node<'_>, target: &Path) -> Result<(), LayerError> {
         let (path, target) = (node.path, self.place(target)?);
         if target.as_os_str().is_empty() {
@@ -202,7 +202,7 @@ impl Unpacker<'_> {
             self.links.push((path.to_owned(), target));
             return Ok(());
         }
-        // Hard links share one inode, so the metadata of the last entry wins.
+        // Apply this entry's metadata too: hard links share one inode, so the last entry wins.
         let meta = fstatat(node.parent, node.name, AtFlags::AT_SYMLINK_NOFOLLOW);
         let meta = meta.map_err(|err| node.failed(err))?;
         let has_mode = tree::kind(&meta) != libc::S_IFLNK;
@@ -258,7 +258,8 @@ impl Node<'_> {
             return Err(refused(self.path, "the symbolic link has an empty target"));
         }
         self.remove_existing()?;
-        // Store the target unchanged, because it is only ever resolved inside the container.
+        // Store the symlink's target unchecked, because it is only ever resolved inside the
+        // container.
         symlinkat(target, self.parent, self.name).map_err(|err| self.failed(err))?;
         self.set_owner_and_mode(false)?;
         self.set_time()
@@ -288,14 +289,14 @@ impl Node<'_> {
         }
     }
 
-    /// Removes what is at the destination, unless both it and the entry are directories. Returns
-    /// whether it was a whiteout.
+    /// Removes the existing file at the destination, unless both that file and this entry are
+    /// directories. Returns whether the removed file was a whiteout.
     fn remove_existing(&self) -> Result<bool, LayerError> {
         let is_directory = matches!(self.entry.kind, Kind::Directory);
         remove_existing(self.parent, self.name, is_directory).map_err(|err| self.failed(err))
     }
 
-    /// Opens the destination without following a symlink. A newly created file is owner-only.
+    /// Opens the destination without following a symlink. Only its owner can access a new file.
     fn open(&self, flags: OFlag) -> Result<OwnedFd, LayerError> {
         let flags = flags | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
         openat(

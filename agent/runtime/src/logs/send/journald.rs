@@ -36,7 +36,8 @@ impl Journal {
         };
         let common = common(metadata);
         while let Some(line) = lines.get(*done) {
-            // Send by path each time, because journald creates a new socket when it restarts.
+            // Address each datagram by path instead of connecting, because journald creates a new
+            // socket when it restarts.
             let entry = entry(&common, line);
             let result = socket.send_to(&entry, &self.path).await;
             result.map_err(|err| SendError::Unavailable(at(&self.path, &err)))?;

@@ -29,7 +29,7 @@ fn configure(builder: ClientBuilder) -> ClientBuilder {
 
 pub(super) struct Collector {
     to: Otlp,
-    /// The container's resource attributes, sent with each request.
+    /// The OpenTelemetry resource attributes that identify the container in each request.
     resource: Value,
 }
 
@@ -56,7 +56,7 @@ impl Collector {
         for (name, value) in &self.to.headers {
             request = request.header(name, value);
         }
-        // Strip the URL's userinfo, which may contain a password, for error messages.
+        // Keep the URL's `user:password@` part out of error messages.
         let endpoint = url
             .rsplit_once('@')
             .map_or(url.as_str(), |(_, endpoint)| endpoint);
@@ -68,7 +68,7 @@ impl Collector {
         if status.is_success() {
             return Ok(());
         }
-        // Read only one chunk, because the body may be endless.
+        // Read only the first chunk of the error response, because its size is unbounded.
         let excerpt = response.chunk().await.ok().flatten().unwrap_or_default();
         let excerpt: String = String::from_utf8_lossy(&excerpt)
             .chars()
@@ -121,7 +121,7 @@ fn resource(metadata: &LogMetadata, hostname: &str) -> Value {
 }
 
 fn record(line: &LogLine) -> Value {
-    // No severity is set, because many programs write everything to standard error.
+    // Do not derive a severity from the stream, because many programs write everything to stderr.
     let stream = if line.stderr { "stderr" } else { "stdout" };
     json!({
         "timeUnixNano": line.time_nanos.to_string(),

@@ -79,8 +79,8 @@ impl Server {
         lines: &[LogLine],
         done: &mut usize,
     ) -> Result<(), SendError> {
-        // Take the connection out while it is in use, so that it is not reused after an error or
-        // cancellation.
+        // Move the connection out of `self` while sending, so that an error or cancellation drops
+        // it and the next call reconnects.
         let mut connection = match self.connection.take() {
             Some(Connection::Stream(stream)) => match still_open(stream) {
                 Some(stream) => Connection::Stream(stream),
@@ -146,7 +146,7 @@ impl Server {
     }
 }
 
-/// Formats the syslog header. Like Docker, it uses the daemon's PID.
+/// Formats the syslog header. As in Docker, the PID field is the daemon's, not the container's.
 fn head(format: SyslogFormat, priority: u8, nanos: i128, hostname: &str, tag: &str) -> Vec<u8> {
     let time = Timestamp::from_nanosecond(nanos).unwrap_or_default();
     let time = time.to_zoned(TimeZone::system());
@@ -181,7 +181,7 @@ fn still_open(mut stream: Box<dyn Duplex>) -> Option<Box<dyn Duplex>> {
     if poll(&mut socket, Some(&Timespec::default())) == Ok(1) {
         return None;
     }
-    // The TLS session may close before the TCP connection does.
+    // Also check for EOF, because a server may close the TLS session before the TCP connection.
     match stream.read(&mut [0; 64]).now_or_never() {
         None | Some(Ok(1..)) => Some(stream),
         Some(Ok(0) | Err(_)) => None,
@@ -208,7 +208,7 @@ async fn connect(address: &SyslogAddress) -> Result<Connection, SendError> {
                 let to = tokio::net::lookup_host(endpoint).await?.next();
                 let to = to.ok_or_else(|| {
                     std::io::Error::other(
-                        "the syslog server's hostname does not resolve to an address",
+                        "cannot resolve the syslog server's hostname to an address",
                     )
                 })?;
                 let own = if to.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" };

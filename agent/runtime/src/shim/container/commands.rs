@@ -87,8 +87,8 @@ impl<'a> Target<'a> {
         match line.split_once(' ') {
             None if line == "start" => {
                 if !self.started {
-                    // Create the marker files before starting, so that the program cannot run
-                    // without being recorded as started.
+                    // Create the "started" marker files first, so that the program never runs
+                    // without them.
                     File::create(self.dir.join(names::EVER_STARTED))
                         .and_then(|_| remove_tree(&self.dir.join(names::EXIT)))
                         .map_err(|err| format!("cannot mark the container as started: {err}"))?;

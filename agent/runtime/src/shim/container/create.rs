@@ -40,17 +40,16 @@ fn create_in_child(
     pid_file: &Path,
     stdio: Stdio3,
 ) -> Result<(), String> {
-    // Clear the signal mask, because the container's PID 1 inherits it. The agent treats a
-    // process that blocks the stop signal as ready to handle it (see
-    // `signal_readiness.rs`), but signals sent before the container's program runs are
-    // lost.
+    // Clear the signal mask, because the container's PID 1 inherits it. If the stop signal were
+    // blocked, the agent would consider the process ready for it (see `signal_readiness.rs`) and
+    // could send it before the container's program runs, where it would be lost.
     let none = SigSet::empty();
     none.thread_set_mask()
         .map_err(|err| format!("cannot reset the signal mask: {err}"))?;
     let mut spec = parts::read(dir)?;
     let identity = complete_spec(&mut spec, config, dir)?;
-    // On cgroup v2, libcontainer overflows when it scales the block I/O weight, and does not enforce
-    // device rules. The shim applies both after the container is created.
+    // On cgroup v2, libcontainer's scaling of the block I/O weight overflows, and it does not
+    // enforce device rules. The shim therefore applies both itself after creating the container.
     let is_builtin_v2 = config.engine.is_none() && cgroup::unified(&config.cgroup).is_some();
     let block_io = spec
         .edit_resources()
@@ -78,7 +77,8 @@ fn create_in_child(
 fn complete_spec(spec: &mut Spec, config: &ShimConfig, dir: &Path) -> Result<Credentials, String> {
     let root = dir.join(names::ROOTFS);
     let identity = rootfs::resolve_user(&root, &config.user)?;
-    // With libcontainer, the process stays root and switches user later, in `entry.rs`.
+    // Set the user only for an external OCI runtime. With libcontainer, the process starts as root
+    // and switches user later, in `entry.rs`.
     if config.engine.is_some() {
         spec.edit_process().set_user(identity.to_oci());
     }

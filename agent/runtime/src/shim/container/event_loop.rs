@@ -180,8 +180,8 @@ impl<'a> Shim<'a> {
         }
     }
 
-    /// Copies at most `rounds` buffers of output to the log and the attached clients. Returns
-    /// `false` at EOF.
+    /// Copies the output stream at `index` to the log and the attached clients, doing at most
+    /// `rounds` reads. Returns `false` at EOF.
     fn pump(&mut self, index: usize, buffer: &mut [u8], rounds: usize) -> bool {
         for _ in 0..rounds {
             let output = &mut self.outputs[index];

@@ -40,7 +40,7 @@ pub(super) struct Streams {
 /// The shim's ends of the streams before the container is created.
 pub(super) enum Pending {
     Pipes(Streams),
-    /// The socket, with its path, to which the OCI runtime sends the terminal.
+    /// The console socket, on which the OCI runtime sends the terminal's descriptor, and its path.
     Console(UnixListener, PathBuf),
 }
 

@@ -30,7 +30,7 @@ struct Architecture {
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct Entry {
-    /// The legacy form of `names`.
+    /// A single syscall name, which older profiles use instead of `names`.
     name: Option<String>,
     names: Option<Vec<String>>,
     action: Action,
@@ -147,7 +147,8 @@ pub(crate) fn parse(
     Ok(filter)
 }
 
-/// Rejects the actions that need a supervising process, which containers do not have.
+/// Rejects seccomp actions that hand the syscall to a supervisor process, because the runtime
+/// provides none.
 fn supported(action: Action) -> Result<Action, String> {
     match action {
         Action::ScmpActNotify | Action::ScmpActTrace => {
