@@ -181,8 +181,8 @@ pub trait Tree: fmt::Debug + Send + Sync + 'static {
     fn range(&self, from: Bound<&[u8]>, to: Bound<&[u8]>) -> Pairs;
 }
 
-/// Maximum unsynced bytes of a [`Replacement`]. Syncs of other files on the same disk also wait for
-/// these bytes, so a large backlog would stall them.
+/// A [`Replacement`] is synced whenever this many bytes are unsynced. Syncs of other files on the
+/// same disk also wait for these bytes, so a large backlog would stall them.
 const UNSYNCED_MAX: u64 = 4 << 20;
 
 /// A temporary file that atomically replaces its target once it is complete.

@@ -117,7 +117,8 @@ type Map = BTreeMap<Vec<u8>, Vec<u8>>;
 struct Trees {
     now: BTreeMap<String, Map>,
     durable: BTreeMap<String, Map>,
-    /// Unsynced batches, oldest first. `first` is the sequence number of the oldest.
+    /// Unsynced write batches with their tree name, oldest first. The `first` field below holds the
+    /// sequence number of the oldest batch.
     pending: VecDeque<(String, Changes)>,
     first: u64,
 }
@@ -192,7 +193,7 @@ impl MemoryDisk {
         state.files.retain(|file, _| named.contains(file));
         for content in state.files.values_mut() {
             if content.data != content.durable {
-                // The leading sectors hold the new data, the others the old data.
+                // Simulate a torn write: the first sectors get the new data, the rest keep the old.
                 let sectors = content.data.len().div_ceil(SECTOR);
                 let kept = match choose(sectors) {
                     all if all == sectors => content.data.len(),
@@ -485,7 +486,7 @@ struct MemoryPairs {
 impl MemoryPairs {
     fn step(&self, back: bool) -> Option<(Vec<u8>, Vec<u8>)> {
         let (from, to) = (self.from.as_ref(), self.to.as_ref());
-        // A range that ends before it begins would panic.
+        // `BTreeMap::range` panics if the range ends before it begins, so check that first.
         if let (
             Bound::Included(from) | Bound::Excluded(from),
             Bound::Included(to) | Bound::Excluded(to),

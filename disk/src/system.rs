@@ -113,7 +113,7 @@ impl Disk for SystemDisk {
             create_sled(self, dir)?;
         }
         let db = open_sled(dir, cache_bytes)?;
-        // sled renames and deletes files while opening.
+        // Sync the directory, because sled renames and deletes files while it opens a database.
         sync_dir(dir)?;
         Ok(Arc::new(Sled { db, path }))
     }
@@ -121,7 +121,7 @@ impl Disk for SystemDisk {
 
 fn parent(path: &Path) -> io::Result<&Path> {
     match path.parent() {
-        // A relative path with a single component.
+        // The parent of a single-component relative path is the current directory.
         Some(parent) if parent.as_os_str().is_empty() => Ok(Path::new(".")),
         Some(parent) => Ok(parent),
         None => Err(io::ErrorKind::InvalidInput.into()),
@@ -203,7 +203,7 @@ fn check_overrides() -> io::Result<()> {
     // SAFETY: the call accepts any integer and fails if it is not an open file descriptor.
     unsafe { libc::sync_file_range(-1, 0, 0, 0) };
     let between = OVERRIDE_CALLS.load(Ordering::Relaxed);
-    // Always fails; only the call counter matters.
+    // This rename always fails. It only shows whether the override counts the call.
     let _ = fs::rename("", "");
     if between == before || OVERRIDE_CALLS.load(Ordering::Relaxed) == between {
         return Err(io::Error::other(
@@ -233,8 +233,8 @@ fn create_sled(disk: &SystemDisk, dir: &Path) -> Result<(), DatabaseError> {
     }
     sync_dir(&temp_path)?;
     match fs::rename(&temp_path, dir) {
-        // The directory exists but has no database file. sled opens it anyway, and the owner of the
-        // database detects any missing data.
+        // The target directory is not empty but has no database file. Let sled open it as it is;
+        // the code that uses the database detects any missing data.
         Err(error)
             if matches!(
                 error.kind(),
@@ -331,7 +331,7 @@ fn remove_unfinished(dir: &Path) -> io::Result<()> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         Err(error) => return Err(error),
     };
-    // sled takes the same lock, so this function releases it before returning.
+    // The lock is released on return, so that sled can take it when it opens the database.
     if lock.try_lock().is_err() {
         return Ok(());
     }

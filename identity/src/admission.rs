@@ -2,8 +2,8 @@
 //! quotas for authenticated ones.
 //!
 //! A listener never stops accepting because of unauthenticated peers. When its [`Pool`] overflows,
-//! it evicts the longest-stalled connection of the address with the most connections. Starts no
-//! loops.
+//! it evicts the longest-stalled connection of the source address with the most connections. This
+//! module starts no background tasks.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -28,19 +28,19 @@ const POOL_MAX: usize = 256;
 /// Maximum requests on one unauthenticated connection. Joining a swarm takes one request, and
 /// loading the dashboard takes fewer than ten.
 const REQUESTS_MAX: u32 = 32;
-/// Time during which a new connection cannot be evicted. It need not cover a round trip, because
-/// the client sends the first message.
+/// Time during which a new connection cannot be evicted. It can be shorter than a round trip,
+/// because the client sends its TLS ClientHello without waiting for the server.
 const FIRST_MESSAGE_GRACE: Duration = Duration::from_millis(50);
 /// Time during which a connection is not evicted after a response. A longer time would make a full
 /// pool accept fewer connections per second.
 const ROUND_TRIP_GRACE: Duration = Duration::from_millis(200);
-/// Maximum number of [`ROUND_TRIP_GRACE`] periods per connection. Without a bound, a client could
-/// avoid eviction indefinitely by sending requests.
+/// How many times one connection can be granted [`ROUND_TRIP_GRACE`]. Without a limit, a client
+/// could avoid eviction indefinitely by sending requests.
 const ROUND_TRIPS_MAX: u32 = 2;
-/// Time by which each successful authentication postpones all evictions, so that in a burst on a
-/// busy host legitimate clients wait instead of evicting each other.
+/// Each successful authentication postpones all evictions by this time. During a burst of
+/// legitimate clients on a busy host, new ones then wait instead of evicting earlier ones.
 const PROGRESS_CREDIT: Duration = Duration::from_millis(20);
-/// Upper bound of the accumulated [`PROGRESS_CREDIT`].
+/// Maximum total time by which [`PROGRESS_CREDIT`] can postpone evictions.
 const PROGRESS_CREDIT_MAX: Duration = Duration::from_secs(1);
 /// Minimum time between two warnings about evictions.
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);
@@ -137,7 +137,7 @@ impl Default for Pool {
 }
 
 impl Pool {
-    /// Returns 256, or a sixteenth of the file descriptor limit if that is less.
+    /// Returns the default pool size: 256, or a sixteenth of the file descriptor limit if lower.
     #[must_use]
     pub fn default_capacity() -> usize {
         let files = getrlimit(Resource::RLIMIT_NOFILE).map_or(u64::MAX, |(soft, _)| soft);
@@ -154,8 +154,8 @@ impl Pool {
         }))
     }
 
-    /// Evicts connections if the pool is over capacity, then takes the next connection from
-    /// `accept`. Cancel safe if `accept` is.
+    /// Evicts connections if the pool is over capacity, then calls the closure `accept` for the
+    /// next connection. Cancel safe if the closure's future is.
     pub async fn accept<S, F>(&self, accept: impl Fn() -> F) -> (S, SocketAddr, Ticket)
     where
         F: Future<Output = io::Result<(S, SocketAddr)>>,
@@ -276,8 +276,8 @@ impl Ticket {
         });
     }
 
-    /// Runs `work` with the connection exempt from eviction. The peer must not be able to prolong
-    /// `work`.
+    /// Runs `work`, during which the connection cannot be evicted. Pass only work whose duration
+    /// the peer cannot control, or the peer could avoid eviction forever.
     pub async fn protect<T>(&self, work: impl Future<Output = T>) -> T {
         struct Renew<'a>(&'a Ticket);
         impl Drop for Renew<'_> {
@@ -329,7 +329,7 @@ pub fn is_eviction(error: &io::Error) -> bool {
     error.kind() == io::ErrorKind::ConnectionAborted
 }
 
-/// A per-principal and a total limit on a resource, such as connections or watches.
+/// Limits the use of a resource, such as connections or watches, both per client and in total.
 #[derive(Clone, Debug)]
 pub struct Quota {
     each: usize,
@@ -347,10 +347,10 @@ struct Held {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum QuotaExceeded {
     /// The limit per principal.
-    #[error("the limit of {0} per client is reached")]
+    #[error("the limit of {0} per client has been reached")]
     Each(usize),
     /// The limit for all principals together.
-    #[error("the limit of {0} for all clients together is reached")]
+    #[error("the total limit of {0} for all clients has been reached")]
     Total(usize),
 }
 

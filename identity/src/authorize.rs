@@ -29,8 +29,8 @@ pub enum Allowed {
     Certified,
     /// Managers.
     Manager,
-    /// Any holder of a manager certificate, including former managers. They call the method to
-    /// learn whether they are still Raft members, which the method decides from the latest state.
+    /// Any holder of a manager certificate, including former managers. Used for methods that tell
+    /// the caller whether it is still a Raft member, and check the latest state themselves.
     Former,
     /// Managers, and users with the given permission.
     ManagerOrLocal(Permission),
@@ -284,7 +284,7 @@ pub const TABLE: &[(&str, Allowed)] = &[
     ),
 ];
 
-/// Admin methods that clients poll. Unlike other admin methods, they are not audit-logged.
+/// Admin methods that are left out of the audit log, because clients call them repeatedly.
 const POLLED: [&str; 2] = ["/swarm.v1.NodeLocal/CheckNode", "/swarm.v1.Upgrade/Probe"];
 
 /// The reason why a request is rejected.
@@ -437,7 +437,7 @@ impl<S> Layer<S> for AuthorizeLayer {
     }
 }
 
-/// See [`AuthorizeLayer`].
+/// The tower service that [`AuthorizeLayer`] creates, which authorizes each request.
 #[derive(Clone)]
 pub struct Authorize<S> {
     inner: S,
@@ -457,8 +457,9 @@ impl<S> Authorize<S> {
         if let (Caller::Peer(peer), Some(check)) = (&mut caller, &self.check)
             && allowed(path) != Some(Allowed::Certified)
         {
-            let granted = check(peer)
-                .map_err(|reason| AuthError::Removed(format!("{path} is refused: {reason}")))?;
+            let granted = check(peer).map_err(|reason| {
+                AuthError::Removed(format!("access to {path} denied: {reason}"))
+            })?;
             if granted == NodeRole::Worker && allowed(path) != Some(Allowed::Former) {
                 peer.role = NodeRole::Worker;
             }

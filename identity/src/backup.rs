@@ -1,5 +1,5 @@
-//! The backup file format: a magic line, a salt, and the state, encrypted with a key derived from a
-//! passphrase.
+//! The backup file format: a fixed header line, a salt, and the cluster state. The state is
+//! encrypted with a key derived from a passphrase and the salt.
 
 use argon2::{Algorithm, Argon2, Params, Version};
 use swarm_proto::defaults::BACKUP_MAGIC;
@@ -21,7 +21,7 @@ pub enum BackupError {
     /// The passphrase is empty or too long.
     #[error("the passphrase must be 1 to 1024 bytes long")]
     Passphrase,
-    /// The file does not start with the backup magic.
+    /// The file does not start with the header line of a backup.
     #[error("the file is not a backup of a swarm, or was written by a newer version of swarmd")]
     Foreign,
     /// Decryption failed. A wrong passphrase cannot be distinguished from a damaged file.

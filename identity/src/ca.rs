@@ -147,7 +147,9 @@ impl RootCa {
         let chain = cert::chain_from_pem(next.cert_pem.as_bytes())?;
         let parsed = cert::parse(&chain[0])?;
         if chain.len() > 1 || !parsed.is_ca() {
-            return Err(unusable("expected a single CA certificate"));
+            return Err(unusable(
+                "the PEM data must contain a CA certificate and no other certificate",
+            ));
         }
         if cert::validity(&chain[0])?.expired(now + ROOT_LIFE_MIN) {
             return Err(unusable("the certificate expires within a year"));
@@ -367,7 +369,7 @@ pub(crate) fn named_params(
 }
 
 fn random_serial() -> SerialNumber {
-    // Positive, and 16 bytes in DER: the first bit is clear, the second set.
+    // Clear the top bit and set the next, so the serial number is positive and 16 bytes in DER.
     let mut bytes: [u8; 16] = rand::random();
     bytes[0] = bytes[0] & 0x7f | 0x40;
     SerialNumber::from_slice(&bytes)

@@ -16,14 +16,14 @@ use crate::principal::Principal;
 /// The identity of a node, from its verified certificate.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PeerIdentity {
-    /// The subject's common name.
+    /// The node's ID, from the certificate subject's common name (CN).
     pub node_id: NodeId,
-    /// The subject's organisational unit.
+    /// The node's role, from the certificate subject's organisational unit (OU).
     pub role: NodeRole,
-    /// The subject's organisation.
+    /// The cluster's ID, from the certificate subject's organisation (O).
     pub cluster_id: ClusterId,
-    /// The subject's serial number: the log index of the state from which the CA issued the
-    /// certificate. 0 if absent, as in the certificate of the first manager.
+    /// The Raft log index at which the CA issued the certificate, from the subject's `serialNumber`
+    /// attribute. 0 if the attribute is absent, as in the certificate of the first manager.
     pub as_of: u64,
 }
 
@@ -84,7 +84,7 @@ impl fmt::Display for Caller {
 /// Properties of a connection, attached to each of its requests.
 #[derive(Clone, Debug)]
 pub struct ConnectionInfo {
-    /// The client.
+    /// The client's identity.
     pub caller: Caller,
     /// The client's address; `None` on the local socket.
     pub remote_addr: Option<SocketAddr>,
@@ -94,7 +94,7 @@ pub struct ConnectionInfo {
     pub(crate) _slot: Option<Slot>,
 }
 
-/// The slot that a TLS connection uses under its listener's connection limits.
+/// The reservation that counts a TLS connection against its listener's connection limits.
 #[derive(Clone, Debug)]
 pub(crate) enum Slot {
     /// A permit from the connection quota of the peer node.
@@ -123,8 +123,8 @@ pub fn remote_addr<T>(request: &tonic::Request<T>) -> Option<SocketAddr> {
     request.extensions().get::<ConnectionInfo>()?.remote_addr
 }
 
-/// Returns the ticket of the request's connection in the pool of unauthenticated connections. The
-/// result is empty if the client is authenticated.
+/// Returns the entry of the request's connection in the listener's pool of unauthenticated
+/// connections. If the client is authenticated, the returned `Weak` cannot be upgraded.
 #[must_use]
 pub fn ticket_of<T>(request: &tonic::Request<T>) -> Weak<Ticket> {
     let info = request.extensions().get::<ConnectionInfo>();
@@ -134,7 +134,7 @@ pub fn ticket_of<T>(request: &tonic::Request<T>) -> Weak<Ticket> {
     }
 }
 
-/// Returns the principal of a request. A manager's certificate has admin rights.
+/// Returns the name and rights of a request's sender. A manager node has admin rights.
 #[must_use]
 pub fn principal_of<T>(request: &tonic::Request<T>) -> Arc<Principal> {
     let info = request.extensions().get::<ConnectionInfo>();

@@ -1,6 +1,6 @@
 //! Parses certificates: their subject, validity period and renewal time.
 //!
-//! Pure: the caller supplies the time and the random renewal point.
+//! This module does no I/O: the caller supplies the current time and the random renewal point.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -28,7 +28,7 @@ pub enum CertError {
         /// The parser's error message.
         reason: String,
     },
-    /// The certificate's subject is not of the expected kind.
+    /// The certificate's subject does not identify a swarm node or user as required.
     #[error("unacceptable certificate: {0}")]
     NotOurs(String),
     /// The certificate does not chain to the root.
@@ -76,8 +76,8 @@ impl Validity {
         Ok(validity_of(&parse(&chain_from_pem(pem)?[0])?))
     }
 
-    /// Returns whether renewal is due at `now`, given a renewal point at `share` (0 to 1) of the
-    /// validity period. A `now` before notBefore means the clock jumped back; renewal is not due.
+    /// Returns whether renewal is due at `now`. `share` is the fraction (0 to 1) of the validity
+    /// period after which it is due. If the clock has jumped back before notBefore, it is not due.
     #[must_use]
     pub fn renewal(&self, share: f64, now: SystemTime) -> Renewal {
         let life = self

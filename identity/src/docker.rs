@@ -1,9 +1,9 @@
 //! Certificates for the Docker API over TLS: client certificates for users, and server certificates
 //! for nodes.
 //!
-//! The cluster's root CA issues both, but neither is valid between nodes, because their OUs are not
-//! node roles. Extended key usage restricts each to either client or server authentication. The
-//! listener checks on each connection whether the user is still allowed.
+//! The cluster's root CA issues both. Neither authenticates a node to another node, because their
+//! OUs are not node roles. Extended key usage restricts each to client or to server authentication.
+//! The listener checks on each connection that the user's certificate has not been revoked.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -184,7 +184,7 @@ fn server_config(
         .with_client_cert_verifier(clients)
         .with_single_cert(chain, cert::key_from_pem(key_pem.as_bytes())?)
         .map_err(IdentityError::Tls)?;
-    // A resumed session would bypass the revocation check.
+    // Disable TLS session resumption, which would bypass the certificate revocation check.
     config.session_storage = Arc::new(NoServerSessionStorage {});
     config.send_tls13_tickets = 0;
     Ok((config, validity))

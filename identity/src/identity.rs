@@ -1,7 +1,7 @@
 //! This node's TLS identity: its certificate, key and trusted roots, replaceable at run time.
 //!
 //! Every new inbound or outbound connection uses the latest certificate and roots; existing
-//! connections are unaffected. Opens connections; starts no loops.
+//! connections are unaffected. This module opens connections but starts no background tasks.
 
 pub mod trust;
 
@@ -50,8 +50,8 @@ pub(crate) struct ChannelTimeouts {
     connect: Duration,
 }
 
-/// Timeouts for ordinary gRPC requests. They are short because a client is waiting for the
-/// response.
+/// Timeouts for ordinary gRPC requests. They are short, so that a waiting client soon learns of a
+/// dead server.
 pub(crate) const CALLS: ChannelTimeouts = ChannelTimeouts {
     interval: Duration::from_secs(2),
     timeout: Duration::from_secs(2),
@@ -74,9 +74,10 @@ const RENEW_UNTIL: f64 = 0.8;
 /// A node's certificate chain, private key and trusted roots, as PEM.
 #[derive(Clone)]
 pub struct KeyMaterial {
-    /// The leaf, its issuing root, then the cross-signed certificates from earlier roots.
+    /// The node's certificate, its issuing root, then the certificates that link earlier roots to
+    /// that root by cross-signing.
     pub chain_pem: String,
-    /// The leaf's key, PKCS#8.
+    /// The private key of the node's certificate, in PKCS#8.
     pub key_pem: Zeroizing<String>,
     /// The roots used to verify peers' certificates.
     pub root_pem: String,
@@ -100,7 +101,7 @@ pub enum IdentityError {
     /// The certificate verifier cannot be built.
     #[error("cannot build a certificate verifier for this root CA: {0}")]
     Verifier(#[source] rustls::server::VerifierBuilderError),
-    /// A certificate of another node or cluster.
+    /// The new certificate belongs to another node or cluster than the current one.
     #[error("the new certificate is for {new}, but the current one is for {old}")]
     WrongNode {
         /// Node and cluster of the new certificate.
@@ -139,7 +140,7 @@ impl Live {
     }
 }
 
-/// This node's identity, for as long as the process runs.
+/// This node's TLS certificate, key and trusted roots. They can be replaced while in use.
 pub struct Identity {
     live: ArcSwap<Live>,
     generation: watch::Sender<u64>,
@@ -169,8 +170,8 @@ impl Identity {
         }))
     }
 
-    /// Returns the managers and the recovery epoch that this node knows. Each server that the node
-    /// connects to is checked against them.
+    /// Returns this node's record of the current managers and of the cluster's latest disaster
+    /// recovery. Each server that the node connects to is checked against that record.
     #[must_use]
     pub fn trust(&self) -> &Trust {
         &self.trust
@@ -218,8 +219,8 @@ impl Identity {
             .expect("the root was parsed when it was loaded")
     }
 
-    /// Returns the digest of the root that issued the certificate. During a CA rotation, it differs
-    /// from the trusted root.
+    /// Returns the digest of the root that issued this node's certificate. During a CA rotation, it
+    /// can differ from [`Identity::root_digest`].
     #[must_use]
     pub fn issuer_digest(&self) -> RootDigest {
         let chain = cert::chain_from_pem(self.live.load().material.chain_pem.as_bytes())
@@ -293,8 +294,8 @@ impl Identity {
         self.connect(addr, CALLS, |live| &live.client, Some(self.admission(addr)))
     }
 
-    /// Like [`Identity::channel`], but for an agent's session, which must send a message every few
-    /// seconds. Once TCP has connected, the handshake may take up to [`SESSION_CONNECT_MAX`].
+    /// Like [`Identity::channel`], but for an agent's long-lived session. The caller must send a
+    /// message every few seconds. The TLS handshake may take up to [`SESSION_CONNECT_MAX`].
     ///
     /// # Errors
     /// Fails if `addr` is not host:port.
@@ -309,8 +310,9 @@ impl Identity {
 
     /// Like [`Identity::channel`], but for requests that must not queue behind the server's other
     /// work: see [`crate::Listener::incoming_with_urgent`]. Accepts any manager certificate without
-    /// checking that the server is a current manager: that check may need a quorum, which an
-    /// election cannot wait for, and Raft messages name their receiver and recovery epoch anyway.
+    /// checking that the server is still a manager. That check may need a quorum, so it would block
+    /// elections. Skipping it is safe because the receiver of a Raft message checks that the
+    /// message is addressed to it and that the sender does not predate the last disaster recovery.
     ///
     /// # Errors
     /// Fails if `addr` is not host:port.
@@ -460,7 +462,7 @@ fn server_config(material: &KeyMaterial) -> Result<ServerConfig, IdentityError> 
         )
         .map_err(IdentityError::Tls)?;
     config.alpn_protocols = vec![URGENT.to_vec(), ALPN.to_vec()];
-    // A resumed session could outlive the expiry or replacement of a certificate.
+    // Disable TLS session resumption: a session could outlive an expired or replaced certificate.
     config.session_storage = Arc::new(NoServerSessionStorage {});
     config.send_tls13_tickets = 0;
     Ok(config)

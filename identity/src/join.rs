@@ -46,9 +46,9 @@ pub enum JoinError {
     Fingerprint {
         /// The manager's address.
         addr: String,
-        /// The token's digest, base 36.
+        /// The root CA digest in the join token, in base 36.
         expected: String,
-        /// The digest of the root it presented, base 36.
+        /// The digest of the root CA that the server presented, in base 36.
         found: String,
     },
     /// The manager rejected the request or is unreachable.
@@ -166,7 +166,7 @@ pub async fn request_certificate(
     request_with(net, addr, root_pem, request).await
 }
 
-/// Like [`request_certificate`], but sends the given request. Fills in its `csr_pem`.
+/// Like [`request_certificate`], but sends a request that the caller built, after adding a new CSR.
 ///
 /// # Errors
 /// Fails as [`request_certificate`] does.
@@ -260,7 +260,7 @@ fn accept(
     let material = KeyMaterial {
         chain_pem: String::from_utf8_lossy(&response.cert_chain_pem).into_owned(),
         key_pem: Zeroizing::new(key.key_pem),
-        // The manager was verified against the old root, so it may announce a new root.
+        // Accept a new root CA in the response: the manager was verified against the current root.
         root_pem: match response.root_pem.is_empty() {
             true => root_pem.to_owned(),
             false => String::from_utf8_lossy(&response.root_pem).into_owned(),

@@ -1,4 +1,4 @@
-//! The node's key file: its private key, certificate, roots and the data key of its Raft log.
+//! The node's key file: its private key, certificate, root CAs, and the Raft log's encryption key.
 //!
 //! Everything is in one file, so a crash leaves either the old set or the new one, never a key
 //! without its certificate. With autolock, the whole file is encrypted with the unlock key.
@@ -27,8 +27,8 @@ const TAG_DATA_KEY: &str = "SWARM DATA KEY";
 const TAG_ROOT: &str = "SWARM ROOT CERTIFICATE";
 const TAG_CERTIFICATE: &str = "CERTIFICATE";
 const TAG_KEY: &str = "PRIVATE KEY";
-/// PEM tag of the last block: the SHA-256 of all preceding bytes. Without it, a flipped bit in the
-/// data key would only show up as a log that cannot be decrypted.
+/// PEM tag of the file's last block, which holds the SHA-256 of all preceding bytes. Without this
+/// checksum, a flipped bit in the Raft log's encryption key would look like a corrupt log.
 const TAG_CHECKSUM: &str = "SWARM CHECKSUM";
 
 /// PEM tag of the only block in a file that is encrypted with the unlock key.
@@ -68,7 +68,7 @@ impl UnlockKey {
 /// The contents of the key file.
 #[derive(Clone, Debug)]
 pub struct Stored {
-    /// Key, certificate and root.
+    /// The node's private key, certificate chain and trusted root CAs.
     pub material: KeyMaterial,
     /// The key that encrypts the Raft log. Created at join and kept across certificate renewals.
     pub data_key: DataKey,
@@ -78,7 +78,7 @@ pub struct Stored {
 #[derive(Debug, thiserror::Error)]
 pub enum KeyStoreError {
     /// The file is encrypted, and the unlock key is missing or wrong.
-    #[error("the key file is locked")]
+    #[error("the key file is encrypted (autolock), and the unlock key is missing or wrong")]
     Locked,
     /// The file was removed while the node was running.
     #[error("the key file {} no longer exists", .0.display())]
@@ -131,12 +131,12 @@ impl KeyStore {
     /// Reads the key file. Returns `None` if the node is not in a cluster.
     ///
     /// # Errors
-    /// Fails if the file is unreadable, damaged or locked.
+    /// Fails if the file is unreadable or damaged, or if it is encrypted and has not been unlocked.
     pub fn load(&self) -> Result<Option<Stored>, KeyStoreError> {
         self.read(self.lock.lock().as_ref())
     }
 
-    /// Verifies `key` against the file and uses it from now on.
+    /// Checks that `key` decrypts the key file, and keeps `key` for later reads and writes.
     ///
     /// # Errors
     /// Fails with [`KeyStoreError::Locked`], and changes nothing, if the key is wrong.
@@ -169,7 +169,7 @@ impl KeyStore {
         Ok(())
     }
 
-    /// Replaces the private key, certificate and root CA in the file, and keeps the data key.
+    /// Replaces the private key, certificate and root CA in the file. Keeps the Raft log's key.
     ///
     /// # Errors
     /// Fails, leaving the file unchanged, if it cannot be read or written.
@@ -181,8 +181,8 @@ impl KeyStore {
         self.write(&Stored { material, ..old }, lock.as_ref())
     }
 
-    /// Generates a new data key. Data encrypted with the old key can no longer be decrypted with
-    /// this file.
+    /// Replaces the key that encrypts the Raft log with a new random one. The old key is discarded,
+    /// so data encrypted with it can no longer be read with this file.
     ///
     /// # Errors
     /// Fails, leaving the file unchanged, if it cannot be read or written.
@@ -195,8 +195,8 @@ impl KeyStore {
         self.write(&stored, lock.as_ref())
     }
 
-    /// Writes a copy of the file, locked with the same key, to `directory`. Does nothing if there
-    /// is no file.
+    /// Copies the key file to `directory`, encrypted with the same unlock key, if any. Does nothing
+    /// if there is no key file.
     ///
     /// # Errors
     /// Fails if the file cannot be read or the copy cannot be written.
@@ -268,7 +268,7 @@ impl KeyStore {
             .mode(0o700)
             .create(&self.directory)
             .map_err(failed)?;
-        // Make the directory's entry durable, and its parent's too, since both may be new.
+        // Sync the parent and the grandparent: the key directory and its parent may both be new.
         let above = self.directory.ancestors().skip(1).take(2);
         for directory in above.filter(|above| !above.as_os_str().is_empty()) {
             sync_directory(directory).map_err(failed)?;

@@ -1,7 +1,7 @@
 //! Certificates, key files, join tokens, mutual TLS and authorization of gRPC methods.
 //!
-//! Depends only on the object model; both managers and agents build on it. The wall clock is read
-//! for certificate renewal and validity, and has no effect on leases.
+//! Depends only on the API types; both managers and agents use it. The wall clock is read only to
+//! check and renew certificates.
 
 pub mod admission;
 pub mod authorize;

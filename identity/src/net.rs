@@ -108,8 +108,8 @@ impl Acceptor for TcpListener {
     async fn accept(&self) -> io::Result<(BoxStream, SocketAddr)> {
         loop {
             let (stream, peer) = Self::accept(self).await?;
-            // In a burst of thousands of connections, some clients time out in the accept queue.
-            // Serving those would delay the following clients until they time out too.
+            // Skip clients that timed out in the accept queue during a burst of connections.
+            // Serving them would delay the following clients until those time out too.
             if is_closed(&stream) {
                 tracing::debug!(%peer, "the client disconnected before it was accepted");
                 continue;

@@ -7,21 +7,21 @@ use tokio::net::UnixStream;
 /// A user on a unix socket of this node, or with a client certificate.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Principal {
-    /// The user's name and source address. `from` is empty on a unix socket.
+    /// The user's name and source address. The address (`Author::from`) is empty on a unix socket.
     pub author: Author,
-    /// The user's role and access scope. Users on a unix socket have full rights.
+    /// The user's role and the objects it applies to. Users on a unix socket have full rights.
     pub rights: Rights,
 }
 
 /// The permission that a request requires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Permission {
-    /// Every role has this permission. The handler omits objects outside the user's access scope.
+    /// Granted to every role. The handler omits the objects that the user may not access.
     Read,
-    /// Every role has this permission unless the user has an access scope, because the response
-    /// covers the whole cluster.
+    /// Granted to every role, but not to a user who is restricted to some objects, because the
+    /// response covers the whole cluster.
     ReadAll,
-    /// Requires the deploy role. The handler checks each change against the user's access scope.
+    /// Requires the deploy role. The handler also checks that the user may change each object.
     Deploy,
     /// Requires the admin role.
     Admin,
@@ -40,7 +40,7 @@ impl Principal {
         }
     }
 
-    /// Identifies the peer of a unix socket: "root", or "alice as root" after `sudo`.
+    /// Names the user who connected to a unix socket: "root", or "alice as root" after `sudo`.
     pub(crate) fn at(socket: &UnixStream) -> Self {
         let Ok(peer) = socket.peer_cred() else {
             return Self::admin("somebody");

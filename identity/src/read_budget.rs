@@ -29,7 +29,7 @@ impl OpenBodies {
     }
 }
 
-/// The guard of [`OpenBodies::open`].
+/// A guard that counts one request body as in use until it is dropped.
 pub(crate) struct OpenBody(Arc<OpenBodies>);
 
 impl Drop for OpenBody {
@@ -58,8 +58,8 @@ impl ReadBudget {
         if self.received <= BYTES_MAX {
             return Poll::Ready(());
         }
-        // Yield once before checking the count: the server dispatches the requests that it has just
-        // read, and so registers their bodies, only after a read returns `Pending`.
+        // Yield once before checking the number of open request bodies. The server dispatches the
+        // requests it has just read, which opens their bodies, only after a read returns `Pending`.
         if !std::mem::replace(&mut self.has_yielded, true) {
             cx.waker().wake_by_ref();
             return Poll::Pending;

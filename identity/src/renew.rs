@@ -24,9 +24,9 @@ const RETRY_EXPIRED_MAX: Duration = Duration::from_secs(5);
 /// agent.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Granted {
-    /// The role.
+    /// The role that the certificate should have.
     pub role: NodeRole,
-    /// The log index of the last role change. Certificates issued earlier must be renewed.
+    /// The Raft log index of the node's last role change. Older certificates must be renewed.
     pub since: u64,
     /// Digests of the issuing root and of the trusted root; `None` until a manager has sent them.
     pub roots: Option<[String; 2]>,
@@ -74,7 +74,7 @@ pub async fn keep_renewed(
                 renewed = renew(&identity, &store, &addrs) => renewed,
             };
             match renewed {
-                // The issuing manager has not applied the role change yet.
+                // Retry: the issuing manager had not yet applied the role or root CA change.
                 Ok(()) if !wanted.is_certified(&identity) => {}
                 Ok(()) if identity.renewal(SystemTime::now()) == Renewal::Due => tracing::warn!(
                     expires = ?identity.validity().not_after,
@@ -125,10 +125,11 @@ pub enum RenewError {
     /// The new certificate could not be installed.
     #[error(transparent)]
     Use(#[from] crate::IdentityError),
-    /// The issuer's state is older than the state that the current certificate was issued from.
+    /// The issuing manager's Raft log is behind the index at which the current certificate was
+    /// issued.
     #[error("manager {0} is outdated: its state predates the cluster's last recovery")]
     Outdated(String),
-    /// The issuer belongs to a recovery of the cluster that this node has not approved.
+    /// The issuing manager is from a disaster recovery that this node has not approved.
     #[error(transparent)]
     Distrusted(#[from] Distrust),
 }
@@ -157,7 +158,8 @@ pub async fn renew(
             refused = RenewError::Outdated(addr.clone());
             continue;
         }
-        // Verify the issuer first, because the certificate sets this node's role and root.
+        // If the cluster may have been recovered since the last renewal, check that the issuer is
+        // a trusted manager, because the new certificate sets this node's role and root CA.
         if trust::may_be_later_epoch(present, issued)
             && let Err(distrust) = trust::verify(identity, addr).await
         {

@@ -1,4 +1,4 @@
-//! Encryption at rest: every record and snapshot is sealed with the data key.
+//! Encryption at rest: authenticated encryption ("sealing") of Raft log records and snapshots.
 //!
 //! Uses XChaCha20-Poly1305 with a random nonce. The associated data names the record's location
 //! (file and key), so a damaged or moved record fails to decrypt. Pure except for the random nonce.
@@ -52,19 +52,19 @@ impl fmt::Debug for DataKey {
 /// An error in decrypting a sealed record.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum OpenError {
-    /// The record has this format version, which only a newer build can read.
+    /// The record has a format version, given here, that only a newer swarmd can read.
     #[error("record format {0} is newer than this build supports; upgrade this manager")]
     Newer(u8),
-    /// Authentication failed: the record is damaged, was moved, or has another key.
+    /// Authentication failed: the record is damaged, was moved, or was encrypted with another key.
     #[error("the record is damaged, or was encrypted with another data key")]
     Damaged,
 }
 
 /// Encrypts and decrypts records with one key.
 ///
-/// ring has no XChaCha, so the subkey and nonce are derived here as XChaCha specifies and passed to
-/// ring's ChaCha20-Poly1305. In a debug build, ring is many times faster than an unoptimised
-/// pure-Rust cipher.
+/// The `ring` crate has no XChaCha, so the subkey and nonce are derived here as XChaCha specifies
+/// and passed to its ChaCha20-Poly1305. We use `ring` because in a debug build it is many times
+/// faster than an unoptimised pure-Rust cipher.
 #[derive(Clone, Debug)]
 pub struct Sealer(DataKey);
 

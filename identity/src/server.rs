@@ -46,8 +46,8 @@ const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 pub struct Limits {
     /// Time allowed from accepting a connection to the end of its TLS handshake.
     pub handshake_timeout: Duration,
-    /// Maximum connections that are in their handshake or have no client certificate. Beyond that,
-    /// the oldest is closed.
+    /// Maximum number of connections that are in their TLS handshake or have no client certificate.
+    /// Beyond that, the longest-stalled connection of the busiest source address is closed.
     pub unauthenticated: usize,
     /// Maximum concurrent connections per node; more are refused. A node has one connection to a
     /// manager, plus one per relayed API connection. A manager has several to each other manager.
@@ -66,17 +66,17 @@ impl Default for Limits {
 
 /// Idle time before the server sends an HTTP/2 keep-alive ping.
 const PROBE_INTERVAL: Duration = Duration::from_secs(10);
-/// Time to wait for the reply to a ping before closing the connection. Closing serves only to free
-/// resources: heartbeats track liveness, and the kernel detects dead hosts. The timeout is long
-/// because a server that is busy for seconds sees replies late.
+/// Time to wait for the reply to an HTTP/2 ping before closing the connection. It is long because
+/// a busy server may read the reply seconds late. That only delays freeing resources: heartbeats
+/// track liveness, and the kernel detects dead hosts.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(20);
 
 type Request = http::Request<tonic::body::Body>;
 type CountRequests = MapRequestLayer<fn(Request) -> Request>;
 type GuardBodies = MapResponseLayer<fn(Response) -> Response>;
 
-/// Counts the requests of clients without a certificate, because each request occupies memory until
-/// it ends.
+/// Counts a request from a client without a certificate against that connection's limit. The limit
+/// exists because each request occupies memory until it ends.
 fn count_request(request: Request) -> Request {
     let info = request.extensions().get::<ConnectionInfo>();
     let Some(Slot::Anonymous(ticket, bodies)) = info.and_then(|info| info._slot.as_ref()) else {
@@ -93,8 +93,8 @@ fn count_request(request: Request) -> Request {
     request.map(|body| tonic::body::Body::new(body.map_frame(hold)))
 }
 
-/// Creates a gRPC server with the standard limits: keep-alive pings, header size and streams per
-/// connection. Supports [`crate::UntilSent`].
+/// Creates a gRPC server with swarm's keep-alive pings and its limits on header size and streams
+/// per connection. The server also releases [`crate::UntilSent`] guards after sending a response.
 #[must_use]
 pub fn grpc_server() -> Server<Stack<GuardBodies, Stack<CountRequests, NoLayer>>> {
     Server::builder()
@@ -429,7 +429,7 @@ impl Connection {
             return None;
         };
         let same = stream.as_fd().try_clone_to_owned().ok()?;
-        // Ordinary reads and writes do not wake a waiter with `PRIORITY` interest.
+        // Use `PRIORITY` interest, so that only a hang-up wakes the future and normal I/O does not.
         // SAFETY: the `AsyncFd` owns this descriptor, so nothing replaces or closes it while the
         // `AsyncFd` exists.
         let same = unsafe { AsyncFd::register_with_interest(same, Interest::PRIORITY) }.ok()?;

@@ -1,8 +1,8 @@
 //! A byte stream tunnelled through a bidirectional gRPC call.
 //!
 //! Each call has its own connection, so HTTP/2 flow control slows down only the sender whose peer
-//! is not reading. Dropping a tunnel after its shutdown starts a loop that drains the inbound
-//! stream until the peer disconnects.
+//! is not reading. Dropping a tunnel after its shutdown spawns a task that discards inbound data
+//! until the peer disconnects.
 
 use std::fmt;
 use std::io;
@@ -46,8 +46,8 @@ impl fmt::Debug for Tunnel {
 }
 
 impl Tunnel {
-    /// Creates a tunnel over the two streams of a call. Cancelling `end` breaks the tunnel.
-    /// `outbound` should have a capacity of [`CHUNKS`].
+    /// Creates a tunnel over the two streams of a gRPC call. Cancelling the token `end` aborts the
+    /// tunnel. The channel `outbound` should have a capacity of [`CHUNKS`].
     pub fn new(
         inbound: impl Stream<Item = Result<RelayChunk, Status>> + Send + 'static,
         outbound: mpsc::Sender<RelayChunk>,
@@ -178,7 +178,7 @@ impl AsyncWrite for Tunnel {
     }
 
     fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
-        // Written chunks are already queued for sending.
+        // There is nothing to flush: written chunks are already queued for sending.
         Poll::Ready(Ok(()))
     }
 

@@ -2,7 +2,7 @@
 //!
 //! They verify like webpki, but accept a certificate that is not valid yet. The cluster's root has
 //! signed it, so either the local clock is behind or the issuer's was ahead, and rejecting it would
-//! only disconnect the node. Expired certificates are rejected. Reads no clock itself.
+//! only disconnect the node. Expired certificates are rejected. The caller supplies the time.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -40,7 +40,7 @@ pub(crate) fn managers(
     Ok(Arc::new(Managers(strict)))
 }
 
-/// Verifies at `now`, or at the certificate's notBefore if that is later.
+/// Runs a certificate check as of `now`, or as of the certificate's notBefore if that is later.
 fn not_too_early<T>(
     now: UnixTime,
     verify: impl Fn(UnixTime) -> Result<T, Error>,

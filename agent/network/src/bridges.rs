@@ -27,8 +27,8 @@ pub mod option {
     pub const IS_DEFAULT: &str = "com.docker.network.bridge.default_bridge";
 }
 
-/// Returns the network named "bridge", for [`super::Dataplane::ensure_bridge`]. The caller creates
-/// it when a container or an API request first needs it, and stores it like any other bridge.
+/// Returns the default network, named "bridge", to pass to [`super::Dataplane::ensure_bridge`].
+/// The caller creates the network on first use, and stores it like any other bridge network.
 #[must_use]
 pub fn default_bridge() -> BridgeNetwork {
     let options = [

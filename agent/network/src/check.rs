@@ -1,8 +1,8 @@
 //! Network diagnostics of this node, run in the background and for `swarm net check`.
 //!
-//! Probes measure the paths to other nodes ([`crate::mesh`]). The [`audit`] compares kernel state
-//! with the endpoint tables. A [`trial`] tests one connection between two tasks. Each check reports
-//! a [`swarm_proto::v1::Hop`], the state of one step on a packet's path.
+//! Pings measure the paths to other nodes ([`crate::mesh`]). The [`audit`] compares kernel state
+//! with the endpoint lists that the managers sent. A [`trial`] tests one connection between two
+//! tasks. Each check reports a [`swarm_proto::v1::Hop`], the state of one step on a packet's path.
 
 mod audit;
 mod findings;
@@ -31,7 +31,7 @@ use crate::tables::Tables;
 use crate::timing::{AUDIT_INTERVAL, PROBE_INTERVAL};
 use crate::underlay::DataPath;
 
-/// The pause after an audit, as a multiple of the CPU time that the audit took.
+/// After each audit of the kernel state, pause for this multiple of the CPU time that it took.
 const AUDIT_REST: u32 = 100;
 
 /// Maximum number of test connections in one request.
@@ -40,7 +40,7 @@ const TRIALS_MAX: usize = 64;
 /// Maximum probe rounds of an on-demand check: enough to detect a broken path or find its MTU.
 const ROUNDS_MAX: usize = 5;
 
-/// Maximum number of denials to report, because a port scan causes thousands.
+/// Maximum number of policy-denied connections to report, because a port scan causes thousands.
 const DENIALS_MAX: usize = 256;
 
 /// The data plane components that the checks inspect.
@@ -55,10 +55,10 @@ pub struct Subjects {
 /// Runs the checks and keeps their latest results.
 #[derive(Debug)]
 pub struct Checker {
-    /// Serialises probe rounds.
+    /// Held while other nodes are pinged, so that only one round of probes runs at a time.
     probing: tokio::sync::Mutex<()>,
     findings: Mutex<Findings>,
-    /// The DNS server's log file, which messages refer to.
+    /// The path of the DNS server's log file, shown in the advice for DNS faults.
     dns_log: PathBuf,
     tables: Arc<Tables>,
     data_path: Arc<DataPath>,
@@ -199,7 +199,7 @@ impl Checker {
         }
     }
 
-    /// Runs one probe round. Returns true if some path needs more rounds for a result.
+    /// Pings the other nodes once. Returns true if a path's reachability or MTU is still unknown.
     async fn probe(self: &Arc<Self>, probe_now: bool) -> Result<bool, NetworkError> {
         let _guard = self.probing.lock().await;
         let Some(underlay) = self.data_path.underlay() else {
@@ -218,12 +218,12 @@ impl Checker {
         )
         .await?;
         self.findings.lock().set_paths(results.hops);
-        // Ignore errors: the loop that runs `Updater::await_handshakes` retries and logs them.
+        // Ignore the error: the loop that calls `Updater::await_handshakes` retries and logs it.
         let _ = self.updater.apply_stale().await;
         Ok(results.undecided)
     }
 
-    /// Runs one audit and returns the CPU time it took.
+    /// Checks the kernel state and the DNS server once. Returns the kernel check's CPU time.
     async fn audit(self: &Arc<Self>) -> Result<Duration, NetworkError> {
         let audited = blocking(self, |this| {
             let begin = thread_cpu_time();

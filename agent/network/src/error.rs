@@ -20,7 +20,7 @@ pub enum NetworkError {
     /// A bridge cannot be removed while containers are attached to it.
     #[error("network {0} has active endpoints")]
     InUse(String),
-    /// An endpoint table or a spec is invalid, or conflicts with the host's configuration.
+    /// A network's or sandbox's configuration is invalid, or conflicts with the host's.
     #[error("{0}")]
     Invalid(String),
     /// A kernel call failed.

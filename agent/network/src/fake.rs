@@ -1,6 +1,6 @@
 //! An in-memory data plane for tests, which records networks, sandboxes and calls.
 //!
-//! As with the real one, sandboxes survive a restart of the agent and endpoint tables do not.
+//! As in the real data plane, an agent restart keeps the sandboxes but loses the endpoint lists.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
@@ -22,9 +22,9 @@ use super::{Dataplane, Endpoint, NetworkError, NetworkView, Sandbox, SandboxSpec
 pub struct FakeDataplaneState {
     /// The call log, with entries such as "ensure <ID>" and "remove <ID>".
     pub calls: Vec<String>,
-    /// The networks set since the last `reconcile`.
+    /// The networks passed to `set_network` since the last `reconcile` call.
     pub networks: BTreeMap<NetworkId, NetworkView>,
-    /// The existing sandboxes, by owner ID.
+    /// The existing sandboxes, by the ID of their task, container or node.
     pub sandboxes: BTreeMap<String, SandboxSpec>,
     /// The existing bridges, as returned by `ensure_bridge`.
     pub bridges: BTreeMap<NetworkId, BridgeNetwork>,

@@ -70,7 +70,7 @@ pub struct Granted {
 
 /// The host's side of container networking: bridges, egress and host-mode ports.
 ///
-/// Methods that take a [`Host`] are for callers that already hold its lock.
+/// A method with a [`Host`] parameter is for callers that have already locked the `host` field.
 #[derive(Debug)]
 pub struct Gateway {
     state: Mutex<GatewayState>,
@@ -83,7 +83,8 @@ pub struct Gateway {
 }
 
 impl Gateway {
-    /// `vxlan_port` is the port of a previous process's overlays, if there are any.
+    /// Creates the gateway. `vxlan_port` is the UDP port of the overlay networks that a previous
+    /// `swarmd` process left in the kernel, if any.
     pub fn new(
         config: &DataplaneConfig,
         vxlan_port: Option<u16>,
@@ -101,7 +102,7 @@ impl Gateway {
         }
     }
 
-    /// Runs `query` on a consistent view of the bridges and their leases.
+    /// Runs `query` on a consistent view of the bridges and their allocated addresses.
     pub fn read<T>(&self, query: impl FnOnce(&GatewayState) -> T) -> T {
         query(&self.state.lock())
     }
@@ -158,13 +159,14 @@ impl Gateway {
         self.state.lock().remove(&host, id)
     }
 
-    /// Sets the VXLAN port, which containers are blocked from using.
+    /// Sets the VXLAN UDP port, and blocks containers from sending to or from it.
     pub fn set_vxlan_port(&self, port: u16) -> Result<(), NetworkError> {
         let host = self.host.lock();
         self.state.lock().set_vxlan_port(&host, port)
     }
 
-    /// Creates the gateway bridge for ingress. That enables forwarding, for containers only.
+    /// Enables IP forwarding of container traffic, which the ingress network needs, by creating the
+    /// gateway bridge.
     pub fn enable_forwarding(&self, host: &Host, ipv6: bool) -> Result<(), NetworkError> {
         let mut state = self.state.lock();
         self.ensure_gateway_bridge(host, &mut state)?;
@@ -184,8 +186,9 @@ impl Gateway {
         interface_name(&self.state.lock(), bridge, netns, names).map(drop)
     }
 
-    /// Attaches a sandbox to its bridge networks and, with `egress`, to the gateway bridge. Sets
-    /// its default route and publishes its host ports. Updates `granted` even if a step fails.
+    /// Attaches a sandbox to its bridge networks and, if `egress` is set, to the gateway bridge.
+    /// Sets its default route and publishes its host ports. Records the allocated address and ports
+    /// in `granted`, even if a step fails.
     pub fn attach(
         &self,
         user: BridgeUser<'_>,
@@ -231,8 +234,8 @@ impl Gateway {
         self.set_ipv6_user(&host, &state, user.owner, ipv6)
     }
 
-    /// Disconnects a sandbox from each of its `old` bridges that it no longer requests, or requests
-    /// with a different address.
+    /// Disconnects a sandbox from each bridge in `old` that its new spec omits or lists with a
+    /// different address.
     pub fn detach_outdated(
         &self,
         user: BridgeUser<'_>,
@@ -264,8 +267,8 @@ impl Gateway {
         detached.and(self.set_ipv6_user(&host, &state, owner, Ipv6Addrs::new()))
     }
 
-    /// Corrects the IPv6 addresses of a sandbox that has IPv6 egress. Which of them are routed may
-    /// be wrong if the sandbox was adopted before its networks' tables were received.
+    /// Updates whether each IPv6 address of a sandbox is routed or NATed. After a restart, this is
+    /// not known until the managers have sent the sandbox's networks.
     pub fn refresh_ipv6(&self, owner: &Owner, addrs: Ipv6Addrs) -> Result<(), NetworkError> {
         if self
             .ipv6
@@ -298,7 +301,8 @@ impl Gateway {
             .adopt_standalone(&host, plans, sandboxes, tasks)
     }
 
-    /// Records the IPv6 addresses of an adopted sandbox, and returns its host resources.
+    /// Records the IPv6 addresses of a sandbox that survived a restart. Returns its gateway bridge
+    /// address and its host ports.
     pub fn resume(&self, owner: &Owner, ipv6: Ipv6Addrs) -> Granted {
         let state = self.state.lock();
         let lease = state.lease(&gateway_id(), owner);
@@ -311,8 +315,8 @@ impl Gateway {
         }
     }
 
-    /// Restores missing bridges, ports, sysctls and rules. With `has_ingress`, other programs'
-    /// firewalls must also let the ingress interface through.
+    /// Restores missing bridges, ports, sysctls and rules. If `has_ingress` is true, also makes
+    /// sure that other programs' firewalls accept the traffic of the ingress interface.
     pub fn repair(&self, host: &Host, has_ingress: bool) -> Result<RepairReport, NetworkError> {
         let ingress = has_ingress.then_some(INGRESS);
         let mut report = self.state.lock().repair(host, ingress)?;
@@ -420,7 +424,7 @@ fn publish_ports(
     }
 }
 
-/// Whether a lease has the addresses that an attachment requests.
+/// Whether the addresses allocated in `lease` are the ones that `wanted` asks for.
 fn satisfies(lease: &Lease, wanted: &BridgeAttachment) -> bool {
     wanted.addr.is_none_or(|addr| addr == lease.addr)
         && wanted.mac.is_none_or(|mac| mac == lease.mac)

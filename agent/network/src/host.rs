@@ -55,7 +55,7 @@ impl Host {
         }
     }
 
-    /// Runs `inside` in the host's namespace.
+    /// Runs the closure `inside` in the host's network namespace.
     pub fn run<T: Send>(&self, inside: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
         netns::run_in(self.fd(), inside)
     }

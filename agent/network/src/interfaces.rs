@@ -8,7 +8,7 @@ use swarm_proto::NetworkId;
 
 use crate::host::netns::Netns;
 
-/// The interface group of a sandbox's interfaces, so that one request removes them all.
+/// The interface group (`IFLA_GROUP`) of a sandbox's interfaces, so one request can remove them.
 pub const SANDBOX_LINKS: u32 = 42;
 
 /// The interface names of one sandbox by network, including the gateway bridge.
@@ -24,8 +24,8 @@ impl InterfaceNames {
         self.0.remove(network)
     }
 
-    /// Returns the interface name for a network: the existing interface whose address matches
-    /// `is_on_network`, or else the first free name of eth0, eth1, and so on.
+    /// Returns the interface name for a network. Reuses an interface that has an address for which
+    /// `is_on_network` returns true; otherwise picks the first free name of eth0, eth1, and so on.
     pub fn assign(
         &mut self,
         netns: &Netns,

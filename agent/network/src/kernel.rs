@@ -83,7 +83,7 @@ struct Background {
     /// The host problems that the repair loop has found.
     problems: watch::Receiver<Vec<String>>,
     handle: Mutex<Option<JoinHandle<()>>>,
-    /// Stops the loops, at the latest on drop.
+    /// Cancels the loops when this struct is dropped, unless they were stopped earlier.
     cancel: DropGuard,
 }
 
@@ -239,8 +239,8 @@ impl KernelDataplane {
         self.dns.close().await;
     }
 
-    /// Adopts task or standalone sandboxes with `adopt`, and reverts external changes made while no
-    /// agent was running. Then registers the sandboxes and `bridges` with the DNS server.
+    /// Runs the closure `adopt` to take over existing sandboxes, and reverts external changes made
+    /// while no agent ran. Then registers the sandboxes and `bridges` with the DNS server.
     async fn adopt(
         &self,
         standalone: bool,
@@ -327,7 +327,8 @@ impl Dataplane for KernelDataplane {
         port: u16,
     ) -> Result<(), NetworkError> {
         self.data_path.configure(node.clone(), addr, port);
-        // One blocking call, so that cancellation cannot leave the firewall on the old port.
+        // Do both updates in one blocking call, so cancellation cannot leave the firewall rules on
+        // the old VXLAN port.
         let overlays = Arc::clone(&self.overlays);
         blocking(&self.gateway, move |gateway| {
             overlays.follow_underlay()?;
@@ -372,7 +373,7 @@ impl Dataplane for KernelDataplane {
             .values()
             .any(|view| view.is_encrypted());
         if is_encrypted && let Err(error) = self.updater.await_handshakes().await {
-            tracing::warn!(%owner, %error, "cannot apply WireGuard peer state to the networks yet");
+            tracing::warn!(%owner, %error, "cannot update the networks after the WireGuard handshakes; will retry");
         }
         Ok(ensured.sandbox)
     }
@@ -412,7 +413,7 @@ impl Dataplane for KernelDataplane {
         let sandboxes = self.reconcile(Vec::new()).await;
         self.dns.end().await;
         self.checker.clear();
-        // One blocking call, so that both steps finish even if the caller times out.
+        // Run both steps in one blocking call, so that they finish even if the caller times out.
         let meshes = Arc::clone(&self.meshes);
         let host = blocking(&self.gateway, move |gateway| {
             let keys = meshes.reset_keys();

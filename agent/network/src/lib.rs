@@ -3,9 +3,9 @@
 //! A sandbox is the network namespace of a container, or of the node itself. An overlay network
 //! exists in the kernel only while a sandbox is attached to it; a node-local bridge ([`bridges`])
 //! exists from its creation until its removal. The agent passes in each network's endpoint table
-//! ([`Dataplane::set_network`]), and the data plane programs the kernel to match. It validates
-//! input before changing anything, rolls back when a step fails, and treats "already exists" and
-//! "already removed" as success.
+//! ([`Dataplane::set_network`]), which lists the address, node and readiness of each container.
+//! The data plane programs the kernel to match. It validates input before changing anything, rolls
+//! back when a step fails, and treats "already exists" and "already removed" as success.
 //!
 //! [`kernel::KernelDataplane`] implements the trait by composing the parts below, and documents the
 //! lock order. Each part owns its state and its locks, and uses only parts listed after it. Pure
@@ -112,7 +112,8 @@ pub trait Dataplane: Send + Sync + 'static {
     /// long clients may still have removed addresses in their DNS caches.
     async fn set_network(&self, view: NetworkView) -> Result<Duration, NetworkError>;
 
-    /// Forgets a network that is no longer assigned. Its last sandbox is gone or being removed.
+    /// Forgets a network that this node no longer needs. The network's last sandbox must be gone or
+    /// being removed.
     async fn forget_network(&self, network: &NetworkId) -> Result<(), NetworkError>;
 
     /// Creates a sandbox with its endpoints, DNS and load balancing, and the networks it needs.
@@ -120,8 +121,8 @@ pub trait Dataplane: Send + Sync + 'static {
     /// are not interrupted.
     async fn ensure_sandbox(&self, spec: &SandboxSpec) -> Result<Sandbox, NetworkError>;
 
-    /// Waits until no inbound connection of a sandbox is in use. If `limit` expires first, it
-    /// briefly delays outgoing responses and returns; the caller must then send the stop signal at
+    /// Waits until no inbound connection of a sandbox is in use. If `limit` expires first, briefly
+    /// delays the container's responses and returns; the caller must then stop the container at
     /// once. If the wait is long, calls `on_wait` with the number of connections in use.
     async fn drain_sandbox(&self, owner: &Owner, limit: Duration, on_wait: &(dyn Fn(usize) + Sync));
 
@@ -139,7 +140,8 @@ pub trait Dataplane: Send + Sync + 'static {
     /// Returns the subnet (CIDR) of the gateway bridge, if the bridge exists.
     fn gateway_subnet(&self) -> Option<String>;
 
-    /// Returns the node-local subnets (CIDRs). Host routes to them are not reported to managers.
+    /// Returns the node-local subnets (CIDRs), which the agent omits when it reports the host's
+    /// routes to the managers.
     fn local_subnets(&self) -> Vec<String> {
         self.gateway_subnet().into_iter().collect()
     }

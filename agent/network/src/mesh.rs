@@ -1,10 +1,10 @@
-//! Probes the paths to other nodes, with one mesh for unencrypted networks and one for encrypted.
+//! Measures reachability and path MTU to other nodes by pinging them.
 //!
-//! A mesh is a namespace in which each node has a [mesh address](swarm_proto::network::mesh_addr)
-//! and replies to pings. The encrypted mesh also carries the traffic of encrypted networks
-//! ([`super::tunnel`]). The plain mesh has a VXLAN device that carries only probes, which take the
-//! same path as container traffic but involve no container. A mesh exists only while a network
-//! needs it.
+//! The pings are sent in a "mesh": a network namespace in which each node has a
+//! [mesh address](swarm_proto::network::mesh_addr). The encrypted mesh also carries the traffic of
+//! encrypted networks ([`super::tunnel`]). The plain mesh, for unencrypted networks, has a VXLAN
+//! device that carries only pings, which take the same path as container traffic but involve no
+//! container. A mesh exists only while a network needs it.
 
 mod path;
 mod peers;
@@ -35,11 +35,11 @@ use crate::underlay::Underlay;
 pub struct ProbeResults {
     /// The state of the path to each other node.
     pub hops: Vec<Hop>,
-    /// Whether some path needs more rounds for a result.
+    /// Whether a path's reachability or MTU is still unknown, so that more probes are needed.
     pub undecided: bool,
 }
 
-/// The paths to other nodes. Reports handshakes and path MTUs to [`Tables`].
+/// Monitors the paths to other nodes, and records WireGuard handshakes and path MTUs in [`Tables`].
 #[derive(Debug)]
 pub struct Meshes {
     state: Mutex<MeshState>,
@@ -47,8 +47,8 @@ pub struct Meshes {
 }
 
 impl Meshes {
-    /// Adopts the meshes in `dir`, which must be accessible only to root. `exe` is the executable
-    /// of the WireGuard helper.
+    /// Opens the probe and WireGuard namespaces in `dir`, which must be accessible only to root.
+    /// `exe` is the executable of the WireGuard helper.
     pub fn open(
         dir: &Path,
         host: Host,
@@ -106,17 +106,18 @@ impl Meshes {
         self.state.lock().leave(network)
     }
 
-    /// Registers a network of a previous process. No peer is removed until it joins or leaves.
+    /// Records that `network` existed before `swarmd` restarted. No peer node is removed until
+    /// [`Self::join`] or [`Self::leave`] has been called for that network.
     pub fn adopt(&self, network: NetworkId) {
         self.state.lock().adopted.insert(network);
     }
 
-    /// Records that all networks of a previous process are registered.
+    /// Records that [`Self::adopt`] has been called for every network from before the restart.
     pub fn finish_adoption(&self) {
         self.state.lock().reconciled = true;
     }
 
-    /// Removes a mesh that no network needs.
+    /// Removes the probe and WireGuard namespaces if no network needs them.
     pub fn remove_unused(&self) -> Result<(), NetworkError> {
         self.state
             .lock()
@@ -134,12 +135,13 @@ impl Meshes {
         synced && state.awaits_handshake()
     }
 
-    /// Plans one probe round per mesh. With `probe_now`, probes every node even if it is not due.
+    /// Prepares the next pings over VXLAN and over WireGuard. If `probe_now` is true, includes the
+    /// nodes whose next ping is not due yet.
     pub fn begin_rounds(&self, underlay: Underlay, probe_now: bool) -> io::Result<Vec<Round>> {
         self.state.lock().begin_round(underlay, probe_now)
     }
 
-    /// Records the replies of rounds that have run.
+    /// Records the ping replies in `rounds`, and returns the state of the paths to other nodes.
     pub fn end_rounds(&self, rounds: Vec<Round>, underlay: Underlay) -> ProbeResults {
         let mut state = self.state.lock();
         rounds.into_iter().for_each(|round| state.end_round(round));

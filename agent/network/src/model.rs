@@ -10,7 +10,7 @@ use swarm_sys::owner::Owner;
 
 use crate::dns::resolvconf::ResolvConf;
 
-/// The desired state of one network, from the node's latest assignments.
+/// The desired state of one network, as the managers last sent it to this node.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct NetworkView {
     /// The network itself.
@@ -58,8 +58,8 @@ pub fn endpoint_addr(endpoint: &EndpointEntry) -> Option<IpAddr> {
 ///
 /// A task that lists no network still gets egress through the gateway bridge. A standalone
 /// container gets only the listed attachments; with none, it has only loopback (`--network none`).
-/// A container that uses the host's network namespace has no sandbox. Neither has one that shares
-/// another container's namespace: it uses that container's [`Sandbox::netns`].
+/// A container that uses the host's network namespace has no sandbox. A container that joins
+/// another container's namespace has none either, and uses that container's [`Sandbox::netns`].
 #[derive(Clone, Debug, PartialEq)]
 pub struct SandboxSpec {
     /// The task, standalone container or node that the sandbox belongs to.
@@ -83,7 +83,7 @@ pub struct SandboxSpec {
 /// A sandbox's requested attachment to one network.
 #[derive(Clone, Debug, PartialEq)]
 pub struct SandboxAttachment {
-    /// The network.
+    /// The network's ID.
     pub network_id: NetworkId,
     /// The IP address with prefix length. On a bridge the prefix is optional, and an empty string
     /// allocates a free address.
@@ -96,8 +96,8 @@ pub struct SandboxAttachment {
     pub aliases: Vec<String>,
     /// Docker links, as (alias, DNS name of the target). Only this sandbox can resolve the aliases.
     pub links: Vec<(String, String)>,
-    /// The default route uses the bridge network with the highest priority; in a tie, the one whose
-    /// name sorts first. Ignored for other networks.
+    /// The gateway priority. The default route uses the bridge network with the highest value, or
+    /// in a tie the one whose name sorts first. Ignored on networks that are not bridges.
     pub gateway_priority: i32,
 }
 
@@ -119,7 +119,7 @@ impl SandboxAttachment {
 /// A sandbox's actual attachment to one network.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Endpoint {
-    /// The network.
+    /// The network's ID.
     pub network_id: NetworkId,
     /// The IP address, with prefix length.
     pub addr: String,
@@ -131,7 +131,7 @@ pub struct Endpoint {
     pub link: String,
 }
 
-/// A sandbox that is ready for its container.
+/// A fully configured network namespace, ready for its container to start in.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Sandbox {
     /// Path of the network namespace file.

@@ -10,7 +10,7 @@ use swarm_sys::owner::Owner;
 
 use crate::host::route::Mac;
 
-/// The label prefix of standalone containers' sandboxes.
+/// The prefix of the namespace file names and DNS server IDs of standalone containers.
 pub const STANDALONE_PREFIX: &str = "own-";
 
 /// The file name prefix of overlay namespaces.

@@ -34,7 +34,7 @@ use crate::underlay::{DataPath, Detection, Underlay};
 #[derive(Debug)]
 pub struct Overlays {
     slots: Slots<NetworkId, Overlay>,
-    /// Set while some overlay has not been updated for the last change of the underlay.
+    /// True from a change of the host's data-path interface until every overlay has been updated.
     underlay_pending: AtomicBool,
     dir: NetnsDir,
     tables: Arc<Tables>,
@@ -71,8 +71,8 @@ impl Overlays {
         work: impl FnOnce(&mut Overlay) -> Result<T, NetworkError>,
     ) -> Result<T, NetworkError> {
         let slot = self.slots.get_or_insert(network);
-        // Lock before reading the endpoint table, so that a concurrent update of the table waits
-        // and is then applied to the new overlay.
+        // Lock the overlay before reading the endpoint table. A concurrent table update then waits
+        // for the lock, and is applied to the overlay created here instead of being missed.
         let mut slot = slot.lock();
         self.tables.require(network)?;
         let overlay = match slot.take() {
@@ -118,13 +118,13 @@ impl Overlays {
         }
     }
 
-    /// Drops the entry of a network that is no longer assigned, unless its overlay still exists.
+    /// Forgets a network that this node no longer needs, unless its overlay namespace still exists.
     pub fn forget(&self, network: &NetworkId) {
         self.slots.release(network);
     }
 
-    /// Detects the underlay and moves all overlays to it if it has changed. Returns the data-path
-    /// address if no interface has it.
+    /// Finds the host interface with the data-path address, and moves all overlays to it if it has
+    /// changed. Returns that address if no interface has it, and `None` otherwise.
     pub fn follow_underlay(&self) -> Result<Option<IpAddr>, NetworkError> {
         match self.data_path.detect()? {
             Detection::Unconfigured => return Ok(None),
@@ -146,8 +146,8 @@ impl Overlays {
         result.map(|()| None)
     }
 
-    /// Compares each overlay's kernel state with its table and repairs it. Passes `report` the
-    /// descriptions of the external changes that were found.
+    /// Compares each overlay's kernel state with its endpoints and repairs differences. Calls
+    /// `report` with descriptions of what other programs had changed.
     pub fn audit(&self, mut report: impl FnMut(&NetworkView, Result<Vec<String>, NetworkError>)) {
         for (network, slot) in self.slots.all() {
             if let (Some(overlay), Some(view)) =
@@ -163,7 +163,7 @@ impl Overlays {
         }
     }
 
-    /// Calls `visit` with the namespace of each overlay that is not locked.
+    /// Calls `visit` with each overlay's namespace. Skips overlays that another thread has locked.
     pub fn for_each_idle(&self, mut visit: impl FnMut(&Netns)) {
         for (_, slot) in self.slots.all() {
             if let Some(slot) = slot.try_lock()
@@ -174,15 +174,16 @@ impl Overlays {
         }
     }
 
-    /// Adopts the overlays that a previous process created for these users. `complete` means that
-    /// every sandbox is now known, so bridge ports that belong to none of them are removed.
+    /// After a restart, takes over the overlays in `wanted` and their attached sandboxes. If
+    /// `complete` is true, all sandboxes are known, so bridge ports of any others are removed.
     pub fn adopt(
         &self,
         mut wanted: BTreeMap<NetworkId, Users>,
         complete: bool,
     ) -> Result<(), NetworkError> {
         if complete {
-            // An overlay adopted for a standalone container may still have ports of removed tasks.
+            // Also visit the overlays taken over earlier for standalone containers: they may still
+            // have bridge ports of removed tasks.
             for (network, _) in self.slots.all() {
                 wanted.entry(network).or_default();
             }
@@ -223,7 +224,8 @@ impl Overlays {
 
     /// Syncs an existing overlay with its latest endpoint table.
     fn sync(&self, overlay: &mut Overlay, network: &NetworkId) -> Result<(), NetworkError> {
-        // Not `Tables::view`: nodes with ready tasks must be probed even without a handshake.
+        // Use the table as the managers sent it. `Tables::view` marks tasks as not ready until
+        // their node completes a WireGuard handshake, but those nodes must be probed too.
         let view = self.tables.assigned(network);
         let (Some(view), Some(underlay)) = (view, self.data_path.underlay()) else {
             return Ok(());

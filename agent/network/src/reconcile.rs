@@ -3,7 +3,7 @@
 //!
 //! | Cause | Part |
 //! |---|---|
-//! | An endpoint table, a handshake or a path MTU has changed | [`Updater`] |
+//! | A network's endpoints, a WireGuard handshake or a path MTU has changed | [`Updater`] |
 //! | Another program has changed the host's network | [`Repairer`] |
 //! | The process has restarted | [`Adopter`] |
 

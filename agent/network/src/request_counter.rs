@@ -55,12 +55,14 @@ fn rules(family: Family) -> Batch {
     batch
 }
 
-/// Returns the number of requests to the network namespace of `pid` since the first call. This
-/// function blocks. The counters are removed with the namespace.
+/// Returns the number of requests that the network namespace of `pid` has received since the first
+/// call for it. Blocks the thread. The counters are removed with the namespace.
 pub fn count(pid: i32) -> io::Result<u64> {
     let netns = File::open(format!("/proc/{pid}/ns/net"))?;
     if netns.metadata()?.ino() == fs::metadata("/proc/self/ns/net")?.ino() {
-        return Err(io::Error::other("the container uses host networking"));
+        return Err(io::Error::other(
+            "cannot count the requests of a container that uses host networking",
+        ));
     }
     let nft = run_in(Some(netns.as_fd()), Nft::open)?;
     let of = |family, number| -> io::Result<u64> {

@@ -1,8 +1,8 @@
 //! Sandboxes: the network namespaces of containers.
 //!
-//! A spec is validated into a [`plan`]. The [`builder`] connects the namespace to its networks, and
-//! [`live`] keeps the routes and rules inside it. [`egress`], [`routes`], [`lb`] and [`policy`]
-//! compute what those should be.
+//! The [`plan`] module validates a sandbox's spec, and [`builder`] connects the namespace to its
+//! networks. [`egress`], [`routes`], [`lb`] and [`policy`] compute the routes and nftables rules
+//! inside the namespace, and [`live`] writes them.
 
 mod builder;
 mod describe;
@@ -50,7 +50,7 @@ pub struct Ensured {
 /// The result of removing a sandbox.
 #[derive(Debug)]
 pub struct Removed {
-    /// The first error. The sandbox is forgotten even if a step failed.
+    /// The first error, if any. The sandbox is no longer tracked even if a step failed.
     pub result: Result<(), NetworkError>,
     /// The bridges whose DNS records must be updated.
     pub bridges: Vec<NetworkId>,
@@ -90,7 +90,7 @@ impl Sandboxes {
         self.slots.is_empty()
     }
 
-    /// Returns the owners that have a sandbox.
+    /// Returns the IDs of the tasks and containers that have a sandbox.
     pub fn existing(&self) -> Vec<Owner> {
         self.slots.occupied()
     }
@@ -159,7 +159,8 @@ impl Sandboxes {
         Err(error)
     }
 
-    /// Keeps the sandbox even after an error: a running container may need what still works.
+    /// Applies `plan` to an existing sandbox. Never removes the sandbox on failure, because its
+    /// container may be running and using the interfaces that still work.
     fn update(&self, live: &mut LiveSandbox, plan: SandboxPlan) -> Result<(), NetworkError> {
         if live.plan == plan {
             return self.builder.build(live);
@@ -217,7 +218,8 @@ impl Sandboxes {
         Ok(netns.map(|netns| LiveSandbox::adopt(netns, plan)))
     }
 
-    /// Stores an opened sandbox, after the gateway has adopted its addresses and ports.
+    /// Starts tracking a sandbox from [`Self::open`]. The gateway must already have taken over the
+    /// sandbox's addresses and ports.
     pub fn adopt(&self, mut live: LiveSandbox) {
         let owner = live.plan.spec.owner.clone();
         let ipv6 = egress::ipv6_addrs(&live.plan, &self.tables.snapshot(live.plan.networks()));
@@ -270,8 +272,8 @@ impl Sandboxes {
         self.try_for_each(|live| live.sync_ingress_rules(&self.tables))
     }
 
-    /// Reattaches the sandboxes that are cut off from a bridge or lack the gateway bridge. Returns
-    /// whether any sandbox still waits for its networks' endpoint tables.
+    /// Reconnects the sandboxes that have lost a bridge connection or need the gateway bridge.
+    /// Returns true if one was skipped because the managers have not sent its networks yet.
     pub fn reattach(&self, report: &mut RepairReport) -> Result<bool, NetworkError> {
         let (mut result, mut deferred) = (Ok(()), false);
         self.for_each_idle(|live| {
@@ -311,8 +313,8 @@ impl Sandboxes {
         slots.try_for_each(|(_, slot)| slot.lock().as_mut().map_or(Ok(()), &mut work))
     }
 
-    /// Runs `work` on each sandbox that is not locked. The holder of a lock is rebuilding or
-    /// removing that sandbox.
+    /// Runs `work` on each sandbox. Skips locked sandboxes, which another thread is rebuilding or
+    /// removing.
     pub fn for_each_idle(&self, mut work: impl FnMut(&mut LiveSandbox)) {
         for (_, slot) in self.slots.all() {
             if let Some(mut slot) = slot.try_lock()

@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 
 use crate::error::{NetworkError, failed_to};
 
-/// The lock of one object. It is empty before the object is created and after it is removed.
+/// A lock around one object. It holds `None` before the object is created and after its removal.
 pub type Slot<T> = Arc<Mutex<Option<T>>>;
 
 /// A map with one lock per entry, so that work on different objects runs in parallel. The map's own
@@ -54,7 +54,7 @@ impl<K: Clone + Eq + Hash, T> Slots<K, T> {
     /// Removes the entry of `key` if it is empty and no concurrent call is about to fill it.
     pub fn release(&self, key: &K) {
         let mut slots = self.0.lock();
-        // The first clone of a slot is made under the map's lock, so this check cannot race.
+        // The reference count cannot rise from 1 meanwhile: that would need the map's lock.
         let is_unused = |slot: &Slot<T>| Arc::strong_count(slot) == 1 && slot.lock().is_none();
         if slots.get(key).is_some_and(is_unused) {
             slots.remove(key);

@@ -11,7 +11,7 @@ use swarm_proto::NetworkId;
 use crate::error::NetworkError;
 use crate::model::NetworkView;
 
-/// A snapshot of some networks' tables.
+/// A snapshot of the endpoint tables of some networks, by network ID.
 pub type Views = BTreeMap<NetworkId, Arc<NetworkView>>;
 
 /// Reachability and path MTU of other nodes, as they affect this node's networks.
@@ -105,7 +105,7 @@ impl Tables {
         self.reach.lock().mtus.get(network).copied()
     }
 
-    /// Records measured path MTUs, and marks each network whose value has changed as stale.
+    /// Records measured path MTUs, and schedules each network whose MTU changed for reprogramming.
     pub fn set_path_mtus(&self, mtus: impl Iterator<Item = (NetworkId, u32)>) {
         let mut reach = self.reach.lock();
         for (network, mtu) in mtus {
@@ -115,13 +115,13 @@ impl Tables {
         }
     }
 
-    /// Whether the node with this mesh address has not completed a WireGuard handshake.
+    /// Whether the node with the in-tunnel address `vtep` has not completed a WireGuard handshake.
     pub fn lacks_handshake(&self, vtep: &str) -> bool {
         self.reach.lock().without_handshake.contains(vtep)
     }
 
-    /// Records which peers lack a WireGuard handshake. If that set has changed, marks the
-    /// `encrypted` networks as stale.
+    /// Records which nodes lack a WireGuard handshake. If that has changed, schedules the networks
+    /// in `encrypted` for reprogramming.
     pub fn set_without_handshake<'a>(
         &self,
         peers: BTreeSet<String>,
@@ -134,7 +134,7 @@ impl Tables {
         }
     }
 
-    /// Marks a network whose table must be applied again.
+    /// Schedules a network to be programmed into the kernel again.
     pub fn mark_stale(&self, network: NetworkId) {
         self.reach.lock().stale.insert(network);
     }
@@ -143,7 +143,7 @@ impl Tables {
         !self.reach.lock().stale.is_empty()
     }
 
-    /// Returns the stale networks and clears their marks.
+    /// Removes and returns the networks that are scheduled for reprogramming.
     pub fn take_stale(&self) -> BTreeSet<NetworkId> {
         std::mem::take(&mut self.reach.lock().stale)
     }

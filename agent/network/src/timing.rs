@@ -16,26 +16,26 @@ pub(crate) const DRAIN_REPORT_AFTER: Duration = Duration::from_millis(500);
 pub(crate) const CONNECTION_IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Minimum interval between checks of whether a draining task's connections have become idle.
 pub(crate) const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// After the grace period, a drain holds back responses and waits this long for every active client
-/// to be waiting for one. With a longer timeout, one slow request delays the other clients more.
+/// After the grace period, connection draining delays a task's responses. This is the maximum wait
+/// for all active clients to block on one. If longer, one slow request delays other clients more.
 pub(crate) const QUIESCE_TIMEOUT: Duration = Duration::from_secs(1);
-/// Idle time after which a drain assumes that a client will send no further request. A longer time
-/// delays the responses that are being held back for faster clients.
+/// Idle time after which connection draining assumes that a client will send no further request.
+/// With a longer time, other clients wait longer for their delayed responses.
 pub(crate) const CLIENT_PAUSE: Duration = Duration::from_millis(500);
-/// How long a drain holds back responses while the application gets its stop signal and closes its
+/// How long a stopping task's responses are delayed while it gets its stop signal and closes its
 /// connections. It exceeds [`QUIESCE_TIMEOUT`]. TCP retransmits a blocked segment after 0.2, 0.6,
-/// 1.4 and 3 s, so a value above 1.4 s doubles the delay if the application closes no connection.
+/// 1.4 and 3 s. Above 1.4 s, clients whose connection stays open would wait 3 s instead of 1.4 s.
 pub(crate) const RESPONSE_HOLD: Duration = Duration::from_millis(1200);
-/// How long clients get to receive the data left in an exited container's sockets. If longer, a
-/// client that does not read delays the replacement task.
+/// How long clients get to receive the data left in an exited container's sockets. With a longer
+/// timeout, a client that does not read delays the replacement task more.
 pub(crate) const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval at which a drain polls the state of a sandbox's sockets.
 pub(crate) const SOCKET_POLL: Duration = Duration::from_millis(10);
 
-// The host's network.
+// Watching and repairing the host's network configuration.
 
-/// Debounce time for changes to the host's links, addresses and rules, which come in bursts. If
-/// longer, an outage caused by a firewall reload lasts longer.
+/// Debounce time for changes to the host's links, addresses and rules, which come in bursts. A
+/// longer time would prolong the outage after a firewall reload has removed our rules.
 pub(crate) const CHANGES_DEBOUNCE: Duration = Duration::from_millis(100);
 /// Maximum pause after a repair of the host's network. Below this limit, the pause is four times as
 /// long as the repair took.
@@ -45,7 +45,7 @@ pub(crate) const REPAIR_RETRY_MAX: Duration = Duration::from_secs(5);
 /// Interval of periodic reconcile passes, for settings that change without a notification.
 pub(crate) const RECONCILE_INTERVAL: Duration = Duration::from_secs(60);
 
-// Between nodes.
+// Network checks and WireGuard tunnels between nodes.
 
 /// Interval between probe rounds. `mesh/path.rs` defines when a path counts as broken.
 pub(crate) const PROBE_INTERVAL: Duration = Duration::from_secs(1);
@@ -58,7 +58,8 @@ pub(crate) const TRIAL_TIMEOUT: Duration = Duration::from_millis(1500);
 pub(crate) const AUDIT_INTERVAL: Duration = Duration::from_secs(3);
 /// How long a repaired fault is still reported, so that an operator can see what happened.
 pub(crate) const REPAIR_REPORT_TIME: Duration = Duration::from_secs(600);
-/// Time without a handshake, plus up to 50 % jitter, before a tunnel tries its peer's next address.
+/// How long to wait for a WireGuard handshake before trying the peer's next address. Up to 50 %
+/// jitter is added.
 pub(crate) const HANDSHAKE_RETRY: Duration = Duration::from_secs(1);
 /// Time before a tunnel is reconnected if its handshake has completed but its probes get no reply.
 pub(crate) const STALLED_TUNNEL_RETRY: Duration = Duration::from_secs(5);
@@ -74,11 +75,12 @@ pub(crate) const TUNNEL_KEY_LIFETIME: Duration = Duration::from_secs(12 * 3600);
 /// Timeout for a response from the userspace WireGuard helper, after which it is replaced.
 pub(crate) const TUNNEL_HELPER_TIMEOUT: Duration = Duration::from_secs(3);
 
-// DNS.
+// The embedded DNS server.
 
 /// Timeout for a response from the DNS server process.
 pub(crate) const DNS_PROCESS_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long after the start of swarmd the DNS server waits for the node's list of tasks.
+/// How long after swarmd starts the old DNS server or its sockets are kept for sandboxes that the
+/// agent has not listed yet.
 pub(crate) const DNS_ADOPT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Initial delay before restarting the DNS server process; doubles each time.
 pub(crate) const DNS_RESTART_DELAY: Duration = Duration::from_millis(20);
@@ -86,8 +88,8 @@ pub(crate) const DNS_RESTART_DELAY: Duration = Duration::from_millis(20);
 pub(crate) const DNS_RESTART_DELAY_MAX: Duration = Duration::from_secs(2);
 /// Time after which a TCP connection without a query is closed.
 pub(crate) const DNS_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Delay before a query is also sent to the next upstream server. If shorter, every query to a slow
-/// server is sent twice.
+/// Delay before a query is also sent to the next upstream server. With a shorter delay, every query
+/// to a slow but working server would be duplicated.
 pub(crate) const DNS_NEXT_SERVER: Duration = Duration::from_millis(800);
 /// Timeout for an upstream DNS server's response. Resolvers in containers use the same timeout.
 pub(crate) const DNS_UPSTREAM_TIMEOUT: Duration = Duration::from_secs(5);

@@ -51,8 +51,8 @@ impl Tunnel {
         })
     }
 
-    /// Creates the device if needed and configures the `wanted` peers. With `complete`, removes all
-    /// other peers.
+    /// Creates the WireGuard device if needed and configures the peers in `wanted`. If `complete`
+    /// is true, also removes all other peers.
     pub fn sync(
         &mut self,
         host: &Host,

@@ -21,7 +21,7 @@ const WIREGUARD_OVERHEAD: u32 = 80;
 /// The host interface, address and port that carry traffic to other nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Underlay {
-    /// The data-path address.
+    /// The node's data-path address (`--data-path-addr`).
     pub addr: IpAddr,
     /// The VXLAN UDP port.
     pub port: u16,
@@ -29,7 +29,7 @@ pub struct Underlay {
     pub link: u32,
     /// The MTU of that interface.
     pub mtu: u32,
-    /// The node's address inside tunnels.
+    /// The node's IP address inside the WireGuard tunnels.
     pub mesh: Ipv4Addr,
 }
 
@@ -62,7 +62,7 @@ impl Underlay {
     }
 }
 
-/// The node's data-path settings. The host may lack the address.
+/// The node's configured data-path address and port. The address may be on no host interface.
 #[derive(Clone, Debug)]
 struct Settings {
     node: NodeId,
@@ -75,7 +75,7 @@ struct Settings {
 pub enum Detection {
     /// The node has no data-path address yet.
     Unconfigured,
-    /// No interface has this address. The previous underlay is kept: the address may come back.
+    /// No interface has this address. The previous interface stays in use, in case it returns.
     Missing(IpAddr),
     Unchanged,
     Changed,

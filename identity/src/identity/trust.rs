@@ -2,9 +2,10 @@
 //!
 //! A manager certificate does not prove that its holder is still a manager: a demoted or removed
 //! manager keeps the certificate and also has the root key. The server of each new connection is
-//! therefore checked against the managers known to this node. Each recovery of the cluster starts a
-//! higher epoch, which is accepted only if a current manager or the local root user approves it.
-//! [`judge`] and [`objects`] are pure; the rest queries managers. Starts no loops.
+//! therefore checked against the managers known to this node. Each disaster recovery of the cluster
+//! increases a number called the recovery epoch. This node accepts a higher epoch only if a current
+//! manager or the local root user approves it. [`judge`] and [`objects`] do no I/O; other functions
+//! query managers. This module starts no background tasks.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,23 +23,24 @@ use tonic::Code;
 use super::{CALLS, Identity, connect_checked};
 use crate::ca::RootDigest;
 
-/// Timeout for querying a manager's status. A manager needs two seconds to detect that it has no
-/// quorum.
+/// Timeout for querying a manager's status. It must exceed the two seconds that a manager needs to
+/// detect that it has no quorum.
 const QUERY_MAX: Duration = Duration::from_secs(4);
 /// Timeout for asking the known managers whether an unfamiliar server is legitimate. A manager with
 /// a quorum responds at once. The check delays a connection attempt by up to this time.
 const OBJECTION_MAX: Duration = Duration::from_secs(3);
-/// Half of the minimum amount by which a recovery of the cluster advances the Raft log index.
+/// A jump in the Raft log index of at least this size suggests a disaster recovery of the cluster.
+/// Each recovery advances the index by at least twice this amount.
 const EPOCH_GAP: u64 = 1 << 19;
 
-/// Returns whether log index `later` is so far beyond `index` that the cluster may have been
-/// recovered in between. A long replication lag also returns true.
+/// Returns whether the Raft log index `later` is so far beyond `index` that the cluster may have
+/// had a disaster recovery in between. Also returns true after that many ordinary log entries.
 #[must_use]
 pub fn may_be_later_epoch(index: u64, later: u64) -> bool {
     later.saturating_sub(index) >= EPOCH_GAP
 }
 
-/// The cluster's recovery epoch and managers, as far as this node knows them.
+/// The current managers and the latest disaster recovery of the cluster, as known to this node.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Known {
     /// A number that increases with each recovery of the cluster; 0 if it was never recovered.
@@ -47,12 +49,12 @@ pub struct Known {
     pub managers: Vec<ManagerPeer>,
 }
 
-/// Reads [`Known`] from a running manager's Raft membership.
+/// A callback that reads the current managers and recovery number from the local Raft member.
 type ReplicaSource = Box<dyn Fn() -> Known + Send + Sync>;
 
-/// The managers and recovery epoch against which this node checks a server that claims to be a
-/// manager. A node that knows no managers has just joined, and accepts any manager certificate
-/// issued by its root CA.
+/// This node's record of the current managers and of the cluster's latest disaster recovery, used
+/// to check a server that claims to be a manager. A node that knows no managers has just joined,
+/// and accepts any manager certificate issued by its root CA.
 #[derive(Default)]
 pub struct Trust {
     replica: Mutex<Option<ReplicaSource>>,
@@ -67,7 +69,7 @@ impl Trust {
         *self.replica.lock() = source;
     }
 
-    /// Returns the recovery epoch and managers known to this node.
+    /// Returns the managers and the latest disaster recovery that this node knows of.
     #[must_use]
     pub fn known(&self) -> Known {
         let replica = self.replica.lock().as_ref().map(|source| source());
@@ -76,14 +78,14 @@ impl Trust {
             .unwrap_or_else(|| self.session.lock().clone())
     }
 
-    /// Records that the local root user or a current manager has approved the recovery that began
-    /// `epoch`. Servers with a lower epoch are rejected from then on.
+    /// Records that the local root user or a current manager has approved the disaster recovery
+    /// numbered `epoch`. Servers whose state predates that recovery are rejected from then on.
     pub fn approve(&self, epoch: u64) {
         let mut approved = self.approved.lock();
         *approved = epoch.max(*approved);
     }
 
-    /// Returns the latest epoch passed to [`Trust::approve`], or 0.
+    /// Returns the number of the latest approved disaster recovery, or 0 if there is none.
     #[must_use]
     pub fn approved(&self) -> u64 {
         *self.approved.lock()
@@ -104,11 +106,11 @@ pub enum Distrust {
     /// The server's state predates the latest recovery of the cluster.
     #[error("manager {0} is outdated: its state predates the cluster's last recovery")]
     Outdated(String),
-    /// The server has the same recovery epoch as this node, but is neither a known manager nor part
-    /// of the current quorum.
+    /// The server is neither a known manager nor part of the current quorum, and no disaster
+    /// recovery explains that. It was probably demoted or removed.
     #[error("the server at {0} is not a current manager")]
     Former(String),
-    /// The server recovered or restored the cluster without being a current manager.
+    /// The server has recovered or restored the cluster, but was not one of the known managers.
     #[error(
         "the server at {0} has recovered or restored the cluster, but is not a current manager; \
          to trust that server anyway, run `swarm join` with its address on this node"
@@ -121,7 +123,7 @@ pub enum Distrust {
 pub struct Server {
     /// The node ID in the server's certificate.
     pub node_id: NodeId,
-    /// The server's replica status, with `addr` set to the address that was queried.
+    /// The server's Raft status, with `addr` set to the address that was queried.
     pub replica: Replica,
 }
 
@@ -166,8 +168,8 @@ fn judge(known: &Known, approved: u64, server: &Server) -> Result<Verdict, Distr
     }
 }
 
-/// Returns whether `other` has a quorum that `server` is no longer part of. This detects a demotion
-/// that happened while this node was offline.
+/// Returns whether the manager `other` is in a Raft quorum whose membership excludes `server`. This
+/// detects that `server` was demoted while this node was offline.
 fn objects(known: &Known, other: &Replica, server: &Server) -> bool {
     other.has_quorum
         && other.epoch >= known.epoch
@@ -176,8 +178,8 @@ fn objects(known: &Known, other: &Replica, server: &Server) -> bool {
         && !server.succeeds(&other.managers)
 }
 
-/// Asks the server at `addr` for its recovery epoch and whether it has a quorum. Verifies the
-/// server's certificate, but not that it is a current manager.
+/// Asks the server at `addr` for the number of the cluster's latest disaster recovery and whether
+/// it has a quorum. Verifies the server's certificate, but not that it is a current manager.
 ///
 /// # Errors
 /// Fails with the cause if the server does not respond.
@@ -197,7 +199,7 @@ pub async fn query(identity: &Arc<Identity>, addr: &str) -> Result<Server, Strin
     let mut client = SurvivorClient::new(channel.map_err(|error| error.to_string())?);
     let replica = match timeout(QUERY_MAX, client.get_replica(Nothing {})).await {
         Ok(Ok(response)) => response.into_inner(),
-        // A swarmd version without this method predates recovery, so its epoch is 0.
+        // Old swarmd versions lack both this RPC and disaster recovery, so use recovery number 0.
         Ok(Err(status))
             if matches!(status.code(), Code::PermissionDenied | Code::Unimplemented) =>
         {
@@ -220,7 +222,7 @@ pub async fn query(identity: &Arc<Identity>, addr: &str) -> Result<Server, Strin
 }
 
 /// Checks that the server at `addr` can be trusted as a manager, and returns its node ID. If a
-/// trusted server reports a higher recovery epoch, records that epoch as approved.
+/// trusted server reports a newer disaster recovery of the cluster, records it as approved.
 ///
 /// # Errors
 /// Fails if the server is not trusted or does not respond.
@@ -276,11 +278,11 @@ pub(super) async fn admit(
     Err(Distrust::Former(addr.to_string()))
 }
 
-/// Checks the recovery epoch that the manager at `addr` reports in the agent's session. Queries the
-/// manager only if that epoch is higher than the one known to this node.
+/// Checks the disaster recovery number (epoch) that the manager at `addr` reports in the agent's
+/// session. Queries the manager only if the number is higher than the one known to this node.
 ///
 /// # Errors
-/// Fails if the epoch is outdated or not approved.
+/// Fails if the manager's state predates the latest recovery, or its recovery is not approved.
 pub async fn verify_epoch(
     identity: &Arc<Identity>,
     addr: &str,
@@ -294,9 +296,9 @@ pub async fn verify_epoch(
     }
 }
 
-/// Records the managers listed in the agent's session. Ignores a list that belongs to another root
-/// CA, which happens after the local root user has moved this node to a new cluster with
-/// `swarm recover --accept`.
+/// Records the managers listed in the agent's session. Ignores the list if the session has another
+/// root CA than this node, which happens after `swarm recover --accept` has moved this node to a
+/// new cluster.
 pub fn learn(identity: &Identity, info: &SessionInfo) {
     // Accept both the old and the new root CA: during a CA rotation, the node's certificate and the
     // session's root change at different times.

@@ -1,4 +1,4 @@
-//! Compares the kernel state of networks and sandboxes with the endpoint tables.
+//! Compares the kernel state of networks and sandboxes with the endpoints that the managers sent.
 //!
 //! The audit repairs state that only the data plane should change: a network's namespace and our
 //! nftables rules in a sandbox. It reports but does not undo changes to a container's interfaces,
@@ -31,7 +31,7 @@ pub fn overlays(overlays: &Overlays) -> Vec<Hop> {
     let mut found = Vec::new();
     overlays.audit(|view, changes| {
         let hop = match changes {
-            // Report only the first change: it usually causes the others.
+            // Report only the first difference found in the kernel: it usually causes the rest.
             Ok(changes) => changes.first().map(|first| {
                 let text = format!(
                     "network {}: {first}; swarmd repaired it",
@@ -234,7 +234,7 @@ impl EndpointAudit<'_> {
             link: link_name,
             ..
         } = self;
-        // Test routing with one sample address from each subnet and from each route's destination.
+        // Look up the route for one sample address per subnet and per route destination.
         let routes = route
             .routes()?
             .into_iter()

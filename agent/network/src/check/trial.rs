@@ -18,7 +18,7 @@ use crate::sandbox::lb::Balance;
 use crate::tables::Tables;
 use crate::timing::TRIAL_TIMEOUT;
 
-/// Runs a test connection. Returns the results of the checks that must run on the client's node.
+/// Tests one connection between two tasks. Returns the results of the checks on the client's node.
 pub fn run(tables: &Tables, sandboxes: &Sandboxes, trial: &Trial) -> CheckedPath {
     let behind = |error: io::Error| {
         vec![HopKind::Table.broken(
@@ -136,10 +136,13 @@ fn resolve(name: &str) -> io::Result<BTreeSet<IpAddr>> {
         .collect())
 }
 
-/// Checks that `vip` balances to the target task. Returns `None` if it is not a virtual IP.
+/// Checks that the target task is a backend of `vip`. Returns `None` if `vip` is not a virtual IP.
 fn balancer(balance: &Balance, vip: IpAddr, addrs: &BTreeSet<IpAddr>, target: &str) -> Option<Hop> {
     let backends: BTreeSet<IpAddr> = balance.get(&vip)?.iter().copied().collect();
-    let text = format!("{vip} balances to {}", listed(&backends));
+    let text = format!(
+        "virtual IP {vip} forwards connections to {}",
+        listed(&backends)
+    );
     Some(match backends.is_disjoint(addrs) {
         false => HopKind::Balancer.healthy(text),
         true => HopKind::Balancer.broken(
@@ -201,7 +204,7 @@ fn test_connection(addr: IpAddr, size: u32, port: u16, target: &str) -> io::Resu
         (_, Some(_), Some(Err(error))) => probe.broken(
             format!("{addr} responds to ping, but connecting to port {port} failed: {error}"),
             format!(
-                "{filter}. If there are none, a NIC may corrupt checksums (VMware's does): `ethtool \
+                "{filter}. If there are no such rules, a NIC may be corrupting checksums (VMware's does): `ethtool \
                  -K LINK tx-checksum-ip-generic off` on both nodes"
             ),
         ),

@@ -13,7 +13,7 @@ use super::wire::{NetworkRecords, SandboxDns};
 
 /// The TTL of our records, in seconds. It is short because tasks change often.
 pub const TTL: u32 = 1;
-/// Length of the task ID prefix that is a container's default hostname.
+/// Length of a container's default hostname, which is a prefix of its task ID.
 const SHORT: usize = 12;
 /// Maximum UDP response size without EDNS, in bytes.
 const UDP_MIN: usize = 512;
@@ -195,8 +195,8 @@ pub fn decide<'a>(
     Outcome::Answer(answer)
 }
 
-/// Returns a name's addresses that pass `wanted`, from the first network that has the name.
-/// Returns `None` if the name is unknown.
+/// Looks up `name` in the first network that has it, and returns the addresses for which `wanted`
+/// returns true. Returns `None` if the name is unknown.
 fn forward(
     name: &str,
     sandbox: &SandboxDns,

@@ -26,7 +26,7 @@ use crate::naming::{STANDALONE_PREFIX, label};
 use crate::timing::TRIAL_TIMEOUT;
 use crate::{NetworkError, NetworkView, SandboxSpec};
 
-/// Capacity of the job queue. Callers wait for their job anyway, so a larger queue would not help.
+/// Capacity of the queue of DNS updates. Callers wait for the result, so more would not help.
 const QUEUE: usize = 64;
 
 /// A handle for sending the desired state to the DNS server.
@@ -75,8 +75,8 @@ impl DnsClient {
             .map_err(failed)
     }
 
-    /// Tells a running server to keep these sandboxes and their networks. Removes all other
-    /// standalone sandboxes if `standalone` is set, and all other task sandboxes if it is not.
+    /// Tells a running DNS server to keep the sandboxes in `specs` and their networks. It drops the
+    /// other sandboxes of standalone containers if `standalone` is true, or else those of tasks.
     pub async fn retain(
         &self,
         specs: &[SandboxSpec],
@@ -126,7 +126,7 @@ impl DnsClient {
         }
     }
 
-    /// Updates a network's records. Returns how long clients may still cache withdrawn addresses.
+    /// Updates a network's records. Returns how long DNS caches may keep the removed addresses.
     pub async fn set_network(&self, names: NetworkRecords) -> Result<Duration, NetworkError> {
         let id = names.id.clone();
         {

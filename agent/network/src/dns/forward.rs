@@ -1,7 +1,7 @@
 //! Forwards queries for external names upstream, and tries short names in the search domains.
 //!
 //! Containers use `ndots:0`, so that service names take precedence over external ones. With that
-//! option musl ignores the search domains, so this DNS server applies them for all clients.
+//! option musl ignores the search domains, so this DNS server tries them on behalf of every client.
 
 use std::rc::Rc;
 
@@ -54,7 +54,8 @@ pub async fn forward(
     }
 }
 
-/// Returns the query's name in each search domain, if it is an A or AAAA query for a short name.
+/// For an A or AAAA query with fewer than `ndots` dots, returns the name with each search domain
+/// appended.
 fn longer_names(query: &Message, upstream_config: &UpstreamConfig) -> Vec<Name> {
     let Some(question) = query.queries.first() else {
         return Vec::new();

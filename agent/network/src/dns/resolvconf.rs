@@ -9,7 +9,7 @@ const DNS: u16 = 53;
 /// The resolv.conf settings that matter to containers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ResolvConf {
-    /// Server addresses, each with the zone of a link-local address, as in "fe80::1%eth0".
+    /// DNS server addresses, each with its IPv6 zone if it has one ("eth0" in "fe80::1%eth0").
     pub nameservers: Vec<(IpAddr, Option<String>)>,
     /// The search domains.
     pub search: Vec<String>,
@@ -28,7 +28,7 @@ impl ResolvConf {
                 Some("nameserver") if found.nameservers.len() < SERVERS_MAX => {
                     found.nameservers.extend(words.next().and_then(nameserver));
                 }
-                // The last such line wins. Skip ".", because the root domain is always searched.
+                // The last `search` or `domain` line wins. Skip ".", which is always searched.
                 Some("search" | "domain") => {
                     found.search = words
                         .filter(|domain| *domain != ".")
@@ -42,7 +42,7 @@ impl ResolvConf {
         found
     }
 
-    /// Returns the `ndots` option: names with fewer dots are tried in the search domains.
+    /// Returns the `ndots` option. A name with fewer dots is first tried in the search domains.
     #[must_use]
     pub fn ndots(&self) -> usize {
         let dots = self.options.iter().rev().find_map(|option| {

@@ -99,7 +99,7 @@ pub async fn run(
     let local = LocalSet::new();
     local
         .run_until(async {
-            // Later, close inherited sockets that no sandbox uses: they keep namespaces alive.
+            // After a timeout, close unused inherited sockets: each keeps a namespace alive.
             let leftovers = Rc::clone(&state);
             tokio::task::spawn_local(async move {
                 tokio::time::sleep(DNS_ADOPT_TIMEOUT).await;
@@ -174,16 +174,16 @@ fn standard_input() -> Option<UnixStream> {
     let fd = unsafe { OwnedFd::from_raw_fd(0) };
     let is_socket = nix::sys::socket::getsockname::<nix::sys::socket::UnixAddr>(fd.as_raw_fd());
     if is_socket.is_err() {
-        // Keep descriptor 0 open, or the next socket would reuse its number.
+        // Standard input is not a socket. Leave it open, or a new socket would get descriptor 0.
         std::mem::forget(fd);
         return None;
     }
     let copy = fd.try_clone().ok();
     std::mem::forget(fd);
     let stream = std::os::unix::net::UnixStream::from(copy?);
-    // Redirect descriptor 0 to /dev/null, so that dropping the copy closes the connection.
+    // Point descriptor 0 at /dev/null, so that only our duplicate keeps the connection open.
     let null = fs::File::open("/dev/null").ok()?;
-    // SAFETY: both descriptors are open; 0 is replaced in one step.
+    // SAFETY: both descriptors are open, and `dup2` replaces descriptor 0 atomically.
     unsafe {
         libc::dup2(null.as_raw_fd(), 0);
     }
@@ -330,8 +330,8 @@ impl State {
                 Decision::Answer(answer)
             }
             Outcome::Ignore => Decision::Ignore,
-            // The records of one of the sandbox's networks have not arrived, so the name may be
-            // internal. Forwarding the query or returning NXDOMAIN could both be wrong.
+            // One of the sandbox's networks has no records yet, so the name may be a service's.
+            // Neither forwarding the query nor returning NXDOMAIN is safe.
             Outcome::Forward(query)
                 if served
                     .names
@@ -412,7 +412,7 @@ async fn serve_udp(state: Rc<State>, sandbox: Rc<str>, socket: UdpSocket) {
         while forwards.try_join_next().is_some() {}
         let (length, from) = match socket.recv_from(&mut buffer).await {
             Ok(received) => received,
-            // Errors here come from clients that are gone, and are not fatal.
+            // A receive error concerns a client that has gone away, so keep serving.
             Err(_) => {
                 tokio::task::yield_now().await;
                 continue;

@@ -65,7 +65,7 @@ impl ResolvConfCache {
 pub struct Server {
     /// The server's address.
     pub addr: SocketAddr,
-    /// The namespace file; `None` = the host.
+    /// The path of the network namespace to send queries from; `None` means the host's.
     pub from: Option<Arc<Path>>,
 }
 

@@ -52,7 +52,7 @@ pub enum Request {
 pub enum Reply {
     /// The server's version. Its encoding must never change.
     Hello(u32),
-    /// The request succeeded. Clients may cache the addresses that it removed for this long.
+    /// The request succeeded. Holds how long DNS caches may keep the addresses it removed.
     Done(Duration),
     /// Failure, with the reason.
     Failed(String),
@@ -61,9 +61,9 @@ pub enum Reply {
 /// The DNS configuration of one sandbox.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SandboxDns {
-    /// The sandbox's label, derived from its owner's ID.
+    /// The sandbox's identifier, derived from the ID of its task or container.
     pub id: String,
-    /// Namespace file.
+    /// The path of the sandbox's network namespace file.
     pub netns: PathBuf,
     /// The networks whose records the sandbox can resolve, in lookup order.
     pub networks: Vec<String>,
@@ -86,7 +86,7 @@ pub struct SandboxDns {
 pub struct NetworkRecords {
     /// The network's ID.
     pub id: String,
-    /// The network's name, which is an optional suffix of every record.
+    /// The network's name. Clients may append it to any name on the network, as in "web.backend".
     pub name: String,
     /// The services on the network.
     pub services: Vec<ServiceRecord>,
@@ -99,13 +99,13 @@ pub struct NetworkRecords {
 pub struct ServiceRecord {
     /// The service's ID.
     pub id: String,
-    /// Name and aliases.
+    /// The service's name and aliases.
     pub names: Vec<String>,
     /// The virtual IP; `None` in dnsrr mode, where the name resolves to the tasks.
     pub vip: Option<IpAddr>,
 }
 
-/// The DNS record of a task or standalone container on a network. Each has one record per address.
+/// The DNS record for one address of a task or standalone container on a network.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TaskRecord {
     /// The task's or container's ID.
@@ -118,7 +118,7 @@ pub struct TaskRecord {
     pub addr: IpAddr,
     /// Additional DNS names of the endpoint.
     pub aliases: Vec<String>,
-    /// Whether responses for the service include this task.
+    /// Whether the task is ready for traffic, and so is included in DNS answers for its service.
     pub ready: bool,
 }
 

@@ -61,10 +61,10 @@ pub fn find_gateway(
     Ok(links)
 }
 
-/// Adopts the planned bridges that exist among `links`, and removes our other bridge networks. Then
-/// recreates those that were lost in a reboot or removed by another program.
+/// Takes over the configured bridges that exist in `links`, and removes swarm's other bridge
+/// networks. Then recreates the configured bridges that a reboot or another program removed.
 ///
-/// The inner error is that of the first bridge that failed, which does not stop the others.
+/// A bridge that fails does not stop the others. The inner `Result` holds the first such error.
 pub fn bridge_networks(
     bridges: &mut Bridges,
     host: &Host,
@@ -108,7 +108,7 @@ pub fn bridge_networks(
     Ok(result)
 }
 
-/// Returns the published ports in the kernel that lead to one of `addrs`.
+/// Returns the nftables entries of the published ports that are DNATed to one of `addrs`.
 pub fn ports_to(host: &Host, addrs: &BTreeSet<Ipv4Addr>) -> Result<Vec<Element>, NetworkError> {
     let mut found = Vec::new();
     for map in [PORTS, PORTS_AT] {
@@ -164,7 +164,7 @@ pub fn leases(bridges: &mut Bridges, adopted: BridgeUser<'_>) -> Result<(), Netw
     Ok(())
 }
 
-/// Removes the veth interfaces whose name starts with `prefix` and that belong to no lease.
+/// Removes the veth interfaces whose name starts with `prefix` and that no known sandbox uses.
 pub fn remove_orphans(
     bridges: &Bridges,
     host: &Host,

@@ -55,9 +55,10 @@ pub struct Bridge {
     /// The interface index; 0 while the interface is missing.
     pub index: u32,
     pub leases: BTreeMap<Owner, Lease>,
-    /// Addresses of tasks from a previous process, reserved until `reconcile` adopts those tasks.
+    /// Addresses of tasks that were running before `swarmd` restarted. They are not allocated to
+    /// others before `reconcile` has taken over those tasks.
     pub reserved: BTreeSet<Ipv4Addr>,
-    /// Offset in the range at which the search for a free address starts.
+    /// The offset in the bridge's IP range at which the next search for a free address starts.
     next: u32,
 }
 
@@ -108,7 +109,7 @@ impl Bridge {
         Ok(lease)
     }
 
-    /// Whether no address is still reserved for a task that has not been adopted yet.
+    /// Whether `reserved` is empty: no address is set aside for a task from before the restart.
     pub fn is_claimed(&self) -> bool {
         self.reserved.is_empty()
     }
@@ -234,13 +235,13 @@ pub fn create_bridge(host: &Host, plan: &BridgePlan) -> io::Result<u32> {
     made
 }
 
-/// Returns the (isolated, hairpin) flags of a bridge port. Even with `icc_disabled`, containers
-/// must reach their own and each other's published ports.
+/// Returns the (isolated, hairpin) flags of a bridge port. Even if inter-container traffic is
+/// disabled (`icc_disabled`), containers must reach their own and each other's published ports.
 ///
-/// With br_netfilter on, a packet to a published port is DNATed inside the bridge and goes from
-/// port to port (possibly the same one). The bridge must allow that, and nftables rules block other
-/// traffic. With br_netfilter off, such a packet is routed through the host, so bridge ports can be
-/// isolated. The br_netfilter setting is left unchanged because other programs rely on it.
+/// With br_netfilter on, a packet to a published port is DNATed inside the bridge and travels from
+/// one bridge port to another, or back to the same one. The flags must allow that, so nftables
+/// rules block the other traffic. With br_netfilter off, the host routes such a packet, so bridge
+/// ports can be isolated. We never change br_netfilter, because other programs rely on it.
 pub fn port_settings(host: &Host, icc_disabled: bool) -> io::Result<(bool, bool)> {
     let filtered = host.run(|| {
         let setting = netns::read_sysctl("bridge/bridge-nf-call-iptables");

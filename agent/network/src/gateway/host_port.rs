@@ -14,7 +14,7 @@ pub const PORTS: &str = "ports";
 /// The nftables map of ports published on a specific host address.
 pub const PORTS_AT: &str = "ports-at";
 
-/// A host port that is DNATed to a sandbox. The `holder` socket reserves the port.
+/// A host port that is DNATed to a sandbox. A bound socket (`holder`) keeps other programs off it.
 #[derive(Debug)]
 pub struct Binding {
     pub protocol: u8,
@@ -114,8 +114,8 @@ impl PublishedPort {
         })
     }
 
-    /// Returns the host address to bind; `None` = all. An explicit 0.0.0.0 overrides `otherwise`,
-    /// the bridge's default.
+    /// Returns the host address to bind, or `None` for all addresses. `otherwise` is the bridge's
+    /// default; it applies only if the port specifies no address, not even 0.0.0.0.
     pub fn host_address(&self, otherwise: Option<IpAddr>) -> Option<IpAddr> {
         let at = self.at.or(otherwise);
         at.filter(|at| !at.is_unspecified())

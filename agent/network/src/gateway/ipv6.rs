@@ -1,9 +1,9 @@
 //! IPv6 on the gateway bridge: egress and published ports for containers with IPv6.
 //!
-//! IPv6 is set up when the first such container starts. Addresses are derived from the IPv4 leases
-//! ([`GATEWAY_IPV6`]), so they need no allocation. Linux enables IPv6 forwarding only host-wide.
-//! If forwarding is off, this module enables it, keeps accepting router advertisements, and drops
-//! forwarded packets that are neither from nor for a container.
+//! IPv6 is set up when the first such container starts. A container's IPv6 address is derived from
+//! its IPv4 address ([`GATEWAY_IPV6`]), so it needs no allocation. Linux can enable IPv6 forwarding
+//! only for the whole host. If forwarding is off, this module enables it, keeps accepting router
+//! advertisements, and drops forwarded packets that are neither from nor for a container.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -40,8 +40,8 @@ struct Wanted {
     ports: Vec<(Vec<u8>, Value)>,
     /// The published ports of routed (not NATed) container addresses: (address, protocol, port).
     direct: Vec<(IpAddr, u8, u16)>,
-    /// `Some` if we enabled IPv6 forwarding, which is then limited to containers. Lists the host's
-    /// bridges, whose bridged traffic must still pass.
+    /// `Some` if swarm enabled IPv6 forwarding and must therefore drop non-container traffic. Holds
+    /// the names of the host's other bridges, whose bridged traffic is exempt.
     only_for_us: Option<Vec<String>>,
     vxlan_port: Option<u16>,
 }
@@ -51,13 +51,14 @@ struct Wanted {
 pub struct Ipv6Gateway {
     /// The containers with IPv6.
     users: BTreeMap<Owner, Ipv6Addrs>,
-    /// The file with the original values of the sysctls we changed. It exists while IPv6 is on.
+    /// The file with the original values of the sysctls we changed. It exists only while IPv6 is
+    /// enabled for containers.
     file: PathBuf,
     written: Option<(Wanted, Vec<Rule>)>,
 }
 
 impl Ipv6Gateway {
-    /// Creates the state. An existing `file` means that a previous process enabled IPv6.
+    /// Creates an empty state. If `file` exists, a previous `swarmd` process has enabled IPv6.
     pub fn new(file: PathBuf) -> Self {
         Self {
             users: BTreeMap::new(),
@@ -71,8 +72,8 @@ impl Ipv6Gateway {
         self.users.get(owner)
     }
 
-    /// Records a sandbox's addresses, or forgets the sandbox if there are none. Returns whether the
-    /// host needs a [`Self::sync`].
+    /// Records a sandbox's IPv6 addresses, or forgets the sandbox if `addrs` is empty. Returns
+    /// whether the caller must now call [`Self::sync`].
     pub fn set_user(&mut self, owner: &Owner, addrs: Ipv6Addrs) -> bool {
         if addrs.is_empty() {
             return self.users.remove(owner).is_some();
@@ -109,7 +110,7 @@ impl Ipv6Gateway {
         let wanted = self.wanted(gateway, only_for_us.then_some(&links));
         let look = || host.nft.rules(Family::V6.number(), TABLE);
         let found = look()?;
-        // Install the rules before enabling forwarding.
+        // Install the rules before enabling forwarding, or the host would be an open router.
         if self
             .written
             .as_ref()
@@ -248,7 +249,7 @@ impl Ipv6Gateway {
                 netns::sysctl(FORWARDING, &before)?;
             }
             for (path, before) in &changed {
-                // The interface may be gone.
+                // Ignore errors: the sysctl's interface may no longer exist.
                 let _ = netns::sysctl(path, before);
             }
             Ok(())
@@ -296,8 +297,9 @@ fn rules(bridge: &Bridge, wanted: &Wanted) -> Batch {
     batch
 }
 
-/// Adds a sandbox's IPv6 address and default route on `link`. `own` and `host` are the IPv4
-/// addresses on the gateway bridge; `source` is the routed address to use for outbound traffic.
+/// Adds a sandbox's IPv6 address and default route on `link`. They are derived from `own` and
+/// `host`, the IPv4 addresses of the sandbox and of the host on the gateway bridge. `source` is the
+/// sandbox's non-NATed IPv6 address for outbound traffic, if it has one.
 pub fn set_default_route(
     sandbox: &Netns,
     link: &str,

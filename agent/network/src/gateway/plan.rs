@@ -20,7 +20,7 @@ pub const FAMILY: Family = Family::V4;
 /// Maximum length of an interface name, in bytes.
 const LINK_MAX: usize = 15;
 
-/// Returns the pseudo network ID of the gateway bridge.
+/// Returns the placeholder network ID of the gateway bridge, which is not a user-visible network.
 pub fn gateway_id() -> NetworkId {
     GATEWAY.into()
 }
@@ -28,7 +28,7 @@ pub fn gateway_id() -> NetworkId {
 /// A sandbox's validated attachment to a host bridge.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BridgeAttachment {
-    /// The bridge.
+    /// The ID of the bridge network.
     pub network: NetworkId,
     /// The requested address; `None` allocates a free one.
     pub addr: Option<Ipv4Addr>,
@@ -36,7 +36,7 @@ pub struct BridgeAttachment {
     pub mac: Option<Mac>,
     /// The sandbox's DNS names on the bridge.
     pub names: Vec<String>,
-    /// The gateway priority; the bridge with the highest provides egress.
+    /// The gateway priority. The sandbox's default route uses the bridge with the highest value.
     pub priority: i32,
 }
 
@@ -56,7 +56,7 @@ impl BridgeAttachment {
 /// The validated configuration of a host bridge: a bridge network or the gateway bridge.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BridgePlan {
-    /// The network.
+    /// The network's ID.
     pub id: NetworkId,
     /// The network's name.
     pub name: String,
@@ -256,13 +256,13 @@ pub fn check_subnet(subnet: Ipv4Net, others: &[IpNet]) -> Result<(), NetworkErro
     }
 }
 
-/// Returns the gateway bridge's address: the first address of the first pool that overlaps none of
-/// `taken`.
+/// Picks the first of `pools` that overlaps no subnet in `taken`, and returns its first host
+/// address for the gateway bridge.
 pub fn gateway_addr(pools: &[Ipv4Net], taken: &[IpNet]) -> Result<Ipv4Net, NetworkError> {
     let is_free = |pool: &&Ipv4Net| !taken.iter().any(|other| overlap(&IpNet::V4(**pool), other));
     let pool = pools.iter().find(is_free).ok_or_else(|| {
         invalid(
-            "no subnet for the gateway bridge: every candidate subnet overlaps a route on this host".to_owned(),
+            "cannot choose a subnet for the gateway bridge: every candidate subnet overlaps a route on this host".to_owned(),
         )
     })?;
     let own = Ipv4Addr::from(u32::from(pool.network()) + 1);

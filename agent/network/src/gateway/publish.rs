@@ -20,7 +20,7 @@ pub type Element = (&'static str, (Vec<u8>, Value));
 #[derive(Debug, Default)]
 pub struct HostPorts {
     bindings: BTreeMap<Owner, Vec<Binding>>,
-    /// The ports of tasks from a previous process that have not been adopted yet.
+    /// Ports published before `swarmd` restarted, whose tasks it has not taken over yet.
     unclaimed: Vec<Element>,
 }
 
@@ -36,7 +36,7 @@ impl HostPorts {
         bound.chain(self.unclaimed.iter().cloned())
     }
 
-    /// Keeps the ports of tasks published until those tasks are adopted.
+    /// Keeps ports from before a `swarmd` restart published until their tasks are taken over.
     pub fn keep_unclaimed(&mut self, elements: Vec<Element>) {
         self.unclaimed.extend(elements);
     }
@@ -45,7 +45,7 @@ impl HostPorts {
         self.unclaimed.clear();
     }
 
-    /// Retries binding the published ports that have no reserving socket yet.
+    /// Retries binding a socket to each published port that has none, to reserve that port.
     pub fn reserve_missing(&mut self, host: &Host) {
         let without = self.bindings.values_mut().flatten();
         for binding in without.filter(|binding| binding.holder.is_none()) {
@@ -136,7 +136,7 @@ impl HostPorts {
                     program: program.ok().flatten().unwrap_or_default(),
                 }
             };
-            // Check our own bindings too: some have no socket, so `reserve` would not detect them.
+            // Check our own published ports too: `reserve` cannot detect those without a socket.
             let mut ours = self.bindings.values().flatten().chain(&bindings);
             if port.published != 0 && ours.any(|b| b.excludes(port.protocol, port.published, at)) {
                 return Err(taken());
@@ -182,7 +182,8 @@ impl HostPorts {
             batch.remove_elements(map, &[element]);
         }
         ignore_gone(host.nft.commit(batch)).map_err(failed_to("unpublish a port"))?;
-        // Delete UDP conntrack entries, or an active flow would never reach the port's next owner.
+        // Delete UDP conntrack entries, or an active flow would keep going to the removed sandbox
+        // after another sandbox publishes the port.
         let udp: Vec<IpAddr> = bindings
             .iter()
             .filter(|binding| i32::from(binding.protocol) == libc::IPPROTO_UDP)

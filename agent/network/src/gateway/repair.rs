@@ -1,4 +1,4 @@
-//! Restores the host's bridges and firewall openings after changes by other programs.
+//! Restores the host's bridges and firewall accept rules after changes by other programs.
 //!
 //! Other programs reload firewalls, remove interfaces and reset sysctls. These functions compare
 //! the kernel with the desired state, restore what is missing, and report firewalls that block
@@ -27,9 +27,9 @@ use crate::host::{Host, firewall, iptables_legacy};
 pub struct RepairReport {
     /// Descriptions of the objects that were restored.
     pub restored: Vec<String>,
-    /// The owners of sandboxes that have lost their veth pair to a bridge.
+    /// The tasks and containers whose veth pair to a bridge is missing.
     pub cut_off: BTreeSet<Owner>,
-    /// Problems that need an operator.
+    /// Descriptions of the problems that only an operator can fix.
     pub problems: Vec<String>,
 }
 
@@ -131,7 +131,7 @@ pub fn repair_ports(
     Ok(())
 }
 
-/// Reads our IPv4 table back from the kernel.
+/// Reads swarm's IPv4 nftables table from the kernel.
 pub fn read_rules(host: &Host) -> Result<Written, NetworkError> {
     let read = || -> io::Result<Written> {
         let elements = |set| host.nft.elements(FAMILY, set);

@@ -56,7 +56,8 @@ pub fn ipv4(
     batch
 }
 
-/// Returns a batch with a new table, and the chains and empty maps common to both address families.
+/// Returns a batch that creates swarm's table with the chains and empty maps that IPv4 and IPv6
+/// both need.
 pub fn table(family: Family) -> Batch {
     let hook = |kind, hook, priority| {
         Some(Hook {
@@ -108,8 +109,8 @@ pub fn of_bridge(batch: &mut Batch, bridge: &BridgePlan, net: IpNet, vxlan_port:
                 };
             });
         }
-        // Also block it as a source port, or conntrack would deliver other nodes' VXLAN packets to
-        // the container as replies.
+        // Also block the VXLAN port as a source port, or conntrack would deliver other nodes' VXLAN
+        // packets to the container as replies.
         batch.add_rule("translated", |rule| {
             rule.protocol(libc::IPPROTO_UDP as u8)
                 .source_port(port)
@@ -143,7 +144,7 @@ fn guard(batch: &mut Batch, bridge: &BridgePlan, net: IpNet) {
 fn separate(batch: &mut Batch, bridge: &BridgePlan) {
     let link = bridge.link.as_str();
     if bridge.icc_disabled {
-        // This rule matters only with br_netfilter on. With it off, the bridge ports are isolated.
+        // Block traffic between containers. Without br_netfilter, bridge port isolation does this.
         batch.add_rule("separate", |rule| {
             rule.arrives_by(link, true)
                 .leaves_by(link, true)
@@ -170,7 +171,7 @@ fn separate(batch: &mut Batch, bridge: &BridgePlan) {
     // Drop invalid packets: they would skip NAT and leave with the container's address.
     batch.add_rule("separate", |rule| {
         let rule = rule.arrives_by(link, true);
-        // Traffic within a bridge network is not NATed, so it is exempt.
+        // Exempt traffic within a bridge network from the drop, because it is not NATed.
         let rule = match bridge.is_gateway() {
             true => rule,
             false => rule.leaves_by(link, false),
@@ -191,7 +192,7 @@ fn leave(batch: &mut Batch, bridge: &BridgePlan, net: IpNet) {
     }
     batch.add_rule("leave", |rule| {
         let rule = rule.leaves_by(link, true);
-        // Like Docker, keep the host's source address on bridge networks unless it is loopback.
+        // As in Docker, bridge networks masquerade only the host's loopback source addresses.
         let rule = match bridge.is_gateway() {
             true => rule.is_local(false),
             false => rule.source_in(loopback),

@@ -96,7 +96,8 @@ impl GatewayState {
         self.bridges.get(bridge)?.leases.get(owner)
     }
 
-    /// Sets the MTU of the gateway bridge's future ports. Returns false if there is no such bridge.
+    /// Sets the MTU for veth pairs added to the gateway bridge later. Returns false if that bridge
+    /// does not exist.
     pub fn set_gateway_mtu(&mut self, mtu: u32) -> bool {
         self.bridges
             .get_mut(BRIDGE)
@@ -273,7 +274,7 @@ impl GatewayState {
         self.write_rules(host)
     }
 
-    /// Sets the VXLAN port, which containers are blocked from using.
+    /// Sets the VXLAN UDP port, and blocks containers from sending to or from it.
     pub fn set_vxlan_port(&mut self, host: &Host, port: u16) -> Result<(), NetworkError> {
         let changed = self.vxlan_port.replace(port) != Some(port);
         if changed && !self.bridges.is_empty() {
@@ -341,8 +342,8 @@ impl GatewayState {
             .collect()
     }
 
-    /// Adopts the gateway bridge and the addresses and ports of these task sandboxes from a
-    /// previous process. Removes the interfaces and ports of all other tasks.
+    /// After a restart, takes over the gateway bridge and the addresses and ports of the given task
+    /// sandboxes. Removes the interfaces and ports of all other tasks.
     pub fn adopt_tasks(
         &mut self,
         host: &Host,
@@ -356,8 +357,8 @@ impl GatewayState {
         self.claim(host, sandboxes, &links, TASK_VETH_PREFIX)
     }
 
-    /// Adopts bridge networks and standalone containers from a previous process, and removes the
-    /// unlisted ones. `tasks` are the addresses that task sandboxes use.
+    /// After a restart, takes over the given bridge networks and standalone containers, and removes
+    /// all others. `tasks` lists the IP addresses that tasks use.
     pub fn adopt_standalone(
         &mut self,
         host: &Host,
@@ -380,8 +381,8 @@ impl GatewayState {
             .and(each_bridge)
     }
 
-    /// Reads the leases and ports of these sandboxes back from the kernel, removes all other veth
-    /// interfaces with their `veth_prefix`, and rewrites the host's rules.
+    /// Reads the addresses and ports of the given sandboxes from the kernel, removes all other veth
+    /// interfaces whose name starts with `veth_prefix`, and rewrites the host's nftables rules.
     fn claim(
         &mut self,
         host: &Host,

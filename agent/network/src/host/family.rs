@@ -52,8 +52,8 @@ impl Family {
         self.pick(20, 40)
     }
 
-    /// Returns the 4-byte nftables register that follows an address loaded into register 1.
-    /// The 4-byte registers are numbered from 8.
+    /// Returns the number of the first free 4-byte nftables register after an address has been
+    /// loaded into register 1. The kernel numbers the 4-byte registers from 8.
     pub fn after_address(self) -> u32 {
         self.pick(9, 12)
     }

@@ -12,11 +12,11 @@ use swarm_proto::defaults::INGRESS_LINK as INGRESS;
 use super::family::Family;
 use super::netlink::{as_text, attribute, attributes};
 
-/// `NF_INET_FORWARD`
+/// The netfilter forward hook (`NF_INET_FORWARD`).
 const FORWARD: u32 = 2;
-/// `NFT_CT_STATUS`
+/// The nftables key of a connection's conntrack status (`NFT_CT_STATUS`).
 const CT_STATUS: u32 = 2;
-/// `IPS_DST_NAT`
+/// The conntrack status bit of a DNATed connection (`IPS_DST_NAT`).
 const IPS_DST_NAT: u32 = 1 << 5;
 /// The kernel's maximum nesting depth of chain jumps.
 const DEPTH: usize = 16;
@@ -54,7 +54,7 @@ pub enum Effect {
     Jumps(String),
     /// Accepts all DNATed packets, which include those for published ports.
     AllowsPublished,
-    /// Anything else.
+    /// Any other rule.
     Other,
 }
 
@@ -78,7 +78,8 @@ pub struct Rule {
 pub enum Verdict {
     /// No action is needed: the chain accepts our packets, or has a rule for our interface.
     Clear,
-    /// Add accept rules for these directions, before the rule with this handle (`None` = append).
+    /// Add accept rules for the listed directions, before the rule with the given nftables handle,
+    /// or at the end of the chain if it is `None`.
     Allow(Vec<Direction>, Option<u64>),
     /// The chain blocks our packets, and an operator must change it.
     Blocked,
@@ -123,7 +124,7 @@ pub fn judge(chain: &Chain, rules: &[Rule], link: &str) -> Verdict {
         return if missing.is_empty() {
             Verdict::Clear
         } else if own.iter().any(|rule| names(rule, link)) && missing.len() == 2 {
-            // A drop rule was inserted before our rules; treat that as intentional.
+            // Someone put a drop rule before our accept rules. Assume that was intentional.
             Verdict::Blocked
         } else {
             Verdict::Allow(missing, first_drop.map(|at| own[at].handle))
@@ -150,8 +151,8 @@ pub fn names(rule: &Rule, link: &str) -> bool {
     rule.names.iter().any(|(_, named)| named == link)
 }
 
-/// Returns true if a rule handles `link` before any unconditional drop, false if the drop comes
-/// first, and `None` if the chain has neither.
+/// Returns true if a rule for the interface `link` precedes every unconditional drop, false if such
+/// a drop comes first, and `None` if the chain has neither.
 fn handles_link(
     rules: &[&Rule],
     link: &str,
@@ -160,7 +161,7 @@ fn handles_link(
 ) -> Option<bool> {
     rules.iter().find_map(|rule| match &rule.effect {
         _ if names(rule, link) => Some(true),
-        // Only DNATed connections (requests and their responses) cross the ingress interface.
+        // The ingress interface carries only DNATed connections, so this rule covers its traffic.
         Effect::AllowsPublished if link == INGRESS => Some(true),
         Effect::Drops => Some(false),
         Effect::Jumps(chain) if depth > 0 => {
@@ -229,7 +230,7 @@ pub(crate) fn parse_rule(payload: &[u8]) -> Option<Rule> {
         let data = attribute(expression, 2).unwrap_or_default();
         match kind.as_str() {
             "counter" | "log" => {}
-            // iptables stores comments as a match.
+            // Ignore iptables comments, which are encoded as match expressions.
             "match" if attribute(data, 1).map(as_text).as_deref() == Some("comment") => {}
             "meta" => {
                 conditions += 1;
@@ -260,7 +261,7 @@ pub(crate) fn parse_rule(payload: &[u8]) -> Option<Rule> {
                 rule.allows = code == Some(libc::NF_ACCEPT);
                 rule.effect = match code {
                     Some(libc::NF_DROP) => Effect::Drops,
-                    // `NFT_JUMP`, `NFT_GOTO`
+                    // The verdict codes `NFT_JUMP` and `NFT_GOTO`.
                     Some(-3 | -4) => {
                         let chain = verdict.and_then(|verdict| attribute(verdict, 2));
                         Effect::Jumps(as_text(chain.unwrap_or_default()))

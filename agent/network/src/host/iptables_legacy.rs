@@ -67,8 +67,8 @@ fn number(bytes: &[u8], at: usize) -> Option<u32> {
     Some(u32::from_ne_bytes(bytes.get(at..at + 4)?.try_into().ok()?))
 }
 
-/// Scans the `FORWARD` chain up to its first unconditional drop or its policy. Returns whether
-/// that drop applies to `link`; `None` if the table is malformed.
+/// Returns whether packets of the interface `link` reach an unconditional drop or a drop policy in
+/// the `FORWARD` chain. Returns `None` if the table is malformed.
 fn blocks(info: &[u8], entries: &[u8], link: &str) -> Option<bool> {
     const FORWARD: usize = 2;
     let wanted = [link.as_bytes(), &[0]].concat();

@@ -1,5 +1,5 @@
 //! A minimal netlink transport for the families that `rtnetlink` does not cover: nftables,
-//! conntrack, `sock_diag` and WireGuard. The error helpers also serve [`super::route`].
+//! conntrack, `sock_diag` and WireGuard. [`super::route`] also uses its error helpers.
 
 mod error;
 mod message;

@@ -16,7 +16,7 @@ use nix::sched::{CloneFlags, setns, unshare};
 use super::nft::Nft;
 use super::route::Route;
 
-/// Runs `inside` on a new thread in `netns` (`None` = the namespace of this process).
+/// Runs the closure `inside` on a new thread in `netns` (`None` = this process's namespace).
 pub fn run_in<T: Send>(
     netns: Option<BorrowedFd<'_>>,
     inside: impl FnOnce() -> io::Result<T> + Send,

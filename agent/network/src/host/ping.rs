@@ -14,9 +14,9 @@ use super::family::Family;
 /// The minimum IPv4 MTU in bytes: a packet of this size fits every working path.
 pub const SMALL: u32 = 68;
 
-/// Sends all probes (address, size including the IP header) unfragmented from the calling thread's
-/// namespace. Returns each round-trip time, or `None` if no reply came within `limit`. Takes at
-/// most 65,536 probes, all of one address family.
+/// Sends one unfragmented ping per probe from the calling thread's namespace. A probe is an address
+/// and a packet size that includes the IP header. Returns each round-trip time, or `None` if no
+/// reply came within `limit`. Accepts at most 65,536 probes, all of one address family.
 pub fn ping(probes: &[(IpAddr, u32)], limit: Duration) -> io::Result<Vec<Option<Duration>>> {
     let Some(family) = probes.first().map(|(addr, _)| Family::of(*addr)) else {
         return Ok(Vec::new());

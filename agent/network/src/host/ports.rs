@@ -13,12 +13,12 @@ use swarm_proto::v1::{PortProtocol, TakenPort};
 use super::Host;
 use super::sockets::{self, SocketInfo};
 
-/// Maximum number of ports in use that a node reports.
+/// Maximum number of other programs' listening ports that a node reports to the managers.
 const TAKEN_MAX: usize = 256;
 
 /// Reserves a port (0 = any free one) on the host address `at` (`None` = all addresses). Returns
-/// the socket and the port number. If only orphaned connections (such as TIME_WAIT) block the bind,
-/// the port counts as reserved without a socket, and the caller retries later.
+/// the socket and the port number. If only connections that no process owns (such as TIME_WAIT)
+/// block the bind, succeeds without a socket, and the caller must retry later to get one.
 ///
 /// # Errors
 /// Fails with `EADDRINUSE` if a process uses the port, and with `EADDRNOTAVAIL` if the host does

@@ -1,5 +1,5 @@
-//! The host's IPv4 forwarding sysctls: enables them per interface for containers, and restores
-//! them.
+//! Enables IPv4 forwarding per host interface for container traffic, and restores the original
+//! sysctls afterwards.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -32,13 +32,13 @@ pub struct HostSettings {
     router: bool,
     /// Interfaces on which we enabled forwarding.
     opened: BTreeSet<String>,
-    /// The bridges among `opened`, such as those of virtual machines.
+    /// The interfaces in `opened` that are bridges, such as those of virtual machines.
     bridges: BTreeSet<String>,
     pub(crate) written: Option<Written>,
 }
 
 impl HostSettings {
-    /// Returns the elements of the [`OPENED`] set.
+    /// Returns the interfaces on which we enabled forwarding, as elements of the [`OPENED`] set.
     pub fn opened(&self) -> Vec<(Vec<u8>, Value)> {
         let names = self.opened.iter();
         names
@@ -52,9 +52,9 @@ impl HostSettings {
         self.bridges.iter().map(String::as_str)
     }
 
-    /// Recovers the interfaces on which a previous process enabled forwarding. If our nftables
-    /// table is gone, assumes that this includes every interface with forwarding on, unless
-    /// `ip_forward` is enabled. `ours` names our bridges.
+    /// Reads from our nftables table the interfaces on which a previous `swarmd` process enabled
+    /// forwarding. If the table is gone, takes every interface that has forwarding on, except
+    /// swarm's own bridges, which `ours` lists.
     pub fn adopt(&mut self, host: &Host, ours: &[String]) -> io::Result<()> {
         let known = host.nft.chains()?.iter().any(|chain| chain.table == TABLE);
         self.opened = if known {
@@ -77,9 +77,9 @@ impl HostSettings {
         Ok(())
     }
 
-    /// Enables forwarding on each interface where container traffic can arrive. Leaves `ip_forward`
-    /// alone, because it would make the host a general router. `ours` names our bridges. Returns
-    /// true if the set of interfaces changed.
+    /// Enables forwarding on each interface where container traffic can arrive. Does not set
+    /// `ip_forward`, which would make the host a general router. `ours` lists swarm's own bridges.
+    /// Returns true if the set of forwarding interfaces changed.
     pub(crate) fn open(
         &mut self,
         host: &Host,

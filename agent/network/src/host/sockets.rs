@@ -214,9 +214,9 @@ impl Connections {
         self.0.iter().filter(|socket| socket.is_inbound(ports))
     }
 
-    /// Returns, for each inbound connection in use, the minimum time until it becomes idle; zero if
-    /// that can happen at any moment. A connection is idle if it has no request in progress and has
-    /// carried no data for the duration `idle`.
+    /// Returns, for each busy inbound connection to `ports`, the minimum time until it becomes
+    /// idle; zero if that can happen at any moment. A connection is idle if it has no request in
+    /// progress and has carried no data for the duration `idle`.
     pub fn in_use(&self, ports: &BTreeSet<u16>, idle: Duration) -> Vec<Duration> {
         let remaining = |socket: &SocketInfo| {
             if !socket.is_open() {
@@ -228,9 +228,9 @@ impl Connections {
         self.inbound(ports).filter_map(remaining).collect()
     }
 
-    /// Whether closing an inbound connection could lose a request. That is so if a request is in
-    /// progress, or if a client that was active within `pause` may send another. A client whose
-    /// response is still unsent is waiting for it, and does not count.
+    /// Whether closing an inbound connection could lose a request: a request is in progress, or a
+    /// client was active within `pause` and may send another. A client whose response is queued but
+    /// unsent does not count, because it sends nothing until that response arrives.
     pub fn expect_requests(&self, ports: &BTreeSet<u16>, pause: Duration) -> bool {
         let mut open = self.inbound(ports).filter(|socket| socket.is_open());
         open.any(|socket| socket.unanswered || (!socket.unsent && socket.idle < pause))

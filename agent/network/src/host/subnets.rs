@@ -17,7 +17,8 @@ impl HostSubnets {
         Route::open().map(Self)
     }
 
-    /// Returns the subnets of all routes and addresses, except on swarm's own interfaces. Blocks.
+    /// Returns the subnets of all routes and addresses, except on swarm's own interfaces. This call
+    /// blocks the thread.
     pub fn read(&self) -> io::Result<BTreeSet<IpNet>> {
         let mut found = self.0.unicast_routes()?;
         found.extend(self.0.connected_subnets()?);

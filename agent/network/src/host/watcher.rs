@@ -22,7 +22,7 @@ const ROUTING: [MulticastGroup; 7] = [
     MulticastGroup::Ipv6Ifaddr,
     MulticastGroup::Ipv6Netconf,
 ];
-/// `NFNLGRP_NFTABLES`
+/// The netlink multicast group for nftables changes (`NFNLGRP_NFTABLES`).
 const PACKET_RULES: [u32; 1] = [7];
 
 /// Subscriptions to rtnetlink, nftables and mount table notifications.

@@ -37,7 +37,7 @@ pub struct IngressEndpoint {
     taken: BTreeMap<Port, String>,
     /// The index of the ingress interface.
     link: u32,
-    /// The tasks that have a neighbour entry on that interface.
+    /// The task addresses that have a neighbour entry on the ingress interface.
     known: BTreeSet<IpAddr>,
     mtu: u32,
     /// A snapshot of our nftables rules, to detect changes. `None` means they must be rewritten.
@@ -50,7 +50,7 @@ impl IngressEndpoint {
         self.network.as_ref()
     }
 
-    /// Connects the host to the ingress network's overlay, and publishes the plan's ports.
+    /// Connects the host to the ingress overlay network, and publishes the ports listed in `plan`.
     pub fn attach(
         &mut self,
         host: &Host,
@@ -84,7 +84,7 @@ impl IngressEndpoint {
         self.sync_neighbours(host, link.index, &plan.tasks)
     }
 
-    /// Drops the plan, so that [`Self::repair`] does not restore rules that are being removed.
+    /// Clears the desired state, so that [`Self::repair`] does not restore rules during removal.
     pub fn stop_repairing(&mut self) {
         self.plan = None;
     }
@@ -134,7 +134,8 @@ impl IngressEndpoint {
         self.taken.iter().map(sentence).collect()
     }
 
-    /// Reserves the plan's ports and releases the others. Any change marks the rules as outdated.
+    /// Binds the ports that must be published and releases the others. If that changes anything,
+    /// marks the nftables rules for rewriting.
     fn take_ports(&mut self, host: &Host) -> Result<(), NetworkError> {
         let wanted = self.plan.as_ref().map(|plan| plan.ports.keys().copied());
         let wanted: BTreeSet<Port> = wanted.into_iter().flatten().collect();
@@ -154,7 +155,7 @@ impl IngressEndpoint {
                     let program = program.unwrap_or_else(|| "another program".to_owned());
                     self.taken.insert(port, program);
                 }
-                // This node does not currently have the address.
+                // The host does not have the port's IP address at the moment, so skip the port.
                 Err(error) if error.raw_os_error() == Some(libc::EADDRNOTAVAIL) => {
                     self.held.remove(&port);
                 }
@@ -226,7 +227,7 @@ impl IngressEndpoint {
         let link = host.route.link(LINK);
         let configured = link.and_then(|link| match link {
             Some(link) => configure_interface(host, link.index, plan),
-            // `Ingress::repair_interface` recreates the whole veth pair.
+            // The interface is missing. `Ingress::repair_interface` recreates the veth pair.
             None => Ok(()),
         });
         configured.map_err(failed_to("repair the ingress interface and its routes"))?;
@@ -245,7 +246,7 @@ impl IngressEndpoint {
 }
 
 fn remove_rules(host: &Host, family: Family) -> io::Result<()> {
-    // Listing the chains is much faster than committing a no-op batch.
+    // Check whether the table exists first: that is much faster than committing a no-op batch.
     if !host
         .nft
         .chains()?

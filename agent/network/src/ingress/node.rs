@@ -79,8 +79,8 @@ impl Ingress {
         })
     }
 
-    /// Adopts the node's ingress endpoint from a previous process, or removes it if `wanted` is
-    /// `None`.
+    /// After a restart, takes over the node's existing ingress interface. `wanted` is the ingress
+    /// network that the node should be on; if it is `None`, the interface is removed.
     pub fn adopt(&self, wanted: Option<NetworkId>) -> Result<(), NetworkError> {
         if let Some(attached) = self.network() {
             if wanted.is_some() {
@@ -111,8 +111,8 @@ impl Ingress {
         Ok(())
     }
 
-    /// Attaches the node to the ingress network if an earlier attempt failed or another program
-    /// removed the interface. Returns true in the latter case.
+    /// Attaches the node to the ingress network if an earlier attempt failed or the interface is
+    /// missing. Returns true if another program had removed the interface.
     pub fn repair_interface(&self) -> Result<bool, NetworkError> {
         let Some(view) = self.tables.all().into_iter().find(|view| view.is_ingress()) else {
             return Ok(false);

@@ -69,8 +69,8 @@ impl Plan {
     }
 }
 
-/// The conntrack entries that a change of plan makes stale. If they stayed, a UDP flow would stick
-/// to a withdrawn task, and connections to a removed task would hang.
+/// Selects the conntrack entries to delete after the ingress backends change. Otherwise UDP flows
+/// would stay with a task that is no longer a backend, and connections to removed tasks would hang.
 #[derive(Debug, PartialEq, Eq)]
 pub struct StaleFlows {
     /// The ports that got their first backend.
@@ -90,12 +90,12 @@ impl StaleFlows {
         }
     }
 
-    /// Whether any task was withdrawn or removed.
+    /// Whether any task was removed or has stopped receiving new connections.
     pub fn has_tasks(&self) -> bool {
         !self.withdrawn.is_empty() || !self.gone.is_empty()
     }
 
-    /// Whether a flow to `task` is stale. TCP connections to a draining task stay.
+    /// Whether a flow to `task` must be deleted. TCP connections to a draining task are kept.
     pub fn contains(&self, protocol: u8, task: IpAddr) -> bool {
         self.gone.contains(&task)
             || (i32::from(protocol) != libc::IPPROTO_TCP && self.withdrawn.contains(&task))
@@ -153,7 +153,7 @@ pub fn plan(view: &NetworkView, here: IpAddr) -> Option<Plan> {
             let number = |port: u32| u16::try_from(port).ok().filter(|port| *port > 0);
             let at = match config.address.strip_prefix("node.labels.") {
                 _ if config.address.is_empty() => Some(None),
-                // A node without the label does not publish the port.
+                // The host address is read from a node label. Without the label, skip the port.
                 Some(key) => own.addresses.get(key).map(|at| at.parse().ok()),
                 None => Some(config.address.parse().ok()),
             };

@@ -27,7 +27,8 @@ const INPUT: u32 = libc::NF_INET_LOCAL_IN as u32;
 const OUTPUT: u32 = libc::NF_INET_LOCAL_OUT as u32;
 const POSTROUTING: u32 = libc::NF_INET_POST_ROUTING as u32;
 
-/// Returns a batch that replaces the node's ingress table. Only `open` ports are published.
+/// Returns a batch that replaces the node's ingress nftables table. Publishes only the ports for
+/// which `open` returns true.
 pub fn table(family: Family, plan: &Plan, mtu: u32, open: impl Fn(&Port) -> bool) -> Batch {
     let mut batch = Batch::of(family, INGRESS_TABLE);
     batch.replace_table();
@@ -82,7 +83,7 @@ fn add_ports(batch: &mut Batch, family: Family, plan: &Plan, open: impl Fn(&Port
     }
 }
 
-/// Adds the chains that pass connections to tasks and their responses back.
+/// Adds the chains that forward connections to tasks and return the responses to clients.
 fn add_forwarding(batch: &mut Batch, family: Family, plan: &Plan, mtu: u32) {
     for (chain, number) in [("publish", PREROUTING), ("publish-local", OUTPUT)] {
         batch.add_chain(chain, hook("nat", number, -100));

@@ -60,7 +60,8 @@ pub fn connect(
     route.filter(link.index, false, program.as_fd())?;
     route.add_onlink_default_route(link.index, next_hop, Some(TABLE))?;
     if !has_gateway {
-        // The kernel reroutes a marked response only if the first route lookup has succeeded.
+        // Add a fallback default route. Without one, a response would fail its first route lookup,
+        // before nftables can mark it for the ingress routing table.
         route.add_onlink_default_route(link.index, next_hop, None)?;
     }
     route.add_routing_rule(RoutingRule {
@@ -81,7 +82,7 @@ fn mac_from_mark_program() -> Vec<u64> {
     const STORE_BYTES: i32 = 9;
     const GO_ON: i32 = -1;
     vec![
-        // r2 = the mark
+        // Load the packet mark into r2.
         instruction(0x61, 2, PACKET, MARK_OF_PACKET, 0),
         // An unmarked packet is not a response to a client: jump to the exit.
         instruction(0x15, 2, 0, 7, 0),
@@ -99,8 +100,8 @@ fn mac_from_mark_program() -> Vec<u64> {
 }
 
 /// Returns a batch that replaces the nftables ingress table of a task with published ports.
-/// `gateway` is the task's address on the gateway bridge. Requests are DNATed to it, because a
-/// socket bound to the wildcard address responds from that address.
+/// `gateway` is the task's address on the gateway bridge. A socket bound to the wildcard address
+/// responds from that address, so requests are DNATed to it to make the responses match.
 pub fn rules(
     family: Family,
     subnet: IpNet,

@@ -12,15 +12,15 @@ use crate::host::ping::SMALL;
 const PROBE_EVERY_ROUNDS: u32 = 3;
 /// Consecutive rounds without a reply after which a path counts as broken.
 const BROKEN_AFTER_ROUNDS: u32 = 4;
-/// Probe sizes per search round. [`ROUNDS`] rounds find any MTU up to 4096 exactly.
+/// Packet sizes tried per round of the MTU search. [`ROUNDS`] rounds find any MTU up to 4096.
 const SIZES: u32 = 16;
 const ROUNDS: u32 = 3;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Search {
-    /// The largest size that has passed.
+    /// The largest packet size that got a reply.
     best: u32,
-    /// The width of the range above `best` that contains the MTU.
+    /// The size of the remaining search range: the MTU is between `best` and `best + span`.
     span: u32,
     rounds: u32,
 }
@@ -44,7 +44,7 @@ impl Path {
         self.failed_rounds >= BROKEN_AFTER_ROUNDS
     }
 
-    /// Whether the path needs more rounds for a result.
+    /// Whether reachability or MTU is still unknown, so that more probe rounds are needed.
     pub fn is_undecided(&self) -> bool {
         !self.is_broken() && (self.search.is_some() || self.mtu.is_none())
     }
@@ -61,7 +61,7 @@ impl Path {
             Some(_) if self.is_broken() => vec![SMALL, known],
             Some(Search { best, span, .. }) => {
                 let steps = (0..=SIZES).map(|step| (best + step * span.div_ceil(SIZES)).min(full));
-                // Repeat the known MTU, so that packet loss is not mistaken for a lower MTU.
+                // Probe the known MTU three times, so packet loss is not taken for a lower MTU.
                 steps.chain([known; 3]).collect()
             }
             None if self.idle_rounds > 0 => Vec::new(),

@@ -11,7 +11,7 @@ use crate::NetworkView;
 use crate::tunnel::Key;
 use crate::underlay::Underlay;
 
-/// Another node.
+/// Another node that shares a network with this node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Peer {
     pub id: String,
@@ -23,15 +23,15 @@ pub struct Peer {
     pub endpoints: Vec<SocketAddr>,
 }
 
-/// A network's peers by mesh address. The flag is true if the peer has created the network in its
-/// kernel, and so is expected to reply to probes.
+/// The other nodes on a network, by the address at which they are pinged. The flag is true if the
+/// node has created the network in its kernel, and so is expected to reply.
 type NetworkPeers = BTreeMap<Ipv4Addr, (Peer, bool)>;
 
 /// The deduplicated peers of several networks.
 #[derive(Debug, Default)]
 pub struct Peers {
     networks: BTreeMap<NetworkId, NetworkPeers>,
-    /// All peers and their probe state, by mesh address.
+    /// All peer nodes and their probe state, by the address at which they are pinged.
     pub all: BTreeMap<Ipv4Addr, (Peer, Path)>,
 }
 
@@ -60,7 +60,7 @@ fn named(view: &NetworkView, port: u16) -> NetworkPeers {
 }
 
 impl Peers {
-    /// Updates the peers from a network's table. Returns this node's own entry in it.
+    /// Updates the peer nodes from a network's endpoints. Returns the entry for this node, if any.
     pub fn set(&mut self, view: &NetworkView, underlay: Underlay) -> Option<Peer> {
         let mut new = named(view, tunnel_port(underlay.port));
         let own = new.remove(&underlay.mesh).map(|(own, _)| own);
@@ -118,8 +118,8 @@ impl Peers {
         all.filter(|(addr, ..)| self.shared(*addr).next().is_some())
     }
 
-    /// Returns the lowest path MTU of each network whose paths are all measured; `u32::MAX` if no
-    /// path MTU is below `full`.
+    /// Returns the lowest path MTU of each network whose paths are all measured. The value is
+    /// `u32::MAX` if every path carries `full`, the largest size of this node's own interface.
     pub fn mtus(&self, full: u32) -> impl Iterator<Item = (NetworkId, u32)> {
         self.networks.iter().filter_map(move |(id, named)| {
             let paths = named

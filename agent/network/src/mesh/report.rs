@@ -35,7 +35,7 @@ fn measured(hostname: &str, path: &Path, full: u32) -> Vec<Hop> {
     ]
 }
 
-/// Reports a VXLAN path. `lookup_route` returns the host's interface and next hop for the peer.
+/// Describes the VXLAN path to a node. `lookup_route` returns the host's interface and next hop.
 pub fn plain(
     peer: &Peer,
     path: &Path,
@@ -53,8 +53,8 @@ pub fn plain(
     vec![match lookup_route() {
         _ if vtep.is_ipv4() != addr.is_ipv4() => HopKind::Path.broken(
             format!(
-                "{hostname} has the data-path address {vtep}, but this node's {addr} is of the other \
-                 address family"
+                "{hostname} has the data-path address {vtep}, but this node's {addr} uses a \
+                 different IP version"
             ),
             "rejoin one of the two nodes with another --data-path-addr",
         ),
@@ -83,7 +83,7 @@ pub fn plain(
     }]
 }
 
-/// Reports a WireGuard path.
+/// Describes the WireGuard path to a node.
 pub fn encrypted(
     peer: &Peer,
     path: &Path,
@@ -102,8 +102,8 @@ pub fn encrypted(
         (None, true) => {
             let tried: Vec<String> = peer.endpoints.iter().map(ToString::to_string).collect();
             let text = format!(
-                "no WireGuard handshake with {hostname} at UDP {}: its tasks get no requests from \
-                 here",
+                "no WireGuard handshake with {hostname} at UDP {}: this node sends no \
+                 requests to that node's tasks",
                 tried.join(" or ")
             );
             vec![HopKind::Encryption.broken(text, advice)]

@@ -1,4 +1,5 @@
-//! The namespaces, peers and probe rounds of the plain and the encrypted mesh.
+//! The network namespaces from which other nodes are pinged ("meshes"): one for plain VXLAN and one
+//! for WireGuard.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -25,18 +26,18 @@ use crate::timing::PROBE_TIMEOUT;
 use crate::tunnel::{Tunnel, Wanted};
 use crate::underlay::Underlay;
 
-/// The VXLAN interface of the plain mesh.
+/// The name of the VXLAN interface that carries the unencrypted pings to other nodes.
 const PROBES: &str = "swarm-probes";
 /// Maximum probes per round. If many paths fail at once, some wait for the next round.
 const ROUND_MAX: usize = 2048;
 
-/// The namespace and the peers of one mesh.
+/// A network namespace for pinging other nodes, and the nodes to ping.
 #[derive(Debug)]
 struct Mesh {
     file: PathBuf,
     netns: Option<Netns>,
     peers: Peers,
-    /// The error of the last attempt to build the mesh.
+    /// The error of the last attempt to set up the namespace.
     last_error: Option<String>,
 }
 
@@ -56,7 +57,7 @@ impl Mesh {
             Some(netns) => netns,
             None => Netns::create(&self.file, |_| {
                 netns::forbid_ipv6();
-                // Forwarding is inherited from the host. Peers must not route through this node.
+                // A new namespace inherits `ip_forward`. Disable it, so peers cannot route here.
                 netns::sysctl("ipv4/ip_forward", "0")
             })?,
         };
@@ -74,28 +75,28 @@ impl Mesh {
     }
 }
 
-/// The plain and the encrypted mesh.
+/// The state of the pings to other nodes, over plain VXLAN and over WireGuard.
 #[derive(Debug)]
 pub struct MeshState {
-    /// Dedicated netlink sockets in the host's namespace, so that mesh updates block no other work.
+    /// Separate netlink sockets in the host's namespace, so that no shared lock is needed.
     host: Host,
     plain: Mesh,
     encrypted: Mesh,
     pub tunnel: Tunnel,
     /// The highest `key_generation` of any encrypted network. An increase triggers a key rotation.
     generation: u64,
-    /// Networks from a previous process whose endpoint tables have not been received yet. No peer
-    /// is removed until this set is empty.
+    /// Networks from before a `swarmd` restart whose endpoints the managers have not resent yet. No
+    /// peer node is removed until this set is empty.
     pub adopted: BTreeSet<NetworkId>,
     /// Whether `adopted` is complete, because `reconcile` has run.
     pub reconciled: bool,
 }
 
-/// The probes of one mesh in one round.
+/// One round of pings to other nodes, over either plain VXLAN or WireGuard.
 pub struct Round {
     encrypted: bool,
     netns: OwnedFd,
-    /// The largest container packet in bytes; `more` is the overhead that a probe adds to it.
+    /// `full` is the largest container packet and `more` is the padding added to a probe, in bytes.
     full: u32,
     more: u32,
     /// The probe sizes for each node.
@@ -121,7 +122,7 @@ impl Round {
 }
 
 impl MeshState {
-    /// Adopts the meshes in `dir`, which must be accessible only to root.
+    /// Opens the probe and WireGuard namespaces in `dir`, which must be accessible only to root.
     pub fn open(dir: &Path, host: Host, exe: PathBuf) -> io::Result<Self> {
         Ok(Self {
             host,
@@ -182,7 +183,7 @@ impl MeshState {
         self.tidy()
     }
 
-    /// Removes a mesh that no network needs.
+    /// Removes the probe and WireGuard namespaces if no network needs them.
     pub fn tidy(&mut self) -> io::Result<()> {
         if !self.reconciled || !self.adopted.is_empty() {
             return Ok(());
@@ -240,7 +241,7 @@ impl MeshState {
         }
         self.plain.build(|netns, peers| {
             let route = &netns.route;
-            // Network VNIs are allocated upwards from the low end, so the highest one is free.
+            // Use the highest VNI: it is free because networks get their VNIs in ascending order.
             let vxlan = Vxlan {
                 vni: VNI_MAX,
                 local: underlay.addr,
@@ -286,7 +287,7 @@ impl MeshState {
         })
     }
 
-    /// Returns the mesh addresses of the nodes with no WireGuard handshake yet.
+    /// Returns the in-tunnel addresses of the nodes with no WireGuard handshake yet.
     pub fn without_handshake(&self) -> BTreeSet<String> {
         let all = self.encrypted.peers.all.keys();
         all.filter(|addr| self.tunnel.dialer.last_endpoint(**addr).is_none())
@@ -302,10 +303,11 @@ impl MeshState {
             .any(|(addr, ..)| self.tunnel.dialer.awaits(addr, Instant::now()))
     }
 
-    /// Plans one probe round per mesh. With `probe_now`, probes every node even if it is not due.
+    /// Prepares the next pings over VXLAN and over WireGuard. If `probe_now` is true, includes the
+    /// nodes whose next ping is not due yet.
     pub fn begin_round(&mut self, underlay: Underlay, probe_now: bool) -> io::Result<Vec<Round>> {
         self.tidy()?;
-        // Ignore errors here: `hops` reports them.
+        // Ignore the error here: it is stored, and `Self::hops` reports it.
         let _ = self.sync_plain(underlay);
         let mut rounds = Vec::new();
         for (encrypted, mesh) in [(false, &mut self.plain), (true, &mut self.encrypted)] {
@@ -368,7 +370,7 @@ impl MeshState {
         }
     }
 
-    /// Whether some path needs more rounds for a result.
+    /// Whether a path's reachability or MTU is still unknown, so that more probes are needed.
     pub fn is_undecided(&self) -> bool {
         self.plain
             .peers

@@ -11,7 +11,7 @@ use crate::underlay::Underlay;
 /// The validated parameters of a network's devices.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct OverlayConfig {
-    /// The network.
+    /// The network's ID.
     pub id: NetworkId,
     /// The VNIs, each of which gets a VXLAN device.
     pub vnis: Vec<u32>,
@@ -38,14 +38,17 @@ impl OverlayConfig {
             segments.push((state.vni, subnet.addr().is_ipv6()));
         }
         if segments.is_empty() {
-            return Err(wrong("no subnet is allocated".to_owned()));
+            return Err(wrong(
+                "the managers have not allocated a subnet to it".to_owned(),
+            ));
         }
         let ipv6 = segments.iter().any(|(_, ipv6)| *ipv6);
-        // Both addresses of a dual-stack endpoint use the VXLAN device of its primary address.
+        // Create VXLAN devices for one family only: a dual-stack endpoint sends both IPv4 and IPv6
+        // through the device of its primary address.
         let first = segments.iter().map(|(_, ipv6)| *ipv6).min();
         segments.retain(|(_, ipv6)| Some(*ipv6) == first && network.kind() == Driver::Overlay);
         let mtu = match (network.mtu, network.kind()) {
-            // If the IPv6 minimum MTU does not fit, the outer packets are fragmented.
+            // Never go below the IPv6 minimum MTU, even if the VXLAN packets must be fragmented.
             (0, Driver::Overlay) if ipv6 => underlay.of(network).max_payload().max(IPV6_MTU_MIN),
             (0, Driver::Overlay) => underlay.of(network).max_payload(),
             (0, _) => underlay.mtu,

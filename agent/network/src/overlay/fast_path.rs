@@ -5,7 +5,7 @@
 //!
 //! Their eBPF map mirrors the bridge's FDB. Frames for unknown destinations fall back to the
 //! bridge, so a missing entry only costs speed. On a kernel without eBPF, all frames use the
-//! bridge, but network policies cannot be enabled.
+//! bridge, and network policies cannot be enabled.
 
 use std::collections::HashMap;
 use std::io;
@@ -19,7 +19,7 @@ use swarm_sys::bpf::{CLASSIFIER, Map, Register, instruction};
 use crate::host::family::octets;
 use crate::host::route::{Mac, Route};
 
-/// Capacity of the map. The kernel preallocates 16 bytes per entry.
+/// Capacity of the eBPF map from MAC address to port. The kernel preallocates 16 bytes per entry.
 const ENTRIES_MAX: u32 = 8192;
 
 /// Whether to use `bpf_redirect_peer`. Before Linux 6.7 it bypasses the container's interface
@@ -32,7 +32,7 @@ static USE_REDIRECT_PEER: LazyLock<bool> = LazyLock::new(|| {
         .ge([6, 7])
 });
 
-/// The fast path of one network.
+/// The eBPF forwarding state of one overlay network, which lets frames bypass its bridge.
 #[derive(Debug)]
 pub struct FastPath {
     map: Option<Map>,
@@ -51,7 +51,7 @@ impl FastPath {
         }
     }
 
-    /// Maps `mac` to `port`, which is a local container's veth (`is_local`) or a VXLAN device.
+    /// Maps `mac` to `port`: a local container's veth if `is_local` is true, else a VXLAN device.
     pub fn set(&mut self, mac: Mac, port: u32, is_local: bool) {
         self.ports.insert(mac, port);
         self.write(mac, Some([port, is_local.into()]));
@@ -73,16 +73,16 @@ impl FastPath {
         if let Some(map) = &self.map
             && map.set(key, value).is_err()
         {
-            // A missing entry is safer than a stale one.
+            // The write failed, so remove the entry: frames then take the bridge, not a stale port.
             let _ = map.set(key, None);
         }
     }
 
-    /// Attaches a program to `port`, which is a local container's veth (`is_local`) or a VXLAN
-    /// device. If `only` is set, frames whose source IP address is not in that list are dropped.
+    /// Attaches the eBPF program to `port`: a local container's veth if `is_local` is true, else a
+    /// VXLAN device. If `only` is `Some`, frames from other source IP addresses are dropped.
     ///
     /// # Errors
-    /// Fails if `only` is set and the kernel cannot load or attach the program.
+    /// Fails if source addresses must be checked and the kernel cannot load or attach the program.
     pub fn attach(
         &self,
         route: &Route,
@@ -207,7 +207,7 @@ fn redirect(map: &Map, is_local: bool) -> Vec<u64> {
     .concat()
 }
 
-/// The expected bytes of a frame, by offset.
+/// A frame pattern: the bytes that must appear at each offset.
 type Pattern = Vec<(i32, Vec<u8>)>;
 
 /// Returns the patterns of the frames that the owner of `addr` may send without spoofing.

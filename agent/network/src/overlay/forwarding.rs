@@ -45,8 +45,8 @@ impl Forwarding {
     /// draining is used, so removing the other changes nothing. Local endpoints get no entry.
     #[must_use]
     pub fn plan<'a>(endpoints: impl IntoIterator<Item = &'a EndpointEntry>, here: IpAddr) -> Self {
-        // An endpoint that loses a conflict over its primary address is dropped entirely, because
-        // its MAC address is derived from that address.
+        // If two endpoints have the same primary address, keep only one. Discard the other's IPv6
+        // address too, because its MAC address is derived from the primary address.
         let mut best = BTreeMap::new();
         for endpoint in endpoints {
             let (Some(addr), Ok(vtep)) = (endpoint_addr(endpoint), endpoint.vtep.parse()) else {
@@ -63,7 +63,7 @@ impl Forwarding {
                 *row = found;
             }
         }
-        // Insert higher-ranked endpoints last, so that they win conflicts over secondary addresses.
+        // Insert the preferred endpoints last, so that they win if a secondary address is shared.
         let mut rows: Vec<_> = best.into_iter().collect();
         rows.sort_by_key(|(_, (rank, ..))| *rank);
         let mut entries = BTreeMap::new();

@@ -98,7 +98,7 @@ impl Overlay {
 
     /// Reloads the cached state from the kernel, and restores interfaces that are down or detached
     /// from the bridge. Returns descriptions of external changes, such as "the link … was removed".
-    /// [`Overlay::ensure_devices`] and [`Overlay::forward`] repair the rest.
+    /// Other damage is left for [`Overlay::ensure_devices`] and [`Overlay::forward`] to repair.
     pub fn read_back(&mut self) -> io::Result<Vec<String>> {
         let route = &self.netns.route;
         let mut changed = Vec::new();
@@ -164,7 +164,7 @@ impl Overlay {
             {
                 continue;
             }
-            // The sandbox may be in the middle of its removal.
+            // Skip a missing port: its sandbox may be in the process of being removed.
             let Some(link) = self.netns.route.link(&name)? else {
                 continue;
             };
@@ -281,8 +281,8 @@ impl Overlay {
         Ok(())
     }
 
-    /// Connects `owner` to this network with a veth pair whose far end is `name` in the namespace
-    /// `of`. An existing pair is kept if it is correct. A new far end is down and has no address.
+    /// Connects a sandbox to this network with a veth pair, or keeps a correct existing pair. `of`
+    /// is the sandbox's namespace and `name` its interface, which starts down and without address.
     pub fn plug(
         &mut self,
         owner: &Owner,
@@ -362,7 +362,7 @@ impl Overlay {
         self.netns.route.remove_link(&port_name(owner))
     }
 
-    /// Removes the veth pairs of sandboxes that are not in `users`.
+    /// Removes the veth pairs that belong to no attached sandbox.
     pub fn remove_orphans(&mut self) -> io::Result<()> {
         let known: BTreeSet<String> = self.users.keys().map(port_name).collect();
         for link in self.netns.route.links()? {
@@ -373,8 +373,8 @@ impl Overlay {
         Ok(())
     }
 
-    /// Removes the network. Deletes the VXLAN devices first, because the kernel frees a namespace
-    /// asynchronously.
+    /// Removes the network. Deletes the VXLAN devices first to release their VNIs at once, because
+    /// the kernel frees a namespace asynchronously.
     pub fn destroy(self) -> io::Result<()> {
         let mut result = Ok(());
         for vni in self.devices.keys() {

@@ -59,7 +59,7 @@ impl Adopter {
         let node = plans.iter().position(|plan| plan.spec.owner == Owner::Node);
         let ingress = node.and_then(|at| plans.swap_remove(at).ingress);
         let mut result = self.ingress.adopt(ingress.map(|(network, _)| network));
-        // Start with the unlisted sandboxes that this process tracks: their attachments are known.
+        // First remove the unwanted sandboxes that this process knows, with their attachments.
         let listed: BTreeSet<&Owner> = plans.iter().map(|plan| &plan.spec.owner).collect();
         let is_wanted = |owner: &Owner| is_standalone(owner) || listed.contains(owner);
         result = result.and(self.sandboxes.retain(is_wanted));
@@ -94,7 +94,7 @@ impl Adopter {
         result.and(self.remove_leftover_files(|name| name.starts_with(STANDALONE_PREFIX)))
     }
 
-    /// Returns the sandboxes that could be opened, and the first error of the others.
+    /// Opens the sandboxes' namespaces. Returns those that opened, and the first error, if any.
     fn open_sandboxes(
         &self,
         plans: Vec<SandboxPlan>,
@@ -130,7 +130,7 @@ impl Adopter {
         Ok(found)
     }
 
-    /// Removes the namespace files that match `concerned` and have no live sandbox or overlay.
+    /// Removes the unused namespace files for whose name `concerned` returns true.
     fn remove_leftover_files(&self, concerned: impl Fn(&str) -> bool) -> Result<(), NetworkError> {
         let mut result = Ok(());
         for path in leftover_files(self.dir.path(), || self.live_files())? {
@@ -159,7 +159,7 @@ fn files(directory: &Path) -> Result<Vec<PathBuf>, NetworkError> {
     list().map_err(failed_to(format!("list {}", directory.display())))
 }
 
-/// Returns the files in `directory` that `live` does not return.
+/// Returns the files in `directory` that are not in use. `live` lists the files that are.
 fn leftover_files(
     directory: &Path,
     live: impl FnOnce() -> BTreeSet<PathBuf>,
@@ -171,7 +171,7 @@ fn leftover_files(
     Ok(found)
 }
 
-/// Returns the users of each overlay: these sandboxes, and the node on its `ingress` network.
+/// Returns the sandboxes attached to each overlay, including the node's own on the ingress network.
 fn overlay_users<'a>(
     plans: impl Iterator<Item = &'a SandboxPlan>,
     ingress: Option<NetworkId>,

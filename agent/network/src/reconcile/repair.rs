@@ -23,9 +23,9 @@ use crate::underlay::no_data_path;
 /// The result of a repair pass that completed without an error.
 #[derive(Debug)]
 pub struct Outcome {
-    /// Problems that need an operator.
+    /// Descriptions of the problems that only an operator can fix.
     problems: Vec<String>,
-    /// Whether any sandbox still waits for its networks' endpoint tables.
+    /// Whether a sandbox was skipped because the managers have not sent its networks yet.
     deferred: bool,
 }
 
@@ -170,8 +170,8 @@ impl Repairer {
     }
 }
 
-/// Returns the pause after a pass that `took` this long. The loop uses at most a fifth of one CPU,
-/// and backs off exponentially after failures.
+/// Returns the pause before the next repair pass. `took` is the duration of the last pass. The
+/// pause limits the loop to a fifth of one CPU, and grows exponentially after failures.
 fn next_pause(last: Duration, took: Duration, failed: bool) -> Duration {
     match failed {
         true => (last * 2).min(REPAIR_RETRY_MAX),

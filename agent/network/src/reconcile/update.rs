@@ -32,10 +32,10 @@ pub struct Targets {
     pub dns: Arc<DnsClient>,
 }
 
-/// Orders the updates of networks. Different networks are updated concurrently.
+/// Applies network updates to the kernel and DNS. Different networks are updated concurrently.
 #[derive(Debug)]
 pub struct Updater {
-    /// Read-locked while one network is updated; write-locked while stale networks are reapplied.
+    /// Read-locked while one network is updated; write-locked by [`Self::apply_stale`].
     applying: RwLock<()>,
     /// Serialises WireGuard handshake polling.
     handshakes: Mutex<()>,
@@ -81,7 +81,8 @@ impl Updater {
         let applied = self
             .apply(&network, Change::between(old.as_deref(), &view))
             .await;
-        // Mark a failed network for a retry: the same table, if sent again, would look unchanged.
+        // On failure, schedule a retry. Resending the same endpoints would not trigger one, because
+        // they are already stored and would look unchanged.
         applied.inspect_err(|_| self.tables.mark_stale(network))
     }
 
@@ -113,7 +114,7 @@ impl Updater {
         }
     }
 
-    /// Reapplies the tables of the networks that are marked stale.
+    /// Reprograms the networks whose last update failed, or whose reachability or path MTU changed.
     pub async fn apply_stale(&self) -> Result<(), NetworkError> {
         let shared = self.applying.read().await;
         if !self.tables.has_stale() {
@@ -173,7 +174,7 @@ impl Updater {
     }
 }
 
-/// What an update requires besides new forwarding entries, backends and DNS records.
+/// The extra work that a network update needs, beyond forwarding entries, backends and DNS records.
 #[derive(Debug, PartialEq, Eq)]
 struct Change {
     /// Whether the sandboxes' routes or policy rules may be outdated.
@@ -199,7 +200,7 @@ impl Change {
                 .collect()
         }
         old.map_or_else(Self::unknown, |old| Self {
-            // Policy rules list the addresses of clients, so any endpoint can affect them.
+            // Policy rules list client addresses, so any endpoint change can affect them.
             routes_or_policy: new.network.policy().is_some() || old.network != new.network,
             gone: addrs(old)
                 .difference(&addrs(new))

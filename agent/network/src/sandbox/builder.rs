@@ -1,6 +1,6 @@
 //! Connects sandboxes to overlays, host bridges and the ingress network, and disconnects them.
 //!
-//! Every step inspects the existing state and is idempotent, so running it again also repairs.
+//! Every step inspects the existing state and is idempotent, so rerunning it repairs a sandbox.
 
 use std::io;
 use std::net::IpAddr;
@@ -25,7 +25,7 @@ use crate::overlay::Overlays;
 use crate::tables::Tables;
 use crate::underlay::DataPath;
 
-/// Makes a sandbox match its plan. Has no state of its own; the caller holds the sandbox's lock.
+/// Configures a sandbox to match its validated spec. The caller must hold the sandbox's lock.
 #[derive(Debug)]
 pub struct SandboxBuilder {
     host: Arc<Mutex<Host>>,
@@ -80,8 +80,8 @@ impl SandboxBuilder {
         live.sync_load_balancer(&self.tables, &[])
     }
 
-    /// Replaces a sandbox's plan. Detaches it from the networks that the new plan omits or lists
-    /// with a different address, and then builds it.
+    /// Applies a new spec to a sandbox. First detaches the sandbox from the networks that `plan`
+    /// omits or lists with a different address, then calls [`Self::build`].
     pub fn rebuild(&self, live: &mut LiveSandbox, plan: SandboxPlan) -> Result<(), NetworkError> {
         let old = std::mem::replace(&mut live.plan, plan);
         if old.families() != live.plan.families() {
@@ -246,7 +246,8 @@ impl SandboxBuilder {
     }
 }
 
-/// Brings up a sandbox's interface with its `own` addresses, and a default route to each router.
+/// Brings up a sandbox's interface, assigns the addresses in `own`, and adds a default route via
+/// each router.
 fn bring_up(
     sandbox: &Netns,
     name: &str,

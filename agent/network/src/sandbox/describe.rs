@@ -41,8 +41,8 @@ pub fn for_runtime(live: &LiveSandbox, gateway: &GatewayState, resolver: ResolvC
     }
 }
 
-/// Returns the DNS server's configuration for a sandbox. `has_router` means that a macvlan network
-/// provides its egress.
+/// Returns the DNS server's configuration for a sandbox. `has_router` is true if the sandbox's
+/// default gateway is a router on a macvlan network.
 pub fn for_dns(live: &LiveSandbox, gateway: &GatewayState, has_router: bool) -> SandboxDns {
     let spec = &live.plan.spec;
     let id = match is_standalone(&spec.owner) {

@@ -32,7 +32,7 @@ use crate::timing::{
 };
 
 const TABLE: &str = "swarm-drain";
-/// Name of the chain and of the port set in [`TABLE`].
+/// Name of the nftables chain and port set in [`TABLE`] that delay a draining task's responses.
 const HELD: &str = "held";
 
 /// The listening ports of the sandboxes that are being drained. They are saved here because the
@@ -41,7 +41,8 @@ const HELD: &str = "held";
 pub struct Drains(Mutex<HashMap<Owner, BTreeSet<u16>>>);
 
 impl Drains {
-    /// Waits for the connections in `netns` to go idle; after `grace`, holds back their responses.
+    /// Waits until the connections in `netns` are idle. If some are still busy after `grace`,
+    /// delays their responses so that they can be closed without losing a request.
     pub async fn drain(
         &self,
         owner: &Owner,
@@ -140,8 +141,8 @@ async fn until_unused(
     }
 }
 
-/// Holds back the responses from `ports`. Returns once every active client is waiting for one, or
-/// after [`QUIESCE_TIMEOUT`]. The responses are then delayed for another [`RESPONSE_HOLD`].
+/// Delays the responses sent from `ports`. Returns once every active client is waiting for a
+/// response, or after [`QUIESCE_TIMEOUT`]. The delay then lasts for another [`RESPONSE_HOLD`].
 async fn hold_responses(netns: &Namespace, ports: &BTreeSet<u16>) -> io::Result<()> {
     let hold = || {
         let [v4, v6] = Family::BOTH.map(|family| hold_rules(family, ports));
@@ -158,9 +159,9 @@ async fn hold_responses(netns: &Namespace, ports: &BTreeSet<u16>) -> io::Result<
     hold().await
 }
 
-/// Returns rules that drop the last segment of each write from `ports`, unless it carries a FIN.
-/// TCP keeps a locally dropped segment in its send queue and retries. The entries of the port set
-/// expire in the kernel, so responses resume soon even if the agent crashes.
+/// Returns rules that delay responses from `ports`: they drop the last segment of each write unless
+/// it carries a FIN, and TCP keeps that segment queued and retries. The ports expire from the
+/// nftables set by themselves, so responses resume soon even if the agent crashes.
 fn hold_rules(family: Family, ports: &BTreeSet<u16>) -> Batch {
     let mut batch = Batch::of(family, TABLE);
     batch.replace_table();

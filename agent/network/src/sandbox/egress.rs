@@ -1,6 +1,6 @@
 //! Decides how a sandbox reaches external networks, without any I/O.
 //!
-//! A network that is missing from `views` counts as an overlay that allows egress.
+//! A network whose details this node has not received is treated as an overlay that allows egress.
 
 use swarm_proto::NetworkId;
 use swarm_proto::network::Driver;

@@ -40,7 +40,7 @@ pub struct LiveSandbox {
     pub links: InterfaceNames,
     /// The address on the gateway bridge and the bound host ports.
     pub granted: Granted,
-    /// The installed load balancer state; `None` until this process has written it.
+    /// The installed backends of each virtual IP; `None` until this process has written them.
     pub balance: Option<Balance>,
     /// The ports and address in the installed ingress rules; `None` until this process writes them.
     open: Option<Opened>,
@@ -196,8 +196,8 @@ impl LiveSandbox {
         std::iter::once((addr.addr(), self.granted.gateway_addr)).chain(second)
     }
 
-    /// Returns the tables of the sandbox's networks, in attachment order. Returns `None` if any of
-    /// them has not been received since the sandbox was adopted; its old rules then stay.
+    /// Returns the endpoint tables of the sandbox's networks, in attachment order. Returns `None`
+    /// if one has not been received since `swarmd` restarted; callers then keep the existing rules.
     fn views(&self, tables: &Tables) -> Option<Vec<Arc<NetworkView>>> {
         self.plan
             .networks()
@@ -322,8 +322,8 @@ impl LiveSandbox {
 /// Sets a new sandbox's sysctls as Docker does: disables IPv6, and lets unprivileged processes bind
 /// low ports and send pings.
 fn prepare(plan: &SandboxPlan) -> io::Result<()> {
-    // Let a half-closed connection through a VIP stay idle for an hour instead of a minute. Skip
-    // this if ports are published, because external clients could then fill the conntrack table.
+    // Raise conntrack's timeout for half-closed connections to a virtual IP from a minute to an
+    // hour. Skip this if ports are published: external clients could fill the conntrack table.
     if plan.ingress.is_none() && plan.host_ports.is_empty() {
         for state in ["close_wait", "fin_wait"] {
             let _ = netns::sysctl(

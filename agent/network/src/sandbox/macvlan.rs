@@ -14,8 +14,8 @@ use crate::interfaces::SANDBOX_LINKS;
 use crate::naming::mac_of;
 use crate::underlay::Underlay;
 
-/// Creates the interface `name` in a sandbox, unless it exists. Its parent is the network's
-/// `parent` option, or else the underlay's interface.
+/// Creates a macvlan interface called `name` in a sandbox, unless it exists. Its parent is the host
+/// interface in the network's `parent` option, or else the one with the data-path address.
 pub fn plug(
     host: &Host,
     sandbox: &Netns,
@@ -54,7 +54,7 @@ pub fn plug(
                 master: None,
                 group: SANDBOX_LINKS,
             };
-            // Use a temporary name: older kernels reject a name that a host interface has.
+            // Use a temporary name: older kernels reject a name that is in use on the host.
             let temporary = VethEnd {
                 name: "swarm-new",
                 ..end

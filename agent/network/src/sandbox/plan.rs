@@ -40,7 +40,7 @@ impl SandboxPlan {
         is_bridge: impl Fn(&NetworkId) -> bool,
     ) -> Result<Self, NetworkError> {
         let id = spec.owner.as_str();
-        // The ID becomes a file name.
+        // Accept only a short alphanumeric ID, because it is used as a file name.
         if id.is_empty() || id.len() > 64 || !id.bytes().all(|b| b.is_ascii_alphanumeric()) {
             return Err(NetworkError::Invalid(format!("invalid sandbox ID {id:?}")));
         }
@@ -64,7 +64,7 @@ impl SandboxPlan {
         for attachment in &spec.attachments {
             if !seen.insert(&attachment.network_id) {
                 return Err(NetworkError::Invalid(format!(
-                    "{}: network {} is attached twice",
+                    "{}: network {} is listed more than once",
                     spec.owner.describe(),
                     attachment.network_id
                 )));
@@ -143,7 +143,7 @@ impl SandboxPlan {
         self.bridges.iter().map(|attachment| &attachment.network)
     }
 
-    /// Returns the cluster networks that `new` omits or lists with a different address.
+    /// Returns the cluster networks that the plan `new` omits or lists with a different address.
     pub fn dropped_by(&self, new: &Self) -> Vec<&NetworkId> {
         let stays = |network: &NetworkId| {
             new.networks().any(|id| id == network) && new.addrs(network) == self.addrs(network)

@@ -49,12 +49,12 @@ impl Allowance {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Filter {
     inbound: Vec<Allowance>,
-    /// The servers that the container may send UDP to as a client.
+    /// The servers and ports to which the container may send UDP requests.
     outbound: Vec<Allowance>,
     /// The container's addresses on this network.
     own: BTreeSet<IpAddr>,
-    /// All endpoint addresses on the network. A denied TCP client with one of them gets a reset.
-    /// Other denied packets are dropped, so that a new client retransmits until it is known here.
+    /// All endpoint addresses on the network. Denied TCP connections from them are reset. Other
+    /// denied packets are dropped, so a new client retransmits until this node learns its address.
     known: BTreeSet<IpAddr>,
 }
 
@@ -77,7 +77,7 @@ fn name_at(view: &NetworkView, addr: IpAddr) -> String {
     name.unwrap_or_else(|| addr.to_string())
 }
 
-/// Computes the filter for the container with address `own`; `None` if the network has no policy.
+/// Computes a container's filter; `own` is its IP address. Returns `None` if there is no policy.
 pub fn plan(view: &NetworkView, owner: &Owner, own: IpAddr) -> Option<Filter> {
     let policy = view.network.policy()?;
     let row = match owner {
@@ -197,8 +197,8 @@ pub fn rules(family: Family, filters: &Filters) -> Batch {
     batch
 }
 
-/// Allows UDP responses only to clients that a rule still allows. TCP needs no such rule, because a
-/// connection ends when its client's packets are denied.
+/// Adds rules that send UDP responses only to clients that the policy still allows. TCP needs no
+/// such rules, because a connection ends when its client's packets are denied.
 fn limit_udp_responses(batch: &mut Batch, filters: &Filters) {
     const OUTPUT: u32 = 3;
     let hook = Hook {
@@ -232,8 +232,9 @@ fn limit_udp_responses(batch: &mut Batch, filters: &Filters) {
         }
     }
     for (link, filter) in filters {
-        // Match only the `own` source addresses, to exempt responses from published ports. Match
-        // only `known` clients, so that a late response to a removed client causes no send error.
+        // Drop all other UDP responses, with two exceptions. Responses from published ports have
+        // a source address outside `filter.own`. Late responses to a removed client, which is not
+        // in `filter.known`, pass because dropping them would make the server's send call fail.
         let (own, known) = (
             batch.add_addresses(&filter.own),
             batch.add_addresses(&filter.known),
@@ -249,7 +250,7 @@ fn limit_udp_responses(batch: &mut Batch, filters: &Filters) {
     }
 }
 
-/// Returns the denial counts of the container address `own` on this network.
+/// Returns the counts of denied connections to the container whose IP address is `own`.
 pub fn denials(nft: &Nft, view: &NetworkView, own: IpAddr) -> io::Result<Vec<Denial>> {
     let to = name_at(view, own);
     let counts = nft

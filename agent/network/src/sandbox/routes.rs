@@ -25,15 +25,15 @@ pub struct Routed {
     pub subnets: Vec<IpNet>,
     /// The interface MTU.
     pub mtu: u32,
-    /// The lowest path MTU to the network's nodes; `u32::MAX` if unrestricted, `None` if
-    /// unmeasured.
+    /// The lowest path MTU to the network's other nodes. `u32::MAX` if no path has a lower MTU than
+    /// this node's interface, and `None` until all paths are measured.
     pub path_mtu: Option<u32>,
     /// Whether the MTU and all routes were written to the kernel.
     pub written: bool,
 }
 
 impl Routed {
-    /// Computes the desired state from the network and its `measured` path MTU.
+    /// Computes the MTU and subnets for a network. `measured` is its lowest path MTU, if known.
     pub fn plan(
         view: &NetworkView,
         underlay: Underlay,
@@ -51,7 +51,8 @@ impl Routed {
         })
     }
 
-    /// Returns a route to each subnet in the family of `own`, the sandbox's address on `link`.
+    /// Returns a route via `link` to each subnet that has the same address family as the sandbox's
+    /// address, `own`.
     pub fn routes(&self, link: u32, own: IpNet) -> impl Iterator<Item = NewRoute> {
         let ipv4 = own.addr().is_ipv4();
         let floor = if ipv4 { IPV4_MTU_MIN } else { IPV6_MTU_MIN };
@@ -71,7 +72,7 @@ impl Routed {
     }
 }
 
-/// Returns the network's gateway addresses that are in one of the sandbox's `own` subnets.
+/// Returns the network's gateway addresses that are in the subnet of a sandbox address in `own`.
 pub fn routers(view: &NetworkView, own: &[IpNet]) -> Vec<IpAddr> {
     let pools = view
         .network

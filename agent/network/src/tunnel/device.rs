@@ -5,7 +5,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use boringtun::x25519::{PublicKey, StaticSecret};
 use serde::{Deserialize, Serialize};
 
-/// The WireGuard interface name. It must differ from all host interface names on older kernels.
+/// The WireGuard interface name. Older kernels reject it if a host interface has the same name.
 pub const LINK: &str = "swarm-tunnel";
 
 /// A Curve25519 key.
@@ -20,7 +20,7 @@ pub fn public(private: Key) -> Key {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Remote {
     pub key: Key,
-    /// The peer's only allowed IP, its mesh address.
+    /// The peer's address inside the tunnel, which is its only WireGuard allowed IP.
     pub addr: Ipv4Addr,
     /// The configured endpoint, or the source of the peer's last authenticated packet.
     pub endpoint: Option<SocketAddr>,

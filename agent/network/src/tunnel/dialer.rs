@@ -24,19 +24,19 @@ struct Attempts {
     last: Instant,
     /// The number of attempts since the last handshake.
     count: usize,
-    /// The peer's endpoint in the last handshake. If the peer is behind NAT, only this node knows
-    /// that endpoint.
+    /// The peer's address and port in the last handshake. For a peer behind NAT, they differ from
+    /// the endpoints that the managers list.
     last_endpoint: Option<SocketAddr>,
 }
 
-/// The connection attempts per peer. They survive a rotation of the peer's key.
+/// The WireGuard connection attempts per peer node, keyed by address so they outlast key rotations.
 #[derive(Debug, Default)]
 pub struct Dialer(BTreeMap<Ipv4Addr, Attempts>);
 
 impl Dialer {
-    /// Returns the change for a device whose current peers are `has`. With `complete`, unlisted
-    /// peers are removed. `jitter` (0 to 1) spreads retries, because two handshakes that start at
-    /// the same time cancel each other.
+    /// Returns the peers to add to and remove from the device. `has` lists its current peers. If
+    /// `complete` is true, peers that are not wanted are removed. `jitter` (0 to 1) spreads out
+    /// retries, because handshakes that both ends start at the same time cancel each other.
     pub fn plan(
         &mut self,
         has: &[Remote],

@@ -24,7 +24,7 @@ struct Stored {
     used: (Key, Key),
     newest: (Key, Key),
     made: SystemTime,
-    /// The highest `Network.key_generation` for which the key has been rotated.
+    /// The `Network.key_generation` of the last key rotation. A higher value requests a new key.
     generation: u64,
 }
 
@@ -97,7 +97,8 @@ impl Keys {
         self.stored.used
     }
 
-    /// Starts using the announced key if it equals `known`, this node's key in an endpoint table.
+    /// Switches to the newest key once the managers have distributed it. `known` is this node's
+    /// public key in a network's endpoint table.
     pub fn confirm(&mut self, known: &[u8]) -> io::Result<()> {
         let Stored { used, newest, .. } = self.stored;
         match used != newest && known == newest.1 {
@@ -109,8 +110,8 @@ impl Keys {
         }
     }
 
-    /// Announces a new key if the current one has expired, or if a network's key generation has
-    /// increased since the last rotation.
+    /// Generates a new key for the managers to distribute, if the current one has expired or if
+    /// `generation`, a counter that requests rotations, has increased since the last rotation.
     pub fn rotate(&mut self, generation: u64, now: SystemTime) -> io::Result<()> {
         let old = self.stored;
         let is_old = now

@@ -91,7 +91,7 @@ pub fn exchange(socket: &Path, change: &Change) -> io::Result<State> {
         receive::<Result<State, String>>(&stream)
     };
     let answer = request_state();
-    // Until the helper calls `listen`, the peer credentials are those of this process.
+    // Never kill this process: the socket's peer PID is ours until the helper has called `listen`.
     let is_helper =
         getsockopt(&stream, sockopt::PeerCredentials)?.pid() != std::process::id() as i32;
     if let (Err(_), Some(process), true) = (&answer, process, is_helper) {
@@ -142,7 +142,7 @@ pub fn main() -> io::Result<()> {
             match device.link.read(&mut input[32..]) {
                 Ok(length) => device.encrypt(&input[32..][..length], &mut output),
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
-                // The link has been removed.
+                // A read error means that the TUN interface has been removed, so exit.
                 Err(_) => return Ok(()),
             };
         }
@@ -203,7 +203,7 @@ struct Device {
     private: Key,
     public: Key,
     limiter: RateLimiter,
-    /// Peers by a 24-bit index, which is the prefix of their session indexes.
+    /// The peers, keyed by the 24-bit number that starts each of their WireGuard session indexes.
     peers: HashMap<u32, (Remote, Tunn)>,
     numbers: HashMap<IpAddr, u32>,
     next: u32,
@@ -275,7 +275,7 @@ impl Device {
         Some(())
     }
 
-    /// Decrypts and delivers a datagram. Returns `None` if it does not authenticate a known peer.
+    /// Decrypts and delivers a datagram. Returns `None` unless it is proven to be from a peer.
     fn decrypt(&mut self, datagram: &[u8], from: SocketAddr, output: &mut [u8]) -> Option<()> {
         /// The message type of a cookie reply.
         const COOKIE: u8 = 3;

@@ -7,7 +7,8 @@ use tokio::sync::oneshot;
 
 use crate::dns::wire::{NetworkRecords, Request, SandboxDns};
 
-/// The part of the state that a job sends. It is read at send time, so it is always the newest.
+/// Selects which part of the desired state to send to the DNS server. The data is read only when it
+/// is sent, so it is always the newest.
 #[derive(Clone, Debug)]
 pub enum Subject {
     /// A liveness check.
@@ -30,7 +31,7 @@ pub struct Desired {
     pub sandboxes: BTreeMap<String, Option<SandboxDns>>,
     /// Records by network ID. `None` means the server keeps the records that a previous agent sent.
     pub networks: BTreeMap<String, Option<NetworkRecords>>,
-    /// Whether all task sandboxes are listed here, so that the server may drop unlisted entries.
+    /// Whether `sandboxes` has every task's sandbox, so that the DNS server may drop all others.
     pub complete: bool,
     /// Sandboxes that a previous agent registered with the server.
     pub adopted: BTreeSet<String>,

@@ -43,7 +43,7 @@ struct Connection {
 }
 
 impl Connection {
-    /// Duplicates the server's DNS sockets for its successor.
+    /// Duplicates the DNS server's listening sockets, to pass them to the replacement process.
     fn sockets(&self) -> Vec<OwnedFd> {
         let pid = self.stream.peer_cred().ok().and_then(|peer| peer.pid());
         let sockets = match (pid, &self.process) {
@@ -68,7 +68,7 @@ impl Connection {
 }
 
 impl Supervisor {
-    /// Sends jobs to the server and restarts it when needed, until cancelled.
+    /// Sends queued updates to the DNS server and restarts the server when needed, until cancelled.
     pub(super) async fn run(mut self) {
         let mut pending: Option<Job> = None;
         let mut backoff = Duration::ZERO;
@@ -127,7 +127,7 @@ impl Supervisor {
         }
     }
 
-    /// Serves jobs until the connection ends.
+    /// Sends queued updates to the DNS server until the connection ends.
     async fn serve_jobs(
         &mut self,
         mut connection: Connection,
@@ -142,7 +142,7 @@ impl Supervisor {
                 Some(job) => job,
                 None => tokio::select! {
                     () = self.cancel.cancelled() => return Disconnect::Closed,
-                    // The server only sends replies, so a readable socket means that it has exited.
+                    // No request is pending, so a readable socket means that the server has exited.
                     () = ended(&connection.stream) => return Disconnect::Lost,
                     () = tokio::time::sleep(needed.unwrap_or_default()), if connection.is_other_version => continue,
                     job = self.jobs.recv() => match job {
@@ -198,8 +198,8 @@ impl Supervisor {
         }
     }
 
-    /// Returns `None` if a server of another protocol version can be replaced now. If the agent
-    /// still lacks some of that server's state, returns how long to wait before checking again.
+    /// Returns how much longer to keep a DNS server of another protocol version, because it has
+    /// records that this agent could not yet resend. Returns `None` if it can be replaced now.
     fn old_server_needed_for(&self) -> Option<Duration> {
         let desired = self.desired.lock();
         if !desired
@@ -213,7 +213,7 @@ impl Supervisor {
             let awaits_tables = desired.networks.values().any(Option::is_none);
             return awaits_tables.then_some(Duration::MAX);
         }
-        // A node outside a swarm never gets a task list, so limit the wait.
+        // Limit the wait for the managers' task list: a node outside a swarm never receives one.
         DNS_ADOPT_TIMEOUT.checked_sub(self.started.elapsed())
     }
 
@@ -261,7 +261,7 @@ impl Supervisor {
         let requests = self.desired.lock().requests();
         for request in requests {
             if let Reply::Failed(reason) = exchange(&mut connection.stream, &request).await? {
-                // A vanished sandbox must not prevent serving the others.
+                // Only warn: one sandbox that no longer exists must not block DNS for the others.
                 tracing::warn!(reason, "the DNS server rejected an update");
             }
         }
@@ -287,7 +287,7 @@ impl Supervisor {
         None
     }
 
-    /// Starts a server that inherits these sockets from its predecessor.
+    /// Starts a DNS server process that inherits `sockets` from the process it replaces.
     async fn start(&self, sockets: &[OwnedFd]) -> io::Result<Connection> {
         let (ours, theirs) = std::os::unix::net::UnixStream::pair()?;
         // Only root may read the log, which can contain container names and queries.
@@ -344,7 +344,7 @@ impl Supervisor {
         // The child has not been reaped, so its PID cannot have been reused.
         let pid = child.id().and_then(|pid| i32::try_from(pid).ok());
         let process = pid.and_then(|pid| Handle::open(pid).ok().flatten());
-        // Close our copy of the child's end, or we would not see EOF when it exits.
+        // Close our copy of the child's socket, or we would not see EOF when the child exits.
         drop(command);
         ours.set_nonblocking(true)?;
         let mut stream = UnixStream::from_std(ours)?;
@@ -369,7 +369,7 @@ impl Supervisor {
 enum Disconnect {
     Closed,
     Lost,
-    /// The server must be replaced by one of this version.
+    /// The server speaks another protocol version and must be replaced.
     Outdated,
 }
 

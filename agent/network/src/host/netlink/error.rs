@@ -4,8 +4,8 @@ use std::io;
 
 use super::message::{HEADER, as_text, attribute};
 
-/// Converts an `NLMSG_ERROR`. `body` follows the code: the request's header, then the extended ACK
-/// attributes. The socket must have `NETLINK_CAP_ACK` set.
+/// Converts an `NLMSG_ERROR` to an I/O error. `body` is the payload after the error code: the
+/// request's header, then the extended ACK attributes. The socket must have `NETLINK_CAP_ACK` set.
 pub fn error_reply(code: i32, body: &[u8]) -> io::Error {
     kernel_error(code, body.get(HEADER..).unwrap_or_default())
 }

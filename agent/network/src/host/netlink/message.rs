@@ -95,7 +95,7 @@ impl Request {
 /// A received netlink message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Reply<'a> {
-    /// `nlmsg_type`
+    /// The message type (`nlmsg_type`).
     pub kind: u16,
     /// The bytes after the netlink header.
     pub payload: &'a [u8],

@@ -18,7 +18,7 @@ use super::message::{Reply, Request, replies};
 /// The size of the send and receive queues, which must hold a large batch and its acknowledgements.
 const QUEUE_BYTES: usize = 8 << 20;
 const DATAGRAM_MAX: usize = 64 << 10;
-/// Turns a lost reply into an error instead of a hung thread.
+/// How long to wait for the kernel's reply, so that a lost reply cannot hang the thread.
 const RECEIVE_TIMEOUT: TimeVal = TimeVal::new(10, 0);
 
 /// A socket to one netlink family in one namespace.
@@ -39,7 +39,7 @@ impl Socket {
         let _ = setsockopt(&socket, sockopt::SndBufForce, &QUEUE_BYTES);
         let _ = setsockopt(&socket, sockopt::RcvBufForce, &QUEUE_BYTES);
         setsockopt(&socket, sockopt::ReceiveTimeout, &RECEIVE_TIMEOUT)?;
-        // Errors carry the kernel's explanation, and no copy of the request.
+        // Ask the kernel to include its error text in errors, and not to echo the request.
         socket.set_ext_ack(true)?;
         socket.set_cap_ack(true)?;
         Ok(Self(socket))
@@ -51,7 +51,7 @@ impl Socket {
         // An unbound socket has port ID 0 and misses notifications that the kernel originates.
         socket.bind_auto()?;
         for group in groups {
-            // Subscribers also check periodically, so they work without the group.
+            // Ignore a failure to subscribe: callers also poll, so they only notice changes later.
             let _ = socket.add_membership(*group);
         }
         socket.set_non_blocking(true)?;

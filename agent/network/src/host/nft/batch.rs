@@ -13,7 +13,7 @@ use super::tables::TABLE;
 use crate::host::family::{Family, octets};
 use crate::host::netlink::{ACK, APPEND, CREATE, Request};
 
-/// Elements per message: keeps a list below the 64 KiB that an attribute can hold.
+/// Maximum set elements per netlink message, to stay below the 64 KiB limit of an attribute.
 const ELEMENTS_MAX: usize = 300;
 const SET_ANONYMOUS: u32 = 1;
 const SET_CONSTANT: u32 = 2;
@@ -28,7 +28,7 @@ const JUMP: i32 = -3;
 pub struct Hook {
     /// The chain type: "filter", "nat" or "route".
     pub kind: &'static str,
-    /// `NF_INET_*`.
+    /// The netfilter hook number, an `NF_INET_*` constant.
     pub hook: u32,
     /// The chain's priority on its hook; lower values run first.
     pub priority: i32,
@@ -147,8 +147,8 @@ impl Batch {
             .nest(4, |list| expressions(&mut Rule(list, family)));
     }
 
-    /// Exempts ::1 from DNAT, because Linux does not route packets from ::1. The client is then
-    /// refused at once and falls back to 127.0.0.1.
+    /// Exempts connections to ::1 from DNAT, because Linux cannot route their packets out of the
+    /// host. They are refused at once instead, and the client falls back to 127.0.0.1.
     pub fn exempt_ipv6_loopback(&mut self, chain: &str) {
         if self.family == Family::V6 {
             self.add_rule(chain, |rule| {
@@ -158,7 +158,8 @@ impl Batch {
     }
 
     /// Adds a rule to the iptables `FORWARD` chain, in iptables' own encoding, that accepts packets
-    /// arriving on (or leaving by) `link`. Inserts it before the handle `before`; `None` appends.
+    /// arriving on `link` (or leaving by it, if `arrives` is false). `before` is the handle of the
+    /// rule to insert it before; `None` appends.
     pub fn allow_in_iptables(&mut self, link: &str, arrives: bool, before: Option<u64>) {
         let flags = match before {
             Some(_) => CREATE,
@@ -188,7 +189,8 @@ impl Batch {
             .attr(3, &handle.to_be_bytes());
     }
 
-    /// Creates a named set, or a map if `value` is set. `key` and `value` are (type, length).
+    /// Creates a named set, or a map if `value` is `Some`. `key` and `value` each give an nftables
+    /// data type and its length in bytes.
     pub fn add_set(&mut self, name: &str, key: (u32, u32), value: Option<(u32, u32)>) {
         let id = self.next_set;
         self.next_set += 1;
@@ -200,8 +202,8 @@ impl Batch {
         self.add_set(name, key, Some((VERDICT, 0)));
     }
 
-    /// Creates a dynamic set of at most `most` counters for [`Rule::count_in`]. An element expires
-    /// `life` after its last update. An existing set keeps its counts.
+    /// Creates a dynamic set of counters for [`Rule::count_in`]. `most` is its capacity, and `life`
+    /// is how long an element is kept after its last update. An existing set keeps its counts.
     pub fn add_counters(&mut self, name: &str, key: (u32, u32), most: u32, life: Duration) {
         let id = self.next_set;
         self.next_set += 1;
@@ -213,7 +215,7 @@ impl Batch {
             });
     }
 
-    /// Adds a named set whose elements the kernel removes `life` after they were added.
+    /// Adds a named set whose elements expire. `life` is how long the kernel keeps each one.
     pub fn add_expiring_set(&mut self, name: &str, key: (u32, u32), life: Duration) {
         let id = self.next_set;
         self.next_set += 1;

@@ -17,7 +17,7 @@ const REPLY: u16 = 2;
 /// A conntrack entry.
 #[derive(Debug)]
 pub(crate) struct Flow<'a> {
-    /// `IPPROTO_…`
+    /// The IP protocol number, such as `IPPROTO_TCP`.
     pub protocol: u8,
     /// The original destination address, before DNAT.
     pub destination: IpAddr,
@@ -35,7 +35,7 @@ pub(crate) fn parse_connection(payload: &[u8]) -> Option<Flow<'_>> {
     let body = payload.get(4..)?;
     let original = attribute(body, ORIGINAL)?;
     let answer = attribute(body, REPLY)?;
-    // The IPv6 attribute types are the IPv4 ones plus 2.
+    // The attribute type of an IPv6 address is that of the IPv4 address plus 2.
     let addr = |tuple: &[u8], which: u16| {
         let both = attribute(tuple, 1)?;
         address(attribute(both, which).or_else(|| attribute(both, which + 2))?)

@@ -24,11 +24,11 @@ pub(super) const UNNAMED_SET: &str = "__set%d";
 // Data type numbers of the `nft` program.
 pub(super) const TYPE_INTEGER: u32 = 4;
 const TYPE_PROTO: u32 = 12;
-/// `inet_service`
+/// The nftables data type of a port (`inet_service`).
 pub const TYPE_PORT: u32 = 13;
-/// `ifname`
+/// The nftables data type of an interface name (`ifname`).
 pub const TYPE_LINK: u32 = 41;
-/// `inet_proto . inet_service`
+/// The nftables data type of a protocol and port pair (`inet_proto . inet_service`).
 pub const TYPE_PROTO_PORT: u32 = (TYPE_PROTO << 6) | TYPE_PORT;
 
 /// Returns the data type and length of the concatenation `address . port`.

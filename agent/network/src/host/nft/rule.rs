@@ -11,9 +11,9 @@ use crate::host::netlink::Request;
 
 /// The first 16-byte register, which overlaps the first four 4-byte registers.
 const REG: u32 = 1;
-/// The second 4 bytes of `REG`.
+/// The 4-byte register that overlaps bytes 4 to 7 of `REG`.
 const REG_SECOND: u32 = 9;
-/// The last 16-byte register, which no lookup key overlaps.
+/// The last 16-byte register. No lookup key is long enough to overwrite it.
 const REG_LAST: u32 = 4;
 
 /// The expressions of one rule, in the order in which the kernel evaluates them.
@@ -36,7 +36,7 @@ impl Rule<'_> {
         })
     }
 
-    /// Loads the source address, or the destination.
+    /// Loads the destination address if `destination` is true, or else the source address.
     fn load_address(&mut self, destination: bool) -> &mut Self {
         let (_, length) = self.1.address();
         let offset = self.1.source() + u32::from(destination) * length;
@@ -135,7 +135,7 @@ impl Rule<'_> {
         self.load_destination().and_protocol_and_port(true)
     }
 
-    /// Loads source address, protocol and destination port. The port is 0 unless `has_port`.
+    /// Loads source address, protocol and destination port. If `has_port` is false, the port is 0.
     pub fn load_client(&mut self, has_port: bool) -> &mut Self {
         self.load_address(false).and_protocol_and_port(has_port)
     }
@@ -283,8 +283,8 @@ impl Rule<'_> {
             .compare(1, &0u32.to_ne_bytes())
     }
 
-    /// Sets the conntrack zone to the last two bytes of the source MAC address. This separates
-    /// connections that differ only in the node that forwarded them.
+    /// Sets the conntrack zone to the last two bytes of the source MAC address. Connections with
+    /// the same addresses and ports then stay distinct if different nodes forwarded them.
     pub fn set_zone_from_source_mac(&mut self) -> &mut Self {
         const ZONE: u32 = 17;
         const ORIGINAL: u8 = 0;
@@ -301,7 +301,7 @@ impl Rule<'_> {
         })
     }
 
-    /// Sets the packet mark to the bytes of `mark`, without overwriting the loaded DNAT target.
+    /// Sets the packet mark to the bytes of `mark`. Leaves the register with the DNAT target as is.
     pub fn mark(&mut self, mark: IpAddr) -> &mut Self {
         const MARK: u32 = 3;
         self.expression("immediate", |e| {

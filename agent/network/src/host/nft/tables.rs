@@ -1,6 +1,6 @@
 //! The names of our nftables tables.
 
-/// The name of our main table, in every namespace and address family.
+/// The name of swarm's main nftables table, the same in every namespace and address family.
 pub const TABLE: &str = "swarm";
 /// The table for ports that are published through the ingress network.
 pub const INGRESS_TABLE: &str = "swarm-ingress";

@@ -5,8 +5,8 @@
 //! This needs no runtime, task or thread, and works on a thread that has entered a namespace.
 //! Callers still use blocking threads, because deleting an interface takes tens of milliseconds.
 //!
-//! Each request gets its own short-lived connection over the namespace's socket. A node has one
-//! socket per sandbox, and a permanent connection would keep 72 KiB of buffers for each.
+//! Each request wraps the namespace's socket in a short-lived `rtnetlink` connection object. A node
+//! has one socket per sandbox, and a permanent connection would keep 72 KiB of buffers for each.
 
 use std::cell::{Cell, RefCell};
 use std::future::Future;
@@ -27,7 +27,7 @@ use rtnetlink::sys::{AsyncSocket, Socket, SocketAddr};
 use super::trim;
 use crate::host::netlink::{error_reply, kernel_error};
 
-/// Maximum number of attempts at a dump that concurrent changes keep interrupting.
+/// Maximum number of times that a netlink dump is tried if concurrent changes interrupt it.
 const DUMP_ATTEMPTS: u32 = 3;
 /// The receive buffer size. The largest datagram is an interface with 64 KiB of alternative names.
 const DATAGRAM_MAX: usize = 96 << 10;
@@ -42,7 +42,7 @@ impl Route {
     /// Opens a socket in the calling thread's namespace.
     pub fn open() -> io::Result<Self> {
         let socket = Socket::new(NETLINK_ROUTE)?;
-        // Errors carry the kernel's explanation, and no copy of the request.
+        // Ask the kernel to include its error text in errors, and not to echo the request.
         socket.set_ext_ack(true)?;
         socket.set_cap_ack(true)?;
         Ok(Self {
@@ -174,7 +174,8 @@ impl Exchange {
         }
     }
 
-    /// Records a socket error, and returns a placeholder that makes the connection shut down.
+    /// Saves a socket error for the caller. Returns an error of the same kind to give to the
+    /// `rtnetlink` connection, which then shuts down.
     fn fail(&self, error: io::Error) -> io::Error {
         let placeholder = error.kind().into();
         self.error.replace(Some(error));
@@ -190,7 +191,7 @@ struct InlineSocket<'a> {
 
 impl AsyncSocket for InlineSocket<'_> {
     fn new(_protocol: isize) -> io::Result<Self> {
-        // An `InlineSocket` can only borrow an open socket.
+        // Unsupported: an `InlineSocket` borrows an existing socket and cannot create one.
         Err(io::ErrorKind::Unsupported.into())
     }
 
@@ -213,7 +214,7 @@ impl AsyncSocket for InlineSocket<'_> {
         to: &SocketAddr,
     ) -> Poll<io::Result<usize>> {
         let sent = self.socket.send_to(request, to, 0);
-        // The reply is already queued, so the connection must be polled again.
+        // The kernel queued the reply during the send, so wake the task to read it.
         self.exchange.unread.set(true);
         context.waker().wake_by_ref();
         Poll::Ready(sent.map_err(|error| self.exchange.fail(error)))

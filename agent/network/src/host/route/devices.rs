@@ -65,8 +65,8 @@ impl Route {
         ignore_exists(self.add_link(bridge.mcast_snooping(false).up()))
     }
 
-    /// Creates a veth pair with its final names and namespaces in one request. The far end stays
-    /// down, because the kernel cannot bring it up in the same request.
+    /// Creates a veth pair with its final names and namespaces in one request. The end given by
+    /// `far` stays down, because the kernel cannot bring it up in the same request.
     pub fn add_veth(&self, near: VethEnd<'_>, far: VethEnd<'_>, mtu: u32) -> io::Result<()> {
         let peer = far.describe(LinkMessageBuilder::<LinkUnspec>::new(), mtu);
         let pair = LinkMessageBuilder::<LinkVeth>::new_with_info_kind(InfoKind::Veth)
@@ -74,7 +74,8 @@ impl Route {
         self.add_link(near.describe(pair, mtu).up())
     }
 
-    /// Creates a macvlan interface on `parent` in bridge mode, so that siblings reach each other.
+    /// Creates a macvlan interface on `parent`. Uses bridge mode, so that macvlan interfaces with
+    /// the same parent can reach each other.
     pub fn add_macvlan(&self, parent: u32, end: VethEnd<'_>, mtu: u32) -> io::Result<()> {
         let macvlan = LinkMessageBuilder::<LinkMacVlan>::new_with_info_kind(InfoKind::MacVlan)
             .link(parent)

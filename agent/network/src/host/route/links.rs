@@ -37,7 +37,7 @@ pub struct Link {
     pub up: bool,
     /// The interface type, such as "bridge" or "veth"; empty for hardware.
     pub kind: String,
-    /// Set for VXLAN devices.
+    /// The VXLAN parameters; `None` if this is not a VXLAN device.
     pub vxlan: Option<Vxlan>,
     /// The interface group; 0 = none.
     pub group: u32,
@@ -50,7 +50,7 @@ pub struct Vxlan {
     pub vni: u32,
     /// The source address of encapsulated packets.
     pub local: IpAddr,
-    /// UDP port.
+    /// The destination UDP port of encapsulated packets.
     pub port: u16,
 }
 
@@ -120,8 +120,8 @@ impl Route {
         self.delete_links(LinkUnspec::new_with_name(name))
     }
 
-    /// Removes all interfaces of a group, at the cost of one RCU grace period. Succeeds if the
-    /// group is empty.
+    /// Removes all interfaces of a group in one request, so that the kernel waits for only one RCU
+    /// grace period. Succeeds if the group is empty.
     pub fn remove_group(&self, group: u32) -> io::Result<()> {
         self.delete_links(LinkMessageBuilder::<LinkUnspec>::new().link_group(group))
     }
@@ -136,7 +136,7 @@ impl Route {
     }
 }
 
-/// Starts a query for interfaces without IPv6 statistics, which the kernel sums over all CPUs.
+/// Starts a query for interfaces. Omits IPv6 statistics, which are slow to sum over all CPUs.
 fn get(handle: &Handle) -> LinkGetRequest {
     let request = handle.link().get();
     request.set_filter_mask(AddressFamily::Unspec, vec![LinkExtentMask::SkipStats])

@@ -20,8 +20,8 @@ use rtnetlink::proto::{Connection, new_connection};
 use rtnetlink::sys::protocols::NETLINK_ROUTE;
 use rtnetlink::sys::{AsyncSocket as _, SocketAddr};
 
-/// The receive queue size. It holds the notifications of many tasks that start together, which
-/// avoids the warning that the connection logs for each overflow.
+/// The receive queue size: enough for the notifications when many containers start at once. An
+/// overflow is harmless, but the netlink library logs a warning for each one.
 const QUEUE_BYTES: usize = 8 << 20;
 
 /// A subscription to rtnetlink multicast groups, in the namespace where it was opened.
@@ -87,8 +87,8 @@ impl Subscription {
     }
 }
 
-/// A message of which only the type is decoded. With `RouteNetlinkMessage`, the connection would
-/// drop every notification that it cannot parse, which includes all sysctl (netconf) changes.
+/// A netlink notification, of which only the type is decoded. With `RouteNetlinkMessage` instead,
+/// the library would drop every notification it cannot parse, including sysctl (netconf) changes.
 #[derive(Debug)]
 struct Notification(u16);
 

@@ -181,7 +181,7 @@ fn ip(addr: &NeighbourAddress) -> Option<IpAddr> {
     match addr {
         NeighbourAddress::Inet(addr) => Some((*addr).into()),
         NeighbourAddress::Inet6(addr) => Some((*addr).into()),
-        // An FDB entry's family is `Bridge`, so only the length tells the family of its VTEP.
+        // An FDB entry's family is `Bridge`, so tell an IPv4 VTEP from an IPv6 one by its length.
         NeighbourAddress::Other(bytes) => address(bytes),
         _ => None,
     }

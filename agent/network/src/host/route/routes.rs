@@ -60,8 +60,8 @@ impl NewRoute {
 }
 
 impl Route {
-    /// Lists the output interface and destination of all routes except default routes. The
-    /// interface is 0 for a route that has none, or several.
+    /// Lists the output interface index and destination of all routes except default routes. The
+    /// index is 0 if the route has no output interface or more than one.
     pub fn routes(&self) -> io::Result<Vec<(u32, IpNet)>> {
         self.dump_routes(destination)
     }
@@ -117,8 +117,8 @@ impl Route {
         self.add_route(route.scope(RouteScope::Link).table_id(table.into()), false)
     }
 
-    /// Adds an `onlink` default route via `gateway` to `table`. With `None`, adds it to the main
-    /// table with a high metric, as a fallback.
+    /// Adds an `onlink` default route via `gateway` to `table`. If `table` is `None`, adds the
+    /// route to the main table with a high metric, as a fallback.
     pub fn add_onlink_default_route(
         &self,
         link: u32,
@@ -176,7 +176,7 @@ impl Route {
     }
 }
 
-/// Starts a static unicast route in the main table.
+/// Returns a message builder for a static unicast route in the main table.
 fn route_to(destination: IpNet) -> io::Result<RouteMessageBuilder> {
     RouteMessageBuilder::<IpAddr>::new()
         .destination_prefix(destination.network(), destination.prefix_len())

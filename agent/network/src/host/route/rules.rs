@@ -21,7 +21,7 @@ pub struct RoutingRule<'a> {
     pub table: u8,
     /// Matches packets with this input interface.
     pub arrives_by: Option<&'a str>,
-    /// Matches packets whose mark, read as an address, is in this subnet.
+    /// Matches packets whose 32-bit firewall mark, interpreted as an IP address, is in this subnet.
     pub marked: Option<IpNet>,
 }
 

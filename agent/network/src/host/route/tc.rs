@@ -24,7 +24,8 @@ const FILTER_HANDLE: u32 = 1;
 const FILTER_PRIORITY: u32 = 1;
 
 impl Route {
-    /// Attaches a tc BPF filter on `ingress` or egress, atomically replacing our old one.
+    /// Attaches a tc BPF filter to an interface's ingress hook, or to its egress hook if `ingress`
+    /// is false. Atomically replaces the filter that we attached earlier.
     pub fn filter(&self, index: u32, ingress: bool, program: BorrowedFd<'_>) -> io::Result<()> {
         ignore_exists(self.create(NewQueueDiscipline(clsact(index)), NLM_F_EXCL))?;
         let filter = bpf_filter(index, ingress, program);

@@ -5,7 +5,7 @@
 //! unexpected size, would make that interface invisible. Trimming first prevents this, and skips
 //! most of the parsing: we read about 100 of the 1,500 bytes that describe an interface.
 //!
-//! An attribute must be listed here before the other modules can read it.
+//! To read another attribute elsewhere in this crate, first add it to the lists in this file.
 
 use libc::{
     IFA_ADDRESS, IFA_LOCAL, IFLA_ADDRESS, IFLA_GROUP, IFLA_IFNAME, IFLA_INFO_DATA, IFLA_INFO_KIND,
@@ -77,7 +77,7 @@ fn link(out: &mut Vec<u8>, body: &[u8]) {
     for (kind, value) in attributes(body) {
         match kind {
             IFLA_MTU | IFLA_ADDRESS | IFLA_MASTER | IFLA_GROUP => put(out, kind, value),
-            // The kernel allows names that are not UTF-8.
+            // The kernel allows interface names that are not UTF-8, so replace invalid bytes.
             IFLA_IFNAME => put(out, kind, as_text(value).as_bytes()),
             IFLA_LINKINFO => nest(out, kind, |out| link_info(out, value)),
             _ => {}
