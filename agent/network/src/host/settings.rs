@@ -53,8 +53,8 @@ impl HostSettings {
     }
 
     /// Reads from our nftables table the interfaces on which a previous `swarmd` process enabled
-    /// forwarding. If the table is gone, takes every interface that has forwarding on, except
-    /// swarm's own bridges, which `ours` lists.
+    /// forwarding. If the table is gone, uses every interface that has forwarding on, except the
+    /// bridges in `ours`. The next call to `open` discards the list if `ip_forward` is enabled.
     pub fn adopt(&mut self, host: &Host, ours: &[String]) -> io::Result<()> {
         let known = host.nft.chains()?.iter().any(|chain| chain.table == TABLE);
         self.opened = if known {
