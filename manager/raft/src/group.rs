@@ -7,6 +7,7 @@
 pub(crate) mod join;
 mod leadership;
 mod members;
+mod minority_leader;
 mod propose;
 mod read;
 pub(crate) mod read_rounds;

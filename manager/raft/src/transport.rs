@@ -7,6 +7,7 @@
 use std::collections::HashMap;
 use std::future::Future;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -74,6 +75,8 @@ pub(crate) struct Pool {
     stall: Duration,
     /// For each member, the time by which a transfer to it must make further progress.
     progress_deadlines: Arc<Mutex<HashMap<u64, Instant>>>,
+    /// Whether heartbeats and entries fail without being sent.
+    replication_paused: Arc<AtomicBool>,
 }
 
 impl Pool {
@@ -85,6 +88,7 @@ impl Pool {
             addresses: Arc::default(),
             stall,
             progress_deadlines: Arc::default(),
+            replication_paused: Arc::default(),
         }
     }
 
@@ -118,6 +122,11 @@ impl Pool {
                 _ => return,
             }
         }
+    }
+
+    /// Pauses or resumes the sending of heartbeats and entries.
+    pub(crate) fn pause_replication(&self, paused: bool) {
+        self.replication_paused.store(paused, Ordering::Relaxed);
     }
 
     /// Records a member's current address.
@@ -339,6 +348,11 @@ impl RaftNetworkV2<TypeConfig> for Remote {
         rpc: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
+        if self.network.pool.replication_paused.load(Ordering::Relaxed) {
+            return Err(rpc_error(Status::unavailable(
+                "replication is paused because this leader has no quorum",
+            )));
+        }
         // openraft's timeout is one heartbeat interval. Messages with entries get a longer one,
         // because the receiver's disk sync alone can take more time.
         let within = match self.lane {

@@ -10,6 +10,7 @@ use swarm_proto::NodeId;
 use swarm_store::{Leadership, Member};
 use tokio::time::Instant;
 
+use super::minority_leader::MinorityLeader;
 use super::{Group, Progress};
 use crate::snapshot_policy::{AppliedTotals, IdleTimer, SnapshotThresholds};
 use crate::types::TypeConfig;
@@ -21,6 +22,7 @@ impl Group {
         let mut metrics = self.raft.metrics();
         let mut last_snapshot = AppliedTotals::default();
         let mut idle_timer = IdleTimer::new();
+        let mut minority_leader = MinorityLeader::new(self.timing);
         let mut cut = 0;
         loop {
             let (leadership, purged, snapshot, running, rank) = {
@@ -28,6 +30,12 @@ impl Group {
                 for (&raft_id, peer) in metrics.membership_config.nodes() {
                     self.pool.set_address(raft_id, &peer.addr);
                 }
+                let lacks_quorum = metrics.state.is_leader() && !self.has_quorum(&metrics);
+                self.pool.pause_replication(minority_leader.is_paused(
+                    lacks_quorum.then_some(metrics.current_term),
+                    metrics.membership_config.voter_ids().count(),
+                    Instant::now(),
+                ));
                 (
                     self.leadership_of(&metrics),
                     metrics.purged.map_or(0, |id| id.index),

@@ -6,8 +6,8 @@ use std::io;
 use std::net::SocketAddr;
 use std::path::Path;
 use std::pin::Pin;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, ready};
 use std::time::{Duration, SystemTime};
 
@@ -50,6 +50,10 @@ pub(crate) struct Cable {
     hung: Arc<AtomicBool>,
     /// Receive rate limit per connection in bytes per second; 0 is unlimited.
     rate: Arc<AtomicU64>,
+    /// Addresses that this host cannot connect to or exchange data with.
+    blocked: Arc<Mutex<BTreeSet<String>>>,
+    /// The address of the peer, in the clone that belongs to an outgoing connection.
+    target: String,
 }
 
 impl Cable {
@@ -76,7 +80,8 @@ impl Cable {
     }
 
     pub(crate) fn check(&self) -> io::Result<()> {
-        match self.pulled.load(Ordering::SeqCst) {
+        let is_blocked = self.blocked.lock().unwrap().contains(&self.target);
+        match self.pulled.load(Ordering::SeqCst) || is_blocked {
             true => Err(io::ErrorKind::NetworkUnreachable.into()),
             false => Ok(()),
         }
@@ -86,9 +91,13 @@ impl Cable {
 #[async_trait::async_trait]
 impl Net for Cable {
     async fn connect(&self, target: &str) -> io::Result<BoxStream> {
-        self.check()?;
+        let cable = Self {
+            target: target.to_owned(),
+            ..self.clone()
+        };
+        cable.check()?;
         let stream = Tcp.connect(target).await?;
-        Ok(Box::new(Wire(stream, self.clone(), None)))
+        Ok(Box::new(Wire(stream, cable, None)))
     }
 
     async fn listen(&self, addr: &str) -> io::Result<Box<dyn Acceptor>> {
@@ -357,6 +366,14 @@ pub(crate) async fn within<T>(what: &str, fact: impl Future<Output = T>) -> T {
     tokio::time::timeout(TIMEOUT, fact)
         .await
         .unwrap_or_else(|_| panic!("{what} takes too long"))
+}
+
+/// Cuts the path between two hosts. Their paths to other hosts keep working.
+pub(crate) fn cut(a: &Host, b: &Host) {
+    for (from, to) in [(a, b), (b, a)] {
+        let mut blocked = from.cable.blocked.lock().unwrap();
+        blocked.insert(to.addr.to_string());
+    }
 }
 
 pub(crate) async fn leads(node: &RaftNode) {

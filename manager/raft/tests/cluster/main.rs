@@ -7,6 +7,7 @@ mod slow_members;
 use std::collections::BTreeSet;
 use std::time::Instant;
 
+use lab::*;
 use swarm_identity::Identity;
 use swarm_proto::NodeId;
 use swarm_proto::defaults::TRANSACTION_MAX;
@@ -17,8 +18,6 @@ use swarm_raft::{RaftConfig, RaftNode, StartError};
 use swarm_store::testing::{create, node, transaction, update};
 use swarm_store::{Consensus, Member, MembershipError, ProposeError};
 use tokio::sync::watch;
-
-use lab::*;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn one_manager_keeps_its_state_over_restarts() {
@@ -228,6 +227,22 @@ async fn reads_and_writes_do_not_wait_for_a_hung_leader() {
     }
     let state = within("reading", follower.read()).await.unwrap();
     assert_eq!(state.networks().count(), 2);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_leader_that_reaches_only_a_minority_lets_the_majority_elect() {
+    let lab = Lab::new();
+    let mut hosts = lab.cluster(5, |_| {}).await;
+    let at = leader(&hosts).await;
+    hosts.swap(0, at);
+    // The only quorum is 1, 2 and 3. The leader's heartbeats still reach 1, which therefore
+    // refuses to vote.
+    hosts[4].kill();
+    cut(&hosts[0], &hosts[2]);
+    cut(&hosts[0], &hosts[3]);
+    let next = &hosts[1 + leader(&hosts[1..4]).await];
+    next.node().propose(numbered(0)).await.unwrap();
+    assert_eq!(networks(next.node()).len(), 1);
 }
 
 #[tokio::test(flavor = "multi_thread")]
