@@ -25,6 +25,7 @@ mod pending_request;
 mod reattach;
 mod registry;
 mod request;
+mod restart;
 mod sandbox;
 mod shared;
 mod steps;

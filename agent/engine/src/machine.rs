@@ -24,13 +24,8 @@ use swarm_runtime::{ContainerState, Exit};
 pub(crate) use self::messages::{Action, Event, LifecycleEvent, Request, RequestId, StopParams};
 use crate::error::ContainerError;
 use crate::request::Remove;
+use crate::restart;
 
-/// Initial delay of the restart policy. Doubles with each restart, as in Docker.
-const DELAY: Duration = Duration::from_millis(100);
-/// Maximum restart delay, as in Docker.
-const DELAY_MAX: Duration = Duration::from_secs(60);
-/// How long a container must run for its restart delay to be reset, as in Docker.
-const DELAY_RESET_AFTER: Duration = Duration::from_secs(10);
 /// Number of health check results retained.
 const HEALTH_RESULTS: usize = 5;
 /// Exit code for a container whose exit was not observed, as after a host reboot.
@@ -575,14 +570,7 @@ impl Machine {
         progress.set_phase(ContainerPhase::Exited);
         let by_rule = !progress.stopped_by_hand
             && ending.is_empty()
-            && match rule.when() {
-                RestartWhen::No => false,
-                RestartWhen::Always | RestartWhen::UnlessStopped => true,
-                RestartWhen::OnFailure => {
-                    let left = rule.max_retries == 0 || progress.restarts < rule.max_retries;
-                    exit.code != 0 && left
-                }
-            };
+            && restart::is_wanted(rule, exit.code, progress.restarts);
         if exit.oom_killed {
             actions.push(Action::Emit(LifecycleEvent::Oom));
         }
@@ -622,11 +610,7 @@ impl Machine {
             actions.push(Action::Emit(LifecycleEvent::Stop));
             self.start_manually(actions);
         } else if by_rule {
-            self.delay = match self.delay {
-                _ if ran >= DELAY_RESET_AFTER => DELAY,
-                Duration::ZERO => DELAY,
-                delay => (delay * 2).min(DELAY_MAX),
-            };
+            self.delay = restart::next_delay(self.delay, ran);
             self.progress_mut().restarts += 1;
             self.wait_to_restart(self.delay, actions);
         } else {

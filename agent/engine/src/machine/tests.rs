@@ -7,6 +7,7 @@ use proptest::prelude::*;
 use swarm_proto::v1::HealthConfig;
 
 use super::*;
+use crate::restart::{DELAY, DELAY_RESET_AFTER};
 
 /// A model of the machine's environment: the process, steps in flight and waiting requests.
 struct World {
