@@ -1,13 +1,11 @@
-// The dashboard page. Cluster state arrives over one event stream. User actions are sent to the
-// manager as the same requests that the CLI makes.
+// The page of a cluster. What it shows comes over one stream; what people do goes to the manager as the command's requests do.
 import { html, render, useEffect, useRef, useState } from "/vendor/preact.js";
 
 const SECTIONS = ["about", "findings", "networks", "nodes", "services", "tasks"];
-// A node with more tasks than this shows them as small squares instead of by name.
+// With more tasks than this a node shows them as small squares.
 const NAMED_MAX = 24;
 
-// The login link redirects here with the session secret in the URL fragment. Store it in
-// localStorage, which is private to this port; a cookie would be sent to every port of the host.
+// The link that logs in leaves the session's secret behind the #. It is kept for this page's port only, as no cookie is.
 if (location.hash.length > 1) {
   localStorage.session = location.hash.slice(1);
   history.replaceState(null, "", "/");
@@ -18,10 +16,10 @@ const cluster = Object.fromEntries(SECTIONS.map((section) => [section, new Map()
 let connected = false;
 let trouble = "";
 let show = () => {};
-// The open confirmation dialog, if any: { title, effects, verb, resolve }.
+// The open confirmation: { title, effects, verb, resolve }.
 let question = null;
 
-// --- Live updates --------------------------------------------------------------
+// --- What comes ----------------------------------------------------------------
 
 function take(message) {
   for (const section of SECTIONS) {
@@ -44,10 +42,10 @@ function follow() {
   stream.onerror = async () => {
     connected = false;
     const answer = await fetch("/api/events", { headers: { "x-swarm": session } }).catch(() => null);
-    // The event stream may have reconnected during the request above.
+    // It may be there again by now.
     if (connected) return;
     trouble = answer && !answer.ok ? (await answer.json()).message : "Cannot connect to the manager. Retrying …";
-    // EventSource reconnects by itself except after an HTTP error. Retry those, apart from 401.
+    // The browser tries again by itself, unless it was refused.
     if (stream.readyState === EventSource.CLOSED && answer?.status !== 401) setTimeout(follow, 2000);
     show();
   };
@@ -77,8 +75,7 @@ function confirmed(content) {
   return new Promise((resolve) => { question = { ...content, resolve }; show(); });
 }
 
-// Runs a request, after an optional confirmation dialog. Disables the action's buttons while the
-// request is in progress, and shows the error if it fails.
+// Runs a request, after a confirmation if one is given. Its buttons are disabled meanwhile, and an error is shown.
 function useAction(say) {
   const [busy, setBusy] = useState(false);
   const run = async (work, confirmation) => {
@@ -224,7 +221,7 @@ function useEvery(seconds, read, parts) {
   useEffect(() => {
     let timer, gone = false;
     const again = async () => {
-      // Do not poll while the tab is hidden.
+      // A page that nobody sees asks nothing.
       if (!document.hidden) await read().catch(() => {});
       if (!gone) timer = setTimeout(again, seconds * 1000);
     };
@@ -266,7 +263,7 @@ function Events({ of }) {
     <span class="soft">${time(event)}</span><span>${event.kind} <b>${event.name}</b> ${event.action}${event.node && ` on ${event.node}`}${event.detail && event.detail !== `on ${event.node}` ? `: ${event.detail}` : ""}</span></li>`)}</ul>`;
 }
 
-// --- Object detail view ---------------------------------------------------------------
+// --- One object, close up -------------------------------------------------------------
 
 function Why({ section, id }) {
   const [told, setTold] = useState(null);
@@ -288,7 +285,7 @@ function Log({ task }) {
         const { done, value } = await reader.read();
         if (done || !box.current) return;
         const last = box.current.scrollTop + box.current.clientHeight > box.current.scrollHeight - 30;
-        // Keep only the last 400,000 characters; `swarm service logs` shows the full log.
+        // What is longer is in `swarm service logs`.
         box.current.textContent = (box.current.textContent + value).slice(-400000);
         if (last) box.current.scrollTop = box.current.scrollHeight;
       }
@@ -315,7 +312,7 @@ function Screen({ task }) {
       screen.open(box.current);
       screen.focus();
       const name = crypto.randomUUID();
-      // Send input requests one at a time, so that keystrokes arrive in order.
+      // In order: each waits for the one before.
       let sent = Promise.resolve(), typed = "";
       screen.onData((keys) => {
         typed += keys;
