@@ -109,7 +109,7 @@ impl State {
         let source = entry.source;
         if self.warned_at.is_none_or(|at| now - at >= WARNING_INTERVAL) {
             self.warned_at = Some(now);
-            tracing::warn!(%source, "too many unauthenticated connections: closing the oldest");
+            tracing::warn!(%source, "too many unauthenticated connections: closing one of the source that has the most");
         }
         None
     }

@@ -111,7 +111,7 @@ pub(crate) mod names {
     /// Marks a container that was started at least once.
     pub const EVER_STARTED: &str = "begun";
     pub const LOG: &str = "log";
-    /// Intermediate mount point for another container's `/dev/shm` that this container shares.
+    /// Where another container's `/dev/shm` is mounted first, to be bound into this container.
     pub const SHM: &str = "shm";
     /// Directory of the intermediate mount points for volume subpaths and shared bind mounts.
     pub const PARTS: &str = "parts";

@@ -65,7 +65,8 @@ impl Window {
         }
     }
 
-    /// Pops the next update that has timed out. The update may already have been acknowledged.
+    /// Pops the next update whose deadline has passed. An acknowledgement does not remove an update
+    /// from the queue, so the caller must check whether it is still pending.
     pub(super) fn overdue(&mut self, now: Instant) -> Option<(NodeId, u64)> {
         let (reserved_at, ..) = self.reservations.front()?;
         if now < *reserved_at + UPDATE_MAX {
