@@ -118,7 +118,7 @@ fn flags_of_other_commands_are_translated() {
         assert!(error.contains(meant), "{error}");
     }
     let error = read(&["service", "create", "--replicas", "-1", "web"]).unwrap_err();
-    assert!(error.contains("expected a whole number"), "{error}");
+    assert!(error.contains("must be a whole number"), "{error}");
     let error = read(&["exec", "web.1"]).unwrap_err();
     assert!(
         error.starts_with("swarm exec needs more arguments"),

@@ -276,7 +276,7 @@ mod tests {
         let err = refused.unwrap_err();
         assert_eq!(
             err,
-            "create mount point /data: /data: Not a directory (os error 20)"
+            "cannot create mount point /data: /data: Not a directory (os error 20)"
         );
         let (_dir, refused) = prepared(|root| fs::create_dir_all(root.join("one/file")).unwrap());
         assert!(refused.unwrap_err().contains("/one/file: is a directory"));
