@@ -13,11 +13,14 @@ mod pairs;
 mod placement;
 mod port;
 mod restart;
+mod text_file;
 mod words;
 
 pub use file::file_reference;
 pub use health::Health;
-pub use host::{capabilities, device, gpu, gpus, memory_swap, service_device, ulimit};
+pub use host::{
+    capabilities, device, gpu, gpus, memory_swap, security_option, service_device, ulimit,
+};
 pub use keyword::{keyword, one_of};
 pub use mount::mount;
 pub use network::{NetworkField, extra_host, network, network_fields};
@@ -25,6 +28,7 @@ pub use pairs::{env, env_file, key_value, lines};
 pub use placement::{generic_resources, preference};
 pub use port::{protocol, publish};
 pub use restart::restart_policy;
+pub use text_file::text_file;
 pub use words::words;
 
 #[cfg(test)]

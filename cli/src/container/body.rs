@@ -93,7 +93,7 @@ fn host_config(given: &Create, here: &Path) -> Result<HostConfig, String> {
         privileged: security.privileged,
         publish_all_ports: networking.publish_all,
         readonly_rootfs: files.read_only,
-        security_opt: Some(security.security_opt.clone()),
+        security_opt: Some(each(&security.security_opt, flag_values::security_option)?),
         pid_mode: security.pid.clone(),
         uts_mode: security.uts.clone(),
         devices: each(&security.device, device)?,
@@ -154,8 +154,7 @@ fn environment(process: &Process) -> Result<Vec<String>, String> {
 fn labels(given: &Create) -> Result<BTreeMap<String, String>, String> {
     let mut texts = Vec::new();
     for file in &given.label_file {
-        let text =
-            std::fs::read_to_string(file).map_err(|error| format!("open {file}: {error}"))?;
+        let text = flag_values::text_file(file)?;
         texts.extend(flag_values::lines(&text).map(str::to_owned));
     }
     texts.extend_from_slice(&given.label);

@@ -4,10 +4,24 @@
 use std::collections::BTreeSet;
 
 use swarm_proto::capability;
-use swarm_proto::host::{is_cdi_name, is_device_access};
+use swarm_proto::host::{SecurityOption, is_cdi_name, is_device_access};
 use swarm_proto::v1::{HostDevice, Ulimit};
 
+use super::text_file::text_file;
 use crate::output::human;
+
+/// Parses `--security-opt` of a container. Replaces the path in "seccomp=FILE" with the file's
+/// contents, as Docker's CLI does; a profile that is given as JSON stays as it is.
+pub fn security_option(text: &str) -> Result<String, String> {
+    match SecurityOption::parse(text) {
+        Some(SecurityOption::SeccompProfile(path)) if !path.trim_start().starts_with('{') => {
+            let profile: serde_json::Value = serde_json::from_str(&text_file(path)?)
+                .map_err(|error| format!("invalid seccomp profile {path}: {error}"))?;
+            Ok(format!("seccomp={profile}"))
+        }
+        _ => Ok(text.to_owned()),
+    }
+}
 
 /// Parses "nofile=1024:2048" or "nofile=1024".
 pub fn ulimit(text: &str) -> Result<Ulimit, String> {

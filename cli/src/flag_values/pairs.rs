@@ -22,7 +22,7 @@ pub fn env(text: &str) -> Result<String, String> {
 
 /// Reads the variables of an `--env-file`.
 pub fn env_file(path: &str) -> Result<Vec<String>, String> {
-    let text = std::fs::read_to_string(path).map_err(|error| format!("open {path}: {error}"))?;
+    let text = super::text_file::text_file(path)?;
     lines(&text).map(env).collect()
 }
 

@@ -219,3 +219,24 @@ proptest! {
         let _ = file_reference(&text);
     }
 }
+
+#[test]
+fn a_seccomp_profile_is_read_from_its_file() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let option = format!("seccomp={}", file.path().display());
+    assert!(
+        security_option(&option)
+            .unwrap_err()
+            .contains("invalid seccomp profile")
+    );
+    std::fs::write(
+        &file,
+        "\u{feff}{\r\n  \"defaultAction\": \"SCMP_ACT_LOG\"\r\n}",
+    )
+    .unwrap();
+    let inline = r#"seccomp={"defaultAction":"SCMP_ACT_LOG"}"#;
+    assert_eq!(security_option(&option).unwrap(), inline);
+    for same in [inline, "seccomp=unconfined", "no-new-privileges"] {
+        assert_eq!(security_option(same).unwrap(), same);
+    }
+}
