@@ -23,9 +23,10 @@ pub fn create(flags: &Create) -> Result<ServiceSpec, String> {
         "global" => service_mode::Mode::Global(GlobalMode {}),
         "replicated-job" => service_mode::Mode::ReplicatedJob(ReplicatedJob::default()),
         "global-job" => service_mode::Mode::GlobalJob(GlobalJob {}),
+        // Docker's wording, which omits the job modes.
         other => {
             return Err(format!(
-                "Unknown mode: {other}, only replicated, global, replicated-job and global-job supported"
+                "Unknown mode: {other}, only replicated and global supported"
             ));
         }
     };

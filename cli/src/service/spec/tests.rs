@@ -164,7 +164,7 @@ fn bad_flags_are_named() {
         ),
         (
             "--mode several nginx",
-            "Unknown mode: several, only replicated, global, replicated-job and global-job",
+            "Unknown mode: several, only replicated and global supported",
         ),
         ("--endpoint-mode magic nginx", "magic"),
         ("--publish 8080:eighty nginx", "eighty"),
