@@ -279,6 +279,10 @@ mod tests {
             "cannot create mount point /data: /data: Not a directory (os error 20)"
         );
         let (_dir, refused) = prepared(|root| fs::create_dir_all(root.join("one/file")).unwrap());
-        assert!(refused.unwrap_err().contains("/one/file: is a directory"));
+        assert!(
+            refused
+                .unwrap_err()
+                .contains("/one/file: the mount target is a directory")
+        );
     }
 }
