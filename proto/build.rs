@@ -17,6 +17,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "check",
         "recovery",
         "upgrade",
+        "volume",
+        "volume_api",
     ]
     .map(|name| format!("swarm/v1/{name}.proto"));
     let descriptors = protox::compile(files, ["proto"])?;

@@ -309,6 +309,14 @@ id_type!(
     StagedPartId
 );
 id_type!(
+    /// The ID of a volume, derived from its secret identity.
+    VolumeId
+);
+id_type!(
+    /// The ID of a move of volumes between two nodes.
+    VolumeMoveId
+);
+id_type!(
     /// The ID of a session: one registered connection from an agent to a manager.
     SessionId
 );

@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use crate::v1::{
-    Cluster, ClusterContainer, Config, Meta, Network, Node, NodeState, Object, ObjectKind,
-    PortConfig, Secret, Service, StackRevision, StagedPart, TakenPort, Task, TaskState, TaskStatus,
-    object,
+    Cluster, ClusterContainer, ClusterVolume, Config, Meta, Network, Node, NodeState, Object,
+    ObjectKind, PortConfig, Secret, Service, StackRevision, StagedPart, TakenPort, Task, TaskState,
+    TaskStatus, VolumeMove, object,
 };
 
 /// Calls the macro `$make` with every kind of object, in dependency order.
@@ -27,6 +27,8 @@ macro_rules! kinds {
             ClusterContainer(ClusterContainerId) container containers since 3,
             StackRevision(StackRevisionId) revision revisions since 5,
             StagedPart(StagedPartId) part parts since 5,
+            ClusterVolume(VolumeId) volume volumes since 9,
+            VolumeMove(VolumeMoveId) volume_move volume_moves since 9,
         }
     };
 }

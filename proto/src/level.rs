@@ -29,7 +29,11 @@ use crate::v1::{
 /// - 7: recovery epochs, backups, root CA rotation, autolock, user roles; usage reports;
 ///   rebalancing; `--on-silence`.
 /// - 8: volume claims and restricted volumes; agents report an image's unmounted `VOLUME`.
-pub const LEVEL: u32 = 8;
+/// - 9: volumes as cluster objects; moves and backups of volumes; volume plugins.
+pub const LEVEL: u32 = 9;
+
+/// First feature level at which managers record volumes, and agents report and move them.
+pub const VOLUMES: u32 = 9;
 
 /// First feature level at which agents check that a task may mount a volume (volume claims), and
 /// report an image's `VOLUME` that has no mount.
@@ -216,6 +220,9 @@ fn has_ownership(object: &object::Object) -> bool {
 
 /// Returns the feature level that a manager needs to store this object.
 fn of_object(object: &Object) -> u32 {
+    if matches!(&object.object, Some(object::Object::Node(node)) if node.volumes_recorded) {
+        return VOLUMES;
+    }
     if object.object.iter().any(has_ownership) {
         return OWNERSHIP;
     }

@@ -37,6 +37,7 @@ pub mod task_state;
 pub mod template;
 mod usage;
 pub mod validate;
+pub mod volume_record;
 pub mod volumes;
 
 /// Messages and services generated from `proto/swarm/v1/*.proto`.
@@ -52,7 +53,7 @@ pub const FILE_DESCRIPTOR_SET: &[u8] =
 pub use assignments::{ChangesError, pack};
 pub use id::{
     ClusterContainerId, ClusterId, ConfigId, ContainerId, NetworkId, NodeId, SecretId, ServiceId,
-    SessionId, Siblings, StackRevisionId, StagedPartId, TaskId,
+    SessionId, Siblings, StackRevisionId, StagedPartId, TaskId, VolumeId, VolumeMoveId,
 };
 pub use kinds::KINDS;
 pub use shared::Shared;

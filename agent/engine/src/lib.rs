@@ -8,6 +8,7 @@
 mod adopt;
 pub mod attachments;
 mod change;
+pub mod copies;
 mod create;
 mod driver;
 mod endpoints;

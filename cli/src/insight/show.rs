@@ -70,9 +70,13 @@ pub fn as_json(object: &Object) -> Value {
                 "Certificates": users.collect::<Vec<_>>(),
             })
         }
-        Some(object::Object::StackRevision(_) | object::Object::StagedPart(_)) | None => {
-            Value::Null
-        }
+        Some(
+            object::Object::StackRevision(_)
+            | object::Object::StagedPart(_)
+            | object::Object::ClusterVolume(_)
+            | object::Object::VolumeMove(_),
+        )
+        | None => Value::Null,
     }
 }
 

@@ -114,6 +114,8 @@ pub(crate) fn name(state: &State, subject: &AnyObject) -> String {
         AnyObject::Secret(secret) => secret.name().to_owned(),
         AnyObject::Config(config) => config.name().to_owned(),
         AnyObject::ClusterContainer(container) => container.name.clone(),
+        AnyObject::ClusterVolume(volume) => volume.name().to_owned(),
+        AnyObject::VolumeMove(moving) => moving.names(),
         AnyObject::Cluster(_) => "the cluster".to_owned(),
         AnyObject::StackRevision(_) | AnyObject::StagedPart(_) => String::new(),
     }
@@ -128,6 +130,8 @@ fn meta(subject: &AnyObject) -> Option<&Meta> {
         AnyObject::Secret(secret) => secret.meta.as_ref(),
         AnyObject::Config(config) => config.meta.as_ref(),
         AnyObject::ClusterContainer(container) => container.meta.as_ref(),
+        AnyObject::ClusterVolume(volume) => volume.meta.as_ref(),
+        AnyObject::VolumeMove(moving) => moving.meta.as_ref(),
         AnyObject::Cluster(cluster) => cluster.meta.as_ref(),
         AnyObject::StackRevision(_) | AnyObject::StagedPart(_) => None,
     }

@@ -56,7 +56,13 @@ pub(super) fn object(changed: &mut Object) {
         Some(object::Object::Secret(found)) => secret(found),
         Some(object::Object::Config(found)) => config(found),
         Some(object::Object::Node(found)) => node(found),
-        Some(object::Object::Network(_) | object::Object::ClusterContainer(_)) | None => {}
+        Some(
+            object::Object::Network(_)
+            | object::Object::ClusterContainer(_)
+            | object::Object::ClusterVolume(_)
+            | object::Object::VolumeMove(_),
+        )
+        | None => {}
         // Internal objects are never sent to clients.
         Some(object::Object::StackRevision(_) | object::Object::StagedPart(_)) => {
             changed.object = None;

@@ -232,6 +232,8 @@ impl WorkQueue {
                 | Event::Secret { .. }
                 | Event::Config { .. }
                 | Event::ClusterContainer { .. }
+                | Event::ClusterVolume { .. }
+                | Event::VolumeMove { .. }
                 | Event::StackRevision { .. }
                 | Event::StagedPart { .. } => {}
             }

@@ -125,6 +125,8 @@ impl Scheduler {
                 | Event::Secret { .. }
                 | Event::Config { .. }
                 | Event::ClusterContainer { .. }
+                | Event::ClusterVolume { .. }
+                | Event::VolumeMove { .. }
                 | Event::StackRevision { .. }
                 | Event::StagedPart { .. } => {}
             }

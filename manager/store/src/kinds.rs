@@ -9,6 +9,8 @@ mod node;
 mod service;
 mod stack;
 mod task;
+mod volume;
+mod volume_move;
 
 use std::borrow::Borrow;
 use std::ops::Bound;
@@ -16,8 +18,8 @@ use std::ops::Bound;
 pub use files::{files_of, uses};
 use swarm_proto::v1::rejection::Code;
 use swarm_proto::v1::{
-    Cluster, ClusterContainer, Config, Network, Node, Object, ObjectKind, Rejection, Secret,
-    Service, StackRevision, StagedPart, Task, object,
+    Cluster, ClusterContainer, ClusterVolume, Config, Network, Node, Object, ObjectKind, Rejection,
+    Secret, Service, StackRevision, StagedPart, Task, VolumeMove, object,
 };
 #[cfg(test)]
 pub(crate) use task::holds_addresses;

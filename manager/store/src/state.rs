@@ -5,7 +5,7 @@ use std::sync::Arc;
 use imbl::{OrdMap, OrdSet};
 use swarm_proto::level::LEVEL;
 use swarm_proto::v1::{Node, NodeDescription, NodeRole, ObjectKind};
-use swarm_proto::{KINDS, NetworkId, NodeId, ServiceId, TaskId};
+use swarm_proto::{KINDS, NetworkId, NodeId, ServiceId, TaskId, VolumeId};
 
 use crate::allocator::{Ipam, Slot};
 use crate::objects::{AnyObject, Event, Objects, Table};
@@ -25,6 +25,10 @@ pub struct State {
     pub(crate) tasks_by_node: OrdMap<NodeId, OrdSet<TaskId>>,
     pub(crate) tasks_by_network: OrdMap<NetworkId, OrdSet<TaskId>>,
     pub(crate) services_by_network: OrdMap<NetworkId, OrdSet<ServiceId>>,
+    pub(crate) volumes_by_name: OrdMap<String, OrdSet<VolumeId>>,
+    pub(crate) volumes_by_node: OrdMap<NodeId, OrdSet<VolumeId>>,
+    /// By the service names of their bindings.
+    pub(crate) volumes_by_service: OrdMap<String, OrdSet<VolumeId>>,
     pub(crate) ports: Ports,
     /// The ID of the ingress network.
     pub(crate) ingress: Option<NetworkId>,

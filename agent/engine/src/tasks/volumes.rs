@@ -10,6 +10,7 @@ use swarm_runtime::RuntimeError;
 use swarm_sys::owner::Owner;
 
 use super::view::TaskView;
+use crate::copies::VolumeCopies;
 
 /// The volume store, as used by tasks.
 #[async_trait::async_trait]
@@ -23,6 +24,11 @@ pub trait TaskVolumes: Send + Sync + 'static {
 
     /// Releases the volumes of a removed task container and deletes its anonymous volumes.
     async fn release(&self, task: &Task);
+
+    /// Returns the node's copies of volumes, or `None` if the node cannot have any.
+    fn copies(&self) -> Option<Arc<dyn VolumeCopies>> {
+        None
+    }
 
     /// Records the owners of the volumes of tasks found at startup. Templates must be expanded
     /// already.

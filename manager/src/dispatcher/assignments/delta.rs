@@ -126,6 +126,8 @@ impl Delta {
                 | Event::Secret { .. }
                 | Event::Config { .. }
                 | Event::ClusterContainer { .. }
+                | Event::ClusterVolume { .. }
+                | Event::VolumeMove { .. }
                 | Event::StackRevision { .. }
                 | Event::StagedPart { .. } => {}
             }

@@ -1,0 +1,72 @@
+//! Store logic for moves of volumes between nodes.
+
+use std::sync::Arc;
+
+use swarm_proto::v1::rejection::Code;
+use swarm_proto::v1::{Rejection, VolumeMove};
+
+use crate::draft::{Draft, Kind};
+use crate::rejection::{not_found, reject};
+use crate::state::State;
+
+impl Kind for VolumeMove {
+    fn create(mut self, draft: &mut Draft) -> Result<(), Rejection> {
+        draft.check_new(&self)?;
+        for moved in &self.volumes {
+            let volume = draft.state.volume(&moved.id);
+            let volume = volume.ok_or_else(|| not_found("volume", &moved.name))?;
+            if volume.node_id != self.source || draft.state.active_move_of(&moved.id).is_some() {
+                let message = format!("volume {} has moved or is already moving", moved.name);
+                return Err(reject(Code::OutOfSequence, message));
+            }
+        }
+        self.meta = draft.created_meta();
+        draft.put(self);
+        Ok(())
+    }
+
+    fn update(mut self, draft: &mut Draft) -> Result<(), Rejection> {
+        let old = draft.get_checked::<Self>(&self.id, Some(self.version()))?;
+        if !old.is_active() {
+            return Err(reject(Code::Invalid, "the move has already ended"));
+        }
+        self.meta = draft.updated_meta(&old.meta);
+        draft.put(self);
+        Ok(())
+    }
+
+    fn remove(draft: &mut Draft, id: &str, expected: u64) -> Result<(), Rejection> {
+        draft.get_checked::<Self>(id, (expected != 0).then_some(expected))?;
+        draft.delete::<Self>(id);
+        Ok(())
+    }
+
+    fn update_derived(_: &mut Draft, _: Option<&Self>, _: Option<&Self>) {}
+
+    fn has_unique_name(&self) -> bool {
+        false
+    }
+
+    fn restore(self: Arc<Self>, state: &mut State) -> Result<(), String> {
+        state.insert_restored(self)
+    }
+}
+
+impl State {
+    /// Returns a move by its full ID.
+    #[must_use]
+    pub fn volume_move(&self, id: &str) -> Option<&Arc<VolumeMove>> {
+        self.objects.volume_moves.get(id)
+    }
+
+    /// Returns the active moves and the retained ended ones, in ID order.
+    pub fn volume_moves(&self) -> impl Iterator<Item = &Arc<VolumeMove>> {
+        self.objects.volume_moves.values()
+    }
+
+    /// Returns the active move of the volume with this ID.
+    #[must_use]
+    pub fn active_move_of(&self, volume_id: &str) -> Option<&Arc<VolumeMove>> {
+        (self.volume_moves()).find(|moving| moving.is_active() && moving.includes(volume_id))
+    }
+}
