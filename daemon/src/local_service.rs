@@ -140,7 +140,11 @@ impl NodeLocal for LocalService {
             .resolve_image(&request.image, request.auth.as_ref())
             .await
             .map_err(|error| runtime_status(&error))?;
-        Ok(Response::new(ResolveImageResponse { image, platforms }))
+        Ok(Response::new(ResolveImageResponse {
+            image,
+            platforms,
+            volumes: Vec::new(),
+        }))
     }
 
     type ExecStream = ResponseStream<ExecResponse>;

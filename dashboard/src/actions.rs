@@ -65,7 +65,7 @@ pub async fn update(services: &Services, id: &str, image: &str) -> Result<(), St
     }
     let request = ResolveImageRequest {
         image: image.to_owned(),
-        auth: None,
+        ..ResolveImageRequest::default()
     };
     let mut local = NodeLocalClient::new(services.clone());
     let resolved = match local.resolve_image(request).await {

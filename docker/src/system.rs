@@ -275,6 +275,7 @@ pub async fn distribution(req: ApiRequest) -> ApiResult {
     let request = ResolveImageRequest {
         image: req.variable("name").to_owned(),
         auth: registry_auth(&req.headers)?,
+        local: false,
     };
     let found = req.api.local().resolve_image(request).await?.into_inner();
     let digest = found

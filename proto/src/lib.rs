@@ -16,6 +16,7 @@ mod hop;
 pub mod host;
 pub mod id;
 pub mod image;
+pub mod image_volumes;
 pub mod jobs;
 pub mod keyword;
 mod kinds;

@@ -116,6 +116,12 @@ pub fn expand_except_env(
     for mount in &mut spec.mounts {
         texts.fill("mount source", &mut mount.source)?;
         texts.fill("mount target", &mut mount.target)?;
+        for value in mount.volume_labels.values_mut() {
+            texts.fill("volume label", value)?;
+        }
+        for value in mount.volume_options.values_mut() {
+            texts.fill("volume option", value)?;
+        }
     }
     Ok(env_size)
 }

@@ -37,6 +37,7 @@ pub async fn pin(
     let request = ResolveImageRequest {
         image: container.image.clone(),
         auth: credentials,
+        local: false,
     };
     let mut local = daemon.local();
     let resolved = tokio::time::timeout(REGISTRY_TIMEOUT, local.resolve_image(request)).await;

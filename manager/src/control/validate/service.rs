@@ -175,7 +175,10 @@ fn filled_in<'a>(
 ) -> Result<Cow<'a, ContainerSpec>, Invalid> {
     let has_placeholder = |text: &String| text.contains("{{");
     let mounts = container.mounts.iter();
-    let mut texts = mounts.flat_map(|mount| [&mount.source, &mount.target]);
+    let mut texts = mounts.flat_map(|mount| {
+        let settings = (mount.volume_labels.values()).chain(mount.volume_options.values());
+        [&mount.source, &mount.target].into_iter().chain(settings)
+    });
     if !container.env.iter().any(has_placeholder)
         && !has_placeholder(&container.hostname)
         && !texts.any(has_placeholder)
