@@ -19,6 +19,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "upgrade",
         "volume",
         "volume_api",
+        "volume_transfer",
     ]
     .map(|name| format!("swarm/v1/{name}.proto"));
     let descriptors = protox::compile(files, ["proto"])?;

@@ -3,6 +3,7 @@
 //! Every new inbound or outbound connection uses the latest certificate and roots; existing
 //! connections are unaffected. This module opens connections but starts no background tasks.
 
+mod nodes;
 pub mod trust;
 
 use std::fmt;
@@ -178,7 +179,8 @@ impl Identity {
     }
 
     /// Returns the network used for connections.
-    pub(crate) fn net(&self) -> &Arc<dyn Net> {
+    #[must_use]
+    pub fn net(&self) -> &Arc<dyn Net> {
         &self.net
     }
 

@@ -4,12 +4,11 @@
 //! above it are the same for both. This module does not handle certificates.
 
 use std::any::Any;
-use std::fmt;
-use std::io;
 use std::net::SocketAddr;
 use std::os::fd::AsFd as _;
 use std::sync::Arc;
 use std::time::Duration;
+use std::{fmt, io};
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::net::sockopt;
@@ -133,6 +132,24 @@ pub fn prepare(stream: &TcpStream) -> io::Result<()> {
     stream.set_nodelay(true)?;
     let timeout = u32::try_from(UNACKNOWLEDGED_MAX.as_millis()).unwrap_or(u32::MAX);
     Ok(sockopt::set_tcp_user_timeout(stream, timeout)?)
+}
+
+/// Prepares a TCP connection for bulk data. `TCP_USER_TIMEOUT` also closes a connection whose
+/// receiver stops reading, as it does while it waits for its disk, so the timeout is raised to a
+/// minute. Keep-alive probes detect a dead host while nothing is sent. Leaves other kinds of streams
+/// unchanged.
+pub(crate) fn prepare_for_bulk(stream: &BoxStream) -> io::Result<()> {
+    const UNACKNOWLEDGED_MILLIS: u32 = 60_000;
+    const PROBE_INTERVAL: Duration = Duration::from_secs(2);
+
+    let stream: &dyn Any = &**stream;
+    if let Some(tcp) = stream.downcast_ref::<TcpStream>() {
+        sockopt::set_tcp_user_timeout(tcp, UNACKNOWLEDGED_MILLIS)?;
+        sockopt::set_tcp_keepidle(tcp, PROBE_INTERVAL)?;
+        sockopt::set_tcp_keepintvl(tcp, PROBE_INTERVAL)?;
+        sockopt::set_socket_keepalive(tcp, true)?;
+    }
+    Ok(())
 }
 
 /// Returns whether the peer has closed the connection.

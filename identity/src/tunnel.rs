@@ -4,10 +4,9 @@
 //! is not reading. Dropping a tunnel after its shutdown spawns a task that discards inbound data
 //! until the peer disconnects.
 
-use std::fmt;
-use std::io;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
+use std::{fmt, io};
 
 use bytes::{Buf as _, Bytes};
 use futures::stream::{self, BoxStream, Stream, StreamExt as _};
@@ -22,6 +21,8 @@ use tonic::Status;
 const CHUNK_MAX: usize = 64 << 10;
 /// Capacity of the outbound queue in chunks.
 pub const CHUNKS: usize = 4;
+/// The metadata key that holds the move's ID in a call of `VolumeTransfers.Pair`.
+pub const MOVE_KEY: &str = "swarm-move";
 
 /// Maximum inbound bytes that are read and discarded after this end of the tunnel is dropped.
 /// Beyond that, the connection is aborted.

@@ -16,6 +16,7 @@ use rustls::{
     CertificateError, DigitallySignedStruct, DistinguishedName, Error, RootCertStore,
     SignatureScheme,
 };
+use swarm_proto::defaults::ROLE_WORKER;
 
 pub(crate) fn provider() -> Arc<rustls::crypto::CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())
@@ -35,9 +36,26 @@ pub(crate) fn callers(
 pub(crate) fn managers(
     roots: RootCertStore,
 ) -> Result<Arc<dyn ServerCertVerifier>, VerifierBuilderError> {
+    servers(roots, false)
+}
+
+/// Like [`managers`], but also accepts the certificates of workers.
+pub(crate) fn nodes(
+    roots: RootCertStore,
+) -> Result<Arc<dyn ServerCertVerifier>, VerifierBuilderError> {
+    servers(roots, true)
+}
+
+fn servers(
+    roots: RootCertStore,
+    accepts_workers: bool,
+) -> Result<Arc<dyn ServerCertVerifier>, VerifierBuilderError> {
     let strict =
         WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider()).build()?;
-    Ok(Arc::new(Managers(strict)))
+    Ok(Arc::new(Servers {
+        strict,
+        accepts_workers,
+    }))
 }
 
 /// Runs a certificate check as of `now`, or as of the certificate's notBefore if that is later.
@@ -113,9 +131,12 @@ impl ClientCertVerifier for Callers {
 }
 
 #[derive(Debug)]
-struct Managers(Arc<WebPkiServerVerifier>);
+struct Servers {
+    strict: Arc<WebPkiServerVerifier>,
+    accepts_workers: bool,
+}
 
-impl ServerCertVerifier for Managers {
+impl ServerCertVerifier for Servers {
     fn verify_server_cert(
         &self,
         end_entity: &CertificateDer<'_>,
@@ -124,10 +145,18 @@ impl ServerCertVerifier for Managers {
         ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        not_too_early(now, |at| {
-            self.0
-                .verify_server_cert(end_entity, intermediates, name, ocsp, at)
-        })
+        let verify = |name: &ServerName<'_>| {
+            not_too_early(now, |at| {
+                (self.strict).verify_server_cert(end_entity, intermediates, name, ocsp, at)
+            })
+        };
+        // The only name in a node's certificate is its role.
+        match verify(name) {
+            Err(_) if self.accepts_workers => {
+                verify(&ServerName::try_from(ROLE_WORKER).expect("a constant DNS name"))
+            }
+            verified => verified,
+        }
     }
 
     fn verify_tls12_signature(
@@ -136,7 +165,7 @@ impl ServerCertVerifier for Managers {
         cert: &CertificateDer<'_>,
         dss: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.0.verify_tls12_signature(message, cert, dss)
+        self.strict.verify_tls12_signature(message, cert, dss)
     }
 
     fn verify_tls13_signature(
@@ -145,10 +174,10 @@ impl ServerCertVerifier for Managers {
         cert: &CertificateDer<'_>,
         dss: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.0.verify_tls13_signature(message, cert, dss)
+        self.strict.verify_tls13_signature(message, cert, dss)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.0.supported_verify_schemes()
+        self.strict.supported_verify_schemes()
     }
 }
