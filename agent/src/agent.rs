@@ -159,6 +159,11 @@ impl Agent {
             if matches!(&owner, Owner::Task(task) if !stored.tasks.contains_key(task)) {
                 tracing::warn!(task = %owner, "removing a leftover container whose task is unknown to this node");
                 config.runtime.remove(&owner).await?;
+                let unknown = swarm_proto::v1::Task {
+                    id: owner.as_str().to_owned(),
+                    ..Default::default()
+                };
+                config.volumes.release(&unknown).await;
             }
         }
         let port = data_path_port(stored.session.as_ref());

@@ -49,6 +49,8 @@ pub struct File {
     pub credential_helpers: std::collections::BTreeMap<String, String>,
     /// Directories with CDI device specs, for `--gpus`; default /etc/cdi and /var/run/cdi.
     pub cdi_spec_dirs: Option<Vec<std::path::PathBuf>>,
+    /// Directory with the sockets of volume plugins; default /run/docker/plugins.
+    pub volume_plugin_dir: Option<PathBuf>,
     /// "builtin" (default), or the path of crun or runc.
     pub oci_runtime: Option<String>,
     /// Parent cgroup of all containers; default "/swarm".

@@ -54,6 +54,10 @@ const LOCAL_FRAME_MAX: u32 = 256 << 10;
 /// Log filter used when `RUST_LOG` is unset. openraft logs every vote, and a partitioned member
 /// requests votes continuously; swarmd logs leader changes itself.
 const DEFAULT_LOG_FILTER: &str = "info,openraft=warn";
+/// Default directory of the sockets of volume plugins; the same as Docker's.
+const PLUGIN_DIR: &str = "/run/docker/plugins";
+/// How long the exit waits for blocking calls. One on an unresponsive volume may never return.
+const EXIT_WAIT: std::time::Duration = std::time::Duration::from_secs(10);
 
 fn main() -> ExitCode {
     if cfg!(target_feature = "crt-static") {
@@ -173,16 +177,18 @@ fn run(args: Args) -> Result<()> {
                 "cannot install the TLS crypto provider: another provider is already installed"
             )
         })?;
-    tokio::runtime::Builder::new_multi_thread()
+    let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .build()
-        .context("cannot start the async runtime")?
-        .block_on(async {
-            match process.role.clone() {
-                ProcessRole::Supervisor(trial) => process.supervise(trial).await,
-                ProcessRole::Node | ProcessRole::Candidate(_) => serve(args, file, process).await,
-            }
-        })
+        .context("cannot start the async runtime")?;
+    let result = runtime.block_on(async {
+        match process.role.clone() {
+            ProcessRole::Supervisor(trial) => process.supervise(trial).await,
+            ProcessRole::Node | ProcessRole::Candidate(_) => serve(args, file, process).await,
+        }
+    });
+    runtime.shutdown_timeout(EXIT_WAIT);
+    result
 }
 
 /// Runs the node until a signal, a fatal error or an upgrade stops it.
@@ -317,6 +323,7 @@ impl Components {
         // restores its membership.
         let containers = Containers::open(ContainersConfig {
             data_dir: args.data_dir.clone(),
+            plugin_dir: (file.volume_plugin_dir.clone()).unwrap_or_else(|| PLUGIN_DIR.into()),
             runtime: runtime.clone(),
             images: runtime.clone(),
             dataplane: dataplane.clone(),

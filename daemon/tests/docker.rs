@@ -89,6 +89,7 @@ impl Engine {
         let attachments = Attachments::default();
         let containers = Containers::open(ContainersConfig {
             data_dir: data_dir.clone(),
+            plugin_dir: data_dir.join("plugins"),
             runtime: runtime.clone(),
             images: runtime.clone(),
             dataplane: dataplane.clone(),

@@ -127,6 +127,7 @@ async fn a_standalone_container_survives_init_and_leave() {
     });
     let config = ContainersConfig {
         data_dir: dir.path().to_owned(),
+        plugin_dir: dir.path().join("plugins"),
         runtime: runtime.clone(),
         images: runtime.clone(),
         dataplane: dataplane.clone(),

@@ -12,7 +12,7 @@ use swarm_docker_api::engine::image::{Descriptor, DistributionInspect, OciPlatfo
 use swarm_docker_api::engine::system::{
     AuthConfig, AuthResponse, Component, DiskUsage, Info, Plugins, Product, Runtime, Version,
 };
-use swarm_docker_api::engine::volume::{Volume, VolumeUsage};
+use swarm_docker_api::engine::volume::VolumeUsage;
 use swarm_docker_api::serialize::to_json;
 use swarm_engine::Containers;
 use swarm_proto::id::docker_id;
@@ -155,6 +155,10 @@ pub async fn described(api: &Api) -> Result<Info, ApiError> {
         Some(handle) => handle.images().list().await?.len(),
         None => 0,
     };
+    let mut fixed = capabilities();
+    if let Some(handle) = handle {
+        fixed.plugins.volume.extend(handle.volume_plugins().await);
+    }
     Ok(Info {
         id: engine_id(),
         containers: containers.len(),
@@ -173,7 +177,7 @@ pub async fn described(api: &Api) -> Result<Info, ApiError> {
         name: info.hostname,
         server_version: api.version().to_owned(),
         swarm,
-        ..capabilities()
+        ..fixed
     })
 }
 
@@ -242,7 +246,7 @@ pub async fn disk_usage(req: ApiRequest) -> ApiResult {
     if wanted("volume") {
         for view in handle.volumes() {
             let size = handle.volume_size(&view.volume.name).await.ok();
-            let mut volume = Volume::new(&view.volume, &view.path);
+            let mut volume = node::volumes::convert(&view);
             volume.usage_data = Some(VolumeUsage {
                 size: size.and_then(|bytes| bytes.try_into().ok()).unwrap_or(-1),
                 ref_count: view.used_by.len(),

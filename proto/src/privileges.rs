@@ -92,6 +92,10 @@ pub fn host_privilege(task: &TaskSpec) -> Option<&'static str> {
             "options of a volume",
         ),
         (
+            mounts().any(|mount| !crate::volume_record::is_built_in(&mount.volume_driver)),
+            "a volume plugin",
+        ),
+        (
             destinations.any(|destination| destination.names_a_file()),
             "a log option that names a file of the host",
         ),

@@ -65,6 +65,26 @@ pub fn is_built_in(driver: &str) -> bool {
     matches!(driver, "" | "local")
 }
 
+/// Whether `name` can be the name of a volume plugin, which is part of its socket's path.
+#[must_use]
+pub fn is_plugin_name(name: &str) -> bool {
+    crate::names::is_container_name(name)
+}
+
+/// Checks the value of [`SCOPE_LABEL`], if the labels have it.
+///
+/// # Errors
+/// Returns a message for the user.
+pub fn check_scope_label(labels: &BTreeMap<String, String>) -> Result<(), String> {
+    match labels.get(SCOPE_LABEL).map(String::as_str) {
+        None | Some("local" | "shared") => Ok(()),
+        Some(other) => Err(format!(
+            "invalid volume label {SCOPE_LABEL}={:?}: use \"local\" or \"shared\"",
+            format!("{other:.100}")
+        )),
+    }
+}
+
 impl Mount {
     /// Returns the scope of the mount's volume, if the mount alone determines it. Otherwise the
     /// scope depends on the existing volume or on its plugin.

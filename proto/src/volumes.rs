@@ -12,6 +12,7 @@ use crate::v1::{
     MountType, Service, ServiceSpec, Task, Volume, VolumeAccess, VolumeClaim, VolumeOwner,
     VolumeOwnership,
 };
+use crate::volume_record::is_built_in;
 
 /// Reason code of a running task whose image has a `VOLUME` without a mount. Agents report it in
 /// the task status's existing `reason` field, so that older managers also store it.
@@ -76,7 +77,7 @@ impl VolumeOwnership {
             VolumeAccess::Assigned if self.has_owner_within(limits) => Ok(()),
             VolumeAccess::Assigned => Err("is assigned to another owner"),
             _ => Err(
-                "is reserved for admins (as are volumes with options and those of privileged services)",
+                "is reserved for admins (as are volumes with options or a plugin, and those of privileged services)",
             ),
         }
     }
@@ -90,7 +91,7 @@ impl Volume {
             Some(ownership) if ownership.access() != VolumeAccess::Owners => {
                 Some(ownership.clone())
             }
-            _ => (!self.options.is_empty()).then(for_admins),
+            _ => (!self.options.is_empty() || !is_built_in(&self.driver)).then(for_admins),
         }
     }
 

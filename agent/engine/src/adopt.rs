@@ -18,6 +18,7 @@ use crate::sandbox::{attachments_of, owner, sandbox_spec};
 use crate::shared::{Shared, volumes_of};
 use crate::steps::runtime_error;
 use crate::volume_removal;
+use crate::volumes::Users;
 
 /// Matches the stored records with the runtime's containers and starts a loop for each record.
 pub(crate) async fn adopt(
@@ -25,8 +26,14 @@ pub(crate) async fn adopt(
     containers: Vec<Container>,
 ) -> Result<(), ContainerError> {
     let mut found: BTreeMap<Owner, ContainerState> = BTreeMap::new();
+    let mut holders = BTreeSet::new();
     for one in shared.runtime.list().await.map_err(runtime_error)? {
-        if matches!(one.owner, Owner::Container(_)) {
+        let is_standalone = matches!(one.owner, Owner::Container(_));
+        // A task holds its volumes until its container is removed.
+        if !is_standalone || matches!(one.state, ContainerState::Running { .. }) {
+            holders.insert(ContainerId::from(one.owner.as_str()));
+        }
+        if is_standalone {
             found.insert(one.owner, one.state);
         }
     }
@@ -56,6 +63,9 @@ pub(crate) async fn adopt(
     if let Err(error) = volume_removal::refresh_users(shared).await {
         tracing::warn!(%error, "cannot list the volumes in use; volume removal is unavailable");
     }
+    shared
+        .volumes
+        .adopt_users(volume_users(shared, &containers, &holders));
     deletion::start(shared.volumes.leftovers());
     let mut begun = Vec::new();
     for container in containers {
@@ -66,11 +76,6 @@ pub(crate) async fn adopt(
         let paused = running && shared.runtime.is_paused(&owner).await.unwrap_or(false);
         if running {
             shared.attachments.hold(&id, attachments_of(&container));
-            for name in volumes_of(&container) {
-                if let Err(error) = shared.volumes.acquire(name, &id).await {
-                    tracing::warn!(%error, "cannot mount a volume for a container that is already running");
-                }
-            }
         }
         shared.registry.reserve(&container.name, &id)?;
         begun.push(Machine::adopt(
@@ -84,4 +89,24 @@ pub(crate) async fn adopt(
         begin(shared, machine, first);
     }
     Ok(())
+}
+
+/// Returns the volumes that the containers in `holders` acquired from the previous process.
+fn volume_users(
+    shared: &Shared,
+    containers: &[Container],
+    holders: &BTreeSet<ContainerId>,
+) -> Users {
+    let mut users = shared.mounted_by_runtime.lock().clone();
+    for container in containers {
+        for name in volumes_of(container) {
+            let ids = users.entry(name.to_owned()).or_default();
+            ids.insert(ContainerId::from(&container.id));
+        }
+    }
+    users.retain(|_, ids| {
+        ids.retain(|id| holders.contains(id));
+        !ids.is_empty()
+    });
+    users
 }

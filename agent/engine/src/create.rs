@@ -4,7 +4,10 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 use swarm_proto::ContainerId;
-use swarm_proto::v1::{Container, ContainerSpec, HealthConfig, Mount, MountType, Volume};
+use swarm_proto::v1::{
+    Container, ContainerSpec, HealthConfig, Mount, MountType, Volume, VolumeRole,
+};
+use swarm_proto::volume_record::is_built_in;
 use swarm_runtime::image_service::Image;
 
 use crate::driver::begin;
@@ -18,6 +21,7 @@ use crate::shared::Shared;
 use crate::steps::runtime_error;
 use crate::view::ContainerView;
 use crate::volume_removal;
+use crate::volumes::usage::Wanted;
 
 /// Creates the container. Undoes the completed steps if a later one fails.
 pub(crate) async fn create(
@@ -27,6 +31,7 @@ pub(crate) async fn create(
     let NewContainer {
         mut container,
         volumes_from,
+        volume_driver,
     } = wanted;
     let spec = container.spec.get_or_insert_default();
     let image = shared
@@ -44,7 +49,6 @@ pub(crate) async fn create(
         let text = "can't create 'AutoRemove' container with restart policy";
         return Err(ContainerError::invalid(text));
     }
-    let uses = shared.uses.read().await;
     let networking = container.networking.take().unwrap_or_default();
     container.networking = Some(resolve_networking(shared, networking).await?);
     if let Some(host) = &mut container.host {
@@ -55,7 +59,8 @@ pub(crate) async fn create(
         }
     }
     let mut mounts = spec_mut(&mut container).mounts.clone();
-    container.named_volumes = add_mounts(shared, &mut mounts, &volumes_from, &image)?;
+    container.named_volumes =
+        add_mounts(shared, &mut mounts, &volumes_from, &image, &volume_driver)?;
 
     let id = ContainerId::random();
     container.name = shared.registry.reserve(&container.name, &id)?;
@@ -64,12 +69,16 @@ pub(crate) async fn create(
     container.image_id = image.id;
     container.progress = Some(Default::default());
     let mut anonymous = Vec::new();
-    let made = make(shared, &mut container, mounts, &mut anonymous).await;
+    let wanted = shared.volumes.want(&id);
+    let volumes = mounts
+        .iter()
+        .filter(|mount| mount.r#type() == MountType::Volume);
+    volumes.for_each(|mount| wanted.add(&mount.source));
+    let made = make(shared, &mut container, mounts, &wanted, &mut anonymous).await;
     if let Err(error) = made {
         if let Err(error) = shared.runtime.remove(&owner(&container)).await {
             tracing::warn!(%error, "cannot clean up a container whose creation failed");
         }
-        drop(uses);
         volume_removal::release(shared, &id).await;
         volume_removal::remove_anonymous(shared, &anonymous, &id).await;
         shared.registry.remove(&id);
@@ -89,6 +98,7 @@ async fn make(
     shared: &Shared,
     container: &mut Container,
     mut mounts: Vec<Mount>,
+    wanted: &Wanted<'_>,
     anonymous: &mut Vec<String>,
 ) -> Result<(), ContainerError> {
     for mount in mounts
@@ -108,7 +118,11 @@ async fn make(
             shared.emit_volume_event(&volume.name, "create");
         }
         if mount.source.is_empty() {
+            wanted.add(&volume.name);
             anonymous.push(volume.name.clone());
+        }
+        if !is_built_in(&volume.driver) {
+            mount.volume_driver = volume.driver;
         }
         mount.source = volume.name;
     }
@@ -134,7 +148,10 @@ async fn make(
     let mounts = container.spec.as_ref().map_or(&[][..], |spec| &spec.mounts);
     for mount in mounts {
         if mount.r#type() == MountType::Volume && !mount.no_copy {
-            let path = shared.volumes.acquire(&mount.source, &id).await?;
+            let path = shared.volumes.acquire_standalone(mount, &id).await?;
+            if shared.volumes.get(&mount.source)?.role() == VolumeRole::Superseded {
+                continue;
+            }
             let filled = shared
                 .runtime
                 .fill_volume(&config.owner, &mount.target, &path)
@@ -182,6 +199,7 @@ fn add_mounts(
     mounts: &mut Vec<Mount>,
     volumes_from: &[String],
     image: &Image,
+    volume_driver: &str,
 ) -> Result<Vec<String>, ContainerError> {
     let mut inherited_unnamed = Vec::new();
     let own = mounts.len();
@@ -226,6 +244,7 @@ fn add_mounts(
             mounts.push(Mount {
                 r#type: MountType::Volume.into(),
                 target: target.clone(),
+                volume_driver: volume_driver.to_owned(),
                 ..Mount::default()
             });
         }

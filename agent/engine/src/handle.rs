@@ -1,8 +1,10 @@
 //! [`Containers`], the API for this node's containers, volumes and networks.
 
+mod copies;
 mod resources;
 mod runtime_ops;
 mod volume_owners;
+mod volumes;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -48,6 +50,8 @@ const GRACE_MAX: Duration = Duration::from_secs(365 * 24 * 3600);
 pub struct ContainersConfig {
     /// Data directory, which holds the `containers` and `volumes` subdirectories.
     pub data_dir: PathBuf,
+    /// Directory with the sockets of volume plugins.
+    pub plugin_dir: PathBuf,
     /// Container runtime.
     pub runtime: Arc<dyn StandaloneRuntime>,
     /// Image service.
@@ -80,6 +84,7 @@ impl Containers {
     pub async fn open(config: ContainersConfig) -> Result<Self> {
         let ContainersConfig {
             data_dir,
+            plugin_dir,
             runtime,
             images,
             dataplane,
@@ -91,11 +96,11 @@ impl Containers {
         let open = |kind: &str| records.join(kind);
         let (store, containers) =
             RecordStore::open(open("containers"), disk.clone(), threads).await?;
-        let (volume_store, volumes) =
-            RecordStore::open(open("volumes"), disk.clone(), threads).await?;
+        let index = RecordStore::open(open("volumes"), disk.clone(), threads).await?;
+        let removed = RecordStore::open(open("removed-volumes"), disk.clone(), threads).await?;
         let (network_store, networks) = RecordStore::open(open("networks"), disk, threads).await?;
         let shared = Arc::new(Shared {
-            volumes: Volumes::new(data_dir.join("volumes"), volume_store, volumes),
+            volumes: Volumes::open(data_dir.join("volumes"), plugin_dir, index, removed).await?,
             networks: Networks::new(dataplane.clone(), network_store, networks),
             runtime,
             images,
@@ -106,7 +111,6 @@ impl Containers {
             execs: Execs::default(),
             events: EventLog::default(),
             mounted_by_runtime: Default::default(),
-            uses: Default::default(),
             cancel: CancellationToken::new(),
             loops: TaskTracker::new(),
         });
@@ -116,6 +120,9 @@ impl Containers {
         shared
             .loops
             .spawn(cancel.run_until_cancelled_owned(attaching));
+        let measuring = shared.volumes.clone().keep_measuring();
+        let cancel = shared.cancel.clone();
+        (shared.loops).spawn(cancel.run_until_cancelled_owned(measuring));
         Ok(Self(shared))
     }
 

@@ -15,6 +15,8 @@ pub struct NewContainer {
     pub container: Container,
     /// Containers whose mounts the new container inherits: "NAME", "NAME:ro" or "NAME:rw".
     pub volumes_from: Vec<String>,
+    /// The driver of the volumes for the image's `VOLUME`s; empty = local.
+    pub volume_driver: String,
 }
 
 /// How to stop a container.

@@ -9,7 +9,6 @@ use swarm_proto::id::docker_id;
 use swarm_proto::v1::{BridgeNetwork, Container, ContainerEndpoint, MountType};
 use swarm_runtime::image_service::Images;
 use swarm_runtime::standalone::StandaloneRuntime;
-use tokio::sync::RwLock;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
@@ -28,16 +27,12 @@ pub(crate) struct Shared {
     pub attachments: Attachments,
     pub store: RecordStore<Container>,
     pub registry: Registry,
-    pub volumes: Volumes,
+    pub volumes: Arc<Volumes>,
     /// The containers that mounted each volume when the runtime was last queried.
     pub mounted_by_runtime: Mutex<Users>,
     pub networks: Networks,
     pub execs: Execs,
     pub events: EventLog,
-    /// Keeps a volume or network from being removed while a container that uses it is being
-    /// created. Creation takes the read lock, and removal the write lock. Never wait for a
-    /// container's loop while holding it: the loops take this lock too.
-    pub uses: RwLock<()>,
     /// Stops all loops. Containers keep running.
     pub cancel: CancellationToken,
     pub loops: TaskTracker,
@@ -89,7 +84,14 @@ impl Shared {
 
     /// Emits a volume's "create" or "destroy" event.
     pub fn emit_volume_event(&self, name: &str, action: &str) {
-        let attributes = BTreeMap::from([("driver".to_owned(), LOCAL.to_owned())]);
+        let volume = self.volumes.get(name);
+        let driver = volume.as_ref().map_or(LOCAL, |volume| &volume.driver);
+        self.emit_driver_event(name, driver, action);
+    }
+
+    /// Like [`Self::emit_volume_event`], for a volume that has no record any more.
+    pub fn emit_driver_event(&self, name: &str, driver: &str, action: &str) {
+        let attributes = BTreeMap::from([("driver".to_owned(), driver.to_owned())]);
         self.events
             .emit(EventKind::Volume, action, name, attributes);
     }

@@ -299,7 +299,7 @@ async fn ready_mounts(
     for mount in &mut mounts {
         match mount.r#type() {
             MountType::Volume => {
-                let path = shared.volumes.acquire(&mount.source, &id).await?;
+                let path = shared.volumes.acquire_standalone(mount, &id).await?;
                 mount.source = path.to_string_lossy().into_owned();
                 mount.set_type(MountType::Bind);
             }

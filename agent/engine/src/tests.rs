@@ -42,6 +42,7 @@ impl Host {
     async fn open(&self) -> Containers {
         let config = ContainersConfig {
             data_dir: self.dir.path().to_owned(),
+            plugin_dir: self.dir.path().join("plugins"),
             runtime: self.runtime.clone(),
             images: self.runtime.clone(),
             dataplane: self.dataplane.clone(),

@@ -1,5 +1,6 @@
 //! Read-only views of containers, exec instances, volumes and networks, for API responses.
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -87,12 +88,16 @@ pub struct ExecView {
 }
 
 /// A volume.
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Clone, Debug, Default, PartialEq)]
 pub struct VolumeView {
-    /// The stored record.
+    /// The stored record, without the secret identity.
     pub volume: Volume,
-    /// Path of its data on this node.
+    /// Path of its data on this node; empty if its plugin does not tell.
     pub path: PathBuf,
+    /// Whether its directory has vanished.
+    pub missing: bool,
+    /// Its state if that is not the ordinary one, and the details from its plugin.
+    pub status: BTreeMap<String, serde_json::Value>,
     /// Containers that use it, running or not.
     pub used_by: Vec<ContainerId>,
 }

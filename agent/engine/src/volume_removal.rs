@@ -8,20 +8,25 @@
 use std::collections::BTreeSet;
 
 use swarm_proto::ContainerId;
-use swarm_proto::v1::{Container, MountType, TaskState};
+use swarm_proto::v1::{Container, MountType, TaskState, Volume};
 use swarm_sys::deletion;
 
 use crate::error::ContainerError;
 use crate::shared::{Shared, volumes_of};
 use crate::tasks::view::TaskView;
-use crate::volumes::{Users, in_use};
+use crate::volumes::{Users, in_use, is_prunable};
 
 /// Returns, for each volume in use, the containers that use it.
 pub(crate) fn users(shared: &Shared) -> Users {
+    // A container is in the registry before it stops being wanted, so read in this order.
+    let wanted = shared.volumes.wanted();
     let mut users = shared.volumes.taken();
     let mut add = |name: &str, id: &str| {
         users.entry(name.to_owned()).or_default().insert(id.into());
     };
+    for (name, ids) in &wanted {
+        ids.iter().for_each(|id| add(name, id));
+    }
     for view in shared.registry.all() {
         volumes_of(&view.container).for_each(|name| add(name, &view.container.id));
     }
@@ -71,30 +76,53 @@ pub(crate) async fn release(shared: &Shared, id: &ContainerId) {
     shared.volumes.release(id).await;
 }
 
-/// Removes a volume with its data. `leaving` names a container that is being removed, whose record
-/// therefore does not count as a use of the volume.
+/// Why a volume is removed.
+#[derive(Clone, Copy)]
+pub(crate) enum Reason<'a> {
+    /// A user has named it. With `force`, an unavailable plugin is not an error.
+    Requested { force: bool },
+    /// Pruning has chosen it by this record.
+    Pruned(&'a Volume),
+    /// Its container is being removed, and therefore does not count as a user.
+    Leaving(&'a ContainerId),
+}
+
+/// Removes a volume with its data.
 ///
 /// Once this returns, the name can be reused, even if files are still being deleted in the
 /// background.
 ///
 /// # Errors
-/// Fails if the volume does not exist, is in use (`Conflict`), or its files cannot be deleted.
+/// Fails if the volume does not exist, is in use or being moved (`Conflict`), or its files cannot
+/// be deleted.
 pub(crate) async fn remove(
     shared: &Shared,
     name: &str,
-    leaving: Option<&ContainerId>,
+    reason: Reason<'_>,
 ) -> Result<(), ContainerError> {
-    let uses = shared.uses.write().await;
-    shared.volumes.get(name)?;
+    shared.volumes.find(name)?;
     refresh_users(shared).await?;
-    let mut users = users(shared).remove(name).unwrap_or_default();
-    users.retain(|user| Some(user) != leaving);
-    if !users.is_empty() {
-        return Err(in_use(name, &users));
-    }
-    let removed = shared.volumes.detach(name).await?;
-    drop(uses);
-    shared.emit_volume_event(name, "destroy");
+    let check = |volume: &Volume| {
+        let mut users = users(shared).remove(name).unwrap_or_default();
+        match reason {
+            Reason::Leaving(container) => drop(users.remove(container)),
+            Reason::Pruned(chosen)
+                if !is_prunable(volume)
+                    || (volume.role, volume.generation) != (chosen.role, chosen.generation) =>
+            {
+                let text = format!("remove {name}: the volume is needed again");
+                return Err(ContainerError::conflict(text));
+            }
+            Reason::Pruned(_) | Reason::Requested { .. } => {}
+        }
+        match users.is_empty() {
+            true => Ok(()),
+            false => Err(in_use(name, &users)),
+        }
+    };
+    let force = matches!(reason, Reason::Requested { force: true });
+    let (volume, removed) = shared.volumes.detach(name, force, check).await?;
+    shared.emit_driver_event(name, &volume.driver, "destroy");
     deletion::delete(removed).await.map_err(|error| {
         ContainerError::failed(format!(
             "remove {name}: the volume was removed, but some of its files could not be deleted: {error}"
@@ -102,17 +130,39 @@ pub(crate) async fn remove(
     })
 }
 
+/// Removes a volume that has no record: one that only a plugin knows, or with `force` a copy that
+/// the node was receiving when it left its swarm. Returns `not_found` if there is none, unless
+/// `force` is set.
+pub(crate) async fn remove_unrecorded(
+    shared: &Shared,
+    name: &str,
+    force: bool,
+    not_found: ContainerError,
+) -> Result<(), ContainerError> {
+    let volumes = &shared.volumes;
+    if force && volumes.is_abandoned(name) {
+        return volumes.discard(name).await;
+    }
+    let Some(found) = volumes.plugins.find(name).await else {
+        return if force { Ok(()) } else { Err(not_found) };
+    };
+    let removed = volumes.plugins.remove(&found.to_volume()).await;
+    removed.map_err(|error| error.during("remove", name))?;
+    shared.emit_driver_event(name, &found.driver, "destroy");
+    Ok(())
+}
+
 /// Removes the anonymous volumes of a deleted container, except those that are still in use.
 pub(crate) async fn remove_anonymous(shared: &Shared, names: &[String], container: &ContainerId) {
     for name in names {
         if !shared
             .volumes
-            .get(name)
-            .is_ok_and(|volume| volume.anonymous)
+            .find(name)
+            .is_ok_and(|found| found.volume.anonymous)
         {
             continue;
         }
-        if let Err(error) = remove(shared, name, Some(container)).await {
+        if let Err(error) = remove(shared, name, Reason::Leaving(container)).await {
             tracing::info!(volume = %name, %error, "cannot remove an anonymous volume of a removed container");
         }
     }

@@ -1,154 +1,186 @@
 //! Volumes of this node: directories that outlive containers.
 //!
-//! A volume with options is a mount (a disk, NFS or another directory). It is mounted when its
-//! first container starts and unmounted when the last one stops. Only [`super::volume_removal`]
-//! removes volumes.
+//! The record file in a volume's directory is the source of truth, so that the volume's identity
+//! stays with its data. The index holds a second copy of each record, from which a volume is known
+//! to be missing when its directory has vanished.
+//!
+//! Each volume has a lock, which is held across calls that may never return: mounts, DNS look-ups
+//! and requests to plugins. The node-wide `recording` lock covers only writes to the node's own
+//! disk, and is taken second. Only [`super::volume_removal`] removes volumes.
+
+mod creation;
+mod directory;
+mod locks;
+mod mount;
+mod plugins;
+mod removal;
+mod report;
+mod roles;
+mod rules;
+mod sizes;
+mod staging;
+#[cfg(test)]
+mod tests;
+mod tombstones;
+pub(crate) mod usage;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Display;
 use std::io;
-use std::net::ToSocketAddrs as _;
-use std::os::unix::ffi::OsStrExt as _;
-use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
-use std::time::SystemTime;
+use std::sync::Arc;
 
-use nix::mount::{MntFlags, MsFlags, mount, umount2};
+use futures::executor::block_on;
 use parking_lot::Mutex;
-use rand::Rng as _;
 use swarm_proto::ContainerId;
-use swarm_proto::id::{docker_id, random_id};
-use swarm_proto::v1::{Volume, VolumeOwnership};
-use swarm_sys::tree;
-use tokio::sync::Notify;
+use swarm_proto::v1::{Volume, VolumeOwnership, VolumeRole};
+use tokio::sync::{Notify, watch};
 
+use self::directory::VolumeDir;
+use self::locks::Locks;
+pub use self::mount::unmount_all;
+use self::plugins::Plugins;
+pub(crate) use self::plugins::{PluginVolume, Status};
+pub(crate) use self::rules::{LOCAL, in_use, is_plain, is_prunable};
+use self::tombstones::Tombstones;
 use crate::error::ContainerError;
 use crate::store::RecordStore;
 
-/// The only driver.
-pub(crate) const LOCAL: &str = "local";
-/// Label of anonymous volumes, which `docker volume prune` looks for.
-const ANONYMOUS: &str = "com.docker.volume.anonymous";
-/// Maximum length of a volume name, which is also a directory name.
-const NAME_MAX: usize = 255;
-/// Name prefix of a removed volume's directory while its files are being deleted. It cannot clash
-/// with a volume, because no volume name starts with a dot.
+/// Directory of the staged copies. It cannot clash with a volume, because no volume name starts
+/// with a dot.
+const STAGED: &str = ".staged";
+/// Name prefix of a directory whose files are being deleted.
 const REMOVED: &str = ".removed-";
+
+type Result<T> = std::result::Result<T, ContainerError>;
 
 /// The containers that use each volume, by volume name.
 pub(crate) type Users = BTreeMap<String, BTreeSet<ContainerId>>;
 
+/// A record store with the records that it held when it was opened.
+type Opened = (RecordStore<Volume>, Vec<Volume>);
+
+/// A volume in a listing.
+pub(crate) struct Listed {
+    pub volume: Volume,
+    /// The volume's directory has vanished, and `volume` is its last known record.
+    pub missing: bool,
+}
+
 /// All volumes of this node.
 pub(crate) struct Volumes {
     dir: PathBuf,
-    store: RecordStore<Volume>,
-    known: Mutex<BTreeMap<String, Volume>>,
+    index_store: RecordStore<Volume>,
+    /// The last known record of each volume, by name.
+    index: Mutex<BTreeMap<String, Volume>>,
+    tombstones: Tombstones,
+    pub plugins: Plugins,
     /// The containers that have acquired each volume and not released it yet.
     taken: Mutex<Users>,
-    /// Serialises mounting, unmounting and removal.
-    mounting: tokio::sync::Mutex<()>,
-    /// Serialises record writes, so that concurrent requests create a volume only once.
-    recording: tokio::sync::Mutex<()>,
+    /// The volumes of the containers that are being created.
+    wanted: Mutex<Users>,
+    /// Serialises the creation, mounting, unmounting and removal of each volume.
+    locks: Locks,
+    /// Serialises changes to records and directory names.
+    recording: Arc<tokio::sync::Mutex<()>>,
+    /// The last measured size of each volume, in bytes.
+    sizes: Mutex<BTreeMap<String, u64>>,
+    /// The volumes to measure next. `size_wanted` wakes the loop that does so.
+    unmeasured: Mutex<BTreeSet<String>>,
+    size_wanted: Notify,
+    /// Allows one measurement of each volume at a time.
+    measuring: Locks,
+    /// Notified when the report may have changed.
+    changed: watch::Sender<()>,
     /// Notified when the [`Volume::restriction`] of a volume changes.
     pub restrictions_changed: Notify,
 }
 
 impl Volumes {
-    /// Creates the volume store from the loaded records. `dir` holds the volumes' data.
-    pub fn new(dir: PathBuf, store: RecordStore<Volume>, records: Vec<Volume>) -> Self {
-        let known = records.into_iter().map(|one| (one.name.clone(), one));
-        Self {
+    /// Opens the volumes in `dir`, and gives an identity to each one that has none.
+    pub async fn open(
+        dir: PathBuf,
+        plugin_dir: PathBuf,
+        (index_store, indexed): Opened,
+        (tombstone_store, removed): Opened,
+    ) -> Result<Arc<Self>> {
+        let index = indexed.into_iter().map(|one| (one.name.clone(), one));
+        let volumes = Arc::new(Self {
             dir,
-            store,
-            known: Mutex::new(known.collect()),
+            index_store,
+            index: Mutex::new(index.collect()),
+            tombstones: Tombstones::new(tombstone_store, removed),
+            plugins: Plugins::new(plugin_dir),
             taken: Mutex::default(),
-            mounting: tokio::sync::Mutex::default(),
-            recording: tokio::sync::Mutex::default(),
+            wanted: Mutex::default(),
+            locks: Locks::default(),
+            recording: Arc::default(),
+            sizes: Mutex::default(),
+            unmeasured: Mutex::default(),
+            size_wanted: Notify::new(),
+            measuring: Locks::default(),
+            changed: watch::Sender::new(()),
             restrictions_changed: Notify::new(),
-        }
-    }
-
-    /// Returns the path of a volume's data.
-    pub fn path(&self, name: &str) -> PathBuf {
-        self.dir.join(name).join("_data")
-    }
-
-    pub fn all(&self) -> Vec<Volume> {
-        self.known.lock().values().cloned().collect()
-    }
-
-    pub fn get(&self, name: &str) -> Result<Volume, ContainerError> {
-        let found = self.known.lock().get(name).cloned();
-        found.ok_or_else(|| ContainerError::not_found(format!("get {name}: no such volume")))
-    }
-
-    /// Creates the volume unless it exists, generating a name if it has none. Returns the volume
-    /// and whether it was created.
-    pub async fn ensure(&self, mut volume: Volume) -> Result<(Volume, bool), ContainerError> {
-        if volume.driver.is_empty() {
-            LOCAL.clone_into(&mut volume.driver);
-        }
-        if volume.driver != LOCAL {
-            let text = format!(
-                "error looking up volume plugin {}: plugin \"{}\" not found",
-                volume.driver, volume.driver
-            );
-            return Err(ContainerError::not_found(text));
-        }
-        if volume.name.is_empty() {
-            volume.name = hex::encode(rand::rng().random::<[u8; 32]>());
-            volume.labels.insert(ANONYMOUS.to_owned(), String::new());
-        }
-        check_name(&volume.name)?;
-        Options::parse(&volume)?;
-        let _recording = self.recording.lock().await;
-        let known = self.known.lock().get(&volume.name).cloned();
-        if let Some(known) = known {
-            return Ok((known, false));
-        }
-        volume.created_at = Some(SystemTime::now().into());
-        let path = self.path(&volume.name);
-        let made = blocking(move || {
-            std::fs::DirBuilder::new()
-                .recursive(true)
-                .mode(0o711)
-                .create(path.parent().unwrap_or(&path))?;
-            std::fs::DirBuilder::new().recursive(true).create(&path)?;
-            // Override the umask: containers may run as users other than root.
-            std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o755))
         });
-        made.await
-            .map_err(|error| cannot("create", &volume.name, &error))?;
-        self.record(&volume).await?;
-        Ok((volume, true))
+        let loaded = volumes.change(|volumes| {
+            let mut names: BTreeSet<String> = volumes.index.lock().keys().cloned().collect();
+            names.extend(directory::names(&volumes.dir));
+            names.retain(|name| rules::check_name(name).is_ok());
+            for name in names {
+                if let Err(error) = volumes.load(&name) {
+                    tracing::error!(volume = %name, %error, "cannot load a volume");
+                }
+                volumes.measure_soon(&name);
+            }
+            Ok(())
+        });
+        loaded.await?;
+        Ok(volumes)
     }
 
-    /// Replaces the ownership of a volume with the result of `decide`. The caller must prevent the
-    /// volume's removal meanwhile.
-    pub async fn set_ownership(
-        &self,
-        name: &str,
-        decide: impl FnOnce(&Volume) -> Option<VolumeOwnership>,
-    ) -> Result<(), ContainerError> {
-        let _recording = self.recording.lock().await;
-        let volume = self.get(name)?;
-        let ownership = decide(&volume);
-        if ownership == volume.ownership {
-            return Ok(());
+    /// Reconciles a volume's record file with its index entry at start-up.
+    fn load(&self, name: &str) -> Result<()> {
+        let dir = self.directory(name);
+        match (dir.read(), self.last_known(name)) {
+            // An older swarmd has run meanwhile. It changes only the index, and drops the identity.
+            (Ok(Some(volume)), Some(indexed))
+                if indexed.identity.is_empty() && indexed.ownership != volume.ownership =>
+            {
+                self.record(&Volume {
+                    ownership: indexed.ownership,
+                    ..volume
+                })
+            }
+            (Ok(Some(volume)), _) => {
+                self.update_index(&volume);
+                Ok(())
+            }
+            (Ok(None), Some(indexed)) if dir.has_data() => self.record(&rules::renewed(indexed)),
+            // A crash has interrupted the volume's removal or renaming.
+            (Ok(None), Some(indexed))
+                if indexed.role() == VolumeRole::Superseded
+                    || self.tombstones.ids().contains(&indexed.id()) =>
+            {
+                self.remove_from_index(name);
+                Ok(())
+            }
+            (Ok(None), Some(_)) => {
+                tracing::warn!(volume = %name, "the directory of a volume is missing");
+                Ok(())
+            }
+            (Ok(None), None) => Ok(()),
+            (Err(error), Some(indexed))
+                if error.kind() == io::ErrorKind::InvalidData && !indexed.identity.is_empty() =>
+            {
+                self.record(&indexed)
+            }
+            (Err(error), _) => Err(cannot("get", name, error)),
         }
-        self.record(&Volume {
-            ownership,
-            ..volume
-        })
-        .await
     }
 
-    async fn record(&self, volume: &Volume) -> Result<(), ContainerError> {
-        self.store.write(&volume.name, volume).await?;
-        let old = (self.known.lock()).insert(volume.name.clone(), volume.clone());
-        if old.and_then(|old| old.restriction()) != volume.restriction() {
-            self.restrictions_changed.notify_one();
-        }
-        Ok(())
+    /// Returns the path at which containers find a volume's data once it is acquired.
+    pub fn path(&self, name: &str) -> PathBuf {
+        self.directory(name).data()
     }
 
     /// Returns the name of the volume that contains `path`.
@@ -156,388 +188,163 @@ impl Volumes {
         path.strip_prefix(&self.dir).ok()?.iter().next()?.to_str()
     }
 
-    /// Returns, for each volume, the containers that have called [`Self::acquire`] and not released
-    /// it.
-    pub fn taken(&self) -> Users {
-        self.taken.lock().clone()
-    }
-
-    /// Deletes a volume's record and renames its directory, which the caller must then delete. The
-    /// rename ensures that a crash never leaves a partly deleted volume.
+    /// Returns a volume's record. Reads it from disk, so a vanished directory is noticed at once.
     ///
     /// # Errors
-    /// Fails if a container has acquired the volume or another file system is mounted inside it.
-    pub(super) async fn detach(&self, name: &str) -> Result<PathBuf, ContainerError> {
-        let _mounting = self.mounting.lock().await;
-        if let Some(users) = self.taken.lock().get(name) {
-            return Err(in_use(name, users));
+    /// Fails with `NotFound` if the volume does not exist or is missing.
+    pub fn get(&self, name: &str) -> Result<Volume> {
+        let found = self.read(name)?;
+        if found.is_none() && self.last_known(name).is_some() {
+            self.changed.send_replace(());
         }
-        let (data, dir) = (self.path(name), self.dir.join(name));
-        let removed = self.dir.join(format!("{REMOVED}{}", random_id()));
-        let target = removed.clone();
-        let detached = blocking(move || {
-            unmount(&data)?;
-            if let Some(point) = mount_points(&dir)?.into_iter().next() {
-                return Ok(Some(point));
-            }
-            match std::fs::rename(&dir, &target) {
-                Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-                _ => Ok(None),
-            }
+        found.ok_or_else(|| rules::no_such_volume(name))
+    }
+
+    /// Like [`Self::get`], but also finds a missing volume.
+    pub fn find(&self, name: &str) -> Result<Listed> {
+        let (volume, missing) = match self.read(name) {
+            Ok(Some(volume)) => (Some(volume), false),
+            Ok(None) => (self.last_known(name), true),
+            // An I/O error does not mean that the data is gone.
+            Err(error) => (Some(self.last_known(name).ok_or(error)?), false),
+        };
+        let volume = volume.ok_or_else(|| rules::no_such_volume(name))?;
+        Ok(Listed { volume, missing })
+    }
+
+    /// Lists all volumes, including missing ones, sorted by name.
+    pub fn list(&self) -> Vec<Listed> {
+        let mut names: BTreeSet<String> = self.index.lock().keys().cloned().collect();
+        names.extend(directory::names(&self.dir));
+        let found = names.iter().filter_map(|name| self.find(name).ok());
+        found.collect()
+    }
+
+    /// Returns the records of the volumes whose data is present.
+    pub fn present(&self) -> Vec<Volume> {
+        let all = self.list().into_iter();
+        let present = all.filter(|one| !one.missing && !one.volume.identity.is_empty());
+        present.map(|one| one.volume).collect()
+    }
+
+    /// Returns the last known records of all volumes, without reading the disk.
+    pub fn all(&self) -> Vec<Volume> {
+        self.index.lock().values().cloned().collect()
+    }
+
+    /// Replaces the ownership of a volume with the result of `decide`.
+    pub async fn set_ownership(
+        self: &Arc<Self>,
+        name: &str,
+        decide: impl FnOnce(&Volume) -> Option<VolumeOwnership>,
+    ) -> Result<()> {
+        let turn = self.recording.clone().lock_owned().await;
+        let mut volume = self.get(name)?;
+        let ownership = decide(&volume);
+        if ownership == volume.ownership {
+            return Ok(());
+        }
+        volume.ownership = ownership;
+        self.change_holding(turn, move |volumes| volumes.record(&volume))
+            .await
+    }
+
+    fn directory(&self, name: &str) -> VolumeDir {
+        VolumeDir::new(&self.dir, name)
+    }
+
+    fn staging_directory(&self, name: &str) -> VolumeDir {
+        VolumeDir::new(&self.dir.join(STAGED), name)
+    }
+
+    /// Returns an unused path for a directory that is to be deleted.
+    fn trash_path(&self) -> PathBuf {
+        (self.dir).join(format!("{REMOVED}{}", swarm_proto::id::random_id()))
+    }
+
+    fn read(&self, name: &str) -> Result<Option<Volume>> {
+        if rules::check_name(name).is_err() {
+            return Ok(None);
+        }
+        let read = self.directory(name).read();
+        read.map_err(|error| cannot("get", name, error))
+    }
+
+    fn last_known(&self, name: &str) -> Option<Volume> {
+        self.index.lock().get(name).cloned()
+    }
+
+    /// Schedules a measurement of the volume's size.
+    fn measure_soon(&self, name: &str) {
+        self.unmeasured.lock().insert(name.to_owned());
+        self.size_wanted.notify_one();
+    }
+
+    /// Runs `work` on a blocking thread under the `recording` lock. Once started, it completes even
+    /// if the caller is cancelled.
+    async fn change<T: Send + 'static>(
+        self: &Arc<Self>,
+        work: impl FnOnce(&Self) -> Result<T> + Send + 'static,
+    ) -> Result<T> {
+        let turn = self.recording.clone().lock_owned().await;
+        self.change_holding(turn, work).await
+    }
+
+    async fn change_holding<T: Send + 'static>(
+        self: &Arc<Self>,
+        turn: tokio::sync::OwnedMutexGuard<()>,
+        work: impl FnOnce(&Self) -> Result<T> + Send + 'static,
+    ) -> Result<T> {
+        let volumes = self.clone();
+        let done = tokio::task::spawn_blocking(move || {
+            let _turn = turn;
+            work(&volumes)
         });
-        let mounted = detached.await;
-        if let Some(point) = mounted.map_err(|error| cannot("remove", name, &error))? {
-            return Err(ContainerError::conflict(format!(
-                "remove {name}: volume is in use - a file system is mounted at {}; unmount it first",
-                point.display()
-            )));
+        (done.await).map_err(|error| ContainerError::failed(error.to_string()))?
+    }
+
+    /// Writes a volume's record durably. Call it within [`Self::change`].
+    fn record(&self, volume: &Volume) -> Result<()> {
+        let written = self.directory(&volume.name).write(volume);
+        written
+            .map_err(|error| cannot("cannot write the record of volume", &volume.name, error))?;
+        self.update_index(volume);
+        Ok(())
+    }
+
+    /// Copies a record to the index. A failed write is repeated at the next start.
+    fn update_index(&self, volume: &Volume) {
+        let entry = Volume {
+            last_used_at: None,
+            ..volume.clone()
+        };
+        let old = self.index.lock().insert(entry.name.clone(), entry.clone());
+        if old.as_ref() == Some(&entry) {
+            return;
         }
-        if let Err(error) = self.store.remove(name).await {
-            let dir = self.dir.join(name);
-            let _ = blocking(move || std::fs::rename(removed, dir)).await;
-            return Err(error);
+        if let Err(error) = block_on(self.index_store.write(&entry.name, &entry)) {
+            tracing::warn!(volume = %entry.name, %error, "cannot update the index of volumes");
         }
-        let old = self.known.lock().remove(name);
+        if old.and_then(|old| old.restriction()) != entry.restriction() {
+            self.restrictions_changed.notify_one();
+        }
+        self.changed.send_replace(());
+    }
+
+    /// Removes the index entry of a name that no longer has a directory.
+    fn remove_from_index(&self, name: &str) {
+        if let Err(error) = block_on(self.index_store.remove(name)) {
+            tracing::warn!(volume = %name, %error, "cannot update the index of volumes");
+        }
+        self.sizes.lock().remove(name);
+        let old = self.index.lock().remove(name);
         if old.is_some_and(|old| old.restriction().is_some()) {
             self.restrictions_changed.notify_one();
         }
-        Ok(removed)
-    }
-
-    /// Returns the directories of removed volumes that an earlier process did not finish deleting.
-    pub(super) fn leftovers(&self) -> Vec<PathBuf> {
-        let entries = std::fs::read_dir(&self.dir).into_iter().flatten().flatten();
-        let removed =
-            entries.filter(|entry| entry.file_name().as_bytes().starts_with(REMOVED.as_bytes()));
-        removed.map(|entry| entry.path()).collect()
-    }
-
-    /// Mounts the volume for a container if necessary, and returns its path. Recreates a directory
-    /// that was deleted manually.
-    pub async fn acquire(
-        &self,
-        name: &str,
-        container: &ContainerId,
-    ) -> Result<PathBuf, ContainerError> {
-        let volume = self.get(name)?;
-        let options = Options::parse(&volume)?;
-        let path = self.path(name);
-        let _mounting = self.mounting.lock().await;
-        let there = path.clone();
-        let made = blocking(move || {
-            std::fs::create_dir_all(&there)?;
-            match options {
-                Some(options) if !is_mounted(&there)? => options.mount(&there),
-                _ => Ok(()),
-            }
-        });
-        made.await.map_err(|error| {
-            ContainerError::failed(format!(
-                "error while mounting volume '{}': {error}",
-                path.display()
-            ))
-        })?;
-        let mut taken = self.taken.lock();
-        let users = taken.entry(name.to_owned()).or_default();
-        users.insert(container.clone());
-        Ok(path)
-    }
-
-    /// Releases a container's volumes and unmounts those that are now unused. A failed unmount is
-    /// retried when the next container that uses the volume stops.
-    pub async fn release(&self, container: &ContainerId) {
-        let _mounting = self.mounting.lock().await;
-        let mut unused = Vec::new();
-        self.taken.lock().retain(|name, users| {
-            if users.remove(container) && users.is_empty() {
-                unused.push(name.clone());
-            }
-            !users.is_empty()
-        });
-        for name in unused {
-            let options = self.get(&name).map(|volume| !volume.options.is_empty());
-            if !matches!(options, Ok(true)) {
-                continue;
-            }
-            let path = self.path(&name);
-            if let Err(error) = blocking(move || unmount(&path)).await {
-                tracing::warn!(volume = %name, %error, "cannot unmount a volume");
-            }
-        }
-    }
-
-    /// Returns the size of a volume in bytes.
-    pub async fn size(&self, name: &str) -> Result<u64, ContainerError> {
-        self.get(name)?;
-        let path = self.path(name);
-        let size = blocking(move || tree::size(&path)).await;
-        size.map_err(|error| cannot("get the size of volume", name, &error))
+        self.changed.send_replace(());
     }
 }
 
-/// Returns Docker's "volume is in use" error, which lists the containers that use the volume.
-pub(super) fn in_use(name: &str, users: &BTreeSet<ContainerId>) -> ContainerError {
-    let users: Vec<String> = users.iter().map(|id| docker_id(id)).collect();
-    ContainerError::conflict(format!(
-        "remove {name}: volume is in use - [{}]",
-        users.join(", ")
-    ))
-}
-
-fn cannot(what: &str, name: &str, error: &io::Error) -> ContainerError {
+fn cannot(what: &str, name: &str, error: impl Display) -> ContainerError {
     ContainerError::failed(format!("{what} {name}: {error}"))
-}
-
-async fn blocking<T: Send + 'static>(
-    work: impl FnOnce() -> io::Result<T> + Send + 'static,
-) -> io::Result<T> {
-    tokio::task::spawn_blocking(work)
-        .await
-        .map_err(io::Error::other)?
-}
-
-fn check_name(name: &str) -> Result<(), ContainerError> {
-    if name.len() == 1 {
-        return Err(ContainerError::invalid(format!(
-            "create {name}: volume name is too short, names should be at least two alphanumeric characters"
-        )));
-    }
-    let allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte);
-    let begins = name
-        .bytes()
-        .next()
-        .is_some_and(|byte| byte.is_ascii_alphanumeric());
-    if !begins || !name.bytes().all(allowed) {
-        return Err(ContainerError::invalid(format!(
-            "create {name}: {name:?} includes invalid characters for a local volume name, only \"[a-zA-Z0-9][a-zA-Z0-9_.-]\" are allowed. If you intended to pass a host directory, use absolute path"
-        )));
-    }
-    if name.len() > NAME_MAX {
-        let text = format!(
-            "create {name}: the volume name is too long: at most {NAME_MAX} characters are allowed"
-        );
-        return Err(ContainerError::invalid(text));
-    }
-    Ok(())
-}
-
-/// A volume's mount options, as for mount(8).
-#[derive(Debug, PartialEq)]
-struct Options {
-    kind: String,
-    device: String,
-    flags: MsFlags,
-    /// Options specific to the file system.
-    data: String,
-}
-
-impl Options {
-    /// Parses the options. Returns `None` for a plain directory.
-    fn parse(volume: &Volume) -> Result<Option<Self>, ContainerError> {
-        let refuse = |text: String| {
-            Err(ContainerError::invalid(format!(
-                "create {}: {text}",
-                volume.name
-            )))
-        };
-        if let Some(unknown) = volume
-            .options
-            .keys()
-            .find(|key| !["type", "device", "o"].contains(&key.as_str()))
-        {
-            return refuse(format!("invalid option: {unknown:?}"));
-        }
-        if volume.options.is_empty() {
-            return Ok(None);
-        }
-        let value = |key: &str| volume.options.get(key).cloned().unwrap_or_default();
-        let (kind, device) = (value("type"), value("device"));
-        for (name, given) in [("type", &kind), ("device", &device)] {
-            if given.is_empty() {
-                return refuse(format!("missing required option: {name:?}"));
-            }
-        }
-        let (mut flags, mut data) = (MsFlags::empty(), Vec::new());
-        for word in value("o").split(',').filter(|word| !word.is_empty()) {
-            match flag(word) {
-                Some((flag, true)) => flags.insert(flag),
-                Some((flag, false)) => flags.remove(flag),
-                None => data.push(word.to_owned()),
-            }
-        }
-        Ok(Some(Self {
-            kind,
-            device,
-            flags,
-            data: data.join(","),
-        }))
-    }
-
-    fn mount(&self, at: &Path) -> io::Result<()> {
-        let data = match self.kind.starts_with("nfs") || self.kind == "cifs" {
-            true => with_address(&self.data)?,
-            false => self.data.clone(),
-        };
-        let kind = Some(self.kind.as_str()).filter(|kind| *kind != "none");
-        let bind = self.flags.contains(MsFlags::MS_BIND);
-        mount(
-            Some(self.device.as_str()),
-            at,
-            kind,
-            self.flags,
-            Some(data.as_str()),
-        )?;
-        // The kernel ignores flags such as `ro` on a new bind mount; they need a remount.
-        let rest = self.flags - MsFlags::MS_REC;
-        if bind && rest != MsFlags::MS_BIND {
-            mount(
-                None::<&str>,
-                at,
-                None::<&str>,
-                rest | MsFlags::MS_REMOUNT,
-                None::<&str>,
-            )?;
-        }
-        Ok(())
-    }
-}
-
-/// Maps a mount option to its kernel flag, and whether it sets (true) or clears the flag.
-fn flag(word: &str) -> Option<(MsFlags, bool)> {
-    Some(match word {
-        "defaults" => (MsFlags::empty(), true),
-        "ro" => (MsFlags::MS_RDONLY, true),
-        "rw" => (MsFlags::MS_RDONLY, false),
-        "nosuid" => (MsFlags::MS_NOSUID, true),
-        "suid" => (MsFlags::MS_NOSUID, false),
-        "nodev" => (MsFlags::MS_NODEV, true),
-        "dev" => (MsFlags::MS_NODEV, false),
-        "noexec" => (MsFlags::MS_NOEXEC, true),
-        "exec" => (MsFlags::MS_NOEXEC, false),
-        "sync" => (MsFlags::MS_SYNCHRONOUS, true),
-        "async" => (MsFlags::MS_SYNCHRONOUS, false),
-        "noatime" => (MsFlags::MS_NOATIME, true),
-        "atime" => (MsFlags::MS_NOATIME, false),
-        "nodiratime" => (MsFlags::MS_NODIRATIME, true),
-        "relatime" => (MsFlags::MS_RELATIME, true),
-        "bind" => (MsFlags::MS_BIND, true),
-        "rbind" => (MsFlags::MS_BIND | MsFlags::MS_REC, true),
-        _ => return None,
-    })
-}
-
-/// Resolves "addr=nas.example" to an IP address, because the kernel does not resolve names.
-fn with_address(data: &str) -> io::Result<String> {
-    let words = data
-        .split(',')
-        .map(|word| match word.strip_prefix("addr=") {
-            Some(host) => {
-                let found = (host, 0).to_socket_addrs()?.next();
-                let found = found.ok_or_else(|| {
-                    io::Error::other(format!("cannot resolve host {host}: no IP address found"))
-                })?;
-                Ok(format!("addr={}", found.ip()))
-            }
-            None => Ok(word.to_owned()),
-        });
-    Ok(words.collect::<io::Result<Vec<_>>>()?.join(","))
-}
-
-/// Unmounts all volumes in `dir`, for use while swarmd is not running. Deletes no data.
-///
-/// # Errors
-/// Fails if the directory cannot be read or an unmount fails.
-pub fn unmount_all(dir: &Path) -> io::Result<()> {
-    let entries = match std::fs::read_dir(dir) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-        entries => entries?,
-    };
-    for entry in entries {
-        unmount(&entry?.path().join("_data"))?;
-    }
-    Ok(())
-}
-
-fn unmount(path: &Path) -> io::Result<()> {
-    // Unmount repeatedly, since mounts can be stacked. If one remained, deleting the directory
-    // would delete the files of the mounted file system.
-    while is_mounted(path)? {
-        umount2(path, MntFlags::MNT_DETACH)?;
-    }
-    Ok(())
-}
-
-fn is_mounted(path: &Path) -> io::Result<bool> {
-    let points = mount_points(path)?;
-    Ok(real_path(path).is_some_and(|path| points.contains(&path)))
-}
-
-/// Resolves symlinks in the parents of `path`. A symlink at `path` itself is not followed, because
-/// its target does not belong to the volume.
-fn real_path(path: &Path) -> Option<PathBuf> {
-    Some(path.parent()?.canonicalize().ok()?.join(path.file_name()?))
-}
-
-/// Returns the mount points at and below `path`.
-fn mount_points(path: &Path) -> io::Result<Vec<PathBuf>> {
-    let Some(path) = real_path(path) else {
-        return Ok(Vec::new());
-    };
-    let table = std::fs::read("/proc/self/mountinfo")?;
-    let table = String::from_utf8_lossy(&table);
-    let points = table.lines().filter_map(|line| line.split(' ').nth(4));
-    // The kernel escapes a space as \040. Volume names have none, but parent directories may.
-    let points =
-        points.map(|point| PathBuf::from(point.replace("\\040", " ").replace("\\134", "\\")));
-    Ok(points.filter(|point| point.starts_with(&path)).collect())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn with(options: &[(&str, &str)]) -> Result<Option<Options>, ContainerError> {
-        let options = options
-            .iter()
-            .map(|(key, value)| ((*key).to_owned(), (*value).to_owned()));
-        Options::parse(&Volume {
-            name: "v1".to_owned(),
-            options: options.collect(),
-            ..Volume::default()
-        })
-    }
-
-    #[test]
-    fn volume_options_are_parsed_like_mount_options() {
-        assert_eq!(with(&[]), Ok(None));
-        let bind = with(&[("type", "none"), ("device", "/srv"), ("o", "bind,ro")])
-            .unwrap()
-            .unwrap();
-        assert_eq!(bind.flags, MsFlags::MS_BIND | MsFlags::MS_RDONLY);
-        let tmpfs = with(&[
-            ("type", "tmpfs"),
-            ("device", "tmpfs"),
-            ("o", "size=100m,uid=1000"),
-        ])
-        .unwrap()
-        .unwrap();
-        assert_eq!(
-            (tmpfs.flags, tmpfs.data.as_str()),
-            (MsFlags::empty(), "size=100m,uid=1000")
-        );
-        for bad in [&[("size", "1")][..], &[("type", "nfs")]] {
-            assert!(with(bad).is_err(), "{bad:?}");
-        }
-    }
-
-    #[test]
-    fn volume_names_must_be_valid_directory_names() {
-        for good in ["v1", "a.b-c_d", "0x"] {
-            assert_eq!(check_name(good), Ok(()));
-        }
-        for bad in ["a", "..", "-a", "a/b", "a b", "é1"] {
-            assert!(check_name(bad).is_err(), "{bad}");
-        }
-        assert!(check_name(&"a".repeat(256)).is_err());
-    }
 }

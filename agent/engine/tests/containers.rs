@@ -29,6 +29,7 @@ async fn open(host: &Host) -> Containers {
     network.host_netns = Some(host.netns.clone());
     let config = ContainersConfig {
         data_dir: host.dir.path().join("data"),
+        plugin_dir: host.dir.path().join("plugins"),
         runtime: runtime.clone(),
         images: runtime,
         dataplane: Arc::new(KernelDataplane::new(network).unwrap()),

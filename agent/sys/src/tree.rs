@@ -12,7 +12,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Component, Path, PathBuf};
 use std::rc::Rc;
 
-use nix::dir::{Dir, Type};
+use nix::dir::{Dir, OwningIter, Type};
 use nix::errno::Errno;
 use nix::fcntl::{AtFlags, OFlag, OpenHow, ResolveFlag, openat2, readlinkat, renameat};
 use nix::sys::stat::{FchmodatFlags, FileStat, Mode, fchmodat, fstatat, mkdirat};
@@ -38,6 +38,12 @@ const OPEN_LEVELS: usize = 32;
 
 /// The cap on the reported size of a tree (1 PiB), so that sums of sizes cannot overflow.
 const SIZE_MAX: u64 = 1 << 50;
+
+/// Number of subdirectories that [`size`] collects from a directory before it descends into them.
+const SUBDIRECTORY_BATCH: usize = 32;
+
+/// Maximum number of hard-linked files that [`size`] remembers.
+const LINKED_MAX: usize = 100_000;
 
 /// Opens `path`, following symlinks within the root.
 pub fn open(root: impl AsFd, path: &Path, flags: OFlag) -> nix::Result<OwnedFd> {
@@ -261,40 +267,99 @@ pub fn list(dir: impl AsFd) -> io::Result<Vec<PathBuf>> {
 }
 
 /// Returns the total file size of a directory tree in bytes, counting hard links once. Skips other
-/// mounts and anything deeper than [`DEPTH_MAX`].
+/// mounts and anything deeper than [`DEPTH_MAX`]. Memory use does not grow with the number of files.
 pub fn size(dir: &Path) -> io::Result<u64> {
-    let (mut bytes, mut linked) = (0_u64, HashSet::new());
+    let mut total = Total::default();
     let root = Rc::new(OwnedFd::from(File::open(dir)?));
-    let mut todo = vec![(root, PathBuf::from("."), 0)];
-    while let Some((parent, name, depth)) = todo.pop() {
-        let dir = match open_child(&*parent, &name) {
-            // Skip the directory if it is a mount point, or if a running container has removed or
-            // replaced it.
-            Err(Errno::EXDEV | Errno::ENOENT | Errno::ENOTDIR | Errno::ELOOP) => continue,
-            other => Rc::new(other?),
+    let mut todo = vec![(root, Unread::Child(PathBuf::from(".")), 0)];
+    while let Some((dir, unread, depth)) = todo.pop() {
+        let (dir, mut entries) = match unread {
+            Unread::Rest(entries) => (dir, entries),
+            Unread::Child(name) => match open_child(&*dir, &name) {
+                // Skip the directory if it is a mount point, or if a running container has removed
+                // or replaced it.
+                Err(Errno::EXDEV | Errno::ENOENT | Errno::ENOTDIR | Errno::ELOOP) => continue,
+                other => {
+                    let child = other?;
+                    let entries = Dir::from_fd(child.try_clone()?)?.into_iter();
+                    (Rc::new(child), entries)
+                }
+            },
         };
-        let names = match list(&*dir) {
-            Err(err) if err.kind() == io::ErrorKind::NotFound => continue,
-            other => other?,
-        };
-        for name in names {
-            let stat = match fstatat(&*dir, &name, AtFlags::AT_SYMLINK_NOFOLLOW) {
+        let children = total.add_files(&dir, &mut entries)?;
+        if children.len() == SUBDIRECTORY_BATCH {
+            todo.push((dir.clone(), Unread::Rest(entries), depth));
+        }
+        let children = children.into_iter().filter(|_| depth < DEPTH_MAX);
+        todo.extend(children.map(|name| (dir.clone(), Unread::Child(name), depth + 1)));
+    }
+    Ok(total.bytes.min(SIZE_MAX))
+}
+
+/// What [`size`] has yet to read in an open directory.
+enum Unread {
+    /// The subdirectory of this name.
+    Child(PathBuf),
+    /// The directory's remaining entries.
+    Rest(OwningIter),
+}
+
+/// The sum of file sizes.
+#[derive(Default)]
+struct Total {
+    bytes: u64,
+    /// The inodes with several links that have been counted; at most [`LINKED_MAX`].
+    linked: HashSet<u64>,
+}
+
+impl Total {
+    /// Adds the files among `entries` until it has found [`SUBDIRECTORY_BATCH`] subdirectories, and
+    /// returns those.
+    fn add_files(&mut self, dir: &OwnedFd, entries: &mut OwningIter) -> io::Result<Vec<PathBuf>> {
+        let mut children = Vec::new();
+        while children.len() < SUBDIRECTORY_BATCH {
+            let entry = match entries.next() {
+                None | Some(Err(Errno::ENOENT)) => break,
+                Some(entry) => entry?,
+            };
+            let name = Path::new(OsStr::from_bytes(entry.file_name().to_bytes()));
+            if matches!(name.as_os_str().as_bytes(), b"." | b"..") {
+                continue;
+            }
+            // A directory may be the mount point of an unresponsive file system, so avoid stat(2).
+            if entry.file_type() == Some(Type::Directory) {
+                children.push(name.to_owned());
+                continue;
+            }
+            let stat = match fstatat(dir, name, AtFlags::AT_SYMLINK_NOFOLLOW) {
                 Err(Errno::ENOENT) => continue,
                 other => other?,
             };
             match kind(&stat) {
-                libc::S_IFDIR if depth < DEPTH_MAX => todo.push((dir.clone(), name, depth + 1)),
-                libc::S_IFREG | libc::S_IFLNK
-                    if stat.st_nlink < 2 || linked.insert(stat.st_ino) =>
-                {
-                    // Saturate, because a few huge sparse files can overflow a `u64`.
-                    bytes = bytes.saturating_add(stat.st_size.unsigned_abs());
-                }
+                libc::S_IFDIR => children.push(name.to_owned()),
+                libc::S_IFREG | libc::S_IFLNK => self.add(&stat),
                 _ => {}
             }
         }
+        Ok(children)
     }
-    Ok(bytes.min(SIZE_MAX))
+
+    fn add(&mut self, stat: &FileStat) {
+        let mut bytes = stat.st_size.unsigned_abs();
+        if stat.st_nlink > 1 {
+            if self.linked.contains(&stat.st_ino) {
+                return;
+            }
+            if self.linked.len() < LINKED_MAX {
+                self.linked.insert(stat.st_ino);
+            } else {
+                // Each link counts for its share, which adds up if all links are in the tree.
+                bytes /= u64::from(u32::try_from(stat.st_nlink).unwrap_or(u32::MAX));
+            }
+        }
+        // Saturate, because a few huge sparse files can overflow a `u64`.
+        self.bytes = self.bytes.saturating_add(bytes);
+    }
 }
 
 /// Returns the error for a walk that exceeds [`DEPTH_MAX`].

@@ -239,21 +239,21 @@ fn volume(short: &str, field: &Field<'_>) -> Volume {
     // A name that contains a Go template is expanded per task, so it cannot be validated here.
     let plain = name.contains("{{") || is_container_name(&name);
     check_name(field, &name, plain, "letters, digits, -, _ and . only");
-    if let Some(driver) = fields.get("driver")
-        && driver
-            .text()
-            .is_some_and(|driver| !matches!(driver, "local" | "default"))
-    {
-        driver.invalid("must be local, which can also mount NFS through `driver_opts`");
-    }
     let options = fields.labels("driver_opts");
+    let given = fields.get("driver");
+    let driver = match given.as_ref().and_then(|driver| driver.text()) {
+        None | Some("local" | "default") if options.is_empty() => "",
+        None | Some("local" | "default") => "local",
+        Some(plugin) => plugin,
+    };
+    if let Some(given) = given.as_ref().filter(|_| !driver.is_empty())
+        && !swarm_proto::volume_record::is_plugin_name(driver)
+    {
+        given.invalid("must be local or the name of a volume plugin's socket, without `.sock`");
+    }
     Volume {
         name,
-        driver: if options.is_empty() {
-            String::new()
-        } else {
-            "local".to_owned()
-        },
+        driver: driver.to_owned(),
         options,
         labels: (!is_external).then(|| with_stack(field.context, fields.labels("labels"))),
     }

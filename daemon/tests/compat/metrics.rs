@@ -150,6 +150,7 @@ async fn start_manager(dir: &Path, runtime: &Arc<FakeRuntime>) -> SocketAddr {
     let attachments = Attachments::default();
     let containers = Containers::open(ContainersConfig {
         data_dir: dir.to_owned(),
+        plugin_dir: dir.join("plugins"),
         runtime: runtime.clone(),
         images: runtime.clone(),
         dataplane: dataplane.clone(),

@@ -39,6 +39,7 @@ pub fn container(name: &str, given: &Value, image: &Value) -> Result<NewContaine
     host.pids_limit = host.pids_limit.filter(|limit| *limit > 0);
     Ok(NewContainer {
         volumes_from: host.volumes_from.take().unwrap_or_default(),
+        volume_driver: host.volume_driver.clone(),
         container: Container {
             name: name.trim_start_matches('/').to_owned(),
             spec: Some(spec),

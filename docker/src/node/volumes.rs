@@ -1,4 +1,4 @@
-//! `docker volume` for this node's local volumes.
+//! `docker volume` for this node's volumes.
 
 use http::StatusCode;
 use swarm_docker_api::common::reject_if_set;
@@ -15,8 +15,12 @@ fn handle(req: &ApiRequest) -> Result<&Containers, ApiError> {
     super::containers(&req.api)
 }
 
-fn convert(view: &VolumeView) -> Volume {
-    Volume::new(&view.volume, &view.path)
+/// Converts a volume to Docker's type.
+pub fn convert(view: &VolumeView) -> Volume {
+    Volume {
+        status: Some(view.status.clone()).filter(|status| !status.is_empty()),
+        ..Volume::new(&view.volume, &view.path)
+    }
 }
 
 /// `docker volume ls`
@@ -24,39 +28,34 @@ pub async fn list(req: ApiRequest) -> ApiResult {
     let filters = req.filters()?;
     filters.only(&["dangling", "driver", "label", "name"])?;
     let dangling = filters.flag("dangling")?;
-    let volumes = handle(&req)?.volumes();
+    let (volumes, warnings) = handle(&req)?.volumes_with_plugins().await;
     let chosen = volumes.iter().filter(|view| {
         dangling.is_none_or(|dangling| dangling == view.used_by.is_empty())
-            && filters.any("driver", |driver| driver == "local")
+            && filters.any("driver", |driver| *driver == view.volume.driver)
             && filters.matches("name", &view.volume.name)
             && filters.labels(&view.volume.labels)
     });
     ok(&VolumeList {
         volumes: chosen.map(|view| convert(view).into()).collect(),
-        warnings: None,
+        warnings: Some(warnings).filter(|warnings| !warnings.is_empty()),
     })
 }
 
 /// `docker volume inspect`
 pub async fn inspect(req: ApiRequest) -> ApiResult {
-    ok(&convert(&handle(&req)?.volume(req.variable("name"))?))
+    let view = handle(&req)?.inspect_volume(req.variable("name")).await?;
+    ok(&convert(&view))
 }
 
 /// `docker volume create`
 pub async fn create(mut req: ApiRequest) -> ApiResult {
     let given: VolumeCreateRequest = req.json().await?;
     reject_if_set("a cluster volume", &given.cluster_volume_spec)?;
-    if !matches!(given.driver.as_str(), "" | "local") {
-        return Err(ApiError::not_found(format!(
-            "create {1}: error looking up volume plugin {0}: plugin \"{0}\" not found",
-            given.driver, given.name
-        )));
-    }
     let volume = v1::Volume {
         anonymous: given.name.is_empty(),
         name: given.name,
         labels: given.labels,
-        driver: "local".to_owned(),
+        driver: given.driver,
         options: given.driver_opts,
         ..v1::Volume::default()
     };
@@ -82,10 +81,8 @@ pub async fn prune(req: ApiRequest) -> ApiResult {
         .flag("all")?
         .unwrap_or(req.version < ApiVersion(1, 42));
     let chosen = |view: &VolumeView| {
-        (all || view.volume.anonymous)
-                // As in Docker, volumes created with driver options are never pruned.
-                && view.volume.options.is_empty()
-                && filters.labels(&view.volume.labels)
+        let is_superseded = view.volume.role() == v1::VolumeRole::Superseded;
+        (all || view.volume.anonymous || is_superseded) && filters.labels(&view.volume.labels)
     };
     let pruned = handle(&req)?.prune_volumes(chosen).await?;
     ok(&VolumePruneReport::new(pruned.removed, pruned.reclaimed))

@@ -10,6 +10,7 @@ use crate::image::ImageRef;
 use crate::mount::{PROPAGATIONS, RECURSIVE_MODES, absolute};
 use crate::names::{file_path, is_container_name};
 use crate::v1::{ContainerSpec, FileReference, HealthConfig, Mount, MountType, ObjectKind};
+use crate::volume_record::{check_scope_label, is_built_in, is_plugin_name};
 
 fn file(kind: ObjectKind, file: &FileReference) -> Result<(), Invalid> {
     if file.id.is_empty() && file.name.is_empty() {
@@ -265,12 +266,13 @@ fn volume(mount: &Mount) -> Result<(), Invalid> {
             text::quoted(name)
         )));
     }
-    if !matches!(mount.volume_driver.as_str(), "" | "local") {
-        return Err(Invalid::unsupported(format!(
-            "volume driver {} is not available: use \"local\", which can also mount NFS with volume-opt",
+    if !is_built_in(&mount.volume_driver) && !is_plugin_name(&mount.volume_driver) {
+        return Err(Invalid::argument(format!(
+            "invalid volume driver {}: use \"local\" or the name of a volume plugin's socket, without \".sock\"",
             text::quoted(&mount.volume_driver)
         )));
     }
+    check_scope_label(&mount.volume_labels).map_err(Invalid::argument)?;
     let sub_path = Path::new(&mount.sub_path);
     let is_below = (sub_path.components()).all(|part| matches!(part, Component::Normal(_)));
     if !is_below || mount.sub_path.contains('\0') {

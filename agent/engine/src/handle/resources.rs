@@ -1,10 +1,10 @@
-//! Volumes and networks of this node.
+//! Networks of this node.
 
 use std::collections::BTreeMap;
 
 use swarm_network::bridges;
 use swarm_proto::id::docker_id;
-use swarm_proto::v1::{BridgeNetwork, ContainerEndpoint, Network, Volume};
+use swarm_proto::v1::{BridgeNetwork, ContainerEndpoint, Network};
 use swarm_proto::{ContainerId, TaskId};
 use swarm_sys::retry::{RETRY, RETRY_MAX};
 use tonic::Status;
@@ -15,105 +15,9 @@ use crate::error::{ContainerError, ErrorKind};
 use crate::networks::PREDEFINED;
 use crate::request::Change;
 use crate::sandbox::attachments_of;
-use crate::view::{ContainerView, NetworkDriver, NetworkView, Pruned, VolumeView};
-use crate::volume_removal;
-use crate::volumes::Users;
+use crate::view::{ContainerView, NetworkDriver, NetworkView};
 
 impl Containers {
-    // Volumes.
-
-    /// Lists all volumes, sorted by name.
-    #[must_use]
-    pub fn volumes(&self) -> Vec<VolumeView> {
-        let users = volume_removal::users(&self.0);
-        let all = self.0.volumes.all().into_iter();
-        all.map(|volume| self.volume_view(volume, &users)).collect()
-    }
-
-    /// Finds a volume by name.
-    ///
-    /// # Errors
-    /// Fails if the volume does not exist.
-    pub fn volume(&self, name: &str) -> Result<VolumeView> {
-        let volume = self.0.volumes.get(name)?;
-        Ok(self.volume_view(volume, &volume_removal::users(&self.0)))
-    }
-
-    /// Creates a volume, or returns the existing volume of that name. An empty name creates an
-    /// anonymous volume with a random name.
-    ///
-    /// # Errors
-    /// Fails if the name, the driver or an option is invalid.
-    pub async fn create_volume(&self, volume: Volume) -> Result<VolumeView> {
-        let shared = self.0.clone();
-        let made = uncancellable(async move {
-            let (volume, new) = shared.volumes.ensure(volume).await?;
-            if new {
-                shared.emit_volume_event(&volume.name, "create");
-            }
-            Ok(volume)
-        });
-        let made = made.await?;
-        Ok(self.volume_view(made, &volume_removal::users(&self.0)))
-    }
-
-    /// Removes a volume and its data. With `force`, a missing volume is not an error.
-    ///
-    /// # Errors
-    /// Fails if a container uses the volume.
-    pub async fn remove_volume(&self, name: &str, force: bool) -> Result<()> {
-        let (shared, name) = (self.0.clone(), name.to_owned());
-        match uncancellable(async move { volume_removal::remove(&shared, &name, None).await }).await
-        {
-            Err(error) if force && error.kind == ErrorKind::NotFound => Ok(()),
-            removed => removed,
-        }
-    }
-
-    /// Releases the volumes of a task whose container was removed while no agent was running.
-    pub async fn release_volumes(&self, owner: &swarm_sys::owner::Owner) {
-        volume_removal::release(&self.0, &owner.as_str().into()).await;
-    }
-
-    /// Removes the unused volumes for which `chosen` returns true.
-    ///
-    /// # Errors
-    /// Fails if a volume cannot be removed.
-    pub async fn prune_volumes(
-        &self,
-        chosen: impl Fn(&VolumeView) -> bool + Send + Sync,
-    ) -> Result<Pruned> {
-        volume_removal::refresh_users(&self.0).await?;
-        let mut pruned = Pruned::default();
-        for view in self.volumes() {
-            if !view.used_by.is_empty() || !chosen(&view) {
-                continue;
-            }
-            let name = view.volume.name;
-            let size = self.0.volumes.size(&name).await.unwrap_or_default();
-            match self.remove_volume(&name, true).await {
-                Ok(()) => {
-                    pruned.removed.push(name);
-                    pruned.reclaimed += size;
-                }
-                // A container has started using the volume meanwhile.
-                Err(error) if error.kind == ErrorKind::Conflict => {}
-                Err(error) => return Err(error),
-            }
-        }
-        Ok(pruned)
-    }
-
-    /// Returns the size of a volume in bytes.
-    ///
-    /// # Errors
-    /// Fails if the volume does not exist or cannot be read.
-    pub async fn volume_size(&self, name: &str) -> Result<u64> {
-        self.0.volumes.size(name).await
-    }
-
-    // Node-local networks.
-
     /// Lists the local networks: "bridge", "host", "none" and the user-defined bridges.
     ///
     /// # Errors
@@ -185,7 +89,6 @@ impl Containers {
     /// # Errors
     /// Fails if a container is connected to it or it is predefined.
     pub async fn remove_network(&self, reference: &str) -> Result<()> {
-        let _uses = self.0.uses.write().await;
         let NetworkView {
             network,
             containers,
@@ -287,12 +190,13 @@ impl Containers {
     }
 
     /// Disconnects every container from the networks of the swarm that this node has left, because
-    /// the managers will reassign the containers' addresses.
+    /// the managers will reassign the containers' addresses. Ends that swarm's reservations and moves
+    /// of volumes.
     ///
     /// # Errors
     /// Returns the first error. The remaining containers are still disconnected.
     pub async fn leave_swarm(&self) -> Result<()> {
-        let mut result = Ok(());
+        let mut result = self.0.volumes.leave_swarm().await;
         for view in self.list().iter().filter(|view| view.task.is_none()) {
             if !attachments_of(&view.container).is_empty() {
                 let left = self.change(&view.docker_id, view, Change::LeaveSwarm);
@@ -337,15 +241,6 @@ impl Containers {
             }
         }
         is_done
-    }
-
-    fn volume_view(&self, volume: Volume, users: &Users) -> VolumeView {
-        let used_by = users.get(&volume.name).into_iter().flatten();
-        VolumeView {
-            path: self.0.volumes.path(&volume.name),
-            used_by: used_by.cloned().collect(),
-            volume,
-        }
     }
 }
 

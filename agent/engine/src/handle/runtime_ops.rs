@@ -2,7 +2,8 @@
 
 use std::sync::Arc;
 
-use swarm_proto::v1::ContainerPhase;
+use futures::StreamExt as _;
+use swarm_proto::v1::{ContainerPhase, MountType};
 use swarm_runtime::image_service::Images;
 use swarm_runtime::standalone::{
     ByteStream, Change, ContainerStats, PathStat, ProcessTable, UnpackOptions,
@@ -15,6 +16,8 @@ use crate::error::ContainerError;
 use crate::request::NewExec;
 use crate::steps::runtime_error;
 use crate::view::{ContainerView, ExecView};
+use crate::volumes::is_plain;
+use crate::volumes::usage::Lease;
 
 /// Converts a runtime error, replacing the container's ID with the reference that the client used.
 fn error_with_reference(
@@ -223,6 +226,7 @@ impl Containers {
     /// Fails if the container or the path does not exist.
     pub async fn stat(&self, reference: &str, path: &str) -> Result<PathStat> {
         let view = self.find(reference)?;
+        let _lease = self.lease_volumes(&view, false).await?;
         let found = self.0.runtime.stat(&view.owner, path).await;
         found.map_err(|error| error_with_reference(&view, reference, error))
     }
@@ -237,10 +241,16 @@ impl Containers {
         path: &str,
     ) -> Result<(PathStat, ByteStream)> {
         let view = self.find(reference)?;
+        let lease = self.lease_volumes(&view, false).await?;
         let archive = self.0.runtime.read_archive(&view.owner, path).await;
-        let archive = archive.map_err(|error| error_with_reference(&view, reference, error))?;
+        let (stat, archive) =
+            archive.map_err(|error| error_with_reference(&view, reference, error))?;
         self.0.emit(&view.container, "archive-path", &[]);
-        Ok(archive)
+        // The stream owns the lease, so the volumes stay mounted while the client reads.
+        let archive = archive.inspect(move |_| {
+            let _lease = &lease;
+        });
+        Ok((stat, Box::pin(archive)))
     }
 
     /// Unpacks a tar archive into a directory of a container.
@@ -255,6 +265,7 @@ impl Containers {
         archive: ByteStream,
     ) -> Result<()> {
         let view = self.find(reference)?;
+        let _lease = self.lease_volumes(&view, true).await?;
         let written = self
             .0
             .runtime
@@ -263,6 +274,24 @@ impl Containers {
         written.map_err(|error| error_with_reference(&view, reference, error))?;
         self.0.emit(&view.container, "extract-to-dir", &[]);
         Ok(())
+    }
+
+    /// Mounts the volumes of a stopped container for `docker cp`. For `writing`, also checks that
+    /// no move forbids it.
+    async fn lease_volumes(&self, view: &ContainerView, writing: bool) -> Result<Lease> {
+        let volumes = &self.0.volumes;
+        let lease = volumes.lease();
+        if view.is_running() || view.task.is_some() {
+            return Ok(lease);
+        }
+        let mounts = view.container.spec.iter().flat_map(|spec| &spec.mounts);
+        for mount in mounts.filter(|mount| mount.r#type() == MountType::Volume) {
+            let is_mount = (volumes.get(&mount.source)).is_ok_and(|volume| !is_plain(&volume));
+            if is_mount || (writing && !mount.read_only) {
+                volumes.acquire_standalone(mount, &lease.user).await?;
+            }
+        }
+        Ok(lease)
     }
 
     /// Streams a container's whole file system as a tar archive.

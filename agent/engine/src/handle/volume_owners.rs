@@ -17,15 +17,8 @@ impl Containers {
         name: &str,
         ownership: VolumeOwnership,
     ) -> Result<(), ContainerError> {
-        let (containers, name) = (self.clone(), name.to_owned());
-        // Spawned, so that a client disconnect cannot leave disk and memory inconsistent.
-        let assigned = tokio::spawn(async move {
-            let shared = containers.shared();
-            let _uses = shared.uses.read().await;
-            let assigned = shared.volumes.set_ownership(&name, |_| Some(ownership));
-            assigned.await
-        });
-        (assigned.await).map_err(|error| ContainerError::failed(error.to_string()))?
+        let volumes = &self.shared().volumes;
+        volumes.set_ownership(name, |_| Some(ownership)).await
     }
 
     /// Returns the ownership of each admin-only or admin-assigned volume, keyed by volume name.

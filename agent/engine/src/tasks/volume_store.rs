@@ -18,7 +18,6 @@ use crate::{ownership, volume_removal};
 impl TaskVolumes for Containers {
     async fn acquire(&self, task: &Task, mount: &Mount) -> Result<PathBuf, String> {
         let shared = self.shared();
-        let _uses = shared.uses.read().await;
         let is_named = !mount.source.is_empty();
         let wanted = Volume {
             name: volume_name(task, mount),
@@ -47,7 +46,6 @@ impl TaskVolumes for Containers {
     }
 
     async fn adopt(&self, tasks: &[Arc<Task>]) {
-        let _uses = self.shared().uses.read().await;
         ownership::derive(self.shared(), tasks).await;
     }
 

@@ -244,8 +244,8 @@ fn files_that_cannot_be_read_are_named() {
             "compose.yaml:1: networks.a.driver: must be overlay or macvlan (given: \"weave\")",
         ),
         (
-            "volumes: {a: {driver: rexray}}",
-            "compose.yaml:1: volumes.a.driver: must be local, which can also mount NFS through `driver_opts` (given: \"rexray\")",
+            "volumes: {a: {driver: rexray/ebs}}",
+            "compose.yaml:1: volumes.a.driver: must be local or the name of a volume plugin's socket, without `.sock` (given: \"rexray/ebs\")",
         ),
     ] {
         let problems = loaded(text, &[], &[]).unwrap_err();

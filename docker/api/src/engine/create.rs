@@ -60,7 +60,11 @@ impl CreateRequest {
         let host = &self.host_config;
         let mut all = Vec::new();
         for text in host.binds.iter().flatten() {
-            all.push(mounts::bind(text)?);
+            let mut mount = mounts::bind(text)?;
+            if mount.r#type() == MountType::Volume {
+                mount.volume_driver.clone_from(&host.volume_driver);
+            }
+            all.push(mount);
         }
         for mount in host.mounts.iter().flatten() {
             all.push(mount.clone().try_into()?);
@@ -76,6 +80,7 @@ impl CreateRequest {
                 all.push(v1::Mount {
                     r#type: MountType::Volume.into(),
                     target: text.clone(),
+                    volume_driver: host.volume_driver.clone(),
                     ..v1::Mount::default()
                 });
             }

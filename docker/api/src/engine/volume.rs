@@ -35,6 +35,9 @@ pub struct Volume {
     pub name: String,
     pub options: Option<BTreeMap<String, String>>,
     pub scope: String,
+    /// Details from the volume's plugin, or its state in the cluster.
+    #[serde(skip_serializing_if = "is_default")]
+    pub status: Option<BTreeMap<String, Value>>,
     /// Only `docker system df` sets this field.
     #[serde(skip_serializing_if = "is_default")]
     pub usage_data: Option<VolumeUsage>,
@@ -59,7 +62,7 @@ pub struct VolumeList {
 }
 
 impl Volume {
-    /// Converts a local volume whose data is in `mountpoint`.
+    /// Converts a volume whose data is in `mountpoint`.
     #[must_use]
     pub fn new(volume: &v1::Volume, mountpoint: &Path) -> Self {
         let mut labels = volume.labels.clone();
@@ -68,12 +71,16 @@ impl Volume {
         }
         Self {
             created_at: time(volume.created_at.as_ref()),
-            driver: "local".to_owned(),
+            driver: match volume.driver.as_str() {
+                "" => "local".to_owned(),
+                driver => driver.to_owned(),
+            },
             labels: non_default(labels),
             mountpoint: mountpoint.to_string_lossy().into_owned(),
             name: volume.name.clone(),
             options: non_default(volume.options.clone()),
-            scope: "local".to_owned(),
+            scope: if volume.global { "global" } else { "local" }.to_owned(),
+            status: None,
             usage_data: None,
         }
     }

@@ -50,10 +50,6 @@ pub fn request(create: &CreateRequest) -> Result<(), ConvertError> {
     check_shared_network(create)?;
     let unsupported = [
         (
-            !matches!(host.volume_driver.as_str(), "" | "local") && uses_volumes(create),
-            format!("volume driver {:?}", host.volume_driver),
-        ),
-        (
             !matches!(host.userns_mode.as_str(), "" | "host"),
             format!("user namespace {:?}", host.userns_mode),
         ),
@@ -67,13 +63,6 @@ pub fn request(create: &CreateRequest) -> Result<(), ConvertError> {
         Some((_, feature)) => Err(ConvertError::Unsupported(feature)),
         None => Ok(()),
     }
-}
-
-/// Returns whether the request uses named or anonymous volumes.
-fn uses_volumes(create: &CreateRequest) -> bool {
-    let binds = create.host_config.binds.iter().flatten();
-    let mut named = binds.filter(|bind| !bind.starts_with('/'));
-    named.next().is_some() || create.config.volumes.iter().flatten().next().is_some()
 }
 
 /// Returns whether the request changes the masked or read-only paths. Sending the default lists is

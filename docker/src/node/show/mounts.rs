@@ -42,7 +42,10 @@ fn mount_point(mount: &Mount, requested: &HostConfig, data_dir: &Path) -> MountP
             let path = data_dir.join("volumes").join(&mount.source).join("_data");
             point.name = Some(mount.source.clone());
             point.source = path.to_string_lossy().into_owned();
-            point.driver = "local".to_owned();
+            point.driver = match mount.volume_driver.as_str() {
+                "" => "local".to_owned(),
+                driver => driver.to_owned(),
+            };
         }
     }
     point

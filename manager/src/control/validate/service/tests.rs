@@ -145,10 +145,10 @@ fn mounts_must_be_absolute_unique_and_of_a_supported_type() {
             .contains("to mount a host directory, use type=bind")
     );
     let foreign = Mount {
-        volume_driver: "rexray".to_owned(),
+        volume_driver: "../rexray".to_owned(),
         ..mount(MountType::Volume, "vv", "/data")
     };
-    assert!(refused(vec![foreign]).contains("volume driver \"rexray\""));
+    assert!(refused(vec![foreign]).contains("volume driver \"../rexray\""));
 }
 
 #[test]

@@ -1,0 +1,166 @@
+//! Staged copies: volumes that this node is receiving from a move or a backup.
+//!
+//! A staged copy is a complete volume directory below `.staged`, so one rename promotes it.
+
+use std::io;
+use std::sync::Arc;
+
+use swarm_proto::v1::{Volume, VolumeRole};
+use swarm_sys::deletion;
+
+use super::directory::{self, VolumeDir, existing};
+use super::rules::{self, LOCAL};
+use super::{Result, STAGED, Volumes, cannot};
+use crate::copies::Staged;
+use crate::error::ContainerError;
+
+impl Volumes {
+    /// Creates the staged copy of `volume`, or replaces the record of the existing one. A volume
+    /// without an identity gets a new one.
+    pub async fn stage(self: &Arc<Self>, mut volume: Volume) -> Result<Staged> {
+        rules::check_name(&volume.name)?;
+        if volume.identity.is_empty() {
+            volume = rules::renewed(volume);
+        }
+        if volume.driver.is_empty() {
+            LOCAL.clone_into(&mut volume.driver);
+        }
+        volume.set_role(VolumeRole::Active);
+        volume.moved_to.clear();
+        self.change(move |volumes| {
+            let name = &volume.name;
+            let failed = |error| cannot("cannot receive volume", name, error);
+            volumes.check_vacant(name)?;
+            let dir = volumes.staging_directory(name);
+            match dir.read().map_err(failed)? {
+                Some(other) if other.identity != volume.identity => {
+                    return Err(ContainerError::conflict(format!(
+                        "cannot receive volume {name}: this node is already receiving another volume of that name"
+                    )));
+                }
+                Some(_) => dir.set_abandoned(false).map_err(failed)?,
+                None => {
+                    volumes.delete(&dir).map_err(failed)?;
+                    dir.create().map_err(failed)?;
+                }
+            }
+            std::fs::create_dir_all(dir.scratch()).map_err(failed)?;
+            dir.write(&volume).map_err(failed)?;
+            Ok(staged(&dir, volume))
+        })
+        .await
+    }
+
+    /// Returns all staged copies.
+    pub fn staged(&self) -> Vec<Staged> {
+        let names = directory::names(&self.dir.join(STAGED));
+        let dirs = names.map(|name| self.staging_directory(&name));
+        let all = dirs.filter_map(|dir| Some(staged(&dir, dir.read().ok()??)));
+        all.collect()
+    }
+
+    /// Turns a staged copy into a volume.
+    pub async fn promote(self: &Arc<Self>, name: &str) -> Result<()> {
+        rules::check_name(name)?;
+        let name = name.to_owned();
+        self.change(move |volumes| {
+            let failed = |error| cannot("cannot activate the received volume", &name, error);
+            let (from, to) = (volumes.staging_directory(&name), volumes.directory(&name));
+            let volume = from.read().map_err(failed)?;
+            let volume = volume.ok_or_else(|| rules::no_such_volume(&name))?;
+            volumes.check_vacant(&name)?;
+            volumes.rename_superseded(&name)?;
+            from.rename(to.path()).map_err(failed)?;
+            volumes.tombstones.remove(&volume.id());
+            volumes.update_index(&volume);
+            volumes.changed.send_replace(());
+            volumes.measure_soon(&name);
+            deletion::start(vec![to.scratch()]);
+            Ok(())
+        })
+        .await
+    }
+
+    /// Deletes a staged copy, if there is one.
+    pub async fn discard(self: &Arc<Self>, name: &str) -> Result<()> {
+        rules::check_name(name)?;
+        let name = name.to_owned();
+        self.change(move |volumes| {
+            let deleted = volumes.delete(&volumes.staging_directory(&name));
+            deleted.map_err(|error| cannot("cannot delete the received copy of", &name, error))
+        })
+        .await
+    }
+
+    /// Whether the node was receiving a volume of this name when it left its swarm.
+    pub fn is_abandoned(&self, name: &str) -> bool {
+        rules::check_name(name).is_ok() && self.staging_directory(name).is_abandoned()
+    }
+
+    /// Frees the name of a superseded copy by renaming it to `NAME.superseded-GENERATION`. Does
+    /// nothing if the node has no superseded copy of that name.
+    pub async fn set_aside(self: &Arc<Self>, name: &str) -> Result<()> {
+        let name = name.to_owned();
+        self.change(move |volumes| volumes.rename_superseded(&name))
+            .await
+    }
+
+    fn rename_superseded(&self, name: &str) -> Result<()> {
+        let found = self.read(name)?;
+        let Some(mut volume) = found.filter(|one| one.role() == VolumeRole::Superseded) else {
+            return Ok(());
+        };
+        let is_free = |name: &String| {
+            self.last_known(name).is_none()
+                && !self.directory(name).path().exists()
+                && !self.staging_directory(name).path().exists()
+        };
+        let free = rules::superseded_names(&volume).find(is_free);
+        volume.name = free.unwrap_or_default();
+        let renamed = (self.directory(name)).rename(self.directory(&volume.name).path());
+        renamed.map_err(|error| cannot("cannot rename the superseded volume", name, error))?;
+        {
+            let mut taken = self.taken.lock();
+            if let Some(readers) = taken.remove(name) {
+                taken.insert(volume.name.clone(), readers);
+            }
+        }
+        self.update_index(&volume);
+        self.remove_from_index(name);
+        self.measure_soon(&volume.name);
+        Ok(())
+    }
+
+    /// Checks that a received volume can get this name without replacing any data.
+    fn check_vacant(&self, name: &str) -> Result<()> {
+        let dir = self.directory(name);
+        let why = match self.read(name)? {
+            Some(volume) if volume.role() == VolumeRole::Superseded => return Ok(()),
+            Some(_) => "this node already has a volume of that name".to_owned(),
+            None => match dir.remove_remains() {
+                Ok(()) => return Ok(()),
+                Err(error) => format!("cannot replace {}: {error}", dir.path().display()),
+            },
+        };
+        Err(ContainerError::conflict(format!(
+            "cannot receive volume {name}: {why}; remove it first"
+        )))
+    }
+
+    /// Renames a directory, if it exists, and deletes it in the background.
+    fn delete(&self, dir: &VolumeDir) -> io::Result<()> {
+        let trash = self.trash_path();
+        if existing(dir.rename(&trash))?.is_some() {
+            deletion::start(vec![trash]);
+        }
+        Ok(())
+    }
+}
+
+fn staged(dir: &VolumeDir, volume: Volume) -> Staged {
+    Staged {
+        volume,
+        data: dir.data(),
+        scratch: dir.scratch(),
+    }
+}

@@ -1,0 +1,274 @@
+//! Tests of the volume store on a real directory. Nothing here mounts a file system.
+
+use std::fs;
+
+use futures::FutureExt as _;
+use swarm_disk::{SystemDisk, Threads};
+use swarm_proto::v1::Mount;
+use tempfile::TempDir;
+
+use super::*;
+use crate::copies::Assignment;
+use crate::error::ErrorKind;
+
+async fn store(root: &TempDir, kind: &str) -> Opened {
+    let dir = root.path().join(kind);
+    let opened = RecordStore::open(dir, SystemDisk::shared(), Threads::Dedicated).await;
+    opened.unwrap()
+}
+
+async fn open(root: &TempDir) -> Arc<Volumes> {
+    let (index, removed) = (store(root, "index").await, store(root, "removed").await);
+    let path = |name| root.path().join(name);
+    let opened = Volumes::open(path("volumes"), path("plugins"), index, removed).await;
+    opened.unwrap()
+}
+
+fn named(name: &str) -> Volume {
+    Volume {
+        name: name.to_owned(),
+        ..Volume::default()
+    }
+}
+
+/// Returns a store with the volume "db", which has one file.
+async fn with_db() -> (TempDir, Arc<Volumes>, Volume) {
+    let root = tempfile::tempdir().unwrap();
+    let volumes = open(&root).await;
+    let (db, _) = volumes.ensure(named("db")).await.unwrap();
+    fs::write(volumes.path("db").join("row"), "old").unwrap();
+    (root, volumes, db)
+}
+
+async fn assign(volumes: &Arc<Volumes>, role: VolumeRole) -> Result<()> {
+    let assignment = Assignment {
+        role,
+        reserved_for: "shop".to_owned(),
+        moved_to: "h2".to_owned(),
+    };
+    volumes.assign("db", assignment, BTreeSet::new()).await
+}
+
+async fn remove(volumes: &Arc<Volumes>, name: &str) -> Result<()> {
+    volumes.detach(name, true, |_| Ok(())).await.map(drop)
+}
+
+fn row(volumes: &Volumes, name: &str) -> String {
+    fs::read_to_string(volumes.path(name).join("row")).unwrap()
+}
+
+#[tokio::test]
+async fn the_identity_stays_with_the_data_when_the_index_is_lost() {
+    let (root, _, db) = with_db().await;
+    fs::remove_file(root.path().join("index/db")).unwrap();
+    assert_eq!(open(&root).await.all(), [db]);
+}
+
+#[tokio::test]
+async fn a_damaged_record_is_repaired_from_the_index() {
+    let (root, volumes, db) = with_db().await;
+    fs::write(root.path().join("volumes/db/record"), [0xff]).unwrap();
+    assert!(volumes.ensure(named("db")).await.is_err());
+    assert_eq!(open(&root).await.get("db"), Ok(db));
+}
+
+#[tokio::test]
+async fn a_volume_of_an_older_release_gets_an_identity_once() {
+    let root = tempfile::tempdir().unwrap();
+    let (index, _) = store(&root, "index").await;
+    index.write("db", &named("db")).await.unwrap();
+    fs::create_dir_all(root.path().join("volumes/db/_data")).unwrap();
+    let first = open(&root).await.get("db").unwrap();
+    assert_eq!(first.identity.len(), 64);
+    // The older release runs again and assigns the volume.
+    let assigned = Volume {
+        ownership: Some(VolumeOwnership::default()),
+        ..named("db")
+    };
+    index.write("db", &assigned).await.unwrap();
+    let second = open(&root).await.get("db").unwrap();
+    assert_eq!(second.identity, first.identity);
+    assert_eq!(second.ownership, assigned.ownership);
+}
+
+#[tokio::test]
+async fn vanished_data_is_not_reported_and_is_recreated_with_a_new_identity() {
+    for vanishing in ["volumes", "volumes/db", "volumes/db/_data"] {
+        let (root, volumes, db) = with_db().await;
+        fs::rename(root.path().join(vanishing), root.path().join("away")).unwrap();
+        assert_eq!(volumes.report(), Default::default());
+        assert!(volumes.find("db").unwrap().missing);
+        let error = volumes.acquire("db", &"task".into()).await.unwrap_err();
+        assert_eq!(error.kind, ErrorKind::NotFound);
+        let (again, new) = open(&root).await.ensure(named("db")).await.unwrap();
+        assert!(new && again.identity != db.identity);
+    }
+}
+
+#[tokio::test]
+async fn a_disk_that_is_mounted_late_brings_its_identities_back() {
+    let (root, _, db) = with_db().await;
+    let (dir, away) = (root.path().join("volumes"), root.path().join("away"));
+    fs::rename(&dir, &away).unwrap();
+    let volumes = open(&root).await;
+    fs::rename(away, dir).unwrap();
+    assert_eq!(volumes.ensure(named("db")).await, Ok((db, false)));
+}
+
+#[tokio::test]
+async fn a_removal_is_reported_until_it_is_acknowledged() {
+    let (root, volumes, db) = with_db().await;
+    remove(&volumes, "db").await.unwrap();
+    let volumes = open(&root).await;
+    assert_eq!(volumes.report().removed, [db.id()]);
+    volumes.acknowledge_removed(&[db.id()]).await.unwrap();
+    assert_eq!(open(&root).await.report(), Default::default());
+}
+
+#[tokio::test]
+async fn the_report_shows_use_and_size() {
+    let (_root, volumes, _) = with_db().await;
+    let details = || volumes.report().copies.remove(0).details.unwrap();
+    let mut changes = volumes.changes();
+    tokio::spawn(volumes.clone().keep_measuring());
+    volumes.acquire("db", &"task".into()).await.unwrap();
+    assert!(details().in_use && details().last_used_at.is_some());
+    for directory in 0..100 {
+        let directory = volumes.path("db").join(directory.to_string());
+        fs::create_dir(&directory).unwrap();
+        fs::write(directory.join("file"), "x").unwrap();
+    }
+    volumes.release(&"task".into()).await;
+    while details().size_bytes != Some(103) {
+        changes.changed().await.unwrap();
+    }
+    assert!(!details().in_use);
+}
+
+#[tokio::test]
+async fn roles_restrict_mounts_and_removal() {
+    let (_root, volumes, _) = with_db().await;
+    let user = ContainerId::from("user");
+    let mount = |read_only| Mount {
+        source: "db".to_owned(),
+        read_only,
+        ..Mount::default()
+    };
+    assign(&volumes, VolumeRole::Moving).await.unwrap();
+    assert!(
+        volumes
+            .acquire_standalone(&mount(false), &user)
+            .await
+            .is_err()
+    );
+    let error = remove(&volumes, "db").await.unwrap_err();
+    assert!(error.message.contains("swarm volume move --cancel db"));
+    volumes.acquire("db", &user).await.unwrap();
+    assert!(assign(&volumes, VolumeRole::Frozen).await.is_err());
+    volumes.release(&user).await;
+
+    assign(&volumes, VolumeRole::Frozen).await.unwrap();
+    assert!(volumes.acquire("db", &user).await.is_err());
+    assert!(volumes.ensure(named("db")).await.is_err());
+
+    assign(&volumes, VolumeRole::Superseded).await.unwrap();
+    let error = volumes.acquire("db", &user).await.unwrap_err();
+    assert!(error.message.contains("has moved to node h2"), "{error}");
+    assert!(
+        volumes
+            .acquire_standalone(&mount(false), &user)
+            .await
+            .is_err()
+    );
+    volumes
+        .acquire_standalone(&mount(true), &user)
+        .await
+        .unwrap();
+    volumes.release(&user).await;
+    remove(&volumes, "db").await.unwrap();
+    assert_eq!(volumes.report(), Default::default(), "no tombstone");
+}
+
+#[tokio::test]
+async fn promotion_keeps_the_superseded_copy_under_another_name() {
+    let (root, volumes, db) = with_db().await;
+    let returning = Volume {
+        generation: 2,
+        ..db
+    };
+    assert!(volumes.stage(returning.clone()).await.is_err());
+    assign(&volumes, VolumeRole::Superseded).await.unwrap();
+    let staged = volumes.stage(returning.clone()).await.unwrap();
+    fs::write(staged.data.join("row"), "new").unwrap();
+    assert!(volumes.ensure(named("db")).await.is_err());
+    assert!(
+        volumes.stage(named("db")).await.is_err(),
+        "another identity"
+    );
+    volumes.ensure(named("db.superseded-0")).await.unwrap();
+
+    let volumes = open(&root).await;
+    assert_eq!(volumes.staged(), [staged]);
+    volumes.promote("db").await.unwrap();
+    assert_eq!(volumes.get("db"), Ok(returning));
+    assert_eq!(row(&volumes, "db"), "new");
+    assert_eq!(row(&volumes, "db.superseded-0-2"), "old");
+    assert!(volumes.staged().is_empty());
+}
+
+#[tokio::test]
+async fn only_a_superseded_copy_is_set_aside() {
+    let (_root, volumes, db) = with_db().await;
+    volumes.set_aside("db").await.unwrap();
+    assert_eq!(volumes.all(), [db]);
+    assign(&volumes, VolumeRole::Superseded).await.unwrap();
+    volumes.set_aside("db").await.unwrap();
+    assert!(volumes.ensure(named("db")).await.unwrap().1);
+    assert_eq!(row(&volumes, "db.superseded-0"), "old");
+}
+
+#[tokio::test]
+async fn staging_never_replaces_data_that_has_no_record() {
+    let (root, volumes, _) = with_db().await;
+    fs::remove_file(root.path().join("volumes/db/record")).unwrap();
+    assert!(volumes.stage(named("db")).await.is_err());
+    assert_eq!(row(&volumes, "db"), "old");
+}
+
+#[tokio::test]
+async fn leaving_the_swarm_thaws_copies_and_keeps_staged_ones() {
+    let (_root, volumes, db) = with_db().await;
+    assign(&volumes, VolumeRole::Frozen).await.unwrap();
+    volumes.stage(named("other")).await.unwrap();
+    assert!(!volumes.is_abandoned("other"));
+    volumes.leave_swarm().await.unwrap();
+    assert_eq!(volumes.get("db"), Ok(db));
+    let error = volumes.ensure(named("other")).await.unwrap_err();
+    assert!(error.message.contains("swarm volume rm --force other"));
+    volumes.discard("other").await.unwrap();
+    volumes.ensure(named("other")).await.unwrap();
+}
+
+#[tokio::test]
+async fn a_cancelled_acquisition_leaves_no_user() {
+    let (_root, volumes, _) = with_db().await;
+    let task = ContainerId::from("task");
+    if volumes.acquire("db", &task).now_or_never().is_none() {
+        assert!(volumes.taken().is_empty());
+    }
+}
+
+#[tokio::test]
+async fn another_driver_and_an_unknown_scope_are_refused() {
+    let (_root, volumes, _) = with_db().await;
+    let other = Volume {
+        driver: "rclone".to_owned(),
+        ..named("db")
+    };
+    let error = volumes.ensure(other).await.unwrap_err();
+    assert_eq!(error.kind, ErrorKind::Conflict);
+    let mut labelled = named("new");
+    (labelled.labels).insert("swarm.scope".to_owned(), "global".to_owned());
+    let error = volumes.ensure(labelled).await.unwrap_err();
+    assert_eq!(error.kind, ErrorKind::Invalid);
+}
