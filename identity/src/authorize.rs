@@ -267,6 +267,14 @@ pub const TABLE: &[(&str, Allowed)] = &[
     ("/swarm.v1.Recovery/RenewExpired", Allowed::Local(Admin)),
     ("/swarm.v1.Recovery/SetAddresses", Allowed::Local(Admin)),
     ("/swarm.v1.Recovery/Unlock", Allowed::Local(Admin)),
+    (
+        "/swarm.v1.VolumeBackups/BackupVolume",
+        Allowed::Local(Admin),
+    ),
+    (
+        "/swarm.v1.VolumeBackups/RestoreVolume",
+        Allowed::Local(Admin),
+    ),
     ("/swarm.v1.Upgrade/Stage", Allowed::Local(Admin)),
     ("/swarm.v1.Upgrade/BeginTrial", Allowed::Local(Admin)),
     ("/swarm.v1.Upgrade/EndTrial", Allowed::Local(Admin)),

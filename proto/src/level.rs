@@ -223,6 +223,11 @@ fn of_object(object: &Object) -> u32 {
     if matches!(&object.object, Some(object::Object::Node(node)) if node.volumes_recorded) {
         return VOLUMES;
     }
+    if let Some(object::Object::Cluster(cluster)) = &object.object
+        && (cluster.backup_schedule.iter()).any(|schedule| schedule.volumes.is_some())
+    {
+        return VOLUMES;
+    }
     if object.object.iter().any(has_ownership) {
         return OWNERSHIP;
     }
