@@ -54,6 +54,8 @@ pub const TABLE: &[(&str, Allowed)] = &[
     ("/swarm.v1.Tasks/ReportUsage", Allowed::Node),
     ("/swarm.v1.Survivor/GetReplica", Allowed::Certified),
     ("/swarm.v1.Survivor/HandOver", Allowed::Node),
+    ("/swarm.v1.VolumeTransfers/UpdateMove", Allowed::Node),
+    ("/swarm.v1.VolumeTransfers/Pair", Allowed::Node),
     ("/swarm.v1.Relay/Open", Allowed::Node),
     ("/swarm.v1.Relay/Find", Allowed::Manager),
     ("/swarm.v1.Relay/Forward", Allowed::Manager),
@@ -235,6 +237,26 @@ pub const TABLE: &[(&str, Allowed)] = &[
         Allowed::ManagerOrLocal(Admin),
     ),
     ("/swarm.v1.Control/Watch", Allowed::ManagerOrLocal(Read)),
+    (
+        "/swarm.v1.VolumeMoves/MoveVolume",
+        Allowed::ManagerOrLocal(Admin),
+    ),
+    (
+        "/swarm.v1.VolumeMoves/EvacuateVolumes",
+        Allowed::ManagerOrLocal(Admin),
+    ),
+    (
+        "/swarm.v1.VolumeMoves/CancelMove",
+        Allowed::ManagerOrLocal(Admin),
+    ),
+    (
+        "/swarm.v1.VolumeMoves/WatchMove",
+        Allowed::ManagerOrLocal(ReadAll),
+    ),
+    (
+        "/swarm.v1.VolumeMoves/ListMoves",
+        Allowed::ManagerOrLocal(ReadAll),
+    ),
     ("/swarm.v1.Insight/Explain", Allowed::Local(ReadAll)),
     ("/swarm.v1.Insight/GetReport", Allowed::Local(ReadAll)),
     ("/swarm.v1.Insight/Forecast", Allowed::Local(ReadAll)),

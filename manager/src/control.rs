@@ -32,6 +32,7 @@ mod task;
 mod transfers;
 mod usage;
 pub mod validate;
+mod volume_moves;
 mod watch;
 
 #[cfg(test)]

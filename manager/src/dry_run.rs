@@ -15,8 +15,8 @@ use swarm_store::State;
 
 use crate::clock::timestamp;
 use crate::leader::ActionGroup;
-use crate::orchestrator;
 use crate::scheduler::Scheduler;
+use crate::{moves, orchestrator};
 
 /// Maximum number of orchestrator and scheduler rounds before the simulation gives up. Thousands of
 /// tasks take several rounds.
@@ -102,7 +102,7 @@ impl DryRun {
         groups
     }
 
-    /// Runs the orchestrator and scheduler until they are idle.
+    /// Runs the orchestrator, the scheduler and the supervision of moves until they are idle.
     ///
     /// # Errors
     /// Fails if the state machine rejects a decision, or if the orchestrator and scheduler never
@@ -110,6 +110,10 @@ impl DryRun {
     pub fn run_managers(&mut self) -> Result<(), String> {
         for _ in 0..ROUNDS_MAX {
             let mut quiet = true;
+            for group in moves::run::decide(&self.state, |_| false) {
+                self.write(group)?;
+                quiet = false;
+            }
             for group in self.orchestrate() {
                 self.write(group)?;
                 quiet = false;

@@ -13,6 +13,7 @@ pub mod dry_run;
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;
 pub mod leader;
+mod moves;
 pub mod orchestrator;
 pub mod scheduler;
 #[cfg(test)]
@@ -34,9 +35,8 @@ use crate::ca::CaService;
 use crate::clock::{Clock, system_clock};
 use crate::control::Control;
 use crate::dispatcher::{Connect, Dispatcher, Liveness};
-use crate::leader::{Leader, LeaderLoop};
-
 pub use crate::dispatcher::{LeaderContact, Relay};
+use crate::leader::{Leader, LeaderLoop};
 
 /// Maximum size of a CA request. Requests are small, and their senders may be unauthenticated.
 const CA_MESSAGE_MAX: usize = 64 << 10;
@@ -129,7 +129,10 @@ impl Manager {
             reach,
         );
         let (attachments, tasks) = (control.attachments(), control.tasks());
+        let (moves, transfers) = (control.volume_moves(), control.volume_transfers());
         let routes = Routes::new(control.into_server())
+            .add_service(moves)
+            .add_service(transfers)
             .add_service(attachments)
             .add_service(tasks)
             .add_service(
@@ -198,6 +201,7 @@ pub fn deciding_loops() -> Vec<LeaderLoop> {
     vec![
         LeaderLoop::new("orchestrator", orchestrator::run::run),
         LeaderLoop::new("scheduler", scheduler::run::run),
+        LeaderLoop::new("moves", moves::run::run),
         LeaderLoop::new("roles", orchestrator::roles::run),
         LeaderLoop::new("growth", orchestrator::subnet_growth::run),
         LeaderLoop::new("autoscaler", orchestrator::autoscale::run),

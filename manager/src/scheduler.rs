@@ -12,14 +12,14 @@ mod generic;
 mod load;
 mod placement;
 pub(crate) mod rebalance;
+pub(crate) mod reservations;
 pub(crate) mod run;
 mod spread;
-mod volume_affinity;
+pub mod volume_affinity;
 
 pub use filter::platform_fits;
 pub use placement::Scheduler;
 pub use spread::{Spread, SpreadError};
-pub(crate) use volume_affinity::VolumeAffinity;
 
 /// A map with a fast hasher. Safe from hash flooding: the keys are random IDs or list indexes.
 type HashMap<K, V> = std::collections::HashMap<K, V, foldhash::fast::RandomState>;

@@ -1,5 +1,7 @@
 //! Test fixture: an in-memory cluster with simulated time and agents.
 
+pub(crate) mod volumes;
+
 use std::ops::{Deref, DerefMut};
 use std::time::Duration;
 
@@ -7,8 +9,7 @@ use swarm_proto::v1::{
     ContainerSpec, GlobalMode, Node, NodeAvailability, NodeSpec, NodeState, ObjectKind, Placement,
     ReplicatedMode, Service, ServiceMode, StoreAction, Task, TaskState, service_mode,
 };
-use swarm_store::State;
-use swarm_store::testing;
+use swarm_store::{State, testing};
 
 use crate::dry_run::{DryRun, healthy_agent};
 use crate::leader::ActionGroup;

@@ -84,3 +84,7 @@ pub(crate) const EXPIRED_RENEWAL_WINDOW: Duration = Duration::from_secs(3600);
 pub(crate) const STOP_MARGIN: Duration = Duration::from_secs(10);
 /// Default time for which the load must stay low before the autoscaler scales a service down.
 pub(crate) const SCALE_DOWN_DELAY: Duration = Duration::from_secs(60);
+/// Time without progress after which a move that has stopped its tasks lets them run again. A
+/// longer time extends the outage if a node hangs; a shorter one interrupts a target that is still
+/// writing its copy to a slow disk.
+pub(crate) const MOVE_STALL_MAX: Duration = Duration::from_secs(60);

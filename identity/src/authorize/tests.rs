@@ -60,6 +60,7 @@ const OF_AGENTS: &[&str] = &[
     "/swarm.v1.Tasks/",
     "/swarm.v1.Survivor/",
     "/swarm.v1.Relay/Open",
+    "/swarm.v1.VolumeTransfers/",
 ];
 
 #[test]

@@ -57,8 +57,11 @@ pub(super) fn for_manager(
 }
 
 impl Control {
-    pub(super) async fn watch(&self, request: WatchRequest) -> Result<MessageStream, Status> {
-        let filter = Filter::new(&request)?;
+    /// Counts a watch against the limits of this manager and of the caller, until the result is
+    /// dropped.
+    pub(super) fn admit_watch(
+        &self,
+    ) -> Result<(OwnedSemaphorePermit, Option<QuotaPermit>), Status> {
         let user = self
             .principal
             .as_ref()
@@ -74,6 +77,12 @@ impl Control {
                 "this manager has reached its limit of watches; try another manager",
             )
         })?;
+        Ok((permit, share))
+    }
+
+    pub(super) async fn watch(&self, request: WatchRequest) -> Result<MessageStream, Status> {
+        let filter = Filter::new(&request)?;
+        let (permit, share) = self.admit_watch()?;
         // The snapshot has everything that was committed before the call.
         let read = self.state().await?;
         let store = self.consensus.store();

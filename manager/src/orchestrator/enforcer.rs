@@ -1,13 +1,14 @@
 //! Finds tasks that must leave their nodes.
 //!
 //! A node loses its tasks when it is drained, down or removed, has left, or no longer meets the
-//! service's constraints.
+//! service's constraints. A task also leaves when its volume moves to another node.
 
 use swarm_proto::v1::{Node, NodeAvailability, Service, Task, TaskState};
 use swarm_store::State;
 
-use super::view::{availability, is_lost};
+use super::view::{availability, is_live, is_lost};
 use crate::scheduler::constraint::Constraint;
+use crate::scheduler::volume_affinity::stopping_move;
 
 /// Parses the service's current constraints; a task's own copy may be older.
 pub(crate) fn constraints(service: &Service) -> Vec<Constraint> {
@@ -37,6 +38,14 @@ pub(crate) fn must_leave(state: &State, task: &Task, constraints: &[Constraint])
         && state
             .node(&task.node_id)
             .is_none_or(|node| !may_stay(node, constraints))
+}
+
+/// Whether the task must stop so that the move of one of its volumes can finish.
+pub(crate) fn blocks_volume_move(state: &State, task: &Task) -> bool {
+    task.named_volumes().next().is_some()
+        && is_live(task)
+        && task.state() >= TaskState::Assigned
+        && stopping_move(state, task, &task.node_id).is_some()
 }
 
 /// Whether the task keeps running until a replacement on another node takes over; see

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use swarm_proto::defaults::{ORPHAN_AFTER, TASK_HISTORY};
-use swarm_proto::level;
 use swarm_proto::task_state::is_terminal;
 use swarm_proto::v1::{JobRun, Node, RunState, Service, Task, TaskState, TaskStatus};
 use swarm_store::State;
@@ -13,7 +12,7 @@ use swarm_store::State;
 use super::view::{created_at, has_ended, is_lost, is_wanted, remove, report, updated_at};
 use super::{Decision, restart};
 use crate::clock::{since_epoch, timestamp};
-use crate::scheduler::VolumeAffinity;
+use crate::scheduler::volume_affinity::{History as VolumeHistory, next_task};
 
 /// Deletes or orphans a service's old tasks. Skips the tasks in `touched`, which this pass has
 /// already changed.
@@ -33,13 +32,7 @@ pub(crate) fn decide(
         restart::history_needed(&restart::policy(service))
     });
     let limit = usize::try_from(limit).unwrap_or(usize::MAX).max(needed);
-    // Slots are tied to the nodes with their volumes only while the service exists and has volumes.
-    let affinity = service.filter(|service| {
-        let spec = service.spec.as_ref().and_then(|spec| spec.task.as_ref());
-        let container = spec.and_then(|spec| spec.container.as_ref());
-        container.is_some_and(level::has_volumes)
-    });
-    let affinity = affinity.map(|service| VolumeAffinity::of(state, &service.id));
+    let volumes = service.map(|service| VolumeHistory::of(state, &next_task(service, 1)));
     let mut slots: BTreeMap<(u64, &str), History<'_>> = BTreeMap::new();
     for task in state.tasks_of_service(service_id) {
         let place = (
@@ -69,13 +62,9 @@ pub(crate) fn decide(
         if task.state() == TaskState::Complete && service.is_some_and(counts) {
             continue;
         }
-        // Keep the task that records which node has a slot's volumes, even after a scale-down, so
-        // that scaling up again finds the data.
-        if has_ended(task)
-            && affinity
-                .as_ref()
-                .is_some_and(|affinity| affinity.is_recorded_by(task))
-        {
+        // On a node without volume records, only this task shows where a slot's volumes are. Keep
+        // it even after a scale-down, so that scaling up again finds the data.
+        if has_ended(task) && volumes.iter().any(|volumes| volumes.depends_on(task)) {
             continue;
         }
         let node = state.node(&task.node_id);

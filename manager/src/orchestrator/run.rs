@@ -17,6 +17,7 @@ use swarm_store::{Event, State};
 use tokio::time::Instant;
 
 use super::decide;
+use super::enforcer::blocks_volume_move;
 use super::view::{availability, is_good, is_lost};
 use crate::leader::{ActionGroup, Feed, LoopContext, YieldBudget, sleep_until, weight};
 use crate::timing::{RETRY, TIMER_MAX};
@@ -228,12 +229,20 @@ impl WorkQueue {
                         self.add_all(state);
                     }
                 }
+                Event::VolumeMove { old, new } => {
+                    let stopped_tasks = old.as_ref().is_some_and(|old| old.stops_tasks());
+                    if let Some(new) = new
+                        .as_ref()
+                        .filter(|new| new.stops_tasks() && !stopped_tasks)
+                    {
+                        self.add_node(state, &new.source);
+                    }
+                }
                 Event::Network { .. }
                 | Event::Secret { .. }
                 | Event::Config { .. }
                 | Event::ClusterContainer { .. }
                 | Event::ClusterVolume { .. }
-                | Event::VolumeMove { .. }
                 | Event::StackRevision { .. }
                 | Event::StagedPart { .. } => {}
             }
@@ -326,6 +335,7 @@ fn is_normal_progress(state: &State, old: Option<&Task>, new: Option<&Task>) -> 
         && !updating
         && new.spec_version == service.spec_version
         && !is_constrained(service)
+        && !blocks_volume_move(state, new)
         && state
             .node(&new.node_id)
             .is_some_and(|node| !is_lost(node) && availability(node) == NodeAvailability::Active)
@@ -359,6 +369,7 @@ fn node_differs(old: Option<&Node>, new: Option<&Node>) -> bool {
     };
     old.spec != new.spec
         || old.role != new.role
+        || old.volumes_recorded != new.volumes_recorded
         || seen(old) != seen(new)
         || described(old) != described(new)
 }

@@ -218,8 +218,9 @@ impl<'a> Pass<'a> {
             // While a task keeps its slot on a down node, start no other task in the slot, not even
             // for an update.
             may_start &= !is_kept;
-            let stays =
-                is_moving || is_kept || !enforcer::must_leave(self.state, task, &self.constraints);
+            let stays = is_kept
+                || (!enforcer::blocks_volume_move(self.state, task)
+                    && (is_moving || !enforcer::must_leave(self.state, task, &self.constraints)));
             if !is_live(task) || !stays {
                 stopped_now.push(task);
             } else if is_moving || self.is_dirty(task) {
@@ -430,7 +431,15 @@ impl<'a> Pass<'a> {
         if !same_spec && !is_wanted(last) && ended_by_itself(last) {
             return None; // The slot had finished; a new spec reaches it as an update.
         }
-        let succession = self.succession(last, slot, same_spec)?;
+        // A task that is stopped for a volume's move has not failed, so the policy does not apply.
+        let mut tasks = slot.tasks.iter();
+        let succession = match tasks.any(|task| enforcer::blocks_volume_move(self.state, task)) {
+            true => Succession {
+                restarts: if same_spec { last.restarts } else { 0 },
+                ..Succession::default()
+            },
+            false => self.succession(last, slot, same_spec)?,
+        };
         let waits = slot.tasks.iter().any(|task| self.occupies(task));
         Some(self.make(slot.place, succession, waits))
     }

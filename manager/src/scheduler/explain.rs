@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 
 use swarm_proto::size;
-use swarm_store::State;
 
 use super::filter::{Needs, NodeInfo, Obstacle};
 use super::load::capacity;
@@ -26,13 +25,11 @@ pub(crate) fn message(needs: &Needs, tally: &Tally) -> String {
     format!("no suitable node ({})", parts.join("; "))
 }
 
-/// Extends the error of a task that is bound to the node with its volumes.
-pub(crate) fn with_volume_node(state: &State, node: &str, message: &str) -> String {
-    let node = state.node(node);
-    let name = node.and_then(|node| node.description.as_ref());
-    let name = name.map_or("another node", |description| description.hostname.as_str());
+/// Extends the error of a task that needs a node with these shared volumes.
+pub(crate) fn with_shared_volumes(message: &str, names: &[String]) -> String {
     format!(
-        "its volumes are on {name}: {message}; `swarm node rm --force {name}` abandons those volumes"
+        "{message}; create volume {} on another node with `swarm volume create`, or add its driver and options to the mount",
+        names.join(", ")
     )
 }
 
@@ -73,6 +70,7 @@ pub(crate) fn of_node(needs: &Needs, obstacle: Obstacle, info: &NodeInfo) -> Str
             });
             format!("{own} is not among the image's platforms")
         }
+        Obstacle::NoVolume => "the node lacks a shared volume that the task mounts".to_owned(),
         Obstacle::Full => "the node has reached its task limit".to_owned(),
         Obstacle::Port(port) => {
             let taken = node.and_then(|node| node.description.as_ref());
@@ -118,6 +116,7 @@ fn phrase(needs: &Needs, obstacle: Obstacle, count: usize) -> String {
             format!("constraint {constraint} not met on {count} {nodes}")
         }
         Obstacle::Platform => format!("unsupported platform on {count} {nodes}"),
+        Obstacle::NoVolume => format!("shared volume not found on {count} {nodes}"),
         Obstacle::Full => format!("{count} {nodes} {are} full"),
         Obstacle::Port(port) => format!("host port {port} in use on {count} {nodes}"),
         Obstacle::MaxReplicas => format!("maximum replicas per node reached on {count} {nodes}"),

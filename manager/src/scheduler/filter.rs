@@ -1,6 +1,6 @@
 //! Filters nodes by a task's requirements.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use swarm_proto::level;
@@ -33,6 +33,8 @@ pub(crate) enum Obstacle {
     /// The node fails the constraint at this index of [`Needs::constraints`].
     Constraint(usize),
     Platform,
+    /// The node is not among [`Needs::nodes`].
+    NoVolume,
     /// The node has reached its task limit.
     Full,
     Port(u32),
@@ -56,8 +58,8 @@ pub(crate) struct Needs {
     pub(crate) ports: Vec<HostPort>,
     /// Maximum number of the service's tasks per node; 0 means no limit.
     pub(crate) max_replicas: u64,
-    /// Whether the task has volumes, which tie its slot to a node.
-    pub(crate) has_volumes: bool,
+    /// The IDs of the only nodes that can provide the task's volumes; `None` means all nodes.
+    pub(crate) nodes: Option<BTreeSet<String>>,
 }
 
 impl Needs {
@@ -71,8 +73,6 @@ impl Needs {
             memory,
             generic: spec.map_or_else(BTreeMap::new, |spec| spec.generic_resources.clone()),
             ports: host_ports(task).collect(),
-            has_volumes: (spec.and_then(|spec| spec.container.as_ref()))
-                .is_some_and(level::has_volumes),
             ..Self::default()
         };
         let Some(placement) = placement else {
@@ -136,6 +136,13 @@ impl Needs {
         }
         if !platform_fits(node, &self.platforms) {
             return Err(Obstacle::Platform);
+        }
+        if self
+            .nodes
+            .as_ref()
+            .is_some_and(|ids| !ids.contains(&node.id))
+        {
+            return Err(Obstacle::NoVolume);
         }
         let most = node.description.as_ref().map_or(0, |d| d.tasks_max);
         if most > 0 {

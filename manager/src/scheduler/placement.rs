@@ -1,5 +1,6 @@
 //! The [`Scheduler`]: an in-memory copy of nodes and tasks, kept current from the store's events.
 
+mod holders;
 mod pass;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -8,14 +9,16 @@ use std::time::Duration;
 
 use swarm_proto::bug_injection::Bug;
 use swarm_proto::task_state::is_terminal;
-use swarm_proto::v1::{Node, Task, TaskState, TaskStatus};
+use swarm_proto::v1::{ClusterVolume, Node, Task, TaskState, TaskStatus};
 use swarm_proto::{NodeId, ServiceId, TaskId};
 use swarm_store::{Event, State};
 
+use self::holders::Mounted;
 use super::HashMap;
 use super::filter::{HostPort, NodeInfo, host_ports, reserved};
 use super::generic::Given;
 use super::load::Measured;
+use super::volume_affinity::mounts::local_names;
 use crate::clock::since_epoch;
 
 /// Number of failures of a service's tasks on a node, within [`FAILURE_WINDOW`], after which that
@@ -35,6 +38,8 @@ struct Holding {
     memory: i64,
     ports: Box<[HostPort]>,
     generic: Given,
+    /// The names of the local volumes that the task mounts.
+    volumes: Box<[String]>,
     active: bool,
 }
 
@@ -75,7 +80,8 @@ pub struct Scheduler {
     services: HashMap<ServiceId, ServiceInfo>,
     tasks: HashMap<TaskId, TaskSeen>,
     waiting: BTreeMap<GroupKey, WaitingGroup>,
-    /// Whether a node changed or gained room, so that all pending groups must be retried.
+    mounted: Mounted,
+    /// Whether a node or volume changed, or a node gained room, so that all pending groups must be retried.
     try_all: bool,
     /// Whether the last pass reached its work limit before it tried all groups of pending tasks.
     was_cut: bool,
@@ -108,6 +114,7 @@ impl Scheduler {
                                 && old.status == new.status
                                 && old.description == new.description
                                 && old.role == new.role
+                                && old.volumes_recorded == new.volumes_recorded
                         }
                         _ => false,
                     };
@@ -119,14 +126,19 @@ impl Scheduler {
                     }
                 }
                 Event::Task { old, new } => self.task_changed(old.as_ref(), new.as_ref()),
+                Event::ClusterVolume { old, new } => {
+                    self.try_all |= volume_differs(old.as_deref(), new.as_deref());
+                }
+                Event::VolumeMove { old, new } => {
+                    let [old, new] = [old, new].map(|moving| Some(moving.as_ref()?.phase));
+                    self.try_all |= old != new;
+                }
                 Event::Cluster { .. }
                 | Event::Service { .. }
                 | Event::Network { .. }
                 | Event::Secret { .. }
                 | Event::Config { .. }
                 | Event::ClusterContainer { .. }
-                | Event::ClusterVolume { .. }
-                | Event::VolumeMove { .. }
                 | Event::StackRevision { .. }
                 | Event::StagedPart { .. } => {}
             }
@@ -199,6 +211,7 @@ impl Scheduler {
                 memory,
                 ports: host_ports(task).collect(),
                 generic: task.generic_resources.clone(),
+                volumes: local_names(task).into(),
                 active: is_active(task),
             };
             self.hold(TaskId::from(&task.id), holding);
@@ -250,6 +263,7 @@ impl Scheduler {
             *info.ports.entry(*port).or_default() += 1;
         }
         if holding.active {
+            self.mounted.add(&holding.volumes, holding.node);
             info.active += 1;
             info.load = info.load.with(
                 self.measured
@@ -279,6 +293,7 @@ impl Scheduler {
             }
         }
         if held.active {
+            self.mounted.remove(&held.volumes, held.node);
             info.active -= 1;
             info.load = info.load.with(
                 self.measured.expected(&held.service, info.node.as_deref()),
@@ -333,6 +348,18 @@ impl Scheduler {
             info.closed, info.cpus_free, info.memory_free, info.active, info.ports
         )
     }
+}
+
+/// Whether a volume changed in a way that may let a pending task run. Most changes are to its size.
+fn volume_differs(old: Option<&ClusterVolume>, new: Option<&ClusterVolume>) -> bool {
+    let (Some(old), Some(new)) = (old, new) else {
+        return true;
+    };
+    old.node_id != new.node_id
+        || old.hostname != new.hostname
+        || old.missing != new.missing
+        || old.bindings != new.bindings
+        || old.scope() != new.scope()
 }
 
 /// Whether the queue entry is the current version of a pending task.

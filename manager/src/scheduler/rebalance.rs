@@ -11,7 +11,8 @@ use swarm_proto::defaults::USAGE_INTERVAL;
 use swarm_proto::level::OWNERSHIP;
 use swarm_proto::names::task_short_name;
 use swarm_proto::v1::{
-    Move, Service, SkippedService, StoreAction, Task, UpdateOrder, UpdateState, object,
+    Mount, MountType, Move, Service, SkippedService, StoreAction, Task, UpdateOrder, UpdateState,
+    VolumeScope, object,
 };
 use swarm_proto::volumes::UNMOUNTED_VOLUME;
 use swarm_store::{State, is_older_than};
@@ -20,12 +21,13 @@ use tokio::time::Instant;
 use super::filter::Needs;
 use super::load::STEP;
 use super::placement::Scheduler;
+use super::volume_affinity::mounts::{known_undefined_shared, may_be_local, shared_holders};
 use crate::leader::LoopContext;
 use crate::orchestrator::move_order;
 use crate::orchestrator::view::{is_good, is_live, update};
 
 /// Returns the service's tasks if they may be moved: all are healthy, no update is in progress, the
-/// service has no volumes, and it would keep serving during a move.
+/// service has no data on its nodes, and it would keep serving during a move.
 fn movable<'a>(state: &'a State, service: &Service) -> Option<Vec<&'a Arc<Task>>> {
     let spec = service.spec.as_ref()?;
     let replicas = spec.replicated()?.replicas.unwrap_or(1);
@@ -44,16 +46,30 @@ fn movable<'a>(state: &'a State, service: &Service) -> Option<Vec<&'a Arc<Task>>
         && tasks.iter().all(|task| is_good(task) && !task.moving);
     let serves_on = move_order(service) == UpdateOrder::StartFirst
         || (1..replicas).contains(&spec.update.map_or(1, |config| config.parallelism));
-    // Do not move a task with a writable mount: its data would stay on the old node.
     let mut mounts = spec
         .task
         .as_ref()?
         .container
         .iter()
         .flat_map(|container| &container.mounts);
-    let has_data = Needs::of(tasks.first()?).has_volumes
-        || mounts.any(|mount| !mount.read_only && !mount.source.is_empty());
+    let has_data = mounts.any(|mount| tasks.iter().any(|task| stays_behind(state, task, mount)));
     (is_at_rest && serves_on && !has_data).then_some(tasks)
+}
+
+/// Whether the mount has data that would stay on the task's node if the task moved.
+fn stays_behind(state: &State, task: &Task, mount: &Mount) -> bool {
+    if mount.r#type() != MountType::Volume {
+        return !mount.read_only && !mount.source.is_empty();
+    }
+    if mount.source.is_empty() {
+        return true;
+    }
+    let name = (state.node(&task.node_id)).and_then(|node| task.volume_name_on(mount, node));
+    let mut volumes = state.volumes_on_node(&task.node_id);
+    match volumes.find(|volume| Some(volume.name()) == name.as_deref()) {
+        Some(volume) => volume.scope() == VolumeScope::Local,
+        None => may_be_local(mount),
+    }
 }
 
 /// Returns a reason if the task's container may hold data outside the mounts in its spec, as with
@@ -195,10 +211,14 @@ pub(crate) fn plan(state: &State, budget: usize, now: Duration) -> Vec<Move> {
             let spec = state
                 .service(service)
                 .and_then(|service| service.spec.as_ref()?.task.clone());
-            let needs = Needs::of(&Task {
+            let next = Task {
                 spec,
                 ..Task::clone(task)
-            });
+            };
+            let needs = Needs {
+                nodes: shared_holders(state, &known_undefined_shared(state, &next)),
+                ..Needs::of(&next)
+            };
             try_move(&mut mirror, task, &needs, now)
                 .map(|found| moves.push(found))
                 .is_some()

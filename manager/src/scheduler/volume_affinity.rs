@@ -1,55 +1,260 @@
-//! Volume affinity: a new task returns to the node that holds its slot's volumes.
+//! Volume affinity: where a task must run because of its slot's volumes, or why it must wait. Pure.
+//!
+//! The answer comes from the volume records. [`history`] infers it for nodes that have no records.
 
-use std::time::Duration;
+mod history;
+pub(crate) mod mounts;
 
-use swarm_proto::level;
-use swarm_proto::v1::{Task, TaskState};
+use std::sync::Arc;
+
+use swarm_proto::v1::{ClusterVolume, Endpoint, Node, NodeDescription, Service, Task, VolumeMove};
 use swarm_store::State;
 
+pub(crate) use self::history::History;
 use super::HashMap;
-use crate::clock::since_epoch;
+use super::filter::Needs;
+use crate::orchestrator::view::is_lost;
 
-/// For each slot, the last task that started with volumes on a node that is still in the cluster.
-#[derive(Debug, Default)]
-pub(crate) struct VolumeAffinity<'a>(HashMap<u64, (Duration, &'a Task)>);
+/// The restriction that a slot's volumes put on the placement of its task.
+#[derive(Clone, Debug, PartialEq)]
+pub enum Affinity<'a> {
+    /// The volumes rule out no node.
+    Free,
+    /// The task runs only on this node, and waits while the node is down, drained or unfit.
+    Node(Holder<'a>),
+    /// The task runs only on nodes that have shared volumes of these names, because its mounts do
+    /// not say how to create them.
+    Shared(Vec<String>),
+    /// The task cannot run anywhere at present. The message gives the cause and the remedy.
+    Waits(String),
+}
 
-impl<'a> VolumeAffinity<'a> {
-    pub(crate) fn of(state: &'a State, service: &str) -> Self {
-        let mut affinity: HashMap<u64, (Duration, &Task)> = HashMap::default();
-        for task in state.tasks_of_service(service) {
-            // A task that was never healthy may also have written to its volumes.
-            let has_begun = [TaskState::Starting, TaskState::Complete, TaskState::Failed];
-            let since = match &task.running_since {
-                Some(since) => since_epoch(since),
-                None if has_begun.contains(&task.state()) => {
-                    let created = task.meta.as_ref().and_then(|meta| meta.created_at.as_ref());
-                    created.map_or(Duration::ZERO, since_epoch)
-                }
-                None => continue,
-            };
-            let container = task.spec.as_ref().and_then(|spec| spec.container.as_ref());
-            let has_volumes = container.is_some_and(level::has_volumes);
-            if !has_volumes || task.slot == 0 || state.node(&task.node_id).is_none() {
-                continue;
-            }
-            let volume_node = affinity.entry(task.slot).or_insert((since, task));
-            if since >= volume_node.0 {
-                *volume_node = (since, task);
-            }
-        }
-        Self(affinity)
-    }
+/// The node that has a slot's local volumes.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Holder<'a> {
+    /// The node.
+    pub node: &'a Node,
+    /// The volumes; empty if the node has no records and was inferred from earlier tasks.
+    pub volumes: Vec<&'a ClusterVolume>,
+}
 
-    /// Returns the node that holds the volumes of the task's slot.
-    pub(crate) fn node_for(&self, task: &Task) -> Option<&str> {
-        self.0
-            .get(&task.slot)
-            .map(|(_, last)| last.node_id.as_str())
-    }
+/// Returns where the task must run, or why it waits. For a slot, pass its [`next_task`].
+#[must_use]
+pub fn affinity<'a>(state: &'a State, task: &Task) -> Affinity<'a> {
+    Affinities::of(state, task).get(task)
+}
 
-    /// Whether this is the task that records where its slot's volumes are.
-    pub(crate) fn is_recorded_by(&self, task: &Task) -> bool {
-        let last = self.0.get(&task.slot);
-        last.is_some_and(|(_, last)| last.id == task.id)
+/// Returns a stand-in for the next task of a slot, with the service's current spec. For a global
+/// service, `slot` is 0 and the caller sets the node.
+#[must_use]
+pub fn next_task(service: &Service, slot: u64) -> Task {
+    let spec = service.spec.as_ref();
+    let endpoint = spec.and_then(|spec| spec.endpoint.as_ref());
+    Task {
+        service_id: service.id.clone(),
+        service_annotations: spec.and_then(|spec| Some(spec.annotations.clone()?.into())),
+        slot,
+        spec: spec.and_then(|spec| spec.task.clone()),
+        endpoint: endpoint.map(|endpoint| Endpoint {
+            ports: endpoint.ports.clone(),
+            ..Endpoint::default()
+        }),
+        ..Task::default()
     }
 }
+
+/// Returns the move that forbids the task to run on this node, because the move stops the users of
+/// a volume that the task would mount there.
+pub(crate) fn stopping_move<'a>(
+    state: &'a State,
+    task: &Task,
+    node_id: &str,
+) -> Option<&'a Arc<VolumeMove>> {
+    stopping_moves(state, task).find(|moving| moving.source == node_id)
+}
+
+/// Returns the moves that stop the users of a volume that the task would mount on their source.
+fn stopping_moves<'a>(state: &'a State, task: &Task) -> impl Iterator<Item = &'a Arc<VolumeMove>> {
+    state.volume_moves().filter(move |moving| {
+        let mut volumes = moving
+            .volumes
+            .iter()
+            .filter_map(|one| state.volume(&one.id));
+        moving.stops_tasks() && volumes.any(|volume| mounts_volume(state, task, volume))
+    })
+}
+
+/// Whether the task would mount the volume if it ran on the volume's node.
+#[must_use]
+pub fn mounts_volume(state: &State, task: &Task, volume: &ClusterVolume) -> bool {
+    let is_mounted_on = |node: &Node| {
+        let mut names = (task.named_volumes()).filter_map(|mount| task.volume_name_on(mount, node));
+        names.any(|name| name == volume.name())
+    };
+    match state.node(&volume.node_id) {
+        Some(node) => is_mounted_on(node),
+        None => is_mounted_on(&Node {
+            id: volume.node_id.clone(),
+            description: Some(NodeDescription {
+                hostname: volume.hostname.clone(),
+                ..NodeDescription::default()
+            }),
+            ..Node::default()
+        }),
+    }
+}
+
+/// Whether the task's slot returns to the volume.
+///
+/// A service that was removed and created again inherits the volumes of its name, except on nodes
+/// that its constraints exclude: the user has asked for another place.
+#[must_use]
+pub fn returns_to(state: &State, task: &Task, volume: &ClusterVolume) -> bool {
+    let binding = (volume.bindings.iter())
+        .find(|binding| binding.service_name == task.service_name() && binding.slot == task.slot);
+    let is_excluded = || {
+        let constraints = Needs::of(task).constraints;
+        (state.node(&volume.node_id))
+            .is_some_and(|node| constraints.iter().any(|rule| !rule.matches(node)))
+    };
+    binding.is_some_and(|binding| binding.service_id == task.service_id || !is_excluded())
+        && mounts_volume(state, task, volume)
+}
+
+/// An index of one service's volumes by slot, to look up the [`Affinity`] of many tasks.
+#[derive(Debug)]
+pub(crate) struct Affinities<'a> {
+    state: &'a State,
+    bound: HashMap<u64, Vec<&'a ClusterVolume>>,
+    history: History<'a>,
+}
+
+impl<'a> Affinities<'a> {
+    /// Builds the index for tasks with the same service and spec as `task`.
+    pub(crate) fn of(state: &'a State, task: &Task) -> Self {
+        let mut index = Self {
+            state,
+            bound: HashMap::default(),
+            history: History::of(state, task),
+        };
+        if task.named_volumes().next().is_none() {
+            return index;
+        }
+        let service = task.service_name();
+        for volume in state.volumes_of_service(service) {
+            for binding in (volume.bindings.iter()).filter(|one| one.service_name == service) {
+                index.bound.entry(binding.slot).or_default().push(volume);
+            }
+        }
+        index
+    }
+
+    /// Returns where the task must run, or why it waits.
+    pub(crate) fn get(&self, task: &Task) -> Affinity<'a> {
+        if task.named_volumes().next().is_none() {
+            return Affinity::Free;
+        }
+        let state = self.state;
+        let mut bound: Vec<&ClusterVolume> = match task.slot {
+            0 => (state.volumes_on_node(&task.node_id).map(Arc::as_ref)).collect(),
+            slot => self.bound.get(&slot).cloned().unwrap_or_default(),
+        };
+        bound.retain(|volume| returns_to(state, task, volume));
+        let shared = mounts::undefined_shared(task, &bound);
+        bound.retain(|volume| mounts::is_local_for(task, volume));
+        let affinity = match self.holder(task, bound) {
+            Err(message) => return Affinity::Waits(message),
+            Ok(Some(holder)) => Affinity::Node(holder),
+            Ok(None) if shared.is_empty() || task.slot == 0 => Affinity::Free,
+            Ok(None) => Affinity::Shared(shared),
+        };
+        let moving = match &affinity {
+            Affinity::Node(holder) => stopping_move(state, task, &holder.node.id),
+            _ if task.slot == 0 => stopping_move(state, task, &task.node_id),
+            // A new slot would otherwise start empty on another node, seconds before the volume
+            // becomes available again.
+            _ => stopping_moves(state, task).next(),
+        };
+        moving.map_or(affinity, |moving| Affinity::Waits(describe(state, moving)))
+    }
+
+    /// Returns the node with the slot's local `volumes`, or why no node can provide them.
+    fn holder(
+        &self,
+        task: &Task,
+        volumes: Vec<&'a ClusterVolume>,
+    ) -> Result<Option<Holder<'a>>, String> {
+        let Some(first) = volumes.first() else {
+            let node = self.history.node_of(task.slot);
+            return Ok(node.map(|node| Holder { node, volumes }));
+        };
+        for volume in &volumes {
+            let (name, host) = (volume.name(), &volume.hostname);
+            if self.state.node(&volume.node_id).is_none() {
+                return Err(format!(
+                    "its volumes are on {host}, which is no longer in the cluster: join that host again, {}",
+                    replace_advice(volume)
+                ));
+            }
+            if volume.missing {
+                let advice = replace_advice(volume);
+                return Err(format!("volume {name} is missing on {host}: {advice}"));
+            }
+        }
+        if let Some(other) = volumes.iter().find(|one| one.node_id != first.node_id) {
+            let (here, name, there) = (&first.hostname, other.name(), &other.hostname);
+            return Err(format!(
+                "its volumes are on different nodes ({} on {here}, {name} on {there}): run `swarm volume move {name} {here} --from {there}`, or abandon one with `swarm volume forget {name} --node {there}`",
+                first.name()
+            ));
+        }
+        let node = self.state.node(&first.node_id);
+        Ok(node.map(|node| Holder { node, volumes }))
+    }
+}
+
+impl Holder<'_> {
+    /// Returns the message for a task that cannot run on the holder because of `cause`.
+    #[must_use]
+    pub fn explain(&self, state: &State, cause: &str) -> String {
+        let host = self.node.hostname();
+        let advice = match self.volumes.first() {
+            None => format!("`swarm node rm --force {host}` abandons those volumes"),
+            Some(volume) if is_lost(self.node) => {
+                format!("start {host} again, {}", replace_advice(volume))
+            }
+            Some(volume) => match state.active_move_of(&volume.id) {
+                Some(moving) => describe(state, moving),
+                None => format!(
+                    "move volume {name} with `swarm volume move {name} NODE --from {host}`, or abandon it with `swarm volume forget {name} --node {host}`",
+                    name = volume.name()
+                ),
+            },
+        };
+        format!("its volumes are on {host}: {cause}; {advice}")
+    }
+}
+
+/// Lists the commands that replace a volume whose data is out of reach.
+fn replace_advice(volume: &ClusterVolume) -> String {
+    let (name, host) = (volume.name(), &volume.hostname);
+    format!(
+        "restore volume {name} with `swarm volume restore`, use another copy with `swarm volume adopt {name} NODE`, or start empty with `swarm volume forget {name} --node {host}`"
+    )
+}
+
+fn describe(state: &State, moving: &VolumeMove) -> String {
+    let name = moving.volumes.first().map_or("", |volume| &volume.name);
+    let [source, target] = [&moving.source, &moving.target].map(|id| hostname(state, id));
+    format!(
+        "volume {name} is being moved from {source} to {target}: wait, or run `swarm volume move --cancel {name}`"
+    )
+}
+
+/// Returns a node's hostname, or its ID if it was removed.
+pub(crate) fn hostname<'a>(state: &'a State, node_id: &'a str) -> &'a str {
+    state.node(node_id).map_or(node_id, |node| node.hostname())
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,5 +1,7 @@
 //! One scheduling pass: chooses nodes for the waiting tasks, or explains why none fits.
 
+mod group;
+
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,9 +12,7 @@ use swarm_proto::v1::{
 use swarm_proto::{ServiceId, TaskId};
 use swarm_store::State;
 
-use super::{
-    FAILURES_MAX, GroupKey, Holding, NO_SUITABLE_NODE, Scheduler, is_active, is_free, waits,
-};
+use super::{FAILURES_MAX, GroupKey, Holding, NO_SUITABLE_NODE, Scheduler, is_active};
 use crate::clock::timestamp;
 use crate::leader::ActionGroup;
 use crate::scheduler::explain;
@@ -20,7 +20,7 @@ use crate::scheduler::explain::Tally;
 use crate::scheduler::filter::{Needs, NodeInfo, host_ports};
 use crate::scheduler::load::{Load, Measured};
 use crate::scheduler::spread::{Candidate, SpreadTree};
-use crate::scheduler::volume_affinity::VolumeAffinity;
+use crate::scheduler::volume_affinity::mounts::local_names;
 use crate::timing::FAILURE_WINDOW;
 
 /// Maximum number of tasks decided per pass; the rest follow in the next.
@@ -76,6 +76,7 @@ impl Scheduler {
         if !keys.is_empty() {
             self.measure(state);
         }
+        keys.sort_by_cached_key(|key| self.waiting.get(key)?.queue.front().map(|task| turn(task)));
         let mut pass = Pass::default();
         self.was_cut = false;
         for key in keys {
@@ -151,92 +152,6 @@ impl Scheduler {
     /// Whether another pass is needed even if nothing changes.
     pub(crate) fn was_cut(&self) -> bool {
         self.was_cut
-    }
-
-    fn decide_group(&mut self, key: &GroupKey, state: &State, now: Duration, pass: &mut Pass) {
-        let Some(waiting) = self.waiting.get_mut(key) else {
-            return;
-        };
-        let mut free = Vec::new();
-        let mut bound = Vec::new();
-        while free.len() < PASS_MAX
-            && let Some(task) = waiting.queue.pop_front()
-        {
-            match waits(&self.tasks, &task) {
-                true if is_free(&task) => free.push(task),
-                true => bound.push(task),
-                false => {}
-            }
-        }
-        let more = !waiting.queue.is_empty();
-        let Some(needs) = free.first().or(bound.first()).map(|task| Needs::of(task)) else {
-            return;
-        };
-        let mut affinity = VolumeAffinity::default();
-        if needs.has_volumes {
-            affinity = VolumeAffinity::of(state, &key.0);
-            let pinned = free.extract_if(.., |task| affinity.node_for(task).is_some());
-            bound.extend(pinned.collect::<Vec<_>>());
-        }
-        let mut unplaced = Vec::new();
-        let mut placed_bound = 0;
-        for task in bound {
-            let volume_node = affinity.node_for(&task).filter(|_| is_free(&task));
-            let node = self.index(volume_node.unwrap_or(&task.node_id));
-            let of_service = self.services.get(&key.0);
-            let of_service = of_service.and_then(|info| info.active.get(&node)).copied();
-            match needs.room(&self.nodes[node as usize], of_service.unwrap_or(0)) {
-                Ok(_) if needs.invalid.is_none() => {
-                    self.assign(key, &needs, state, &task, node, pass);
-                    placed_bound += 1;
-                    continue;
-                }
-                Ok(_) => {
-                    let error = explain::message(&needs, &Tally::new());
-                    explain_to(&task, error, now, &mut pass.groups);
-                }
-                Err(obstacle) => {
-                    let tally = Tally::from([(obstacle, 1)]);
-                    let mut error = explain::message(&needs, &tally);
-                    if let Some(volume_node) = volume_node {
-                        error = explain::with_volume_node(state, volume_node, &error);
-                    }
-                    explain_to(&task, error, now, &mut pass.groups);
-                }
-            }
-            unplaced.push(task);
-        }
-        let chosen = match free.is_empty() {
-            true => Vec::new(),
-            false => self.choose(&key.0, &needs, free.len(), now),
-        };
-        let placed = chosen.len();
-        for (task, node) in free.iter().zip(chosen) {
-            self.assign(key, &needs, state, task, node, pass);
-        }
-        if placed < free.len() {
-            // Build the error after placing the other tasks, so that it counts the nodes that just
-            // filled up.
-            let tally = self.tally(&key.0, &needs);
-            let error = explain::message(&needs, &tally);
-            for task in &free[placed..] {
-                explain_to(task, error.clone(), now, &mut pass.groups);
-            }
-        }
-        let full = placed < free.len();
-        unplaced.extend(free.drain(placed..));
-        let Some(waiting) = self.waiting.get_mut(key) else {
-            return;
-        };
-        waiting.live -= placed + placed_bound;
-        if waiting.live == 0 {
-            self.waiting.remove(key);
-            return;
-        }
-        waiting.fresh |= more && !full;
-        for task in unplaced.into_iter().rev() {
-            waiting.queue.push_front(task);
-        }
     }
 
     /// Chooses a node for each of up to `count` tasks with these requirements.
@@ -353,10 +268,23 @@ impl Scheduler {
             memory: needs.memory,
             ports: host_ports(task).collect(),
             generic,
+            volumes: local_names(task).into(),
             active: is_active(task),
         };
         self.hold(TaskId::from(&task.id), holding);
     }
+}
+
+/// Returns the sort key of a task's group within a pass. Tasks with named volumes come first,
+/// because they have the fewest suitable nodes. The first of them decides where a new volume is
+/// created, so constrained tasks precede unconstrained ones, and services precede jobs.
+fn turn(task: &Task) -> [bool; 3] {
+    if task.named_volumes().next().is_none() {
+        return [true; 3];
+    }
+    let placement = task.spec.as_ref().and_then(|spec| spec.placement.as_ref());
+    let is_unconstrained = placement.is_none_or(|placement| placement.constraints.is_empty());
+    [false, is_unconstrained, task.run > 0]
 }
 
 /// Writes the reason why no node can run the task to its status, unless it is already there.

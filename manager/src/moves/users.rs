@@ -1,0 +1,149 @@
+//! Finds the slots that use a node's local volumes, and the volumes that must move together. Pure.
+
+use std::collections::BTreeMap;
+
+use swarm_proto::v1::service_mode::Mode;
+use swarm_proto::v1::{ClusterVolume, Node, Service, Task, VolumeScope};
+use swarm_store::State;
+
+use crate::orchestrator::view::is_live;
+use crate::scheduler::reservations::Follower;
+use crate::scheduler::volume_affinity::mounts::fixed_name;
+use crate::scheduler::volume_affinity::{next_task, returns_to};
+
+/// Volumes by ID.
+type Volumes<'a> = BTreeMap<&'a str, &'a ClusterVolume>;
+
+/// A slot that returns to one of the node's volumes, or has a live task that mounts one.
+#[derive(Debug)]
+struct User<'a> {
+    service: &'a Service,
+    volumes: Volumes<'a>,
+    /// One of `volumes` that the slot would look for under another name on another node.
+    node_specific: Option<&'a str>,
+}
+
+/// The users of one node's local volumes, by service ID and slot.
+#[derive(Debug)]
+pub(super) struct Users<'a> {
+    state: &'a State,
+    node: &'a Node,
+    slots: BTreeMap<(&'a str, u64), User<'a>>,
+}
+
+/// Volumes that can only move together, and the slots that follow them.
+#[derive(Debug)]
+pub(super) struct MoveSet<'a> {
+    /// The requested volumes come first.
+    pub(super) volumes: Vec<&'a ClusterVolume>,
+    pub(super) followers: Vec<Follower>,
+    /// Why one of the slots cannot follow, if there is such a slot.
+    pub(super) objection: Option<String>,
+}
+
+impl<'a> Users<'a> {
+    pub(super) fn of(state: &'a State, node: &'a Node) -> Self {
+        let mut users = Self {
+            state,
+            node,
+            slots: BTreeMap::new(),
+        };
+        for volume in state.volumes_on_node(&node.id) {
+            for binding in &volume.bindings {
+                let service = state.service_by_name(&binding.service_name);
+                // A binding may stem from an earlier service of that name, in another mode.
+                let Some(service) = service.filter(|one| is_global(one) == (binding.slot == 0))
+                else {
+                    continue;
+                };
+                let task = next_task(service, binding.slot);
+                if returns_to(state, &task, volume) {
+                    users.add(service, &task);
+                }
+            }
+        }
+        for task in state.tasks_on_node(&node.id).filter(|task| is_live(task)) {
+            if let Some(service) = state.service(&task.service_id) {
+                users.add(service, task);
+            }
+        }
+        users
+    }
+
+    /// Records the local volumes that the task mounts on the node.
+    fn add(&mut self, service: &'a Service, task: &Task) {
+        let (state, node) = (self.state, self.node);
+        for mount in task.named_volumes() {
+            let name = task.volume_name_on(mount, node).unwrap_or_default();
+            let volumes = state.volumes_named(&name).filter(|volume| {
+                volume.node_id == node.id
+                    && volume.scope() == VolumeScope::Local
+                    && (!volume.missing || returns_to(state, task, volume))
+            });
+            for volume in volumes {
+                let user = self.slots.entry((&service.id, task.slot)).or_insert(User {
+                    service,
+                    volumes: Volumes::new(),
+                    node_specific: None,
+                });
+                user.volumes.insert(&volume.id, volume);
+                if fixed_name(task, mount).is_none() {
+                    user.node_specific = Some(volume.name());
+                }
+            }
+        }
+    }
+
+    /// Adds to `volumes` every volume that a slot mounts together with one of them, repeatedly.
+    pub(super) fn set_of(&self, volumes: Vec<&'a ClusterVolume>) -> MoveSet<'a> {
+        let mut set = MoveSet {
+            volumes,
+            followers: Vec::new(),
+            objection: None,
+        };
+        let mut others: Vec<_> = self.slots.iter().collect();
+        let mut visited = 0;
+        while let Some(volume) = set.volumes.get(visited).copied() {
+            visited += 1;
+            let id = volume.id.as_str();
+            for ((_, slot), user) in
+                others.extract_if(.., |(_, user)| user.volumes.contains_key(id))
+            {
+                for volume in user.volumes.values() {
+                    if set.volumes.iter().all(|known| known.id != volume.id) {
+                        set.volumes.push(volume);
+                    }
+                }
+                set.objection = set.objection.or_else(|| user.objection(*slot));
+                let mut tasks = self.state.tasks_of_service(&user.service.id);
+                set.followers.push(Follower {
+                    task: next_task(user.service, *slot),
+                    is_live: tasks.any(|task| task.slot == *slot && is_live(task)),
+                });
+            }
+        }
+        set
+    }
+}
+
+impl User<'_> {
+    /// Returns why the slot cannot follow its volumes to another node.
+    fn objection(&self, slot: u64) -> Option<String> {
+        let service = self.service.name();
+        if slot == 0 {
+            return Some(format!(
+                "the global service {service} uses it, and each of its tasks stays on its node"
+            ));
+        }
+        self.node_specific.map(|name| {
+            format!(
+                "service {service} derives the name {name} from the node, so it would not find the volume on another one"
+            )
+        })
+    }
+}
+
+fn is_global(service: &Service) -> bool {
+    let mode = service.spec.as_ref().and_then(|spec| spec.mode?.mode);
+    matches!(mode, Some(Mode::Global(_) | Mode::GlobalJob(_)))
+}

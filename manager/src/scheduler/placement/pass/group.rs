@@ -1,0 +1,245 @@
+//! Places one group of pending tasks, which have the same service and spec: first those that are
+//! tied to a node, then those that prefer the holder of a volume, and the rest by spreading.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use swarm_proto::v1::{Task, TaskState};
+use swarm_store::State;
+
+use super::{PASS_MAX, Pass, explain_to};
+use crate::orchestrator::view::is_live;
+use crate::scheduler::HashMap;
+use crate::scheduler::explain::{self, Tally};
+use crate::scheduler::filter::{Needs, Obstacle};
+use crate::scheduler::placement::{GroupKey, Scheduler, is_free, waits};
+use crate::scheduler::volume_affinity::{Affinities, Affinity, Holder, mounts};
+
+type Tasks = Vec<Arc<Task>>;
+
+/// The names of the shared volumes that restrict a task to the nodes that have them.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct SharedNames {
+    /// The volumes that the slot has used.
+    required: Vec<String>,
+    /// All of the task's; they are ignored if no node with them fits.
+    preferred: Vec<String>,
+}
+
+/// The placement of one group in one pass.
+struct Group<'a> {
+    scheduler: &'a mut Scheduler,
+    key: &'a GroupKey,
+    state: &'a State,
+    now: Duration,
+    pass: &'a mut Pass,
+    needs: Needs,
+    unplaced: Tasks,
+}
+
+impl Scheduler {
+    pub(super) fn decide_group(
+        &mut self,
+        key: &GroupKey,
+        state: &State,
+        now: Duration,
+        pass: &mut Pass,
+    ) {
+        let Some(waiting) = self.waiting.get_mut(key) else {
+            return;
+        };
+        let (mut tasks, mut free) = (Vec::new(), 0);
+        while free < PASS_MAX
+            && let Some(task) = waiting.queue.pop_front()
+        {
+            if waits(&self.tasks, &task) {
+                free += usize::from(is_free(&task));
+                tasks.push(task);
+            }
+        }
+        let more = !waiting.queue.is_empty();
+        let Some(first) = tasks.first() else { return };
+        let (count, affinities) = (tasks.len(), Affinities::of(state, first));
+        let mut group = Group {
+            needs: Needs::of(first),
+            scheduler: self,
+            key,
+            state,
+            now,
+            pass,
+            unplaced: Vec::new(),
+        };
+        let free = group.place_tied(tasks, &affinities);
+        let tied = group.unplaced.len();
+        for (shared, tasks) in free {
+            group.place_free(&shared, tasks);
+        }
+        let unplaced = group.unplaced;
+        let Some(waiting) = self.waiting.get_mut(key) else {
+            return;
+        };
+        waiting.live -= count - unplaced.len();
+        if waiting.live == 0 {
+            self.waiting.remove(key);
+            return;
+        }
+        let is_cluster_full = unplaced.len() > tied;
+        waiting.fresh |= more && !is_cluster_full;
+        for task in unplaced.into_iter().rev() {
+            waiting.queue.push_front(task);
+        }
+    }
+}
+
+impl Group<'_> {
+    /// Handles the tasks that have at most one possible node, and returns the others.
+    fn place_tied(
+        &mut self,
+        tasks: Tasks,
+        affinities: &Affinities<'_>,
+    ) -> BTreeMap<SharedNames, Tasks> {
+        let mut free: BTreeMap<SharedNames, Tasks> = BTreeMap::new();
+        for task in tasks {
+            let required = match affinities.get(&task) {
+                Affinity::Waits(message) => {
+                    self.leave_pending(task, message);
+                    continue;
+                }
+                _ if !is_free(&task) => {
+                    self.place_on(task, None);
+                    continue;
+                }
+                Affinity::Node(holder) => {
+                    self.place_on(task, Some(&holder));
+                    continue;
+                }
+                Affinity::Shared(names) => names,
+                Affinity::Free => Vec::new(),
+            };
+            let names = SharedNames {
+                required,
+                preferred: mounts::known_undefined_shared(self.state, &task),
+            };
+            free.entry(names).or_default().push(task);
+        }
+        free
+    }
+
+    /// Assigns the task to the holder of its volumes, or else to the node that it was created for.
+    fn place_on(&mut self, task: Arc<Task>, holder: Option<&Holder<'_>>) {
+        let id = holder.map_or(&task.node_id, |holder| &holder.node.id);
+        let node = self.scheduler.index(id);
+        let error = match (self.room(node), holder) {
+            (Ok(_), _) if self.needs.invalid.is_none() => return self.assign(&task, node),
+            (Ok(_), _) => explain::message(&self.needs, &Tally::new()),
+            (Err(obstacle), _) => {
+                let cause = explain::message(&self.needs, &Tally::from([(obstacle, 1)]));
+                match holder {
+                    Some(holder) => holder.explain(self.state, &cause),
+                    None => cause,
+                }
+            }
+        };
+        self.leave_pending(task, error);
+    }
+
+    /// Places tasks that may run on several nodes.
+    fn place_free(&mut self, shared: &SharedNames, mut tasks: Tasks) {
+        if shared.preferred != shared.required {
+            self.needs.nodes = mounts::shared_holders(self.state, &shared.preferred);
+            tasks = self.place_with_volumes(tasks);
+            tasks = self.spread(tasks);
+        }
+        self.needs.nodes = mounts::shared_holders(self.state, &shared.required);
+        tasks = self.place_with_volumes(tasks);
+        tasks = self.spread(tasks);
+        if tasks.is_empty() {
+            return;
+        }
+        // Build the error after placing the other tasks, so that it counts the nodes that just
+        // filled up.
+        let tally = self.scheduler.tally(&self.key.0, &self.needs);
+        let mut error = explain::message(&self.needs, &tally);
+        if tally.contains_key(&Obstacle::NoVolume) {
+            error = explain::with_shared_volumes(&error, &shared.required);
+        }
+        for task in tasks {
+            self.leave_pending(task, error.clone());
+        }
+    }
+
+    /// Assigns tasks to nodes that hold local volumes of their names. Returns the remaining tasks.
+    fn place_with_volumes(&mut self, tasks: Tasks) -> Tasks {
+        let has_names = |task: &Arc<Task>| task.named_volumes().any(mounts::may_be_local);
+        if !tasks.first().is_some_and(has_names) || self.needs.invalid.is_some() {
+            return tasks;
+        }
+        let current = self.current_nodes();
+        let mut by_names: BTreeMap<Vec<String>, Tasks> = BTreeMap::new();
+        for task in tasks {
+            let names = mounts::local_names(&task);
+            by_names.entry(names).or_default().push(task);
+        }
+        let mut rest = Vec::new();
+        for (names, mut tasks) in by_names {
+            let holders = self.scheduler.holders(self.state, &names);
+            // A slot's current task may be about to create its volume, so its successor joins it.
+            tasks.retain(|task| {
+                let node = current.get(&task.slot).copied();
+                let node = node.filter(|node| holders.contains(node) && self.room(*node).is_ok());
+                node.inspect(|node| self.assign(task, *node)).is_none()
+            });
+            let mut tasks = tasks.into_iter().peekable();
+            for node in holders {
+                while let Some(task) = tasks.next_if(|task| self.attracts(node, task)) {
+                    self.assign(&task, node);
+                }
+            }
+            rest.extend(tasks);
+        }
+        rest
+    }
+
+    /// Returns the node of each slot that has an assigned, live task.
+    fn current_nodes(&mut self) -> HashMap<u64, u32> {
+        (self.state.tasks_of_service(&self.key.0))
+            .filter(|task| is_live(task) && task.state() >= TaskState::Assigned)
+            .map(|task| (task.slot, self.scheduler.index(&task.node_id)))
+            .collect()
+    }
+
+    /// Whether a holder gets this task. It gets all tasks of a job, but only one replica of a
+    /// service, so that the others spread.
+    fn attracts(&self, node: u32, task: &Task) -> bool {
+        let (_, replicas) = self.scheduler.node_with(node, &self.key.0);
+        (task.run > 0 || replicas == 0) && self.room(node).is_ok()
+    }
+
+    /// Spreads the tasks over the nodes that fit. Returns those for which no node has room.
+    fn spread(&mut self, mut tasks: Tasks) -> Tasks {
+        if tasks.is_empty() {
+            return tasks;
+        }
+        let chosen = (self.scheduler).choose(&self.key.0, &self.needs, tasks.len(), self.now);
+        let rest = tasks.split_off(chosen.len());
+        for (task, node) in tasks.iter().zip(chosen) {
+            self.assign(task, node);
+        }
+        rest
+    }
+
+    fn room(&self, node: u32) -> Result<u32, Obstacle> {
+        let (info, of_service) = self.scheduler.node_with(node, &self.key.0);
+        self.needs.room(info, of_service)
+    }
+
+    fn assign(&mut self, task: &Arc<Task>, node: u32) {
+        (self.scheduler).assign(self.key, &self.needs, self.state, task, node, self.pass);
+    }
+
+    fn leave_pending(&mut self, task: Arc<Task>, error: String) {
+        explain_to(&task, error, self.now, &mut self.pass.groups);
+        self.unplaced.push(task);
+    }
+}
