@@ -1,0 +1,321 @@
+//! Requests the files whose content may differ, and writes the responses into them.
+//!
+//! A second thread sends the requests, so that neither side waits for a round trip.
+
+use std::fs::File;
+use std::io::{self, Read, Write};
+use std::iter::Peekable;
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
+use std::os::unix::fs::FileExt;
+use std::sync::OnceLock;
+use std::thread;
+
+use rustix::fs::{FallocateFlags, OFlags};
+use serde::{Deserialize, Serialize};
+
+use super::index::{Index, Replica, Verified};
+use super::log::{Records, Snapshot, Span};
+use crate::blocks::{self, Block, CHUNK_SIZE, Checksum};
+use crate::error::{Context, Error, Result};
+use crate::metadata::Handle;
+use crate::tree;
+use crate::wire::{Content, Reader, Request, Writer};
+
+/// The amount of data after which a file's write-back is started, to shorten the sync at the end.
+const WRITE_BACK_BYTES: u64 = 8 << 20;
+
+/// A regular file of the copy that must be compared with its source.
+#[derive(Serialize, Deserialize)]
+pub struct Job {
+    pub path: Vec<u8>,
+    pub inode: u64,
+    pub size: u64,
+    pub replica: Replica,
+    /// The blocks that the file has, in the heap.
+    pub blocks: Span,
+    /// Whether the file has been counted as a changed entry.
+    pub is_counted: bool,
+}
+
+#[derive(Default)]
+pub struct Totals {
+    pub sent_bytes: u64,
+    pub changed_files: u64,
+    /// The data that was sent or found to be equal.
+    compared_bytes: u64,
+}
+
+/// Runs all `jobs`. `progress` gets the number of bytes that have been compared.
+pub fn receive(
+    root: BorrowedFd<'_>,
+    index: &mut Index,
+    jobs: &Snapshot,
+    reader: &mut Reader<impl Read>,
+    writer: &mut Writer<impl Write + Send>,
+    progress: &dyn Fn(u64),
+) -> Result<Totals> {
+    let heap = index.heap.snapshot().in_scratch()?;
+    let mut files = Files {
+        root,
+        index,
+        heap: &heap,
+        buffer: vec![0; CHUNK_SIZE],
+        totals: Totals::default(),
+        progress,
+    };
+    // The first error of either thread, except that of a write to the stream: the peer may have
+    // closed it after sending a reason.
+    let failure = OnceLock::new();
+    let request_all = || match send_requests(jobs, &heap, writer, &failure) {
+        Ok(()) | Err(Error::Connection(_)) => {}
+        Err(err) => writer.report(failure.get_or_init(|| err)),
+    };
+    thread::scope(|scope| {
+        let builder = thread::Builder::new().name("transfer".into());
+        let requests = builder.spawn_scoped(scope, request_all);
+        let requests = requests.on("start a thread to copy", b"")?;
+        if let Err(err) = files.receive_all(jobs, reader) {
+            failure.get_or_init(|| err);
+            // The other thread may be blocked until the sender reads, and the sender until its
+            // responses are read.
+            while !requests.is_finished() && !reader.has_ended() {
+                if let Ok(Content::Done) = reader.read_content(&mut files.buffer) {
+                    break;
+                }
+            }
+        }
+        Ok::<_, Error>(())
+    })?;
+    failure.into_inner().map_or(Ok(files.totals), Err)
+}
+
+/// Sends the requests for all `jobs`, or reports `failure` as soon as it is set.
+fn send_requests(
+    jobs: &Snapshot,
+    heap: &Snapshot,
+    writer: &mut Writer<impl Write>,
+    failure: &OnceLock<Error>,
+) -> Result<()> {
+    for job in jobs.read_all::<Job>() {
+        if let Some(err) = failure.get() {
+            writer.report(err);
+            return Ok(());
+        }
+        let job = job.in_scratch()?;
+        writer.write(&Request::File {
+            path: job.path,
+            inode: job.replica.source,
+        })?;
+        for block in heap.read(job.blocks) {
+            writer.write(&Request::Block(block.in_scratch()?))?;
+        }
+        writer.write(&Request::End)?;
+    }
+    writer.send(&Request::Done)
+}
+
+/// Applies the responses.
+struct Files<'a> {
+    root: BorrowedFd<'a>,
+    index: &'a mut Index,
+    heap: &'a Snapshot,
+    buffer: Vec<u8>,
+    totals: Totals,
+    progress: &'a dyn Fn(u64),
+}
+
+impl Files<'_> {
+    fn receive_all(&mut self, jobs: &Snapshot, reader: &mut Reader<impl Read>) -> Result<()> {
+        for job in jobs.read_all() {
+            match reader.read_content(&mut self.buffer)? {
+                Content::Gone => {}
+                first => self.receive_file(&job.in_scratch()?, first, reader)?,
+            }
+        }
+        match reader.read_content(&mut self.buffer)? {
+            Content::Done => Ok(()),
+            _ => Err(Error::protocol("a file was not requested")),
+        }
+    }
+
+    /// Applies the response to `job`, whose first part is `content`.
+    fn receive_file(
+        &mut self,
+        job: &Job,
+        mut content: Content,
+        reader: &mut Reader<impl Read>,
+    ) -> Result<()> {
+        let mut replica = job.replica;
+        // Forget the file's blocks first, because the pass may end before the file does.
+        if replica.verified.take().is_some() {
+            self.index.update(job.inode, &replica).in_scratch()?;
+        }
+        let start = self.index.heap.end();
+        let mut patch = Patch::open(self.root, job, self.heap)?;
+        let (metadata, stamp) = loop {
+            let len = match content {
+                Content::Keep { offset, len } => {
+                    patch.keep(offset, len, self.index)?;
+                    len
+                }
+                Content::Data {
+                    offset,
+                    len,
+                    checksum,
+                } => {
+                    patch.write(offset, &self.buffer[..len as usize], checksum, self.index)?;
+                    self.totals.sent_bytes += u64::from(len);
+                    len
+                }
+                Content::End {
+                    size,
+                    checksum,
+                    metadata,
+                    stamp,
+                } => {
+                    patch.finish(size, checksum)?;
+                    break (metadata, stamp);
+                }
+                Content::Gone | Content::Done => {
+                    return Err(Error::protocol("a file is incomplete"));
+                }
+            };
+            self.totals.compared_bytes += u64::from(len);
+            (self.progress)(self.totals.compared_bytes);
+            content = reader.read_content(&mut self.buffer)?;
+        };
+        let (stat, changed) = metadata.apply(Handle::Open(patch.file.as_fd()), &job.path)?;
+        self.totals.changed_files += u64::from((changed || patch.has_written) && !job.is_counted);
+        replica.verified = Some(Verified {
+            blocks: self.index.heap.since(start),
+            stamp,
+            fingerprint: self.index.fingerprint(&stat),
+        });
+        self.index.update(job.inode, &replica).in_scratch()
+    }
+}
+
+/// Updates one file in place from start to end, and appends its new blocks to the heap.
+struct Patch<'a> {
+    file: File,
+    job: &'a Job,
+    /// The blocks that the file had, from `position` on.
+    old_blocks: Peekable<Records<'a, Block>>,
+    /// The offset up to which the file is correct.
+    position: u64,
+    checksum: Checksum,
+    has_written: bool,
+    /// The amount of data for which write-back has not been started.
+    dirty_bytes: u64,
+}
+
+impl<'a> Patch<'a> {
+    fn open(root: BorrowedFd<'_>, job: &'a Job, heap: &'a Snapshot) -> Result<Self> {
+        let file = tree::open(root, &job.path, OFlags::WRONLY).on("open", &job.path)?;
+        Ok(Self {
+            file: file.into(),
+            job,
+            old_blocks: heap.read(job.blocks).peekable(),
+            position: 0,
+            checksum: Checksum::default(),
+            has_written: false,
+            dirty_bytes: 0,
+        })
+    }
+
+    fn keep(&mut self, offset: u64, len: u32, index: &mut Index) -> Result<()> {
+        self.advance(offset, len.into())?;
+        while let Some(block) = self.old_block_before(self.position)? {
+            if block.offset >= offset {
+                self.checksum.add(&block, &index.key);
+                index.heap.push(&block).in_scratch()?;
+            }
+        }
+        Ok(())
+    }
+
+    fn write(
+        &mut self,
+        offset: u64,
+        data: &[u8],
+        checksum: Checksum,
+        index: &mut Index,
+    ) -> Result<()> {
+        self.advance(offset, data.len() as u64)?;
+        for block in blocks::split(offset, data, &index.key) {
+            self.checksum.add(&block, &index.key);
+            index.heap.push(&block).in_scratch()?;
+        }
+        self.verify(checksum)?;
+        self.file
+            .write_all_at(data, offset)
+            .on("write", &self.job.path)?;
+        self.has_written = true;
+        self.dirty_bytes += data.len() as u64;
+        if self.dirty_bytes >= WRITE_BACK_BYTES {
+            self.dirty_bytes = 0;
+            start_write_back(&self.file).on("write", &self.job.path)?;
+        }
+        Ok(())
+    }
+
+    fn finish(&mut self, size: u64, checksum: Checksum) -> Result<()> {
+        self.verify(checksum)?;
+        if size < self.position {
+            return Err(Error::protocol("a file has data after its end"));
+        }
+        // Cut off what follows the last data, and then add the final hole.
+        if self.position < self.job.size {
+            self.file
+                .set_len(self.position)
+                .on("truncate", &self.job.path)?;
+        }
+        if self.position < size {
+            self.file.set_len(size).on("extend", &self.job.path)?;
+        }
+        Ok(())
+    }
+
+    /// Moves past a hole up to `offset`, and past `len` bytes of data after it.
+    fn advance(&mut self, offset: u64, len: u64) -> Result<()> {
+        let end = offset
+            .checked_add(len)
+            .filter(|&end| i64::try_from(end).is_ok());
+        let (Some(end), true) = (end, offset >= self.position) else {
+            return Err(Error::protocol("a range of a file is out of order"));
+        };
+        if self.position < offset.min(self.job.size) {
+            let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
+            let result =
+                rustix::fs::fallocate(&self.file, flags, self.position, offset - self.position);
+            result.on("make a hole in", &self.job.path)?;
+        }
+        self.position = end;
+        Ok(())
+    }
+
+    fn old_block_before(&mut self, offset: u64) -> Result<Option<Block>> {
+        let is_due =
+            |block: &io::Result<Block>| !matches!(block, Ok(block) if block.offset >= offset);
+        self.old_blocks.next_if(is_due).transpose().in_scratch()
+    }
+
+    fn verify(&self, expected: Checksum) -> Result<()> {
+        match self.checksum == expected {
+            true => Ok(()),
+            false => Err(Error::mismatch(
+                &self.job.path,
+                "arrived with a wrong checksum",
+            )),
+        }
+    }
+}
+
+/// Starts to write a file's dirty pages to disk, without waiting for them.
+fn start_write_back(file: &File) -> io::Result<()> {
+    // SAFETY: the call takes no pointers, and `file` is open.
+    match unsafe { libc::sync_file_range(file.as_raw_fd(), 0, 0, libc::SYNC_FILE_RANGE_WRITE) } {
+        0 => Ok(()),
+        _ => Err(io::Error::last_os_error()),
+    }
+}

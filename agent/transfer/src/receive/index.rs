@@ -1,0 +1,174 @@
+//! What the receiver remembers between passes: which inode is a copy of which, and its blocks.
+//!
+//! The index is a cache. It is valid only while its header file exists, which is removed before a
+//! pass writes anything and written again after the copy and the index are on disk. After a crash
+//! the next pass starts with an empty index, matches files by name and rereads them.
+
+use std::fs::{self, File};
+use std::io;
+use std::os::fd::BorrowedFd;
+use std::path::{Path, PathBuf};
+
+use serde::{Deserialize, Serialize};
+
+use super::log::{Log, Span};
+use super::table::Table;
+use crate::error::{Context, Result};
+use crate::hash::Key;
+use crate::inode::Stat;
+use crate::stamp::Stamp;
+
+/// The version of the scratch files. An index of another version is discarded.
+const FORMAT: u32 = 1;
+
+const HEADER: &str = "header";
+const SOURCES: &str = "sources";
+const REPLICAS: &str = "replicas";
+const HEAP: &str = "heap";
+
+/// The record of a non-directory inode of the copy.
+#[derive(Clone, Copy, Serialize, Deserialize)]
+pub struct Replica {
+    /// The number of the sender's inode.
+    pub source: u64,
+    /// One of the inode's paths, in the heap. It may be outdated.
+    pub path: Span,
+    /// A hash of that path.
+    pub path_hash: u64,
+    pub verified: Option<Verified>,
+}
+
+/// The content that a regular file had when it was last verified.
+#[derive(Clone, Copy, Serialize, Deserialize)]
+pub struct Verified {
+    /// The file's blocks, in the heap.
+    pub blocks: Span,
+    /// The stamp of the sender's file.
+    pub stamp: Option<Stamp>,
+    /// The result of [`Index::fingerprint`]. The other fields hold only while it stays the same.
+    pub fingerprint: u64,
+}
+
+#[derive(Serialize, Deserialize)]
+struct Header {
+    format: u32,
+    key: Key,
+    seed: u64,
+}
+
+pub struct Index {
+    /// The key for all hashes. The sender gets it too.
+    pub key: Key,
+    /// Paths and lists of blocks.
+    pub heap: Log,
+    /// Maps the sender's inode numbers to those of the copy.
+    sources: Table<u64, 24>,
+    /// Maps the copy's inode numbers to their records.
+    replicas: Table<Replica, 96>,
+    seed: u64,
+    dir: PathBuf,
+}
+
+impl Index {
+    /// Opens the index in `dir` for a tree of about `inodes` inodes, and marks it as invalid until
+    /// [`Self::commit`].
+    pub fn open(dir: &Path, inodes: u64) -> io::Result<Self> {
+        fs::create_dir_all(dir)?;
+        let header = fs::read(dir.join(HEADER)).ok();
+        let header = header.and_then(|bytes| postcard::from_bytes::<Header>(&bytes).ok());
+        let header = header.filter(|header| header.format == FORMAT);
+        remove(&dir.join(HEADER))?;
+        File::open(dir)?.sync_all()?;
+        let (key, seed) = match header {
+            Some(header) => (header.key, header.seed),
+            None => {
+                for name in [SOURCES, REPLICAS, HEAP] {
+                    remove(&dir.join(name))?;
+                }
+                (Key::random(), rand::random())
+            }
+        };
+        Ok(Self {
+            key,
+            heap: Log::open(&dir.join(HEAP))?,
+            sources: Table::open(&dir.join(SOURCES), seed, inodes)?,
+            replicas: Table::open(&dir.join(REPLICAS), seed, inodes)?,
+            seed,
+            dir: dir.to_owned(),
+        })
+    }
+
+    /// Writes the copy at `root` and the index to disk.
+    pub fn sync(&mut self, root: BorrowedFd<'_>) -> Result<()> {
+        self.heap.flush().in_scratch()?;
+        rustix::fs::syncfs(root).on("sync", b"")?;
+        let dir = File::open(&self.dir).in_scratch()?;
+        if Stat::of(&dir).in_scratch()?.device != Stat::of(root).in_scratch()?.device {
+            rustix::fs::syncfs(dir).in_scratch()?;
+        }
+        Ok(())
+    }
+
+    /// Marks the index as valid. It must follow [`Self::sync`].
+    pub fn commit(self) -> Result<()> {
+        let header = Header {
+            format: FORMAT,
+            key: self.key,
+            seed: self.seed,
+        };
+        let bytes = postcard::to_stdvec(&header).expect("plain data can be serialised");
+        // No sync is needed: a header that is lost, empty or zeroed only discards the index.
+        fs::write(self.dir.join(HEADER), bytes).in_scratch()
+    }
+
+    /// Returns the path for a file that lives only during one pass, removing any earlier one.
+    pub fn temporary(&self, name: &str) -> io::Result<PathBuf> {
+        let path = self.dir.join(name);
+        remove(&path)?;
+        Ok(path)
+    }
+
+    /// Returns the inode that was last made a copy of the sender's inode `source`, and its record.
+    pub fn replica_of(&self, source: u64) -> io::Result<Option<(u64, Replica)>> {
+        let Some(inode) = self.sources.get(source)? else {
+            return Ok(None);
+        };
+        let replica = self
+            .replica(inode)?
+            .filter(|replica| replica.source == source);
+        Ok(replica.map(|replica| (inode, replica)))
+    }
+
+    /// Returns the sender's inode of which `inode` is the current copy.
+    pub fn source_of(&self, inode: u64) -> io::Result<Option<u64>> {
+        let Some(Replica { source, .. }) = self.replica(inode)? else {
+            return Ok(None);
+        };
+        Ok((self.sources.get(source)? == Some(inode)).then_some(source))
+    }
+
+    pub fn replica(&self, inode: u64) -> io::Result<Option<Replica>> {
+        self.replicas.get(inode)
+    }
+
+    /// Makes `inode` the copy of the sender's inode `source`. [`Self::update`] must follow.
+    pub fn assign(&mut self, source: u64, inode: u64) -> io::Result<()> {
+        self.sources.insert(source, &inode).map(drop)
+    }
+
+    pub fn update(&mut self, inode: u64, replica: &Replica) -> io::Result<()> {
+        self.replicas.insert(inode, replica).map(drop)
+    }
+
+    /// Returns a number that changes whenever a file of the copy does.
+    pub fn fingerprint(&self, stat: &Stat) -> u64 {
+        self.key.hash(&(stat.size, stat.mtime, stat.ctime)) as u64
+    }
+}
+
+fn remove(path: &Path) -> io::Result<()> {
+    match fs::remove_file(path) {
+        Err(err) if err.kind() == io::ErrorKind::NotFound => Ok(()),
+        other => other,
+    }
+}

@@ -1,0 +1,66 @@
+//! Decides when a source file can be assumed unchanged without reading it.
+//!
+//! A *stamp* is a hash of a file's inode number, size and change time. The receiver stores the
+//! stamp that the file had before it was read, and skips the file while it is offered with the same
+//! one. That is sound only if every later write changes the stamp, so a file has no stamp:
+//!
+//! - if it changed shortly before the pass or during it, because the next write could get the same
+//!   change time;
+//! - on a file system that does not report writes through a shared mapping.
+//!
+//! The others report only the first such write to a page after it was written back. A live pass
+//! therefore starts by writing back all pages.
+
+use std::os::fd::BorrowedFd;
+use std::sync::LazyLock;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use serde::{Deserialize, Serialize};
+
+use crate::error::{Context, Result};
+use crate::hash::Key;
+use crate::inode::{Stat, Time};
+
+/// The age at which a file gets a stamp. It exceeds the coarsest timestamps, of one second.
+const SETTLE_TIME: Duration = Duration::from_secs(2);
+
+/// The magic numbers of ext4, XFS, Btrfs and F2FS, which report writes through a shared mapping.
+const TRACKING_FILE_SYSTEMS: [u32; 4] = [0xEF53, 0x5846_5342, 0x9123_683E, 0xF2F5_2010];
+
+/// Makes stamps valid for this process only. A power cut can keep a write and lose its change
+/// time, because `fdatasync` does not store times.
+static PROCESS: LazyLock<u128> = LazyLock::new(rand::random);
+
+/// Issues the stamps of one pass.
+pub struct Stamps {
+    /// Only files whose change time is earlier get a stamp.
+    pub settled_before: Option<Time>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Stamp(u64);
+
+impl Stamps {
+    /// Prepares a pass over the tree at `root`. It must be called before any file is read.
+    pub fn begin(root: BorrowedFd<'_>, in_use: bool) -> Result<Self> {
+        let file_system = rustix::fs::fstatfs(root).on("inspect", b"")?.f_type as u32;
+        let now = SystemTime::now().duration_since(UNIX_EPOCH).ok();
+        let settled_before = now
+            .filter(|_| TRACKING_FILE_SYSTEMS.contains(&file_system))
+            .and_then(|now| now.checked_sub(SETTLE_TIME))
+            .map(|time| Time {
+                seconds: time.as_secs() as i64,
+                nanos: time.subsec_nanos(),
+            });
+        if settled_before.is_some() && in_use {
+            rustix::fs::syncfs(root).on("sync", b"")?;
+        }
+        Ok(Self { settled_before })
+    }
+
+    /// Returns the stamp of a source file, or `None` if it must be compared by content.
+    pub fn of(&self, stat: &Stat, key: &Key) -> Option<Stamp> {
+        let version = (stat.device, stat.inode, stat.size, stat.mtime, stat.ctime);
+        (stat.ctime < self.settled_before?).then(|| Stamp(key.hash(&(*PROCESS, version)) as u64))
+    }
+}

@@ -1,0 +1,168 @@
+//! Tests that need root.
+
+use std::fs::{self, Permissions};
+use std::os::unix::fs::{PermissionsExt, lchown, symlink};
+use std::path::{Path, PathBuf};
+
+use nix::mount::{MntFlags, MsFlags, mount, umount2};
+use rustix::fs::{CWD, FileType, makedev, mknodat};
+
+use super::pair::{Fault, Pair, noise};
+use crate::{Error, Mode, measure};
+
+/// A mount that lasts as long as the value.
+struct Mount(PathBuf);
+
+impl Mount {
+    fn tmpfs(path: &Path, options: &str) -> Self {
+        fs::create_dir(path).unwrap();
+        mount(
+            Some("tmpfs"),
+            path,
+            Some("tmpfs"),
+            MsFlags::empty(),
+            Some(options),
+        )
+        .unwrap();
+        Self(path.to_owned())
+    }
+
+    fn bind(from: &Path, path: &Path) -> Self {
+        mount(
+            Some(from),
+            path,
+            None::<&str>,
+            MsFlags::MS_BIND,
+            None::<&str>,
+        )
+        .unwrap();
+        Self(path.to_owned())
+    }
+}
+
+impl Drop for Mount {
+    fn drop(&mut self) {
+        let _ = umount2(&self.0, MntFlags::MNT_DETACH);
+    }
+}
+
+/// Returns an ACL, in the kernel's format, that lets user 1234 read.
+fn acl() -> Vec<u8> {
+    let entries = [
+        (1_u16, 7_u16, !0_u32),
+        (2, 4, 1234),
+        (4, 5, !0),
+        (0x10, 5, !0),
+        (0x20, 0, !0),
+    ];
+    let mut bytes = 2_u32.to_le_bytes().to_vec();
+    for (tag, rights, id) in entries {
+        bytes.extend(
+            [
+                &tag.to_le_bytes()[..],
+                &rights.to_le_bytes(),
+                &id.to_le_bytes(),
+            ]
+            .concat(),
+        );
+    }
+    bytes
+}
+
+#[test]
+#[ignore = "needs root"]
+fn owners_devices_capabilities_and_acls_are_kept() {
+    let pair = Pair::on_disk();
+    let program = pair.source("program");
+    let install = |content: &str| {
+        fs::write(&program, content).unwrap();
+        lchown(&program, Some(999), Some(70)).unwrap();
+        fs::set_permissions(&program, Permissions::from_mode(0o6555)).unwrap();
+        let capability = [0x0200_0001_u32, 1 << 10, 0, 0, 0].map(u32::to_le_bytes);
+        xattr::set(&program, "security.capability", capability.as_flattened()).unwrap();
+    };
+    install("first");
+    let (device, link) = (pair.source("null"), pair.source("link"));
+    mknodat(
+        CWD,
+        &device,
+        FileType::CharacterDevice,
+        0o640.into(),
+        makedev(1, 3),
+    )
+    .unwrap();
+    xattr::set(&device, "system.posix_acl_access", &acl()).unwrap();
+    symlink("program", &link).unwrap();
+    lchown(&link, Some(5), Some(6)).unwrap();
+    xattr::set(&link, "trusted.note", b"").unwrap();
+    xattr::set(&pair.source, "system.posix_acl_default", &acl()).unwrap();
+    pair.pass(Mode::Live);
+
+    // Entries that are moved in do not inherit the default ACL, so their copies must not either.
+    fs::create_dir(pair.source("../dir")).unwrap();
+    fs::write(pair.source("../dir/file"), "").unwrap();
+    fs::rename(pair.source("../dir"), pair.source("dir")).unwrap();
+    install("second");
+    pair.finish();
+}
+
+#[test]
+#[ignore = "needs root"]
+fn mount_points_are_refused() {
+    let pair = Pair::new();
+    fs::create_dir(pair.source("dir")).unwrap();
+    fs::write(pair.source("file"), "").unwrap();
+    for path in [pair.source("dir"), pair.source("file")] {
+        let _mount = Mount::bind(&path, &path);
+        let err = measure(&pair.source).unwrap_err();
+        assert!(err.to_string().contains("mount point"), "{err}");
+        assert!(pair.try_pass(Mode::Live, Fault::None).1.is_err());
+    }
+}
+
+#[test]
+#[ignore = "needs root"]
+fn free_space_is_checked_first_and_the_copy_counts() {
+    let pair = Pair::new();
+    let _mount = Mount::tmpfs(&pair.target, "size=4m,nr_inodes=50");
+    let assert_refused = |lacking: &str| {
+        let (sent, received) = pair.try_pass(Mode::Live, Fault::None);
+        for err in [sent.unwrap_err(), received.unwrap_err()] {
+            assert!(
+                matches!(&err, Error::NoSpace { detail } if detail.contains(lacking)),
+                "{err}"
+            );
+        }
+    };
+    fs::write(pair.source("file"), noise(1, 5 << 20)).unwrap();
+    assert_refused("needs 6 MiB, and 4 MiB are free");
+    assert_eq!(fs::read_dir(&pair.target).unwrap().count(), 0);
+
+    pair.open("file").set_len(3 << 20).unwrap();
+    pair.pass(Mode::Live);
+    pair.finish();
+    for number in 0..50 {
+        pair.open(&number.to_string());
+    }
+    assert_refused("inodes");
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_disk_that_fills_up_ends_the_pass() {
+    let pair = Pair::new();
+    let _mount = Mount::tmpfs(&pair.target, "size=64m");
+    // So many requests fill the stream in both directions.
+    for number in 0..5000 {
+        fs::write(pair.source(format!("{number:0200}")), "data").unwrap();
+    }
+    let fill = |_, _| drop(fs::write(pair.target.join("filler"), vec![0; 64 << 20]));
+    let (sent, received) = pair.try_pass_with(Mode::Live, Fault::None, &fill);
+    assert!(sent.is_err());
+    assert!(
+        matches!(received, Err(Error::NoSpace { .. })),
+        "{received:?}"
+    );
+    fs::remove_file(pair.target.join("filler")).unwrap();
+    pair.finish();
+}
