@@ -1,6 +1,7 @@
 //! `swarm completion` and `swarm man`: shell completion of commands, flags and object names, and
 //! manual pages.
 
+use std::collections::BTreeSet;
 use std::ffi::OsStr;
 use std::path::PathBuf;
 use std::process::Command as Process;
@@ -15,6 +16,7 @@ use swarm_docker_api::engine::volume::VolumeList;
 use swarm_proto::names::task_short_name;
 use swarm_proto::v1::{
     ListFilesRequest, ListNetworksRequest, ListNodesRequest, ListServicesRequest, ListTasksRequest,
+    ListVolumesRequest,
 };
 
 use crate::Cli;
@@ -22,6 +24,7 @@ use crate::daemon::Daemon;
 use crate::engine::{ApiRequest, Target};
 use crate::failure::{Failure, Result};
 use crate::output::{self, Text};
+use crate::volume::inventory;
 
 /// Timeout for looking up names. It is short because the user is typing.
 const LOOKUP_TIMEOUT: Duration = Duration::from_millis(700);
@@ -69,6 +72,8 @@ enum NameKind {
     Network,
     Container,
     Volume,
+    /// A volume on any node.
+    ClusterVolume,
     File,
     Any,
 }
@@ -78,10 +83,11 @@ enum NameKind {
 fn name_kind(argument: &str) -> Option<NameKind> {
     Some(match argument {
         "service" | "services" => NameKind::Service,
-        "node" | "nodes" | "down" => NameKind::Node,
+        "node" | "nodes" | "down" | "from_node" => NameKind::Node,
         "network" | "networks" => NameKind::Network,
         "container" | "containers" | "task" => NameKind::Container,
         "volume" | "volumes" => NameKind::Volume,
+        "cluster_volume" => NameKind::ClusterVolume,
         "file" | "files" | "secret" | "config" => NameKind::File,
         "what" => NameKind::Any,
         _ => return None,
@@ -177,6 +183,11 @@ async fn names(kind: NameKind, daemon: &Daemon) -> Result<Vec<String>> {
             let all: VolumeList = daemon.engine().fetch(ApiRequest::get(&["volumes"])).await?;
             all.volumes.iter().map(|one| one.name.clone()).collect()
         }
+        NameKind::ClusterVolume => {
+            let all = inventory::volumes(daemon, ListVolumesRequest::default()).await?;
+            let names: BTreeSet<&str> = all.iter().map(|volume| volume.name()).collect();
+            names.into_iter().map(str::to_owned).collect()
+        }
         NameKind::File => {
             let secrets = daemon.secrets(ListFilesRequest::default()).await?;
             let configs = daemon.configs(ListFilesRequest::default()).await?;
@@ -186,7 +197,7 @@ async fn names(kind: NameKind, daemon: &Daemon) -> Result<Vec<String>> {
                 .collect()
         }
         NameKind::Any => {
-            let mut all: Vec<String> = ["service", "task", "node", "network"]
+            let mut all: Vec<String> = ["service", "task", "node", "network", "volume"]
                 .map(str::to_owned)
                 .to_vec();
             all.extend(services().await?);

@@ -9,6 +9,8 @@ use swarm_proto::v1::insight_client::InsightClient;
 use swarm_proto::v1::node_local_client::NodeLocalClient;
 use swarm_proto::v1::recovery_client::RecoveryClient;
 use swarm_proto::v1::upgrade_client::UpgradeClient;
+use swarm_proto::v1::volume_control_client::VolumeControlClient;
+use swarm_proto::v1::volume_moves_client::VolumeMovesClient;
 use swarm_proto::v1::{
     Cluster, Config, GetClusterRequest, InfoRequest, InfoResponse, ListFilesRequest,
     ListNetworksRequest, ListNodesRequest, ListServicesRequest, ListTasksRequest, Network, Node,
@@ -92,6 +94,16 @@ impl Daemon {
     /// Returns a client for the upgrade API.
     pub fn upgrade(&self) -> UpgradeClient<Channel> {
         UpgradeClient::new(self.channel.clone())
+    }
+
+    /// Returns a client for the API that lists volumes and chooses the copies that slots use.
+    pub fn volume_control(&self) -> VolumeControlClient<Channel> {
+        VolumeControlClient::new(self.channel.clone())
+    }
+
+    /// Returns a client for the API that moves volumes.
+    pub fn volume_moves(&self) -> VolumeMovesClient<Channel> {
+        VolumeMovesClient::new(self.channel.clone())
     }
 
     /// Fetches the cluster object.

@@ -4,7 +4,7 @@ use std::io::ErrorKind;
 use std::path::Path;
 
 use http::StatusCode;
-use tonic::Status;
+use tonic::{Code, Status};
 
 /// The message for a transport error after the initial connection succeeded.
 const CONNECTION_LOST: &str = "The connection to the swarm daemon was lost: swarmd has stopped or was restarted. The request may have taken effect; check before you retry.";
@@ -87,6 +87,23 @@ impl Failure {
                 format!("Cannot connect to the swarm daemon at unix://{shown}. Is swarmd running?")
             }
         })
+    }
+
+    /// Returns whether the gRPC API responded with this code.
+    pub fn has_code(&self, code: Code) -> bool {
+        matches!(self, Self::Daemon(status) if status.code() == code)
+    }
+
+    /// Returns whether a new request may succeed, e.g. after a manager restart or a leader change.
+    pub fn is_transient(&self) -> bool {
+        match self {
+            Self::Daemon(status) => matches!(
+                status.code(),
+                Code::Unavailable | Code::OutOfRange | Code::Unknown | Code::Aborted
+            ),
+            Self::Plain(text) => text == CONNECTION_LOST,
+            _ => false,
+        }
     }
 
     /// Returns whether the Docker API responded with 404 Not Found.

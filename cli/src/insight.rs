@@ -42,7 +42,7 @@ pub async fn run(command: Command, daemon: &Daemon) -> Result {
 }
 
 /// The object kinds, by their names on the command line.
-const KINDS: [(&str, ObjectKind); 8] = [
+const KINDS: [(&str, ObjectKind); 10] = [
     ("service", ObjectKind::Service),
     ("task", ObjectKind::Task),
     ("node", ObjectKind::Node),
@@ -50,6 +50,8 @@ const KINDS: [(&str, ObjectKind); 8] = [
     ("secret", ObjectKind::Secret),
     ("config", ObjectKind::Config),
     ("container", ObjectKind::ClusterContainer),
+    ("volume", ObjectKind::ClusterVolume),
+    ("volume_move", ObjectKind::VolumeMove),
     ("cluster", ObjectKind::Cluster),
 ];
 

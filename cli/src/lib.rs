@@ -30,6 +30,7 @@ mod output;
 mod pretty;
 mod recovery;
 mod removal;
+mod retry;
 mod secret_config;
 mod service;
 mod stack;
@@ -37,11 +38,11 @@ mod task_hint;
 mod tasks;
 mod terminal;
 mod volume;
+mod volume_warnings;
 
 use std::process::ExitCode;
 
 use clap::error::ErrorKind;
-
 use daemon::Daemon;
 use engine::{Engine, Target};
 use failure::Result;
@@ -76,7 +77,7 @@ enum Command {
     Container(container::Command),
     #[command(flatten)]
     Image(image::Command),
-    /// Manage volumes on this node
+    /// Manage volumes
     #[command(subcommand)]
     Volume(volume::Command),
     Completion(completion::Completion),
@@ -183,7 +184,7 @@ async fn run(cli: Cli) -> Result {
         Command::Logs(flags) => logs::run(flags, target).await,
         Command::Container(command) => container::run(command, &engine()).await,
         Command::Image(command) => image::run(command, &engine()).await,
-        Command::Volume(command) => volume::run(command, &engine()).await,
+        Command::Volume(command) => volume::run(command, target).await,
         Command::Completion(flags) => completion::run(&flags),
         Command::Man(flags) => completion::man(&flags),
         Command::Cluster(command) => {

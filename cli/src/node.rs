@@ -1,6 +1,7 @@
 //! `swarm node …`
 
 mod address;
+mod departures;
 mod drain;
 mod inspect;
 mod ls;
@@ -9,11 +10,10 @@ mod ps;
 mod rm;
 mod update;
 
-pub use drain::wait_until_gone;
-pub use update::availability;
-
+pub use departures::wait_until_gone;
 use swarm_proto::v1::{GetNodeRequest, Node, NodeSpec, UpdateNodeRequest};
 use tonic::Code;
+pub use update::availability;
 
 use crate::daemon::Daemon;
 use crate::failure::Result;

@@ -6,6 +6,7 @@
 pub mod difference;
 pub mod human;
 pub mod list;
+pub mod screen;
 pub mod template;
 mod text;
 

@@ -1,4 +1,5 @@
-//! The task table of `service ps`, `node ps` and `stack ps`, and warnings about published ports.
+//! The task table of `service ps`, `node ps` and `stack ps`, with warnings about published ports
+//! and volumes.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -17,6 +18,7 @@ use crate::failure::Result;
 use crate::filter::ParsedFilters;
 use crate::output::list::{self, Columns, Format, Row};
 use crate::output::{self, human, short};
+use crate::volume_warnings::TaskWarnings;
 
 /// Number of characters of an error shown in the table.
 const ERROR_SHOWN: usize = 30;
@@ -129,11 +131,14 @@ pub async fn show(
             hosts.insert(node.id, node.description.unwrap_or_default().hostname);
         }
     }
+    // The table truncates errors, so repeat the warnings about volumes in full below it.
+    let truncated = (tasks.iter()).filter(|task| !flags.no_trunc && is_wanted(task));
+    let warnings = TaskWarnings::default().unseen(truncated);
     let rows = rows(tasks, &hosts, flags.no_trunc, human::now());
     list::show(&flags.format, COLUMNS, &rows)?;
     // Warn only with the default table; other formats are for scripts.
     if !flags.format.quiet && flags.format.format.is_none() {
-        taken.iter().for_each(|text| output::warn(text));
+        (taken.iter().chain(&warnings)).for_each(|text| output::warn(text));
     }
     Ok(())
 }
@@ -183,6 +188,11 @@ fn taken_ports(service: &Service, node: &Node) -> Vec<String> {
         ))
     });
     found.collect()
+}
+
+/// Returns whether the task is meant to run and has not terminated.
+pub fn is_wanted(task: &Task) -> bool {
+    task.desired_state() <= TaskState::Running && !task_state::is_terminal(task.state())
 }
 
 /// Returns whether the task matches the service's current spec.
@@ -297,6 +307,9 @@ fn row(
     if error.is_empty() {
         error = starts_later(task, now);
     }
+    if error.is_empty() {
+        error = status.volume_warning().unwrap_or_default().to_owned();
+    }
     if !no_trunc && error.chars().count() > ERROR_SHOWN {
         error = error.chars().take(ERROR_SHOWN - 1).chain(['…']).collect();
     }
@@ -375,13 +388,14 @@ pub fn capitalize(text: &str) -> String {
 }
 
 #[cfg(test)]
-mod tests {
+pub mod tests {
     use prost_types::Timestamp;
     use swarm_proto::v1::{Annotations, Meta, Reason, TaskStatus};
 
     use super::*;
 
-    fn task(id: &str, slot: u64, created: i64, state: TaskState, err: &str) -> Task {
+    /// Builds a task of the service "web" that should run.
+    pub fn task(id: &str, slot: u64, created: i64, state: TaskState, err: &str) -> Task {
         Task {
             id: id.to_owned(),
             slot,
@@ -447,6 +461,19 @@ mod tests {
         assert_eq!(task_error(&waiting), "no suitable node");
         waiting.status.as_mut().unwrap().state = TaskState::Running.into();
         assert_eq!(task_error(&waiting), "");
+    }
+
+    #[test]
+    fn a_running_task_shows_a_warning_about_its_volume() {
+        let mut running = task("a", 1, 1, TaskState::Running, "");
+        running.status.as_mut().unwrap().reason = Some(Reason {
+            code: swarm_proto::volume_record::EMPTY_COPY.to_owned(),
+            message: "an empty copy".to_owned(),
+            ..Reason::default()
+        });
+        let rows = rows(vec![running], &BTreeMap::new(), false, Duration::ZERO);
+        let shown = list::rendered("{{.Error}}", COLUMNS, &rows);
+        assert_eq!(shown, "\"an empty copy\"\n");
     }
 
     #[test]

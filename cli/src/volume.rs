@@ -1,5 +1,11 @@
-//! `swarm volume …`: commands for the volumes on this node.
+//! `swarm volume …`: commands for the volumes on this node, and for the cluster's records of all
+//! volumes.
 
+mod all_nodes;
+mod bindings;
+pub mod inventory;
+pub mod json;
+pub mod moves;
 mod owners;
 
 use std::collections::BTreeMap;
@@ -7,8 +13,10 @@ use std::collections::BTreeMap;
 use swarm_docker_api::engine::prune::{PruneReport as _, VolumePruneReport};
 use swarm_docker_api::engine::volume::{Volume, VolumeCreateRequest, VolumeList};
 
+use self::all_nodes::with_location;
 use crate::container::filters;
-use crate::engine::{ApiRequest, Engine};
+use crate::daemon::Daemon;
+use crate::engine::{ApiRequest, Engine, Target};
 use crate::failure::Result;
 use crate::flag_values::key_value;
 use crate::output;
@@ -17,14 +25,17 @@ use crate::output::list::{self, Columns, Format, Row};
 
 const COLUMNS: Columns = &[("Driver", "DRIVER"), ("Name", "VOLUME NAME")];
 
-/// Manage volumes on this node
+/// Manage volumes
 #[derive(clap::Subcommand, Debug)]
 pub enum Command {
+    Adopt(bindings::Adopt),
     Assign(owners::Assign),
     Create(Create),
+    Forget(bindings::Forget),
     Inspect(Inspect),
     #[command(alias = "list")]
     Ls(Ls),
+    Move(moves::Move),
     /// List which deployers may mount each volume on this node
     Owners,
     Prune(Prune),
@@ -50,7 +61,10 @@ pub struct Create {
 
 /// Display detailed information on one or more volumes
 #[derive(clap::Args, Clone, Debug)]
+#[command(after_help = "Example:\n  swarm volume inspect --node h2 db_data")]
 pub struct Inspect {
+    #[command(flatten)]
+    nodes: all_nodes::Nodes,
     /// Format output using a Go template, or 'json'
     #[arg(short, long)]
     format: Option<String>,
@@ -61,7 +75,14 @@ pub struct Inspect {
 
 /// List volumes
 #[derive(clap::Args, Clone, Debug)]
+#[command(
+    after_help = "Examples:\n  swarm volume ls --all-nodes\n  swarm volume ls --node h2 --filter state=superseded\n\n\
+        With --all-nodes or --node, the filters are dangling, driver, id, label, name, node, scope,\n\
+        service and state."
+)]
 pub struct Ls {
+    #[command(flatten)]
+    nodes: all_nodes::Nodes,
     /// Provide filter values (e.g. "dangling=true")
     #[arg(short, long)]
     filter: Vec<String>,
@@ -95,15 +116,27 @@ pub struct Rm {
 }
 
 /// Runs the subcommand.
-pub async fn run(command: Command, engine: &Engine) -> Result {
+pub async fn run(command: Command, target: &Target) -> Result {
+    let engine = &Engine::of(target);
+    let daemon = || Daemon::connect(target);
     match command {
-        Command::Assign(flags) => owners::assign(flags, engine).await,
+        Command::Adopt(flags) => bindings::adopt(flags, &daemon().await?).await,
+        Command::Assign(flags) => owners::assign(flags, target).await,
         Command::Create(flags) => create(flags, engine).await,
-        Command::Inspect(flags) => inspect(flags, engine).await,
+        Command::Forget(flags) => bindings::forget(flags, &daemon().await?).await,
+        Command::Inspect(flags) if flags.nodes.are_given() => {
+            let format = flags.format.as_deref();
+            all_nodes::inspect(flags.nodes, &flags.volumes, format, &daemon().await?).await
+        }
+        Command::Inspect(flags) => inspect(flags, target).await,
+        Command::Ls(flags) if flags.nodes.are_given() => {
+            all_nodes::ls(flags.nodes, &flags.filter, &flags.format, &daemon().await?).await
+        }
         Command::Ls(flags) => ls(flags, engine).await,
+        Command::Move(flags) => moves::run(flags, &daemon().await?).await,
         Command::Owners => owners::list(engine).await,
         Command::Prune(flags) => prune(flags, engine).await,
-        Command::Rm(flags) => rm(flags, engine).await,
+        Command::Rm(flags) => rm(flags, target).await,
     }
 }
 
@@ -124,12 +157,13 @@ async fn create(flags: Create, engine: &Engine) -> Result {
     output::line(&made.name)
 }
 
-async fn inspect(flags: Inspect, engine: &Engine) -> Result {
+async fn inspect(flags: Inspect, target: &Target) -> Result {
+    let engine = Engine::of(target);
     let (mut found, mut missing) = (Vec::new(), Vec::new());
     for name in &flags.volumes {
         match engine.call(ApiRequest::get(&["volumes", name])).await {
             Ok(volume) => found.push(volume),
-            Err(failure) => missing.extend(failure.text()),
+            Err(failure) => missing.extend(with_location(failure, name, target).await.text()),
         }
     }
     list::inspected(flags.format.as_deref(), &found, &missing)
@@ -148,15 +182,30 @@ async fn ls(flags: Ls, engine: &Engine) -> Result {
             ("Mountpoint", volume.mountpoint.clone()),
             ("Scope", volume.scope.clone()),
         ])
+        .displayed_as("Name", marked_name(volume))
         .with_labels(volume.labels.clone().unwrap_or_default())
     });
     list::show(&flags.format, COLUMNS, &rows.collect::<Vec<_>>())
 }
 
+/// Returns the volume's name, with a note if it is the old copy of a volume that has moved.
+fn marked_name(volume: &Volume) -> String {
+    let status = |key| volume.status.as_ref()?.get(key)?.as_str();
+    match (status("State"), status("MovedTo")) {
+        (Some("superseded"), Some(host)) => {
+            format!("{} (superseded: moved to {host})", volume.name)
+        }
+        (Some("superseded"), None) => format!("{} (superseded)", volume.name),
+        _ => volume.name.clone(),
+    }
+}
+
 async fn prune(flags: Prune, engine: &Engine) -> Result {
     let what = match flags.all {
         true => "all local volumes not used by at least one container",
-        false => "anonymous local volumes not used by at least one container",
+        false => {
+            "anonymous local volumes not used by at least one container, and the old copies of moved volumes"
+        }
     };
     if !flags.force && !output::confirmed(&format!("WARNING! This will remove {what}."))? {
         return Ok(());
@@ -176,10 +225,13 @@ async fn prune(flags: Prune, engine: &Engine) -> Result {
     output::line(&format!("Total reclaimed space: {freed}"))
 }
 
-async fn rm(flags: Rm, engine: &Engine) -> Result {
+async fn rm(flags: Rm, target: &Target) -> Result {
     let remove = async |name: &str| {
         let call = ApiRequest::delete(&["volumes", name]).flag("force", flags.force);
-        engine.call(call).await
+        match Engine::of(target).call(call).await {
+            Err(failure) => Err(with_location(failure, name, target).await),
+            removed => removed,
+        }
     };
     crate::container::each(&flags.volumes, remove).await
 }

@@ -39,6 +39,7 @@ pub mod template;
 mod usage;
 pub mod validate;
 pub mod volume_record;
+pub mod volume_state;
 pub mod volumes;
 
 /// Messages and services generated from `proto/swarm/v1/*.proto`.

@@ -48,9 +48,7 @@ pub async fn run(flags: Rebalance, daemon: &Daemon) -> Result {
     if flags.dry_run || flags.detach {
         return Ok(());
     }
-    wait_until_gone(daemon, |task: &Task| {
-        task.moving && moves.iter().any(|one| one.task_id == task.id)
-    })
-    .await?;
+    let leaves = |task: &Task| task.moving && moves.iter().any(|one| one.task_id == task.id);
+    wait_until_gone(daemon, leaves, None).await?;
     output::line("Rebalance complete.")
 }

@@ -29,8 +29,17 @@ pub struct Diff {
     container: Option<String>,
 }
 
-/// Bookkeeping fields that are excluded from the comparison.
-const IGNORED_FIELDS: [&str; 4] = ["Version", "UpdatedAt", "CreatedAt", "PreviousSpec"];
+/// Bookkeeping fields and measurements that are excluded from the comparison.
+const IGNORED_FIELDS: [&str; 8] = [
+    "Version",
+    "UpdatedAt",
+    "CreatedAt",
+    "PreviousSpec",
+    "Size",
+    "InUse",
+    "LastUsedAt",
+    "Progress",
+];
 
 /// Prints each object that was created, removed or changed, with its changed fields.
 pub async fn run(flags: Diff, daemon: &Daemon) -> Result {
@@ -70,6 +79,10 @@ fn title(object: &Object) -> String {
         }
         Some(object::Object::Task(task)) => swarm_proto::names::task_short_name(task),
         Some(object::Object::ClusterContainer(container)) => container.name.clone(),
+        Some(object::Object::ClusterVolume(volume)) => {
+            format!("{} on {}", volume.name(), volume.hostname)
+        }
+        Some(object::Object::VolumeMove(moving)) => moving.names(),
         _ => String::new(),
     };
     match object.kind() {

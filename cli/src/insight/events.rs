@@ -25,7 +25,7 @@ pub struct Events {
     /// Show events until a timestamp
     #[arg(long)]
     until: Option<String>,
-    /// Filter output: type=task, event=failed, service=web, node=h1, name=web.1
+    /// Filter output: type=task, event=failed, service=web, node=h1, volume=data, name=web.1
     #[arg(long)]
     filter: Vec<String>,
     /// Format output: 'json'
@@ -34,7 +34,7 @@ pub struct Events {
 }
 
 const FILTERS: &[&str] = &[
-    "type", "event", "service", "node", "network", "task", "name",
+    "type", "event", "service", "node", "network", "task", "volume", "name",
 ];
 
 /// Prints one line per event. If `by_users` is set, prints only the changes that users made, each
@@ -63,7 +63,7 @@ pub async fn run(flags: Events, by_users: bool, daemon: &Daemon) -> Result {
         .iter()
         .map(|word| super::kind(word))
         .collect();
-    let refs = ["service", "node", "network", "task", "name"];
+    let refs = ["service", "node", "network", "task", "volume", "name"];
     let request = EventsRequest {
         since: time("since", since)?,
         until,

@@ -12,6 +12,7 @@ use crate::daemon::Daemon;
 use crate::failure::Result;
 use crate::output::human::{now, parse_time};
 use crate::output::list;
+use crate::volume;
 
 /// Display an object as it was at an earlier time
 #[derive(clap::Args, Debug)]
@@ -22,7 +23,8 @@ pub struct Show {
     /// Format output using a Go template
     #[arg(short, long)]
     format: Option<String>,
-    /// Object type ("service", "task", "node", "network", "secret", "config")
+    /// Object type ("service", "task", "node", "network", "secret", "config", "volume",
+    /// "volume_move")
     kind: String,
     /// ID of the object, or its name at that time
     #[arg(id = "what", value_name = "NAME")]
@@ -70,13 +72,11 @@ pub fn as_json(object: &Object) -> Value {
                 "Certificates": users.collect::<Vec<_>>(),
             })
         }
-        Some(
-            object::Object::StackRevision(_)
-            | object::Object::StagedPart(_)
-            | object::Object::ClusterVolume(_)
-            | object::Object::VolumeMove(_),
-        )
-        | None => Value::Null,
+        Some(object::Object::ClusterVolume(found)) => volume::json::volume(found),
+        Some(object::Object::VolumeMove(found)) => volume::json::volume_move(found),
+        Some(object::Object::StackRevision(_) | object::Object::StagedPart(_)) | None => {
+            Value::Null
+        }
     }
 }
 

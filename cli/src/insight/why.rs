@@ -8,13 +8,13 @@ use crate::daemon::Daemon;
 use crate::failure::Result;
 use crate::output::{self, Text};
 
-/// Explain the state of a service, task, node or network
+/// Explain the state of a service, task, node, network or volume
 #[derive(clap::Args, Debug)]
 pub struct Why {
     /// Format output: 'json'
     #[arg(long)]
     format: Option<String>,
-    /// Optional object type ("service", "task", "node", "network"), then the name or ID
+    /// Optional object type ("service", "task", "node", "network", "volume"), then the name or ID
     #[arg(value_names = ["KIND", "NAME"], num_args = 1..=2, required = true)]
     what: Vec<String>,
 }

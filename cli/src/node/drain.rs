@@ -2,26 +2,34 @@
 
 use std::time::Duration;
 
-use swarm_proto::names::{is_attachment, task_short_name};
-use swarm_proto::task_state::{self, is_terminal};
-use swarm_proto::v1::{
-    ListTasksRequest, NodeAvailability, NodeSpec, NodeState, ObjectKind, Task, TaskState,
-};
+use swarm_proto::names::is_attachment;
+use swarm_proto::task_state::is_terminal;
+use swarm_proto::v1::{ListTasksRequest, Node, NodeAvailability, NodeSpec, Task};
 
+use super::departures::{Drained, wait_until_gone};
 use super::{change, get};
 use crate::daemon::Daemon;
-use crate::failure::Result;
-use crate::output;
+use crate::failure::{Failure, Result};
 use crate::output::human::{parse_duration, show_duration};
+use crate::volume::{inventory, moves};
+use crate::{output, retry};
 
 /// Move tasks off a node one at a time, and stop scheduling new tasks on it
 #[derive(clap::Args, Debug)]
+#[command(
+    group = clap::ArgGroup::new("waiting").multiple(true),
+    after_help = "Examples:\n  swarm node drain --wait h2\n  swarm node drain --move-volumes h2"
+)]
 pub struct Drain {
-    /// Wait until all tasks have left the node and their replacements are running
-    #[arg(short, long)]
+    /// Wait until all tasks have left the node and their replacements are running; fail if
+    /// only tasks that their volumes hold are left
+    #[arg(short, long, group = "waiting")]
     wait: bool,
+    /// Move the volumes that tie tasks to the node, so that those tasks leave too; implies --wait
+    #[arg(long, group = "waiting")]
+    move_volumes: bool,
     /// Maximum time to wait before failing; the drain continues (ns|us|ms|s|m|h)
-    #[arg(long, value_parser = parse_duration, requires = "wait")]
+    #[arg(long, value_parser = parse_duration, requires = "waiting")]
     timeout: Option<Duration>,
     /// Stop all tasks at once, even those that cannot run elsewhere (same as
     /// `swarm node update --availability drain`)
@@ -31,8 +39,13 @@ pub struct Drain {
     node: String,
 }
 
+/// Starts the drain and, if requested, waits until the node is empty.
 pub async fn run(flags: Drain, daemon: &Daemon) -> Result {
     let node = get(daemon, &flags.node).await?;
+    if flags.move_volumes {
+        // Fail before changing the node if the managers are too old to move volumes.
+        inventory::active_moves(daemon).await?;
+    }
     let own = daemon
         .tasks(ListTasksRequest {
             nodes: vec![node.id.clone()],
@@ -52,12 +65,28 @@ pub async fn run(flags: Drain, daemon: &Daemon) -> Result {
         }))
     })
     .await?;
-    if flags.wait {
+    if flags.wait || flags.move_volumes {
         let leaves = |task: &Task| {
             task.node_id == node.id && !is_attachment(task) && !past.contains(&task.id)
         };
         let limit = flags.timeout.unwrap_or(Duration::MAX);
-        let waited = tokio::time::timeout(limit, wait_until_gone(daemon, leaves)).await;
+        let wait = async {
+            match flags.move_volumes {
+                true => moves::until_interrupted(evacuate(daemon, &node, leaves), "NAME").await,
+                false => {
+                    let advice = vec![format!(
+                        "Run `swarm node drain --move-volumes {}` to move these tasks with their volumes.",
+                        flags.node
+                    )];
+                    let drained = Drained {
+                        node_id: &node.id,
+                        advice,
+                    };
+                    wait_until_gone(daemon, leaves, Some(&drained)).await
+                }
+            }
+        };
+        let waited = tokio::time::timeout(limit, wait).await;
         waited.map_err(|_| {
             format!(
                 "{} still has tasks after {}, and the drain continues in the background: use --force to stop the remaining tasks",
@@ -69,69 +98,21 @@ pub async fn run(flags: Drain, daemon: &Daemon) -> Result {
     output::line(&flags.node)
 }
 
-/// Waits until the tasks for which `leaves` returns true have stopped and their replacements are
-/// running. Prints the progress of each task.
-pub async fn wait_until_gone(daemon: &Daemon, leaves: impl Fn(&Task) -> bool) -> Result {
-    let check = async || {
-        let (tasks, nodes) = (
-            daemon.tasks(Default::default()).await?,
-            daemon.nodes(Default::default()).await?,
-        );
-        let is_down = |id: &str| {
-            nodes.iter().any(|node| {
-                node.id == id
-                    && node
-                        .status
-                        .iter()
-                        .any(|status| status.state() == NodeState::Down)
-            })
-        };
-        let lines = tasks.iter().filter(|task| leaves(task)).filter_map(|old| {
-            let same_slot = |new: &&Task| {
-                new.id != old.id
-                    && old.slot > 0
-                    && (&new.service_id, new.slot) == (&old.service_id, old.slot)
-            };
-            let new = tasks.iter().filter(same_slot).find(|new| is_wanted(new));
-            let is_gone = is_terminal(old.state()) || (!is_wanted(old) && is_down(&old.node_id));
-            Some(format!(
-                "{}: {}",
-                task_short_name(old),
-                waits_for(old, is_gone, new)?
-            ))
-        });
-        Ok(lines.collect())
+/// Moves the node's volumes and waits for its tasks to leave. Fails if a volume cannot move.
+async fn evacuate(daemon: &Daemon, node: &Node, leaves: impl Fn(&Task) -> bool) -> Result {
+    let mut advice = Vec::new();
+    let skipped = moves::evacuate(daemon, &node.id).await?;
+    if !skipped.is_empty() {
+        advice.push(format!("some volumes cannot leave {}:", node.hostname()));
+        advice.extend(skipped.iter().map(|reason| format!("  {reason}")));
+    }
+    let drained = Drained {
+        node_id: &node.id,
+        advice,
     };
-    daemon
-        .follow(&[ObjectKind::Task, ObjectKind::Node], false, check)
-        .await
-}
-
-fn is_wanted(task: &Task) -> bool {
-    task.desired_state() <= TaskState::Running && !is_terminal(task.state())
-}
-
-fn waits_for(old: &Task, is_gone: bool, new: Option<&Task>) -> Option<String> {
-    let coming = new
-        .and_then(|new| new.status.as_ref())
-        .filter(|status| status.state() < TaskState::Running || !status.healthy);
-    match coming {
-        Some(status) if !status.err.is_empty() && is_wanted(old) => Some(format!(
-            "keeps running because its replacement cannot start: {} (`node drain --force` stops it and keeps its volumes)",
-            status.err
-        )),
-        Some(status) if !status.err.is_empty() => {
-            Some(format!("its replacement cannot start: {}", status.err))
-        }
-        Some(status) if status.state() < TaskState::Assigned => Some(format!(
-            "its replacement is {}",
-            task_state::name(status.state())
-        )),
-        Some(_) => Some("its replacement is starting".to_owned()),
-        None if is_gone => None,
-        None if is_wanted(old) && new.is_none() => {
-            Some("waiting to be moved; if this persists, run `swarm why`".to_owned())
-        }
-        None => Some("stopping".to_owned()),
+    retry::across_failover(async || wait_until_gone(daemon, &leaves, Some(&drained)).await).await?;
+    match skipped.is_empty() {
+        true => Ok(()),
+        false => Err(Failure::Lines(drained.advice)),
     }
 }

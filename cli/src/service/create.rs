@@ -6,7 +6,7 @@ pub use super::flags::Create;
 use super::{image, progress, spec};
 use crate::daemon::Daemon;
 use crate::failure::Result;
-use crate::output;
+use crate::{output, volume_warnings};
 
 /// Creates the service and, unless detached, waits until it has converged.
 pub async fn run(flags: Create, daemon: &Daemon) -> Result {
@@ -21,6 +21,7 @@ pub async fn run(flags: Create, daemon: &Daemon) -> Result {
     for text in warning.into_iter().chain(response.warnings) {
         output::warn(&text);
     }
+    volume_warnings::print(daemon, vec![service.id.clone()]).await;
     output::line(&service.id)?;
     if flags.common.detach {
         return Ok(());

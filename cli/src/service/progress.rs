@@ -1,28 +1,23 @@
 //! Waits for a service to converge after `service create`, `update` or `scale`, and shows progress.
 //!
 //! [`wait`] watches the service and its tasks, feeds the events to `tracker`, and draws the
-//! resulting lines with `screen`.
+//! resulting lines on a [`Screen`].
 
-mod screen;
 mod tracker;
 
 use std::time::Duration;
 
-use swarm_proto::defaults;
 use swarm_proto::v1::{ObjectKind, Service, WatchMessage, WatchRequest};
 use tokio::time::Instant;
-use tonic::{Code, Status, Streaming};
+use tonic::Streaming;
 
-use self::screen::Screen;
 use self::tracker::Progress;
 use crate::daemon::Daemon;
 use crate::failure::{Failure, Result};
-use crate::output;
+use crate::output::screen::Screen;
 use crate::tasks::closed_ports;
-
-/// Time to keep trying to reopen a lost watch, e.g. after a manager restart or a leader change.
-const RETRY_FOR: Duration = Duration::from_secs(30);
-const RETRY_PAUSE: Duration = Duration::from_millis(200);
+use crate::volume_warnings::TaskWarnings;
+use crate::{output, retry};
 
 /// Shows progress until the service has converged and stayed stable. `shown` is the name to print
 /// for the service; `quiet` suppresses progress. Ctrl-C stops the wait, not the operation.
@@ -51,13 +46,16 @@ async fn unmounted_volume(service: &Service, daemon: &Daemon) -> Option<String> 
         ..Default::default()
     };
     let tasks = daemon.tasks(request).await.ok()?.into_iter();
-    let mut reasons = tasks.filter_map(|task| task.status?.reason);
+    // If the warning is joined with one about a named volume, `follow` has already printed it.
+    let statuses = tasks.filter_map(|task| task.status.filter(|it| it.volume_warning().is_none()));
+    let mut reasons = statuses.filter_map(|status| status.reason);
     let found = reasons.find(|reason| reason.code == swarm_proto::volumes::UNMOUNTED_VOLUME);
     found.map(|reason| reason.message)
 }
 
 async fn follow(daemon: &Daemon, service: &Service, shown: &str, mut screen: Screen) -> Result {
     let mut since: Option<Instant> = None;
+    let mut warnings = TaskWarnings::default();
     loop {
         let mut progress = Progress::new(service);
         let mut stream = open(daemon, &service.id).await?;
@@ -65,6 +63,9 @@ async fn follow(daemon: &Daemon, service: &Service, shown: &str, mut screen: Scr
         let mut complete = false;
         loop {
             if complete {
+                for text in warnings.unseen(progress.current_tasks()) {
+                    screen.warn(&text);
+                }
                 progress.end().map_err(Failure::Plain)?;
                 let rollback_reason = progress.rollback_reason().map(str::to_owned);
                 if let Some(why) = &rollback_reason {
@@ -120,7 +121,7 @@ async fn follow(daemon: &Daemon, service: &Service, shown: &str, mut screen: Scr
                 message = stream.message() => message,
                 () = tokio::time::sleep_until(tick.unwrap_or_else(Instant::now)), if tick.is_some() => continue,
             };
-            match message {
+            match message.map_err(Failure::from) {
                 Ok(Some(WatchMessage {
                     events,
                     snapshot_done,
@@ -131,11 +132,11 @@ async fn follow(daemon: &Daemon, service: &Service, shown: &str, mut screen: Scr
                 }
                 // The manager disconnected or this client fell behind, so open a new watch.
                 Ok(None) => break,
-                Err(status) if retryable(&status) => break,
-                Err(status) => return Err(status.into()),
+                Err(failure) if failure.is_transient() => break,
+                Err(failure) => return Err(failure),
             }
         }
-        tokio::time::sleep(RETRY_PAUSE).await;
+        tokio::time::sleep(retry::PAUSE).await;
     }
 }
 
@@ -146,27 +147,6 @@ async fn open(daemon: &Daemon, id: &str) -> Result<Streaming<WatchMessage>> {
         service_ids: vec![id.to_owned()],
         resume_from: 0,
     };
-    let began = Instant::now();
-    loop {
-        match daemon.control().watch(request.clone()).await {
-            Ok(stream) => return Ok(stream.into_inner()),
-            Err(status) if retryable(&status) && began.elapsed() < RETRY_FOR => {
-                tokio::time::sleep(RETRY_PAUSE).await;
-            }
-            Err(status) => return Err(status.into()),
-        }
-    }
+    let watch = async || Ok(daemon.control().watch(request.clone()).await?.into_inner());
+    retry::across_failover(watch).await
 }
-
-fn retryable(status: &Status) -> bool {
-    matches!(
-        status.code(),
-        Code::Unavailable | Code::OutOfRange | Code::Unknown | Code::Aborted
-    )
-}
-
-// The retry period must exceed the heartbeat timeout, which is how long it takes to detect a lost
-// manager.
-const _: () = assert!(
-    RETRY_FOR.as_secs() > defaults::HEARTBEAT.as_secs() * defaults::HEARTBEATS_MISSED as u64
-);

@@ -5,7 +5,7 @@ use swarm_proto::v1::RollbackServiceRequest;
 use super::progress;
 use crate::daemon::Daemon;
 use crate::failure::Result;
-use crate::output;
+use crate::{output, volume_warnings};
 
 /// Revert changes to a service's configuration
 #[derive(clap::Args, Debug)]
@@ -38,6 +38,7 @@ pub async fn run(flags: Rollback, daemon: &Daemon) -> Result {
         .rollback_service(request)
         .await?
         .into_inner();
+    volume_warnings::print(daemon, vec![service.id.clone()]).await;
     output::line(&flags.service)?;
     if flags.detach {
         return Ok(());

@@ -3,8 +3,8 @@
 use super::{change, common, progress};
 use crate::daemon::Daemon;
 use crate::failure::Result;
-use crate::output;
 use crate::output::list;
+use crate::{output, volume_warnings};
 
 /// Scale one or multiple replicated services
 #[derive(clap::Args, Debug)]
@@ -58,6 +58,8 @@ pub async fn run(flags: Scale, daemon: &Daemon) -> Result {
             Err(failure) => errors.extend(failure.text()),
         }
     }
+    let scaled = waiting.iter().map(|(service, _)| service.id.clone());
+    volume_warnings::print(daemon, scaled.collect()).await;
     if !flags.detach {
         for (service, name) in waiting {
             progress::wait(daemon, &service, name, false).await?;

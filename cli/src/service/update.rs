@@ -7,7 +7,7 @@ pub use super::flags::Update;
 use super::{change, image, progress, rollback, spec};
 use crate::daemon::Daemon;
 use crate::failure::Result;
-use crate::output;
+use crate::{output, volume_warnings};
 
 /// Updates the service and, unless detached, waits until it has converged.
 pub async fn run(mut flags: Update, daemon: &Daemon) -> Result {
@@ -63,6 +63,7 @@ pub async fn run(mut flags: Update, daemon: &Daemon) -> Result {
     if let Some(text) = &warning {
         output::warn(text);
     }
+    volume_warnings::print(daemon, vec![service.id.clone()]).await;
     output::line(&flags.service)?;
     if flags.common.detach {
         return Ok(());

@@ -12,12 +12,11 @@ use swarm_proto::v1::{
 use tonic::Code;
 
 use super::{IMAGE, nothing_in, services_of};
-use crate::compose;
 use crate::daemon::Daemon;
 use crate::failure::{Failure, Result};
-use crate::output;
 use crate::service::flags::Common;
 use crate::service::{self, image, progress};
+use crate::{compose, output, volume_warnings};
 
 /// The flags that select the Compose files, variables and profiles.
 #[derive(clap::Args, Debug)]
@@ -161,6 +160,7 @@ pub async fn run(flags: Deploy, daemon: &Daemon) -> Result {
         .chain(stack.services.into_iter().map(Part::Service));
     let plan = send(daemon, parts.collect()).await?;
     show(&plan, flags.dry_run)?;
+    warn_about_volumes(daemon, &plan, flags.dry_run).await;
     if flags.detach || flags.dry_run {
         return Ok(());
     }
@@ -249,6 +249,14 @@ fn show(plan: &StackPlan, dry_run: bool) -> Result {
     }
 }
 
+/// Prints the warnings about the volumes of the services that an applied plan leaves in the stack.
+async fn warn_about_volumes(daemon: &Daemon, plan: &StackPlan, dry_run: bool) {
+    let services = plan.steps.iter().filter(|step| {
+        !dry_run && step.kind() == ObjectKind::Service && step.action() != StackAction::Remove
+    });
+    volume_warnings::print(daemon, services.map(|step| step.name.clone()).collect()).await;
+}
+
 fn line(step: &StackStep, verb: &str) -> String {
     let detail = match step.detail.as_str() {
         "" => String::new(),
@@ -315,5 +323,7 @@ pub async fn undo(flags: Undo, daemon: &Daemon) -> Result {
         dry_run: flags.dry_run,
     };
     let plan = daemon.control().undo_stack(request).await?.into_inner();
-    show(&plan, flags.dry_run)
+    show(&plan, flags.dry_run)?;
+    warn_about_volumes(daemon, &plan, flags.dry_run).await;
+    Ok(())
 }

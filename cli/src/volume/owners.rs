@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 
 use swarm_docker_api::engine::volume::{VolumeAssignment, VolumeOwners};
 
-use crate::engine::{ApiRequest, Engine};
+use super::all_nodes::with_location;
+use crate::engine::{ApiRequest, Engine, Target};
 use crate::failure::Result;
 use crate::output;
 use crate::output::list::table;
@@ -30,7 +31,7 @@ pub struct Assign {
 
 /// Replaces each volume's owners. An owner is a set of labels that selects which users with the
 /// "deploy" role may mount the volume.
-pub async fn assign(flags: Assign, engine: &Engine) -> Result {
+pub async fn assign(flags: Assign, target: &Target) -> Result {
     let labels = |owner: &String| -> Result<BTreeMap<String, String>> {
         let label = |text: &str| match text.split_once('=') {
             Some((key, value)) if !key.is_empty() => Ok((key.to_owned(), value.to_owned())),
@@ -49,7 +50,10 @@ pub async fn assign(flags: Assign, engine: &Engine) -> Result {
     let body = VolumeAssignment { owners };
     let assign = async |name: &str| {
         let call = ApiRequest::post(&["volumes", name, "owners"]);
-        engine.call_json(call, &body).await
+        match Engine::of(target).call_json(call, &body).await {
+            Err(failure) => Err(with_location(failure, name, target).await),
+            assigned => assigned,
+        }
     };
     crate::container::each(&flags.volumes, assign).await
 }

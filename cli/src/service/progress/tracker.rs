@@ -13,7 +13,7 @@ use swarm_proto::{defaults, task_state};
 
 use crate::output;
 use crate::service::{common, host, version};
-use crate::tasks::{task_error, up_to_date};
+use crate::tasks::{is_wanted, task_error, up_to_date};
 
 /// Maximum number of slots for which individual progress bars are shown.
 const BARS_MAX: u64 = 20;
@@ -88,6 +88,20 @@ impl Progress {
             }
             _ => {}
         }
+    }
+
+    /// Returns the up-to-date tasks that should run or belong to a job's current run, newest first.
+    pub(super) fn current_tasks(&self) -> Vec<&Task> {
+        let Some(service) = &self.service else {
+            return Vec::new();
+        };
+        let is_current = |task: &&Task| match service.current_run() {
+            Some(run) => task.run == run.number,
+            None => is_wanted(task) && up_to_date(task, service),
+        };
+        let mut tasks: Vec<&Task> = self.tasks.values().filter(is_current).collect();
+        tasks.sort_by_key(|task| std::cmp::Reverse(created(task)));
+        tasks
     }
 
     /// Returns how long the service must stay converged before it counts as stable.
@@ -190,7 +204,7 @@ impl Progress {
         let wanted = service.spec.as_ref().map_or(Some(1), common::replicas);
         // The newest live task of each slot (or of each node, for a global service).
         let mut slots: BTreeMap<(u64, &str), &Task> = BTreeMap::new();
-        let live: Vec<_> = self.tasks.values().filter(|task| is_live(task)).collect();
+        let live: Vec<_> = self.tasks.values().filter(|task| is_wanted(task)).collect();
         for &task in &live {
             let slot_key = slot_key(task);
             let newer = slots
@@ -290,7 +304,7 @@ impl Progress {
             let last = tasks.max_by_key(|task| created(task));
             let text = match last {
                 Some(task) if state(task) == TaskState::Complete => "complete".to_owned(),
-                task => self.bar(service, task.filter(|task| is_live(task)), *at),
+                task => self.bar(service, task.filter(|task| is_wanted(task)), *at),
             };
             let name = match at {
                 (0, node) => output::short(node).to_owned(),
@@ -328,7 +342,7 @@ impl Progress {
             _ => self
                 .tasks
                 .values()
-                .filter(|old| slot_key(old) == at && !is_live(old) && up_to_date(old, service))
+                .filter(|old| slot_key(old) == at && !is_wanted(old) && up_to_date(old, service))
                 .max_by_key(|old| created(old))
                 .map(task_error)
                 .unwrap_or_default(),
@@ -366,11 +380,6 @@ fn state(task: &Task) -> TaskState {
     task.status
         .as_ref()
         .map_or(TaskState::New, |status| status.state())
-}
-
-/// Returns whether the task is meant to run and has not terminated.
-fn is_live(task: &Task) -> bool {
-    task.desired_state() <= TaskState::Running && !task_state::is_terminal(state(task))
 }
 
 fn slot_key(task: &Task) -> (u64, &str) {

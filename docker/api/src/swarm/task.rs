@@ -128,12 +128,13 @@ impl TaskStatus {
     }
 }
 
-/// Returns why a task failed or why it is waiting.
+/// Returns why a task failed or why it is waiting, or else a warning about its volumes.
 fn error(status: &v1::TaskStatus) -> &str {
     match &status.reason {
         Some(reason) if status.err.is_empty() && status.state() < TaskState::Running => {
             &reason.message
         }
+        _ if status.err.is_empty() => status.volume_warning().unwrap_or_default(),
         _ => &status.err,
     }
 }

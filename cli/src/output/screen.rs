@@ -6,15 +6,16 @@ use crate::failure::Result;
 use crate::output;
 
 /// The progress display: updates lines in place on a terminal, and appends them otherwise.
-pub(super) struct Screen {
+pub struct Screen {
     /// The terminal width in columns; `None` if the output is not a terminal.
-    pub(super) terminal: Option<usize>,
+    pub terminal: Option<usize>,
     quiet: bool,
     drawn: Vec<(String, String)>,
 }
 
 impl Screen {
-    pub(super) fn new(quiet: bool) -> Self {
+    /// Creates a display; if `quiet` is set, it prints only warnings.
+    pub fn new(quiet: bool) -> Self {
         let width = terminal_size::terminal_size().map(|(width, _)| usize::from(width.0));
         Self {
             terminal: std::io::stdout().is_terminal().then(|| width.unwrap_or(80)),
@@ -23,7 +24,39 @@ impl Screen {
         }
     }
 
-    pub(super) fn draw(&mut self, name: &str, text: &str) -> Result {
+    /// Appends a line that is never redrawn or truncated.
+    pub fn line(&mut self, text: &str) -> Result {
+        if self.quiet {
+            return Ok(());
+        }
+        self.continue_below();
+        output::line(text)
+    }
+
+    /// Writes a line to standard error.
+    pub fn warn(&mut self, text: &str) {
+        self.continue_below();
+        output::warn(text);
+    }
+
+    /// Stops updating the lines drawn so far on a terminal. Other output follows, which may wrap, so
+    /// their distance from the cursor becomes unknown.
+    fn continue_below(&mut self) {
+        if self.terminal.is_some() {
+            self.drawn.clear();
+        }
+    }
+
+    /// Blanks the line called `name`, if it has been drawn.
+    pub fn erase(&mut self, name: &str) -> Result {
+        match self.drawn.iter().any(|(known, _)| known == name) {
+            true => self.draw(name, ""),
+            false => Ok(()),
+        }
+    }
+
+    /// Sets the text of the line called `name`, adding the line if it is new.
+    pub fn draw(&mut self, name: &str, text: &str) -> Result {
         if self.quiet {
             return Ok(());
         }

@@ -1,0 +1,246 @@
+//! Waits for tasks to leave their nodes during a drain or a rebalance, and explains what holds them.
+
+use swarm_proto::names::task_short_name;
+use swarm_proto::task_state::{self, is_terminal};
+use swarm_proto::v1::{ClusterVolume, Node, NodeState, ObjectKind, Task, TaskState, VolumeScope};
+
+use crate::daemon::Daemon;
+use crate::failure::{Failure, Result};
+use crate::tasks::is_wanted;
+use crate::volume::inventory::{self, Inventory};
+
+/// A node that is being drained.
+pub struct Drained<'a> {
+    pub node_id: &'a str,
+    /// The last lines of the error if tasks stay because of their volumes.
+    pub advice: Vec<String>,
+}
+
+/// A task that has not left its node yet, or whose replacement is not running yet.
+struct Departure<'a> {
+    old: &'a Task,
+    new: Option<&'a Task>,
+    /// What the departure waits for.
+    text: String,
+}
+
+impl Departure<'_> {
+    /// Returns the scheduler's error if no node can run the replacement.
+    fn obstacle(&self) -> Option<&str> {
+        let status = self.new?.status.as_ref()?;
+        (status.state() < TaskState::Assigned && !status.err.is_empty()).then_some(&status.err)
+    }
+
+    fn line(&self) -> String {
+        format!("{}: {}", task_short_name(self.old), self.text)
+    }
+
+    /// Returns the names of the volumes that tie the task to `node`, and that are not moving.
+    fn volumes(&self, node: &Node, records: &Inventory) -> Vec<String> {
+        let task = self.old;
+        let names = (task.named_volumes()).filter_map(|mount| task.volume_name_on(mount, node));
+        let is_held = |name: &String| {
+            if !node.volumes_recorded {
+                // Without records, only the scheduler knows whether volumes are the obstacle.
+                return (self.obstacle()).is_some_and(|error| error.contains("its volumes are on"));
+            }
+            records.volumes.iter().any(|volume: &ClusterVolume| {
+                (volume.name(), volume.scope()) == (name.as_str(), VolumeScope::Local)
+                    && volume.is_bound_to(task.service_name(), task.slot)
+                    && records.move_of(volume).is_none()
+            })
+        };
+        names.filter(is_held).collect()
+    }
+}
+
+/// Waits until the tasks for which `leaves` returns true have stopped and their replacements are
+/// running. Prints the progress of each task.
+///
+/// With `drained`, fails once no task can make progress and volumes hold at least one.
+pub async fn wait_until_gone(
+    daemon: &Daemon,
+    leaves: impl Fn(&Task) -> bool,
+    drained: Option<&Drained<'_>>,
+) -> Result {
+    let check = async || {
+        let tasks = daemon.tasks(Default::default()).await?;
+        let nodes = daemon.nodes(Default::default()).await?;
+        let waiting = departures(&tasks, &nodes, &leaves);
+        let id = drained.map(|drained| drained.node_id);
+        let node = nodes.iter().find(|node| Some(node.id.as_str()) == id);
+        if let Some((drained, node)) = drained.zip(node).filter(|_| are_stuck(&waiting)) {
+            let records = match node.volumes_recorded {
+                true => Inventory::fetch(daemon, inventory::on_node(&node.id)).await?,
+                false => Inventory::default(),
+            };
+            if let Some(mut lines) = held_by_volumes(&waiting, node, &records) {
+                lines.extend_from_slice(&drained.advice);
+                return Err(Failure::Lines(lines));
+            }
+        }
+        Ok(waiting.iter().map(Departure::line).collect())
+    };
+    daemon
+        .follow(&[ObjectKind::Task, ObjectKind::Node], false, check)
+        .await
+}
+
+fn departures<'a>(
+    tasks: &'a [Task],
+    nodes: &[Node],
+    leaves: impl Fn(&Task) -> bool,
+) -> Vec<Departure<'a>> {
+    let is_down = |id: &str| {
+        let node = nodes.iter().find(|node| node.id == id);
+        let status = node.and_then(|node| node.status.as_ref());
+        status.is_some_and(|status| status.state() == NodeState::Down)
+    };
+    let departure = |old: &'a Task| {
+        let same_slot = |new: &&Task| {
+            new.id != old.id
+                && old.slot > 0
+                && (&new.service_id, new.slot) == (&old.service_id, old.slot)
+        };
+        let new = tasks.iter().filter(same_slot).find(|new| is_wanted(new));
+        let is_gone = is_terminal(old.state()) || (!is_wanted(old) && is_down(&old.node_id));
+        let text = waits_for(old, is_gone, new)?;
+        Some(Departure { old, new, text })
+    };
+    let leaving = tasks.iter().filter(|task| leaves(task));
+    leaving.filter_map(departure).collect()
+}
+
+fn waits_for(old: &Task, is_gone: bool, new: Option<&Task>) -> Option<String> {
+    let coming = new
+        .and_then(|new| new.status.as_ref())
+        .filter(|status| status.state() < TaskState::Running || !status.healthy);
+    match coming {
+        Some(status) if !status.err.is_empty() && is_wanted(old) => Some(format!(
+            "keeps running because its replacement cannot start: {} (`node drain --force` stops it and keeps its volumes)",
+            status.err
+        )),
+        Some(status) if !status.err.is_empty() => {
+            Some(format!("its replacement cannot start: {}", status.err))
+        }
+        Some(status) if status.state() < TaskState::Assigned => Some(format!(
+            "its replacement is {}",
+            task_state::name(status.state())
+        )),
+        Some(_) => Some("its replacement is starting".to_owned()),
+        None if is_gone => None,
+        None if is_wanted(old) && new.is_none() => {
+            Some("waiting to be moved; if this persists, run `swarm why`".to_owned())
+        }
+        None => Some("stopping".to_owned()),
+    }
+}
+
+/// Whether every departure has an obstacle, or awaits its turn behind a task of its service that
+/// has one.
+fn are_stuck(waiting: &[Departure<'_>]) -> bool {
+    let is_stuck = |one: &Departure<'_>| match one.new {
+        Some(_) => one.obstacle().is_some() && (is_wanted(one.old) || is_terminal(one.old.state())),
+        None => {
+            let mut blocked = waiting.iter().filter(|other| other.obstacle().is_some());
+            is_wanted(one.old) && blocked.any(|other| other.old.service_id == one.old.service_id)
+        }
+    };
+    !waiting.is_empty() && waiting.iter().all(is_stuck)
+}
+
+/// Lists the tasks that cannot leave `node`, or returns `None` if volumes hold none of them.
+fn held_by_volumes(
+    waiting: &[Departure<'_>],
+    node: &Node,
+    records: &Inventory,
+) -> Option<Vec<String>> {
+    let host = node.hostname();
+    let mut lines = vec![format!("some tasks cannot leave {host}:")];
+    let mut is_any_held = false;
+    for one in waiting {
+        let names = one.volumes(node, records);
+        is_any_held |= !names.is_empty();
+        let volumes = match &names[..] {
+            [] => {
+                lines.push(format!("  {}", one.line()));
+                continue;
+            }
+            [name] => format!("volume {name} is"),
+            names => format!("volumes {} are", names.join(", ")),
+        };
+        let outcome = match is_wanted(one.old) {
+            true => "keeps running because",
+            false => "has stopped, and",
+        };
+        lines.push(format!(
+            "  {}: {outcome} its replacement cannot start: {volumes} on {host}",
+            task_short_name(one.old)
+        ));
+    }
+    is_any_held.then_some(lines)
+}
+
+#[cfg(test)]
+mod tests {
+    use swarm_proto::v1::{ContainerSpec, Mount, MountType, TaskSpec};
+
+    use super::*;
+    use crate::tasks::tests::task;
+    use crate::volume::inventory::tests::{inventory, moving, volume};
+
+    /// Builds a running task on h1 that mounts the volume "data".
+    fn on_h1(id: &str, slot: u64) -> Task {
+        let container = ContainerSpec {
+            mounts: vec![Mount {
+                r#type: MountType::Volume.into(),
+                source: "data".to_owned(),
+                ..Mount::default()
+            }],
+            ..ContainerSpec::default()
+        };
+        let spec = TaskSpec {
+            container: Some(container),
+            ..TaskSpec::default()
+        };
+        Task {
+            node_id: "id-h1".to_owned(),
+            spec: Some(spec.into()),
+            ..task(id, slot, 1, TaskState::Running, "")
+        }
+    }
+
+    fn leaving(tasks: &[Task]) -> Vec<Departure<'_>> {
+        departures(tasks, &[], |task| task.node_id == "id-h1")
+    }
+
+    #[test]
+    fn a_drain_is_stuck_only_when_no_task_can_make_progress() {
+        let blocked = task("c", 1, 2, TaskState::Pending, "no suitable node");
+        let mut tasks = vec![on_h1("a", 1), on_h1("b", 2)];
+        assert!(!are_stuck(&leaving(&tasks)));
+        tasks.push(blocked);
+        assert!(are_stuck(&leaving(&tasks)));
+        tasks.push(task("d", 2, 2, TaskState::Preparing, ""));
+        assert!(!are_stuck(&leaving(&tasks)));
+    }
+
+    #[test]
+    fn a_volume_holds_its_task_unless_it_is_moving() {
+        let mut data = volume("data", "h1");
+        data.bindings[0].service_name = "web".to_owned();
+        let mut records = inventory(vec![data.clone()]);
+        let mut node = records.nodes["id-h1"].clone();
+        let error = "its volumes are on h1: no suitable node";
+        let tasks = [on_h1("a", 1), task("b", 1, 2, TaskState::Pending, error)];
+        let expected =
+            "  web.1: keeps running because its replacement cannot start: volume data is on h1";
+        for is_recorded in [false, true] {
+            node.volumes_recorded = is_recorded;
+            let lines = held_by_volumes(&leaving(&tasks), &node, &records).unwrap();
+            assert_eq!(lines[1], expected);
+        }
+        records.moves.push(moving(&data));
+        assert_eq!(held_by_volumes(&leaving(&tasks), &node, &records), None);
+    }
+}

@@ -1,0 +1,324 @@
+//! `swarm volume ls` and `swarm volume inspect` with `--all-nodes` or `--node`.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use swarm_proto::v1::{
+    ClusterVolume, ListVolumesRequest, VolumeBinding, VolumeDetails, VolumeScope,
+};
+use swarm_proto::volume_state::VolumeState;
+use tonic::Code;
+
+use super::inventory::{self, Inventory, refers_to_node, slot_names};
+use super::json;
+use crate::daemon::Daemon;
+use crate::engine::Target;
+use crate::failure::{Failure, Result};
+use crate::filter::ParsedFilters;
+use crate::output::list::{self, Columns, Format, Row};
+use crate::output::{self, human};
+
+const COLUMNS: Columns = &[
+    ("Name", "NAME"),
+    ("Node", "NODE"),
+    ("Scope", "SCOPE"),
+    ("Driver", "DRIVER"),
+    ("Size", "SIZE"),
+    ("State", "STATE"),
+    ("UsedBy", "USED BY"),
+    ("LastUsed", "LAST USED"),
+];
+
+const FILTERS: &[&str] = &[
+    "dangling", "driver", "id", "label", "name", "node", "scope", "service", "state",
+];
+
+/// Timeout for finding a volume on other nodes. The result only adds a hint to an error.
+const HINT_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The flags that select the cluster's records instead of this node's volumes.
+#[derive(clap::Args, Clone, Debug)]
+pub struct Nodes {
+    /// Show the volumes of all nodes (on a manager)
+    #[arg(long, conflicts_with = "node")]
+    all_nodes: bool,
+    /// Show the volumes of this node, by name or ID (on a manager)
+    #[arg(long)]
+    node: Option<String>,
+}
+
+impl Nodes {
+    /// Whether either flag is given.
+    pub fn are_given(&self) -> bool {
+        self.all_nodes || self.node.is_some()
+    }
+}
+
+/// The authoritative or a superseded copy of a volume.
+struct VolumeCopy<'a> {
+    volume: &'a ClusterVolume,
+    node_id: &'a str,
+    hostname: &'a str,
+    size: Option<u64>,
+    state: VolumeState,
+}
+
+impl VolumeCopy<'_> {
+    fn is_on(&self, node: &str) -> bool {
+        refers_to_node(node, self.node_id, self.hostname)
+    }
+
+    /// Returns the slots that return to this copy.
+    fn bindings(&self) -> &[VolumeBinding] {
+        match self.state {
+            VolumeState::Superseded => &[],
+            _ => &self.volume.bindings,
+        }
+    }
+}
+
+/// Returns all copies, sorted by name and node.
+fn copies(inventory: &Inventory) -> Vec<VolumeCopy<'_>> {
+    let mut all = Vec::new();
+    for volume in &inventory.volumes {
+        all.push(VolumeCopy {
+            volume,
+            node_id: &volume.node_id,
+            hostname: &volume.hostname,
+            size: (volume.details.as_ref()).and_then(|details| details.size_bytes),
+            state: inventory.state(volume),
+        });
+        all.extend(volume.superseded.iter().map(|old| VolumeCopy {
+            volume,
+            node_id: &old.node_id,
+            hostname: &old.hostname,
+            size: old.size_bytes,
+            state: VolumeState::Superseded,
+        }));
+    }
+    all.sort_by_key(|copy| (copy.volume.name(), copy.hostname));
+    all
+}
+
+/// Returns the copies on `node`, or all copies if `node` is empty. The node may be a former member.
+fn copies_on<'a>(inventory: &'a Inventory, node: &str) -> Result<Vec<VolumeCopy<'a>>> {
+    let mut found = copies(inventory);
+    if node.is_empty() {
+        return Ok(found);
+    }
+    found.retain(|copy| copy.is_on(node));
+    let mut members = inventory.nodes.values();
+    match found.is_empty() && !members.any(|one| refers_to_node(node, &one.id, one.hostname())) {
+        true => Err(format!("Error response from daemon: node {node} not found").into()),
+        false => Ok(found),
+    }
+}
+
+fn parse_filters(given: &[String]) -> Result<ParsedFilters> {
+    let filters = ParsedFilters::parse(given, FILTERS)?;
+    let check = |key, words: &[&str]| {
+        let choices: Vec<(&str, ())> = words.iter().map(|word| (*word, ())).collect();
+        filters.choices(key, &choices)
+    };
+    check("dangling", &["true", "1", "false", "0"])?;
+    check("scope", &VolumeScope::ALL.map(VolumeScope::word))?;
+    check("state", &VolumeState::ALL.map(VolumeState::word))?;
+    Ok(filters)
+}
+
+/// Whether the copy has all the given labels, and one of the values of every other filter.
+fn matches(copy: &VolumeCopy<'_>, filters: &ParsedFilters) -> bool {
+    let unknown = VolumeDetails::default();
+    let details = copy.volume.details.as_ref().unwrap_or(&unknown);
+    let any = |key, test: &dyn Fn(&str) -> bool| {
+        let values = filters.values(key);
+        values.is_empty() || values.iter().any(|value| test(value))
+    };
+    let has_label = |label: &String| match label.split_once('=') {
+        Some((key, value)) => details.labels.get(key).is_some_and(|has| has == value),
+        None => details.labels.contains_key(label),
+    };
+    let dangles = copy.state == VolumeState::Superseded || !details.in_use;
+    any("dangling", &|value| {
+        matches!(value, "true" | "1") == dangles
+    }) && any("driver", &|driver| details.driver == driver)
+        && any("id", &|prefix| copy.volume.id.starts_with(prefix))
+        && any("name", &|part| details.name.contains(part))
+        && any("node", &|node| copy.is_on(node))
+        && any("scope", &|scope| copy.volume.scope().word() == scope)
+        && any("service", &|service| {
+            (copy.bindings().iter()).any(|binding| binding.service_name == service)
+        })
+        && any("state", &|state| copy.state.word() == state)
+        && filters.values("label").iter().all(has_label)
+}
+
+fn row(copy: &VolumeCopy<'_>, inventory: &Inventory, now: Duration) -> Row {
+    let details = copy.volume.details.clone().unwrap_or_default();
+    let last_used = match (copy.state, &details.last_used_at) {
+        (VolumeState::Superseded, _) => String::new(),
+        (VolumeState::InUse | VolumeState::Moving, _) if details.in_use => "now".to_owned(),
+        (_, Some(at)) => human::ago(Some(at), now),
+        (_, None) => "never".to_owned(),
+    };
+    let slots: Vec<String> = copy
+        .bindings()
+        .iter()
+        .map(VolumeBinding::slot_name)
+        .collect();
+    let state = match copy.state {
+        VolumeState::Superseded => copy.state.word().to_owned(),
+        _ => inventory.state_text(copy.volume),
+    };
+    let size = copy.size.map(human::show_bytes);
+    Row::new([
+        ("ID", copy.volume.id.clone()),
+        ("Name", details.name),
+        ("Node", copy.hostname.to_owned()),
+        ("NodeID", copy.node_id.to_owned()),
+        ("Scope", copy.volume.scope().word().to_owned()),
+        ("Driver", details.driver),
+        ("Size", size.unwrap_or_else(|| "N/A".to_owned())),
+        ("State", state),
+        ("UsedBy", slots.join(",")),
+        ("LastUsed", last_used),
+    ])
+    .displayed_as("UsedBy", slot_names(copy.bindings()))
+    .with_labels(details.labels)
+}
+
+/// Prints a row for each copy of each volume.
+pub async fn ls(nodes: Nodes, filters: &[String], format: &Format, daemon: &Daemon) -> Result {
+    let filters = parse_filters(filters)?;
+    let node = inventory::node_reference(daemon, nodes.node).await?;
+    // Fetch all volumes even for one node: its superseded copies are in the records of other nodes.
+    let inventory = Inventory::fetch(daemon, ListVolumesRequest::default()).await?;
+    let mut copies = copies_on(&inventory, &node)?;
+    copies.retain(|copy| matches(copy, &filters));
+    if format.quiet {
+        return output::lines(copies.iter().map(|copy| copy.volume.name()));
+    }
+    let now = human::now();
+    let rows: Vec<Row> = copies
+        .iter()
+        .map(|copy| row(copy, &inventory, now))
+        .collect();
+    list::show(format, COLUMNS, &rows)
+}
+
+/// Prints the record of each volume that has one of these names or IDs.
+pub async fn inspect(
+    nodes: Nodes,
+    references: &[String],
+    format: Option<&str>,
+    daemon: &Daemon,
+) -> Result {
+    let node = inventory::node_reference(daemon, nodes.node).await?;
+    let (mut found, mut missing) = (Vec::new(), Vec::new());
+    for reference in references {
+        let inventory = match Inventory::fetch(daemon, inventory::named(reference)).await {
+            Err(failure) if failure.has_code(Code::NotFound) => Inventory::default(),
+            inventory => inventory?,
+        };
+        // An empty reference would match every volume.
+        let mut copies = copies(&inventory);
+        copies.retain(|copy| !reference.is_empty() && (node.is_empty() || copy.is_on(&node)));
+        if copies.is_empty() {
+            let place = match node.as_str() {
+                "" => "in the cluster".to_owned(),
+                node => format!("on node {node}"),
+            };
+            missing.push(format!(
+                "Error response from daemon: get {reference}: no such volume {place}"
+            ));
+        }
+        let mut seen = BTreeSet::new();
+        for copy in copies.iter().filter(|copy| seen.insert(&copy.volume.id)) {
+            let mut record = json::volume(copy.volume);
+            record["State"] = inventory.state_text(copy.volume).into();
+            found.push(record);
+        }
+    }
+    list::inspected(format, &found, &missing)
+}
+
+/// If `failure` says that this node has no volume `name`, appends the nodes that have one. Only a
+/// manager knows them.
+pub async fn with_location(failure: Failure, name: &str, target: &Target) -> Failure {
+    if !failure.is_missing() || name.is_empty() {
+        return failure;
+    }
+    let lookup = async {
+        let daemon = Daemon::connect(target).await?;
+        inventory::volumes(&daemon, inventory::named(name)).await
+    };
+    let volumes = tokio::time::timeout(HINT_TIMEOUT, lookup).await;
+    let volumes = volumes.ok().and_then(Result::ok).unwrap_or_default();
+    let hosts: BTreeSet<&str> = (volumes.iter())
+        .filter(|volume| volume.name() == name && !volume.missing)
+        .map(|volume| volume.hostname.as_str())
+        .collect();
+    match failure {
+        Failure::Engine { status, message } if !hosts.is_empty() => Failure::Engine {
+            status,
+            message: format!(
+                "{message} (the cluster has it on {}: see `swarm volume inspect --all-nodes {name}`)",
+                Vec::from_iter(hosts).join(", ")
+            ),
+        },
+        failure => failure,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use swarm_proto::v1::SupersededCopy;
+
+    use super::*;
+    use crate::volume::inventory::tests::{inventory, volume};
+
+    fn listed(node: &str, filters: &[&str]) -> Result<String> {
+        let mut moved = volume("data", "h2");
+        moved.superseded.push(SupersededCopy {
+            node_id: "id-h1".to_owned(),
+            hostname: "h1".to_owned(),
+            size_bytes: Some(2_000_000),
+            ..SupersededCopy::default()
+        });
+        let all = inventory(vec![volume("logs", "h9"), moved]);
+        let filters: Vec<String> = filters.iter().map(|&text| text.to_owned()).collect();
+        let filters = parse_filters(&filters)?;
+        let copies = copies_on(&all, node)?;
+        let copies = copies.iter().filter(|copy| matches(copy, &filters));
+        let rows: Vec<Row> = copies.map(|copy| row(copy, &all, Duration::ZERO)).collect();
+        let format = "{{.Name}} {{.Node}} {{.Size}} {{.State}} [{{.UsedBy}}]";
+        Ok(list::rendered(format, COLUMNS, &rows))
+    }
+
+    const SUPERSEDED: &str = "data h1 2MB superseded []\n";
+    const CURRENT: &str = "data h2 N/A in use [db.1]\n";
+    const REMOVED: &str = "logs h9 N/A node removed [db.1]\n";
+
+    #[test]
+    fn a_superseded_copy_is_a_row_of_its_own_node() {
+        let all = [SUPERSEDED, CURRENT, REMOVED].concat();
+        assert_eq!(listed("", &[]).unwrap(), all);
+        assert_eq!(listed("h1", &[]).unwrap(), SUPERSEDED);
+    }
+
+    #[test]
+    fn the_node_may_be_empty_or_removed_but_not_unknown() {
+        assert_eq!(listed("h3", &[]).unwrap(), "");
+        assert_eq!(listed("h9", &[]).unwrap(), REMOVED);
+        assert!(listed("h8", &[]).is_err());
+    }
+
+    #[test]
+    fn filters_select_copies() {
+        assert_eq!(listed("", &["dangling=true"]).unwrap(), SUPERSEDED);
+        assert_eq!(listed("", &["name=at", "service=db"]).unwrap(), CURRENT);
+        assert_eq!(listed("", &["state=node removed"]).unwrap(), REMOVED);
+        assert_eq!(listed("", &["label=a"]).unwrap(), "");
+        assert!(listed("", &["scope=global"]).is_err());
+    }
+}

@@ -1,0 +1,78 @@
+//! `swarm volume adopt` and `swarm volume forget`, which change the volume that a slot returns to.
+
+use swarm_proto::v1::{AdoptVolumeRequest, ForgetVolumeRequest, VolumeRef};
+
+use super::inventory::{explained, node_reference, slot_names};
+use crate::daemon::Daemon;
+use crate::failure::Result;
+use crate::output;
+
+/// Make tasks use a node's volume instead of another one of the same name; deletes no data
+#[derive(clap::Args, Clone, Debug)]
+#[command(after_help = "Example:\n  swarm volume adopt db_data h3 --from h2")]
+pub struct Adopt {
+    /// Node whose volume is replaced; required if tasks use several other volumes of that name
+    #[arg(long, id = "from_node", value_name = "NODE")]
+    from: Option<String>,
+    /// Volume name or ID
+    #[arg(id = "cluster_volume", value_name = "VOLUME")]
+    volume: String,
+    /// Node whose volume the tasks use from now on
+    node: String,
+}
+
+/// Stop waiting for a volume, so that its tasks may start with an empty one; deletes no data
+#[derive(clap::Args, Clone, Debug)]
+#[command(after_help = "Example:\n  swarm volume forget db_data --node h2")]
+pub struct Forget {
+    /// Node of the volume; required if several nodes have a volume of that name
+    #[arg(long)]
+    node: Option<String>,
+    /// Do not prompt for confirmation
+    #[arg(short, long)]
+    force: bool,
+    /// Volume name or ID
+    #[arg(id = "cluster_volume", value_name = "VOLUME")]
+    volume: String,
+}
+
+/// Binds the slots of the replaced volume to the adopted one.
+pub async fn adopt(flags: Adopt, daemon: &Daemon) -> Result {
+    let request = AdoptVolumeRequest {
+        volume: Some(VolumeRef {
+            r#ref: flags.volume,
+            node: node_reference(daemon, Some(flags.node)).await?,
+        }),
+        from: node_reference(daemon, flags.from).await?,
+    };
+    let adopted = daemon.volume_control().adopt_volume(request).await;
+    let adopted = adopted.map_err(explained)?.into_inner();
+    let (name, host) = (adopted.name(), &adopted.hostname);
+    output::line(&match slot_names(&adopted.bindings).as_str() {
+        "" => format!("Adopted volume {name} on {host}."),
+        slots => format!("Adopted volume {name} on {host} for {slots}."),
+    })
+}
+
+/// Releases the volume's slots, after confirmation.
+pub async fn forget(flags: Forget, daemon: &Daemon) -> Result {
+    let name = &flags.volume;
+    let warning = format!(
+        "WARNING! The tasks that use volume {name} will no longer return to it, and may start with an empty volume."
+    );
+    if !flags.force && !output::confirmed(&warning)? {
+        return Ok(());
+    }
+    let request = ForgetVolumeRequest {
+        volume: Some(VolumeRef {
+            r#ref: name.clone(),
+            node: node_reference(daemon, flags.node).await?,
+        }),
+    };
+    let forgotten = daemon.volume_control().forget_volume(request).await;
+    let released = forgotten.map_err(explained)?.into_inner().released;
+    output::line(&match slot_names(&released).as_str() {
+        "" => format!("Forgot volume {name}, which no task used."),
+        slots => format!("Forgot volume {name}: {slots} may start with an empty volume."),
+    })
+}
