@@ -490,4 +490,16 @@ fn collect_cluster(scrape: &mut Scrape, cluster: &Cluster) {
         set(&addresses, &by("network", network), *all);
         set(&used, &by("network", network), *in_use);
     }
+    let volumes = scrape.gauge("swarm_volumes", "Copies of volumes by scope and state");
+    let bytes = scrape.gauge(
+        "swarm_volume_bytes",
+        "Measured size of volumes by scope and state",
+    );
+    for ([scope, state], [count, size]) in &cluster.volumes {
+        let labels = [by("scope", scope), by("state", &state.replace(' ', "_"))].concat();
+        set(&volumes, &labels, *count);
+        set(&bytes, &labels, *size);
+    }
+    let moves = scrape.gauge("swarm_volume_moves", "Moves of volumes in progress");
+    set(&moves, &Vec::new(), cluster.volume_moves);
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use prost_types::Timestamp;
 use swarm_manager::clock::since_epoch;
 use swarm_proto::names::task_short_name;
-use swarm_proto::v1::Task;
+use swarm_proto::v1::{ClusterVolume, Task};
 use swarm_store::State;
 
 /// Formats a duration with one unit: "12 s", "4 min", "3 h", "2 days".
@@ -65,6 +65,18 @@ pub(crate) fn task(state: &State, task: &Task) -> String {
         Some(service) if task.slot == 0 => format!("{service}{}", host(state, &task.node_id)),
         _ => name,
     }
+}
+
+/// Says where the data is if the volume was created empty beside others of its name.
+pub(crate) fn empty_copy(volume: &ClusterVolume) -> Option<String> {
+    (!volume.created_beside.is_empty()).then(|| {
+        format!(
+            "a further, empty copy of {} on {}; the data is on {}",
+            volume.name(),
+            volume.hostname,
+            volume.created_beside.join(", ")
+        )
+    })
 }
 
 /// Returns an image reference without its digest.

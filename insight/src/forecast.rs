@@ -4,13 +4,13 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use swarm_manager::dry_run::{DryRun, healthy_agent};
-use swarm_manager::orchestrator::view::{availability, is_lost, is_wanted};
+use swarm_manager::orchestrator::view::{is_lost, is_wanted};
 use swarm_proto::level::LEVEL;
 use swarm_proto::v1::service_mode::Mode;
 use swarm_proto::v1::{
-    ForecastResponse, Node, NodeAvailability, NodeDescription, NodeObservation, NodeSpec,
-    NodeState, NodeStatus, Object, ReplicatedMode, Resources, Service, ServiceForecast,
-    ServiceMode, StoreAction, Task, TaskForecast, TaskState, store_action,
+    ForecastResponse, Node, NodeDescription, NodeObservation, NodeSpec, NodeState, NodeStatus,
+    Object, ReplicatedMode, Resources, Service, ServiceForecast, ServiceMode, StoreAction, Task,
+    TaskForecast, TaskState, store_action,
 };
 use swarm_store::State;
 
@@ -303,9 +303,8 @@ pub fn survives_any_node(state: &State, now: Duration) -> Result<(), String> {
         ));
     }
     let holds = |node: &&&std::sync::Arc<Node>| {
-        let drained = availability(node) == NodeAvailability::Drain;
         let mut tasks = state.tasks_on_node(&node.id);
-        !drained && tasks.any(|task: &std::sync::Arc<Task>| is_wanted(task))
+        tasks.any(|task: &std::sync::Arc<Task>| is_wanted(task))
     };
     let mut reasons = Vec::new();
     for node in ready.iter().filter(holds) {

@@ -8,6 +8,7 @@
 pub mod entry;
 mod file;
 pub mod past;
+mod volumes;
 
 use std::collections::BTreeMap;
 use std::io;

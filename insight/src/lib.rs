@@ -11,6 +11,8 @@ pub mod metrics;
 mod paths;
 pub mod report;
 mod service;
+#[cfg(test)]
+mod testing;
 pub mod why;
 
 use std::sync::Arc;

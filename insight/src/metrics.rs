@@ -4,10 +4,11 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use swarm_proto::task_state;
-use swarm_proto::v1::{NodeState, ObjectKind};
+use swarm_proto::v1::{NodeState, ObjectKind, VolumeScope};
+use swarm_proto::volume_state::VolumeState;
 use swarm_store::State;
 
-use crate::why::{View, service_health};
+use crate::why::{View, service_health, volume_state};
 
 /// Cluster-wide counts, which are the same on every manager.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -24,6 +25,10 @@ pub struct Cluster {
     pub services: BTreeMap<String, [u64; 2]>,
     /// Used and total address counts, by network name.
     pub networks: BTreeMap<String, [u64; 2]>,
+    /// Number of copies of volumes and their measured size in bytes, by scope and state.
+    pub volumes: BTreeMap<[&'static str; 2], [u64; 2]>,
+    /// Number of active moves of volumes.
+    pub volume_moves: u64,
 }
 
 /// Computes the counts from `state`.
@@ -77,5 +82,50 @@ pub fn cluster(state: &State, now: Duration) -> Cluster {
             .networks
             .insert(network.name().to_owned(), [number(used), number(all)]);
     }
+    counted.volumes = volumes(state);
+    counted.volume_moves = state.volume_moves().filter(|one| one.is_active()).count() as u64;
     counted
+}
+
+fn volumes(state: &State) -> BTreeMap<[&'static str; 2], [u64; 2]> {
+    // Start every series at zero, so that it does not vanish with its last volume.
+    let mut totals = BTreeMap::new();
+    for scope in VolumeScope::ALL {
+        totals.extend(VolumeState::ALL.map(|state| ([scope.word(), state.word()], [0_u64; 2])));
+    }
+    for volume in state.volumes_after("") {
+        let size = (volume.details.as_ref()).and_then(|details| details.size_bytes);
+        let superseded = volume.superseded.iter();
+        let superseded = superseded.map(|copy| (VolumeState::Superseded, copy.size_bytes));
+        for (state, size) in superseded.chain([(volume_state(state, volume), size)]) {
+            let [count, bytes] = totals
+                .entry([volume.scope().word(), state.word()])
+                .or_default();
+            *count += 1;
+            *bytes = bytes.saturating_add(size.unwrap_or(0));
+        }
+    }
+    totals
+}
+
+#[cfg(test)]
+mod tests {
+    use swarm_proto::v1::SupersededCopy;
+
+    use super::*;
+    use crate::testing::{NOW, state_with, volume};
+
+    #[test]
+    fn every_copy_of_a_volume_is_counted_with_its_size() {
+        let mut data = volume("h1");
+        data.details.get_or_insert_default().size_bytes = Some(7);
+        data.superseded.push(SupersededCopy {
+            size_bytes: Some(5),
+            ..SupersededCopy::default()
+        });
+        let volumes = cluster(&state_with([data]), NOW).volumes;
+        assert_eq!(volumes[&["local", "unused"]], [1, 7]);
+        assert_eq!(volumes[&["local", "superseded"]], [1, 5]);
+        assert_eq!(volumes[&["shared", "missing"]], [0, 0]);
+    }
 }

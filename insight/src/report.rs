@@ -239,6 +239,9 @@ fn services(view: &View<'_>, found: &mut Findings) -> usize {
             );
             found.add(severity, subject.clone(), text, &why);
         }
+        for copy in why::empty_copies(view.state, service) {
+            found.add(Severity::Warning, subject.clone(), copy.text, copy.advice);
+        }
         for closed in why::closed_ports(view, service) {
             found.add(
                 Severity::Warning,
@@ -279,7 +282,14 @@ fn nodes(view: &View<'_>, facts: &Facts, found: &mut Findings) {
             NodeAvailability::Pause => "paused: no new tasks are scheduled on this node",
             NodeAvailability::Drain => "drained: no tasks are scheduled on this node",
         };
-        if !availability.is_empty() {
+        if let Some(draining) = why::draining(view, node) {
+            let severity = match draining.advice {
+                Some(_) => Severity::Warning,
+                None => Severity::Note,
+            };
+            let advice = draining.advice.unwrap_or_default();
+            found.add(severity, subject.clone(), draining.text, advice);
+        } else if !availability.is_empty() {
             let advice = format!(
                 "run `swarm node update --availability active {name}` when maintenance is finished"
             );

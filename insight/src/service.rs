@@ -201,8 +201,14 @@ async fn compute<T: Send + 'static>(
     done.map_err(|error| Status::internal(format!("cannot compute the response: {error}")))
 }
 
-/// Suggests the stack services that `reference` may mean: "shop_web" for "web" or "shop".
+/// Suggests the stack services that `reference` may mean ("shop_web" for "web" or "shop"), or how to
+/// choose among several volumes of that name.
 fn suggestion(state: &State, reference: &str) -> String {
+    if state.volumes_named(reference).nth(1).is_some() {
+        return format!(
+            "; `swarm volume inspect --all-nodes {reference}` shows the ID of each volume"
+        );
+    }
     let (stack, service) = (format!("{reference}_"), format!("_{reference}"));
     let mut names: Vec<String> = state
         .services()
@@ -335,7 +341,7 @@ impl<P: ClusterAccess> Insight for InsightService<P> {
                     Status::not_found(format!("{error}{hint}"))
                 })?;
             let refused = || {
-                let kinds = "only services, tasks, nodes and networks are supported";
+                let kinds = "only services, tasks, nodes, networks and volumes are supported";
                 Status::invalid_argument(format!("cannot explain a {}: {kinds}", kind.word()))
             };
             why::explain(&View::new(&state, now), kind, &id).ok_or_else(refused)

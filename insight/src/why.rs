@@ -9,6 +9,7 @@ mod node;
 mod service;
 mod slot;
 mod spec;
+mod volume;
 
 use std::cell::OnceCell;
 use std::time::Duration;
@@ -19,21 +20,23 @@ use swarm_store::{ResolveError, State};
 
 pub(crate) use self::advice::of as advice_for;
 pub(crate) use self::network::overlap;
-pub(crate) use self::node::why_down;
+pub(crate) use self::node::{draining, why_down};
 pub use self::service::{Replica, ServiceHealth, service_health};
 pub(crate) use self::service::{closed_ports, stopped};
 pub use self::slot::ReplicaState;
 pub(crate) use self::slot::ending;
+pub(crate) use self::volume::{empty_copies, state_of as volume_state};
 
 /// Machine-readable reason code for a cluster whose managers cannot commit changes.
 pub const QUORUM_LOST: &str = "quorum-lost";
 
 /// Object kinds that can be explained, in the order in which a name without a kind is looked up.
-const KINDS: [ObjectKind; 4] = [
+const KINDS: [ObjectKind; 5] = [
     ObjectKind::Service,
     ObjectKind::Task,
     ObjectKind::Node,
     ObjectKind::Network,
+    ObjectKind::ClusterVolume,
 ];
 
 /// The cluster's state at one point in time.
@@ -82,7 +85,7 @@ pub struct Explained {
     pub log_source: Option<LogSource>,
 }
 
-/// Resolves a name or ID. Without a kind, tries services, tasks, nodes and networks in that order.
+/// Resolves a name or ID. Without a kind, tries services, tasks, nodes, networks and then volumes.
 ///
 /// # Errors
 /// Fails if no object matches, or if several do.
@@ -118,6 +121,7 @@ pub fn explain(view: &View<'_>, kind: ObjectKind, id: &str) -> Option<Explained>
         ObjectKind::Task => slot::explain(view, view.state.task(id)?),
         ObjectKind::Node => node::explain(view, view.state.node(id)?),
         ObjectKind::Network => network::explain(view, view.state.network(id)?),
+        ObjectKind::ClusterVolume => volume::explain(view, view.state.volume(id)?),
         _ => return None,
     };
     explained.explanation.set_kind(kind);

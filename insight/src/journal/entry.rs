@@ -13,6 +13,7 @@ use swarm_proto::v1::{
 };
 use swarm_store::{AnyObject, Change, Event, State};
 
+use super::volumes;
 use crate::display;
 use crate::why::ending;
 
@@ -33,6 +34,16 @@ fn entry(event: &Event, change: &Change, now: Duration) -> Option<JournalEntry> 
     }
     let (before, after) = (event.before(), event.after());
     let (action, detail) = match (event, &before, &after) {
+        (Event::ClusterVolume { old, new }, ..) => {
+            let by_user = change.author.is_some();
+            let (action, detail) =
+                volumes::of_volume(state, old.as_deref(), new.as_deref(), by_user)?;
+            (action.to_owned(), detail)
+        }
+        (Event::VolumeMove { old, new }, ..) => {
+            let (action, detail) = volumes::of_move(state, old.as_deref(), new.as_deref())?;
+            (action.to_owned(), detail)
+        }
         (_, None, _) => ("create".to_owned(), made(event, state)),
         (_, _, None) => ("remove".to_owned(), String::new()),
         (
@@ -83,6 +94,10 @@ fn entry(event: &Event, change: &Change, now: Duration) -> Option<JournalEntry> 
         if !task.node_id.is_empty() {
             display::host(state, &task.node_id).clone_into(&mut happening.node);
         }
+    }
+    if let AnyObject::ClusterVolume(volume) = subject {
+        happening.node_id.clone_from(&volume.node_id);
+        happening.node.clone_from(&volume.hostname);
     }
     let mut before = before.as_ref().map(shown);
     // Save space by omitting a task's spec, which never changes, from every journal entry except
@@ -170,7 +185,7 @@ fn of_task(state: &State, old: &Task, new: &Task) -> Option<(String, String)> {
             _ if old.node_id.is_empty() && !new.node_id.is_empty() => {
                 format!("on {}", display::host(state, &new.node_id))
             }
-            _ => String::new(),
+            _ => new_volume_warning(old, new).unwrap_or_default(),
         };
         return Some((word, detail));
     }
@@ -183,6 +198,9 @@ fn of_task(state: &State, old: &Task, new: &Task) -> Option<(String, String)> {
     if err(old) != err(new) {
         return Some(("update".to_owned(), err(new)));
     }
+    if let Some(warning) = new_volume_warning(old, new) {
+        return Some(("update".to_owned(), warning));
+    }
     if health(old) != health(new) {
         let word = if health(new) { "healthy" } else { "unhealthy" };
         return Some((word.to_owned(), String::new()));
@@ -194,6 +212,12 @@ fn of_task(state: &State, old: &Task, new: &Task) -> Option<(String, String)> {
     // by a change of the actual state, which gets its own entry.
     let ends = is_wanted(old) && !is_wanted(new) && !task_state::is_terminal(new.state());
     ends.then(|| ("stopping".to_owned(), String::new()))
+}
+
+/// Returns the warning about a volume that the task's status has gained.
+fn new_volume_warning(old: &Task, new: &Task) -> Option<String> {
+    let [old, new] = [old, new].map(|task| task.status.as_ref()?.volume_warning());
+    new.filter(|_| old != new).map(str::to_owned)
 }
 
 fn of_node(old: &Node, new: &Node) -> (String, String) {
@@ -371,7 +395,8 @@ pub(crate) fn is_about(event: &Happening, refs: &[String]) -> bool {
     refs.len() == 0
         || refs.any(|wanted| {
             event.id.starts_with(wanted.as_str())
-                || event.name == *wanted
+                // A move is named after all its volumes.
+                || event.name.split(", ").any(|name| name == wanted)
                 || event.node == *wanted
                 || event.service_id == *wanted
                 || event.node_id == *wanted

@@ -1,15 +1,31 @@
 //! Maps each reason code, such as "no-suitable-node", to advice for the CLI and the dashboard.
 
+use swarm_proto::volume_state::WAITS_FOR_VOLUME;
+
 /// Returns advice for the reason `code`, or an empty string if the user can only wait. `service` is
 /// the service's name and `text` is the reason's message.
 pub(crate) fn of(code: &str, service: &str, text: &str) -> String {
     let has = |word: &str| text.contains(word);
     match code {
-        "no-suitable-node" if has("its volumes are on") && has("drained") => {
-            "run `swarm node drain --force` to stop the task until the node is active again; its volumes are kept".to_owned()
+        // The message lists the exact commands, of which the advice names the one that keeps data.
+        "no-suitable-node" if has("is being moved") => String::new(),
+        "no-suitable-node" if has("no longer in the cluster") => {
+            "join that host again to get the data back; otherwise restore or forget the volume, as shown above".to_owned()
+        }
+        "no-suitable-node" if has(" is missing on ") => {
+            "check that node's data disk; if the data is lost, restore or forget the volume, as shown above".to_owned()
+        }
+        "no-suitable-node" if has("its volumes are on different nodes") => {
+            "move the volumes to one node, as shown above".to_owned()
+        }
+        "no-suitable-node" if has("its volumes are on") && has("is drained") => {
+            "move the task with its volumes (`swarm node drain --move-volumes NODE`), or make the node active again. `swarm node drain --force` stops the task until then; its volumes are kept".to_owned()
+        }
+        "no-suitable-node" if has("its volumes are on") && has("is down") => {
+            "restart that node; giving up its volumes, as shown above, starts the task without its data".to_owned()
         }
         "no-suitable-node" if has("its volumes are on") => {
-            "restart that node, or remove it as shown above, which discards the task's volumes".to_owned()
+            "remove the obstacle on that node, or move the volumes to another one with `swarm volume move`".to_owned()
         }
         // Match port conflicts before constraints: a constraint may deliberately pin the service to
         // the node on which its port is in use, and then the port is what needs fixing.
@@ -27,6 +43,9 @@ pub(crate) fn of(code: &str, service: &str, text: &str) -> String {
         }
         "no-suitable-node" if has("down") => {
             "start the nodes that are down, or join new ones: `swarm join-token worker`".to_owned()
+        }
+        WAITS_FOR_VOLUME => {
+            "check that the node can reach the volume's file server or plugin; the task starts once the mount succeeds".to_owned()
         }
         "image-not-found" => format!(
             "check the image name and tag, then run `swarm service update --image IMAGE {service}`"
@@ -56,7 +75,7 @@ pub(crate) fn of(code: &str, service: &str, text: &str) -> String {
             "check the command, or use the image's default: `swarm service update --args … {service}`"
         ),
         "node-down" => {
-            "start swarmd on that node (`systemctl start swarmd`; with autolock also `swarm unlock`), restore its connection to the managers, or remove the node: `swarm node rm --force NODE`".to_owned()
+            "start swarmd on that node (`systemctl start swarmd`; with autolock also `swarm unlock`), restore its connection to the managers, or remove the node and give up its volumes: `swarm node rm --force NODE`".to_owned()
         }
         "port-taken" => "stop the program that uses the port, or publish another port".to_owned(),
         super::QUORUM_LOST => {

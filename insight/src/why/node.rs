@@ -3,14 +3,16 @@
 use std::sync::Arc;
 
 use swarm_manager::orchestrator::view::{availability, is_lost};
+use swarm_manager::scheduler::volume_affinity::{Affinity, affinity};
+use swarm_proto::names::is_attachment;
 use swarm_proto::size;
-use swarm_proto::v1::{Node, NodeAvailability, NodeState};
+use swarm_proto::v1::{Node, NodeAvailability, NodeState, TaskState, VolumeScope};
 
 use super::service::is_running;
 use super::{Explained, View, advice_for, bad, good};
 use crate::display::{self, count, for_duration};
 
-/// Maximum number of task names per line.
+/// Maximum number of task or volume names per line.
 const TASKS_SHOWN: usize = 8;
 
 /// Returns a readable reason why a node is down.
@@ -20,6 +22,40 @@ pub(crate) fn why_down(node: &Node) -> &'static str {
         "left" => "the node has left the swarm",
         _ => "no heartbeat: the host or its swarmd is stopped, or it cannot reach the managers",
     }
+}
+
+/// The tasks that a drained node still runs.
+pub(crate) struct Draining {
+    /// Such as "draining, but still runs db.1".
+    pub text: String,
+    /// How to move the tasks that volumes tie to the node; `None` if there are none.
+    pub advice: Option<String>,
+}
+
+/// Describes the tasks on a drained node. Returns `None` if the node is not drained or runs none.
+pub(crate) fn draining(view: &View<'_>, node: &Node) -> Option<Draining> {
+    if availability(node) != NodeAvailability::Drain {
+        return None;
+    }
+    let tasks: Vec<_> = (view.state.tasks_on_node(&node.id))
+        .filter(|task| task.state() == TaskState::Running && !is_attachment(task))
+        .collect();
+    let names: Vec<String> = (tasks.iter())
+        .map(|task| display::task(view.state, task))
+        .collect();
+    let mut staying = tasks
+        .iter()
+        .filter(|task| is_running(task) && task.slot != 0);
+    let is_held = staying.any(|task| matches!(affinity(view.state, task), Affinity::Node(_)));
+    (!names.is_empty()).then(|| Draining {
+        text: format!("draining, but still runs {}", display::short_list(&names, TASKS_SHOWN)),
+        advice: is_held.then(|| {
+            format!(
+                "run `swarm node drain --move-volumes {}` to move the remaining tasks with their volumes",
+                node.hostname()
+            )
+        }),
+    })
 }
 
 /// Explains a node.
@@ -57,10 +93,16 @@ pub(super) fn explain(view: &View<'_>, node: &Arc<Node>) -> Explained {
                 format!("{name} is paused: it keeps its {tasks}, and gets no new ones"),
                 "paused".to_owned(),
             ),
-            NodeAvailability::Drain => (
-                format!("{name} is drained: its tasks move to other nodes"),
-                "drained".to_owned(),
-            ),
+            NodeAvailability::Drain => {
+                let text = match draining(view, node) {
+                    Some(Draining { text, advice }) => {
+                        explanation.advice.extend(advice);
+                        text
+                    }
+                    None => "drained: it runs no tasks".to_owned(),
+                };
+                (format!("{name} is {text}"), "drained".to_owned())
+            }
         };
     } else {
         explanation.summary = format!("{name} has never connected");
@@ -74,7 +116,7 @@ pub(super) fn explain(view: &View<'_>, node: &Arc<Node>) -> Explained {
     if desired != NodeAvailability::Active {
         let text = match desired {
             NodeAvailability::Pause => "pause: no new tasks",
-            _ => "drain: no tasks",
+            _ => "drain: no new tasks, and running ones leave if they can",
         };
         explanation
             .parts
@@ -119,6 +161,15 @@ pub(super) fn explain(view: &View<'_>, node: &Arc<Node>) -> Explained {
         explanation
             .parts
             .push(good("tasks", display::short_list(&tasks, TASKS_SHOWN)));
+    }
+    let volumes = view.state.volumes_on_node(&node.id);
+    let used = volumes
+        .filter(|volume| volume.scope() == VolumeScope::Local && !volume.bindings.is_empty());
+    let mut volumes: Vec<String> = used.map(|volume| volume.name().to_owned()).collect();
+    if !volumes.is_empty() {
+        volumes.sort();
+        let text = display::short_list(&volumes, TASKS_SHOWN);
+        explanation.parts.push(good("volumes", text));
     }
     explanation.well = explanation.code.is_empty();
     explanation.name = name;

@@ -9,8 +9,10 @@ use swarm_proto::v1::service_mode::Mode;
 use swarm_proto::v1::{
     ExplanationPart, PublishMode, RunState, Service, Task, TaskState, UpdateState,
 };
+use swarm_proto::volume_record::EMPTY_COPY;
 
 use super::slot::{ReplicaState, by_age, details, ending, next_task, nodes, replica_state};
+use super::volume::empty_copies;
 use super::{Explained, LogSource, View, advice_for, bad, good, spec};
 use crate::display::{self, count};
 
@@ -245,6 +247,13 @@ pub(super) fn explain(view: &View<'_>, service: &Arc<Service>) -> Explained {
             .push(bad("ports", "not open on every node", closed.clone()));
         explanation.advice.push(advice_for("port-taken", &name, ""));
     }
+    let empty = empty_copies(view.state, service);
+    for copy in &empty {
+        explanation
+            .parts
+            .push(bad("volume", &copy.text, Vec::new()));
+        explanation.advice.push(copy.advice.clone());
+    }
     let worst = health.worst();
     let held = stopped(view, service).filter(|stopped| !stopped.rolled_back);
     if held.is_some() {
@@ -269,6 +278,7 @@ pub(super) fn explain(view: &View<'_>, service: &Arc<Service>) -> Explained {
             )
         }
         (None, None) if fits_nowhere => format!("{name} has no task: no node is eligible"),
+        (None, None) if !empty.is_empty() => format!("{name} {}", empty[0].text),
         (None, None) if health.wanted == 0 => format!("{name} has 0 desired tasks"),
         (None, None) if !closed.is_empty() => format!("all tasks are running, but {}", closed[0]),
         (None, None) if held.is_some() => {
@@ -277,11 +287,15 @@ pub(super) fn explain(view: &View<'_>, service: &Arc<Service>) -> Explained {
         }
         (None, None) => format!("healthy: {} as desired", count(health.wanted, "task")),
     };
-    explanation.well =
-        service.reason.is_none() && worst.is_none() && closed.is_empty() && held.is_none();
+    explanation.well = service.reason.is_none()
+        && worst.is_none()
+        && closed.is_empty()
+        && held.is_none()
+        && empty.is_empty();
     explanation.code = match (&service.reason, worst) {
         (Some(reason), _) => reason.code.clone(),
         (None, Some(replica)) => replica.state.code.clone(),
+        (None, None) if !empty.is_empty() => EMPTY_COPY.to_owned(),
         (None, None) if !closed.is_empty() => "port-taken".to_owned(),
         (None, None) if held.is_some() => "update-stopped".to_owned(),
         (None, None) => String::new(),

@@ -8,8 +8,10 @@ use swarm_manager::orchestrator::node_down::kept_until;
 use swarm_manager::orchestrator::view::{
     created_at, ended_by_itself, has_ended, is_good, is_lost, is_wanted, updated_at,
 };
+use swarm_manager::scheduler::volume_affinity::{Affinity, affinity};
 use swarm_proto::defaults::{RESTART_DELAYED, WAITS_FOR_SERVICE};
 use swarm_proto::v1::{RestartCondition, RestartPolicy, Service, Task, TaskState, TaskStatus};
+use swarm_proto::volume_state::WAITS_FOR_VOLUME;
 
 use super::{Explained, LogSource, View, advice_for, bad, good, spec};
 use crate::display::{self, count, for_duration, format_duration};
@@ -210,6 +212,10 @@ fn starting(view: &View<'_>, task: &Task, host: &str, failed: &[&Arc<Task>]) -> 
         let text = format!("is ready on {host}, waiting for the previous task to stop");
         return ReplicaState::problem("replacing", "waiting for the previous task", text);
     }
+    if let Some(reason) = (status.reason.as_ref()).filter(|it| it.code == WAITS_FOR_VOLUME) {
+        let text = format!("cannot start on {host} yet: {}", reason.message);
+        return ReplicaState::problem(WAITS_FOR_VOLUME, &reason.message, text);
+    }
     let doing = match status.message.as_str() {
         "" => "is being prepared",
         message => message,
@@ -338,7 +344,11 @@ pub(crate) fn details(
     }
     let task = current(tasks);
     if let Some(task) = task.filter(|_| replica_state.code == "no-suitable-node") {
-        return (nodes(view, task), None);
+        // If the task's volumes leave it no choice of nodes, its message says all there is to say.
+        return match affinity(view.state, task) {
+            Affinity::Node(_) | Affinity::Waits(_) => Default::default(),
+            Affinity::Free | Affinity::Shared(_) => (nodes(view, task), None),
+        };
     }
     let mut lines = Vec::new();
     let results = task.and_then(|task| Some(&task.status.as_ref()?.health_results));
@@ -469,15 +479,21 @@ pub(super) fn explain(view: &View<'_>, task: &Arc<Task>) -> Explained {
         };
         let others = view.scheduler().obstacles(&probe).into_iter();
         let others = others.filter(|(node, _)| node.id != task.node_id);
+        let otherwise = match affinity(view.state, &probe) {
+            Affinity::Node(_) | Affinity::Waits(_) => "does not have the task's volumes",
+            Affinity::Free | Affinity::Shared(_) => "also eligible",
+        };
         placed.lines = others
             .take(NODES_SHOWN)
             .map(|(node, reason)| {
-                let reason = reason.unwrap_or_else(|| "also eligible".to_owned());
+                let reason = reason.unwrap_or_else(|| otherwise.to_owned());
                 format!("{}: {reason}", node.hostname())
             })
             .collect();
         parts.push(placed);
     }
+    let warning = task.status.as_ref().and_then(TaskStatus::volume_warning);
+    parts.extend(warning.map(|text| bad("volume", text, Vec::new())));
     let (lines, log_source) = details(view, &tasks, &current_state);
     parts.push(match current_state.healthy {
         true => good("state", current_state.text.clone()),
