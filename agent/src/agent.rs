@@ -16,6 +16,7 @@ use swarm_engine::attachments::Attachments;
 use swarm_engine::tasks::expanded::expand;
 use swarm_engine::tasks::view::TaskView;
 use swarm_engine::tasks::volumes::{TaskVolumes, unmounted};
+use swarm_identity::Identity;
 use swarm_network::{Dataplane, NetworkError};
 use swarm_proto::names::task_short_name;
 use swarm_proto::v1::{Holdings, Network, NodeDescription, Task, TaskStatus};
@@ -45,6 +46,7 @@ use crate::tasks::lookup::find;
 use crate::tasks::spec::{ingress_sandbox_spec, sandbox_spec};
 use crate::tasks::status_cache::StatusCache;
 use crate::tasks::supervisor::{Adopted, Runner, adopt, data_path_port};
+use crate::volumes::mover::{MoveConfig, follow_assignments};
 
 /// Capacity of the worker's request queue: enough for an assignment set and a leave request.
 const REQUESTS: usize = 4;
@@ -67,6 +69,9 @@ pub struct AgentConfig {
     pub runtime: Arc<dyn Runtime>,
     /// Named volumes.
     pub volumes: Arc<dyn TaskVolumes>,
+    /// The identity with which the node connects to other nodes, and how it moves volumes. Without
+    /// it, the node does not follow its volume assignments.
+    pub moves: Option<(Arc<Identity>, MoveConfig)>,
     /// Network data plane.
     pub dataplane: Arc<dyn Dataplane>,
     /// Attachments of standalone containers to cluster networks.
@@ -251,6 +256,8 @@ impl Agent {
             collect.clone(),
             cancel.clone(),
         );
+        let addr = config.data_path_addr;
+        let mover = follow_assignments(deps.clone(), config.moves, addr, cancel.clone());
         let programmer = tables::run(
             config.dataplane.clone(),
             goal_watch.clone(),
@@ -272,6 +279,7 @@ impl Agent {
             leave: session_leave.clone(),
         };
         let span = tracing::info_span!("agent", node = %config.node_id);
+        let mover = mover.instrument(span.clone());
         let worker = worker.run(inbox, adopted).instrument(span.clone());
         let programmer = programmer.instrument(span.clone());
         let collector = collector.instrument(span.clone());
@@ -292,6 +300,7 @@ impl Agent {
             session_loop: Some(tokio::spawn(session_loop.run().instrument(span))),
             loops: vec![
                 ("worker", tokio::spawn(worker)),
+                ("volume mover", tokio::spawn(mover)),
                 ("programmer", tokio::spawn(programmer)),
                 ("image collector", tokio::spawn(collector)),
                 ("attachments", tokio::spawn(releaser)),

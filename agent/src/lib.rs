@@ -19,6 +19,7 @@ pub mod session;
 pub mod simulated;
 pub mod tasks;
 mod timing;
+pub mod volumes;
 
 pub use agent::{Agent, AgentConfig};
 pub use error::AgentError;

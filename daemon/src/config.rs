@@ -71,6 +71,8 @@ pub struct File {
     pub dashboard_key: Option<PathBuf>,
     /// Extra names and addresses for the server certificate of both Docker API listeners.
     pub docker_names: Vec<String>,
+    /// TCP port on which this node receives moved volumes; default 0, for any free port.
+    pub volume_port: u16,
     /// Labels of this node, for constraints `engine.labels.x`.
     pub engine_labels: std::collections::HashMap<String, String>,
     /// Resources that tasks reserve exclusively: "gpu=UUID" for a named one, "ssd=3" for a count.

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use swarm_agent::relay::Relay;
+use swarm_agent::volumes::MoveConfig;
 use swarm_disk::{Disk, Threads};
 use swarm_engine::Containers;
 use swarm_engine::attachments::Attachments;
@@ -50,6 +51,8 @@ pub struct Environment {
     pub runtime: Arc<dyn Runtime>,
     /// Named volumes.
     pub volumes: Arc<dyn TaskVolumes>,
+    /// How volumes move to and from other nodes.
+    pub moves: MoveConfig,
     /// The network data plane.
     pub dataplane: Arc<dyn Dataplane>,
     /// Attachments of standalone containers to cluster networks.

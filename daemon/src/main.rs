@@ -15,6 +15,7 @@ use anyhow::{Context as _, Result};
 use clap::Parser as _;
 use futures::stream::select;
 use swarm_agent::relay::Relay;
+use swarm_agent::volumes::MoveConfig;
 use swarm_daemon::config::{Args, File, generic_resources};
 use swarm_daemon::docker_tls::DockerTls;
 use swarm_daemon::down::take_down;
@@ -347,6 +348,10 @@ impl Components {
             threads: Threads::Dedicated,
             tune: Arc::new(|_| ()),
             journal_max: swarm_insight::journal::BYTES_MAX,
+            moves: MoveConfig {
+                port: file.volume_port,
+                ..MoveConfig::default()
+            },
             runtime,
             volumes: Arc::new(containers.clone()),
             containers: Some(containers.clone()),

@@ -18,6 +18,7 @@ use swarm_agent::assignments::store::LocalError;
 use swarm_agent::description::{DescriptionConfig, HostDescription};
 use swarm_agent::relay::Relay;
 use swarm_agent::session::SessionState;
+use swarm_agent::volumes::MoveConfig;
 use swarm_disk::{Disk, Threads};
 use swarm_engine::attachments::Attachments;
 use swarm_engine::tasks::volumes::TaskVolumes;
@@ -58,6 +59,8 @@ pub struct MemberConfig {
     pub runtime: Arc<dyn Runtime>,
     /// Named volumes.
     pub volumes: Arc<dyn TaskVolumes>,
+    /// How volumes move to and from other nodes.
+    pub moves: MoveConfig,
     /// The network data plane.
     pub dataplane: Arc<dyn Dataplane>,
     /// Attachments of standalone containers to cluster networks.
@@ -132,6 +135,7 @@ impl Membership {
                 data_path_addr: settings.data_path_addr,
                 runtime: config.runtime,
                 volumes: config.volumes,
+                moves: config.moves,
                 dataplane: config.dataplane,
                 attachments: config.attachments,
                 relay: config.relay,
@@ -258,6 +262,7 @@ struct AgentParts {
     data_path_addr: std::net::IpAddr,
     runtime: Arc<dyn Runtime>,
     volumes: Arc<dyn TaskVolumes>,
+    moves: MoveConfig,
     dataplane: Arc<dyn Dataplane>,
     attachments: Attachments,
     relay: Relay,
@@ -284,6 +289,7 @@ async fn start_agent(
         remotes: parts.remotes,
         data_path_addr: parts.data_path_addr,
         description: described,
+        moves: Some((Arc::clone(&parts.identity), parts.moves)),
         connector: Arc::new(parts.identity),
         runtime: parts.runtime,
         volumes: parts.volumes,

@@ -237,6 +237,7 @@ impl Node {
             dataplane: Arc::clone(&self.env.dataplane),
             attachments: self.env.attachments.clone(),
             volumes: self.env.volumes.clone(),
+            moves: self.env.moves.clone(),
             docker_tls: self.env.docker_tls.clone(),
             relay: self.env.relay.clone(),
         };

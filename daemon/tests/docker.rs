@@ -110,6 +110,7 @@ impl Engine {
             threads: Threads::Dedicated,
             tune: Arc::new(|_| ()),
             journal_max: 1 << 20,
+            moves: Default::default(),
             runtime: runtime.clone(),
             dataplane,
             volumes: Arc::new(swarm_engine::tasks::volumes::NoVolumes),

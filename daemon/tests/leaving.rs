@@ -59,6 +59,7 @@ async fn start_with(
         threads: Threads::Dedicated,
         tune: Arc::new(|_| ()),
         journal_max: 0,
+        moves: Default::default(),
         runtime,
         volumes: Arc::new(swarm_engine::tasks::volumes::NoVolumes),
         attachments: Default::default(),

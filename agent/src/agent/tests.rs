@@ -228,6 +228,7 @@ impl Rig {
             volumes: Arc::new(swarm_engine::tasks::volumes::NoVolumes),
             attachments: Default::default(),
             relay: Default::default(),
+            moves: None,
         }
     }
 

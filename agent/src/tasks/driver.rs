@@ -53,13 +53,13 @@ pub(crate) struct Images {
 }
 
 /// A guard that blocks image garbage collection during a pull.
-struct Pulling {
+pub(crate) struct Pulling {
     images: Arc<Images>,
     guard: Option<OwnedRwLockReadGuard<()>>,
 }
 
 impl Pulling {
-    async fn begin(images: Arc<Images>) -> Self {
+    pub async fn begin(images: Arc<Images>) -> Self {
         let guard = Some(images.lock.clone().read_owned().await);
         Self { images, guard }
     }

@@ -170,6 +170,7 @@ async fn start_manager(dir: &Path, runtime: &Arc<FakeRuntime>) -> SocketAddr {
         threads: Threads::Dedicated,
         tune: Arc::new(|_| ()),
         journal_max: 1 << 20,
+        moves: Default::default(),
         runtime: runtime.clone(),
         dataplane,
         volumes: Arc::new(swarm_engine::tasks::volumes::NoVolumes),

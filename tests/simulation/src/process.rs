@@ -116,6 +116,7 @@ impl Machine {
             threads: Threads::CallerRuntime,
             tune: self.tune(),
             journal_max: 0,
+            moves: Default::default(),
             runtime: SimRuntime::shared(self.seed, self.host, Arc::clone(&self.runtime)),
             attachments: Default::default(),
             containers: None,

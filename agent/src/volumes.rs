@@ -1,0 +1,23 @@
+//! The loops that connect this node's volumes to the cluster.
+//!
+//! `reconciler` follows the node's volume assignments, and `plan` holds its decisions. For each
+//! move, it runs the loop of the `source` or of the `target`. Those reach a volume's data only
+//! through [`Transfer`]. See `docs/internals/volume-transfer.md`.
+
+mod attempt;
+mod disk_transfer;
+mod managers;
+pub(crate) mod mover;
+mod plan;
+mod port;
+mod receiver;
+mod reconciler;
+mod source;
+mod target;
+#[cfg(test)]
+mod tests;
+mod transfer;
+mod wire;
+
+pub use mover::MoveConfig;
+pub use transfer::{Capacity, Mode, Pass, Progress, Transfer, TransferError};

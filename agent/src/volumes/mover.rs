@@ -1,0 +1,68 @@
+//! Assembles the loops that follow this node's volume assignments.
+
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+
+use swarm_identity::Identity;
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+
+use super::attempt::Node;
+use super::disk_transfer::DiskTransfer;
+use super::managers::Managers;
+use super::port::Port;
+use super::reconciler::Reconciler;
+use super::transfer::Transfer;
+use crate::tasks::driver::Deps;
+
+/// How a node sends and receives volumes.
+#[derive(Clone)]
+pub struct MoveConfig {
+    /// Reads and writes the volumes' data.
+    pub transfer: Arc<dyn Transfer>,
+    /// The TCP port on which the node receives volumes; 0 for any free port.
+    pub port: u16,
+}
+
+impl Default for MoveConfig {
+    fn default() -> Self {
+        Self {
+            transfer: Arc::new(DiskTransfer),
+            port: 0,
+        }
+    }
+}
+
+/// Applies the node's volume assignments and runs its moves, until `cancel` is cancelled. The node
+/// receives volumes at `addr`.
+pub(crate) async fn follow_assignments(
+    deps: Arc<Deps>,
+    moves: Option<(Arc<Identity>, MoveConfig)>,
+    addr: IpAddr,
+    cancel: CancellationToken,
+) {
+    let Some(((identity, config), copies)) = moves.zip(deps.volumes.copies()) else {
+        return;
+    };
+    let node = Node {
+        port: Port::new(identity.clone(), SocketAddr::new(addr, config.port)),
+        identity,
+        managers: Managers::new(deps.link.connector.clone(), deps.link.session.clone()),
+        copies,
+        transfer: config.transfer,
+        runtime: deps.runtime.clone(),
+        images: deps.images.clone(),
+    };
+    cancel.run_until_cancelled(run(Arc::new(node))).await;
+}
+
+pub(super) async fn run(node: Arc<Node>) {
+    let (publisher, assigned) = watch::channel(None);
+    let (staged_ids, staged) = watch::channel(Default::default());
+    tokio::select! {
+        // The reconciler goes first, so that the first request names the staged copies.
+        biased;
+        never = Reconciler::new(node.clone()).run(assigned, staged_ids) => match never {},
+        never = node.managers.watch(staged, publisher) => match never {},
+    }
+}

@@ -1,0 +1,340 @@
+//! The decisions about this node's copies and moves. Touches neither disk, network nor clock.
+
+use std::collections::BTreeMap;
+
+use swarm_engine::copies::Assignment;
+use swarm_proto::v1::{
+    AssignedVolume, MovePhase, MovedVolume, TransferReceipt, Volume, VolumeAssignments, VolumeMove,
+    VolumeRole,
+};
+use swarm_proto::volume_record::is_built_in;
+
+use super::transfer::Pass;
+
+/// Number of moves that a node starts at once, as source or target.
+const MOVES_MAX: usize = 4;
+/// A round with at most this much data and this many changed entries takes well under a second.
+const FEW_BYTES: u64 = 16 << 20;
+const FEW_ENTRIES: u64 = 500;
+/// Maximum number of rounds while the tasks run.
+const ROUNDS_MAX: usize = 8;
+
+/// Returns the copies whose role or reservation must change, by name.
+///
+/// A copy stays as it is unless its record either has a higher generation or names this very copy.
+/// In the other cases, such as after a restore, the managers have yet to process the node's report.
+pub(super) fn reassignments(
+    node_id: &str,
+    copies: &[Volume],
+    assignments: &VolumeAssignments,
+) -> Vec<(String, Assignment)> {
+    let records: BTreeMap<&str, &AssignedVolume> = (assignments.volumes.iter())
+        .map(|record| (record.id.as_str(), record))
+        .collect();
+    let reassign = |copy: &Volume| {
+        let record = records.get(copy.id().as_str())?;
+        let wanted = assignment(node_id, copy, record, &assignments.moves)?;
+        let present = Assignment {
+            role: copy.role(),
+            reserved_for: copy.reserved_for.clone(),
+            moved_to: copy.moved_to.clone(),
+        };
+        (wanted != present).then(|| (copy.name.clone(), wanted))
+    };
+    copies.iter().filter_map(reassign).collect()
+}
+
+fn assignment(
+    node_id: &str,
+    copy: &Volume,
+    record: &AssignedVolume,
+    moves: &[VolumeMove],
+) -> Option<Assignment> {
+    // A superseded copy never returns: a record that names it is older than the move. It gets no
+    // other change either, because a received copy can take over its name at any time.
+    if copy.role() == VolumeRole::Superseded {
+        return None;
+    }
+    if record.generation > copy.generation {
+        return Some(Assignment {
+            role: VolumeRole::Superseded,
+            reserved_for: String::new(),
+            moved_to: record.hostname.clone(),
+        });
+    }
+    if record.generation < copy.generation || record.node_id != node_id {
+        return None;
+    }
+    let moving = moves.iter().find(|moving| moving.includes(&record.id));
+    Some(Assignment {
+        role: match moving.map(VolumeMove::phase) {
+            None => VolumeRole::Active,
+            Some(MovePhase::Finishing) => VolumeRole::Frozen,
+            Some(_) => VolumeRole::Moving,
+        },
+        reserved_for: record.reserved_for.clone(),
+        moved_to: String::new(),
+    })
+}
+
+/// The cluster state that a node's assignments come from.
+#[derive(Clone, Copy)]
+pub(super) struct Origin<'a> {
+    pub cluster_id: &'a str,
+    pub epoch: u64,
+    pub node_id: &'a str,
+}
+
+/// What happens to a staged copy that no active move holds.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Fate {
+    Promote,
+    Discard,
+    /// The copy may be authoritative, but the assignments do not show whether it is.
+    Keep,
+}
+
+/// Decides about a staged copy of `generation` whose move has ended.
+pub(super) fn fate(
+    origin: Origin<'_>,
+    generation: u64,
+    receipt: Option<&TransferReceipt>,
+    record: Option<&AssignedVolume>,
+) -> Fate {
+    let names = |node_id: &str| {
+        record.is_some_and(|record| record.generation == generation && record.node_id == node_id)
+    };
+    let Some(receipt) = receipt else {
+        // Managers hear of a copy only after its receipt is on disk, so this one never counted.
+        return match names(origin.node_id) {
+            true => Fate::Keep,
+            false => Fate::Discard,
+        };
+    };
+    // After a restore, the record may be older than the move's completion.
+    let is_same_history = receipt.cluster_id == origin.cluster_id && receipt.epoch == origin.epoch;
+    if names(origin.node_id) || names(&receipt.node_id) {
+        Fate::Promote
+    } else if is_same_history && record.is_some() {
+        Fate::Discard
+    } else {
+        Fate::Keep
+    }
+}
+
+/// Returns the moves that this node may start. All nodes prefer the oldest moves, so the oldest of
+/// all runs on both its nodes. A move whose tasks are stopped never waits.
+pub(super) fn startable(moves: &[VolumeMove]) -> Vec<&VolumeMove> {
+    let mut moves: Vec<&VolumeMove> = moves.iter().collect();
+    moves.sort_by_key(|moving| {
+        let created = moving.meta.as_ref().and_then(|meta| meta.created_at);
+        (created.map(|at| (at.seconds, at.nanos)), &moving.id)
+    });
+    let moves = moves.into_iter().enumerate();
+    let startable = moves.filter(|(rank, moving)| *rank < MOVES_MAX || moving.stops_tasks());
+    startable.map(|(_, moving)| moving).collect()
+}
+
+/// Checks the record that a source has sent, and returns the record of the target's copy.
+pub(super) fn staged_record(
+    offered: &Volume,
+    moved: &MovedVolume,
+    record: &AssignedVolume,
+) -> Result<Volume, String> {
+    let name = &moved.name;
+    if offered.name != *name || offered.id() != moved.id || offered.generation != record.generation
+    {
+        return Err(format!(
+            "the source's volume {name} is not the copy that the cluster has recorded"
+        ));
+    }
+    if offered.anonymous || !is_built_in(&offered.driver) || !offered.options.is_empty() {
+        return Err(format!(
+            "volume {name} cannot be moved: only named volumes of the local driver without options can"
+        ));
+    }
+    Ok(Volume {
+        name: name.clone(),
+        created_at: offered.created_at,
+        labels: offered.labels.clone(),
+        driver: offered.driver.clone(),
+        ownership: offered.ownership.clone(),
+        identity: offered.identity.clone(),
+        generation: record.generation.saturating_add(1),
+        reserved_for: record.reserved_for.clone(),
+        last_used_at: offered.last_used_at,
+        ..Volume::default()
+    })
+}
+
+/// Whether another round would not shorten the downtime. A round is one pass over each volume.
+///
+/// The first round never suffices, because it does not show how fast the data changes.
+pub(super) fn has_caught_up(rounds: &[Pass]) -> bool {
+    let [earlier @ .., previous, last] = rounds else {
+        return false;
+    };
+    let still_shrinks = |of: fn(&Pass) -> u64, few| {
+        // The size of the first round is that of the volume, or of the rest after an interruption.
+        of(last) > few && (earlier.is_empty() || of(last) < of(previous) / 4 * 3)
+    };
+    rounds.len() >= ROUNDS_MAX
+        || !(still_shrinks(|pass| pass.sent_bytes, FEW_BYTES)
+            || still_shrinks(|pass| pass.changed_entries, FEW_ENTRIES))
+}
+
+#[cfg(test)]
+mod tests {
+    use swarm_proto::volume_record::volume_id;
+
+    use super::*;
+
+    fn copy(role: VolumeRole) -> Volume {
+        Volume {
+            name: "db".into(),
+            identity: "secret".into(),
+            generation: 1,
+            role: role.into(),
+            ..Volume::default()
+        }
+    }
+
+    fn record(node_id: &str, generation: u64) -> AssignedVolume {
+        AssignedVolume {
+            id: volume_id("secret"),
+            node_id: node_id.into(),
+            generation,
+            ..AssignedVolume::default()
+        }
+    }
+
+    fn moved() -> MovedVolume {
+        MovedVolume {
+            id: volume_id("secret"),
+            name: "db".into(),
+        }
+    }
+
+    fn moving(id: &str, phase: MovePhase) -> VolumeMove {
+        VolumeMove {
+            id: id.into(),
+            volumes: vec![moved()],
+            phase: phase.into(),
+            ..VolumeMove::default()
+        }
+    }
+
+    #[test]
+    fn a_role_changes_only_on_the_evidence_of_the_record() {
+        use MovePhase::{Copying, Finishing, Stopping};
+        use VolumeRole::{Active, Frozen, Moving, Superseded};
+        for (role, record, phase, expected) in [
+            (Active, Some(record("me", 1)), None, None),
+            (Active, Some(record("me", 1)), Some(Copying), Some(Moving)),
+            (Moving, Some(record("me", 1)), Some(Stopping), None),
+            (Moving, Some(record("me", 1)), Some(Finishing), Some(Frozen)),
+            (Frozen, Some(record("me", 1)), Some(Copying), Some(Moving)),
+            (Frozen, Some(record("me", 1)), None, Some(Active)),
+            (Frozen, Some(record("other", 2)), None, Some(Superseded)),
+            (Active, Some(record("me", 3)), None, Some(Superseded)),
+            (Frozen, None, None, None),
+            (Frozen, Some(record("other", 1)), None, None),
+            (Active, Some(record("other", 0)), Some(Finishing), None),
+            (Superseded, Some(record("me", 1)), None, None),
+        ] {
+            let assignments = VolumeAssignments {
+                volumes: record.into_iter().collect(),
+                moves: phase.iter().map(|phase| moving("m", *phase)).collect(),
+                ..VolumeAssignments::default()
+            };
+            let mut steps = reassignments("me", &[copy(role)], &assignments);
+            let assigned = steps.pop().map(|(_, assignment)| assignment.role);
+            assert_eq!(assigned, expected, "{role:?} with {assignments:?}");
+        }
+    }
+
+    #[test]
+    fn a_verified_copy_is_discarded_only_on_proof_that_its_move_has_failed() {
+        let origin = Origin {
+            cluster_id: "c",
+            epoch: 7,
+            node_id: "me",
+        };
+        let receipt = |cluster_id: &str, epoch| TransferReceipt {
+            cluster_id: cluster_id.into(),
+            epoch,
+            node_id: "my old ID".into(),
+            ..TransferReceipt::default()
+        };
+        for (receipt, record, expected) in [
+            (Some(receipt("c", 7)), Some(record("me", 2)), Fate::Promote),
+            (
+                Some(receipt("c", 0)),
+                Some(record("my old ID", 2)),
+                Fate::Promote,
+            ),
+            (
+                Some(receipt("c", 7)),
+                Some(record("source", 1)),
+                Fate::Discard,
+            ),
+            (
+                Some(receipt("c", 7)),
+                Some(record("third", 2)),
+                Fate::Discard,
+            ),
+            (Some(receipt("c", 0)), Some(record("source", 1)), Fate::Keep),
+            (Some(receipt("d", 7)), Some(record("source", 1)), Fate::Keep),
+            (Some(receipt("c", 7)), None, Fate::Keep),
+            (None, Some(record("me", 2)), Fate::Keep),
+            (None, Some(record("source", 1)), Fate::Discard),
+            (None, None, Fate::Discard),
+        ] {
+            let decided = fate(origin, 2, receipt.as_ref(), record.as_ref());
+            assert_eq!(decided, expected, "{receipt:?} with {record:?}");
+        }
+    }
+
+    #[test]
+    fn the_oldest_moves_start_and_so_do_those_with_stopped_tasks() {
+        let mut moves = ["e", "d", "c", "b", "a"]
+            .map(|id| moving(id, MovePhase::Copying))
+            .to_vec();
+        moves.push(moving("f", MovePhase::Finishing));
+        let ids: Vec<&str> = startable(&moves).iter().map(|one| &*one.id).collect();
+        assert_eq!(ids, ["a", "b", "c", "d", "f"]);
+    }
+
+    #[test]
+    fn the_offered_record_must_be_that_of_the_moved_plain_volume() {
+        let check = |change: fn(&mut Volume)| {
+            let mut offered = copy(VolumeRole::Frozen);
+            change(&mut offered);
+            staged_record(&offered, &moved(), &record("source", 1))
+        };
+        let staged = check(|_| {}).unwrap();
+        assert_eq!((staged.generation, staged.role()), (2, VolumeRole::Active));
+        assert!(check(|volume| volume.identity = "another".into()).is_err());
+        assert!(check(|volume| volume.name = "another".into()).is_err());
+        assert!(check(|volume| volume.generation = 9).is_err());
+        assert!(check(|volume| volume.driver = "plugin".into()).is_err());
+        assert!(check(|volume| volume.options = [("o".into(), "bind".into())].into()).is_err());
+    }
+
+    #[test]
+    fn rounds_end_when_few_changes_remain_or_they_stop_shrinking() {
+        let caught_up = |mebibytes: &[u64]| {
+            let pass = |sent: &u64| Pass {
+                sent_bytes: sent << 20,
+                ..Pass::default()
+            };
+            has_caught_up(&mebibytes.iter().map(pass).collect::<Vec<_>>())
+        };
+        assert!(!caught_up(&[0]));
+        assert!(caught_up(&[1000, 5]));
+        assert!(!caught_up(&[1, 300]));
+        assert!(!caught_up(&[1000, 300, 100]));
+        assert!(caught_up(&[1000, 300, 290]));
+        assert!(caught_up(&[12800, 6400, 3200, 1600, 800, 400, 200, 100]));
+    }
+}

@@ -1,0 +1,164 @@
+//! The source's side of a move: connects to the target and sends the passes that it requests.
+
+use std::convert::Infallible;
+use std::io;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use swarm_identity::admission::HANDSHAKE_TIMEOUT;
+use swarm_identity::net::BoxStream;
+use swarm_proto::v1::{
+    MovePhase, MovedVolume, TransferEndpoint, TransferHello, TransferOffer, TransferRequest,
+    Volume, VolumeRole,
+};
+use tokio::time::{Instant, timeout};
+
+use super::attempt::{Attempt, MoveState};
+use super::managers::Backoff;
+use super::transfer::{Mode, TransferError};
+use super::wire;
+
+/// Timeout of a direct connection. A firewall that drops packets delays each connection this long.
+const DIRECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// Maximum number of the target's addresses that are tried.
+const ADDRESSES_MAX: usize = 4;
+/// How long a volume may take to get its role: a stopped container must release it first.
+const ROLE_TIMEOUT: Duration = Duration::from_secs(20);
+/// How long connections may keep failing while the tasks are stopped.
+const OUTAGE_MAX: Duration = Duration::from_secs(60);
+
+/// Serves the target until the loop is aborted. Returns only why the move cannot succeed.
+pub(super) async fn run(attempt: &Attempt) -> Result<(), String> {
+    let Attempt { node, moving, .. } = attempt;
+    let mut size_bytes = 0_u64;
+    for volume in wait_for_roles(attempt, Mode::Live).await? {
+        let size = node
+            .transfer
+            .measure(&node.copies.data_dir(&volume.name))
+            .await;
+        let size = size.map_err(|error| format!("volume {}: {error}", volume.name))?;
+        size_bytes = size_bytes.saturating_add(size);
+    }
+    let (mut backoff, mut outage) = (Backoff::default(), None);
+    loop {
+        let Err(error) = serve(attempt, size_bytes).await;
+        let error = match error {
+            TransferError::Connection(error) => error,
+            TransferError::Failed(reason) => return Err(reason),
+        };
+        tracing::info!(
+            target_node = moving.target,
+            error,
+            "no connection to the target"
+        );
+        if attempt.stops_tasks() && outage.get_or_insert_with(Instant::now).elapsed() > OUTAGE_MAX {
+            return Err(format!("the source cannot reach the target: {error}"));
+        }
+        backoff.wait().await;
+    }
+}
+
+async fn serve(attempt: &Attempt, size_bytes: u64) -> Result<Infallible, TransferError> {
+    let Attempt { node, moving, .. } = attempt;
+    let mut peer = connect(attempt).await.map_err(TransferError::connection)?;
+    loop {
+        let offer = TransferOffer {
+            volumes: wait_for_roles(attempt, Mode::Live).await?,
+            size_bytes,
+        };
+        let exchange = async {
+            wire::write(&mut peer, &offer).await?;
+            wire::read::<TransferRequest>(&mut peer).await
+        };
+        let request = exchange.await.map_err(TransferError::connection)?;
+        let MovedVolume { name, .. } = (moving.volumes.iter())
+            .find(|moved| moved.id == request.volume_id)
+            .ok_or_else(|| {
+                "the target requested a volume that is not part of the move".to_owned()
+            })?;
+        let mode = if request.frozen {
+            Mode::Final
+        } else {
+            Mode::Live
+        };
+        if mode == Mode::Final {
+            let is_finishing = |state: &MoveState| state.moving.phase() == MovePhase::Finishing;
+            (attempt.wait_for(|state| is_finishing(state).then_some(()))).await;
+            wait_for_roles(attempt, mode).await?;
+        }
+        let data = node.copies.data_dir(name);
+        let sent = node.transfer.send(&data, mode, peer).await;
+        (_, peer) = sent.map_err(|error| error.in_volume(name))?;
+    }
+}
+
+/// Waits until the move's volumes have a role that allows a pass in `mode`. Returns their records,
+/// in the move's order.
+async fn wait_for_roles(attempt: &Attempt, mode: Mode) -> Result<Vec<Volume>, String> {
+    let allows =
+        |role| role == VolumeRole::Frozen || (role, mode) == (VolumeRole::Moving, Mode::Live);
+    let records = |state: &MoveState| {
+        let record = |moved: &MovedVolume| {
+            let copy = state.copies.iter().find(|copy| copy.id() == moved.id);
+            let copy = copy.filter(|copy| allows(copy.role())).cloned();
+            let missing = || format!("the source does not have volume {}", moved.name);
+            copy.ok_or_else(|| state.refusal.clone().unwrap_or_else(missing))
+        };
+        attempt.moving.volumes.iter().map(record).collect()
+    };
+    let settled = attempt.wait_for(|state| match records(state) {
+        // Only a refusal to freeze is temporary.
+        Err(_) if state.refusal.is_none() || state.moving.phase() == MovePhase::Finishing => None,
+        settled => Some(settled),
+    });
+    let settled = timeout(ROLE_TIMEOUT, settled).await;
+    settled.unwrap_or_else(|_| records(&attempt.state.borrow()))
+}
+
+/// Connects to the target's latest endpoint.
+async fn connect(attempt: &Attempt) -> io::Result<BoxStream> {
+    loop {
+        let endpoint = attempt
+            .wait_for(|state| state.moving.endpoint.clone())
+            .await;
+        let replaced = attempt
+            .wait_for(|state| (state.moving.endpoint.as_ref() != Some(&endpoint)).then_some(()));
+        tokio::select! {
+            connected = connect_to(attempt, &endpoint) => return connected,
+            () = replaced => {}
+        }
+    }
+}
+
+async fn connect_to(attempt: &Attempt, endpoint: &TransferEndpoint) -> io::Result<BoxStream> {
+    let Attempt { node, moving, .. } = attempt;
+    for addr in endpoint.direct.iter().take(ADDRESSES_MAX) {
+        let direct = async {
+            addr.parse::<SocketAddr>().map_err(io::Error::other)?;
+            let stream = timeout(DIRECT_TIMEOUT, node.identity.net().connect(addr)).await??;
+            greet(attempt, stream).await
+        };
+        match direct.await {
+            Ok(peer) => return Ok(peer),
+            Err(error) => tracing::info!(addr, %error, "cannot connect to the target directly"),
+        }
+    }
+    let relayed = node.managers.pair(&endpoint.manager, &moving.id).await?;
+    tracing::info!(
+        manager = endpoint.manager,
+        "sending the volumes through a manager"
+    );
+    greet(attempt, relayed).await
+}
+
+async fn greet(attempt: &Attempt, stream: BoxStream) -> io::Result<BoxStream> {
+    let Attempt { node, moving, .. } = attempt;
+    let handshake = node.identity.connect_node(stream, &moving.target);
+    let mut peer = timeout(HANDSHAKE_TIMEOUT, handshake).await??;
+    let hello = TransferHello {
+        move_id: moving.id.clone(),
+        attempt: moving.attempt,
+    };
+    wire::write(&mut peer, &hello).await?;
+    Ok(peer)
+}

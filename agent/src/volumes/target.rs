@@ -1,0 +1,145 @@
+//! The target's side of a move: makes itself reachable, receives the volumes, and commits the move.
+
+use std::convert::Infallible;
+use std::time::Duration;
+
+use swarm_engine::copies::Staged;
+use swarm_proto::v1::move_update::Update;
+use swarm_proto::v1::{MovePhase, MoveProgress, TransferEndpoint, TransferReceipt};
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+use tokio_util::sync::CancellationToken;
+
+use super::attempt::Attempt;
+use super::managers::Backoff;
+use super::receiver::Receiver;
+use crate::tasks::driver::Pulling;
+
+/// Minimum time between two progress reports, each of which is a Raft write.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
+/// How long the move waits for images. A task pulls whatever is still missing when it starts.
+const PULL_MAX: Duration = Duration::from_secs(600);
+
+/// Runs the attempt to its end. Fails with the reason why the move cannot succeed.
+pub(super) async fn run(attempt: &Attempt) -> Result<(), String> {
+    let Attempt { node, moving, .. } = attempt;
+    let receipt = TransferReceipt {
+        cluster_id: node.identity.cluster_id().into(),
+        epoch: attempt.epoch,
+        node_id: moving.target.clone(),
+        move_id: moving.id.clone(),
+        attempt: moving.attempt,
+    };
+    // An earlier process may have sent `verified`, and that request may still take effect. The
+    // copies must not be written to again.
+    if !is_verified(attempt, &receipt).await? {
+        for staged in receive(attempt).await? {
+            node.transfer.write_receipt(&staged, &receipt).await?;
+        }
+    }
+    let outcome = attempt.update(Update::Verified(true)).await;
+    if outcome.is_some_and(|moving| moving.phase() == MovePhase::Complete) {
+        let _changing = attempt.changing.lock().await;
+        for moved in &moving.volumes {
+            // The move can no longer fail. The next assignments lead to another try.
+            match node.copies.promote(&moved.name).await {
+                Ok(()) => tracing::info!(volume = moved.name, "the volume has moved to this node"),
+                Err(error) => tracing::warn!(volume = moved.name, error, "cannot promote the copy"),
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Whether the staged copies of all the move's volumes have this receipt.
+async fn is_verified(attempt: &Attempt, receipt: &TransferReceipt) -> Result<bool, String> {
+    let Attempt { node, moving, .. } = attempt;
+    let mut verified = 0;
+    for staged in node.copies.staged() {
+        if moving.includes(&staged.volume.id())
+            && node.transfer.receipt(&staged).await?.as_ref() == Some(receipt)
+        {
+            verified += 1;
+        }
+    }
+    Ok(verified == moving.volumes.len())
+}
+
+/// Returns the staged copies once they equal the frozen volumes and are on disk.
+async fn receive(attempt: &Attempt) -> Result<Vec<Staged>, String> {
+    let port = &attempt.node.port;
+    let connections = port.expect(&attempt.moving);
+    let listener = port.open().await.inspect_err(|error| {
+        tracing::warn!(%error, "cannot open the volume port; the data goes through a manager");
+    });
+    let direct = listener.iter().map(|open| open.addr.to_string()).collect();
+    let (progress, reported) = watch::channel(attempt.moving.progress.unwrap_or_default());
+    let pulled = CancellationToken::new();
+    let pulling = async {
+        if timeout(PULL_MAX, pull_images(attempt)).await.is_err() {
+            tracing::warn!("the images were not pulled within {PULL_MAX:?}");
+        }
+        pulled.cancel();
+        std::future::pending::<Infallible>().await
+    };
+    tokio::select! {
+        received = Receiver::new(attempt, progress, &pulled).run(connections) => received,
+        never = stay_reachable(attempt, direct) => match never {},
+        never = report_progress(attempt, reported) => match never {},
+        never = pulling => match never {},
+    }
+}
+
+/// Publishes the endpoint, and keeps a `Pair` call waiting at the session's manager.
+async fn stay_reachable(attempt: &Attempt, direct: Vec<String>) -> Infallible {
+    let Attempt { node, moving, .. } = attempt;
+    loop {
+        let manager = node.managers.current().await;
+        let serving = async {
+            let endpoint = TransferEndpoint {
+                direct: direct.clone(),
+                manager: manager.advertised.clone(),
+            };
+            attempt.update(Update::Endpoint(endpoint)).await;
+            let mut backoff = Backoff::default();
+            loop {
+                let admitted = match node.managers.pair(&manager.addr, &moving.id).await {
+                    Ok(stream) => node.port.admit(stream).await,
+                    Err(error) => Err(error),
+                };
+                if let Err(error) = admitted {
+                    tracing::debug!(%error, "the source did not connect through the manager");
+                    backoff.wait().await;
+                }
+            }
+        };
+        tokio::select! {
+            () = serving => {}
+            () = node.managers.lost(&manager) => {}
+        }
+    }
+}
+
+async fn report_progress(
+    attempt: &Attempt,
+    mut progress: watch::Receiver<MoveProgress>,
+) -> Infallible {
+    while progress.changed().await.is_ok() {
+        let latest = *progress.borrow_and_update();
+        attempt.update(Update::Progress(latest)).await;
+        sleep(PROGRESS_INTERVAL).await;
+    }
+    std::future::pending().await
+}
+
+/// Pulls the images of the tasks that follow the move, so that they do not add to the downtime.
+async fn pull_images(attempt: &Attempt) {
+    let images = attempt.state.borrow().images.clone();
+    for wanted in images {
+        let _pulling = Pulling::begin(attempt.node.images.clone()).await;
+        let pulled = (attempt.node.runtime).pull(&wanted.image, wanted.auth.as_ref());
+        if let Err(error) = pulled.await {
+            tracing::warn!(image = wanted.image, %error, "cannot pull the image before the move");
+        }
+    }
+}
