@@ -12,6 +12,7 @@ use swarm_proto::v1::control_client::ControlClient;
 use swarm_proto::v1::insight_client::InsightClient;
 use swarm_proto::v1::node_local_client::NodeLocalClient;
 use swarm_proto::v1::recovery_client::RecoveryClient;
+use swarm_proto::v1::volume_control_client::VolumeControlClient;
 
 use crate::cache::ResponseCache;
 use crate::event_log::EventLog;
@@ -125,6 +126,12 @@ impl Api {
     #[must_use]
     pub fn control(&self) -> ControlClient<Services> {
         ControlClient::new(self.services.clone()).max_decoding_message_size(MESSAGE_MAX)
+    }
+
+    /// Returns a client of the managers' `VolumeControl` API.
+    #[must_use]
+    pub fn volume_control(&self) -> VolumeControlClient<Services> {
+        VolumeControlClient::new(self.services.clone())
     }
 
     /// Returns a client of this node's `NodeLocal` API.

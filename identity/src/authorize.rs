@@ -49,6 +49,9 @@ pub const TABLE: &[(&str, Allowed)] = &[
     ("/swarm.v1.Attachments/ListNetworks", Allowed::Node),
     ("/swarm.v1.Attachments/Attach", Allowed::Node),
     ("/swarm.v1.Attachments/Detach", Allowed::Node),
+    ("/swarm.v1.NodeVolumes/ReportVolumes", Allowed::Node),
+    ("/swarm.v1.NodeVolumes/BindVolume", Allowed::Node),
+    ("/swarm.v1.NodeVolumes/WatchVolumes", Allowed::Node),
     ("/swarm.v1.Tasks/Forgotten", Allowed::Node),
     ("/swarm.v1.Tasks/GetFile", Allowed::Node),
     ("/swarm.v1.Tasks/ReportUsage", Allowed::Node),
@@ -264,6 +267,22 @@ pub const TABLE: &[(&str, Allowed)] = &[
     ("/swarm.v1.Insight/GetChanges", Allowed::Local(ReadAll)),
     ("/swarm.v1.Insight/CheckNetworks", Allowed::Local(ReadAll)),
     ("/swarm.v1.Insight/GetPast", Allowed::Local(ReadAll)),
+    (
+        "/swarm.v1.VolumeControl/ListVolumes",
+        Allowed::ManagerOrLocal(Read),
+    ),
+    (
+        "/swarm.v1.VolumeControl/GetVolumeWarnings",
+        Allowed::ManagerOrLocal(Read),
+    ),
+    (
+        "/swarm.v1.VolumeControl/AdoptVolume",
+        Allowed::ManagerOrLocal(Admin),
+    ),
+    (
+        "/swarm.v1.VolumeControl/ForgetVolume",
+        Allowed::ManagerOrLocal(Admin),
+    ),
     ("/swarm.v1.NodeLocal/Init", Allowed::Local(Admin)),
     ("/swarm.v1.NodeLocal/Join", Allowed::Local(Admin)),
     ("/swarm.v1.NodeLocal/Leave", Allowed::Local(Admin)),

@@ -370,6 +370,8 @@ impl Adoption {
                 Kind::Node(Node {
                     role: NodeRole::Worker.into(),
                     role_since: 0,
+                    // The records are lost. The node's next report rebuilds them from its tasks.
+                    volumes_recorded: false,
                     manager_status: source.admitted.manager_status.clone(),
                     ..node
                 }),

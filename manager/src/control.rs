@@ -19,6 +19,7 @@ mod grpc;
 mod history;
 mod network;
 mod node;
+mod node_volumes;
 mod page;
 mod ports;
 pub(crate) mod privileges;
@@ -32,6 +33,7 @@ mod task;
 mod transfers;
 mod usage;
 pub mod validate;
+mod volume;
 mod volume_moves;
 mod watch;
 
@@ -56,6 +58,7 @@ use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Status};
 
+pub(crate) use self::node_volumes::NodeVolumes;
 pub use self::stack::differences;
 use self::transfers::Transfers;
 pub use self::watch::shown;

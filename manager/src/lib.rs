@@ -19,6 +19,7 @@ pub mod scheduler;
 #[cfg(test)]
 mod test_cluster;
 mod timing;
+pub mod volumes;
 
 use std::sync::Arc;
 
@@ -28,12 +29,13 @@ use swarm_proto::v1::ca_server::CaServer;
 use swarm_proto::v1::liveness_server::LivenessServer;
 use swarm_raft::Threads;
 use swarm_store::Consensus;
+use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
 
 use crate::ca::CaService;
 use crate::clock::{Clock, system_clock};
-use crate::control::Control;
+use crate::control::{Control, NodeVolumes};
 use crate::dispatcher::{Connect, Dispatcher, Liveness};
 pub use crate::dispatcher::{LeaderContact, Relay};
 use crate::leader::{Leader, LeaderLoop};
@@ -93,6 +95,8 @@ pub struct Manager {
     ca: Arc<CaService>,
     leader: Leader,
     dispatcher: Dispatcher,
+    /// The loop that serves the agents' volume watches.
+    volume_watches: JoinSet<()>,
     stopping: CancellationToken,
 }
 
@@ -128,6 +132,10 @@ impl Manager {
             connect,
             reach,
         );
+        let node_volumes = NodeVolumes::through(control.clone(), dispatcher.relay().clone());
+        let mut volume_watches = JoinSet::new();
+        volume_watches.spawn(node_volumes.watch_loop());
+        let volume_control = control.volume_control();
         let (attachments, tasks) = (control.attachments(), control.tasks());
         let (moves, transfers) = (control.volume_moves(), control.volume_transfers());
         let routes = Routes::new(control.into_server())
@@ -135,6 +143,8 @@ impl Manager {
             .add_service(transfers)
             .add_service(attachments)
             .add_service(tasks)
+            .add_service(volume_control)
+            .add_service(node_volumes.into_server())
             .add_service(
                 CaServer::from_arc(Arc::clone(&ca)).max_decoding_message_size(CA_MESSAGE_MAX),
             )
@@ -149,6 +159,7 @@ impl Manager {
             ca,
             leader,
             dispatcher,
+            volume_watches,
             stopping,
         }
     }
@@ -187,11 +198,12 @@ impl Manager {
     }
 
     /// Ends watches, sessions and loops; returns once the loops have ended.
-    pub async fn stop(self) {
+    pub async fn stop(mut self) {
         self.stopping.cancel();
         // Stop the dispatcher first, so that agents find another manager while the loops end.
         self.dispatcher.stop().await;
         self.leader.stop().await;
+        self.volume_watches.shutdown().await;
     }
 }
 

@@ -14,7 +14,7 @@ use crate::output;
 pub struct Restore {
     #[command(flatten)]
     addresses: Addresses,
-    /// Treat the nodes in the backup as lost: do not wait for them or their volumes
+    /// Treat the nodes in the backup as lost; services still wait for their volumes
     #[arg(long)]
     forget_nodes: bool,
     /// Only verify the backup and show its contents; works on any node
@@ -73,9 +73,11 @@ pub async fn run(flags: Restore, daemon: &Daemon) -> Result {
     }
     if !nodes.is_empty() {
         output::lines([
-            "The nodes in the backup have 30 seconds to reconnect before their tasks are rescheduled. Remove lost nodes with:",
-            "",
-            &format!("    swarm node rm --force {nodes}"),
+            format!(
+                "The nodes in the backup ({nodes}) have 30 seconds to reconnect before their tasks are rescheduled."
+            )
+            .as_str(),
+            "If one is lost and `swarm node ls` shows it as Down, remove it with `swarm node rm NODE`.",
         ])?;
     }
     Ok(())

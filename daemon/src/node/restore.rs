@@ -27,8 +27,8 @@ impl Node {
         let settings = self.settings_for(&request.addresses.unwrap_or_default(), Vec::new())?;
         let params = self.founder_params(&settings)?;
         // This host replaces the node in the backup that has the same hostname, and inherits its
-        // labels and volumes. If several match, it replaces all that are down, but at most one of
-        // the others, preferably a manager.
+        // labels. If several match, it replaces all that are down, but at most one of the others,
+        // preferably a manager.
         let is_down = |node: &v1::Node| {
             (node.status.as_ref()).is_some_and(|status| status.state() == NodeState::Down)
         };
@@ -67,9 +67,11 @@ impl Node {
         self.keys
             .seal_with(UnlockKey::parse(&cluster.unlock_key))
             .map_err(failed)?;
+        let mut warnings = credential_warnings(cluster, "the backup");
+        warnings.extend(swarm_manager::volumes::awaited(&state));
         let (response, stored) = (
             Recovered {
-                warnings: credential_warnings(cluster, "the backup"),
+                warnings,
                 ..recovered(&before, &state)
             },
             Stored {

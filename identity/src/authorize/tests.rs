@@ -57,6 +57,7 @@ fn without_a_certificate_there_is_only_the_ca() {
 const OF_AGENTS: &[&str] = &[
     "/swarm.v1.Dispatcher/",
     "/swarm.v1.Attachments/",
+    "/swarm.v1.NodeVolumes/",
     "/swarm.v1.Tasks/",
     "/swarm.v1.Survivor/",
     "/swarm.v1.Relay/Open",

@@ -16,6 +16,7 @@ use super::page::Page;
 use super::{
     Control, bounded, cluster, error, expecting, found, remove, update, validate, written,
 };
+use crate::volumes::admin;
 
 /// Maximum attempts of a removal that conflicts with concurrent changes, such as agent reports.
 const REMOVE_TRIES: usize = 5;
@@ -119,8 +120,12 @@ impl Control {
         // Removing the node revokes its certificates, which are valid only while the node is in the
         // state.
         let expected = node.version();
-        self.write(vec![remove(ObjectKind::Node, &id, expected)])
-            .await?;
+        let mut actions = vec![remove(ObjectKind::Node, &id, expected)];
+        // Without force the records stay, and their slots wait for the host to join again.
+        if request.force {
+            actions.extend(admin::give_up_node(&state, &id));
+        }
+        self.write(actions).await?;
         Ok(RemoveNodeResponse { id })
     }
 

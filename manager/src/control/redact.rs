@@ -1,9 +1,11 @@
-//! Removes keys, tokens, secret data and registry credentials from objects sent to clients.
+//! Removes keys, tokens, secret data and credentials from objects sent to clients.
 
 use swarm_proto::Shared;
 use swarm_proto::v1::{
     Cluster, Config, Node, Object, Secret, Service, ServiceSpec, Task, TaskSpec, object,
 };
+
+use crate::volumes::options;
 
 pub(super) fn cluster(cluster: &mut Cluster) {
     if let Some(root) = &mut cluster.root_ca {
@@ -56,10 +58,10 @@ pub(super) fn object(changed: &mut Object) {
         Some(object::Object::Secret(found)) => secret(found),
         Some(object::Object::Config(found)) => config(found),
         Some(object::Object::Node(found)) => node(found),
+        Some(object::Object::ClusterVolume(found)) => options::mask(found),
         Some(
             object::Object::Network(_)
             | object::Object::ClusterContainer(_)
-            | object::Object::ClusterVolume(_)
             | object::Object::VolumeMove(_),
         )
         | None => {}

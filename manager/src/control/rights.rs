@@ -29,6 +29,7 @@ use self::names::Names;
 use self::volumes::Volumes;
 use super::watch::MessageStream;
 use super::{ports, revisions};
+use crate::volumes::record;
 
 fn annotations(object: &Kind) -> Option<&Annotations> {
     match object {
@@ -53,6 +54,7 @@ fn is_within(rights: &Rights, object: &Object) -> bool {
         _ if !rights.are_limited() => true,
         Some(Kind::Cluster(_) | Kind::Node(_)) => true,
         Some(Kind::Network(network)) => rights.see_network(network),
+        Some(Kind::ClusterVolume(volume)) => record::is_visible(volume, rights),
         Some(Kind::StackRevision(revision)) => rights.cover(&BTreeMap::from([(
             STACK_LABEL.to_owned(),
             revision.stack.clone(),

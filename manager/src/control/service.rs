@@ -100,9 +100,9 @@ impl Control {
             warnings
         });
         let warnings = warnings.unwrap_or_default();
-        let state = self
-            .write_published(network, create(object::Object::Service(new)))
-            .await?;
+        let action = create(object::Object::Service(new));
+        self.check_volume_options(&state, std::slice::from_ref(&action))?;
+        let state = self.write_published(network, action).await?;
         Ok(CreateServiceResponse {
             service: Some(shown(written(state.service(&id), "service", &id)?)),
             warnings,
@@ -129,9 +129,9 @@ impl Control {
             return Err(error::out_of_sequence());
         }
         let (new, network) = change(&state, old, spec, &mut Budget::default())?;
-        let state = self
-            .write_published(network, update(object::Object::Service(new)))
-            .await?;
+        let action = update(object::Object::Service(new));
+        self.check_volume_options(&state, std::slice::from_ref(&action))?;
+        let state = self.write_published(network, action).await?;
         written(state.service(&id), "service", &id).map(shown)
     }
 

@@ -132,6 +132,10 @@ impl Control {
             // Check permissions even for a dry run, and before any part of the transaction is
             // written.
             self.check_rights(&state, &planned.actions)?;
+            // Like a rollback, an undo is never blocked by the options of existing volumes.
+            if undoes == 0 {
+                self.check_volume_options(&state, &planned.actions)?;
+            }
             self.record_claims(&state, &mut planned.actions, undoes != 0);
             // Record an undo even if it changes nothing, so that the next undo targets the
             // deployment before this one.

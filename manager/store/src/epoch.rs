@@ -72,7 +72,7 @@ impl State {
         });
         for node in self.nodes().filter(|node| node.id != founder.id) {
             if gone(node) {
-                if node.hostname() == founder.hostname() {
+                if node.hostname() == founder.hostname() && !node.volumes_recorded {
                     self.move_volume_affinity(&mut draft, node, founder);
                 }
                 Node::remove(&mut draft, &node.id, 0)?;
@@ -103,7 +103,8 @@ impl State {
     }
 
     /// Moves the tasks that use volumes from a removed node to the node that replaces it on the
-    /// same host, so that their replacements are scheduled where the volumes are.
+    /// same host, so that their replacements are scheduled where the volumes are. Only a node
+    /// without volume records needs this: a recorded volume is recognized by its identity.
     fn move_volume_affinity(&self, draft: &mut Draft, old: &Node, new: &Node) {
         for task in self
             .tasks()

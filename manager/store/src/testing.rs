@@ -9,10 +9,11 @@ use prost_types::Timestamp;
 use swarm_proto::NodeId;
 use swarm_proto::defaults::TRANSACTION_MAX;
 use swarm_proto::v1::{
-    Annotations, Cluster, IpamOptions, IpamPool, Network, NetworkAttachmentConfig, NetworkSpec,
-    Node, NodeDescription, NodeObservation, NodeSpec, NodeState, NodeStatus, Object, RemoveObject,
-    ReplicatedMode, Service, ServiceMode, ServiceSpec, StoreAction, Task, TaskSpec, TaskState,
-    TaskStatus, TaskStatusUpdate, Transaction, service_mode, store_action,
+    Annotations, Cluster, ClusterVolume, IpamOptions, IpamPool, MovedVolume, Network,
+    NetworkAttachmentConfig, NetworkSpec, Node, NodeDescription, NodeObservation, NodeSpec,
+    NodeState, NodeStatus, Object, RemoveObject, ReplicatedMode, Service, ServiceMode, ServiceSpec,
+    StoreAction, Task, TaskSpec, TaskState, TaskStatus, TaskStatusUpdate, Transaction,
+    VolumeBinding, VolumeDetails, VolumeMove, service_mode, store_action,
 };
 use tokio::sync::watch;
 
@@ -326,6 +327,41 @@ pub fn task(id: &str, service_id: &str, networks: &[&str]) -> Task {
         spec: Some(task_spec(networks).into()),
         desired_state: TaskState::Running.into(),
         ..Task::default()
+    }
+}
+
+/// Builds the record of a local volume with bindings, each as (service name, slot).
+#[must_use]
+pub fn volume(id: &str, name: &str, node_id: &str, slots: &[(&str, u64)]) -> ClusterVolume {
+    let bindings = slots.iter().map(|(service, slot)| VolumeBinding {
+        service_name: (*service).into(),
+        slot: *slot,
+        ..VolumeBinding::default()
+    });
+    ClusterVolume {
+        id: id.into(),
+        details: Some(VolumeDetails {
+            name: name.into(),
+            ..VolumeDetails::default()
+        }),
+        node_id: node_id.into(),
+        bindings: bindings.collect(),
+        ..ClusterVolume::default()
+    }
+}
+
+/// Builds a move of one volume, in its first phase.
+#[must_use]
+pub fn volume_move(id: &str, volume_id: &str, source: &str, target: &str) -> VolumeMove {
+    VolumeMove {
+        id: id.into(),
+        volumes: vec![MovedVolume {
+            id: volume_id.into(),
+            ..MovedVolume::default()
+        }],
+        source: source.into(),
+        target: target.into(),
+        ..VolumeMove::default()
     }
 }
 

@@ -43,6 +43,7 @@ impl Kind for Node {
         self.ingress.clone_from(&old.ingress);
         self.usage.clone_from(&old.usage);
         self.restricted_volumes.clone_from(&old.restricted_volumes);
+        self.volumes_recorded |= old.volumes_recorded;
         self.meta = draft.updated_meta(&old.meta);
         draft.put(self);
         Ok(())

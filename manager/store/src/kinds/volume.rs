@@ -111,6 +111,14 @@ impl State {
         self.volumes_in(self.volumes_by_node.get(node))
     }
 
+    /// Returns the volumes that have a superseded copy on this node.
+    pub fn volumes_superseded_on(
+        &self,
+        node: &str,
+    ) -> impl Iterator<Item = &Arc<ClusterVolume>> + use<'_> {
+        self.volumes_in(self.volumes_by_superseded.get(node))
+    }
+
     /// Returns the volumes to which slots of the service with this name return.
     pub fn volumes_of_service(
         &self,
@@ -130,6 +138,9 @@ impl State {
         let id = VolumeId::from(&volume.id);
         add_to_index(&mut self.volumes_by_name, volume.name(), id.clone());
         add_to_index(&mut self.volumes_by_node, &volume.node_id, id.clone());
+        for copy in &volume.superseded {
+            add_to_index(&mut self.volumes_by_superseded, &copy.node_id, id.clone());
+        }
         for binding in &volume.bindings {
             let service = &binding.service_name;
             add_to_index(&mut self.volumes_by_service, service, id.clone());
@@ -139,9 +150,46 @@ impl State {
     fn unindex_volume(&mut self, volume: &ClusterVolume) {
         remove_from_index(&mut self.volumes_by_name, volume.name(), &volume.id);
         remove_from_index(&mut self.volumes_by_node, &volume.node_id, &volume.id);
+        for copy in &volume.superseded {
+            remove_from_index(&mut self.volumes_by_superseded, &copy.node_id, &volume.id);
+        }
         for binding in &volume.bindings {
             let service = &binding.service_name;
             remove_from_index(&mut self.volumes_by_service, service, &volume.id);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use swarm_proto::v1::ObjectKind;
+
+    use super::*;
+    use crate::testing::{create, node, remove, transaction, volume};
+
+    #[test]
+    fn a_slot_has_one_volume_of_a_name_and_a_global_service_one_on_each_node() {
+        let apply = |slot, second_node| {
+            let both = [("v1", "n1"), ("v2", second_node)];
+            let actions = both.map(|(id, node)| create(volume(id, "data", node, &[("db", slot)])));
+            let applied = State::default().apply(1, &transaction(actions));
+            applied.map(drop).map_err(|rejection| rejection.code())
+        };
+        assert_eq!(apply(1, "n2"), Err(Code::OutOfSequence));
+        assert_eq!(apply(0, "n1"), Err(Code::OutOfSequence));
+        assert_eq!(apply(0, "n2"), Ok(()));
+    }
+
+    #[test]
+    fn a_record_outlives_its_node() {
+        let actions = [
+            create(node("n1", "")),
+            create(volume("v", "data", "n1", &[("db", 1)])),
+            remove(ObjectKind::Node, "n1"),
+        ];
+        let state = State::default().apply(1, &transaction(actions));
+        let state = state.unwrap().state;
+        assert_eq!(state.volumes_on_node("n1").count(), 1);
+        assert_eq!(state.volumes_of_service("db").count(), 1);
     }
 }

@@ -70,3 +70,36 @@ impl State {
         (self.volume_moves()).find(|moving| moving.is_active() && moving.includes(volume_id))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use swarm_proto::v1::{MovePhase, StoreAction};
+
+    use super::*;
+    use crate::testing::{create, transaction, update, volume, volume_move};
+
+    fn apply(state: &State, action: StoreAction) -> Result<State, Code> {
+        let applied = state.apply(state.index() + 1, &transaction([action]));
+        (applied.map(|applied| applied.state)).map_err(|rejection| rejection.code())
+    }
+
+    #[test]
+    fn a_volume_has_one_active_move_which_starts_at_its_node_and_ends_once() {
+        let start = |id, source| create(volume_move(id, "v", source, "n3"));
+        let empty = State::default();
+        assert_eq!(apply(&empty, start("m1", "n1")), Err(Code::NotFound));
+        let idle = apply(&empty, create(volume("v", "data", "n1", &[]))).unwrap();
+        assert_eq!(apply(&idle, start("m1", "n2")), Err(Code::OutOfSequence));
+        let moving = apply(&idle, start("m1", "n1")).unwrap();
+        assert_eq!(apply(&moving, start("m2", "n1")), Err(Code::OutOfSequence));
+        let cancel = |state: &State| {
+            update(VolumeMove {
+                phase: MovePhase::Cancelled.into(),
+                ..VolumeMove::clone(state.volume_move("m1").unwrap())
+            })
+        };
+        let ended = apply(&moving, cancel(&moving)).unwrap();
+        assert_eq!(apply(&ended, cancel(&ended)), Err(Code::Invalid));
+        apply(&ended, start("m2", "n1")).unwrap();
+    }
+}

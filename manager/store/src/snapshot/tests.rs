@@ -8,7 +8,9 @@ use swarm_proto::v1::{
 
 use super::*;
 use crate::Consensus as _;
-use crate::testing::{LocalConsensus, cluster, create, network, node, service, task};
+use crate::testing::{
+    LocalConsensus, cluster, create, network, node, service, task, volume, volume_move,
+};
 use crate::unversioned::tests::cluster_of_level;
 
 /// Offset of the format: after the record's length, the header's tag and length, and the field's
@@ -52,6 +54,8 @@ fn a_duplicate_object_is_reported_as_damage() {
         network.into(),
         service("s", "web", &[]).into(),
         task("t", "s", &[]).into(),
+        volume("v", "data", "w1", &[]).into(),
+        volume_move("m", "v", "w1", "w2").into(),
     ] {
         let record = SnapshotRecord {
             record: Some(snapshot_record::Record::Object(object)),
@@ -118,6 +122,8 @@ fn objects_of_every_kind_are_read_back() {
             ..StagedPart::default()
         }
         .into(),
+        volume("v", "same", "n", &[("same", 1)]).into(),
+        volume_move("m", "v", "n", "other").into(),
     ];
     let kinds: Vec<_> = objects.iter().map(Object::kind).collect();
     assert_eq!(kinds, KINDS, "one of each");

@@ -8,13 +8,15 @@ use swarm_proto::jobs::RUNS_KEPT;
 use swarm_proto::task_state::is_terminal;
 use swarm_proto::v1::{
     AllocateRaftId, ApplyStaged, AssignTasks, Cluster, CreateTasks, EndpointMode, EndpointSpec,
-    GlobalJob, JobRun, NewTask, NodeState, PortConfig, PublishMode, RunState, ServiceMode,
-    StagedPart, StoreAction, Task, TaskAssignment, TaskState, service_mode, store_action,
+    GlobalJob, JobRun, MovePhase, NewTask, NodeState, PortConfig, PublishMode, RunState,
+    ServiceMode, StagedPart, StoreAction, SupersededCopy, Task, TaskAssignment, TaskState,
+    service_mode, store_action,
 };
 
 use crate::kinds::holds_addresses;
 use crate::testing::{
     cluster, create, network, node, observe, remove, report, service, task, transaction, update,
+    volume, volume_move,
 };
 use crate::{AnyObject, Event, ObjectKind, State};
 
@@ -47,6 +49,10 @@ enum Step {
     Report(u8, TaskState, i64),
     Routes(u8, u8),
     RaftId(u8),
+    /// Creates or replaces a volume's record: (volume, node, bound slot).
+    PutVolume(u8, u8, u8),
+    /// Starts a move of a volume, or ends it: (move, volume).
+    Move(u8, u8),
     Remove(ObjectKind, u8),
 }
 
@@ -70,6 +76,7 @@ fn step() -> impl Strategy<Value = Step> {
             ObjectKind::Service,
             ObjectKind::Task,
             ObjectKind::Network,
+            ObjectKind::ClusterVolume,
         ][..],
     );
     prop_oneof![
@@ -91,6 +98,8 @@ fn step() -> impl Strategy<Value = Step> {
         6 => (0..24u8, state(), 0..9i64).prop_map(|(t, s, at)| Step::Report(t, s, at)),
         1 => (0..3u8, 0..8u8).prop_map(|(n, r)| Step::Routes(n, r)),
         1 => (0..3u8).prop_map(Step::RaftId),
+        2 => (0..3u8, 0..3u8, 0..3u8).prop_map(|(v, n, s)| Step::PutVolume(v, n, s)),
+        1 => (0..3u8, 0..3u8).prop_map(|(m, v)| Step::Move(m, v)),
         3 => (kind, 0..24u8).prop_map(|(k, n)| Step::Remove(k, n)),
     ]
 }
@@ -283,16 +292,54 @@ fn action(state: &State, step: &Step) -> Option<StoreAction> {
                 addr: "a:1".into(),
             })),
         },
+        Step::PutVolume(v, n, slot) => {
+            let slots = [("svc0", u64::from(*slot))];
+            let mut new = volume(&name("v", v), "data", &name("w", n), &slots);
+            let Some(old) = state.volume(&new.id) else {
+                return Some(create(new));
+            };
+            new.meta = old.meta;
+            new.superseded = vec![SupersededCopy {
+                node_id: old.node_id.clone(),
+                ..SupersededCopy::default()
+            }];
+            update(new)
+        }
+        Step::Move(m, v) => match state.volume_move(&name("m", m)) {
+            Some(known) => {
+                let mut ended = (**known).clone();
+                ended.set_phase(MovePhase::Failed);
+                update(ended)
+            }
+            None => {
+                let moved = state.volume(&name("v", v))?;
+                create(volume_move(&name("m", m), &moved.id, &moved.node_id, "w9"))
+            }
+        },
         Step::Remove(kind, n) => {
             let prefix = match kind {
                 ObjectKind::Node => "w",
                 ObjectKind::Service => "s",
                 ObjectKind::Task => "t",
+                ObjectKind::ClusterVolume => "v",
                 _ => "n",
             };
             remove(*kind, &name(prefix, n))
         }
     })
+}
+
+/// Asserts that a slot has at most one volume of a name, and a volume at most one active move.
+fn check_volumes(state: &State) {
+    let mut slots = BTreeSet::new();
+    for volume in state.volumes_after("") {
+        for binding in &volume.bindings {
+            let node = (binding.slot == 0).then_some(&volume.node_id);
+            assert!(slots.insert((volume.name(), &binding.service_name, binding.slot, node)));
+        }
+        let moves = state.volume_moves().filter(|one| one.is_active());
+        assert!(moves.filter(|one| one.includes(&volume.id)).count() <= 1);
+    }
 }
 
 /// Asserts that each ingress port belongs to one service, and that revision histories are valid.
@@ -524,6 +571,7 @@ proptest! {
             check_allocations(&state);
             check_ports(&state);
             check_runs(&state);
+            check_volumes(&state);
             check_waiting(&state);
             // Indexes and free addresses rebuilt from a snapshot must equal the live ones.
             let written = state.encode();

@@ -1,0 +1,252 @@
+//! The `NodeVolumes` gRPC service: agents report their volumes, bind them and watch them.
+
+mod watchers;
+
+use std::hash::{DefaultHasher, Hash as _, Hasher as _};
+use std::sync::Arc;
+
+use futures::future::BoxFuture;
+use futures::stream::BoxStream;
+use swarm_proto::defaults::MESSAGE_MAX;
+use swarm_proto::v1::node_volumes_server::{NodeVolumes as NodeVolumesApi, NodeVolumesServer};
+use swarm_proto::v1::{
+    BindVolumeRequest, BindVolumeResponse, Node, StoreAction, VolumeAssignments, VolumeReport,
+    VolumeReportResponse, WatchVolumesRequest,
+};
+use swarm_proto::{NodeId, level};
+use swarm_store::State;
+use tokio::sync::Mutex;
+use tonic::{Request, Response, Status};
+
+use self::watchers::Watchers;
+use super::Control;
+use super::attachment::node_of;
+use crate::dispatcher::Relay;
+use crate::volumes::bind::{Bind, Verdict};
+use crate::volumes::report::Report;
+
+/// Number of locks among which the nodes are distributed.
+const LOCKS: usize = 256;
+
+/// Makes a round trip to a node's agent, and returns whether the agent responded.
+type Probe = Arc<dyn Fn(NodeId) -> BoxFuture<'static, bool> + Send + Sync>;
+
+/// The `NodeVolumes` API of one manager.
+pub(crate) struct NodeVolumes {
+    control: Control,
+    probe: Probe,
+    /// Serialises the writes for one node. Tasks that start together often bind the same volume,
+    /// and would otherwise keep conflicting with each other.
+    locks: [Mutex<()>; LOCKS],
+    watchers: Arc<Watchers>,
+}
+
+impl NodeVolumes {
+    /// Creates the API, which uses `relay` to find out whether a node is alive.
+    pub(crate) fn through(control: Control, relay: Relay) -> Self {
+        let probe: Probe = Arc::new(move |node_id| {
+            let relay = relay.clone();
+            Box::pin(async move { relay.connect(&node_id).await.is_ok() })
+        });
+        Self::new(control, probe)
+    }
+
+    fn new(control: Control, probe: Probe) -> Self {
+        Self {
+            watchers: Arc::new(Watchers::new(
+                Arc::clone(control.consensus.store()),
+                control.stopping.clone(),
+            )),
+            control,
+            probe,
+            locks: std::array::from_fn(|_| Mutex::new(())),
+        }
+    }
+
+    /// Returns the loop that wakes the watches. It ends when the manager stops.
+    pub(crate) fn watch_loop(&self) -> impl Future<Output = ()> + use<> {
+        Arc::clone(&self.watchers).run()
+    }
+
+    /// Wraps the API in a gRPC server with the message size limit.
+    pub(crate) fn into_server(self) -> NodeVolumesServer<Self> {
+        NodeVolumesServer::new(self).max_decoding_message_size(MESSAGE_MAX)
+    }
+
+    /// Commits what `decide` returns for the calling node, as [`Control::write_decided`] does.
+    async fn write_for<T>(
+        &self,
+        node_id: &NodeId,
+        decide: impl Fn(&State, &Node) -> Result<(Vec<Vec<StoreAction>>, T), Status>,
+    ) -> Result<T, Status> {
+        let mut hasher = DefaultHasher::new();
+        node_id.as_str().hash(&mut hasher);
+        let lock = &self.locks[hasher.finish() as usize % LOCKS];
+        let decide = |state: &State| decide(state, caller(state, node_id)?);
+        self.control.write_decided(|| lock.lock(), decide).await
+    }
+
+    /// Confirms that the recorded node of a volume is alive now, after the caller has claimed the
+    /// same identity. The two are then different hosts. Its Ready status does not prove this: a
+    /// host that leaves and joins again can report before its former node is marked Down.
+    async fn confirm_alive(&self, holder: &str) -> Result<(), Status> {
+        match (self.probe)(holder.into()).await {
+            true => Ok(()),
+            false => Err(Status::unavailable(format!(
+                "a volume of this node is recorded on node {holder}, which does not respond but is \
+                 not yet marked as down; try again"
+            ))),
+        }
+    }
+}
+
+/// Returns the calling node. Fails while a manager is too old to record volumes.
+fn caller<'a>(state: &'a State, node_id: &NodeId) -> Result<&'a Node, Status> {
+    state
+        .allows(level::VOLUMES)
+        .map_err(Status::unimplemented)?;
+    let node = state.node(node_id).map(|node| &**node);
+    node.ok_or_else(|| Status::permission_denied("this node is not a member of the cluster"))
+}
+
+#[tonic::async_trait]
+impl NodeVolumesApi for NodeVolumes {
+    async fn report_volumes(
+        &self,
+        request: Request<VolumeReport>,
+    ) -> Result<Response<VolumeReportResponse>, Status> {
+        let node_id = node_of(&request)?;
+        let report = Report::new(request.into_inner())?;
+        let decide = |state: &State, node: &Node| {
+            let outcome = report.decide(state, node);
+            Ok((
+                outcome.transactions,
+                (outcome.duplicates, outcome.contested),
+            ))
+        };
+        let (mut duplicates, contested) = self.write_for(&node_id, decide).await?;
+        for (holder, ids) in contested {
+            self.confirm_alive(&holder).await?;
+            duplicates.extend(ids);
+        }
+        Ok(Response::new(VolumeReportResponse { duplicates }))
+    }
+
+    async fn bind_volume(
+        &self,
+        request: Request<BindVolumeRequest>,
+    ) -> Result<Response<BindVolumeResponse>, Status> {
+        let node_id = node_of(&request)?;
+        let bind = Bind::new(request.into_inner())?;
+        let decide = |state: &State, node: &Node| {
+            let mut verdict = bind.decide(state, node)?;
+            let transactions = match &mut verdict {
+                Verdict::Granted(actions, _) => vec![std::mem::take(actions)],
+                Verdict::Duplicate | Verdict::Contested(_) => Vec::new(),
+            };
+            Ok((transactions, verdict))
+        };
+        let (warning, duplicate) = match self.write_for(&node_id, decide).await? {
+            Verdict::Granted(_, warning) => (warning, false),
+            Verdict::Duplicate => (None, true),
+            Verdict::Contested(holder) => {
+                self.confirm_alive(&holder).await?;
+                (None, true)
+            }
+        };
+        Ok(Response::new(BindVolumeResponse { warning, duplicate }))
+    }
+
+    type WatchVolumesStream = BoxStream<'static, Result<VolumeAssignments, Status>>;
+
+    async fn watch_volumes(
+        &self,
+        request: Request<WatchVolumesRequest>,
+    ) -> Result<Response<Self::WatchVolumesStream>, Status> {
+        let node_id = node_of(&request)?;
+        caller(&*self.control.state().await?, &node_id)?;
+        let staged_ids = request.into_inner().staged_ids;
+        self.watchers.watch(node_id, staged_ids).map(Response::new)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::{FutureExt as _, StreamExt as _};
+    use swarm_identity::{Caller, PeerIdentity};
+    use swarm_proto::v1::{NodeRole, ObjectKind};
+    use swarm_store::testing::{create, node, remove};
+    use tonic::Code;
+
+    use super::super::testing::Fixture;
+    use super::*;
+    use crate::volumes::testing::copy;
+
+    /// Returns a cluster with the nodes n1 and n2, whose agents respond if `are_alive`.
+    fn start(are_alive: bool) -> (Fixture, NodeVolumes) {
+        let fixture = Fixture::new();
+        fixture.write([create(node("n1", "")), create(node("n2", ""))]);
+        let probe: Probe = Arc::new(move |_| Box::pin(async move { are_alive }));
+        let api = NodeVolumes::new(fixture.control.clone(), probe);
+        (fixture, api)
+    }
+
+    fn from<T>(node: &str, message: T) -> Request<T> {
+        let mut request = Request::new(message);
+        request.extensions_mut().insert(Caller::Peer(PeerIdentity {
+            node_id: node.into(),
+            role: NodeRole::Worker,
+            cluster_id: "c1".into(),
+            as_of: 0,
+        }));
+        request
+    }
+
+    async fn report(api: &NodeVolumes, node: &str, identity: &str) -> Result<usize, Code> {
+        let report = VolumeReport {
+            copies: vec![copy(identity, "data")],
+            ..VolumeReport::default()
+        };
+        let response = api.report_volumes(from(node, report)).await;
+        (response.map(|done| done.get_ref().duplicates.len())).map_err(|status| status.code())
+    }
+
+    #[tokio::test]
+    async fn a_copy_is_a_duplicate_only_if_the_recorded_node_responds() {
+        for (are_alive, expected) in [(true, Ok(1)), (false, Err(Code::Unavailable))] {
+            let (_fixture, api) = start(are_alive);
+            assert_eq!(report(&api, "n1", "a").await, Ok(0));
+            assert_eq!(report(&api, "n2", "a").await, expected);
+        }
+    }
+
+    #[tokio::test]
+    async fn nothing_is_recorded_while_a_manager_is_too_old() {
+        let (fixture, api) = start(true);
+        let mut old = node("old", "");
+        old.set_role(NodeRole::Manager);
+        old.description.get_or_insert_default().feature_level = level::VOLUMES - 1;
+        fixture.write([create(old)]);
+        assert_eq!(report(&api, "n1", "a").await, Err(Code::Unimplemented));
+    }
+
+    #[tokio::test]
+    async fn a_watch_sends_only_the_changes_of_its_node_and_ends_with_it() {
+        let (fixture, api) = start(true);
+        let running = tokio::spawn(api.watch_loop());
+        let watch = api
+            .watch_volumes(from("n1", WatchVolumesRequest::default()))
+            .await;
+        let mut watch = watch.unwrap().into_inner();
+        assert_eq!(watch.next().await.unwrap().unwrap().volumes, []);
+        report(&api, "n2", "b").await.unwrap();
+        tokio::task::yield_now().await;
+        assert!(watch.next().now_or_never().is_none());
+        report(&api, "n1", "a").await.unwrap();
+        assert_eq!(watch.next().await.unwrap().unwrap().volumes.len(), 1);
+        fixture.write([remove(ObjectKind::Node, "n1")]);
+        watch.next().await.unwrap().unwrap_err();
+        fixture.control.stopping.cancel();
+        running.await.unwrap();
+    }
+}

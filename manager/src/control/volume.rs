@@ -1,0 +1,259 @@
+//! The `VolumeControl` gRPC service, and the check of a service's volume options.
+
+use std::sync::Arc;
+
+use swarm_proto::v1::store_action::Action;
+use swarm_proto::v1::volume_control_server::{VolumeControl, VolumeControlServer};
+use swarm_proto::v1::{
+    AdoptVolumeRequest, ClusterVolume, ForgetVolumeRequest, ForgetVolumeResponse,
+    GetVolumeWarningsRequest, GetVolumeWarningsResponse, ListVolumesRequest, ListVolumesResponse,
+    Object, ObjectKind, StoreAction, object,
+};
+use swarm_store::State;
+use tonic::{Code, Request, Response, Status};
+
+use super::page::Page;
+use super::{Control, bounded, error, found, rights, service, update, written};
+use crate::volumes::{admin, lookup, options, warnings};
+
+/// Maximum attempts of a write that conflicts with concurrent changes to volume records.
+const ATTEMPTS: usize = 10;
+/// Maximum number of volumes on one page of a list.
+const PAGE_SIZE: u32 = 1000;
+/// Maximum number of services in one request for warnings: as many as a stack can have.
+const SERVICES_MAX: usize = 10_000;
+
+impl Control {
+    /// Returns the gRPC service for users' requests about volumes.
+    #[must_use]
+    pub fn volume_control(&self) -> VolumeControlServer<Self> {
+        VolumeControlServer::new(self.clone())
+    }
+
+    /// Commits the transactions that `decide` returns, in order, and returns its other result.
+    /// After a conflict, decides again on the new state. `ready` runs between each linearizable
+    /// read and the decision, and its result is kept until that attempt ends.
+    pub(super) async fn write_decided<T, Guard, Ready: Future<Output = Guard>>(
+        &self,
+        ready: impl Fn() -> Ready,
+        decide: impl Fn(&State) -> Result<(Vec<Vec<StoreAction>>, T), Status>,
+    ) -> Result<T, Status> {
+        'attempts: for _ in 0..ATTEMPTS {
+            self.state().await?;
+            let _guard = ready().await;
+            let (transactions, result) = decide(&self.consensus.store().state())?;
+            for actions in transactions.into_iter().filter(|all| !all.is_empty()) {
+                match self.write(actions).await {
+                    Ok(_) => {}
+                    Err(status) if is_conflict(&status) => continue 'attempts,
+                    Err(status) => return Err(status),
+                }
+            }
+            return Ok(result);
+        }
+        Err(Status::unavailable(
+            "the volume's record keeps changing concurrently; try again",
+        ))
+    }
+
+    /// Refuses to write a service with a new mount whose options conflict with those of an existing
+    /// volume. Ignores volumes outside the user's access scope.
+    pub(super) fn check_volume_options(
+        &self,
+        state: &Arc<State>,
+        actions: &[StoreAction],
+    ) -> Result<(), Status> {
+        let services = actions.iter().filter_map(|action| match &action.action {
+            Some(Action::Create(Object { object }) | Action::Update(Object { object })) => {
+                match object {
+                    Some(object::Object::Service(new)) => Some(new),
+                    _ => None,
+                }
+            }
+            _ => None,
+        });
+        let mut seen = None;
+        for new in services.filter(|new| warnings::has_options(new)) {
+            let seen = seen.get_or_insert_with(|| match &self.principal {
+                Some(principal) => rights::seen(Arc::clone(state), &principal.rights),
+                None => Arc::clone(state),
+            });
+            let old = state.service(&new.id).map(|old| &**old);
+            if let Err(conflict) = warnings::check_options(seen, old, new) {
+                // A user who may not make the change at all gets that error instead.
+                self.check_rights(state, actions)?;
+                return Err(Status::failed_precondition(conflict));
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Whether a write failed because an object was changed, created or removed since it was read.
+fn is_conflict(status: &Status) -> bool {
+    matches!(
+        status.code(),
+        Code::Aborted | Code::AlreadyExists | Code::NotFound
+    )
+}
+
+fn shown(mut volume: ClusterVolume) -> ClusterVolume {
+    options::mask(&mut volume);
+    volume
+}
+
+#[tonic::async_trait]
+impl VolumeControl for Control {
+    async fn list_volumes(
+        &self,
+        request: Request<ListVolumesRequest>,
+    ) -> Result<Response<ListVolumesResponse>, Status> {
+        let state = self.seen_by(&request).state().await?;
+        let request = request.into_inner();
+        let page = Page::of(PAGE_SIZE, &request.page_token)?;
+        let found = lookup::matching(&state, &request.r#ref, &request.node)?.into_iter();
+        let found = found.filter(|volume| volume.id.as_str() > page.after());
+        let (volumes, next_page_token) = page.take(found.cloned().map(shown), |one| &one.id)?;
+        Ok(Response::new(ListVolumesResponse {
+            volumes,
+            next_page_token,
+        }))
+    }
+
+    async fn get_volume_warnings(
+        &self,
+        request: Request<GetVolumeWarningsRequest>,
+    ) -> Result<Response<GetVolumeWarningsResponse>, Status> {
+        let services = &request.get_ref().services;
+        if services.len() > SERVICES_MAX {
+            return Err(Status::invalid_argument(format!(
+                "the request names {} services, more than the limit of {SERVICES_MAX}",
+                services.len()
+            )));
+        }
+        let state = self.seen_by(&request).state().await?;
+        let mut ids = std::collections::BTreeSet::new();
+        let mut warnings = Vec::new();
+        for reference in services {
+            let id = (state.resolve(ObjectKind::Service, reference)).map_err(error::resolve)?;
+            if let Some(service) = state.service(&id).filter(|_| ids.insert(id)) {
+                warnings.extend(warnings::of_service(&state, service));
+            }
+        }
+        bounded(GetVolumeWarningsResponse { warnings }).map(Response::new)
+    }
+
+    async fn adopt_volume(
+        &self,
+        request: Request<AdoptVolumeRequest>,
+    ) -> Result<Response<ClusterVolume>, Status> {
+        let decide = |state: &State| {
+            let mut adoption = admin::adopt(state, request.get_ref())?;
+            for id in &adoption.outdated {
+                let renewed = service::with_new_tasks(&found(state.service(id), "service", id)?);
+                (adoption.actions).push(update(object::Object::Service(renewed)));
+            }
+            Ok((vec![adoption.actions], adoption.id))
+        };
+        let control = self.changed_by(&request);
+        let id = control.write_decided(|| async {}, decide).await?;
+        let state = self.consensus.store().state();
+        let volume = written(state.volume(&id), "volume", &id)?;
+        Ok(Response::new(shown(volume)))
+    }
+
+    async fn forget_volume(
+        &self,
+        request: Request<ForgetVolumeRequest>,
+    ) -> Result<Response<ForgetVolumeResponse>, Status> {
+        let wanted = request.get_ref().volume.clone().unwrap_or_default();
+        let decide = |state: &State| {
+            let (actions, released) = admin::forget(state, &wanted)?;
+            Ok((vec![actions], released))
+        };
+        let control = self.changed_by(&request);
+        let released = control.write_decided(|| async {}, decide).await?;
+        Ok(Response::new(ForgetVolumeResponse { released }))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use swarm_identity::Principal;
+    use swarm_proto::v1::{PersonRole, RemoveNodeRequest, VolumeDetails};
+    use swarm_store::Consensus as _;
+    use swarm_store::testing::{create, node, observe};
+
+    use super::super::testing::Fixture;
+    use super::*;
+    use crate::volumes::testing::{mounts, pairs, service};
+
+    /// Returns a cluster in which team "shop" has a volume with a password on n1.
+    fn fixture() -> Fixture {
+        let fixture = Fixture::new();
+        fixture.write([
+            create(node("n1", "")),
+            create(ClusterVolume {
+                id: "v".to_owned(),
+                node_id: "n1".to_owned(),
+                details: Some(VolumeDetails {
+                    name: "data".to_owned(),
+                    labels: pairs(&[("team", "shop")]),
+                    options: pairs(&[("o", "password=hunter2")]),
+                    ..VolumeDetails::default()
+                }),
+                ..ClusterVolume::default()
+            }),
+        ]);
+        fixture
+    }
+
+    #[tokio::test]
+    async fn no_list_watch_or_error_shows_a_password() {
+        let fixture = fixture();
+        let request = Request::new(ListVolumesRequest::default());
+        let listed = fixture.control.list_volumes(request).await.unwrap();
+        let state = fixture.consensus.store().state();
+        let stored = state.objects_of(ObjectKind::ClusterVolume).next().unwrap();
+        let mut db = service("db", "data");
+        mounts(&mut db)[0].volume_options = pairs(&[("o", "ro")]);
+        let refused = fixture.create_service(db.spec.unwrap()).await.unwrap_err();
+        for text in [
+            format!("{listed:?}"),
+            format!("{:?}", super::super::shown(&stored)),
+            refused.message().to_owned(),
+        ] {
+            assert!(
+                text.contains("password=*") && !text.contains("hunter2"),
+                "{text}"
+            );
+        }
+    }
+
+    #[test]
+    fn a_limited_user_sees_only_the_volumes_of_the_team() {
+        let state = fixture().consensus.store().state();
+        for (team, count) in [("shop", 1), ("blog", 0)] {
+            let mut user = Principal::admin("dan");
+            user.rights.set_role(PersonRole::Deploy);
+            user.rights.labels = pairs(&[("team", team)]);
+            let seen = rights::seen(Arc::clone(&state), &user.rights);
+            assert_eq!(lookup::matching(&seen, "data", "").unwrap().len(), count);
+        }
+    }
+
+    #[tokio::test]
+    async fn only_a_forced_removal_of_a_node_gives_up_its_volumes() {
+        for force in [false, true] {
+            let fixture = fixture();
+            fixture.write([observe("n1", swarm_proto::v1::NodeState::Down)]);
+            let r#ref = "n1".to_owned();
+            let removal = fixture
+                .control
+                .remove_node(RemoveNodeRequest { r#ref, force });
+            removal.await.unwrap();
+            let state = fixture.consensus.store().state();
+            assert_eq!(state.volume("v").is_none(), force);
+        }
+    }
+}

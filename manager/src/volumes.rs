@@ -1,0 +1,22 @@
+//! Decides how the cluster's volume records change, and what users and agents are told about them.
+//!
+//! Every function maps the state and a request to store actions or messages, and performs no I/O.
+//! The gRPC services in [`crate::control`] commit the actions, and decide again after a version
+//! conflict. `docs/internals/volumes.md` explains the rules.
+
+pub(crate) mod admin;
+pub(crate) mod assignments;
+pub(crate) mod bind;
+mod bindings;
+pub(crate) mod copy;
+mod history;
+pub(crate) mod lookup;
+pub(crate) mod options;
+pub(crate) mod record;
+pub(crate) mod report;
+#[cfg(test)]
+pub(crate) mod testing;
+mod uses;
+pub(crate) mod warnings;
+
+pub use warnings::awaited;

@@ -1,0 +1,201 @@
+//! An admin's decisions about volumes: adopt one, forget one, or give up those of a node. They
+//! change only records, never data.
+
+use std::collections::BTreeSet;
+
+use swarm_proto::v1::{
+    AdoptVolumeRequest, ClusterVolume, StoreAction, TaskState, VolumeBinding, VolumeRef,
+};
+use swarm_store::State;
+use tonic::Status;
+
+use super::{bindings, lookup, record};
+
+/// The changes that make slots use another volume.
+#[derive(Debug, Default)]
+pub(crate) struct Adoption {
+    /// The ID of the adopted volume.
+    pub(crate) id: String,
+    pub(crate) actions: Vec<StoreAction>,
+    /// IDs of the services whose tasks must be replaced, because they use the former volume.
+    pub(crate) outdated: BTreeSet<String>,
+}
+
+/// Moves the bindings of one volume to another of the same name.
+pub(crate) fn adopt(state: &State, request: &AdoptVolumeRequest) -> Result<Adoption, Status> {
+    let wanted = request.volume.clone().unwrap_or_default();
+    let target = lookup::resolve(state, &wanted, |one| record::is_available(state, one))?;
+    let (name, host) = (target.name(), record::hostname(state, target));
+    if is_lost(state, target) {
+        return Err(Status::failed_precondition(format!(
+            "cannot adopt volume {name} on {host}: it is missing, or its node has been removed"
+        )));
+    }
+    // The slot of a global service stays on its host.
+    let follows = |from: &ClusterVolume, slot: &VolumeBinding| {
+        slot.slot != 0 || record::hostname(state, from) == host
+    };
+    let others = (state.volumes_named(name).map(|other| &**other)).filter(|other| {
+        other.id != target.id && other.bindings.iter().any(|slot| follows(other, slot))
+    });
+    let mut adoption = Adoption {
+        id: target.id.clone(),
+        ..Adoption::default()
+    };
+    let source = match lookup::on_node(state, others.collect(), &request.from)?[..] {
+        [source] => source,
+        [] if request.from.is_empty() => return Ok(adoption),
+        [] => {
+            return Err(Status::not_found(format!(
+                "no slot uses another volume {name} on node {}",
+                request.from
+            )));
+        }
+        ref several => {
+            return Err(Status::invalid_argument(format!(
+                "slots use several other volumes named {name}: choose the node with --from ({})",
+                lookup::candidates(state, several)
+            )));
+        }
+    };
+    check_not_moving(state, source)?;
+    check_not_moving(state, target)?;
+    let (mut from, mut to) = (source.clone(), target.clone());
+    to.created_beside.clear();
+    for slot in (from.bindings).extract_if(.., |slot| follows(source, slot)) {
+        adoption
+            .outdated
+            .extend(outdated_service(state, &slot, source));
+        bindings::add(state, &mut to, slot);
+    }
+    match from.bindings.is_empty() && is_lost(state, source) {
+        true => adoption.actions.push(record::remove(source)),
+        false => adoption.actions.extend(record::save(state, from)),
+    }
+    adoption.actions.extend(record::save(state, to));
+    Ok(adoption)
+}
+
+/// Returns the ID of the slot's service, if the slot has a task on the node of `former`. A job's
+/// task is left to finish.
+fn outdated_service(state: &State, slot: &VolumeBinding, former: &ClusterVolume) -> Option<String> {
+    let service = state.service_by_name(&slot.service_name)?;
+    let task = state.tasks_on_node(&former.node_id).find(|task| {
+        let is_wanted = task.desired_state() <= TaskState::Running;
+        is_wanted && task.run == 0 && task.service_id == service.id && task.slot == slot.slot
+    });
+    task.map(|task| task.service_id.clone())
+}
+
+/// Releases a volume's slots, and returns them. Removes the record if the volume is unavailable.
+pub(crate) fn forget(
+    state: &State,
+    wanted: &VolumeRef,
+) -> Result<(Vec<StoreAction>, Vec<VolumeBinding>), Status> {
+    let known = lookup::resolve(state, wanted, |one| !record::is_available(state, one))?;
+    check_not_moving(state, known)?;
+    let mut volume = known.clone();
+    let released = std::mem::take(&mut volume.bindings);
+    let action = match record::is_available(state, known) {
+        true => record::save(state, volume),
+        false => Some(record::remove(known)),
+    };
+    Ok((action.into_iter().collect(), released))
+}
+
+/// Returns the actions that give up a node's volumes. They fit into one transaction, so with very
+/// many superseded copies on the node, some remain listed.
+pub(crate) fn give_up_node(state: &State, node_id: &str) -> Vec<StoreAction> {
+    let elsewhere = (state.volumes_superseded_on(node_id)).filter(|one| one.node_id != node_id);
+    let unlisted = elsewhere.filter_map(|known| {
+        let mut volume = ClusterVolume::clone(known);
+        volume.superseded.retain(|copy| copy.node_id != node_id);
+        record::save(state, volume)
+    });
+    let unlisted = record::batches(unlisted).into_iter().take(1).flatten();
+    let removed = state
+        .volumes_on_node(node_id)
+        .map(|one| record::remove(one));
+    removed.chain(unlisted).collect()
+}
+
+/// Whether no member of the cluster has the volume.
+fn is_lost(state: &State, volume: &ClusterVolume) -> bool {
+    volume.missing || state.node(&volume.node_id).is_none()
+}
+
+fn check_not_moving(state: &State, volume: &ClusterVolume) -> Result<(), Status> {
+    match state.active_move_of(&volume.id) {
+        None => Ok(()),
+        Some(_) => Err(Status::failed_precondition(format!(
+            "volume {name} is moving: wait for the move to end, or run `swarm volume move --cancel \
+             {name}`",
+            name = volume.name()
+        ))),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use swarm_proto::v1::{NodeState, ObjectKind};
+    use swarm_store::testing::{create, observe, remove};
+    use tonic::Code;
+
+    use super::*;
+    use crate::volumes::testing::{World, copy, host};
+
+    fn data_on(node: &str) -> VolumeRef {
+        VolumeRef {
+            r#ref: "data".to_owned(),
+            node: node.to_owned(),
+        }
+    }
+
+    fn adopt_on(world: &World, node: &str) -> Result<Adoption, Status> {
+        let request = AdoptVolumeRequest {
+            volume: Some(data_on(node)),
+            from: String::new(),
+        };
+        adopt(&world.state, &request)
+    }
+
+    #[test]
+    fn adopting_moves_the_slots_and_replaces_their_tasks() {
+        let mut world = World::with_database();
+        world.report("n2", [copy("b", "data")]);
+        assert_eq!(
+            adopt_on(&world, "").unwrap_err().code(),
+            Code::InvalidArgument
+        );
+        assert_eq!(
+            adopt_on(&world, "n9").unwrap_err().message(),
+            "node n9 not found"
+        );
+        let adoption = adopt_on(&world, "n2").unwrap();
+        assert_eq!(adoption.outdated, ["db-id".to_owned()].into());
+        world.write(adoption.actions);
+        assert!(world.volume("b").is_bound_to("db", 1));
+        assert_eq!(world.volume("a").bindings, []);
+        assert_eq!(adopt_on(&world, "n2").unwrap().actions, []);
+    }
+
+    #[test]
+    fn a_hostname_that_joined_again_with_another_volume_stays_resolvable() {
+        let mut world = World::with_database();
+        world.write([observe("n1", NodeState::Down), create(host("n4", "n1"))]);
+        world.report("n4", [copy("b", "data")]);
+        assert_eq!(adopt_on(&world, "n1").unwrap().id, world.volume("b").id);
+        world.write([remove(ObjectKind::Node, "n1")]);
+        let (actions, released) = forget(&world.state, &data_on("n1")).unwrap();
+        world.write(actions);
+        assert_eq!(released.len(), 1);
+        assert!(!world.has("a") && world.has("b"));
+    }
+
+    #[test]
+    fn forgetting_an_available_volume_keeps_its_record() {
+        let mut world = World::with_database();
+        world.write(forget(&world.state, &data_on("")).unwrap().0);
+        assert_eq!(world.volume("a").bindings, []);
+    }
+}

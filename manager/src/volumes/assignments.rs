@@ -1,0 +1,154 @@
+//! Computes what a node must know about its volumes, and which nodes a change concerns.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use swarm_proto::v1::{
+    AssignedImage, AssignedVolume, ClusterVolume, Node, Service, VolumeAssignments, VolumeMove,
+    VolumeScope,
+};
+use swarm_store::{Event, State};
+
+use super::{record, uses};
+
+/// Returns the node's assignments. They include the records of the volumes in `staged_ids`.
+pub(crate) fn of(state: &State, node_id: &str, staged_ids: &[String]) -> VolumeAssignments {
+    let moves: Vec<VolumeMove> = (state.volume_moves())
+        .filter(|moving| moving.is_active() && ends(moving).contains(&node_id))
+        .map(|moving| VolumeMove::clone(moving))
+        .collect();
+    let moved = moves.iter().flat_map(|moving| volumes_of(state, moving));
+    let volumes: BTreeMap<&str, &ClusterVolume> = (state.volumes_on_node(node_id))
+        .chain(state.volumes_superseded_on(node_id))
+        .chain(staged_ids.iter().filter_map(|id| state.volume(id)))
+        .map(|volume| &**volume)
+        .filter(|volume| volume.scope() == VolumeScope::Local)
+        .chain(moved)
+        .map(|volume| (volume.id.as_str(), volume))
+        .collect();
+    let volumes = volumes.into_values().map(|volume| AssignedVolume {
+        id: volume.id.clone(),
+        node_id: volume.node_id.clone(),
+        hostname: record::hostname(state, volume).to_owned(),
+        generation: volume.generation,
+        reserved_for: (users(state, volume).next())
+            .map_or_else(String::new, |service| service.name().to_owned()),
+    });
+    VolumeAssignments {
+        revision: state.index(),
+        volumes: volumes.collect(),
+        images: images(state, moves.iter().filter(|one| one.target == node_id)),
+        moves,
+    }
+}
+
+/// Returns the images of the services whose tasks follow these moves.
+fn images<'a>(state: &State, moves: impl Iterator<Item = &'a VolumeMove>) -> Vec<AssignedImage> {
+    let mut images = BTreeMap::new();
+    for volume in moves.flat_map(|moving| volumes_of(state, moving)) {
+        for service in users(state, volume).filter(|user| uses::slot_count(user).is_some()) {
+            let tasks = service.spec.iter().flat_map(|spec| &spec.task);
+            for container in tasks.flat_map(|task| &task.container) {
+                images.insert(&container.image, &container.pull_auth);
+            }
+        }
+    }
+    let assigned = images.into_iter().map(|(image, auth)| AssignedImage {
+        image: image.clone(),
+        auth: auth.clone(),
+    });
+    assigned.collect()
+}
+
+/// Returns the service of each slot that is bound to the volume and still mounts it. A slot counts
+/// even while its service is scaled below it.
+pub(super) fn users<'a>(
+    state: &'a State,
+    volume: &'a ClusterVolume,
+) -> impl Iterator<Item = &'a Service> {
+    volume.bindings.iter().filter_map(move |binding| {
+        let service = state.service_by_name(&binding.service_name)?;
+        let task = uses::sample_task(service, binding.slot);
+        let gone = Node::default();
+        let node = state.node(&volume.node_id).map_or(&gone, |node| node);
+        let is_mounted = uses::mounts_of(&task, node, volume.name()).next().is_some();
+        is_mounted.then_some(&**service)
+    })
+}
+
+fn volumes_of<'a>(
+    state: &'a State,
+    moving: &VolumeMove,
+) -> impl Iterator<Item = &'a ClusterVolume> {
+    (moving.volumes.iter()).filter_map(|moved| state.volume(&moved.id).map(|volume| &**volume))
+}
+
+fn ends(moving: &VolumeMove) -> [&str; 2] {
+    [&moving.source, &moving.target]
+}
+
+/// Returns the IDs of the nodes whose assignments the events may have changed.
+pub(crate) fn affected_nodes<'a>(state: &'a State, events: &'a [Event]) -> BTreeSet<&'a str> {
+    let mut nodes = BTreeSet::new();
+    let mut volumes = Vec::new();
+    for event in events {
+        match event {
+            Event::ClusterVolume { old, new } => volumes.extend(old.iter().chain(new)),
+            Event::VolumeMove { old, new } => {
+                nodes.extend(old.iter().chain(new).flat_map(|moving| ends(moving)));
+            }
+            Event::Service { old, new } => {
+                let service = new.as_ref().or(old.as_ref()).into_iter();
+                volumes.extend(service.flat_map(|one| state.volumes_of_service(one.name())));
+            }
+            Event::Node {
+                old: Some(removed),
+                new: None,
+            } => nodes.extend([removed.id.as_str()]),
+            _ => {}
+        }
+    }
+    for volume in volumes {
+        nodes.insert(&volume.node_id);
+        nodes.extend(volume.superseded.iter().map(|copy| copy.node_id.as_str()));
+        nodes.extend(
+            state
+                .active_move_of(&volume.id)
+                .map(|one| one.target.as_str()),
+        );
+    }
+    nodes
+}
+
+#[cfg(test)]
+mod tests {
+    use swarm_proto::v1::{MovePhase, ObjectKind};
+    use swarm_store::testing::remove;
+
+    use super::*;
+    use crate::volumes::testing::{World, copy};
+
+    #[test]
+    fn a_volume_is_reserved_while_a_service_with_a_bound_slot_exists() {
+        let mut world = World::with_database();
+        assert_eq!(of(&world.state, "n1", &[]).volumes[0].reserved_for, "db");
+        assert_eq!(of(&world.state, "n2", &[]).volumes, []);
+        let staged = of(&world.state, "n2", &[world.volume("a").id]);
+        assert_eq!(staged.volumes[0].node_id, "n1");
+        let before = world.state.clone();
+        world.write([remove(ObjectKind::Service, "db-id")]);
+        assert_eq!(of(&world.state, "n1", &[]).volumes[0].reserved_for, "");
+        let events = world.state.changes_since(&before);
+        assert_eq!(affected_nodes(&world.state, &events), ["n1"].into());
+    }
+
+    #[test]
+    fn the_target_of_a_move_gets_the_volume_and_the_images() {
+        let mut world = World::with_database();
+        world.report("n1", [copy("a", "data"), copy("b", "other")]);
+        world.start_move("a", "n2", MovePhase::Copying);
+        let target = of(&world.state, "n2", &[]);
+        assert_eq!((target.volumes.len(), target.moves.len()), (1, 1));
+        assert_eq!(target.images[0].image, "nginx");
+        assert_eq!(of(&world.state, "n1", &[]).images, []);
+    }
+}

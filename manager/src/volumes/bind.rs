@@ -1,0 +1,323 @@
+//! Decides whether a task may mount a named volume, and binds the task's slot to it.
+
+use std::collections::BTreeSet;
+
+use swarm_proto::task_state::is_terminal;
+use swarm_proto::v1::{
+    BindVolumeRequest, ClusterVolume, Mount, Node, Reason, Rights, StoreAction, Task, TaskState,
+    VolumeScope,
+};
+use swarm_proto::volume_record::{EMPTY_COPY, OPTIONS_DIFFER, SCOPE_LABEL, is_built_in};
+use swarm_store::State;
+use tonic::Status;
+
+use super::copy::{Quota, ReportedCopy, Standing};
+use super::history::History;
+use super::{bindings, options, record, uses};
+
+/// Reason code of a task whose slot has changed to another existing volume.
+const REBOUND: &str = "volume-rebound";
+/// Maximum number of hostnames in `ClusterVolume::created_beside`.
+const BESIDE_MAX: usize = 10;
+
+/// A validated `BindVolume` request.
+#[derive(Debug)]
+pub(crate) struct Bind {
+    task_id: String,
+    name: String,
+    copy: Option<ReportedCopy>,
+    created: bool,
+}
+
+/// The result of a request that is not refused.
+#[derive(Debug)]
+pub(crate) enum Verdict {
+    /// The task may proceed once the actions, if any, are committed.
+    Granted(Vec<StoreAction>, Option<Reason>),
+    /// The copy needs a new identity.
+    Duplicate,
+    /// The copy is a duplicate if the node with this ID is alive.
+    Contested(String),
+}
+
+impl Bind {
+    pub(crate) fn new(request: BindVolumeRequest) -> Result<Self, Status> {
+        let invalid = |why| Status::invalid_argument(format!("cannot record the volume: {why}"));
+        let copy = request.copy.map(ReportedCopy::new).transpose();
+        let copy = copy.map_err(invalid)?;
+        if copy.iter().any(|copy| copy.details.name != request.name) {
+            return Err(invalid("its name is not the requested one"));
+        }
+        Ok(Self {
+            task_id: request.task_id,
+            name: request.name,
+            copy,
+            created: request.created,
+        })
+    }
+
+    /// Decides the request of `node`. `state` must include all earlier commits.
+    pub(crate) fn decide(&self, state: &State, node: &Node) -> Result<Verdict, Status> {
+        let task = state.task(&self.task_id).filter(|task| {
+            let is_wanted = task.desired_state() <= TaskState::Running;
+            task.node_id == node.id && is_wanted && !is_terminal(task.state())
+        });
+        let task = task.ok_or_else(|| {
+            Status::permission_denied("the task is not assigned to this node, or has been stopped")
+        })?;
+        let mount = uses::mounts_of(task, node, &self.name).next();
+        let mount = mount.ok_or_else(|| {
+            Status::permission_denied("the task does not mount the requested volume")
+        })?;
+        let name = &self.name;
+        let mounting = Mounting {
+            state,
+            node,
+            task,
+            mount,
+            name,
+            creates: self.created || self.copy.is_none(),
+        };
+        let Some(copy) = &self.copy else {
+            mounting.check_moves(None)?;
+            mounting.previous_volume(None)?;
+            return Ok(Verdict::Granted(Vec::new(), None));
+        };
+        match copy.standing(state, node) {
+            Standing::Authoritative(volume) => mounting.bind(*volume),
+            Standing::Duplicate => Ok(Verdict::Duplicate),
+            Standing::Contested(holder) => Ok(Verdict::Contested(holder)),
+            Standing::Superseded => {
+                let holder = state
+                    .volume(&copy.id)
+                    .map(|known| record::hostname(state, known));
+                let (here, holder) = (node.hostname(), holder.unwrap_or("another node"));
+                Err(Status::failed_precondition(format!(
+                    "the copy of volume {name} on {here} is outdated, because the volume has moved \
+                     to {holder}: run the task there, or remove the copy with `swarm volume rm \
+                     {name}` on {here}"
+                )))
+            }
+        }
+    }
+}
+
+/// A task that is about to mount a volume.
+struct Mounting<'a> {
+    state: &'a State,
+    node: &'a Node,
+    task: &'a Task,
+    mount: &'a Mount,
+    name: &'a str,
+    /// Whether the node has created the volume for this task, or is about to.
+    creates: bool,
+}
+
+impl<'a> Mounting<'a> {
+    /// Binds the slot to `volume`, the record of the node's copy.
+    fn bind(&self, mut volume: ClusterVolume) -> Result<Verdict, Status> {
+        let state = self.state;
+        self.check_moves(Some(&volume))?;
+        let previous = self.previous_volume(Some(&volume))?;
+        if state.volume(&volume.id).is_none() {
+            if !Quota::for_task(state, &self.node.id).admit(state, &volume) {
+                return Err(Status::resource_exhausted(format!(
+                    "cannot record volume {}: node {} has too many volumes; run `swarm volume \
+                     prune` there",
+                    self.name,
+                    self.node.hostname()
+                )));
+            }
+            if !self.creates {
+                History::of(state, self.node).adopt(&mut volume);
+            }
+        }
+        if self.creates && volume.scope() == VolumeScope::Local && volume.created_beside.is_empty()
+        {
+            volume.created_beside = self.other_holders(&volume);
+        }
+        let mut actions = Vec::new();
+        let slot = bindings::of(self.task);
+        if let Some(previous) = previous {
+            let mut released = previous.clone();
+            (released.bindings).retain(|old| !bindings::is_same_slot(old, &slot));
+            actions.extend(record::save(state, released));
+        }
+        // A job that got an empty copy by accident must find the real volume on its next run.
+        let is_stray_job = self.task.run > 0 && !volume.created_beside.is_empty();
+        if !is_stray_job && !uses::is_per_task(self.task, self.mount) {
+            bindings::add(state, &mut volume, slot);
+        }
+        let warning = self.warning(&volume, previous);
+        actions.extend(record::save(state, volume));
+        Ok(Verdict::Granted(actions, warning))
+    }
+
+    /// Refuses a volume whose tasks a move has stopped, and a new volume whose name a move to this
+    /// node needs.
+    fn check_moves(&self, volume: Option<&ClusterVolume>) -> Result<(), Status> {
+        let mut moves = self.state.volume_moves();
+        let blocking = moves.find(|moving| match volume {
+            Some(volume) => moving.stops_tasks() && moving.includes(&volume.id),
+            None => {
+                let has_name = moving.volumes.iter().any(|moved| moved.name == self.name);
+                moving.is_active() && moving.target == self.node.id && has_name
+            }
+        });
+        let Some(moving) = blocking else {
+            return Ok(());
+        };
+        let target = self.state.node(&moving.target);
+        let target = target.map_or("another node", |node| node.hostname());
+        let name = self.name;
+        Err(Status::failed_precondition(format!(
+            "volume {name} is moving to {target}: wait for the move to end, or run `swarm volume \
+             move --cancel {name}`"
+        )))
+    }
+
+    /// Returns the other volume that the slot gives up for the node's `copy`. Fails if the slot
+    /// would lose its data.
+    fn previous_volume(
+        &self,
+        copy: Option<&ClusterVolume>,
+    ) -> Result<Option<&'a ClusterVolume>, Status> {
+        let slot = bindings::of(self.task);
+        let bound = bindings::bound(self.state, self.name, &slot, &self.node.id);
+        let Some(bound) = bound.filter(|bound| copy.is_none_or(|copy| copy.id != bound.id)) else {
+            return Ok(None);
+        };
+        let refusal = match bound.scope() {
+            VolumeScope::Local if self.is_declared_shared() => None,
+            VolumeScope::Local if bindings::is_left_behind(self.state, bound, self.task) => None,
+            VolumeScope::Local => Some(self.explain_local(bound, copy.is_some() && !self.creates)),
+            VolumeScope::Shared if self.creates && !self.defines_volume() => Some(format!(
+                "volume {name} is shared storage on {holder}, but {here} does not have it and would \
+                 create an empty local volume: create it on {here} with the same options, add them \
+                 to the mount, or run `swarm volume forget {name} --node {holder}`",
+                name = self.name,
+                holder = record::hostname(self.state, bound),
+                here = self.node.hostname(),
+            )),
+            VolumeScope::Shared | VolumeScope::Ephemeral => None,
+        };
+        refusal.map_or(Ok(Some(bound)), |why| Err(Status::failed_precondition(why)))
+    }
+
+    /// Whether the mount's label says that the volume ties the slot to no node.
+    fn is_declared_shared(&self) -> bool {
+        let label = self.mount.volume_labels.get(SCOPE_LABEL);
+        label.is_some_and(|scope| scope == "shared")
+    }
+
+    /// Whether the mount says what kind of volume to create.
+    fn defines_volume(&self) -> bool {
+        self.mount.volume_scope().is_some()
+            || !self.mount.volume_options.is_empty()
+            || !is_built_in(&self.mount.volume_driver)
+    }
+
+    /// Explains why the slot cannot start here. `has_other` means that the node already has a
+    /// different volume of that name.
+    fn explain_local(&self, bound: &ClusterVolume, has_other: bool) -> String {
+        let (name, here) = (self.name, self.node.hostname());
+        let holder = record::hostname(self.state, bound);
+        let restore = "restore it with `swarm volume restore`".to_owned();
+        let (cause, remedy) = if bound.node_id == self.node.id && has_other {
+            (
+                format!("on {here} was replaced by another of that name"),
+                restore,
+            )
+        } else if bound.node_id == self.node.id || bound.missing {
+            (format!("is missing on {holder}"), restore)
+        } else if record::is_ready(self.state, &bound.node_id) {
+            let remedy = format!("move it with `swarm volume move {name} {here} --from {holder}`");
+            (format!("is on {holder}"), remedy)
+        } else {
+            let remedy = format!("bring that node back, {restore}");
+            (format!("is on {holder}, which is unavailable"), remedy)
+        };
+        let alternative = match has_other {
+            true => format!("use the one on {here} with `swarm volume adopt {name} {here}`"),
+            false => format!("start empty after `swarm volume forget {name} --node {holder}`"),
+        };
+        format!("the task's volume {name} {cause}: {remedy}, or {alternative}")
+    }
+
+    /// Returns the hostnames of the nodes with other lasting volumes of the same name.
+    fn other_holders(&self, volume: &ClusterVolume) -> Vec<String> {
+        let hostnames: BTreeSet<&str> = (self.state.volumes_named(self.name))
+            .filter(|other| other.id != volume.id && other.scope() != VolumeScope::Ephemeral)
+            .map(|other| record::hostname(self.state, other))
+            .collect();
+        let first = hostnames.into_iter().take(BESIDE_MAX);
+        first.map(str::to_owned).collect()
+    }
+
+    /// Returns the most important thing that the task's status should say about its volume.
+    fn warning(&self, volume: &ClusterVolume, previous: Option<&ClusterVolume>) -> Option<Reason> {
+        let (name, here) = (self.name, self.node.hostname());
+        let left = previous.filter(|old| old.scope() == VolumeScope::Local);
+        let (code, message) = if let Some(left) = left.filter(|_| !self.is_declared_shared()) {
+            let holder = record::hostname(self.state, left);
+            let (code, kind) = match self.creates {
+                true => (EMPTY_COPY, "a new, empty"),
+                false => (REBOUND, "another"),
+            };
+            let message = format!(
+                "uses {kind} volume {name} on {here}: the service's constraints exclude {holder}, \
+                 where its earlier data remains"
+            );
+            (code, message)
+        } else if self.creates && !volume.created_beside.is_empty() {
+            let others = volume.created_beside.join(", ");
+            let message = match self.task.slot == 1 || self.task.run > 0 {
+                true => format!(
+                    "got a new, empty volume {name} on {here}, although {others} already had a \
+                     volume of that name"
+                ),
+                false => format!(
+                    "got a new, empty volume {name} on {here}: each node has its own, and data is \
+                     not shared with {others}"
+                ),
+            };
+            (EMPTY_COPY, message)
+        } else {
+            (OPTIONS_DIFFER, self.explain_options(volume)?)
+        };
+        Some(Reason {
+            code: code.to_owned(),
+            object: format!("volume {}", volume.id),
+            message,
+            since: None,
+        })
+    }
+
+    /// Says how the mount's options differ from the volume's. The values are omitted if the user
+    /// who deployed the service may not see the volume.
+    fn explain_options(&self, volume: &ClusterVolume) -> Option<String> {
+        let details = volume.details.as_ref().filter(|_| !self.creates)?;
+        let difference = options::difference(self.task, self.mount, self.node, details)?;
+        let claims = self.task.volume_claims.iter();
+        let mut own = claims.filter(|claim| claim.source == self.mount.source);
+        let may_see = own.all(|claim| {
+            let rights = Rights {
+                labels: claim.limits.clone(),
+                ..Rights::default()
+            };
+            record::is_visible(volume, &rights)
+        });
+        let summary = format!(
+            "volume {} already exists on {}, so the mount's options are not used",
+            self.name,
+            self.node.hostname()
+        );
+        Some(match may_see {
+            true => format!("{summary}: {difference}"),
+            false => summary,
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,139 @@
+//! Tests of `bind.rs`.
+
+use swarm_proto::v1::{MovePhase, ObjectKind, Service, VolumeBinding};
+use swarm_store::testing::{create, remove};
+use tonic::Code;
+
+use super::*;
+use crate::volumes::testing::{World, constrained, copy, mounts, pairs, service, task, with};
+
+fn refusal(result: Result<Option<Reason>, Status>) -> String {
+    let status = result.unwrap_err();
+    assert_eq!(status.code(), Code::FailedPrecondition, "{status}");
+    status.message().to_owned()
+}
+
+#[test]
+fn a_slot_starts_only_with_its_own_volume() {
+    let mut world = World::with_database();
+    world.write([create(task("t2", &service("db", "data"), 1, "n2"))]);
+    assert!(refusal(world.bind("t2", None, false)).contains("volume data is on n1"));
+    let other = Some(copy("b", "data"));
+    assert!(refusal(world.bind("t2", other.clone(), false)).contains("volume adopt data n2"));
+    assert!(refusal(world.bind("t1", None, false)).contains("is missing on n1"));
+    assert!(refusal(world.bind("t1", other, false)).contains("was replaced"));
+    let foreign = world.bind("t1", Some(copy("c", "foreign")), false);
+    assert_eq!(foreign.unwrap_err().code(), Code::PermissionDenied);
+}
+
+#[test]
+fn binding_again_writes_nothing_but_clears_missing() {
+    let mut world = World::with_database();
+    let before = world.volume("a");
+    assert_eq!(
+        world.bind("t1", Some(copy("a", "data")), false).unwrap(),
+        None
+    );
+    assert_eq!(world.volume("a"), before);
+    world.report("n1", []);
+    world.bind("t1", Some(copy("a", "data")), false).unwrap();
+    assert!(!world.volume("a").missing);
+}
+
+#[test]
+fn a_move_holds_back_tasks_on_both_nodes() {
+    let mut world = World::with_database();
+    world.start_move("a", "n2", MovePhase::Stopping);
+    world.write([create(task("t2", &service("db", "data"), 2, "n2"))]);
+    assert!(refusal(world.bind("t1", Some(copy("a", "data")), false)).contains("is moving to n2"));
+    assert!(refusal(world.bind("t2", None, false)).contains("is moving to n2"));
+}
+
+#[test]
+fn a_further_empty_copy_is_announced_and_binds_no_job() {
+    let mut world = World::with_database();
+    let job = service("job", "data");
+    world.write([
+        create(task("t2", &service("db", "data"), 2, "n2")),
+        create(job.clone()),
+        create(Task {
+            run: 1,
+            ..task("t3", &job, 1, "n3")
+        }),
+    ]);
+    let warning = world.bind("t2", Some(copy("b", "data")), true).unwrap();
+    assert!(warning.unwrap().message.contains("each node has its own"));
+    assert!(world.volume("b").is_bound_to("db", 2));
+    let warning = world.bind("t3", Some(copy("c", "data")), true).unwrap();
+    assert_eq!(warning.unwrap().code, EMPTY_COPY);
+    world.report("n3", []);
+    assert_eq!(world.volume("c").created_beside, ["n1", "n2"]);
+    assert_eq!(world.volume("c").bindings, []);
+}
+
+#[test]
+fn only_a_recreated_service_leaves_a_volume_that_its_constraints_exclude() {
+    let mut world = World::with_database();
+    let updated = constrained(service("db", "data"), "node.hostname==n2");
+    world.write([create(task("t2", &updated, 1, "n2"))]);
+    refusal(world.bind("t2", None, false));
+    let recreated = Service {
+        id: "new".to_owned(),
+        ..updated
+    };
+    world.write([
+        remove(ObjectKind::Service, "db-id"),
+        create(recreated.clone()),
+        create(task("t3", &recreated, 1, "n2")),
+    ]);
+    let warning = world.bind("t3", Some(copy("b", "data")), true).unwrap();
+    assert!(warning.unwrap().message.contains("constraints exclude n1"));
+    assert!(world.volume("b").is_bound_to("db", 1));
+}
+
+#[test]
+fn a_shared_volume_is_rebound_but_not_replaced_by_a_plain_one() {
+    let mut world = World::new();
+    let db = service("db", "data");
+    let shared = |identity| {
+        Some(with(copy(identity, "data"), |all| {
+            all.set_scope(VolumeScope::Shared)
+        }))
+    };
+    world.write([
+        create(db.clone()),
+        create(task("t1", &db, 1, "n1")),
+        create(task("t2", &db, 1, "n2")),
+    ]);
+    world.bind("t1", shared("a"), false).unwrap();
+    assert!(refusal(world.bind("t2", None, false)).contains("shared storage on n1"));
+    assert_eq!(world.bind("t2", shared("b"), false).unwrap(), None);
+    assert_eq!(world.volume("a").bindings, []);
+}
+
+#[test]
+fn unused_options_are_reported_and_a_name_with_the_task_id_is_not_bound() {
+    let mut world = World::new();
+    let mut db = service("db", "v-{{.Task.ID}}");
+    mounts(&mut db)[0].volume_options = pairs(&[("device", "/srv")]);
+    world.write([create(db.clone()), create(task("t1", &db, 1, "n1"))]);
+    let warning = world.bind("t1", Some(copy("a", "v-t1")), false).unwrap();
+    assert_eq!(warning.unwrap().code, OPTIONS_DIFFER);
+    assert_eq!(world.volume("a").bindings, []);
+}
+
+#[test]
+fn a_full_list_of_bindings_loses_removed_services_first() {
+    let world = World::with_database();
+    let mut volume = world.volume("a");
+    for slot in 1..=bindings::BINDINGS_MAX as u64 {
+        let gone = VolumeBinding {
+            service_name: "gone".to_owned(),
+            slot,
+            service_id: String::new(),
+        };
+        bindings::add(&world.state, &mut volume, gone);
+    }
+    assert_eq!(volume.bindings.len(), bindings::BINDINGS_MAX);
+    assert!(volume.is_bound_to("db", 1) && !volume.is_bound_to("gone", 1));
+}

@@ -1,0 +1,77 @@
+//! Finds, adds and removes the bindings between slots and volumes.
+
+use std::sync::Arc;
+
+use swarm_proto::v1::{ClusterVolume, Task, VolumeBinding};
+use swarm_store::State;
+
+use super::uses;
+
+/// Maximum number of bindings of one volume: twice the number of tasks that a node can run.
+pub(super) const BINDINGS_MAX: usize = 2000;
+
+/// Returns the binding of the task's slot.
+pub(super) fn of(task: &Task) -> VolumeBinding {
+    VolumeBinding {
+        service_name: task.service_name().to_owned(),
+        slot: task.slot,
+        service_id: task.service_id.clone(),
+    }
+}
+
+pub(super) fn is_same_slot(a: &VolumeBinding, b: &VolumeBinding) -> bool {
+    a.slot == b.slot && a.service_name == b.service_name
+}
+
+/// Returns the volume called `name` to which the slot is bound. `node_id` identifies
+/// the slot of a global service.
+pub(super) fn bound<'a>(
+    state: &'a State,
+    name: &str,
+    slot: &VolumeBinding,
+    node_id: &str,
+) -> Option<&'a Arc<ClusterVolume>> {
+    state.volumes_named(name).find(|volume| {
+        volume.is_bound_to(&slot.service_name, slot.slot)
+            && (slot.slot != 0 || volume.node_id == node_id)
+    })
+}
+
+/// Whether the task's slot gives up `volume` because its service was removed, and then created
+/// again with constraints that exclude the volume's node.
+pub(super) fn is_left_behind(state: &State, volume: &ClusterVolume, task: &Task) -> bool {
+    let slot = of(task);
+    let mut bindings = volume.bindings.iter();
+    bindings.any(|old| is_same_slot(old, &slot) && old.service_id != slot.service_id)
+        && (state.node(&volume.node_id)).is_some_and(|holder| !uses::may_run_on(task)(holder))
+}
+
+/// Binds a slot to the volume. A full list loses the oldest binding of a removed service, or else
+/// of a job, or else the oldest of all.
+pub(super) fn add(state: &State, volume: &mut ClusterVolume, new: VolumeBinding) {
+    let bindings = &mut volume.bindings;
+    if let Some(old) = bindings.iter_mut().find(|old| is_same_slot(old, &new)) {
+        *old = new;
+        return;
+    }
+    if bindings.len() >= BINDINGS_MAX {
+        let importance = |at: &usize| {
+            let service = state.service_by_name(&bindings[*at].service_name);
+            service.map(|service| service.current_run().is_none())
+        };
+        if let Some(least) = (0..bindings.len()).min_by_key(importance) {
+            bindings.remove(least);
+        }
+    }
+    bindings.push(new);
+}
+
+/// Removes the bindings that another volume of the same name has. After a volume changes nodes,
+/// a global service's slot may already have a volume on the new node.
+pub(super) fn drop_taken(state: &State, volume: &mut ClusterVolume) {
+    let mut bindings = std::mem::take(&mut volume.bindings);
+    bindings.retain(|slot| {
+        bound(state, volume.name(), slot, &volume.node_id).is_none_or(|other| other.id == volume.id)
+    });
+    volume.bindings = bindings;
+}

@@ -1,0 +1,253 @@
+//! Validates a node's description of a copy of a volume, and compares the copy with the record.
+
+use std::collections::BTreeMap;
+
+use prost::Message as _;
+use prost_types::Timestamp;
+use swarm_proto::names::is_container_name;
+use swarm_proto::v1::{
+    ClusterVolume, Node, SupersededCopy, VolumeCopy, VolumeDetails, VolumeScope,
+};
+use swarm_proto::volume_record::volume_id;
+use swarm_store::State;
+
+use super::{bindings, record};
+
+/// Maximum number of volumes that reports can record for one node.
+pub(super) const VOLUMES_MAX: usize = 10_000;
+/// Maximum total size in bytes of the descriptions that reports can record for one node.
+const NODE_BYTES: usize = 16 << 20;
+/// Maximum recorded size in bytes of each of a volume's options, labels and owners.
+const FIELD_BYTES: usize = 16 << 10;
+/// Maximum length in bytes of an identity or a driver's name.
+const TEXT_MAX: usize = 255;
+/// Maximum generation, far enough from `u64::MAX` that moves cannot overflow it.
+const GENERATION_MAX: u64 = 1 << 32;
+/// Maximum number of superseded copies in one record.
+const SUPERSEDED_MAX: usize = 64;
+/// Minimum change in bytes that causes a size to be stored. The change must also be at least 10 %.
+const SIZE_STEP: u64 = 1 << 20;
+
+/// A validated copy of a volume on the calling node.
+#[derive(Clone, Debug)]
+pub(crate) struct ReportedCopy {
+    /// The ID of the volume's record.
+    pub(super) id: String,
+    generation: u64,
+    superseded: bool,
+    pub(super) details: VolumeDetails,
+}
+
+/// How a copy relates to the record of its identity.
+#[derive(Debug, PartialEq)]
+pub(super) enum Standing {
+    /// The copy is the volume. The value is the record with the copy's node as its holder.
+    Authoritative(Box<ClusterVolume>),
+    /// A move has replaced the copy.
+    Superseded,
+    /// The copy is a different volume and needs its own identity.
+    Duplicate,
+    /// The record belongs to the Ready node with this ID. The copy is a duplicate if that node is
+    /// alive. Otherwise the caller may be the same host, which has left and joined again.
+    Contested(String),
+}
+
+impl ReportedCopy {
+    /// Validates `copy`. Drops invalid times, and options, labels and owners beyond their limit.
+    pub(crate) fn new(copy: VolumeCopy) -> Result<Self, &'static str> {
+        let mut details = copy.details.ok_or("its description is missing")?;
+        if !(1..=TEXT_MAX).contains(&copy.identity.len()) {
+            return Err("its identity is empty or too long");
+        }
+        if !is_container_name(&details.name) {
+            return Err("its name is invalid");
+        }
+        if details.driver.len() > TEXT_MAX || details.driver.contains(char::is_control) {
+            return Err("the name of its driver is invalid");
+        }
+        if copy.generation > GENERATION_MAX {
+            return Err("its generation is too high");
+        }
+        details.set_scope(match details.anonymous {
+            true => VolumeScope::Ephemeral,
+            false => details.scope(),
+        });
+        details.created_at.take_if(|time| !is_valid_time(time));
+        details.last_used_at.take_if(|time| !is_valid_time(time));
+        truncate(&mut details.options);
+        truncate(&mut details.labels);
+        if let Some(ownership) = &mut details.ownership {
+            let mut room = FIELD_BYTES;
+            (ownership.owners).retain(|owner| take(&mut room, owner.encoded_len() + 4));
+        }
+        Ok(Self {
+            id: volume_id(&copy.identity),
+            generation: copy.generation,
+            superseded: copy.superseded,
+            details,
+        })
+    }
+
+    /// Compares the copy on `node` with its record. A new record has no bindings yet.
+    pub(super) fn standing(&self, state: &State, node: &Node) -> Standing {
+        let Some(known) = state.volume(&self.id) else {
+            return match self.superseded {
+                true => Standing::Superseded,
+                false => Standing::Authoritative(Box::new(self.new_record(node))),
+            };
+        };
+        // A renamed record would carry its bindings to another name, and so capture those slots.
+        if known.name() != self.details.name {
+            return Standing::Duplicate;
+        }
+        if self.superseded || self.generation < known.generation {
+            return Standing::Superseded;
+        }
+        let mut volume = ClusterVolume::clone(known);
+        let is_holder = known.node_id == node.id;
+        if self.generation > known.generation && known.epoch < state.epoch() {
+            // The state was restored from before a move. The record keeps its epoch, because yet
+            // another node may have the result of a later move.
+            volume.generation = self.generation;
+            let replaced = SupersededCopy {
+                node_id: known.node_id.clone(),
+                hostname: known.hostname.clone(),
+                generation: known.generation,
+                size_bytes: None,
+            };
+            if !known.missing {
+                list_superseded(state, &mut volume, replaced);
+            }
+        } else if !is_holder && self.generation > known.generation {
+            return Standing::Duplicate;
+        } else if !is_holder && record::is_available(state, known) {
+            return Standing::Contested(known.node_id.clone());
+        }
+        volume.node_id.clone_from(&node.id);
+        node.hostname().clone_into(&mut volume.hostname);
+        volume.missing = false;
+        volume.superseded.retain(|copy| copy.node_id != node.id);
+        if !is_holder {
+            bindings::drop_taken(state, &mut volume);
+        }
+        Standing::Authoritative(Box::new(volume))
+    }
+
+    /// Builds the first record of the volume. Its epoch is 0, because only a move that these
+    /// managers complete proves that a generation is the latest.
+    fn new_record(&self, node: &Node) -> ClusterVolume {
+        ClusterVolume {
+            id: self.id.clone(),
+            details: Some(self.details.clone()),
+            node_id: node.id.clone(),
+            hostname: node.hostname().to_owned(),
+            generation: self.generation,
+            ..ClusterVolume::default()
+        }
+    }
+
+    /// Copies the description to the record, ignoring a small change in size.
+    pub(super) fn describe(&self, volume: &mut ClusterVolume) {
+        let stored = volume.details.as_ref().and_then(|old| old.size_bytes);
+        volume.details = Some(VolumeDetails {
+            size_bytes: size_to_store(stored, self.details.size_bytes),
+            ..self.details.clone()
+        });
+    }
+
+    /// Lists this copy on `node` among the record's superseded copies.
+    pub(super) fn list_as_superseded(
+        &self,
+        state: &State,
+        node: &Node,
+        volume: &mut ClusterVolume,
+    ) {
+        let listed = volume.superseded.iter().find(|old| old.node_id == node.id);
+        let stored = listed.and_then(|old| old.size_bytes);
+        let copy = SupersededCopy {
+            node_id: node.id.clone(),
+            hostname: node.hostname().to_owned(),
+            generation: self.generation,
+            size_bytes: size_to_store(stored, self.details.size_bytes),
+        };
+        list_superseded(state, volume, copy);
+    }
+}
+
+/// Adds or updates the entry of a superseded copy. A new entry replaces that of the same host from
+/// before it joined again.
+fn list_superseded(state: &State, volume: &mut ClusterVolume, copy: SupersededCopy) {
+    let copies = &mut volume.superseded;
+    if let Some(listed) = copies.iter_mut().find(|old| old.node_id == copy.node_id) {
+        *listed = copy;
+        return;
+    }
+    copies.retain(|old| old.hostname != copy.hostname || record::is_ready(state, &old.node_id));
+    if copies.len() < SUPERSEDED_MAX {
+        copies.push(copy);
+    }
+}
+
+/// The space that remains for the records of one node.
+#[derive(Debug)]
+pub(super) struct Quota {
+    volumes: usize,
+    bytes: usize,
+}
+
+impl Quota {
+    /// Returns the space for a report.
+    pub(super) fn for_report(state: &State, node_id: &str) -> Self {
+        Self::remaining(state, node_id, 1)
+    }
+
+    /// Returns the space for a task's volume. It is larger, so that a node with very many unused
+    /// volumes can still start tasks.
+    pub(super) fn for_task(state: &State, node_id: &str) -> Self {
+        Self::remaining(state, node_id, 2)
+    }
+
+    fn remaining(state: &State, node_id: &str, factor: usize) -> Self {
+        let (mut volumes, mut bytes) = (VOLUMES_MAX * factor, NODE_BYTES * factor);
+        for volume in state.volumes_on_node(node_id) {
+            volumes = volumes.saturating_sub(1);
+            bytes = bytes.saturating_sub(size(volume));
+        }
+        Self { volumes, bytes }
+    }
+
+    /// Takes the space by which `new` exceeds the stored record. Returns false if it does not fit.
+    pub(super) fn admit(&mut self, state: &State, new: &ClusterVolume) -> bool {
+        let old = state.volume(&new.id);
+        let growth = size(new).saturating_sub(old.map_or(0, |old| size(old)));
+        take(&mut self.volumes, usize::from(old.is_none())) && take(&mut self.bytes, growth)
+    }
+}
+
+fn size(volume: &ClusterVolume) -> usize {
+    volume.details.as_ref().map_or(0, |all| all.encoded_len())
+}
+
+/// Subtracts `amount` from `room`, if it fits.
+fn take(room: &mut usize, amount: usize) -> bool {
+    let rest = room.checked_sub(amount);
+    *room = rest.unwrap_or(*room);
+    rest.is_some()
+}
+
+fn truncate(pairs: &mut BTreeMap<String, String>) {
+    let mut room = FIELD_BYTES;
+    pairs.retain(|key, value| take(&mut room, key.len() + value.len() + 8));
+}
+
+/// Whether the time is between the years 1970 and 9999.
+fn is_valid_time(time: &Timestamp) -> bool {
+    (0..253_402_300_800).contains(&time.seconds) && (0..1_000_000_000).contains(&time.nanos)
+}
+
+fn size_to_store(stored: Option<u64>, measured: Option<u64>) -> Option<u64> {
+    match (stored, measured) {
+        (Some(old), Some(new)) if old.abs_diff(new) < SIZE_STEP.max(old / 10) => stored,
+        _ => measured.or(stored),
+    }
+}

@@ -1,0 +1,160 @@
+//! Reconciles the volume records with a node's report.
+//!
+//! A report may be older than a `BindVolume` call or the end of a move. An unlisted volume that
+//! anything still depends on is therefore only marked as missing, which the next report undoes.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use swarm_proto::v1::store_action::Action;
+use swarm_proto::v1::{ClusterVolume, Node, StoreAction, VolumeReport};
+use swarm_store::State;
+use tonic::Status;
+
+use super::copy::{Quota, ReportedCopy, Standing, VOLUMES_MAX};
+use super::history::History;
+use super::record;
+
+/// Maximum number of copies, and of removed volumes, in one report.
+const ENTRIES_MAX: usize = 2 * VOLUMES_MAX;
+
+/// A validated report.
+#[derive(Debug)]
+pub(crate) struct Report {
+    /// Each has its own ID and name. Named volumes come first, so they get the node's quota.
+    copies: Vec<ReportedCopy>,
+    removed: BTreeSet<String>,
+    /// Whether an unlisted volume is absent from the node.
+    is_complete: bool,
+}
+
+/// The result of a report.
+#[derive(Debug, Default)]
+pub(crate) struct Outcome {
+    /// To be committed in this order. The state is consistent after each.
+    pub(crate) transactions: Vec<Vec<StoreAction>>,
+    /// IDs of the copies that need a new identity.
+    pub(crate) duplicates: Vec<String>,
+    /// IDs of the copies that are duplicates if a node is alive, by the ID of that node.
+    pub(crate) contested: BTreeMap<String, Vec<String>>,
+}
+
+impl Report {
+    /// Validates a report. Skips invalid and repeated copies, so that they do not keep the node's
+    /// other volumes from being recorded.
+    pub(crate) fn new(report: VolumeReport) -> Result<Self, Status> {
+        let entries = report.copies.len().max(report.removed.len());
+        if entries > ENTRIES_MAX {
+            return Err(Status::invalid_argument(format!(
+                "the report lists {entries} volumes, more than the limit of {ENTRIES_MAX}"
+            )));
+        }
+        let listed = report.copies.len();
+        let (mut ids, mut names) = (BTreeSet::new(), BTreeSet::new());
+        let mut copies: Vec<ReportedCopy> = (report.copies.into_iter())
+            .filter_map(|copy| ReportedCopy::new(copy).ok())
+            .filter(|copy| ids.insert(copy.id.clone()) && names.insert(copy.details.name.clone()))
+            .collect();
+        copies.sort_by_key(|copy| copy.details.anonymous);
+        let skipped = listed - copies.len();
+        if skipped > 0 {
+            tracing::warn!(skipped, "a node reported invalid or repeated volumes");
+        }
+        Ok(Self {
+            copies,
+            removed: report.removed.into_iter().collect(),
+            is_complete: !report.truncated && skipped == 0,
+        })
+    }
+
+    /// Decides how the report of `node` changes the records.
+    pub(crate) fn decide(&self, state: &State, node: &Node) -> Outcome {
+        let history = History::of(state, node);
+        let mut quota = Quota::for_report(state, &node.id);
+        let mut outcome = Outcome::default();
+        let mut actions = Vec::new();
+        let mut present = BTreeSet::new();
+        let mut holds_any = false;
+        for copy in &self.copies {
+            let known = state.volume(&copy.id);
+            match copy.standing(state, node) {
+                Standing::Authoritative(mut volume) => {
+                    copy.describe(&mut volume);
+                    match known {
+                        None if quota.admit(state, &volume) => history.adopt(&mut volume),
+                        None => continue,
+                        Some(_) if quota.admit(state, &volume) => {}
+                        Some(known) => volume.details.clone_from(&known.details),
+                    }
+                    holds_any = true;
+                    actions.extend(record::save(state, *volume));
+                }
+                Standing::Superseded => {
+                    let Some(known) = known else { continue };
+                    let mut volume = ClusterVolume::clone(known);
+                    copy.list_as_superseded(state, node, &mut volume);
+                    // On the recorded node, this means that the volume's successor is unknown.
+                    volume.missing |= volume.node_id == node.id;
+                    actions.extend(record::save(state, volume));
+                }
+                Standing::Duplicate => {
+                    outcome.duplicates.push(copy.id.clone());
+                    continue;
+                }
+                Standing::Contested(holder) => {
+                    let ids = outcome.contested.entry(holder).or_default();
+                    ids.push(copy.id.clone());
+                }
+            }
+            present.insert(copy.id.as_str());
+        }
+        let expected =
+            (state.volumes_on_node(&node.id)).chain(state.volumes_superseded_on(&node.id));
+        for volume in expected.filter(|volume| present.insert(&volume.id)) {
+            actions.extend(self.handle_unlisted(state, node, &history, volume));
+        }
+        // This comes last: the scheduler relies on the task history until the flag is set.
+        if holds_any && !node.volumes_recorded {
+            let recorded = Node {
+                volumes_recorded: true,
+                ..node.clone()
+            };
+            actions.push(StoreAction {
+                action: Some(Action::Update(recorded.into())),
+            });
+        }
+        outcome.transactions = record::batches(actions);
+        outcome
+    }
+
+    /// Returns the action for a record whose copy on `node` is not in the report.
+    fn handle_unlisted(
+        &self,
+        state: &State,
+        node: &Node,
+        history: &History<'_>,
+        known: &ClusterVolume,
+    ) -> Option<StoreAction> {
+        let is_removed = self.removed.contains(&known.id);
+        if !is_removed && !self.is_complete {
+            return None;
+        }
+        let mut volume = known.clone();
+        volume.superseded.retain(|copy| copy.node_id != node.id);
+        // Removing a superseded copy says nothing about the volume, even on its recorded node.
+        let was_authoritative = volume.superseded.len() == known.superseded.len();
+        if volume.node_id == node.id && was_authoritative {
+            let is_unused = volume.bindings.is_empty()
+                && volume.superseded.is_empty()
+                && state.active_move_of(&volume.id).is_none()
+                && !history.is_needed(volume.name());
+            if is_removed || is_unused {
+                return Some(record::remove(known));
+            }
+            volume.missing = true;
+        }
+        record::save(state, volume)
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,148 @@
+//! Tests of `report.rs`.
+
+use swarm_proto::v1::{NodeState, Task, TaskState, VolumeCopy};
+use swarm_proto::volume_record::volume_id;
+use swarm_store::testing::{create, observe, report, update};
+
+use super::*;
+use crate::volumes::testing::{World, copy, service, task, with};
+
+fn generation(generation: u64) -> VolumeCopy {
+    VolumeCopy {
+        generation,
+        ..copy("a", "data")
+    }
+}
+
+fn removal() -> VolumeReport {
+    VolumeReport {
+        removed: vec![volume_id("a")],
+        ..VolumeReport::default()
+    }
+}
+
+#[test]
+fn only_a_change_is_written() {
+    let mut world = World::new();
+    assert!(world.report("n1", []).transactions.is_empty());
+    let mut writes = |size| {
+        let sized = with(copy("a", "data"), |all| all.size_bytes = size);
+        !world.report("n1", [sized]).transactions.is_empty()
+    };
+    assert!(writes(Some(100 << 20)));
+    assert!(!writes(Some(109 << 20)) && !writes(None));
+    assert!(writes(Some(110 << 20)) && writes(Some(0)));
+    assert!(!writes(Some(1 << 19)));
+    assert!(world.state.node("n1").unwrap().volumes_recorded);
+}
+
+#[test]
+fn a_slot_is_adopted_by_the_node_of_its_latest_task() {
+    let mut world = World::new();
+    let (db, each) = (service("db", "data"), service("each", "data"));
+    world.write([create(db.clone()), create(each.clone())]);
+    for (id, service, slot, node) in [
+        ("t1", &db, 1, "n1"),
+        ("t2", &db, 1, "n2"),
+        ("t3", &each, 0, "n1"),
+    ] {
+        world.write([
+            create(task(id, service, slot, node)),
+            report(id, TaskState::Running, 1),
+        ]);
+    }
+    world.write([create(task("never-started", &db, 1, "n1"))]);
+    world.report("n1", [copy("a", "data")]);
+    world.report("n2", [copy("b", "data")]);
+    assert_eq!(world.volume("a").bindings.len(), 1);
+    assert!(world.volume("a").is_bound_to("each", 0));
+    assert!(world.volume("b").is_bound_to("db", 1));
+}
+
+#[test]
+fn only_the_identity_takes_over_and_only_from_an_unavailable_node() {
+    let mut world = World::with_database();
+    let outcome = world.report("n2", [copy("a", "data")]);
+    assert_eq!(outcome.contested["n1"], [volume_id("a")]);
+    assert_eq!(world.volume("a").node_id, "n1");
+    world.write([observe("n1", NodeState::Down)]);
+    world.report("n3", [copy("b", "data")]);
+    assert_eq!(world.volume("b").bindings, []);
+    assert_eq!(
+        world.report("n2", [copy("a", "renamed")]).duplicates.len(),
+        1
+    );
+    world.report("n2", [copy("a", "data")]);
+    assert_eq!(world.volume("a").hostname, "n2");
+    assert!(world.volume("a").is_bound_to("db", 1));
+}
+
+#[test]
+fn a_higher_generation_is_believed_only_after_a_restore() {
+    let mut world = World::with_database();
+    assert_eq!(world.report("n2", [generation(1)]).duplicates.len(), 1);
+    world.restore(false);
+    let superseded = VolumeCopy {
+        superseded: true,
+        ..generation(0)
+    };
+    world.report("n1", [superseded]);
+    assert!(world.volume("a").missing);
+    world.send("n1", removal());
+    world.report("n2", [generation(1)]);
+    world.report("n3", [generation(2)]);
+    let volume = world.volume("a");
+    assert_eq!((volume.node_id.as_str(), volume.generation), ("n3", 2));
+    assert!(!volume.missing && volume.is_bound_to("db", 1));
+    assert_eq!(volume.superseded[0].node_id, "n2");
+}
+
+#[test]
+fn reports_from_before_the_end_of_a_move_lose_nothing() {
+    let mut world = World::new();
+    world.report("n1", [generation(0)]);
+    world.write([update(ClusterVolume {
+        node_id: "n2".to_owned(),
+        generation: 1,
+        ..world.volume("a")
+    })]);
+    world.report("n1", [generation(0)]);
+    world.report("n2", []);
+    assert!(world.volume("a").missing);
+    world.report("n2", [generation(1)]);
+    assert!(!world.volume("a").missing);
+    assert_eq!(world.volume("a").superseded.len(), 1);
+    world.send("n1", removal());
+    assert_eq!(world.volume("a").superseded, []);
+}
+
+#[test]
+fn an_unlisted_volume_is_missing_if_bound_and_goes_when_its_holder_removes_it() {
+    let mut world = World::with_database();
+    world.write([update(Task {
+        desired_state: TaskState::Shutdown.into(),
+        ..Task::clone(world.state.task("t1").unwrap())
+    })]);
+    world.report("n1", [copy("a", "data"), copy("b", "other")]);
+    world.report("n1", [copy("c", "not a name")]);
+    assert!(world.has("b") && !world.has("c") && !world.volume("a").missing);
+    world.report("n1", []);
+    assert!(!world.has("b") && world.volume("a").missing);
+    world.send("n2", removal());
+    assert!(world.has("a"));
+    world.send("n1", removal());
+    assert!(!world.has("a"));
+}
+
+#[test]
+fn a_large_report_is_bounded_and_split() {
+    let mut world = World::new();
+    let copies = (0..VOLUMES_MAX + 5).map(|at| copy(&at.to_string(), &format!("v{at}")));
+    assert!(world.report("n1", copies).transactions.len() > 1);
+    assert_eq!(world.state.volumes_on_node("n1").count(), VOLUMES_MAX);
+    let huge = with(copy("a", "data"), |all| {
+        all.labels.insert("a".to_owned(), "x".repeat(1 << 20));
+    });
+    world.report("n2", [huge]);
+    assert!(world.volume("a").details.unwrap().labels.is_empty());
+}

@@ -1,0 +1,194 @@
+//! Test fixture: a state with three nodes, to which decisions are applied.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use swarm_proto::v1::{
+    BindVolumeRequest, ClusterVolume, Mount, MountType, MovePhase, MovedVolume, Node, Reason,
+    Service, StoreAction, Task, TaskState, TaskStatus, VolumeCopy, VolumeDetails, VolumeMove,
+    VolumeReport,
+};
+use swarm_proto::volume_record::volume_id;
+use swarm_store::State;
+use swarm_store::testing::{cluster, create, node, transaction};
+use tonic::Status;
+
+use super::bind::{Bind, Verdict};
+use super::report::{Outcome, Report};
+use super::uses::sample_task;
+use crate::control::testing::service_spec;
+
+pub(crate) fn pairs(pairs: &[(&str, &str)]) -> BTreeMap<String, String> {
+    let owned = |(key, value): &(&str, &str)| ((*key).to_owned(), (*value).to_owned());
+    pairs.iter().map(owned).collect()
+}
+
+pub(crate) fn host(id: &str, hostname: &str) -> Node {
+    let mut node = node(id, "");
+    hostname.clone_into(&mut node.description.get_or_insert_default().hostname);
+    node
+}
+
+pub(crate) fn copy(identity: &str, name: &str) -> VolumeCopy {
+    VolumeCopy {
+        identity: identity.to_owned(),
+        details: Some(VolumeDetails {
+            name: name.to_owned(),
+            ..VolumeDetails::default()
+        }),
+        ..VolumeCopy::default()
+    }
+}
+
+/// Returns `copy` with a changed description.
+pub(crate) fn with(mut copy: VolumeCopy, change: impl FnOnce(&mut VolumeDetails)) -> VolumeCopy {
+    change(copy.details.get_or_insert_default());
+    copy
+}
+
+/// Builds a service with the ID "NAME-id" that mounts the volume `source`.
+pub(crate) fn service(name: &str, source: &str) -> Service {
+    let mut service = Service {
+        id: format!("{name}-id"),
+        spec: Some(service_spec(name)),
+        ..Service::default()
+    };
+    *mounts(&mut service) = vec![Mount {
+        r#type: MountType::Volume.into(),
+        source: source.to_owned(),
+        target: "/data".to_owned(),
+        ..Mount::default()
+    }];
+    service
+}
+
+pub(crate) fn mounts(service: &mut Service) -> &mut Vec<Mount> {
+    let task = service.spec.as_mut().unwrap().task.as_mut().unwrap();
+    &mut task.container.as_mut().unwrap().mounts
+}
+
+pub(crate) fn constrained(mut service: Service, constraint: &str) -> Service {
+    let task = service.spec.as_mut().unwrap().task.as_mut().unwrap();
+    task.placement.get_or_insert_default().constraints = vec![constraint.to_owned()];
+    service
+}
+
+/// Builds a task that is assigned to `node`.
+pub(crate) fn task(id: &str, service: &Service, slot: u64, node: &str) -> Task {
+    Task {
+        id: id.to_owned(),
+        node_id: node.to_owned(),
+        desired_state: TaskState::Running.into(),
+        status: Some(TaskStatus {
+            state: TaskState::Assigned.into(),
+            ..TaskStatus::default()
+        }),
+        ..sample_task(service, slot)
+    }
+}
+
+pub(crate) struct World {
+    pub(crate) state: State,
+}
+
+impl World {
+    /// Creates a cluster with the nodes n1, n2 and n3.
+    pub(crate) fn new() -> Self {
+        let mut world = Self {
+            state: State::default(),
+        };
+        world.write([create(cluster("c"))]);
+        world.write(["n1", "n2", "n3"].map(|id| create(host(id, id))));
+        world
+    }
+
+    /// Like [`Self::new`], with the service "db". Its task "t1" on n1 has bound slot 1 to the
+    /// volume "data", whose identity is "a".
+    pub(crate) fn with_database() -> Self {
+        let mut world = Self::new();
+        let db = service("db", "data");
+        world.write([create(db.clone()), create(task("t1", &db, 1, "n1"))]);
+        world.bind("t1", Some(copy("a", "data")), true).unwrap();
+        world
+    }
+
+    pub(crate) fn write(&mut self, actions: impl IntoIterator<Item = StoreAction>) {
+        let applied = (self.state).apply(self.state.index() + 1, &transaction(actions));
+        self.state = applied.unwrap().state;
+    }
+
+    pub(crate) fn has(&self, identity: &str) -> bool {
+        self.state.volume(&volume_id(identity)).is_some()
+    }
+
+    pub(crate) fn volume(&self, identity: &str) -> ClusterVolume {
+        ClusterVolume::clone(self.state.volume(&volume_id(identity)).unwrap())
+    }
+
+    pub(crate) fn report(
+        &mut self,
+        node: &str,
+        copies: impl IntoIterator<Item = VolumeCopy>,
+    ) -> Outcome {
+        let report = VolumeReport {
+            copies: copies.into_iter().collect(),
+            ..VolumeReport::default()
+        };
+        self.send(node, report)
+    }
+
+    pub(crate) fn send(&mut self, node: &str, report: VolumeReport) -> Outcome {
+        let node = self.state.node(node).unwrap();
+        let outcome = Report::new(report).unwrap().decide(&self.state, node);
+        for actions in &outcome.transactions {
+            self.write(actions.clone());
+        }
+        outcome
+    }
+
+    /// Binds a task to `copy`, or asks whether its node may create the volume "data".
+    pub(crate) fn bind(
+        &mut self,
+        task: &str,
+        copy: Option<VolumeCopy>,
+        created: bool,
+    ) -> Result<Option<Reason>, Status> {
+        let details = copy.as_ref().and_then(|copy| copy.details.as_ref());
+        let request = BindVolumeRequest {
+            task_id: task.to_owned(),
+            name: details.map_or("data", |details| &details.name).to_owned(),
+            copy,
+            created,
+        };
+        let node = self.state.node(&self.state.task(task).unwrap().node_id);
+        match Bind::new(request)?.decide(&self.state, node.unwrap())? {
+            Verdict::Granted(actions, warning) => {
+                self.write(actions);
+                Ok(warning)
+            }
+            other => panic!("{other:?}"),
+        }
+    }
+
+    pub(crate) fn start_move(&mut self, identity: &str, target: &str, phase: MovePhase) {
+        let volume = self.volume(identity);
+        self.write([create(VolumeMove {
+            id: "move".to_owned(),
+            volumes: vec![MovedVolume {
+                id: volume.id.clone(),
+                name: volume.name().to_owned(),
+            }],
+            source: volume.node_id,
+            target: target.to_owned(),
+            phase: phase.into(),
+            ..VolumeMove::default()
+        })]);
+    }
+
+    /// Restores the state on the new manager "m", optionally without the other nodes.
+    pub(crate) fn restore(&mut self, forget_nodes: bool) {
+        let (founder, now) = (host("m", "m"), Duration::from_secs(1000));
+        let restored = (self.state).begin_epoch(&founder, "m:2377", |_| forget_nodes, now);
+        self.state = restored.unwrap();
+    }
+}

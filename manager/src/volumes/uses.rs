@@ -1,0 +1,61 @@
+//! Determines which volumes a service's slots name, and on which nodes they may run.
+
+use swarm_proto::v1::{Mount, Node, Service, Task, service_mode};
+
+use crate::scheduler::constraint::Constraint;
+use crate::scheduler::platform_fits;
+
+/// Builds a task of the service's current spec, for expanding templates.
+pub(super) fn sample_task(service: &Service, slot: u64) -> Task {
+    let spec = service.spec.as_ref();
+    Task {
+        service_id: service.id.clone(),
+        service_annotations: spec.and_then(|spec| spec.annotations.clone().map(Into::into)),
+        spec: spec.and_then(|spec| spec.task.clone()),
+        slot,
+        ..Task::default()
+    }
+}
+
+/// Returns the number of the service's slots, or `None` if it has one on each node.
+pub(super) fn slot_count(service: &Service) -> Option<u64> {
+    match service.spec.as_ref().and_then(|spec| spec.mode?.mode) {
+        Some(service_mode::Mode::Global(_) | service_mode::Mode::GlobalJob(_)) => None,
+        Some(service_mode::Mode::Replicated(mode)) => Some(mode.replicas.unwrap_or(1)),
+        Some(service_mode::Mode::ReplicatedJob(job)) => Some(job.total()),
+        None => Some(1),
+    }
+}
+
+/// Returns the task's mounts of the volume `name`, if the task runs on `node`.
+pub(super) fn mounts_of<'a>(
+    task: &'a Task,
+    node: &'a Node,
+    name: &'a str,
+) -> impl Iterator<Item = &'a Mount> {
+    (task.named_volumes())
+        .filter(move |mount| task.volume_name_on(mount, node).as_deref() == Some(name))
+}
+
+/// Whether the volume's name contains the task's ID, so that no later task can return to it.
+pub(super) fn is_per_task(task: &Task, mount: &Mount) -> bool {
+    if !mount.source.contains("{{") {
+        return false;
+    }
+    let successor = Task {
+        id: format!("{}0", task.id),
+        ..task.clone()
+    };
+    let node = Node::default();
+    task.volume_name_on(mount, &node) != successor.volume_name_on(mount, &node)
+}
+
+/// Returns a test of whether a node meets the task's constraints and platforms.
+pub(super) fn may_run_on(task: &Task) -> impl Fn(&Node) -> bool + use<> {
+    let placement = task.spec.as_ref().and_then(|spec| spec.placement.clone());
+    let placement = placement.unwrap_or_default();
+    let constraints = Constraint::parse_all(&placement.constraints).unwrap_or_default();
+    move |node| {
+        constraints.iter().all(|one| one.matches(node)) && platform_fits(node, &placement.platforms)
+    }
+}

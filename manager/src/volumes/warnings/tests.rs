@@ -1,0 +1,53 @@
+//! Tests of `warnings.rs`.
+
+use swarm_store::testing::create;
+
+use super::*;
+use crate::volumes::testing::{World, constrained, copy, mounts, pairs, service, task, with};
+
+fn warnings(world: &World, service: &Service) -> String {
+    of_service(&world.state, service).join("\n")
+}
+
+#[test]
+fn an_empty_copy_is_predicted_and_then_stated() {
+    let mut world = World::with_database();
+    assert_eq!(warnings(&world, &service("db", "data")), "");
+    assert_eq!(warnings(&world, &service("job", "data")), "");
+    let mut scaled = service("db", "data");
+    scaled.spec.as_mut().unwrap().replicate(2, None);
+    assert!(warnings(&world, &scaled).contains("nodes other than n1 each get a new, empty volume"));
+    mounts(&mut scaled)[0].source = "data-{{.Task.Slot}}".to_owned();
+    assert_eq!(warnings(&world, &scaled), "");
+
+    let job = constrained(service("job", "data"), "node.hostname==n2");
+    assert!(warnings(&world, &job).starts_with("service job: volume data is on n1, where"));
+    world.write([create(job.clone()), create(task("t2", &job, 1, "n2"))]);
+    world.bind("t2", Some(copy("b", "data")), true).unwrap();
+    assert!(warnings(&world, &job).contains("a new, empty volume data was created on n2"));
+}
+
+#[test]
+fn conflicting_options_are_refused_only_if_new_and_on_an_eligible_node() {
+    let mut world = World::new();
+    let existing = with(copy("a", "data-1"), |all| {
+        all.options = pairs(&[("device", "/one")])
+    });
+    world.report("n1", [existing]);
+    let mut db = service("db", "data-{{.Task.Slot}}");
+    mounts(&mut db)[0].volume_options = pairs(&[("device", "/two")]);
+    let refusal = check_options(&world.state, None, &db).unwrap_err();
+    assert!(refusal.contains(r#"on n1 with other settings (option device is "/one", not "/two")"#));
+    check_options(&world.state, Some(&db), &db).unwrap();
+    assert!(warnings(&world, &db).contains("settings are not used"));
+    check_options(&world.state, None, &constrained(db, "node.hostname!=n1")).unwrap();
+}
+
+#[test]
+fn a_restore_without_nodes_keeps_the_bindings_and_names_the_volumes() {
+    let mut world = World::with_database();
+    assert!(awaited(&world.state).is_empty());
+    world.restore(true);
+    assert!(world.volume("a").is_bound_to("db", 1));
+    assert_eq!(awaited(&world.state)[1], "    data on n1 (service db)");
+}
