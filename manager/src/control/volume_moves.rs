@@ -10,9 +10,9 @@ use swarm_proto::v1::move_update::Update;
 use swarm_proto::v1::volume_moves_server::{VolumeMoves, VolumeMovesServer};
 use swarm_proto::v1::volume_transfers_server::{VolumeTransfers, VolumeTransfersServer};
 use swarm_proto::v1::{
-    ClusterVolume, EvacuateVolumesRequest, EvacuateVolumesResponse, ListMovesRequest,
-    ListMovesResponse, MovePhase, MoveRequest, MoveUpdate, MoveVolumeRequest, Node, ObjectKind,
-    RelayChunk, StoreAction, VolumeMove, VolumeRef, object,
+    EvacuateVolumesRequest, EvacuateVolumesResponse, ListMovesRequest, ListMovesResponse,
+    MovePhase, MoveRequest, MoveUpdate, MoveVolumeRequest, Node, ObjectKind, RelayChunk,
+    StoreAction, VolumeMove, object,
 };
 use swarm_store::{State, WatchError};
 use tonic::{Code, Request, Response, Status, Streaming};
@@ -21,6 +21,7 @@ use super::attachment::node_of;
 use super::{Control, bounded, create, error, found, written};
 use crate::moves::pair::{Chunks, Pairing};
 use crate::moves::{phases, plan};
+use crate::volumes::{lookup, record};
 
 /// Number of times that a request is decided again after a concurrent write.
 const CONFLICTS_MAX: usize = 10;
@@ -66,7 +67,8 @@ impl Control {
     async fn start_move(&self, request: MoveVolumeRequest) -> Result<VolumeMove, Status> {
         let reference = request.volume.unwrap_or_default();
         let decide = |state: &State| {
-            let volume = resolve_volume(state, &reference)?;
+            let is_available = |one: &_| record::is_available(state, one);
+            let volume = lookup::resolve(state, &reference, "--from", is_available)?;
             let target = resolve_node(state, &request.target)?;
             let active = state.active_move_of(&volume.id);
             if let Some(moving) = active.filter(|moving| moving.target == target.id) {
@@ -146,27 +148,6 @@ impl Control {
 
 fn create_move(moving: VolumeMove, id: String) -> StoreAction {
     create(object::Object::VolumeMove(VolumeMove { id, ..moving }))
-}
-
-fn resolve_volume<'a>(state: &'a State, wanted: &VolumeRef) -> Result<&'a ClusterVolume, Status> {
-    let name = &wanted.r#ref;
-    let mut volumes: Vec<_> = state.volumes_named(name).collect();
-    if volumes.is_empty() {
-        let id = (state.resolve(ObjectKind::ClusterVolume, name)).map_err(error::resolve)?;
-        volumes.extend(state.volume(&id));
-    }
-    let node = &wanted.node;
-    volumes.retain(|one| node.is_empty() || one.hostname == *node || one.node_id == *node);
-    match volumes[..] {
-        [volume] => Ok(volume),
-        [] => Err(Status::not_found(format!(
-            "volume {name} not found on node {node}"
-        ))),
-        _ => Err(Status::invalid_argument(format!(
-            "{} nodes have a volume named {name}: choose one with --from",
-            volumes.len()
-        ))),
-    }
 }
 
 fn resolve_node(state: &State, reference: &str) -> Result<Node, Status> {

@@ -24,7 +24,9 @@ pub(crate) struct Adoption {
 /// Moves the bindings of one volume to another of the same name.
 pub(crate) fn adopt(state: &State, request: &AdoptVolumeRequest) -> Result<Adoption, Status> {
     let wanted = request.volume.clone().unwrap_or_default();
-    let target = lookup::resolve(state, &wanted, |one| record::is_available(state, one))?;
+    let target = lookup::resolve(state, &wanted, "NODE", |one| {
+        record::is_available(state, one)
+    })?;
     let (name, host) = (target.name(), record::hostname(state, target));
     if is_lost(state, target) {
         return Err(Status::failed_precondition(format!(
@@ -92,7 +94,9 @@ pub(crate) fn forget(
     state: &State,
     wanted: &VolumeRef,
 ) -> Result<(Vec<StoreAction>, Vec<VolumeBinding>), Status> {
-    let known = lookup::resolve(state, wanted, |one| !record::is_available(state, one))?;
+    let known = lookup::resolve(state, wanted, "--node", |one| {
+        !record::is_available(state, one)
+    })?;
     check_not_moving(state, known)?;
     let mut volume = known.clone();
     let released = std::mem::take(&mut volume.bindings);

@@ -3,12 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use swarm_proto::v1::{
-    AssignedImage, AssignedVolume, ClusterVolume, Node, Service, VolumeAssignments, VolumeMove,
+    AssignedImage, AssignedVolume, ClusterVolume, Service, VolumeAssignments, VolumeMove,
     VolumeScope,
 };
 use swarm_store::{Event, State};
 
 use super::{record, uses};
+use crate::scheduler::volume_affinity::{mounts_volume, next_task};
 
 /// Returns the node's assignments. They include the records of the volumes in `staged_ids`.
 pub(crate) fn of(state: &State, node_id: &str, staged_ids: &[String]) -> VolumeAssignments {
@@ -67,11 +68,8 @@ pub(super) fn users<'a>(
 ) -> impl Iterator<Item = &'a Service> {
     volume.bindings.iter().filter_map(move |binding| {
         let service = state.service_by_name(&binding.service_name)?;
-        let task = uses::sample_task(service, binding.slot);
-        let gone = Node::default();
-        let node = state.node(&volume.node_id).map_or(&gone, |node| node);
-        let is_mounted = uses::mounts_of(&task, node, volume.name()).next().is_some();
-        is_mounted.then_some(&**service)
+        let task = next_task(service, binding.slot);
+        mounts_volume(state, &task, volume).then_some(&**service)
     })
 }
 

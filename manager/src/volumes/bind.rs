@@ -7,13 +7,15 @@ use swarm_proto::v1::{
     BindVolumeRequest, ClusterVolume, Mount, Node, Reason, Rights, StoreAction, Task, TaskState,
     VolumeScope,
 };
-use swarm_proto::volume_record::{EMPTY_COPY, OPTIONS_DIFFER, SCOPE_LABEL, is_built_in};
+use swarm_proto::volume_record::{EMPTY_COPY, OPTIONS_DIFFER};
 use swarm_store::State;
 use tonic::Status;
 
 use super::copy::{Quota, ReportedCopy, Standing};
 use super::history::History;
 use super::{bindings, options, record, uses};
+use crate::scheduler::volume_affinity::mounts::{is_local_for, is_undefined};
+use crate::scheduler::volume_affinity::returns_to;
 
 /// Reason code of a task whose slot has changed to another existing volume.
 const REBOUND: &str = "volume-rebound";
@@ -188,33 +190,22 @@ impl<'a> Mounting<'a> {
             return Ok(None);
         };
         let refusal = match bound.scope() {
-            VolumeScope::Local if self.is_declared_shared() => None,
-            VolumeScope::Local if bindings::is_left_behind(self.state, bound, self.task) => None,
+            VolumeScope::Local if !is_local_for(self.task, bound) => None,
+            VolumeScope::Local if !returns_to(self.state, self.task, bound) => None,
             VolumeScope::Local => Some(self.explain_local(bound, copy.is_some() && !self.creates)),
-            VolumeScope::Shared if self.creates && !self.defines_volume() => Some(format!(
-                "volume {name} is shared storage on {holder}, but {here} does not have it and would \
+            VolumeScope::Shared if self.creates && is_undefined(self.mount, bound) => {
+                Some(format!(
+                    "volume {name} is shared storage on {holder}, but {here} does not have it and would \
                  create an empty local volume: create it on {here} with the same options, add them \
                  to the mount, or run `swarm volume forget {name} --node {holder}`",
-                name = self.name,
-                holder = record::hostname(self.state, bound),
-                here = self.node.hostname(),
-            )),
+                    name = self.name,
+                    holder = record::hostname(self.state, bound),
+                    here = self.node.hostname(),
+                ))
+            }
             VolumeScope::Shared | VolumeScope::Ephemeral => None,
         };
         refusal.map_or(Ok(Some(bound)), |why| Err(Status::failed_precondition(why)))
-    }
-
-    /// Whether the mount's label says that the volume ties the slot to no node.
-    fn is_declared_shared(&self) -> bool {
-        let label = self.mount.volume_labels.get(SCOPE_LABEL);
-        label.is_some_and(|scope| scope == "shared")
-    }
-
-    /// Whether the mount says what kind of volume to create.
-    fn defines_volume(&self) -> bool {
-        self.mount.volume_scope().is_some()
-            || !self.mount.volume_options.is_empty()
-            || !is_built_in(&self.mount.volume_driver)
     }
 
     /// Explains why the slot cannot start here. `has_other` means that the node already has a
@@ -257,8 +248,8 @@ impl<'a> Mounting<'a> {
     /// Returns the most important thing that the task's status should say about its volume.
     fn warning(&self, volume: &ClusterVolume, previous: Option<&ClusterVolume>) -> Option<Reason> {
         let (name, here) = (self.name, self.node.hostname());
-        let left = previous.filter(|old| old.scope() == VolumeScope::Local);
-        let (code, message) = if let Some(left) = left.filter(|_| !self.is_declared_shared()) {
+        let left = previous.filter(|old| is_local_for(self.task, old));
+        let (code, message) = if let Some(left) = left {
             let holder = record::hostname(self.state, left);
             let (code, kind) = match self.creates {
                 true => (EMPTY_COPY, "a new, empty"),

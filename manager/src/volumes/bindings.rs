@@ -5,8 +5,6 @@ use std::sync::Arc;
 use swarm_proto::v1::{ClusterVolume, Task, VolumeBinding};
 use swarm_store::State;
 
-use super::uses;
-
 /// Maximum number of bindings of one volume: twice the number of tasks that a node can run.
 pub(super) const BINDINGS_MAX: usize = 2000;
 
@@ -35,15 +33,6 @@ pub(super) fn bound<'a>(
         volume.is_bound_to(&slot.service_name, slot.slot)
             && (slot.slot != 0 || volume.node_id == node_id)
     })
-}
-
-/// Whether the task's slot gives up `volume` because its service was removed, and then created
-/// again with constraints that exclude the volume's node.
-pub(super) fn is_left_behind(state: &State, volume: &ClusterVolume, task: &Task) -> bool {
-    let slot = of(task);
-    let mut bindings = volume.bindings.iter();
-    bindings.any(|old| is_same_slot(old, &slot) && old.service_id != slot.service_id)
-        && (state.node(&volume.node_id)).is_some_and(|holder| !uses::may_run_on(task)(holder))
 }
 
 /// Binds a slot to the volume. A full list loses the oldest binding of a removed service, or else

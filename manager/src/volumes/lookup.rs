@@ -51,10 +51,12 @@ pub(super) fn on_node<'a>(
 }
 
 /// Returns the one volume that `wanted` identifies. If one hostname has had several volumes of the
-/// name, returns the one for which `is_preferred` is true.
+/// name, returns the one for which `is_preferred` is true. `node_option` is the command-line option
+/// that an error suggests for giving the node.
 pub(crate) fn resolve<'a>(
     state: &'a State,
     wanted: &VolumeRef,
+    node_option: &str,
     is_preferred: impl Fn(&ClusterVolume) -> bool,
 ) -> Result<&'a ClusterVolume, Status> {
     let (name, node) = (&wanted.r#ref, &wanted.node);
@@ -75,7 +77,7 @@ pub(crate) fn resolve<'a>(
         ([only], _) => Ok(only),
         (_, [only]) if is_one_place => Ok(only),
         _ => Err(Status::invalid_argument(format!(
-            "volume {name} is ambiguous: give its node or its ID ({})",
+            "volume {name} is ambiguous: choose one with {node_option}, or by its ID ({})",
             candidates(state, &found)
         ))),
     }

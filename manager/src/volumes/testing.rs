@@ -15,8 +15,8 @@ use tonic::Status;
 
 use super::bind::{Bind, Verdict};
 use super::report::{Outcome, Report};
-use super::uses::sample_task;
 use crate::control::testing::service_spec;
+use crate::scheduler::volume_affinity::next_task;
 
 pub(crate) fn pairs(pairs: &[(&str, &str)]) -> BTreeMap<String, String> {
     let owned = |(key, value): &(&str, &str)| ((*key).to_owned(), (*value).to_owned());
@@ -83,7 +83,7 @@ pub(crate) fn task(id: &str, service: &Service, slot: u64, node: &str) -> Task {
             state: TaskState::Assigned.into(),
             ..TaskStatus::default()
         }),
-        ..sample_task(service, slot)
+        ..next_task(service, slot)
     }
 }
 

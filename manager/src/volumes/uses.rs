@@ -5,18 +5,6 @@ use swarm_proto::v1::{Mount, Node, Service, Task, service_mode};
 use crate::scheduler::constraint::Constraint;
 use crate::scheduler::platform_fits;
 
-/// Builds a task of the service's current spec, for expanding templates.
-pub(super) fn sample_task(service: &Service, slot: u64) -> Task {
-    let spec = service.spec.as_ref();
-    Task {
-        service_id: service.id.clone(),
-        service_annotations: spec.and_then(|spec| spec.annotations.clone().map(Into::into)),
-        spec: spec.and_then(|spec| spec.task.clone()),
-        slot,
-        ..Task::default()
-    }
-}
-
 /// Returns the number of the service's slots, or `None` if it has one on each node.
 pub(super) fn slot_count(service: &Service) -> Option<u64> {
     match service.spec.as_ref().and_then(|spec| spec.mode?.mode) {

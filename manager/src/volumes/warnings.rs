@@ -12,6 +12,7 @@ use swarm_store::{State, is_older_than};
 
 use super::{assignments, bindings, options, record, uses};
 use crate::clock::since_epoch;
+use crate::scheduler::volume_affinity::{next_task, returns_to};
 
 /// Maximum number of volume names and slots that are examined for one service.
 const SAMPLES_MAX: usize = 4096;
@@ -93,14 +94,14 @@ pub(crate) fn check_options(
     old: Option<&Service>,
     new: &Service,
 ) -> Result<(), String> {
-    let before = old.map(|old| uses::sample_task(old, 1)).unwrap_or_default();
+    let before = old.map(|old| next_task(old, 1)).unwrap_or_default();
     let is_unchanged = |mount: &Mount| {
         before.named_volumes().any(|old| {
             (&old.source, &old.volume_driver, &old.volume_options)
                 == (&mount.source, &mount.volume_driver, &mount.volume_options)
         })
     };
-    let sample = uses::sample_task(new, 1);
+    let sample = next_task(new, 1);
     let names = names(state, new, &sample);
     let mut changed = names.iter().filter(|(_, named)| !is_unchanged(named.mount));
     match changed.find_map(|(name, named)| conflict(state, name, named)) {
@@ -115,13 +116,13 @@ pub(crate) fn check_options(
 
 /// Whether a mount of the service gives a driver or options.
 pub(crate) fn has_options(service: &Service) -> bool {
-    let sample = uses::sample_task(service, 1);
+    let sample = next_task(service, 1);
     sample.named_volumes().any(options::are_explicit)
 }
 
 /// Returns the warnings about the service's volumes, one sentence each.
 pub(crate) fn of_service(state: &State, service: &Service) -> Vec<String> {
-    let sample = uses::sample_task(service, 1);
+    let sample = next_task(service, 1);
     let names = names(state, service, &sample);
     let may_run_on = uses::may_run_on(&sample);
     let copies = Copies {
@@ -208,7 +209,7 @@ impl Copies<'_> {
         let has_data = |task: &Task| {
             placed.contains(&task.slot)
                 || bindings::bound(self.state, name, &bindings::of(task), "")
-                    .is_some_and(|volume| !bindings::is_left_behind(self.state, volume, task))
+                    .is_some_and(|volume| returns_to(self.state, task, volume))
         };
         if without.is_empty() || (count.is_some() && named.tasks.iter().all(has_data)) {
             return None;

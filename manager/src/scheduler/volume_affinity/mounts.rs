@@ -15,7 +15,7 @@ pub(crate) fn may_be_local(mount: &Mount) -> bool {
 
 /// Whether the volume ties the task to its node. A user can declare an existing bind mount or plugin
 /// volume as shared by labelling the mount; a plain directory is local whatever the mount says.
-pub(super) fn is_local_for(task: &Task, volume: &ClusterVolume) -> bool {
+pub(crate) fn is_local_for(task: &Task, volume: &ClusterVolume) -> bool {
     let is_declared_shared = |mount: &Mount| {
         mount
             .volume_labels
@@ -78,7 +78,7 @@ pub(crate) fn known_undefined_shared(state: &State, task: &Task) -> Vec<String> 
 }
 
 /// Whether the volume is shared, and the mount lacks the settings to create it on another node.
-fn is_undefined(mount: &Mount, volume: &ClusterVolume) -> bool {
+pub(crate) fn is_undefined(mount: &Mount, volume: &ClusterVolume) -> bool {
     // The label alone defines a plain directory that the user declares as shared.
     let is_declared = || mount.volume_scope().is_some() && volume.details.iter().all(is_plain);
     volume.scope() == VolumeScope::Shared
