@@ -255,3 +255,6 @@ impl VolumeTransfers for MoveAgents {
         self.pairing.pair(&state, &node, request).await
     }
 }
+
+#[cfg(test)]
+mod tests;
