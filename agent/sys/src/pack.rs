@@ -1,16 +1,20 @@
-//! Writes part of a directory tree as a tar archive, with all the metadata that an image layer
-//! can hold.
+//! Writes part of a directory tree as a tar archive: with the metadata that an image layer can
+//! hold, or with all of it for the backup of a volume.
 //!
 //! Files are opened relative to the tree, never by a host path. Devices and FIFOs are not opened,
 //! because opening them can have side effects. All functions block.
 
-use std::collections::HashMap;
+mod links;
+mod sparse;
+mod walk;
+
+use std::ffi::OsStr;
 use std::fs::File;
-use std::io::{self, Read, Write};
+use std::io::{self, Read, Seek as _, SeekFrom, Write};
+use std::ops::Range;
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
-use std::path::{Path, PathBuf};
-use std::rc::Rc;
+use std::path::Path;
 
 use nix::fcntl::{AtFlags, OFlag, openat, readlinkat};
 use nix::sys::stat::{FileStat, Mode, fstatat, major, minor};
@@ -18,28 +22,35 @@ use tar_core::EntryType;
 use tar_core::builder::EntryBuilder;
 use xattr::FileExt as _;
 
+use self::links::Links;
+use self::walk::{Order, walk};
 use crate::tree;
 
 /// The tar end-of-archive marker.
 const END: [u8; 1024] = [0; 1024];
+/// Maximum size of one file's extended attributes in a backup, so that the backup can be read back.
+const ATTRIBUTES_MAX: usize = 1 << 20;
+/// Nanoseconds per second.
+const NANOS: i128 = 1_000_000_000;
 
 /// A streaming tar writer.
 pub struct Packer<W> {
     out: W,
-    /// The name under which each hard-linked file was first archived, by device and inode number.
-    links: HashMap<(u64, u64), Vec<u8>>,
-    /// Whether overlayfs whiteouts are converted to the `.wh.` entries of image layers.
-    layer: bool,
+    links: Links,
+    purpose: Purpose,
     /// If set, the ID of the only mount to archive. Other mounts appear as empty mount points.
     mount: Option<u64>,
 }
 
-/// A directory whose entries are still to be written.
-struct Directory {
-    files: OwnedFd,
-    /// The directory's name in the archive, with a trailing slash.
-    name: Vec<u8>,
-    depth: usize,
+/// What an archive is for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Purpose {
+    /// A copy of a container's files.
+    Copy,
+    /// An image layer, in which overlayfs whiteouts become `.wh.` entries.
+    Layer,
+    /// A backup, which also keeps holes, all extended attributes and times before 1970.
+    Backup,
 }
 
 impl<W: Write> Packer<W> {
@@ -47,8 +58,8 @@ impl<W: Write> Packer<W> {
     pub fn new(out: W) -> Self {
         Self {
             out,
-            links: HashMap::new(),
-            layer: false,
+            links: Links::new(io::Cursor::new(Vec::new())),
+            purpose: Purpose::Copy,
             mount: None,
         }
     }
@@ -56,9 +67,20 @@ impl<W: Write> Packer<W> {
     /// Creates a packer for an image layer.
     pub fn of_layer(out: W) -> Self {
         Self {
-            layer: true,
+            purpose: Purpose::Layer,
             ..Self::new(out)
         }
+    }
+
+    /// Creates a packer for a backup of the tree `root`, which skips the contents of other mounts.
+    /// It keeps the paths of hard-linked files in the empty file `scratch` instead of in memory.
+    pub fn of_backup(out: W, root: &OwnedFd, scratch: File) -> io::Result<Self> {
+        Ok(Self {
+            out,
+            links: Links::new(scratch),
+            purpose: Purpose::Backup,
+            mount: Some(mount_id(root, Path::new("."))?),
+        })
     }
 
     /// Adds a regular file of `size` bytes, whose contents `write` produces.
@@ -78,17 +100,19 @@ impl<W: Write> Packer<W> {
     pub fn add(&mut self, root: &OwnedFd, place: &Path, name: &str) -> io::Result<()> {
         let (parent, own) = tree::split(place);
         let parent = tree::open_dir(root, parent)?;
-        let name = name.as_bytes().to_vec();
-        self.tree(parent, own.into(), name)
-            .map_err(|err| tree::with_path(place, err))
+        let added = self.tree(&parent, Path::new(own), name.as_bytes());
+        match self.purpose {
+            // The error already names the entry.
+            Purpose::Backup => added,
+            _ => added.map_err(|err| tree::with_path(place, err)),
+        }
     }
 
     /// Adds everything in `root`, with relative names. Skips the contents of other mounts.
     pub fn add_contents(&mut self, root: &OwnedFd) -> io::Result<()> {
         self.mount = Some(mount_id(root, Path::new("."))?);
         for name in tree::list(root)? {
-            let own = name.as_os_str().as_bytes().to_vec();
-            self.tree(root.try_clone()?, name, own)?;
+            self.tree(root, &name, name.as_os_str().as_bytes())?;
         }
         Ok(())
     }
@@ -126,117 +150,164 @@ impl<W: Write> Packer<W> {
 
     /// Archives one entry of the directory `parent`, followed by its descendants in depth-first
     /// order. `own` is the entry's name on disk, and `name` is its name in the archive.
-    fn tree(&mut self, parent: OwnedFd, own: PathBuf, name: Vec<u8>) -> io::Result<()> {
-        let mut todo = Vec::new();
-        let mut entered = self.entry(&parent, &own, name, 0)?;
-        loop {
-            if let Some(dir) = entered.map(Rc::new) {
-                if dir.depth >= tree::DEPTH_MAX {
-                    return Err(tree::too_deep());
+    fn tree(&mut self, parent: &OwnedFd, own: &Path, name: &[u8]) -> io::Result<()> {
+        let Some(top) = self.entry(parent, own, name)? else {
+            return Ok(());
+        };
+        let is_backup = self.purpose == Purpose::Backup;
+        let order = match is_backup {
+            true => Order::Stored,
+            false => Order::Sorted,
+        };
+        walk(top, name.to_vec(), order, |dir, own, path| {
+            match self.entry(dir, own, path) {
+                Err(err) if is_backup => {
+                    let below = Path::new(OsStr::from_bytes(&path[name.len()..]));
+                    Err(tree::with_path(below, err))
                 }
-                let names = tree::list(&dir.files)?.into_iter().rev();
-                todo.extend(names.map(|own| (dir.clone(), own)));
+                other => other,
             }
-            let Some((dir, own)) = todo.pop() else {
-                return Ok(());
-            };
-            let name = [&dir.name, own.as_os_str().as_bytes()].concat();
-            entered = self.entry(&dir.files, &own, name, dir.depth + 1)?;
-        }
+        })
     }
 
     /// Writes one entry. If it is a directory whose contents belong in the archive, returns the
     /// open directory.
-    fn entry(
-        &mut self,
-        parent: &OwnedFd,
-        own: &Path,
-        mut name: Vec<u8>,
-        depth: usize,
-    ) -> io::Result<Option<Directory>> {
-        let stat = match fstatat(parent, own, AtFlags::AT_SYMLINK_NOFOLLOW) {
-            // The file was deleted after the directory was listed.
-            Err(nix::Error::ENOENT) => return Ok(None),
-            other => other?,
+    fn entry(&mut self, parent: &OwnedFd, own: &Path, name: &[u8]) -> io::Result<Option<OwnedFd>> {
+        let Some(stat) = unless_deleted(fstatat(parent, own, AtFlags::AT_SYMLINK_NOFOLLOW))? else {
+            return Ok(None);
         };
+        let kind = tree::kind(&stat);
         if let Some(mount) = self.mount
-            && mount_id(parent, own)? != mount
+            && unless_deleted(mount_id(parent, own))?.is_some_and(|id| id != mount)
         {
-            if tree::kind(&stat) != libc::S_IFDIR {
-                return self.plain(&name, 0).map(|()| None);
+            if kind != libc::S_IFDIR {
+                return self.plain(name, 0).map(|()| None);
             }
             let mut entry = EntryBuilder::new_ustar();
             entry.entry_type(EntryType::Directory);
-            name.push(b'/');
+            let name = [name, b"/"].concat();
             return self.head(entry, &name, &stat, 0).map(|()| None);
         }
-        if self.layer && tree::is_whiteout(&stat) {
+        if self.purpose == Purpose::Layer && tree::is_whiteout(&stat) {
             let start = name.iter().rposition(|byte| *byte == b'/');
-            let start = start.map_or(0, |slash| slash + 1);
-            name.splice(start..start, *b".wh.");
-            return self.plain(&name, 0).map(|()| None);
+            let (dir, file) = name.split_at(start.map_or(0, |slash| slash + 1));
+            return self.plain(&[dir, b".wh.", file].concat(), 0).map(|()| None);
         }
-        let kind = tree::kind(&stat);
-        let mut entry = EntryBuilder::new_ustar();
-        if kind == libc::S_IFREG && stat.st_nlink > 1 {
-            let known = self.links.get(&(stat.st_dev, stat.st_ino));
-            if let Some(known) = known {
-                entry.link_name(known).entry_type(EntryType::Link);
-                return self.head(entry, &name, &stat, 0).map(|()| None);
-            }
-            let key = (stat.st_dev, stat.st_ino);
-            self.links.insert(key, name.clone());
+        if kind == libc::S_IFDIR {
+            return self.directory(parent, own, name, &stat);
         }
-        let open = |flags: OFlag| -> io::Result<Option<File>> {
-            let flags = flags | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
-            match openat(parent, own, flags, Mode::empty()) {
-                // The file was deleted after the `fstatat` call.
-                Err(nix::Error::ENOENT) => Ok(None),
-                other => Ok(Some(other?.into())),
-            }
+        let is_linked =
+            stat.st_nlink > 1 && (kind == libc::S_IFREG || self.purpose == Purpose::Backup);
+        if is_linked && let Some(known) = self.links.get(&stat)? {
+            let mut entry = EntryBuilder::new_ustar();
+            entry.link_name(known).entry_type(EntryType::Link);
+            return self.head(entry, name, &stat, 0).map(|()| None);
+        }
+        let is_written = match kind {
+            libc::S_IFREG => self.regular(parent, own, name, &stat)?,
+            _ => self.special(parent, own, name, &stat)?,
         };
-        let written = match kind {
-            libc::S_IFDIR => {
-                let Some(dir) = open(OFlag::O_DIRECTORY | OFlag::O_RDONLY)? else {
-                    return Ok(None);
-                };
-                if !name.ends_with(b"/") {
-                    name.push(b'/');
-                }
-                entry.entry_type(EntryType::Directory);
-                add_attributes(&mut entry, &dir)?;
-                self.head(entry, &name, &stat, 0)?;
-                if self.layer && dir.get_xattr(tree::OPAQUE_XATTR)?.is_some() {
-                    self.plain(&[&name, &b".wh..wh..opq"[..]].concat(), 0)?;
-                }
-                let files = (!is_pseudo_fs(&dir)).then(|| OwnedFd::from(dir));
-                return Ok(files.map(|files| Directory { files, name, depth }));
-            }
-            libc::S_IFREG => {
-                let Some(mut file) = open(OFlag::O_RDONLY | OFlag::O_NONBLOCK)? else {
-                    return Ok(None);
-                };
-                add_attributes(&mut entry, &file)?;
-                entry.entry_type(EntryType::Regular);
-                let size = u64::try_from(stat.st_size).unwrap_or_default();
-                self.head(entry, &name, &stat, size)?;
-                let copied = io::copy(&mut (&mut file).take(size), &mut self.out)?;
-                // If the file has shrunk, pad it with zeros: the header with its size is already
-                // written.
-                io::copy(&mut io::repeat(0).take(size - copied), &mut self.out)?;
-                self.pad(size)
-            }
+        if is_linked && is_written {
+            self.links.insert(&stat, name)?;
+        }
+        Ok(None)
+    }
+
+    fn directory(
+        &mut self,
+        parent: &OwnedFd,
+        own: &Path,
+        name: &[u8],
+        stat: &FileStat,
+    ) -> io::Result<Option<OwnedFd>> {
+        let Some(dir) = open(parent, own, OFlag::O_DIRECTORY)? else {
+            return Ok(None);
+        };
+        let name = [name.strip_suffix(b"/").unwrap_or(name), b"/"].concat();
+        let mut entry = EntryBuilder::new_ustar();
+        entry.entry_type(EntryType::Directory);
+        self.add_attributes(&mut entry, dir.list_xattr(), |key| dir.get_xattr(key))?;
+        self.head(entry, &name, stat, 0)?;
+        if self.purpose == Purpose::Layer && dir.get_xattr(tree::OPAQUE_XATTR)?.is_some() {
+            self.plain(&[&name, &b".wh..wh..opq"[..]].concat(), 0)?;
+        }
+        Ok((!is_pseudo_fs(&dir)).then(|| dir.into()))
+    }
+
+    /// Writes a regular file. Returns false if it has been deleted.
+    fn regular(
+        &mut self,
+        parent: &OwnedFd,
+        own: &Path,
+        name: &[u8],
+        stat: &FileStat,
+    ) -> io::Result<bool> {
+        let Some(mut file) = open(parent, own, OFlag::O_NONBLOCK)? else {
+            return Ok(false);
+        };
+        let mut entry = EntryBuilder::new_ustar();
+        self.add_attributes(&mut entry, file.list_xattr(), |key| file.get_xattr(key))?;
+        entry.entry_type(EntryType::Regular);
+        let size = u64::try_from(stat.st_size).unwrap_or_default();
+        let mut extents = None;
+        if self.purpose == Purpose::Backup {
+            extents = sparse::extents(&file, size)?;
+            file.rewind()?;
+        }
+        let Some(extents) = extents else {
+            self.head(entry, name, stat, size)?;
+            self.copy(&file, size)?;
+            return self.pad(size).map(|()| true);
+        };
+        entry
+            .add_pax("GNU.sparse.major", "1")
+            .add_pax("GNU.sparse.minor", "0")
+            .add_pax("GNU.sparse.name", name)
+            .add_pax("GNU.sparse.realsize", size.to_string());
+        let map = sparse::map(&extents, size);
+        let data: u64 = extents.iter().map(|one| one.end - one.start).sum();
+        set_metadata(&mut entry, stat, self.purpose)?;
+        entry.path("GNUSparseFile.0/file");
+        let header = entry.header_mut().as_header_mut();
+        header.as_old_mut().size = sparse::size_field(map.len() as u64 + data);
+        self.out.write_all(&entry.finish_bytes())?;
+        self.out.write_all(&map)?;
+        for Range { start, end } in extents {
+            file.seek(SeekFrom::Start(start))?;
+            self.copy(&file, end - start)?;
+        }
+        self.pad(data).map(|()| true)
+    }
+
+    /// Copies `size` bytes from the file's current position.
+    fn copy(&mut self, file: &File, size: u64) -> io::Result<()> {
+        let copied = io::copy(&mut file.take(size), &mut self.out)?;
+        // If the file has shrunk, pad it with zeros: the header with its size is already written.
+        io::copy(&mut io::repeat(0).take(size - copied), &mut self.out).map(drop)
+    }
+
+    /// Writes a symlink, FIFO or device. Returns false if it has been deleted, or is a socket,
+    /// which tar cannot represent.
+    fn special(
+        &mut self,
+        parent: &OwnedFd,
+        own: &Path,
+        name: &[u8],
+        stat: &FileStat,
+    ) -> io::Result<bool> {
+        let mut entry = EntryBuilder::new_ustar();
+        match tree::kind(stat) {
             libc::S_IFLNK => {
-                let target = readlinkat(parent, own)?;
+                let Some(target) = unless_deleted(readlinkat(parent, own))? else {
+                    return Ok(false);
+                };
                 entry.link_name(target.as_bytes());
                 entry.entry_type(EntryType::Symlink);
-                self.head(entry, &name, &stat, 0)
             }
             libc::S_IFIFO => {
                 entry.entry_type(EntryType::Fifo);
-                self.head(entry, &name, &stat, 0)
             }
-            libc::S_IFCHR | libc::S_IFBLK => {
+            kind @ (libc::S_IFCHR | libc::S_IFBLK) => {
                 entry.entry_type(match kind {
                     libc::S_IFCHR => EntryType::Char,
                     _ => EntryType::Block,
@@ -246,12 +317,50 @@ impl<W: Write> Packer<W> {
                 entry
                     .device(number(major), number(minor))
                     .map_err(io::Error::other)?;
-                self.head(entry, &name, &stat, 0)
             }
-            // Sockets cannot be archived.
-            _ => Ok(()),
+            _ => return Ok(false),
+        }
+        if self.purpose == Purpose::Backup {
+            // These calls neither open the file nor follow a symlink.
+            let path = Path::new(&format!("/proc/self/fd/{}", parent.as_raw_fd())).join(own);
+            let get = |key: &OsStr| xattr::get(&path, key);
+            if unless_deleted(self.add_attributes(&mut entry, xattr::list(&path), get))?.is_none() {
+                return Ok(false);
+            }
+        }
+        self.head(entry, name, stat, 0).map(|()| true)
+    }
+
+    /// Adds a file's extended attributes to its tar entry. Outside of backups, adds only the kinds
+    /// allowed in images.
+    fn add_attributes(
+        &self,
+        entry: &mut EntryBuilder,
+        names: io::Result<xattr::XAttrs>,
+        get: impl Fn(&OsStr) -> io::Result<Option<Vec<u8>>>,
+    ) -> io::Result<()> {
+        let names = match names {
+            // The file system does not support extended attributes.
+            Err(err) if err.raw_os_error() == Some(libc::ENOTSUP) => return Ok(()),
+            other => other?,
         };
-        written.map(|()| None)
+        let mut total = 0;
+        for name in names {
+            let key = match (self.purpose, name.to_str()) {
+                // A label belongs to the host's policy, not to the data.
+                (_, Some("security.selinux")) => continue,
+                (Purpose::Backup, _) => escape_key(name.as_bytes()),
+                (_, Some(text)) if is_allowed_in_images(text) => text.to_owned(),
+                _ => continue,
+            };
+            let Some(value) = get(&name)? else { continue };
+            total += key.len() + value.len();
+            if self.purpose == Purpose::Backup && total > ATTRIBUTES_MAX {
+                return Err(io::Error::other("the extended attributes exceed 1 MiB"));
+            }
+            entry.add_pax(&format!("SCHILY.xattr.{key}"), value);
+        }
+        Ok(())
     }
 
     fn head(
@@ -261,20 +370,70 @@ impl<W: Write> Packer<W> {
         stat: &FileStat,
         size: u64,
     ) -> io::Result<()> {
-        entry.path(name);
-        let time = u64::try_from(stat.st_mtime).unwrap_or_default();
-        entry
-            .mode(stat.st_mode & 0o7777)
-            .and_then(|entry| entry.uid(stat.st_uid.into()))
-            .and_then(|entry| entry.gid(stat.st_gid.into()))
-            .and_then(|entry| entry.mtime(time))
-            .and_then(|entry| entry.size(size))
-            .map_err(io::Error::other)?;
-        if stat.st_mtime_nsec > 0 && stat.st_mtime >= 0 {
-            let precise = format!("{time}.{:09}", stat.st_mtime_nsec);
-            entry.add_pax("mtime", precise.trim_end_matches('0'));
-        }
+        set_metadata(&mut entry, stat, self.purpose)?;
+        entry.path(name).size(size).map_err(io::Error::other)?;
         self.out.write_all(&entry.finish_bytes())
+    }
+}
+
+/// Sets the mode, owner and time of a tar entry.
+fn set_metadata(entry: &mut EntryBuilder, stat: &FileStat, purpose: Purpose) -> io::Result<()> {
+    let time = u64::try_from(stat.st_mtime).unwrap_or_default();
+    entry
+        .mode(stat.st_mode & 0o7777)
+        .and_then(|entry| entry.uid(stat.st_uid.into()))
+        .and_then(|entry| entry.gid(stat.st_gid.into()))
+        .and_then(|entry| entry.mtime(time))
+        .map_err(io::Error::other)?;
+    if stat.st_mtime_nsec > 0 && stat.st_mtime >= 0 {
+        let precise = format!("{time}.{:09}", stat.st_mtime_nsec);
+        entry.add_pax("mtime", precise.trim_end_matches('0'));
+    } else if stat.st_mtime < 0 && purpose == Purpose::Backup {
+        let before = -(i128::from(stat.st_mtime) * NANOS + i128::from(stat.st_mtime_nsec));
+        let precise = format!("-{}.{:09}", before / NANOS, before % NANOS);
+        entry.add_pax("mtime", precise);
+    }
+    Ok(())
+}
+
+/// Returns the bytes of file data that a backup of `root` holds. Holes and other mounts do not
+/// count, and hard-linked files count once.
+pub fn data_size(root: &OwnedFd) -> io::Result<u64> {
+    let (mount, mut total) = (mount_id(root, Path::new("."))?, 0_u64);
+    walk(
+        root.try_clone()?,
+        Vec::new(),
+        Order::Stored,
+        |dir, own, _| {
+            // Containers may change the tree meanwhile, so skip what cannot be read.
+            let Ok(stat) = fstatat(dir, own, AtFlags::AT_SYMLINK_NOFOLLOW) else {
+                return Ok(None);
+            };
+            if tree::kind(&stat) == libc::S_IFDIR {
+                let is_own = mount_id(dir, own).is_ok_and(|id| id == mount);
+                let opened = is_own.then(|| open(dir, own, OFlag::O_DIRECTORY).ok().flatten());
+                return Ok(opened.flatten().map(OwnedFd::from));
+            }
+            let stored = stat.st_size.min(stat.st_blocks.saturating_mul(512));
+            let share = u128::from(stored.unsigned_abs()) / u128::from(stat.st_nlink.max(1));
+            total = total.saturating_add(share as u64);
+            Ok(None)
+        },
+    )?;
+    Ok(total)
+}
+
+/// Opens an entry for reading, without following a symlink. Returns `None` if it has been deleted.
+fn open(parent: &OwnedFd, name: &Path, flags: OFlag) -> io::Result<Option<File>> {
+    let flags = flags | OFlag::O_RDONLY | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
+    Ok(unless_deleted(openat(parent, name, flags, Mode::empty()))?.map(File::from))
+}
+
+/// Returns `None` for a file that was deleted after its directory was listed.
+fn unless_deleted<T>(result: Result<T, impl Into<io::Error>>) -> io::Result<Option<T>> {
+    match result.map_err(Into::into) {
+        Err(err) if err.kind() == io::ErrorKind::NotFound => Ok(None),
+        other => other.map(Some),
     }
 }
 
@@ -313,23 +472,20 @@ fn mount_id(parent: &OwnedFd, name: &Path) -> io::Result<u64> {
     }
 }
 
-/// Adds the file's extended attributes to the tar entry, but only the kinds allowed in images.
-fn add_attributes(entry: &mut EntryBuilder, file: &File) -> io::Result<()> {
-    let names = match file.list_xattr() {
-        // The file system does not support extended attributes.
-        Err(err) if err.raw_os_error() == Some(libc::ENOTSUP) => return Ok(()),
-        other => other?,
-    };
-    for name in names {
-        let Some(text) = name.to_str() else { continue };
-        let allowed = text == "security.capability"
-            || text.starts_with("user.")
-            || text.starts_with("system.posix_acl_");
-        if allowed && let Some(value) = file.get_xattr(&name)? {
-            entry.add_pax(&format!("SCHILY.xattr.{text}"), value);
-        }
+fn is_allowed_in_images(attribute: &str) -> bool {
+    attribute == "security.capability"
+        || attribute.starts_with("user.")
+        || attribute.starts_with("system.posix_acl_")
+}
+
+/// Percent-encodes what a PAX keyword cannot contain. GNU tar encodes "%" and "=" in the same way.
+fn escape_key(name: &[u8]) -> String {
+    let mut key = String::new();
+    for chunk in name.utf8_chunks() {
+        key += &chunk.valid().replace('%', "%25").replace('=', "%3D");
+        key.extend(chunk.invalid().iter().map(|byte| format!("%{byte:02X}")));
     }
-    Ok(())
+    key
 }
 
 #[cfg(test)]
