@@ -1,9 +1,11 @@
 //! Health checks: merges the settings of the spec and the image, and runs a check.
 
+use std::collections::BTreeSet;
 use std::time::{Duration, SystemTime};
 
 use swarm_proto::v1::{HealthConfig, HealthResult};
 use swarm_sys::owner::Owner;
+use tokio::sync::watch;
 
 use crate::timing::HEALTH_START_INTERVAL;
 use crate::{ExecConfig, ExecOutput, Runtime};
@@ -73,13 +75,46 @@ pub fn health_check(
     })
 }
 
-/// Runs the check once.
+/// Runs the check once. While a backup has paused the container, the check waits. If the pause
+/// interrupts it, it starts again afterwards.
 pub async fn probe(runtime: &dyn Runtime, owner: &Owner, check: &HealthCheck) -> HealthResult {
+    let run = || run_command(runtime, owner, &check.command, check.timeout);
+    match runtime.paused_for_backup() {
+        Some(paused) => between_pauses(paused, owner, run).await,
+        None => run().await,
+    }
+}
+
+/// Repeats `run` until it completes without `owner` having been in `paused`.
+async fn between_pauses<F: Future>(
+    mut paused: watch::Receiver<BTreeSet<Owner>>,
+    owner: &Owner,
+    run: impl Fn() -> F,
+) -> F::Output {
+    loop {
+        // An error means that the runtime is gone, and with it any pause.
+        let _ = paused.wait_for(|all| !all.contains(owner)).await;
+        let interrupted = async { paused.wait_for(|all| all.contains(owner)).await.is_ok() };
+        tokio::select! {
+            biased;
+            true = interrupted => {}
+            result = run() => return result,
+        }
+    }
+}
+
+/// Runs a command in the container, and returns its exit code and the start of its output.
+pub async fn run_command(
+    runtime: &dyn Runtime,
+    owner: &Owner,
+    command: &[String],
+    timeout: Duration,
+) -> HealthResult {
     let start = SystemTime::now();
     let mut captured = Vec::new();
     let run = async {
         let config = ExecConfig {
-            command: check.command.clone(),
+            command: command.to_vec(),
             ..Default::default()
         };
         // Drop the input, so that a check that reads stdin gets EOF.
@@ -102,7 +137,7 @@ pub async fn probe(runtime: &dyn Runtime, owner: &Owner, check: &HealthCheck) ->
         NO_EXIT_CODE
     };
     // On timeout the exec session is dropped, which kills the check's process.
-    let exit_code = tokio::time::timeout(check.timeout, run).await;
+    let exit_code = tokio::time::timeout(timeout, run).await;
     HealthResult {
         start: Some(start.into()),
         end: Some(SystemTime::now().into()),
@@ -113,7 +148,27 @@ pub async fn probe(runtime: &dyn Runtime, owner: &Owner, check: &HealthCheck) ->
 
 #[cfg(test)]
 mod tests {
+    use futures::FutureExt as _;
+
     use super::*;
+
+    #[test]
+    fn a_check_that_a_pause_interrupts_starts_again_afterwards() {
+        let (owner, runs) = (Owner::Task("t".into()), std::cell::Cell::new(0));
+        let (pause, paused) = watch::channel(BTreeSet::new());
+        let run = || async {
+            if runs.replace(runs.get() + 1) == 0 {
+                std::future::pending::<()>().await;
+            }
+        };
+        let mut check = std::pin::pin!(between_pauses(paused, &owner, run));
+        assert!(check.as_mut().now_or_never().is_none());
+        pause.send_replace([owner.clone()].into());
+        assert!(check.as_mut().now_or_never().is_none());
+        assert_eq!(runs.get(), 1);
+        pause.send_replace(BTreeSet::new());
+        assert!(check.now_or_never().is_some());
+    }
 
     #[test]
     fn the_specs_check_overrides_the_images_and_none_disables_it() {

@@ -36,13 +36,15 @@ mod stats;
 mod streams;
 pub mod supervise;
 pub mod timing;
+mod watchdog;
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 pub use container::{Container, ContainerConfig, ContainerFile, ContainerState, Exit};
 pub use error::RuntimeError;
 pub use logs::file::LogLimits;
-pub use oci::{OciEngine, OciRuntime, RuntimeConfig};
+pub use oci::{Hold, OciEngine, OciRuntime, RuntimeConfig};
 pub use shim::reexec::reexec;
 pub use spec::bundle::{MASKED_PATHS, READONLY_PATHS};
 pub use streams::{ExecConfig, ExecInput, ExecOutput, ExecSession, LogLine, LogOptions, LogStream};
@@ -91,6 +93,11 @@ pub trait Runtime: Send + Sync + 'static {
 
     /// Starts a process inside a running container.
     async fn exec(&self, owner: &Owner, config: ExecConfig) -> Result<ExecSession, RuntimeError>;
+
+    /// Watches the containers that a backup has paused; `None` if the runtime never does that.
+    fn paused_for_backup(&self) -> Option<tokio::sync::watch::Receiver<BTreeSet<Owner>>> {
+        None
+    }
 
     /// Streams the container's log. After the container is removed, the log is available only if
     /// [`Self::retain_log`] kept it.

@@ -7,6 +7,7 @@
 mod create;
 mod directory;
 mod etc;
+mod hold;
 mod images;
 mod in_use;
 mod remove;
@@ -29,6 +30,8 @@ use swarm_proto::v1::{HealthConfig, Platform, RegistryAuth, Task};
 use swarm_sys::owner::Owner;
 
 use self::directory::private_dir;
+pub use self::hold::Hold;
+use self::hold::Holds;
 use self::in_use::InUse;
 use super::attach::Attachment;
 use super::logs::file::LogLimits;
@@ -131,6 +134,7 @@ pub struct OciRuntime {
     filters: Arc<Compiled>,
     logs: Arc<RetainedLogs>,
     senders: Senders,
+    holds: Holds,
 }
 
 impl OciRuntime {
@@ -188,6 +192,7 @@ impl OciRuntime {
             filters: Arc::default(),
             logs: Arc::new(logs),
             senders: Senders::default(),
+            holds: Holds::default(),
         })
     }
 
@@ -327,6 +332,7 @@ impl Runtime for OciRuntime {
     }
 
     async fn start(&self, owner: &Owner) -> Result<i32, RuntimeError> {
+        let _admitted = self.admit(owner).await?;
         let lock = self.step_lock(owner);
         let _step = lock.lock().await;
         let dir = self.existing(owner)?;
@@ -460,6 +466,10 @@ impl Runtime for OciRuntime {
         }
         let (run_dir, group) = (self.run_dir(owner), self.cgroup(owner));
         exec::start(&self.config.shim_exe, &dir, &run_dir, group, config).await
+    }
+
+    fn paused_for_backup(&self) -> Option<tokio::sync::watch::Receiver<BTreeSet<Owner>>> {
+        Some(self.holds.paused.subscribe())
     }
 
     async fn logs(&self, owner: &Owner, options: LogOptions) -> Result<LogStream, RuntimeError> {

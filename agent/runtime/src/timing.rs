@@ -43,3 +43,6 @@ pub(crate) const LOG_SEND_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long a removed container's unsent log lines are kept while the log collector is unreachable.
 /// Kept short, because the deleted log files use disk space that no command reports.
 pub(crate) const LOG_FLUSH_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long a backup waits for container starts that have already begun. No other container on the
+/// node can start meanwhile.
+pub(crate) const HOLD_TIMEOUT: Duration = Duration::from_secs(10);

@@ -12,17 +12,22 @@ use nix::sched::{CloneFlags, unshare};
 
 use super::record::names;
 use super::{container, exec, rootfs};
+use crate::watchdog;
 
 /// Runs this process as a shim if it was started as one.
 ///
 /// Every program that uses an `OciRuntime` must call this first in `main`, before starting any
 /// thread: `if let Some(code) = reexec() { return code; }`. Handles `shim`, `shim-sealed`,
-/// `exec-shim` and `exec-shim-sealed` as the first argument, and returns `None` for anything else.
+/// `exec-shim`, `exec-shim-sealed` and `thaw-on-exit` as the first argument, and returns `None` for
+/// anything else.
 #[must_use]
 pub fn reexec() -> Option<ExitCode> {
     let mut args = std::env::args_os().skip(1);
     let word = args.next()?;
     let word = word.to_str()?;
+    if word == watchdog::COMMAND {
+        return Some(watchdog::run(args.filter_map(|arg| arg.into_string().ok())));
+    }
     if !matches!(
         word,
         "shim" | "shim-sealed" | "exec-shim" | "exec-shim-sealed"

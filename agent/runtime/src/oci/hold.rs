@@ -1,0 +1,136 @@
+//! Holds a directory still while it is backed up: containers that mount it cannot start, and
+//! running ones can be paused.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+
+use swarm_sys::owner::Owner;
+use tokio::sync::{Mutex, MutexGuard, RwLock, RwLockReadGuard, watch};
+
+use super::OciRuntime;
+use crate::standalone::StandaloneRuntime as _;
+use crate::timing::HOLD_TIMEOUT;
+use crate::watchdog::Watchdog;
+use crate::{ContainerState, Runtime as _, RuntimeError};
+
+/// The runtime's state for holds.
+#[derive(Default)]
+pub(super) struct Holds {
+    /// Allows one hold at a time, because a container may mount several held directories.
+    turn: Mutex<()>,
+    /// The held directory.
+    dir: watch::Sender<Option<PathBuf>>,
+    /// Each start has a read lock, so the write lock waits for the starts in progress.
+    starts: RwLock<()>,
+    /// The containers that the hold has paused.
+    pub paused: watch::Sender<BTreeSet<Owner>>,
+}
+
+/// A held directory. Dropping it lets containers start, and resumes those that are still paused.
+pub struct Hold<'a> {
+    runtime: &'a OciRuntime,
+    watchdog: Option<Watchdog>,
+    _turn: MutexGuard<'a, ()>,
+}
+
+impl OciRuntime {
+    /// Waits for any other hold to end, then delays the start of containers that mount `dir` or a
+    /// path below it.
+    ///
+    /// # Errors
+    /// Fails if a start that has already begun does not finish.
+    pub async fn hold(&self, dir: &Path) -> Result<Hold<'_>, RuntimeError> {
+        let hold = Hold {
+            runtime: self,
+            watchdog: None,
+            _turn: self.holds.turn.lock().await,
+        };
+        self.holds.dir.send_replace(Some(dir.to_owned()));
+        match tokio::time::timeout(HOLD_TIMEOUT, self.holds.starts.write()).await {
+            Ok(_) => Ok(hold),
+            Err(_) => Err(RuntimeError::Conflict(
+                "a container on this node is still starting; try again".to_owned(),
+            )),
+        }
+    }
+
+    /// Returns the running containers that mount `dir` or a path below it, with their PIDs.
+    ///
+    /// # Errors
+    /// Fails if the containers cannot be listed.
+    pub async fn running_on(&self, dir: &Path) -> Result<BTreeMap<Owner, i32>, RuntimeError> {
+        let mounting = self.mounting(dir).await?;
+        let all = self.list().await?.into_iter();
+        let running = all.filter_map(|container| match container.state {
+            ContainerState::Running { pid } => Some((container.owner, pid)),
+            _ => None,
+        });
+        Ok((running.filter(|(owner, _)| mounting.contains(owner))).collect())
+    }
+
+    async fn mounting(&self, dir: &Path) -> Result<BTreeSet<Owner>, RuntimeError> {
+        let mut sources = self.bind_sources().await?;
+        sources.retain(|_, paths| paths.iter().any(|path| path.starts_with(dir)));
+        Ok(sources.into_keys().collect())
+    }
+
+    /// Waits until the container mounts no held directory. Keep the guard while starting it.
+    pub(super) async fn admit(
+        &self,
+        owner: &Owner,
+    ) -> Result<RwLockReadGuard<'_, ()>, RuntimeError> {
+        let mut held = self.holds.dir.subscribe();
+        loop {
+            let starting = self.holds.starts.read().await;
+            let dir = held.borrow_and_update().clone();
+            match dir {
+                Some(dir) if self.mounting(&dir).await?.contains(owner) => drop(starting),
+                _ => return Ok(starting),
+            }
+            // The sender is part of `self`, so this cannot fail.
+            let _ = held.changed().await;
+        }
+    }
+}
+
+impl Hold<'_> {
+    /// Pauses these containers and suspends their health checks. They resume even if this process
+    /// is killed. Call it once, and do not cancel it.
+    ///
+    /// # Errors
+    /// Fails if a container cannot be paused; others may then be paused already.
+    pub async fn pause(&mut self, owners: BTreeSet<Owner>) -> Result<(), RuntimeError> {
+        if owners.is_empty() {
+            return Ok(());
+        }
+        let runtime = self.runtime;
+        let groups = owners.iter().map(|owner| runtime.cgroup(owner));
+        self.watchdog = Some(Watchdog::start(&runtime.config.shim_exe, groups)?);
+        runtime.holds.paused.send_replace(owners.clone());
+        for owner in &owners {
+            runtime.pause(owner).await?;
+        }
+        Ok(())
+    }
+
+    /// Resumes the paused containers. Starts stay delayed until the hold is dropped.
+    pub async fn resume(&mut self) {
+        let owners = self.runtime.holds.paused.borrow().clone();
+        let mut is_done = true;
+        for owner in &owners {
+            is_done &= self.runtime.thaw(owner).await.is_ok();
+        }
+        // After a failure, dropping the watchdog makes it try again.
+        if let Some(watchdog) = self.watchdog.take().filter(|_| is_done) {
+            watchdog.dismiss().await;
+        }
+        self.runtime.holds.paused.send_replace(BTreeSet::new());
+    }
+}
+
+impl Drop for Hold<'_> {
+    fn drop(&mut self) {
+        self.runtime.holds.paused.send_replace(BTreeSet::new());
+        self.runtime.holds.dir.send_replace(None);
+    }
+}

@@ -1,0 +1,54 @@
+//! A process that thaws paused containers if swarmd dies before it resumes them.
+
+use std::io;
+use std::path::Path;
+use std::process::{ExitCode, Stdio};
+
+use tokio::process::{Child, Command};
+
+use crate::cgroup;
+use crate::error::RuntimeError;
+
+/// The first argument with which this binary runs as a watchdog. The cgroups follow.
+pub(crate) const COMMAND: &str = "thaw-on-exit";
+
+/// A running watchdog. It acts when its standard input closes: when this value is dropped, or this
+/// process ends.
+pub(crate) struct Watchdog(Child);
+
+impl Watchdog {
+    pub fn start(exe: &Path, groups: impl Iterator<Item = String>) -> Result<Self, RuntimeError> {
+        let child = Command::new(exe)
+            .arg(COMMAND)
+            .args(groups)
+            .env_clear()
+            .current_dir("/")
+            .stdin(Stdio::piped())
+            .stdout(Stdio::null())
+            // Keep signals for swarmd's process group from reaching the watchdog.
+            .process_group(0)
+            .spawn();
+        child.map(Self).map_err(|err| RuntimeError::Failed {
+            step: "pause container",
+            reason: format!("{}: {err}", exe.display()),
+        })
+    }
+
+    /// Ends the watchdog without letting it act.
+    pub async fn dismiss(mut self) {
+        // Fails only if the process has already ended.
+        let _ = self.0.kill().await;
+    }
+}
+
+/// The watchdog's `main`.
+pub(crate) fn run(groups: impl Iterator<Item = String>) -> ExitCode {
+    let _ = io::copy(&mut io::stdin(), &mut io::sink());
+    let mut code = ExitCode::SUCCESS;
+    for group in groups {
+        if cgroup::freeze(&group, false).is_err() {
+            code = ExitCode::FAILURE;
+        }
+    }
+    code
+}
