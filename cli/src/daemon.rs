@@ -9,6 +9,7 @@ use swarm_proto::v1::insight_client::InsightClient;
 use swarm_proto::v1::node_local_client::NodeLocalClient;
 use swarm_proto::v1::recovery_client::RecoveryClient;
 use swarm_proto::v1::upgrade_client::UpgradeClient;
+use swarm_proto::v1::volume_backups_client::VolumeBackupsClient;
 use swarm_proto::v1::volume_control_client::VolumeControlClient;
 use swarm_proto::v1::volume_moves_client::VolumeMovesClient;
 use swarm_proto::v1::{
@@ -84,6 +85,11 @@ impl Daemon {
     /// Returns a client for the node-local API.
     pub fn local(&self) -> NodeLocalClient<Channel> {
         NodeLocalClient::new(self.channel.clone())
+    }
+
+    /// Returns a client for the API that backs up and restores volumes.
+    pub fn volume_backups(&self) -> VolumeBackupsClient<Channel> {
+        VolumeBackupsClient::new(self.channel.clone())
     }
 
     /// Returns a client for the backup and recovery API.

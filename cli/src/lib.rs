@@ -27,6 +27,7 @@ mod logs;
 mod network;
 mod node;
 mod output;
+mod passphrase;
 mod pretty;
 mod recovery;
 mod removal;

@@ -2,11 +2,15 @@
 //! volumes.
 
 mod all_nodes;
+pub mod backup;
 mod bindings;
 pub mod inventory;
 pub mod json;
+mod locations;
+mod meter;
 pub mod moves;
 mod owners;
+mod restore;
 
 use std::collections::BTreeMap;
 
@@ -30,6 +34,7 @@ const COLUMNS: Columns = &[("Driver", "DRIVER"), ("Name", "VOLUME NAME")];
 pub enum Command {
     Adopt(bindings::Adopt),
     Assign(owners::Assign),
+    Backup(backup::Backup),
     Create(Create),
     Forget(bindings::Forget),
     Inspect(Inspect),
@@ -39,6 +44,7 @@ pub enum Command {
     /// List which deployers may mount each volume on this node
     Owners,
     Prune(Prune),
+    Restore(restore::Restore),
     #[command(alias = "remove")]
     Rm(Rm),
 }
@@ -122,6 +128,7 @@ pub async fn run(command: Command, target: &Target) -> Result {
     match command {
         Command::Adopt(flags) => bindings::adopt(flags, &daemon().await?).await,
         Command::Assign(flags) => owners::assign(flags, target).await,
+        Command::Backup(flags) => backup::run(flags, &daemon().await?).await,
         Command::Create(flags) => create(flags, engine).await,
         Command::Forget(flags) => bindings::forget(flags, &daemon().await?).await,
         Command::Inspect(flags) if flags.nodes.are_given() => {
@@ -136,6 +143,7 @@ pub async fn run(command: Command, target: &Target) -> Result {
         Command::Move(flags) => moves::run(flags, &daemon().await?).await,
         Command::Owners => owners::list(engine).await,
         Command::Prune(flags) => prune(flags, engine).await,
+        Command::Restore(flags) => restore::run(flags, &daemon().await?).await,
         Command::Rm(flags) => rm(flags, target).await,
     }
 }

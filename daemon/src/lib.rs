@@ -29,6 +29,7 @@ pub mod settings;
 pub mod timing;
 pub mod upgrade;
 pub mod usage;
+pub mod volume_backup;
 
 use std::sync::Arc;
 
@@ -56,6 +57,7 @@ const OWN_SERVICES: &[&str] = &[
     "/swarm.v1.Insight/",
     "/swarm.v1.Recovery/",
     "/swarm.v1.Upgrade/",
+    "/swarm.v1.VolumeBackups/",
     "/grpc.health.v1.Health/",
     "/grpc.reflection.v1.ServerReflection/",
     "/grpc.reflection.v1alpha.ServerReflection/",

@@ -25,6 +25,7 @@ use swarm_daemon::timing::SHUTDOWN_TIMEOUT;
 use swarm_daemon::upgrade::builds::Builds;
 use swarm_daemon::upgrade::process::{Handover, ProcessRole, Trial, reap_inherited};
 use swarm_daemon::upgrade::service::Service as Upgrade;
+use swarm_daemon::volume_backup::{self, Interrupted, LocalVolumes};
 use swarm_daemon::{
     Environment, LocalRouter, ManagerSlot, Node, SystemHost, docker, local_services, log_filter,
     usage,
@@ -296,6 +297,7 @@ struct Components {
     node: Arc<Node>,
     slot: ManagerSlot,
     containers: Containers,
+    volumes: LocalVolumes,
     docker_tls: DockerTls,
 }
 
@@ -320,6 +322,7 @@ impl Components {
             current_binary(),
         ))?);
         let attachments = Attachments::default();
+        let interrupted = Interrupted::resume(&runtime, &args.run_dir).await;
         // Standalone containers do not depend on swarm membership, so restore them before the node
         // restores its membership.
         let containers = Containers::open(ContainersConfig {
@@ -334,6 +337,15 @@ impl Components {
         })
         .await
         .context("cannot restore this node's standalone containers")?;
+        let volumes = LocalVolumes::open(
+            containers.clone(),
+            runtime.clone(),
+            hostname.clone(),
+            args.data_dir.clone(),
+            args.run_dir.clone(),
+        )
+        .await;
+        interrupted.finish(&volumes);
         let (relay, tunnels) = Relay::new();
         let environment = Environment {
             hostname,
@@ -375,6 +387,7 @@ impl Components {
             node,
             slot,
             containers,
+            volumes,
             docker_tls,
         };
         Ok((components, tunnels))
@@ -405,6 +418,7 @@ impl Servers {
             node,
             slot,
             containers,
+            volumes,
             docker_tls,
         } = local;
         let (nodes, own) = docker::NodeConnector::new(node, slot.clone());
@@ -415,8 +429,9 @@ impl Servers {
             args.config,
             restart,
         );
-        let services =
-            local_services(node, slot.clone(), nodes.clone())?.with(|own| own.add_service(upgrade));
+        let backups = volume_backup::server(Arc::clone(node), nodes.clone(), volumes.clone());
+        let services = local_services(node, slot.clone(), nodes.clone())?
+            .with(|own| own.add_service(upgrade).add_service(backups));
         let dashboard = Dashboard::new(DashboardConfig {
             access: Arc::new(NodeQueryContext::new(node, slot.clone(), nodes.clone())),
             services: on_behalf_of(
@@ -464,7 +479,11 @@ impl Servers {
     /// they are closed when the process exits.
     async fn stop(&self, local: &Components) {
         self.usage_reporter.abort();
-        tokio::join!(local.node.stop(), local.containers.close());
+        tokio::join!(
+            local.volumes.stop(),
+            local.node.stop(),
+            local.containers.close()
+        );
         self.stop_grpc.cancel();
         self.http.iter().for_each(JoinHandle::abort);
     }

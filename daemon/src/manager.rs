@@ -35,7 +35,7 @@ use crate::quorum_recovery::{self, InventoryStore};
 use crate::raft_dir::{RaftDir, Reason};
 use crate::router::ManagerSlot;
 use crate::timing::{DRAIN_TIMEOUT, LEAVE_GROUP_TIMEOUT};
-use crate::{autolock, backups};
+use crate::{autolock, backups, volume_backup};
 
 /// Accept backlog for priority connections (Raft and liveness traffic).
 const URGENT_CONNECTIONS: usize = 64;
@@ -180,7 +180,8 @@ pub struct RunningManager {
     /// Tasks for autolock, for scheduled backups, and for detecting that the cluster was recovered
     /// without this manager.
     background: JoinSet<()>,
-    backup_error: watch::Receiver<String>,
+    /// The failures of the scheduled backups of the cluster's state, and of its volumes.
+    backup_errors: [watch::Receiver<String>; 2],
 }
 
 impl RunningManager {
@@ -269,12 +270,19 @@ impl RunningManager {
             })
         };
         let (backup_errors, backup_error) = watch::channel(String::new());
+        let (volume_errors, volume_error) = watch::channel(String::new());
         let mut background = JoinSet::new();
         background.spawn(autolock::follow(raft.clone(), context.key_store.clone()));
         background.spawn(backups::run_schedule(
             raft.clone(),
             context.identity.node_id(),
             backup_errors,
+        ));
+        background.spawn(volume_backup::schedule::run(
+            raft.clone(),
+            manager.relay().clone(),
+            context.identity.node_id(),
+            volume_errors,
         ));
         background.spawn(quorum_recovery::follow_epoch(
             Arc::clone(&raft),
@@ -284,7 +292,7 @@ impl RunningManager {
         ));
         let running = Self {
             background,
-            backup_error,
+            backup_errors: [backup_error, volume_error],
             raft,
             manager,
             cancel,
@@ -328,10 +336,12 @@ impl RunningManager {
         self.manager.ca()
     }
 
-    /// Returns the error of the last scheduled backup, or an empty string if it succeeded.
+    /// Returns the errors of the last scheduled backups, or an empty string if they succeeded.
     #[must_use]
     pub fn backup_error(&self) -> String {
-        self.backup_error.borrow().clone()
+        let errors = self.backup_errors.iter().map(|one| one.borrow().clone());
+        let errors: Vec<String> = errors.filter(|one| !one.is_empty()).collect();
+        errors.join("; ")
     }
 
     /// Returns the relay that connects to the Docker API of other nodes.

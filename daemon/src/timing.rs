@@ -38,6 +38,19 @@ pub(crate) const EPOCH_POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Maximum sleep of the backup loop: before retrying a failed backup, and before rereading the wall
 /// clock, which may jump.
 pub(crate) const BACKUP_RETRY: Duration = Duration::from_secs(60);
+/// Interval at which a node tells the client of a volume's backup that it is still at work.
+pub(crate) const BACKUP_HEARTBEAT: Duration = Duration::from_secs(1);
+/// How long a manager waits for any message of a scheduled backup before it gives up on the node.
+pub(crate) const BACKUP_SILENCE_MAX: Duration = Duration::from_secs(60);
+/// How long a volume's backup or restore may make no progress while no container waits for it.
+pub(crate) const BACKUP_IDLE_MAX: Duration = Duration::from_secs(600);
+/// Timeout for a command that runs in a container before or after a backup, such as a dump.
+pub(crate) const BACKUP_COMMAND_TIMEOUT: Duration = Duration::from_secs(3600);
+/// How long a backup may make no progress while containers are paused for it.
+pub(crate) const QUIET_IDLE_MAX: Duration = Duration::from_secs(30);
+/// Maximum total time that paused containers wait for a slow client once the spool is full. A lower
+/// value makes the backups of large volumes fail on nodes with little free space.
+pub(crate) const QUIET_WAIT_MAX: Duration = Duration::from_secs(300);
 /// Timeout for each test run (`--feature-level`, `--check-config`) of an uploaded swarmd binary.
 pub(crate) const CHECK_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum time that an upgraded swarmd may run without being confirmed before it is rolled back.

@@ -1,5 +1,6 @@
 //! [`Containers`], the API for this node's containers, volumes and networks.
 
+mod backups;
 mod copies;
 mod resources;
 mod runtime_ops;

@@ -52,14 +52,18 @@ pub(crate) fn decompress<'a>(mut archive: impl Read + 'a) -> io::Result<Box<dyn 
 
 /// The metadata of one archive entry.
 #[derive(Debug)]
-pub(crate) struct Entry {
+pub struct Entry {
+    /// The type, with the metadata that only this type has.
     pub kind: Kind,
     /// The raw path, including any leading `/`, `./` and `..`.
     pub path: PathBuf,
     /// Permission bits, including setuid, setgid and sticky.
     pub mode: u32,
+    /// The owner.
     pub uid: u64,
+    /// The group.
     pub gid: u64,
+    /// The time of the last modification.
     pub mtime: TimeSpec,
     /// Names and values of extended attributes.
     pub attributes: Vec<(Vec<u8>, Vec<u8>)>,
@@ -67,20 +71,27 @@ pub(crate) struct Entry {
 
 /// The type of an archive entry.
 #[derive(Debug)]
-pub(crate) enum Kind {
+pub enum Kind {
     /// A regular file. Read its data with [`Archive::read_piece`].
     File {
         /// Size in bytes, including holes.
         size: u64,
     },
+    /// A directory.
     Directory,
     /// A hard link to the given path in the archive.
     Link(PathBuf),
+    /// A symbolic link with the given target.
     Symlink(PathBuf),
+    /// A named pipe.
     Fifo,
+    /// A device node.
     Device {
+        /// Whether it is a block device, as opposed to a character device.
         block: bool,
+        /// The major device number.
         major: u32,
+        /// The minor device number.
         minor: u32,
     },
     /// An unrecognised entry type, with its tar type flag. Unpacking rejects it.
@@ -89,7 +100,7 @@ pub(crate) enum Kind {
 
 /// A chunk of file data.
 #[derive(Debug)]
-pub(crate) struct Piece {
+pub struct Piece {
     /// Offset of the chunk in the file.
     pub offset: u64,
     /// Length of the chunk in bytes, as copied into the caller's buffer.
@@ -107,7 +118,7 @@ enum Step {
 }
 
 /// A tar archive that is being read.
-pub(crate) struct Archive<R> {
+pub struct Archive<R> {
     reader: R,
     parser: Parser,
     /// Bytes read from `reader` but not yet consumed.
@@ -121,6 +132,7 @@ pub(crate) struct Archive<R> {
 }
 
 impl<R: Read> Archive<R> {
+    /// Creates a reader of the uncompressed archive `reader`.
     pub fn new(reader: R) -> Self {
         let mut parser = Parser::new(Limits {
             max_metadata_size: MAX_HEADERS as u32,
@@ -139,6 +151,11 @@ impl<R: Read> Archive<R> {
             padding: 0,
             pieces: Vec::new(),
         }
+    }
+
+    /// Returns the underlying reader.
+    pub fn into_inner(self) -> R {
+        self.reader
     }
 
     /// Returns the next entry, or `None` at the end. Skips any unread data of the current entry.

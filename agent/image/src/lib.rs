@@ -12,7 +12,7 @@
 //!
 //! Registries and archives are untrusted: their contents are verified by digest and limited in size.
 
-mod archive;
+pub mod archive;
 mod config;
 mod credential_helper;
 mod error;

@@ -4,10 +4,11 @@ use std::path::{Path, PathBuf};
 
 use swarm_proto::v1::RestoreRequest;
 
-use super::{Addresses, Passphrase, counted};
+use super::{Addresses, counted};
 use crate::daemon::{Daemon, chunks};
 use crate::failure::Result;
 use crate::output;
+use crate::passphrase::Passphrase;
 
 /// Restore a swarm from a backup, with this node as its manager; the node must not be in a swarm
 #[derive(clap::Args, Debug)]

@@ -14,10 +14,10 @@ pub(super) fn cluster(cluster: &mut Cluster) {
         root.next.iter_mut().for_each(|next| next.key_pem.clear());
     }
     cluster.unlock_key.clear();
-    cluster
-        .backup_schedule
-        .iter_mut()
-        .for_each(|schedule| schedule.key.clear());
+    if let Some(schedule) = &mut cluster.backup_schedule {
+        schedule.key.clear();
+        (schedule.volumes.iter_mut()).for_each(|volumes| volumes.key_file.clear());
+    }
 }
 
 /// Removes the node's list of volumes with restricted access. Every user can see nodes, but must

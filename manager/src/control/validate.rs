@@ -18,6 +18,7 @@ pub use service::{attachment, ignored_options, service_spec};
 use swarm_proto::defaults::{HEARTBEAT_MIN, NODE_CERT_LIFE_MIN};
 use swarm_proto::v1::{
     BackupSchedule, ClusterSpec, NodeAvailability, NodeRole, NodeSpec, PersonRole, Rights,
+    VolumeBackupSchedule,
 };
 pub use swarm_proto::validate::Invalid;
 use swarm_proto::validate::{duration, text};
@@ -99,8 +100,25 @@ pub fn backup_schedule(schedule: &BackupSchedule) -> Result<(), Invalid> {
     } else if schedule.keep == 0 {
         Err(Invalid::argument("at least one backup must be kept"))
     } else {
-        Ok(())
+        (schedule.volumes.iter()).try_for_each(volume_backup_schedule)
     }
+}
+
+fn volume_backup_schedule(schedule: &VolumeBackupSchedule) -> Result<(), Invalid> {
+    const NAMES_MAX: usize = 1000;
+    const KEY_SIZE: std::ops::RangeInclusive<usize> = 1..=4096;
+    if schedule.names.len() > NAMES_MAX {
+        return Err(Invalid::argument(format!(
+            "a backup schedule can name at most {NAMES_MAX} volumes"
+        )));
+    }
+    let sizes = [schedule.recipient.len(), schedule.key_file.len()];
+    if !sizes.iter().all(|size| KEY_SIZE.contains(size)) {
+        return Err(Invalid::argument(
+            "the schedule needs a public key and a key file for the backups of volumes",
+        ));
+    }
+    (schedule.names.iter()).try_for_each(|name| text::line("volume name", name))
 }
 
 /// Validates the cluster settings.

@@ -43,4 +43,5 @@ mod stress;
 mod support;
 mod trust;
 mod tutorial;
+mod volume_backups;
 mod volumes;

@@ -17,6 +17,7 @@ use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use prost::Message as _;
+use rustix::fs::{CWD, RenameFlags, renameat_with};
 use swarm_proto::ContainerId;
 use swarm_proto::v1::Volume;
 
@@ -136,6 +137,14 @@ impl VolumeDir {
             _ => {}
         }
         sync(self.parent())
+    }
+
+    /// Exchanges the `_data` of two directories atomically and durably.
+    pub fn exchange_data(&self, other: &Self) -> io::Result<()> {
+        let (own, theirs) = (self.data(), other.data());
+        renameat_with(CWD, &own, CWD, &theirs, RenameFlags::EXCHANGE)?;
+        sync(&self.path)?;
+        sync(&other.path)
     }
 
     /// Removes what is left of a missing or partly created volume.

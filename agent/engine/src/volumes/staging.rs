@@ -17,7 +17,21 @@ use crate::error::ContainerError;
 impl Volumes {
     /// Creates the staged copy of `volume`, or replaces the record of the existing one. A volume
     /// without an identity gets a new one.
-    pub async fn stage(self: &Arc<Self>, mut volume: Volume) -> Result<Staged> {
+    pub async fn stage(self: &Arc<Self>, volume: Volume) -> Result<Staged> {
+        self.stage_if(volume, Self::check_vacant).await
+    }
+
+    /// Like [`Self::stage`], for data that is to replace that of the volume of the same name.
+    pub async fn stage_replacement(self: &Arc<Self>, volume: Volume) -> Result<Staged> {
+        let check = |volumes: &Self, name: &str| volumes.replaceable(name).map(drop);
+        self.stage_if(volume, check).await
+    }
+
+    async fn stage_if(
+        self: &Arc<Self>,
+        mut volume: Volume,
+        check: fn(&Self, &str) -> Result<()>,
+    ) -> Result<Staged> {
         rules::check_name(&volume.name)?;
         if volume.identity.is_empty() {
             volume = rules::renewed(volume);
@@ -30,7 +44,7 @@ impl Volumes {
         self.change(move |volumes| {
             let name = &volume.name;
             let failed = |error| cannot("cannot receive volume", name, error);
-            volumes.check_vacant(name)?;
+            check(volumes, name)?;
             let dir = volumes.staging_directory(name);
             match dir.read().map_err(failed)? {
                 Some(other) if other.identity != volume.identity => {
@@ -81,6 +95,30 @@ impl Volumes {
         .await
     }
 
+    /// Exchanges a volume's data with that of its staged replacement, which becomes a superseded
+    /// volume. It does so before the exchange, so a crash at any point loses neither version.
+    pub async fn replace_data(self: &Arc<Self>, name: &str) -> Result<Volume> {
+        let name = name.to_owned();
+        self.change(move |volumes| {
+            let failed = |error| cannot("cannot replace the data of volume", &name, error);
+            let volume = volumes.replaceable(&name)?;
+            let staged = volumes.staging_directory(&name);
+            let mut former = rules::renewed(volume.clone());
+            former.name = volumes.superseded_name(&volume);
+            former.set_role(VolumeRole::Superseded);
+            let (kept, own) = (volumes.directory(&former.name), volumes.directory(&name));
+            staged.write(&former).map_err(failed)?;
+            staged.rename(kept.path()).map_err(failed)?;
+            volumes.update_index(&former);
+            deletion::start(vec![kept.scratch()]);
+            own.exchange_data(&kept).map_err(failed)?;
+            volumes.measure_soon(&name);
+            volumes.measure_soon(&former.name);
+            Ok(volume)
+        })
+        .await
+    }
+
     /// Deletes a staged copy, if there is one.
     pub async fn discard(self: &Arc<Self>, name: &str) -> Result<()> {
         rules::check_name(name)?;
@@ -110,13 +148,7 @@ impl Volumes {
         let Some(mut volume) = found.filter(|one| one.role() == VolumeRole::Superseded) else {
             return Ok(());
         };
-        let is_free = |name: &String| {
-            self.last_known(name).is_none()
-                && !self.directory(name).path().exists()
-                && !self.staging_directory(name).path().exists()
-        };
-        let free = rules::superseded_names(&volume).find(is_free);
-        volume.name = free.unwrap_or_default();
+        volume.name = self.superseded_name(&volume);
         let renamed = (self.directory(name)).rename(self.directory(&volume.name).path());
         renamed.map_err(|error| cannot("cannot rename the superseded volume", name, error))?;
         {
@@ -129,6 +161,31 @@ impl Volumes {
         self.remove_from_index(name);
         self.measure_soon(&volume.name);
         Ok(())
+    }
+
+    /// Returns a free name for a superseded copy.
+    fn superseded_name(&self, volume: &Volume) -> String {
+        let is_free = |name: &String| {
+            self.last_known(name).is_none()
+                && !self.directory(name).path().exists()
+                && !self.staging_directory(name).path().exists()
+        };
+        (rules::superseded_names(volume).find(is_free)).unwrap_or_default()
+    }
+
+    /// Returns the record of a volume whose data may be replaced.
+    fn replaceable(&self, name: &str) -> Result<Volume> {
+        let volume = self.get(name)?;
+        let why = if volume.role() != VolumeRole::Active {
+            "the volume is being moved; wait for the move, or cancel it"
+        } else if !rules::is_plain(&volume) {
+            "the volume has driver options or a plugin; restore under another name, and copy the files"
+        } else if self.taken.lock().contains_key(name) {
+            "the volume is in use; stop its containers, or scale its services to 0"
+        } else {
+            return Ok(volume);
+        };
+        Err(ContainerError::conflict(why))
     }
 
     /// Checks that a received volume can get this name without replacing any data.

@@ -217,6 +217,24 @@ async fn promotion_keeps_the_superseded_copy_under_another_name() {
 }
 
 #[tokio::test]
+async fn replacing_the_data_keeps_the_identity_and_the_former_data() {
+    let (_root, volumes, db) = with_db().await;
+    let staged = volumes.stage_replacement(named("db")).await.unwrap();
+    fs::write(staged.data.join("row"), "new").unwrap();
+    volumes.acquire("db", &"task".into()).await.unwrap();
+    let refused = volumes.replace_data("db").await.unwrap_err();
+    assert_eq!(refused.kind, ErrorKind::Conflict);
+    volumes.release(&"task".into()).await;
+    let replaced = volumes.replace_data("db").await.unwrap();
+    assert_eq!(replaced.identity, db.identity);
+    assert_eq!(row(&volumes, "db"), "new");
+    assert_eq!(row(&volumes, "db.superseded-0"), "old");
+    let former = volumes.get("db.superseded-0").unwrap();
+    assert!(former.role() == VolumeRole::Superseded && former.identity != db.identity);
+    assert_eq!(volumes.staged(), []);
+}
+
+#[tokio::test]
 async fn only_a_superseded_copy_is_set_aside() {
     let (_root, volumes, db) = with_db().await;
     volumes.set_aside("db").await.unwrap();

@@ -1,0 +1,229 @@
+//! Creates the files of an untrusted archive in an empty directory.
+//!
+//! Unlike an image layer, an archive must list each directory directly before its contents, and no
+//! path twice. So only the current directory's ancestors are kept in memory, and every entry is
+//! created under a new name in a directory that is already open: no path is ever resolved.
+
+use std::ffi::{OsStr, OsString};
+use std::fs::File;
+use std::io::{self, Read};
+use std::os::fd::{AsFd, AsRawFd as _, OwnedFd};
+use std::os::unix::ffi::OsStrExt as _;
+use std::os::unix::fs::FileExt as _;
+use std::path::{Component, Path, PathBuf};
+
+use nix::fcntl::{AtFlags, OFlag, openat};
+use nix::sys::stat::{
+    FchmodatFlags, Mode, SFlag, UtimensatFlags, fchmodat, makedev, mkdirat, mknodat, utimensat,
+};
+use nix::unistd::{Gid, Uid, fchownat, linkat, symlinkat};
+use percent_encoding::percent_decode;
+use swarm_image::archive::{Archive, Entry, Kind};
+use swarm_sys::tree::DEPTH_MAX;
+
+use crate::error::RestoreError;
+use crate::manifest::DATA_DIR;
+use crate::space::Space;
+
+/// The disk space that is accounted for each entry, in addition to its data.
+const ENTRY_BYTES: u64 = 4096;
+/// Maximum bytes of extended attributes that the open directories hold in memory together.
+const PENDING_ATTRIBUTES_MAX: usize = 16 << 20;
+
+/// An open directory whose contents are being created.
+struct Level {
+    dir: OwnedFd,
+    name: OsString,
+    /// Applied last: creating the contents changes the time, and they would inherit a default ACL.
+    entry: Entry,
+    /// Bytes of extended attributes in this level and its ancestors.
+    attribute_bytes: usize,
+}
+
+struct Unpacker {
+    /// The ancestors of the next entry, from the root.
+    levels: Vec<Level>,
+    space: Space,
+    buffer: Vec<u8>,
+}
+
+/// Unpacks the remaining entries of `archive` into `target`.
+pub(crate) fn unpack(archive: &mut Archive<impl Read>, target: &Path) -> Result<(), RestoreError> {
+    let root = archive.next_entry().map_err(RestoreError::Damaged)?;
+    let root = root.filter(|root| matches!(root.kind, Kind::Directory));
+    let Some(root) = root.filter(|root| root.path == Path::new(DATA_DIR)) else {
+        let reason = "this directory must follow the manifest";
+        return Err(refused(Path::new(DATA_DIR), reason));
+    };
+    let dir = File::open(target).map_err(|error| cannot_write(target, error))?;
+    let mut unpacker = Unpacker {
+        levels: Vec::new(),
+        space: Space::new(target),
+        buffer: vec![0; 128 << 10],
+    };
+    unpacker.enter(dir.into(), DATA_DIR.into(), root)?;
+    while let Some(entry) = archive.next_entry().map_err(RestoreError::Damaged)? {
+        unpacker.add(archive, entry)?;
+    }
+    unpacker.leave_to(0)
+}
+
+impl Unpacker {
+    fn add(&mut self, archive: &mut Archive<impl Read>, entry: Entry) -> Result<(), RestoreError> {
+        let (parents, name) = split(&entry.path)?;
+        let open = self.levels.iter().map(|level| level.name.as_os_str());
+        if !open.take(parents.len()).eq(parents.iter().copied()) {
+            return Err(refused(&entry.path, "it does not follow its directory"));
+        }
+        self.leave_to(parents.len())?;
+        let failed = |error: io::Error| cannot_write(&entry.path, error);
+        self.space.take(ENTRY_BYTES).map_err(failed)?;
+        let parent = &self.levels[parents.len() - 1].dir;
+        let node = |kind, device| mknodat(parent, name, kind, Mode::empty(), device);
+        let created = match &entry.kind {
+            Kind::Directory => {
+                let made = mkdirat(parent, name, Mode::S_IRWXU);
+                let dir = made.and_then(|()| open_dir(parent, name));
+                let dir = dir.map_err(|error| failed(error.into()))?;
+                return self.enter(dir, name.to_owned(), entry);
+            }
+            Kind::Link(target) => {
+                let (above, file) = split(target)?;
+                return (self.link(&above[1..], file, parent, name)).map_err(failed);
+            }
+            Kind::File { size } => {
+                let flags = OFlag::O_WRONLY | OFlag::O_CREAT | OFlag::O_EXCL | OFlag::O_CLOEXEC;
+                let file = openat(parent, name, flags, Mode::empty());
+                let file = File::from(file.map_err(|error| failed(error.into()))?);
+                let damaged = RestoreError::Damaged;
+                while let Some(piece) = archive.read_piece(&mut self.buffer).map_err(damaged)? {
+                    self.space.take(piece.length as u64).map_err(failed)?;
+                    let data = &self.buffer[..piece.length];
+                    file.write_all_at(data, piece.offset).map_err(failed)?;
+                }
+                file.set_len(*size).map_err(failed)?;
+                Ok(())
+            }
+            Kind::Symlink(target) => symlinkat(target, parent, name),
+            Kind::Fifo => node(SFlag::S_IFIFO, 0),
+            Kind::Device {
+                block,
+                major,
+                minor,
+            } => {
+                let kind = if *block {
+                    SFlag::S_IFBLK
+                } else {
+                    SFlag::S_IFCHR
+                };
+                node(kind, makedev((*major).into(), (*minor).into()))
+            }
+            Kind::Unknown(_) => return Err(refused(&entry.path, "its type is unknown")),
+        };
+        created.map_err(|error| failed(error.into()))?;
+        set_metadata(parent, name, &entry).map_err(failed)
+    }
+
+    /// Makes `dir` the directory that receives the next entries.
+    fn enter(
+        &mut self,
+        dir: OwnedFd,
+        name: OsString,
+        mut entry: Entry,
+    ) -> Result<(), RestoreError> {
+        let own = (entry.attributes.iter()).map(|(key, value)| key.len() + value.len() + 64);
+        let above = self.levels.last().map_or(0, |level| level.attribute_bytes);
+        let attribute_bytes = above + own.sum::<usize>();
+        if self.levels.len() >= DEPTH_MAX || attribute_bytes > PENDING_ATTRIBUTES_MAX {
+            return Err(refused(&entry.path, "it is nested too deeply"));
+        }
+        // The full paths of all levels would need memory quadratic in the depth.
+        entry.path = PathBuf::new();
+        self.levels.push(Level {
+            dir,
+            name,
+            entry,
+            attribute_bytes,
+        });
+        Ok(())
+    }
+
+    /// Completes and closes directories until `depth` of them remain open.
+    fn leave_to(&mut self, depth: usize) -> Result<(), RestoreError> {
+        while let Some(level) = self.levels.get(depth..).and_then(<[Level]>::last) {
+            set_metadata(&level.dir, OsStr::new("."), &level.entry).map_err(|error| {
+                let path: PathBuf = self.levels.iter().map(|level| &level.name).collect();
+                cannot_write(&path, error)
+            })?;
+            self.levels.pop();
+        }
+        Ok(())
+    }
+
+    /// Creates `name` in `parent` as a hard link to `file` in the directory `above` of the volume.
+    fn link(
+        &self,
+        above: &[&OsStr],
+        file: &OsStr,
+        parent: &OwnedFd,
+        name: &OsStr,
+    ) -> io::Result<()> {
+        let mut dir = self.levels[0].dir.try_clone()?;
+        for part in above {
+            dir = open_dir(&dir, part)?;
+        }
+        Ok(linkat(&dir, file, parent, name, AtFlags::empty())?)
+    }
+}
+
+/// Splits a path below the data directory into its parents, from that directory on, and its name.
+fn split(path: &Path) -> Result<(Vec<&OsStr>, &OsStr), RestoreError> {
+    let parts = path.components().map(|part| match part {
+        Component::Normal(name) => Some(name),
+        _ => None,
+    });
+    let mut parts: Vec<&OsStr> = parts.collect::<Option<_>>().unwrap_or_default();
+    match (parts.pop(), parts.first()) {
+        (Some(name), Some(first)) if *first == DATA_DIR => Ok((parts, name)),
+        _ => Err(refused(path, "it is outside the directory \"data\"")),
+    }
+}
+
+fn open_dir(parent: impl AsFd, name: &OsStr) -> nix::Result<OwnedFd> {
+    let flags = OFlag::O_RDONLY | OFlag::O_DIRECTORY | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
+    openat(parent, name, flags, Mode::empty())
+}
+
+/// Sets the owner, mode, extended attributes and time of the entry just created as `name`.
+fn set_metadata(parent: &OwnedFd, name: &OsStr, entry: &Entry) -> io::Result<()> {
+    let id = |id: u64| u32::try_from(id).map_err(|_| nix::Error::EINVAL);
+    let (uid, gid) = (Uid::from(id(entry.uid)?), Gid::from(id(entry.gid)?));
+    // Set the owner first, because that clears the setuid bit and file capabilities.
+    let no_follow = AtFlags::AT_SYMLINK_NOFOLLOW;
+    fchownat(parent, name, Some(uid), Some(gid), no_follow)?;
+    if !matches!(entry.kind, Kind::Symlink(_)) {
+        let mode = Mode::from_bits_truncate(entry.mode);
+        fchmodat(parent, name, mode, FchmodatFlags::FollowSymlink)?;
+    }
+    for (key, value) in &entry.attributes {
+        let path = Path::new(&format!("/proc/self/fd/{}", parent.as_raw_fd())).join(name);
+        let key: Vec<u8> = percent_decode(key).collect();
+        let key = OsStr::from_bytes(&key);
+        xattr::set(path, key, value).map_err(|error| {
+            let text = format!("cannot set the extended attribute {key:?}: {error}");
+            io::Error::new(error.kind(), text)
+        })?;
+    }
+    let (time, no_follow) = (&entry.mtime, UtimensatFlags::NoFollowSymlink);
+    Ok(utimensat(parent, name, time, time, no_follow)?)
+}
+
+fn refused(path: &Path, reason: &'static str) -> RestoreError {
+    let path = path.to_owned();
+    RestoreError::Refused { path, reason }
+}
+
+fn cannot_write(path: &Path, error: io::Error) -> RestoreError {
+    let path = path.to_owned();
+    RestoreError::Write { path, error }
+}

@@ -1,0 +1,38 @@
+//! What backups and restores need of volumes, beyond [`VolumeCopies`](crate::copies::VolumeCopies).
+
+use std::path::PathBuf;
+
+use swarm_proto::v1::Volume;
+use swarm_sys::owner::Owner;
+
+use super::{Containers, Result};
+use crate::copies::Staged;
+
+impl Containers {
+    /// Mounts a volume if necessary, and returns the path of its data. The volume is in use until
+    /// [`Self::release_volumes`] is called for `user`.
+    ///
+    /// # Errors
+    /// Fails if the volume is missing, frozen or superseded, or cannot be mounted.
+    pub async fn acquire_volume(&self, name: &str, user: &Owner) -> Result<PathBuf> {
+        self.0.volumes.acquire(name, &user.as_str().into()).await
+    }
+
+    /// Creates a staged copy for the data that is to replace that of the volume of the same name.
+    ///
+    /// # Errors
+    /// Fails like [`Self::replace_data`].
+    pub async fn stage_replacement(&self, volume: Volume) -> Result<Staged> {
+        self.0.volumes.stage_replacement(volume).await
+    }
+
+    /// Gives a volume the data of its staged replacement, which the caller has synced, and returns
+    /// the volume's record. The record stays the same, so its slots still return to the volume. The
+    /// former data becomes a superseded volume.
+    ///
+    /// # Errors
+    /// Fails if the volume is mounted, being moved, or not a plain directory.
+    pub async fn replace_data(&self, name: &str) -> Result<Volume> {
+        self.0.volumes.replace_data(name).await
+    }
+}

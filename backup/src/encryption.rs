@@ -1,0 +1,219 @@
+//! Encrypts and decrypts backups in the age format (<https://age-encryption.org/v1>).
+//!
+//! The CLI encrypts with the passphrase. A schedule must not store the passphrase, so it encrypts to
+//! a public key. The private key is encrypted with the passphrase, and each backup carries that key
+//! file in its header, so the file and the passphrase always suffice.
+//!
+//! Deriving a key from a passphrase takes 256 MiB, so only the CLI does it, never swarmd.
+
+use std::collections::HashSet;
+use std::io::{self, BufReader, Read, Write};
+
+use age::secrecy::ExposeSecret as _;
+pub use age::stream::StreamWriter;
+use age::{DecryptError, Decryptor, EncryptError, Encryptor, Identity, Recipient, scrypt, x25519};
+use age_core::format::{FileKey, Stanza};
+
+/// The first bytes of every age file.
+pub const MAGIC: &[u8] = b"age-encryption.org/v1\n";
+/// Type of the header stanza that holds the key file. age skips stanzas of unknown types.
+const KEY_STANZA: &str = "swarm-key";
+/// Base-2 logarithm of the scrypt cost: age's own default.
+const WORK_FACTOR: u8 = 18;
+/// The highest cost that a file may demand: 1 GiB.
+const WORK_FACTOR_MAX: u8 = 20;
+/// Maximum size of a header, in bytes.
+const HEADER_MAX: u64 = 16 << 10;
+
+/// The reason why a backup cannot be decrypted.
+#[derive(Debug, thiserror::Error)]
+pub enum OpenError {
+    /// The file is not in the age format.
+    #[error("the file is not the backup of a volume")]
+    Foreign,
+    /// A wrong passphrase cannot be distinguished from a damaged key in the header.
+    #[error("cannot decrypt the backup: the passphrase is wrong, or the file is damaged")]
+    Passphrase,
+    /// The file fails authentication or ends early.
+    #[error("cannot decrypt the backup: the file is damaged or truncated")]
+    Damaged,
+    /// The file cannot be read.
+    #[error("{0}")]
+    Io(io::Error),
+}
+
+impl From<io::Error> for OpenError {
+    fn from(error: io::Error) -> Self {
+        match error.kind() {
+            io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof => Self::Damaged,
+            _ => Self::Io(error),
+        }
+    }
+}
+
+impl From<DecryptError> for OpenError {
+    fn from(error: DecryptError) -> Self {
+        match error {
+            DecryptError::Io(error) => error.into(),
+            DecryptError::DecryptionFailed | DecryptError::NoMatchingKeys => Self::Passphrase,
+            _ => Self::Damaged,
+        }
+    }
+}
+
+/// The key that encrypts new backups.
+pub struct Encryption(Box<dyn Recipient + Send + Sync>);
+
+impl Encryption {
+    /// Encrypts with a passphrase. Each file then takes about a second to start.
+    #[must_use]
+    pub fn passphrase(passphrase: &str) -> Self {
+        let mut recipient = scrypt::Recipient::new(passphrase.to_owned().into());
+        recipient.set_work_factor(WORK_FACTOR);
+        Self(Box::new(recipient))
+    }
+
+    /// Writes the header to `out`. The file is valid once the returned writer is finished.
+    ///
+    /// # Errors
+    /// Fails if `out` cannot be written.
+    pub fn wrap<W: Write>(&self, out: W) -> io::Result<StreamWriter<W>> {
+        let recipient: &dyn Recipient = &*self.0;
+        let encryptor = Encryptor::with_recipients([recipient].into_iter());
+        encryptor.map_err(io::Error::other)?.wrap_output(out)
+    }
+}
+
+/// The key pair of a schedule, in the form that the cluster stores.
+#[derive(Clone)]
+pub struct ScheduleKey {
+    /// The public key, "age1…".
+    pub recipient: String,
+    /// The private key as an age identity file, encrypted with the passphrase.
+    pub key_file: Vec<u8>,
+}
+
+impl ScheduleKey {
+    /// Generates a key pair.
+    ///
+    /// # Errors
+    /// Fails if the private key cannot be encrypted.
+    pub fn generate(passphrase: &str) -> io::Result<Self> {
+        let identity = x25519::Identity::generate();
+        let mut file = Encryption::passphrase(passphrase).wrap(Vec::new())?;
+        writeln!(file, "{}", identity.to_string().expose_secret())?;
+        Ok(Self {
+            recipient: identity.to_public().to_string(),
+            key_file: file.finish()?,
+        })
+    }
+
+    /// Returns the encryption to this key.
+    ///
+    /// # Errors
+    /// Fails if the public key is invalid.
+    pub fn encryption(&self) -> io::Result<Encryption> {
+        let invalid = |reason| io::Error::other(format!("invalid key for backups: {reason}"));
+        Ok(Encryption(Box::new(WithKeyFile {
+            public: self.recipient.parse().map_err(invalid)?,
+            key_file: self.key_file.clone(),
+        })))
+    }
+}
+
+/// Encrypts to a public key, and adds its key file to the header.
+struct WithKeyFile {
+    public: x25519::Recipient,
+    key_file: Vec<u8>,
+}
+
+impl Recipient for WithKeyFile {
+    fn wrap_file_key(&self, key: &FileKey) -> Result<(Vec<Stanza>, HashSet<String>), EncryptError> {
+        let (mut stanzas, labels) = self.public.wrap_file_key(key)?;
+        stanzas.push(Stanza {
+            tag: KEY_STANZA.to_owned(),
+            args: Vec::new(),
+            body: self.key_file.clone(),
+        });
+        Ok((stanzas, labels))
+    }
+}
+
+/// Opens both kinds of backup.
+struct Passphrase(scrypt::Identity);
+
+impl Passphrase {
+    fn open_key_file(&self, key_file: &[u8]) -> Result<x25519::Identity, DecryptError> {
+        let mut text = String::new();
+        let identity: &dyn Identity = &self.0;
+        let mut file = Decryptor::new_buffered(key_file)?.decrypt([identity].into_iter())?;
+        file.read_to_string(&mut text)?;
+        text.trim().parse().map_err(|_| DecryptError::InvalidHeader)
+    }
+}
+
+impl Identity for Passphrase {
+    fn unwrap_stanza(&self, stanza: &Stanza) -> Option<Result<FileKey, DecryptError>> {
+        self.0.unwrap_stanza(stanza)
+    }
+
+    fn unwrap_stanzas(&self, stanzas: &[Stanza]) -> Option<Result<FileKey, DecryptError>> {
+        let Some(key_file) = stanzas.iter().find(|stanza| stanza.tag == KEY_STANZA) else {
+            return self.0.unwrap_stanzas(stanzas);
+        };
+        match self.open_key_file(&key_file.body) {
+            Ok(identity) => identity.unwrap_stanzas(stanzas),
+            Err(error) => Some(Err(error)),
+        }
+    }
+}
+
+/// Decrypts a backup. The file is known to be whole only when the returned reader reports its end.
+/// Convert the reader's errors to [`OpenError`] for their messages.
+///
+/// # Errors
+/// Fails if the file is not a backup, its header is damaged, or the passphrase is wrong.
+pub fn open<R: Read>(mut file: R, passphrase: &str) -> Result<impl Read + use<R>, OpenError> {
+    let mut head = Vec::new();
+    (&mut file).take(HEADER_MAX).read_to_end(&mut head)?;
+    if !head.iter().zip(MAGIC).all(|(byte, magic)| byte == magic) {
+        return Err(OpenError::Foreign);
+    }
+    // age would buffer a header of any size, so check that its last line is near.
+    if !head.windows(5).any(|bytes| bytes == b"\n--- ") {
+        return Err(OpenError::Damaged);
+    }
+    let mut identity = scrypt::Identity::new(passphrase.to_owned().into());
+    identity.set_max_work_factor(WORK_FACTOR_MAX);
+    let identity: &dyn Identity = &Passphrase(identity);
+    let file = BufReader::new(io::Cursor::new(head).chain(file));
+    Ok(Decryptor::new_buffered(file)?.decrypt([identity].into_iter())?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn read(file: &[u8], passphrase: &str) -> Result<Vec<u8>, OpenError> {
+        let mut data = Vec::new();
+        open(file, passphrase)?.read_to_end(&mut data)?;
+        Ok(data)
+    }
+
+    #[test]
+    fn a_backup_opens_only_whole_and_with_its_passphrase() {
+        let scheduled = ScheduleKey::generate("right").unwrap().encryption();
+        for encryption in [Encryption::passphrase("right"), scheduled.unwrap()] {
+            let mut file = encryption.wrap(Vec::new()).unwrap();
+            file.write_all(b"data").unwrap();
+            let file = file.finish().unwrap();
+            assert_eq!(read(&file, "right").unwrap(), b"data");
+            assert!(matches!(read(&file, "wrong"), Err(OpenError::Passphrase)));
+            for length in [0, 40, file.len() - 1] {
+                let truncated = read(&file[..length], "right");
+                assert!(matches!(truncated, Err(OpenError::Damaged)), "{length}");
+            }
+            assert!(matches!(read(&file[1..], "right"), Err(OpenError::Foreign)));
+        }
+    }
+}

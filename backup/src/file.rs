@@ -1,0 +1,57 @@
+//! Files that appear under their name only when they are complete and on disk.
+
+use std::fs::{self, File};
+use std::io::{self, Read as _, Write};
+use std::path::{Path, PathBuf};
+
+use tempfile::NamedTempFile;
+
+/// Name prefix of a file that is being written.
+pub(crate) const PARTIAL: &str = ".partial-";
+
+/// A new file with mode 0600. Dropping it without [`Self::commit`] leaves nothing behind.
+pub struct NewFile {
+    temporary: NamedTempFile,
+    path: PathBuf,
+}
+
+impl NewFile {
+    /// Starts the file that will replace `path`.
+    ///
+    /// # Errors
+    /// Fails if the directory is not writable, or if `path` is a file whose first bytes differ from
+    /// `magic`, so that a mistyped path destroys nothing but a backup.
+    pub fn create(path: &Path, magic: &[u8]) -> io::Result<Self> {
+        if let Ok(there) = File::open(path) {
+            let mut head = Vec::new();
+            there.take(magic.len() as u64).read_to_end(&mut head)?;
+            if !magic.starts_with(&head) {
+                return Err(io::Error::other("the file exists and is not a backup"));
+            }
+        }
+        // Replace the target of a symbolic link, not the link.
+        let path = fs::canonicalize(path).or_else(|_| std::path::absolute(path))?;
+        let temporary = NamedTempFile::with_prefix_in(PARTIAL, path.parent().unwrap_or(&path))?;
+        Ok(Self { temporary, path })
+    }
+
+    /// Writes the file to disk and gives it its name.
+    ///
+    /// # Errors
+    /// Fails if the disk does.
+    pub fn commit(self) -> io::Result<()> {
+        self.temporary.as_file().sync_all()?;
+        self.temporary.persist(&self.path)?;
+        File::open(self.path.parent().unwrap_or(&self.path))?.sync_all()
+    }
+}
+
+impl Write for NewFile {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.temporary.as_file_mut().write(bytes)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}

@@ -1,0 +1,171 @@
+//! Decides which volumes are backed up with the cluster, and what labels ask of a backup.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use swarm_proto::v1::{BackupConsistency, ClusterVolume, Node, NodeState, Service, VolumeScope};
+
+/// With the value "false" on a volume or a service, excludes the volume unless it is named.
+const INCLUDE_LABEL: &str = "swarm.backup";
+const BEFORE_LABEL: &str = "swarm.backup.before";
+const AFTER_LABEL: &str = "swarm.backup.after";
+const PAUSE_LABEL: &str = "swarm.backup.pause";
+
+type Labels = BTreeMap<String, String>;
+
+fn is_false(labels: &Labels, key: &str) -> bool {
+    labels.get(key).is_some_and(|value| value == "false")
+}
+
+/// Returns what the labels of a service or container ask for, if they say anything about it.
+#[must_use]
+pub fn consistency(labels: &Labels) -> Option<BackupConsistency> {
+    let asked = BackupConsistency {
+        before: labels.get(BEFORE_LABEL).cloned().unwrap_or_default(),
+        after: labels.get(AFTER_LABEL).cloned().unwrap_or_default(),
+        no_pause: is_false(labels, PAUSE_LABEL),
+    };
+    (asked != BackupConsistency::default()).then_some(asked)
+}
+
+/// Returns a service's own labels, as opposed to those of its containers.
+#[must_use]
+pub fn labels_of(service: &Service) -> Option<&Labels> {
+    Some(&service.spec.as_ref()?.annotations.as_ref()?.labels)
+}
+
+/// Whether the node is connected to a manager.
+#[must_use]
+pub fn is_ready(node: &Node) -> bool {
+    (node.status.as_ref()).is_some_and(|status| status.state() == NodeState::Ready)
+}
+
+/// Returns why the volume's data cannot be read at present. `node` is its node, if still a member.
+#[must_use]
+pub fn unavailable(volume: &ClusterVolume, node: Option<&Node>) -> Option<&'static str> {
+    match node {
+        None => Some("its node is no longer in the swarm"),
+        Some(node) if !is_ready(node) => Some("its node is not Ready"),
+        Some(_) if volume.missing => Some("its node no longer has it"),
+        Some(_) => None,
+    }
+}
+
+/// The volumes that a backup of the cluster covers.
+#[derive(Debug, Default)]
+pub struct Selection<'a> {
+    /// The volumes, each with the reason why it cannot be read, if there is one.
+    pub volumes: Vec<(&'a ClusterVolume, Option<&'static str>)>,
+    /// The requested names that no volume has.
+    pub unknown: Vec<&'a str>,
+}
+
+/// Selects the volumes with these `names`, or, without names, all local volumes that no label
+/// excludes. A shared volume is read on one node only.
+pub fn select<'a>(
+    names: &'a [String],
+    volumes: impl IntoIterator<Item = &'a ClusterVolume>,
+    services: impl IntoIterator<Item = &'a Service>,
+    node: impl Fn(&str) -> Option<&'a Node>,
+) -> Selection<'a> {
+    let excludes = |labels: &Labels| is_false(labels, INCLUDE_LABEL);
+    let excluded: BTreeSet<&str> = (services.into_iter())
+        .filter(|service| labels_of(service).is_some_and(excludes))
+        .map(Service::name)
+        .collect();
+    let is_default = |volume: &ClusterVolume| {
+        // One service cannot exclude a volume that another service needs.
+        let mut users = volume.bindings.iter().map(|slot| &*slot.service_name);
+        volume.scope() == VolumeScope::Local
+            && !volume.details.iter().any(|known| excludes(&known.labels))
+            && (volume.bindings.is_empty() || users.any(|name| !excluded.contains(name)))
+    };
+    let mut chosen = Vec::new();
+    for volume in volumes {
+        let is_wanted = match names.is_empty() {
+            true => is_default(volume),
+            false => names.iter().any(|name| name == volume.name()),
+        };
+        let node = node(&volume.node_id);
+        // A lost volume that no slot waits for is not a failure of every later backup.
+        let is_abandoned = (node.is_none() || volume.missing) && volume.bindings.is_empty();
+        if is_wanted && !is_abandoned {
+            chosen.push((volume, unavailable(volume, node)));
+        }
+    }
+    chosen.sort_by_key(|&(volume, problem)| (volume.name(), problem.is_some(), &volume.id));
+    let mut shared = BTreeSet::new();
+    chosen.retain(|&(one, _)| one.scope() != VolumeScope::Shared || shared.insert(one.name()));
+    let is_unknown = |name: &&str| chosen.iter().all(|(volume, _)| volume.name() != *name);
+    Selection {
+        unknown: names
+            .iter()
+            .map(String::as_str)
+            .filter(is_unknown)
+            .collect(),
+        volumes: chosen,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use swarm_proto::v1::{Annotations, NodeStatus, ServiceSpec, VolumeBinding, VolumeDetails};
+
+    use super::*;
+
+    fn volume(name: &str, node: &str, scope: VolumeScope, users: &[&str]) -> ClusterVolume {
+        let binding = |name: &&str| VolumeBinding {
+            service_name: (*name).to_owned(),
+            ..VolumeBinding::default()
+        };
+        ClusterVolume {
+            node_id: node.to_owned(),
+            bindings: users.iter().map(binding).collect(),
+            details: Some(VolumeDetails {
+                name: name.to_owned(),
+                scope: scope.into(),
+                ..VolumeDetails::default()
+            }),
+            ..ClusterVolume::default()
+        }
+    }
+
+    #[test]
+    fn local_volumes_are_selected_unless_excluded_or_abandoned() {
+        use VolumeScope::{Local, Shared};
+        let volumes = [
+            volume("both", "up", Local, &["cache", "db"]),
+            volume("cached", "up", Local, &["cache"]),
+            volume("lost", "gone", Local, &["db"]),
+            volume("nfs", "up", Shared, &[]),
+            volume("nfs", "up", Shared, &[]),
+            volume("old", "gone", Local, &[]),
+            volume("unused", "up", Local, &[]),
+        ];
+        let cache = Service {
+            spec: Some(ServiceSpec {
+                annotations: Some(Annotations {
+                    name: "cache".to_owned(),
+                    labels: [(INCLUDE_LABEL.to_owned(), "false".to_owned())].into(),
+                }),
+                ..ServiceSpec::default()
+            }),
+            ..Service::default()
+        };
+        let up = Node {
+            status: Some(NodeStatus {
+                state: NodeState::Ready.into(),
+                ..NodeStatus::default()
+            }),
+            ..Node::default()
+        };
+        let names = ["cached", "nfs", "typo"].map(str::to_owned);
+        let node = |id: &str| (id == "up").then_some(&up);
+        let all = select(&[], &volumes, [&cache], node).volumes;
+        let all = all.iter().map(|(one, why)| (one.name(), why.is_some()));
+        assert!(all.eq([("both", false), ("lost", true), ("unused", false)]));
+        let named = select(&names, &volumes, [&cache], node);
+        let found = named.volumes.iter().map(|(one, _)| one.name());
+        assert!(found.eq(["cached", "nfs"]));
+        assert_eq!(named.unknown, ["typo"]);
+    }
+}

@@ -1,0 +1,104 @@
+//! The nodes and volumes among which a backup or restore chooses.
+
+use std::collections::BTreeMap;
+
+use swarm_backup::selection::unavailable;
+use swarm_proto::v1::{ClusterVolume, GetNodeRequest, InfoResponse, ListVolumesRequest, Node};
+use tonic::Code;
+
+use super::inventory;
+use crate::daemon::Daemon;
+use crate::failure::Result;
+
+/// What the connected node knows. Only a manager knows other nodes and the records of volumes.
+#[derive(Default)]
+pub struct Locations {
+    pub own: InfoResponse,
+    pub volumes: Vec<ClusterVolume>,
+    /// By ID.
+    pub nodes: BTreeMap<String, Node>,
+}
+
+impl Locations {
+    /// Fetches the nodes, and the volumes with this name; all volumes if it is empty.
+    pub async fn fetch(daemon: &Daemon, name: &str) -> Result<Self> {
+        let mut known = Self::local(daemon).await?;
+        if known.own.control_available {
+            known.nodes = inventory::nodes(daemon).await?;
+            known.volumes = records(daemon, name).await?;
+        }
+        Ok(known)
+    }
+
+    /// Like [`Self::fetch`], but needs no quorum if `node` is the connected node.
+    pub async fn fetch_for(daemon: &Daemon, name: &str, node: Option<&str>) -> Result<Self> {
+        let known = Self::local(daemon).await?;
+        match node.is_some_and(|node| known.is_own(node)) {
+            true => Ok(known),
+            false => Self::fetch(daemon, name).await,
+        }
+    }
+
+    async fn local(daemon: &Daemon) -> Result<Self> {
+        Ok(Self {
+            own: daemon.info().await?,
+            ..Self::default()
+        })
+    }
+
+    fn is_own(&self, node: &str) -> bool {
+        node == "self" || inventory::refers_to_node(node, &self.own.node_id, &self.own.hostname)
+    }
+
+    /// Returns the ID of the node that the user has named.
+    pub async fn resolve(&self, daemon: &Daemon, node: &str) -> Result<String> {
+        if self.is_own(node) {
+            return Ok(self.own.node_id.clone());
+        }
+        if !self.own.control_available {
+            return Err(format!(
+                "cannot reach node {node}: this node is not a swarm manager; run the command on a manager, or on that node"
+            )
+            .into());
+        }
+        let request = GetNodeRequest { r#ref: node.into() };
+        Ok(daemon.control().get_node(request).await?.into_inner().id)
+    }
+
+    /// Returns the `node_id` of a request for this node: empty for the connected one.
+    pub fn address(&self, node_id: &str) -> String {
+        match node_id == self.own.node_id {
+            true => String::new(),
+            false => node_id.to_owned(),
+        }
+    }
+
+    pub fn named<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a ClusterVolume> {
+        self.volumes.iter().filter(move |one| one.name() == name)
+    }
+
+    /// Returns why the volume cannot be read at present.
+    pub fn problem(&self, volume: &ClusterVolume) -> Option<&'static str> {
+        unavailable(volume, self.nodes.get(&volume.node_id))
+    }
+}
+
+/// Fetches the records of the volumes with this name; none if the cluster does not keep any yet.
+pub async fn records(daemon: &Daemon, name: &str) -> Result<Vec<ClusterVolume>> {
+    let request = ListVolumesRequest {
+        r#ref: name.to_owned(),
+        ..ListVolumesRequest::default()
+    };
+    match inventory::volumes(daemon, request).await {
+        Err(error) if error.has_code(Code::NotFound) || error.has_code(Code::Unimplemented) => {
+            Ok(Vec::new())
+        }
+        listed => listed,
+    }
+}
+
+/// Lists the nodes of these volumes.
+pub fn hostnames(volumes: &[&ClusterVolume]) -> String {
+    let names: Vec<&str> = volumes.iter().map(|one| one.hostname.as_str()).collect();
+    names.join(", ")
+}

@@ -1,0 +1,219 @@
+//! Decides on which node a backup is restored, and which volume's slots it takes over.
+
+use std::collections::BTreeSet;
+
+use swarm_backup::directory::Stored;
+use swarm_backup::selection::is_ready;
+use swarm_proto::v1::{ClusterVolume, Node, NodeAvailability};
+
+use crate::failure::Result;
+use crate::volume::inventory::{hostname, refers_to_node};
+use crate::volume::locations::{Locations, hostnames};
+
+#[derive(Debug)]
+pub(super) struct Target<'a> {
+    pub node_id: String,
+    /// The volume whose slots use the restored one from now on.
+    pub stands_in_for: Option<&'a ClusterVolume>,
+}
+
+/// What to do with one backup of a directory.
+#[derive(Debug)]
+pub(super) enum Choice<'a> {
+    Restore(Target<'a>),
+    Skip(&'static str),
+    /// Every node that could take the volume has one of its name.
+    NoNode,
+}
+
+/// Plans the restore of the volume `name`. `node` is the ID of the node that the user has chosen.
+pub(super) fn one<'a>(
+    known: &'a Locations,
+    name: &'a str,
+    node: Option<&str>,
+    from: Option<&str>,
+) -> Result<Target<'a>> {
+    let mut all: Vec<&ClusterVolume> = known.named(name).collect();
+    if let Some(from) = from {
+        all.retain(|one| refers_to_node(from, &one.node_id, &one.hostname));
+        if all.is_empty() {
+            return Err(format!("this node knows of no volume {name} on node {from}").into());
+        }
+    }
+    let is_up = |volume: &ClusterVolume| known.nodes.get(&volume.node_id).is_some_and(is_ready);
+    let node_id = match (node, &all[..]) {
+        (Some(node), _) => node,
+        (None, [holder]) if is_up(holder) => &holder.node_id,
+        (None, [_, _, ..]) if all.iter().any(|one| is_up(one)) => {
+            let nodes = hostnames(&all);
+            let text = format!("several nodes have a volume {name}: choose with --node ({nodes})");
+            return Err(text.into());
+        }
+        (None, _) => &known.own.node_id,
+    };
+    let is_replaced = |one: &ClusterVolume| one.node_id == node_id && !one.missing;
+    // Replacing a volume that has slots concerns no other volume, unless the user says so.
+    let has_slots = (all.iter()).any(|one| is_replaced(one) && !one.bindings.is_empty());
+    all.retain(|one| {
+        let is_lost = !has_slots && known.problem(one).is_some();
+        (is_lost || from.is_some()) && !is_replaced(one) && can_follow(known, one, node_id)
+    });
+    let host = hostname(&known.nodes, node_id);
+    if all.iter().any(|one| one.hostname == host) {
+        all.retain(|one| one.hostname == host);
+    }
+    if all.len() > 1 {
+        let nodes = hostnames(&all);
+        return Err(format!(
+            "slots wait for several volumes named {name}: choose the one to restore with --from ({nodes})"
+        )
+        .into());
+    }
+    Ok(Target {
+        node_id: node_id.to_owned(),
+        stands_in_for: all.pop(),
+    })
+}
+
+/// Whether the volume has a slot that can move to the node. A global service's slot stays on its
+/// host.
+fn can_follow(known: &Locations, volume: &ClusterVolume, node_id: &str) -> bool {
+    let is_same_host = volume.hostname == hostname(&known.nodes, node_id);
+    (volume.bindings.iter()).any(|binding| binding.slot != 0 || is_same_host)
+}
+
+/// Plans the restore of a directory. `files` has the newest backup of each volume, newest first
+/// within a name.
+pub(super) fn all<'a>(
+    known: &'a Locations,
+    files: &'a [Stored],
+    node: Option<&str>,
+    replace: bool,
+) -> Vec<(&'a Stored, Choice<'a>)> {
+    let present = known.volumes.iter().filter(|one| !one.missing);
+    let mut taken: BTreeSet<_> = present.map(|one| (one.name(), &*one.node_id)).collect();
+    // Volumes whose host is back choose first, so that no other volume takes their place.
+    let mut files: Vec<&Stored> = files.iter().collect();
+    files.sort_by_key(|file| {
+        let mut nodes = known.nodes.values();
+        !nodes.any(|node| node.hostname() == file.hostname && is_ready(node))
+    });
+    let mut seen = BTreeSet::new();
+    let choose = |file: &'a Stored| {
+        let record = known.named(&file.name).find(|one| one.id == file.id);
+        let is_newest = seen.insert((&file.name, &file.hostname));
+        let is_available = |one: &ClusterVolume| known.problem(one).is_none();
+        let has_other = known.named(&file.name).any(|one| one.id != file.id);
+        match record {
+            Some(record) if is_available(record) && replace => {
+                return Choice::Restore(Target {
+                    node_id: record.node_id.clone(),
+                    stands_in_for: None,
+                });
+            }
+            Some(record) if is_available(record) => return Choice::Skip("the volume exists"),
+            Some(record) if !record.bindings.is_empty() => {}
+            Some(_) if !known.named(&file.name).any(is_available) => {}
+            None if is_newest && !has_other => {}
+            _ => return Choice::Skip("another volume has taken over its name"),
+        }
+        let host = record.map_or(&file.hostname, |record| &record.hostname);
+        let mut nodes = candidates(known, host, node).into_iter();
+        let Some(node_id) = nodes.find(|id| taken.insert((&file.name, id))) else {
+            return Choice::NoNode;
+        };
+        Choice::Restore(Target {
+            node_id: node_id.to_owned(),
+            stands_in_for: record.filter(|record| can_follow(known, record, node_id)),
+        })
+    };
+    let choices: Vec<_> = files.iter().copied().map(choose).collect();
+    files.into_iter().zip(choices).collect()
+}
+
+/// Returns the IDs of the nodes that may get a volume that was on `host`, best first.
+fn candidates<'a>(known: &'a Locations, host: &str, chosen: Option<&str>) -> Vec<&'a str> {
+    if known.nodes.is_empty() {
+        return vec![&known.own.node_id];
+    }
+    let fits = |node: &&Node| chosen.map_or(is_ready(node), |chosen| node.id == chosen);
+    let mut nodes: Vec<&Node> = known.nodes.values().filter(fits).collect();
+    nodes.sort_by_key(|&node| {
+        let is_active = (node.spec.iter()).all(|s| s.availability() == NodeAvailability::Active);
+        let is_own = node.id == known.own.node_id;
+        (
+            node.hostname() != host,
+            !is_active,
+            !is_own,
+            node.hostname(),
+        )
+    });
+    nodes.into_iter().map(|node| node.id.as_str()).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::volume::inventory::tests::{inventory, volume};
+
+    /// Connected to h1. h2 is ready too, h3 is down, and all other hosts are gone.
+    fn cluster(hosts: &[&str]) -> Locations {
+        let mut known = Locations {
+            volumes: hosts.iter().map(|host| volume("db", host)).collect(),
+            nodes: inventory(Vec::new()).nodes,
+            ..Locations::default()
+        };
+        known.own.node_id = "id-h1".to_owned();
+        known
+    }
+
+    fn show(target: &Target<'_>) -> String {
+        let lost = target.stands_in_for.map_or("-", |lost| &lost.hostname);
+        format!("{} {lost}", target.node_id)
+    }
+
+    #[test]
+    fn a_restored_volume_takes_the_slots_of_a_lost_one_only() {
+        let plan = |hosts: &[&str], node, from| match one(&cluster(hosts), "db", node, from) {
+            Ok(target) => show(&target),
+            Err(failure) => failure.text().unwrap(),
+        };
+        assert_eq!(plan(&[], None, None), "id-h1 -");
+        assert_eq!(plan(&["h2"], None, None), "id-h2 -");
+        assert_eq!(plan(&["h2"], Some("id-h1"), None), "id-h1 -");
+        assert_eq!(plan(&["h3"], None, None), "id-h1 h3");
+        assert_eq!(plan(&["h2", "h3"], Some("id-h2"), None), "id-h2 -");
+        assert_eq!(plan(&["h3", "h4"], None, Some("h4")), "id-h1 h4");
+        assert!(plan(&["h3", "h4"], None, None).contains("--from (h3, h4)"));
+        assert!(plan(&["h2", "h3"], None, None).contains("--node (h2, h3)"));
+    }
+
+    #[test]
+    fn lost_volumes_of_one_name_go_to_different_nodes() {
+        let files = ["h2", "h4", "h5", "old"].map(|host| Stored {
+            name: "db".to_owned(),
+            id: format!("db-{host}"),
+            hostname: host.to_owned(),
+            time: jiff::Timestamp::UNIX_EPOCH,
+            path: "".into(),
+        });
+        let plan = |hosts: &[&str]| -> Vec<String> {
+            let known = cluster(hosts);
+            let choices = all(&known, &files, None, false).into_iter();
+            let shown = choices.map(|(_, choice)| match choice {
+                Choice::Restore(target) => show(&target),
+                Choice::Skip(_) => "skip".to_owned(),
+                Choice::NoNode => "no node".to_owned(),
+            });
+            shown.collect()
+        };
+        assert_eq!(
+            plan(&["h4", "h5"]),
+            ["skip", "id-h1 h4", "id-h2 h5", "skip"]
+        );
+        assert_eq!(
+            plan(&["h2", "h4", "h5"]),
+            ["skip", "id-h1 h4", "no node", "skip"]
+        );
+    }
+}

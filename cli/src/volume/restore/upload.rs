@@ -1,0 +1,85 @@
+//! Decrypts a backup and sends its archive to a node.
+
+use std::fs::File;
+use std::io::{self, Read};
+use std::path::Path;
+
+use swarm_backup::encryption::{self, OpenError};
+use swarm_proto::v1::{RestoreVolumeRequest, RestoredVolume};
+use tokio::sync::{mpsc, oneshot};
+use tokio_stream::StreamExt as _;
+use tokio_stream::wrappers::ReceiverStream;
+
+use crate::daemon::Daemon;
+use crate::failure::Result;
+use crate::volume::meter::Meter;
+
+/// Size of one message's data, in bytes.
+const CHUNK: usize = 256 << 10;
+/// Messages in flight: enough to decrypt while others are being sent.
+const QUEUE: usize = 4;
+
+/// Sends the backup at `path`. `first` says where to restore it.
+pub(super) async fn send(
+    daemon: &Daemon,
+    first: RestoreVolumeRequest,
+    path: &Path,
+    passphrase: &str,
+) -> Result<RestoredVolume> {
+    let failed = |error: OpenError| format!("cannot read {}: {error}", path.display());
+    let is_stdin = path == Path::new("-");
+    let file = File::open(if is_stdin {
+        Path::new("/dev/stdin")
+    } else {
+        path
+    });
+    let file = file.map_err(|error| failed(error.into()))?;
+    let archive = encryption::open(file, passphrase).map_err(failed)?;
+
+    let (sender, messages) = mpsc::channel(QUEUE);
+    let (report, mut read_error) = oneshot::channel();
+    // Not a thread of the runtime, which would wait at exit for a read from a stalled pipe.
+    let reading = std::thread::Builder::new().spawn(move || {
+        if let Err(error) = read(archive, &sender) {
+            // Report before the messages end, so that the error is here when the node responds.
+            let _ = report.send(error);
+        }
+    });
+    reading.map_err(|error| failed(error.into()))?;
+    let (progress, mut sent) = tokio::sync::watch::channel(0);
+    let messages = ReceiverStream::new(messages).map(move |message: RestoreVolumeRequest| {
+        progress.send_modify(|sent| *sent += message.data.len() as u64);
+        message
+    });
+    let (mut client, mut meter) = (daemon.volume_backups(), Meter::new("Sent"));
+    let mut call = std::pin::pin!(client.restore_volume(tokio_stream::once(first).chain(messages)));
+    let response = loop {
+        tokio::select! {
+            response = &mut call => break response,
+            Ok(()) = sent.changed() => meter.show(*sent.borrow(), 0),
+        }
+    };
+    match read_error.try_recv() {
+        Ok(error) => Err(failed(error.into()).into()),
+        Err(_) => Ok(response?.into_inner()),
+    }
+}
+
+/// Sends the archive in messages. Marks the last one as complete only if age has authenticated the
+/// whole file.
+fn read(mut archive: impl Read, to: &mpsc::Sender<RestoreVolumeRequest>) -> io::Result<()> {
+    loop {
+        let mut data = Vec::with_capacity(CHUNK);
+        (&mut archive).take(CHUNK as u64).read_to_end(&mut data)?;
+        let complete = data.len() < CHUNK;
+        let message = RestoreVolumeRequest {
+            data: data.into(),
+            complete,
+            ..RestoreVolumeRequest::default()
+        };
+        // If sending fails, the node has already responded with its reason.
+        if to.blocking_send(message).is_err() || complete {
+            return Ok(());
+        }
+    }
+}

@@ -1,0 +1,244 @@
+//! Sends the archive of one of this node's volumes to a client.
+
+use std::convert::Infallible;
+use std::fs::File;
+use std::io::{self, BufWriter, Write};
+use std::os::fd::OwnedFd;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+use swarm_archive::{Manifest, free_bytes};
+use swarm_proto::v1::{BackupVolumeRequest, VolumeArchiveChunk};
+use swarm_sys::owner::Owner;
+use tokio::sync::mpsc;
+use tokio::time::{Instant, timeout};
+use tonic::Status;
+
+use super::local::{LocalVolumes, blocking, internal, status};
+use super::manifest;
+use super::plan::has_commands;
+use super::quiesce::while_quiet;
+use super::spool::{CHUNK, Spool};
+use crate::timing::{BACKUP_HEARTBEAT, BACKUP_IDLE_MAX, QUIET_IDLE_MAX, QUIET_WAIT_MAX};
+
+/// Chunks in flight between two stages: enough to keep both busy.
+const QUEUE: usize = 4;
+
+type Message = Result<VolumeArchiveChunk, Status>;
+
+/// One backup in progress.
+struct Export {
+    local: LocalVolumes,
+    request: BackupVolumeRequest,
+    client: mpsc::Sender<Message>,
+    read_bytes: Arc<AtomicU64>,
+    total_bytes: AtomicU64,
+}
+
+/// Starts a backup, and returns the messages for its client. Dropping the receiver aborts it.
+pub(super) fn start(local: &LocalVolumes, request: BackupVolumeRequest) -> mpsc::Receiver<Message> {
+    let (client, messages) = mpsc::channel(QUEUE);
+    let export = Export {
+        local: local.clone(),
+        request,
+        client,
+        read_bytes: Arc::default(),
+        total_bytes: AtomicU64::default(),
+    };
+    local.backups.spawn(export.run());
+    messages
+}
+
+impl Export {
+    async fn run(self) {
+        // The backup uses the volume like a container, so the volume cannot be removed meanwhile.
+        let user = Owner::Container(swarm_proto::id::random_id().as_str().into());
+        let result = tokio::select! {
+            result = self.send(&user) => result,
+            never = self.heartbeats() => match never {},
+        };
+        self.local.containers.release_volumes(&user).await;
+        let (name, hostname) = (&self.request.name, &self.local.hostname);
+        let last = result.map(|()| VolumeArchiveChunk {
+            complete: true,
+            ..self.chunk(Bytes::new())
+        });
+        let last = last.map_err(|cause| {
+            let text = format!("cannot back up volume {name} on {hostname}");
+            tracing::warn!("{text}: {}", cause.message());
+            Status::new(cause.code(), format!("{text}: {}", cause.message()))
+        });
+        tokio::select! {
+            biased;
+            _ = timeout(BACKUP_IDLE_MAX, self.client.send(last)) => {}
+            () = self.local.stopping.cancelled() => {}
+        }
+    }
+
+    async fn send(&self, user: &Owner) -> Result<(), Status> {
+        let (local, name) = (&self.local, &self.request.name);
+        let prepare = async {
+            let dir = local.containers.acquire_volume(name, user).await;
+            let dir = dir.map_err(status)?;
+            let volume = local.containers.volume(name).map_err(status)?.volume;
+            let (path, data_dir) = (dir.clone(), local.data_dir.clone());
+            let (root, size, spool, room) = blocking(move || {
+                let root = OwnedFd::from(File::open(path)?);
+                let size = swarm_sys::pack::data_size(&root)?;
+                let spool = tempfile::tempfile_in(&data_dir)?;
+                Ok((root, size, spool, free_bytes(&data_dir)?))
+            })
+            .await?;
+            self.total_bytes.store(size, Ordering::Relaxed);
+            let manifest = manifest::describe(volume, &local.hostname, size);
+            Ok((dir, root, manifest, spool, room))
+        };
+        let (dir, root, manifest, file, room) = self.unless_aborted(prepare).await?;
+        let asked = self.request.consistency.as_ref();
+        let is_quiet = !asked.is_some_and(|asked| asked.no_pause && !has_commands(asked));
+        // Leave half of the free space to the containers.
+        let mut spool = Spool::new(file, if is_quiet { room / 2 } else { 0 });
+        let read = self.read(root, manifest, &mut spool, is_quiet);
+        match is_quiet {
+            true => while_quiet(local, &self.request, &dir, self.aborted(), read).await?,
+            false => self.unless_aborted(read).await?,
+        }
+        self.unless_aborted(self.drain(spool)).await
+    }
+
+    /// Reads the whole volume. What the client does not take at once goes to `spool`. If
+    /// `is_quiet` is set, containers are waiting, so it tolerates less delay.
+    async fn read(
+        &self,
+        root: OwnedFd,
+        manifest: Manifest,
+        spool: &mut Spool,
+        is_quiet: bool,
+    ) -> Result<(), Status> {
+        let (sender, mut chunks) = mpsc::channel(QUEUE);
+        let (progress, data_dir) = (self.read_bytes.clone(), self.local.data_dir.clone());
+        let archiving = tokio::task::spawn_blocking(move || {
+            archive(&manifest, &root, &data_dir, &progress, sender)
+        });
+        let (idle_max, mut patience) = match is_quiet {
+            true => (QUIET_IDLE_MAX, QUIET_WAIT_MAX),
+            false => (BACKUP_IDLE_MAX, Duration::MAX),
+        };
+        loop {
+            let (since, was_full) = (Instant::now(), spool.is_full());
+            let position = self.read_bytes.load(Ordering::Relaxed);
+            tokio::select! {
+                biased;
+                permit = self.client.reserve(), if !spool.is_empty() => {
+                    permit.map_err(|_| gone())?.send(Ok(self.chunk(spool.pop().await?)));
+                }
+                chunk = chunks.recv(), if !was_full => {
+                    let Some(chunk) = chunk else { break };
+                    match spool.is_empty().then(|| self.client.try_reserve()) {
+                        Some(Ok(permit)) => permit.send(Ok(self.chunk(chunk))),
+                        _ => spool.push(chunk).await,
+                    }
+                }
+                () = tokio::time::sleep(idle_max) => {
+                    if was_full {
+                        return Err(too_slow(is_quiet));
+                    } else if self.read_bytes.load(Ordering::Relaxed) == position {
+                        return Err(Status::deadline_exceeded("its file system does not respond"));
+                    }
+                }
+            }
+            if was_full {
+                patience = (patience.checked_sub(since.elapsed())).ok_or_else(|| too_slow(true))?;
+            }
+        }
+        archiving.await.map_err(internal)?.map_err(internal)
+    }
+
+    async fn drain(&self, mut spool: Spool) -> Result<(), Status> {
+        while !spool.is_empty() {
+            let sending = self.client.send(Ok(self.chunk(spool.pop().await?)));
+            let sent = timeout(BACKUP_IDLE_MAX, sending).await;
+            sent.map_err(|_| too_slow(false))?.map_err(|_| gone())?;
+        }
+        Ok(())
+    }
+
+    /// Tells the client regularly that the backup is still in progress.
+    async fn heartbeats(&self) -> Infallible {
+        loop {
+            tokio::time::sleep(BACKUP_HEARTBEAT).await;
+            // A full queue already holds news for the client.
+            let _ = self.client.try_send(Ok(self.chunk(Bytes::new())));
+        }
+    }
+
+    /// Resolves when the backup must end early.
+    async fn aborted(&self) -> Status {
+        tokio::select! {
+            () = self.client.closed() => gone(),
+            () = self.local.stopping.cancelled() => Status::unavailable("swarmd is stopping"),
+        }
+    }
+
+    async fn unless_aborted<T>(
+        &self,
+        work: impl Future<Output = Result<T, Status>>,
+    ) -> Result<T, Status> {
+        tokio::select! {
+            result = work => result,
+            status = self.aborted() => Err(status),
+        }
+    }
+
+    fn chunk(&self, data: Bytes) -> VolumeArchiveChunk {
+        VolumeArchiveChunk {
+            data,
+            read_bytes: self.read_bytes.load(Ordering::Relaxed),
+            total_bytes: self.total_bytes.load(Ordering::Relaxed),
+            complete: false,
+        }
+    }
+}
+
+fn gone() -> Status {
+    Status::cancelled("the client has disconnected")
+}
+
+fn too_slow(is_quiet: bool) -> Status {
+    Status::deadline_exceeded(match is_quiet {
+        true => {
+            "the backup is received too slowly, and the node has no space to buffer it; free some space, or use --no-pause"
+        }
+        false => "the client has stopped receiving the backup",
+    })
+}
+
+/// Writes the archive to `chunks`. Blocks, and ends early if the receiver is dropped.
+fn archive(
+    manifest: &Manifest,
+    root: &OwnedFd,
+    scratch_dir: &Path,
+    progress: &AtomicU64,
+    chunks: mpsc::Sender<Bytes>,
+) -> io::Result<()> {
+    let out = BufWriter::with_capacity(CHUNK, Sink(chunks));
+    let scratch = tempfile::tempfile_in(scratch_dir)?;
+    swarm_archive::write(manifest, root, scratch, progress, out)
+}
+
+struct Sink(mpsc::Sender<Bytes>);
+
+impl Write for Sink {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let sent = self.0.blocking_send(Bytes::copy_from_slice(bytes));
+        sent.map_err(|_| io::ErrorKind::BrokenPipe)?;
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}

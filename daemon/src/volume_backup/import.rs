@@ -1,0 +1,131 @@
+//! Restores an archive as a volume of this node.
+//!
+//! The files are unpacked into a staged copy, which becomes the volume only after the client has
+//! confirmed the whole archive and the files are on disk.
+
+use std::io;
+use std::path::PathBuf;
+
+use futures::stream;
+use swarm_archive::{Reader, RestoreError, free_bytes};
+use swarm_engine::copies::VolumeCopies as _;
+use swarm_proto::v1::{RestoreVolumeRequest, RestoredVolume, VolumeRole};
+use swarm_sys::byte_stream::{ByteStream, Source, feed};
+use tokio::task::{JoinSet, spawn_blocking};
+use tonic::{Status, Streaming};
+
+use super::local::{LocalVolumes, blocking, internal, status};
+use super::manifest;
+use crate::timing::BACKUP_IDLE_MAX;
+
+/// Restores the archive that starts in `first` and continues in `rest`. Must run to completion.
+pub(super) async fn restore(
+    local: &LocalVolumes,
+    first: RestoreVolumeRequest,
+    rest: Streaming<RestoreVolumeRequest>,
+) -> Result<RestoredVolume, Status> {
+    let (name, may_replace) = (first.name.clone(), first.replace);
+    let (sender, source) = Source::new();
+    let mut feeding = JoinSet::new();
+    feeding.spawn(feed(archive_bytes(first, rest), sender));
+    let restored = receive(local, &name, may_replace, source).await;
+    restored.map_err(|cause| {
+        let (hostname, why) = (&local.hostname, cause.message());
+        let text = format!("cannot restore volume {name} on {hostname}: {why}");
+        Status::new(cause.code(), text)
+    })
+}
+
+async fn receive(
+    local: &LocalVolumes,
+    name: &str,
+    may_replace: bool,
+    source: Source,
+) -> Result<RestoredVolume, Status> {
+    let volumes = &local.containers;
+    let mut present = volumes
+        .volume(name)
+        .into_iter()
+        .filter(|view| !view.missing);
+    let replaces = present.any(|view| view.volume.role() != VolumeRole::Superseded);
+    if replaces && !may_replace {
+        return Err(Status::already_exists(
+            "the volume already exists; restore under another name, or use --replace",
+        ));
+    }
+    // The volume store does not know a task's container while the agent is not running.
+    let dir = volumes.data_dir(name);
+    if replaces && !(local.runtime.running_on(&dir).await.map_err(internal)?).is_empty() {
+        return Err(Status::failed_precondition(
+            "the volume is in use; stop its containers, or scale its services to 0",
+        ));
+    }
+    let reader = spawn_blocking(move || Reader::open(source)).await;
+    let reader = reader.map_err(internal)?.map_err(refused)?;
+    let volume = manifest::restored(reader.manifest().clone(), name);
+    let staged = match replaces {
+        true => volumes.stage_replacement(volume).await.map_err(status)?,
+        false => (volumes.stage(volume).await).map_err(Status::failed_precondition)?,
+    };
+    let activate = async {
+        unpack(reader, staged.data).await?;
+        match replaces {
+            true => volumes.replace_data(name).await.map_err(status),
+            false => match volumes.promote(name).await {
+                Ok(()) => Ok(staged.volume),
+                Err(error) => Err(Status::failed_precondition(error)),
+            },
+        }
+    };
+    let activated = activate.await;
+    if activated.is_err()
+        && let Err(error) = volumes.discard(name).await
+    {
+        tracing::warn!(error, "cannot delete the files of a failed restore");
+    }
+    Ok(RestoredVolume {
+        id: activated?.id(),
+        replaced: replaces,
+        hostname: local.hostname.clone(),
+    })
+}
+
+async fn unpack(reader: Reader<Source>, target: PathBuf) -> Result<(), Status> {
+    let (dir, needed) = (target.clone(), reader.manifest().size);
+    let free = blocking(move || free_bytes(&dir)).await?;
+    if needed > free {
+        return Err(Status::resource_exhausted(format!(
+            "not enough space: the volume needs {} MiB, and {} MiB are available; free some space, or choose another node with --node",
+            needed.div_ceil(1 << 20),
+            free >> 20
+        )));
+    }
+    let unpacked = spawn_blocking(move || reader.unpack(&target)).await;
+    unpacked.map_err(internal)?.map_err(refused)
+}
+
+fn refused(error: RestoreError) -> Status {
+    match error {
+        RestoreError::Write { .. } => internal(error),
+        _ => Status::invalid_argument(error.to_string()),
+    }
+}
+
+/// Returns the archive in the messages. The stream fails unless a message marks it as complete.
+fn archive_bytes(first: RestoreVolumeRequest, rest: Streaming<RestoreVolumeRequest>) -> ByteStream {
+    let start = (Some(first), Some(rest));
+    Box::pin(stream::try_unfold(start, |(first, rest)| async move {
+        let Some(mut rest) = rest else {
+            return Ok(None);
+        };
+        let message = match first {
+            Some(first) => first,
+            None => match tokio::time::timeout(BACKUP_IDLE_MAX, rest.message()).await {
+                Ok(Ok(Some(message))) => message,
+                _ => return Err(io::Error::other("the client did not send all of it")),
+            },
+        };
+        let rest = (!message.complete).then_some(rest);
+        Ok(Some((message.data, (None, rest))))
+    }))
+}

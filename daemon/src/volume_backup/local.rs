@@ -1,0 +1,86 @@
+//! What backups and restores use of this node.
+
+use std::fmt::Display;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use swarm_engine::copies::VolumeCopies as _;
+use swarm_engine::{ContainerError, Containers, ErrorKind};
+use swarm_runtime::OciRuntime;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+use tonic::Status;
+
+/// This node's volumes and containers, with the backups in progress. Clones share state.
+#[derive(Clone)]
+pub struct LocalVolumes {
+    pub(super) containers: Containers,
+    pub(super) runtime: Arc<OciRuntime>,
+    pub(super) hostname: String,
+    /// Holds the spool files.
+    pub(super) data_dir: PathBuf,
+    /// Holds the records of what must be undone if swarmd is killed.
+    pub(super) run_dir: PathBuf,
+    pub(super) stopping: CancellationToken,
+    pub(super) backups: TaskTracker,
+}
+
+impl LocalVolumes {
+    /// Deletes what interrupted restores have left.
+    pub async fn open(
+        containers: Containers,
+        runtime: Arc<OciRuntime>,
+        hostname: String,
+        data_dir: PathBuf,
+        run_dir: PathBuf,
+    ) -> Self {
+        for staged in containers.staged() {
+            // A staged copy of a higher generation belongs to a move.
+            if staged.volume.generation == 0
+                && let Err(error) = containers.discard(&staged.volume.name).await
+            {
+                tracing::warn!(error, "cannot delete the files of an interrupted restore");
+            }
+        }
+        Self {
+            containers,
+            runtime,
+            hostname,
+            data_dir,
+            run_dir,
+            stopping: CancellationToken::new(),
+            backups: TaskTracker::new(),
+        }
+    }
+
+    /// Aborts the backups in progress, and waits until their containers have resumed.
+    pub async fn stop(&self) {
+        self.stopping.cancel();
+        self.backups.close();
+        self.backups.wait().await;
+    }
+}
+
+/// Converts an error of the volume store.
+pub(super) fn status(error: ContainerError) -> Status {
+    match error.kind {
+        ErrorKind::Invalid => Status::invalid_argument(error.message),
+        ErrorKind::NotFound => Status::not_found(error.message),
+        ErrorKind::Conflict | ErrorKind::Forbidden => Status::failed_precondition(error.message),
+        ErrorKind::Unavailable => Status::unavailable(error.message),
+        ErrorKind::Failed => Status::internal(error.message),
+    }
+}
+
+/// Converts an unexpected error.
+pub(super) fn internal(error: impl Display) -> Status {
+    Status::internal(error.to_string())
+}
+
+/// Runs `work` on a blocking thread.
+pub(super) async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> std::io::Result<T> + Send + 'static,
+) -> Result<T, Status> {
+    let done = tokio::task::spawn_blocking(work).await;
+    done.map_err(internal)?.map_err(internal)
+}

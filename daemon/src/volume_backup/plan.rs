@@ -1,0 +1,128 @@
+//! Decides what a backup does to each running container that mounts the volume.
+
+use serde::{Deserialize, Serialize};
+use swarm_backup::selection::consistency;
+use swarm_engine::ContainerView;
+use swarm_proto::v1::{BackupConsistency, BackupVolumeRequest, MountType};
+use swarm_sys::owner::Owner;
+
+/// What is done to one container. It is stored during the backup, so that it can be undone.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Step {
+    id: String,
+    is_task: bool,
+    /// The container's name, for messages.
+    pub name: String,
+    pub pause: bool,
+    /// Shell commands; empty for none.
+    pub before: String,
+    pub after: String,
+}
+
+impl Step {
+    /// Plans the step for a container. `view` is `None` for a task while the agent is not running.
+    pub fn new(request: &BackupVolumeRequest, owner: &Owner, view: Option<&ContainerView>) -> Self {
+        let asked = match &request.consistency {
+            // The commands are meant for the application, not for a container that only reads.
+            Some(given) if has_commands(given) && view.is_some_and(|v| only_reads(v, request)) => {
+                BackupConsistency {
+                    no_pause: true,
+                    ..BackupConsistency::default()
+                }
+            }
+            Some(given) => given.clone(),
+            None => (view.and_then(|view| labelled(request, view))).unwrap_or_default(),
+        };
+        Self {
+            id: owner.as_str().to_owned(),
+            is_task: matches!(owner, Owner::Task(_)),
+            name: view.map_or_else(|| owner.to_string(), |view| view.container.name.clone()),
+            pause: !asked.no_pause && !has_commands(&asked),
+            before: asked.before,
+            after: asked.after,
+        }
+    }
+
+    pub fn owner(&self) -> Owner {
+        match self.is_task {
+            true => Owner::Task(self.id.as_str().into()),
+            false => Owner::Container(self.id.as_str().into()),
+        }
+    }
+}
+
+pub(super) fn has_commands(asked: &BackupConsistency) -> bool {
+    !asked.before.is_empty() || !asked.after.is_empty()
+}
+
+fn only_reads(view: &ContainerView, request: &BackupVolumeRequest) -> bool {
+    let mounts = (view.container.spec.iter()).flat_map(|spec| &spec.mounts);
+    let mut own = mounts
+        .filter(|mount| mount.r#type() == MountType::Volume && mount.source == request.name)
+        .peekable();
+    own.peek().is_some() && own.all(|mount| mount.read_only)
+}
+
+/// Returns what the labels of the container's service, or else its own, ask for. The volume's labels
+/// do not count: their author could otherwise run commands in other users' containers.
+fn labelled(request: &BackupVolumeRequest, view: &ContainerView) -> Option<BackupConsistency> {
+    let of_service = view.task.as_ref().and_then(|task| {
+        // A task keeps the labels that its service had when the task was created.
+        let at_creation = || consistency(&task.service_annotations.as_ref()?.labels);
+        let current = request.services.get(&task.service_id).cloned();
+        (current.or_else(at_creation)).filter(|asked| *asked != BackupConsistency::default())
+    });
+    of_service.or_else(|| consistency(&view.container.spec.as_ref()?.labels))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use swarm_proto::v1::{Container, ContainerSpec, Mount, Task};
+
+    use super::*;
+
+    fn step(request: &BackupVolumeRequest, read_only: bool, label: Option<(&str, &str)>) -> Step {
+        let mount = Mount {
+            r#type: MountType::Volume.into(),
+            read_only,
+            ..Mount::default()
+        };
+        let labels = label.map(|(key, value)| (key.to_owned(), value.to_owned()));
+        let view = ContainerView {
+            owner: Owner::Task("t".into()),
+            docker_id: String::new(),
+            container: Arc::new(Container {
+                spec: Some(ContainerSpec {
+                    mounts: vec![mount],
+                    labels: labels.into_iter().collect(),
+                    ..ContainerSpec::default()
+                }),
+                ..Container::default()
+            }),
+            task: Some(Arc::new(Task::default())),
+            env_template: None,
+        };
+        Step::new(request, &view.owner, Some(&view))
+    }
+
+    #[test]
+    fn flags_override_service_labels_which_override_container_labels() {
+        let before = |command: &str| BackupConsistency {
+            before: command.to_owned(),
+            ..BackupConsistency::default()
+        };
+        let label = Some(("swarm.backup.before", "container"));
+        let mut request = BackupVolumeRequest::default();
+        assert!(step(&request, true, None).pause);
+        assert!(!step(&request, false, Some(("swarm.backup.pause", "false"))).pause);
+        assert_eq!(step(&request, false, label).before, "container");
+        request.services.insert(String::new(), before("service"));
+        assert_eq!(step(&request, false, label).before, "service");
+        request.consistency = Some(before("flag"));
+        let (writer, reader) = (step(&request, false, label), step(&request, true, label));
+        assert_eq!((&*writer.before, writer.pause), ("flag", false));
+        assert_eq!((&*reader.before, reader.pause), ("", false));
+    }
+}

@@ -1,0 +1,179 @@
+//! Keeps containers from changing a volume while it is read: pauses them or runs their commands,
+//! and always undoes that, after a crash at the next start.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::pin::pin;
+
+use swarm_proto::v1::BackupVolumeRequest;
+use swarm_runtime::health::run_command;
+use swarm_runtime::standalone::StandaloneRuntime as _;
+use swarm_runtime::{Hold, OciRuntime};
+use swarm_sys::owner::Owner;
+use tonic::Status;
+
+use super::local::{LocalVolumes, blocking, internal};
+use super::plan::Step;
+use crate::timing::BACKUP_COMMAND_TIMEOUT;
+
+/// The subdirectory of the run directory with one file of [`Step`]s for each backup in progress.
+const RECORDS: &str = "volume-backups";
+
+/// Runs `read` while the containers that mount `dir` are quiet. Gives up with the error that
+/// `aborted` returns. Must itself run to completion.
+pub(super) async fn while_quiet(
+    local: &LocalVolumes,
+    request: &BackupVolumeRequest,
+    dir: &Path,
+    aborted: impl Future<Output = Status>,
+    read: impl Future<Output = Result<(), Status>>,
+) -> Result<(), Status> {
+    let (runtime, mut aborted) = (&*local.runtime, pin!(aborted));
+    let mut hold = tokio::select! {
+        hold = runtime.hold(dir) => hold.map_err(internal)?,
+        status = &mut aborted => return Err(status),
+    };
+    let running = runtime.running_on(dir).await.map_err(internal)?;
+    let views = local.containers.list();
+    let (mut steps, mut frozen) = (Vec::new(), BTreeSet::new());
+    for owner in running.keys() {
+        let mut step = Step::new(request, owner, views.iter().find(|v| v.owner == *owner));
+        if step.pause {
+            frozen.insert(owner.clone());
+            // A container that a user has paused stays paused afterwards.
+            step.pause = !runtime.is_paused(owner).await.map_err(internal)?;
+        }
+        steps.push(step);
+    }
+    let record = store(&local.run_dir, &steps).await?;
+
+    let mut begun = 0;
+    let work = async {
+        for step in &steps {
+            begun += 1;
+            tokio::select! {
+                done = run(runtime, step, "before", &step.before) => done?,
+                status = &mut aborted => return Err(status),
+            }
+        }
+        pause(&mut hold, &steps).await?;
+        tokio::select! {
+            done = read => done?,
+            status = &mut aborted => return Err(status),
+        }
+        check_undisturbed(runtime, dir, &running, &frozen).await
+    };
+    let result = work.await;
+    hold.resume().await;
+    let undone = run_after(runtime, &steps[..begun]).await;
+    let _ = tokio::fs::remove_file(record).await;
+    result.and(undone)
+}
+
+async fn pause(hold: &mut Hold<'_>, steps: &[Step]) -> Result<(), Status> {
+    let owners = steps.iter().filter(|step| step.pause).map(Step::owner);
+    hold.pause(owners.collect()).await.map_err(internal)
+}
+
+/// Fails if a container has been stopped or resumed, because it may then have written to the volume.
+async fn check_undisturbed(
+    runtime: &OciRuntime,
+    dir: &Path,
+    running: &BTreeMap<Owner, i32>,
+    frozen: &BTreeSet<Owner>,
+) -> Result<(), Status> {
+    let mut is_same = runtime.running_on(dir).await.map_err(internal)? == *running;
+    for owner in frozen {
+        is_same &= runtime.is_paused(owner).await.unwrap_or(false);
+    }
+    match is_same {
+        true => Ok(()),
+        false => Err(Status::aborted(
+            "a container that uses the volume was stopped or resumed while the volume was read; try again",
+        )),
+    }
+}
+
+/// Runs all `after` commands, and returns the first failure.
+async fn run_after(runtime: &OciRuntime, steps: &[Step]) -> Result<(), Status> {
+    let mut result = Ok(());
+    for step in steps {
+        let done = run(runtime, step, "after", &step.after).await;
+        if let Err(status) = &done {
+            tracing::warn!("{}", status.message());
+        }
+        result = result.and(done);
+    }
+    result
+}
+
+/// Runs a shell command in the step's container. `when` is "before" or "after".
+async fn run(runtime: &OciRuntime, step: &Step, when: &str, command: &str) -> Result<(), Status> {
+    if command.is_empty() {
+        return Ok(());
+    }
+    let (owner, command) = (step.owner(), ["/bin/sh", "-c", command].map(str::to_owned));
+    let why = if runtime.is_paused(&owner).await.unwrap_or(false) {
+        "the container is paused".to_owned()
+    } else {
+        let result = run_command(runtime, &owner, &command, BACKUP_COMMAND_TIMEOUT).await;
+        match (result.exit_code, result.output.trim()) {
+            (0, _) => return Ok(()),
+            (..0, "") => "it did not finish".to_owned(),
+            (..0, output) => format!("it did not finish: {output}"),
+            (code, "") => format!("exit status {code}"),
+            (code, output) => format!("exit status {code}: {output}"),
+        }
+    };
+    let name = &step.name;
+    Err(Status::failed_precondition(format!(
+        "the command to run {when} the backup failed in container {name}: {why}"
+    )))
+}
+
+/// Records the steps. They are not synced, because no container outlives a power cut.
+async fn store(run_dir: &Path, steps: &[Step]) -> Result<PathBuf, Status> {
+    let (dir, json) = (run_dir.join(RECORDS), serde_json::to_vec(steps));
+    blocking(move || {
+        fs::create_dir_all(&dir)?;
+        let path = dir.join(swarm_proto::id::random_id());
+        fs::write(&path, json?).map(|()| path)
+    })
+    .await
+}
+
+/// The backups that were in progress when the previous swarmd process ended.
+pub struct Interrupted(Vec<(PathBuf, Vec<Step>)>);
+
+impl Interrupted {
+    /// Resumes their containers, in case the watchdog died too. Call it before the containers are
+    /// adopted, or they would count as paused by a user.
+    pub async fn resume(runtime: &OciRuntime, run_dir: &Path) -> Self {
+        let (mut all, records) = (Vec::new(), fs::read_dir(run_dir.join(RECORDS)));
+        for path in records.into_iter().flatten().flatten().map(|f| f.path()) {
+            // An incomplete record means that nothing was done yet.
+            let json = fs::read(&path).unwrap_or_default();
+            let steps: Vec<Step> = serde_json::from_slice(&json).unwrap_or_default();
+            for step in steps.iter().filter(|step| step.pause) {
+                if let Err(error) = runtime.unpause(&step.owner()).await {
+                    tracing::warn!(container = step.name, %error, "cannot resume a container after an interrupted backup");
+                }
+            }
+            all.push((path, steps));
+        }
+        Self(all)
+    }
+
+    /// Starts running their `after` commands.
+    pub fn finish(self, local: &LocalVolumes) {
+        let runtime = local.runtime.clone();
+        local.backups.spawn(async move {
+            for (path, steps) in self.0 {
+                // Failures are logged, and there is no client to tell.
+                let _ = run_after(&runtime, &steps).await;
+                let _ = tokio::fs::remove_file(path).await;
+            }
+        });
+    }
+}

@@ -1,0 +1,299 @@
+//! Scheduled backups of volumes, fetched from their nodes.
+//!
+//! One manager keeps the backups of each volume (see [`keeper`]), so a volume is paused once per
+//! interval. The time of its last backup is read from the file names.
+
+use std::collections::BTreeMap;
+use std::io::Write as _;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, anyhow};
+use futures::future::BoxFuture;
+use jiff::Timestamp;
+use swarm_archive::Space;
+use swarm_backup::directory::{Series, Stored};
+use swarm_backup::encryption::{MAGIC, ScheduleKey};
+use swarm_backup::file::NewFile;
+use swarm_backup::selection::{is_ready, select};
+use swarm_docker_http::nodes::{Io, Nodes};
+use swarm_manager::Relay;
+use swarm_manager::clock::span;
+use swarm_proto::NodeId;
+use swarm_proto::v1::{BackupSchedule, BackupVolumeRequest, ClusterVolume, Node, NodeRole};
+use swarm_store::{Consensus, State};
+use tokio::sync::watch;
+use tokio::task::spawn_blocking;
+use tokio::time::{Instant, timeout};
+use tonic::Status;
+
+use super::remote;
+use crate::timing::{BACKUP_RETRY, BACKUP_SILENCE_MAX};
+
+/// Maximum number of failures that `swarm status` lists for one manager.
+const FAILURES_SHOWN: usize = 5;
+
+struct Scheduler {
+    consensus: Arc<dyn Consensus>,
+    nodes: ViaRelay,
+    own: NodeId,
+    /// The volumes whose last backup failed, by ID.
+    failed: BTreeMap<String, Failure>,
+}
+
+struct Failure {
+    message: String,
+    /// The delay before the next attempt. It grows, because each attempt pauses containers.
+    delay: Duration,
+    at: Instant,
+}
+
+fn schedule_of(state: &State) -> Option<&BackupSchedule> {
+    let schedule = state.cluster()?.backup_schedule.as_ref();
+    schedule.filter(|schedule| schedule.volumes.is_some())
+}
+
+/// Backs up the volumes that this manager keeps. Publishes the current failures to `errors`, or an
+/// empty string. Runs until the future is dropped.
+pub(crate) async fn run(
+    consensus: Arc<dyn Consensus>,
+    relay: Relay,
+    own: NodeId,
+    errors: watch::Sender<String>,
+) {
+    let store = consensus.store().clone();
+    let mut scheduler = Scheduler {
+        consensus,
+        nodes: ViaRelay(relay),
+        own,
+        failed: BTreeMap::new(),
+    };
+    loop {
+        let mut state = store.state();
+        let schedule = schedule_of(&state).cloned();
+        let changed = async {
+            while schedule_of(&state) == schedule.as_ref() {
+                state = store.wait_for(state.index() + 1).await;
+            }
+        };
+        let follow = async {
+            let Some(schedule) = &schedule else {
+                return std::future::pending().await;
+            };
+            loop {
+                let (wait, problems) = scheduler.pass(schedule).await;
+                errors.send_replace(summary(problems));
+                tokio::time::sleep(wait).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            () = changed => {}
+            () = follow => {}
+        }
+        scheduler.failed.clear();
+        errors.send_replace(String::new());
+    }
+}
+
+impl Scheduler {
+    /// Takes the backups that are due. Returns the time until the next pass, and all problems.
+    async fn pass(&mut self, schedule: &BackupSchedule) -> (Duration, Vec<String>) {
+        let every = span(schedule.every.as_ref(), BACKUP_RETRY);
+        let first_delay = every.min(BACKUP_RETRY);
+        // Use a linearizable read, or a partitioned manager would act on stale records. The backup
+        // of the cluster's state reports that failure.
+        let (Ok(state), Some(wanted)) = (self.consensus.read().await, &schedule.volumes) else {
+            return (first_delay, Vec::new());
+        };
+        let volumes = state.volumes_after("").map(|volume| &**volume);
+        let services = state.services().map(|service| &**service);
+        let node = |id: &str| state.node(id).map(|node| &**node);
+        let selection = select(&wanted.names, volumes, services, node);
+        let own = self.own.clone();
+        let keeps = |holder: &str| {
+            keeper(state.nodes().map(|node| &**node), holder).is_some_and(|one| one.id == *own)
+        };
+        let unknown = selection.unknown.iter().filter(|_| keeps(""));
+        let mut problems: Vec<_> = unknown
+            .map(|name| format!("no node has a volume {name}"))
+            .collect();
+        let (mut wait, mut failed) = (first_delay, std::mem::take(&mut self.failed));
+        for (volume, unavailable) in selection.volumes {
+            if !keeps(&volume.node_id) {
+                continue;
+            }
+            let subject = format!("volume {} on {}", volume.name(), volume.hostname);
+            if let Some(why) = unavailable {
+                problems.push(format!("{subject}: {why}"));
+                continue;
+            }
+            let failure = match failed.remove(&volume.id) {
+                Some(last) if last.at.elapsed() < last.delay => last,
+                last => match self.back_up_if_due(&state, schedule, volume).await {
+                    Ok(next) => {
+                        wait = wait.min(next);
+                        continue;
+                    }
+                    Err(error) => {
+                        let message = format!("{subject}: {error:#}");
+                        tracing::error!(error = message, "scheduled backup failed");
+                        let delay = last.map_or(first_delay, |last| last.delay.saturating_mul(2));
+                        let (delay, at) = (delay.min(every), Instant::now());
+                        Failure { message, delay, at }
+                    }
+                },
+            };
+            problems.push(failure.message.clone());
+            self.failed.insert(volume.id.clone(), failure);
+        }
+        (wait, problems)
+    }
+
+    /// Backs up the volume if that is due, and returns the time until its next backup. Deletes old
+    /// backups only after the new one is durable.
+    async fn back_up_if_due(
+        &self,
+        state: &State,
+        schedule: &BackupSchedule,
+        volume: &ClusterVolume,
+    ) -> Result<Duration> {
+        let every = span(schedule.every.as_ref(), BACKUP_RETRY);
+        let (root, record) = (schedule.dir.clone(), volume.clone());
+        let listed = spawn_blocking(move || {
+            let series = Series::open(Path::new(&root), &record)?;
+            series.list().map(|older| (series, older))
+        });
+        let (series, older) = listed.await?.with_context(|| schedule.dir.clone())?;
+        let now = Timestamp::now();
+        if let Some(wait) = time_until_due(&older, now, every) {
+            return Ok(wait);
+        }
+        let stored = schedule.volumes.clone().unwrap_or_default();
+        let key = ScheduleKey {
+            recipient: stored.recipient,
+            key_file: stored.key_file.into(),
+        };
+        let mut space = Space::new(series.dir());
+        let created = spawn_blocking(move || {
+            series.remove_partial()?;
+            series.store_key(&key)?;
+            (key.encryption()?).wrap(NewFile::create(&series.path_at(now), MAGIC)?)
+        });
+        let mut file = created.await?.with_context(|| schedule.dir.clone())?;
+        let request = BackupVolumeRequest {
+            name: volume.name().to_owned(),
+            services: remote::service_labels(state, &volume.node_id),
+            ..BackupVolumeRequest::default()
+        };
+        let mut holder = responding(remote::connect(&self.nodes, &volume.node_id)).await?;
+        let mut chunks = responding(holder.backup_volume(request))
+            .await?
+            .into_inner();
+        loop {
+            let chunk = responding(chunks.message()).await?;
+            let chunk = chunk.context("the node has aborted the backup")?;
+            let written = spawn_blocking(move || {
+                space.take(chunk.data.len() as u64)?;
+                file.write_all(&chunk.data).map(|()| (file, space))
+            });
+            (file, space) = written.await?.with_context(|| schedule.dir.clone())?;
+            if chunk.complete {
+                break;
+            }
+        }
+        let keep = schedule.keep.saturating_sub(1) as usize;
+        let committed = spawn_blocking(move || {
+            file.finish()?.commit()?;
+            (older.iter().skip(keep)).try_for_each(|old| std::fs::remove_file(&old.path))
+        });
+        committed.await?.with_context(|| schedule.dir.clone())?;
+        Ok(every)
+    }
+}
+
+/// Returns the manager that keeps the backups of volumes on the node `holder`: the first Ready one
+/// by hostname, and the holder itself only if there is no other.
+fn keeper<'a>(nodes: impl Iterator<Item = &'a Node>, holder: &str) -> Option<&'a Node> {
+    let managers = nodes.filter(|node| node.role() == NodeRole::Manager && is_ready(node));
+    managers.min_by_key(|&node| (node.id == holder, node.hostname(), &node.id))
+}
+
+/// Returns the time until the next backup, or `None` if one is due. `older` is newest first.
+fn time_until_due(older: &[Stored], now: Timestamp, every: Duration) -> Option<Duration> {
+    // Skip backups dated in the future: they were written while the clock was wrong.
+    let age = |file: &Stored| Duration::try_from(now.duration_since(file.time)).ok();
+    let wait = every.checked_sub(older.iter().find_map(age)?);
+    wait.filter(|wait| !wait.is_zero())
+}
+
+fn summary(mut problems: Vec<String>) -> String {
+    let more = problems.len().saturating_sub(FAILURES_SHOWN);
+    problems.truncate(FAILURES_SHOWN);
+    problems.extend((more > 0).then(|| format!("{more} more volumes")));
+    problems.join("; ")
+}
+
+/// Awaits a response from a volume's node, which sends heartbeats while it is at work.
+async fn responding<T>(response: impl Future<Output = Result<T, Status>>) -> Result<T> {
+    let response = timeout(BACKUP_SILENCE_MAX, response).await;
+    let response = response.map_err(|_| anyhow!("the node does not respond"))?;
+    response.map_err(|status| anyhow!("{:.500}", remote::explained(status).message()))
+}
+
+/// Reaches every node, this one included, through the session of its agent.
+struct ViaRelay(Relay);
+
+impl Nodes for ViaRelay {
+    fn connect(&self, node_id: &str) -> BoxFuture<'_, Result<Box<dyn Io>, Status>> {
+        let node_id = NodeId::from(node_id);
+        Box::pin(async move { Ok(Box::new(self.0.connect(&node_id).await?) as Box<dyn Io>) })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use swarm_proto::v1::{NodeState, NodeStatus};
+
+    use super::*;
+
+    #[test]
+    fn the_first_ready_manager_without_the_volume_keeps_its_backups() {
+        let node = |id: &str, role: NodeRole, state: NodeState| Node {
+            id: id.to_owned(),
+            role: role.into(),
+            status: Some(NodeStatus {
+                state: state.into(),
+                ..NodeStatus::default()
+            }),
+            ..Node::default()
+        };
+        let nodes = [
+            node("a", NodeRole::Manager, NodeState::Down),
+            node("b", NodeRole::Worker, NodeState::Ready),
+            node("c", NodeRole::Manager, NodeState::Ready),
+            node("d", NodeRole::Manager, NodeState::Ready),
+        ];
+        let kept_by = |count: usize, holder| &keeper(nodes[..count].iter(), holder).unwrap().id;
+        assert_eq!(
+            [kept_by(4, "b"), kept_by(4, "c"), kept_by(3, "c")],
+            ["c", "d", "c"]
+        );
+    }
+
+    #[test]
+    fn a_backup_from_the_future_delays_nothing() {
+        let at = |second| Timestamp::from_second(second).unwrap();
+        let older = [500, 100].map(|second| Stored {
+            name: String::new(),
+            id: String::new(),
+            hostname: String::new(),
+            time: at(second),
+            path: "".into(),
+        });
+        let wait = |now| time_until_due(&older, at(now), Duration::from_secs(60));
+        assert_eq!(wait(110), Some(Duration::from_secs(50)));
+        assert_eq!((wait(160), wait(50)), (None, None));
+    }
+}
