@@ -55,8 +55,11 @@ fn wanted_by(view: &TaskView) -> impl Iterator<Item = &str> {
 /// Fails if the runtime cannot list its containers' mounts.
 pub(crate) async fn refresh_users(shared: &Shared) -> Result<(), ContainerError> {
     let sources = shared.runtime.bind_sources().await;
+    let sources = sources.map_err(|error| ContainerError::failed(error.to_string()))?;
+    let existing: BTreeSet<&str> = sources.keys().map(|owner| owner.as_str()).collect();
+    (shared.volumes).release_vanished(|id| existing.contains(id.as_str()));
     let mut users = Users::new();
-    for (owner, paths) in sources.map_err(|error| ContainerError::failed(error.to_string()))? {
+    for (owner, paths) in &sources {
         for name in paths.iter().filter_map(|path| shared.volumes.name_at(path)) {
             let ids = users.entry(name.to_owned()).or_default();
             ids.insert(owner.as_str().into());
@@ -130,8 +133,8 @@ pub(crate) async fn remove(
     })
 }
 
-/// Removes a volume that has no record: one that only a plugin knows, or with `force` a copy that
-/// the node was receiving when it left its swarm. Returns `not_found` if there is none, unless
+/// Removes a volume that has no record: one that only a plugin knows, or with `force` the copy that
+/// an interrupted move or restore has left. Returns `not_found` if there is none, unless
 /// `force` is set.
 pub(crate) async fn remove_unrecorded(
     shared: &Shared,

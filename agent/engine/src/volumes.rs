@@ -79,6 +79,10 @@ pub(crate) struct Volumes {
     taken: Mutex<Users>,
     /// The volumes of the containers that are being created.
     wanted: Mutex<Users>,
+    /// The users in `taken` that acquired their volumes from an earlier process.
+    adopted: Mutex<BTreeSet<ContainerId>>,
+    /// The names that this process has staged since the node last left a swarm.
+    receiving: Mutex<BTreeSet<String>>,
     /// Serialises the creation, mounting, unmounting and removal of each volume.
     locks: Locks,
     /// Serialises changes to records and directory names.
@@ -113,6 +117,8 @@ impl Volumes {
             plugins: Plugins::new(plugin_dir),
             taken: Mutex::default(),
             wanted: Mutex::default(),
+            adopted: Mutex::default(),
+            receiving: Mutex::default(),
             locks: Locks::default(),
             recording: Arc::default(),
             sizes: Mutex::default(),

@@ -98,7 +98,7 @@ impl Containers {
     }
 
     /// Removes a volume and its data. With `force`, neither an unknown name nor an unavailable
-    /// plugin is an error, and a copy that the node was receiving when it left its swarm is deleted.
+    /// plugin is an error, and the copy from an interrupted move or restore is deleted.
     ///
     /// # Errors
     /// Fails if a container uses the volume or a move needs it.

@@ -104,13 +104,13 @@ impl Volumes {
         if !matches!(dir.read(), Ok(Some(_))) {
             return Ok(());
         }
-        Err(ContainerError::conflict(match dir.is_abandoned() {
+        Err(ContainerError::conflict(match self.is_abandoned(name) {
             true => format!(
-                "create {name}: this node was receiving the volume when it left the swarm: save what you need from {}, then run `swarm volume rm --force {name}`",
+                "create {name}: an interrupted move or restore has left a copy of the volume on this node: unless it resumes, save what you need from {}, then run `swarm volume rm --force {name}`",
                 dir.data().display()
             ),
             false => format!(
-                "create {name}: this node is receiving the volume from a move or a backup: wait until that has finished"
+                "create {name}: this node is receiving the volume from a move or a backup: wait until that has finished; if it has ended, restart swarmd to see how to proceed"
             ),
         }))
     }

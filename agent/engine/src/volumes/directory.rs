@@ -7,7 +7,6 @@
 //! NAME/last-used   an empty file; its modification time is the time of the last use
 //! NAME/mounts/ID   one empty file for each container for which a plugin has mounted the volume
 //! NAME/scratch     a staged copy's temporary files
-//! NAME/abandoned   marks a staged copy whose node has left the swarm
 //! ```
 
 use std::fs::{self, DirBuilder, File, OpenOptions, Permissions};
@@ -27,7 +26,6 @@ const NEW_RECORD: &str = "record.new";
 const LAST_USED: &str = "last-used";
 const MOUNTS: &str = "mounts";
 const SCRATCH: &str = "scratch";
-const ABANDONED: &str = "abandoned";
 
 /// The directory of a volume or of a staged copy. It need not exist.
 #[derive(Clone)]
@@ -153,7 +151,7 @@ impl VolumeDir {
     /// Fails if the directory holds any data, and then removes none.
     pub fn remove_remains(&self) -> io::Result<()> {
         existing(fs::remove_dir(self.data()))?;
-        for file in [RECORD, NEW_RECORD, LAST_USED, ABANDONED] {
+        for file in [RECORD, NEW_RECORD, LAST_USED] {
             existing(fs::remove_file(self.path.join(file)))?;
         }
         existing(fs::remove_dir(self.path.join(MOUNTS)))?;
@@ -181,19 +179,6 @@ impl VolumeDir {
     pub fn remove_plugin_mount(&self, container: &ContainerId) -> io::Result<()> {
         let path = self.path.join(MOUNTS).join(container.as_str());
         existing(fs::remove_file(path)).map(drop)
-    }
-
-    pub fn is_abandoned(&self) -> bool {
-        self.path.join(ABANDONED).exists()
-    }
-
-    pub fn set_abandoned(&self, abandoned: bool) -> io::Result<()> {
-        let path = self.path.join(ABANDONED);
-        match abandoned {
-            true => drop(create_private(&path)?),
-            false => drop(existing(fs::remove_file(path))?),
-        }
-        sync(&self.path)
     }
 
     fn parent(&self) -> &Path {

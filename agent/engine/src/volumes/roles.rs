@@ -7,7 +7,7 @@ use swarm_proto::ContainerId;
 use swarm_proto::id::docker_id;
 use swarm_proto::v1::{Volume, VolumeRole};
 
-use super::{Result, Volumes, cannot, rules};
+use super::{Result, Volumes, rules};
 use crate::copies::Assignment;
 use crate::error::ContainerError;
 
@@ -73,11 +73,7 @@ impl Volumes {
                     volumes.apply(&volume, Assignment::default())?;
                 }
             }
-            for staged in volumes.staged() {
-                let name = &staged.volume.name;
-                let marked = volumes.staging_directory(name).set_abandoned(true);
-                marked.map_err(|error| cannot("cannot update staged volume", name, error))?;
-            }
+            volumes.receiving.lock().clear();
             Ok(())
         })
         .await

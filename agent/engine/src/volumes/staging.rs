@@ -52,7 +52,7 @@ impl Volumes {
                         "cannot receive volume {name}: this node is already receiving another volume of that name"
                     )));
                 }
-                Some(_) => dir.set_abandoned(false).map_err(failed)?,
+                Some(_) => {}
                 None => {
                     volumes.delete(&dir).map_err(failed)?;
                     dir.create().map_err(failed)?;
@@ -60,6 +60,7 @@ impl Volumes {
             }
             std::fs::create_dir_all(dir.scratch()).map_err(failed)?;
             dir.write(&volume).map_err(failed)?;
+            volumes.receiving.lock().insert(name.clone());
             Ok(staged(&dir, volume))
         })
         .await
@@ -85,6 +86,7 @@ impl Volumes {
             volumes.check_vacant(&name)?;
             volumes.rename_superseded(&name)?;
             from.rename(to.path()).map_err(failed)?;
+            volumes.receiving.lock().remove(&name);
             volumes.tombstones.remove(&volume.id());
             volumes.update_index(&volume);
             volumes.changed.send_replace(());
@@ -124,15 +126,18 @@ impl Volumes {
         rules::check_name(name)?;
         let name = name.to_owned();
         self.change(move |volumes| {
+            volumes.receiving.lock().remove(&name);
             let deleted = volumes.delete(&volumes.staging_directory(&name));
             deleted.map_err(|error| cannot("cannot delete the received copy of", &name, error))
         })
         .await
     }
 
-    /// Whether the node was receiving a volume of this name when it left its swarm.
+    /// Whether a staged copy of this name is left from an earlier process or membership.
     pub fn is_abandoned(&self, name: &str) -> bool {
-        rules::check_name(name).is_ok() && self.staging_directory(name).is_abandoned()
+        rules::check_name(name).is_ok()
+            && self.staging_directory(name).path().exists()
+            && !self.receiving.lock().contains(name)
     }
 
     /// Frees the name of a superseded copy by renaming it to `NAME.superseded-GENERATION`. Does

@@ -107,9 +107,18 @@ impl Volumes {
     /// Takes over the acquisitions of an earlier process, and undoes the mounts of containers that
     /// have ended since. Waits for no mount.
     pub fn adopt_users(self: &Arc<Self>, users: Users) {
+        *self.adopted.lock() = users.values().flatten().cloned().collect();
         *self.taken.lock() = users;
         for volume in self.all().iter().filter(|volume| !is_plain(volume)) {
             self.start_unmounting(&volume.name);
+        }
+    }
+
+    /// Releases the adopted users that no longer exist, because nothing else may ever do so.
+    pub fn release_vanished(self: &Arc<Self>, exists: impl Fn(&ContainerId) -> bool) {
+        let mut adopted = self.adopted.lock();
+        for container in adopted.extract_if(.., |container| !exists(container)) {
+            self.start_release(&container);
         }
     }
 
@@ -150,6 +159,7 @@ impl Volumes {
         let recording = self.recording.lock().await;
         let volume = self.get(name)?;
         rules::check_access(&volume, access)?;
+        self.adopted.lock().remove(container);
         let is_new = add_user(&mut self.taken.lock(), name, container);
         drop(recording);
         let mut undo = Undo {

@@ -33,7 +33,7 @@ impl Host {
     fn new() -> Self {
         let fuse = Arc::new(Fuse::default());
         let runtime = FakeRuntime::new(fuse.clone());
-        runtime.change(|state| drop(state.images.insert("nginx".to_owned())));
+        runtime.change(|state| state.images.extend(["nginx".to_owned()]));
         Self {
             dir: tempfile::tempdir().unwrap(),
             runtime,
