@@ -4,6 +4,7 @@ mod contents;
 mod index;
 mod log;
 mod names;
+mod place;
 mod space;
 mod table;
 

@@ -185,7 +185,7 @@ impl Files<'_> {
             content = reader.read_content(&mut self.buffer)?;
         };
         let (stat, changed) = metadata.apply(Handle::Open(patch.file.as_fd()), &job.path)?;
-        self.totals.changed_files += u64::from((changed || patch.has_written) && !job.is_counted);
+        self.totals.changed_files += u64::from((changed || patch.has_changed) && !job.is_counted);
         replica.verified = Some(Verified {
             blocks: self.index.heap.since(start),
             stamp,
@@ -199,12 +199,14 @@ impl Files<'_> {
 struct Patch<'a> {
     file: File,
     job: &'a Job,
-    /// The blocks that the file had, from `position` on.
+    /// The blocks that the file had, except those that have been passed.
     old_blocks: Peekable<Records<'a, Block>>,
+    /// The end of the last old block that has been passed.
+    old_end: u64,
     /// The offset up to which the file is correct.
     position: u64,
     checksum: Checksum,
-    has_written: bool,
+    has_changed: bool,
     /// The amount of data for which write-back has not been started.
     dirty_bytes: u64,
 }
@@ -216,9 +218,10 @@ impl<'a> Patch<'a> {
             file: file.into(),
             job,
             old_blocks: heap.read(job.blocks).peekable(),
+            old_end: 0,
             position: 0,
             checksum: Checksum::default(),
-            has_written: false,
+            has_changed: false,
             dirty_bytes: 0,
         })
     }
@@ -226,10 +229,8 @@ impl<'a> Patch<'a> {
     fn keep(&mut self, offset: u64, len: u32, index: &mut Index) -> Result<()> {
         self.advance(offset, len.into())?;
         while let Some(block) = self.old_block_before(self.position)? {
-            if block.offset >= offset {
-                self.checksum.add(&block, &index.key);
-                index.heap.push(&block).in_scratch()?;
-            }
+            self.checksum.add(&block, &index.key);
+            index.heap.push(&block).in_scratch()?;
         }
         Ok(())
     }
@@ -250,7 +251,7 @@ impl<'a> Patch<'a> {
         self.file
             .write_all_at(data, offset)
             .on("write", &self.job.path)?;
-        self.has_written = true;
+        self.has_changed = true;
         self.dirty_bytes += data.len() as u64;
         if self.dirty_bytes >= WRITE_BACK_BYTES {
             self.dirty_bytes = 0;
@@ -264,14 +265,16 @@ impl<'a> Patch<'a> {
         if size < self.position {
             return Err(Error::protocol("a file has data after its end"));
         }
-        // Cut off what follows the last data, and then add the final hole.
-        if self.position < self.job.size {
+        let has_old_tail = self.has_old_data_before(u64::MAX)?;
+        // Unlike punching a hole, truncating also frees a partial block at the end.
+        if has_old_tail {
             self.file
                 .set_len(self.position)
                 .on("truncate", &self.job.path)?;
         }
-        if self.position < size {
-            self.file.set_len(size).on("extend", &self.job.path)?;
+        if has_old_tail || size != self.job.size.max(self.position) {
+            self.file.set_len(size).on("resize", &self.job.path)?;
+            self.has_changed = true;
         }
         Ok(())
     }
@@ -284,20 +287,29 @@ impl<'a> Patch<'a> {
         let (Some(end), true) = (end, offset >= self.position) else {
             return Err(Error::protocol("a range of a file is out of order"));
         };
-        if self.position < offset.min(self.job.size) {
+        if self.has_old_data_before(offset)? {
             let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
             let result =
                 rustix::fs::fallocate(&self.file, flags, self.position, offset - self.position);
             result.on("make a hole in", &self.job.path)?;
+            self.has_changed = true;
         }
         self.position = end;
         Ok(())
     }
 
+    /// Returns whether the file had data between `position` and `offset`, and passes those blocks.
+    fn has_old_data_before(&mut self, offset: u64) -> Result<bool> {
+        while self.old_block_before(offset)?.is_some() {}
+        Ok(self.position < offset.min(self.old_end))
+    }
+
+    /// Passes the next old block if it starts before `offset`.
     fn old_block_before(&mut self, offset: u64) -> Result<Option<Block>> {
         let is_due =
             |block: &io::Result<Block>| !matches!(block, Ok(block) if block.offset >= offset);
-        self.old_blocks.next_if(is_due).transpose().in_scratch()
+        let block = self.old_blocks.next_if(is_due).transpose().in_scratch()?;
+        Ok(block.inspect(|block| self.old_end = block.offset + u64::from(block.len)))
     }
 
     fn verify(&self, expected: Checksum) -> Result<()> {

@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 use super::contents::Job;
 use super::index::{Index, Replica, Verified};
 use super::log::{Log, Snapshot, Span};
+use super::place::Place;
 use super::table::Table;
 use crate::blocks::{self, CHUNK_SIZE, Chunks};
 use crate::error::{Context, Error, Result};
@@ -86,41 +87,6 @@ struct Directory {
     path: Vec<u8>,
     metadata: Metadata,
     is_new: bool,
-}
-
-/// A name in an open directory of the copy.
-#[derive(Clone, Copy)]
-struct Place<'a> {
-    dir: BorrowedFd<'a>,
-    name: &'a CStr,
-    path: &'a [u8],
-}
-
-impl<'a> Place<'a> {
-    fn handle(self) -> Handle<'a> {
-        Handle::Named(self.dir, self.name)
-    }
-
-    fn stat(self) -> Result<Option<Stat>> {
-        if_present(self.handle().stat()).on("inspect", self.path)
-    }
-
-    /// Returns whether the entry, whose status is `stat`, is of this kind.
-    fn is(self, kind: &Kind, stat: &Stat) -> Result<bool> {
-        Ok(Kind::at(self.dir, self.name, stat).on("inspect", self.path)? == *kind)
-    }
-
-    fn remove(self) -> Result<()> {
-        tree::remove(self.dir, self.name, self.path)
-    }
-
-    /// Creates the entry, in place of `existing`.
-    fn create(self, kind: &Kind, existing: Option<Stat>) -> Result<()> {
-        if existing.is_some() {
-            self.remove()?;
-        }
-        kind.create(self.dir, self.name).on("create", self.path)
-    }
 }
 
 /// An inode that has got its first name in this pass.
