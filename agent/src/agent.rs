@@ -1,10 +1,10 @@
 //! The node's agent: assembles its components and owns their loops.
 //!
 //! The loops are the worker (applies assignments and owns one loop per task), the programmer
-//! (writes network tables to the data plane), the session (with one manager at a time) and the
-//! garbage collector. At startup the agent resumes from the local store without a manager: it
-//! adopts running containers, reconciles sandboxes and programs the tables. [`Agent::stop`] leaves
-//! containers, sandboxes and tables in place; [`Agent::leave`] removes them.
+//! (writes network tables to the data plane), the session (with one manager at a time), the volume
+//! reporter and the garbage collectors. At startup the agent resumes from the local store without a
+//! manager: it adopts running containers, reconciles sandboxes and programs the tables.
+//! [`Agent::stop`] leaves containers, sandboxes and tables in place; [`Agent::leave`] removes them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -15,7 +15,7 @@ use swarm_disk::{Disk, Threads};
 use swarm_engine::attachments::Attachments;
 use swarm_engine::tasks::expanded::expand;
 use swarm_engine::tasks::view::TaskView;
-use swarm_engine::tasks::volumes::{TaskVolumes, unmounted};
+use swarm_engine::tasks::volumes::TaskVolumes;
 use swarm_identity::Identity;
 use swarm_network::{Dataplane, NetworkError};
 use swarm_proto::names::task_short_name;
@@ -34,8 +34,9 @@ use crate::assignments::store::{LocalError, LocalState, LocalStore, WriteBatch};
 use crate::assignments::tables;
 use crate::assignments::tables::{Goal, Programmed};
 use crate::error::AgentError;
-use crate::garbage::collect_garbage;
+use crate::garbage::{collect_garbage, collect_volumes};
 use crate::manager_link::ManagerLink;
+use crate::manager_link::volumes::VolumeLink;
 use crate::relay::Relay;
 use crate::session::reporter::Reporter;
 use crate::session::request::Request;
@@ -46,7 +47,9 @@ use crate::tasks::lookup::find;
 use crate::tasks::spec::{ingress_sandbox_spec, sandbox_spec};
 use crate::tasks::status_cache::StatusCache;
 use crate::tasks::supervisor::{Adopted, Runner, adopt, data_path_port};
+use crate::tasks::warnings;
 use crate::volumes::mover::{MoveConfig, follow_assignments};
+use crate::volumes::report::keep_reported;
 
 /// Capacity of the worker's request queue: enough for an assignment set and a leave request.
 const REQUESTS: usize = 4;
@@ -84,8 +87,8 @@ pub struct AgentConfig {
     pub threads: Threads,
 }
 
-/// Records the owners of the adopted tasks' volumes, and registers a warning for each task whose
-/// image has a `VOLUME` without a mount. Must run before any task status is reported.
+/// Records the owners of the adopted tasks' volumes, and registers the tasks' warnings about
+/// volumes. Must run before any task status is reported.
 async fn adopt_volumes(
     config: &AgentConfig,
     adopted: &[Adopted],
@@ -93,19 +96,30 @@ async fn adopt_volumes(
     reporter: &Reporter,
 ) {
     let node = config.description.borrow().clone();
-    let tasks: Vec<Arc<Task>> = (adopted.iter())
-        .filter_map(|adopted| expand(&config.node_id, &node, &adopted.task).ok())
-        .map(|expanded| expanded.task)
-        .collect();
+    let (tasks, machines): (Vec<Arc<Task>>, Vec<_>) = (adopted.iter())
+        .filter_map(|adopted| {
+            let expanded = expand(&config.node_id, &node, &adopted.task).ok()?;
+            Some((expanded.task, &adopted.machine))
+        })
+        .unzip();
     config.volumes.adopt(&tasks).await;
     let owners: BTreeSet<&Owner> = containers.iter().map(|found| &found.owner).collect();
-    for task in &tasks {
+    for (task, machine) in tasks.iter().zip(machines) {
         let id = TaskId::from(&task.id);
         if owners.contains(&Owner::Task(id.clone()))
-            && let Some(reason) = unmounted(&*config.volumes, task).await
+            && let Some(reason) =
+                warnings::while_running(&*config.volumes, task, machine.warnings()).await
         {
             reporter.note(&id, reason);
         }
+    }
+}
+
+/// Runs the loops that report the node's volumes and delete the anonymous ones of ended tasks.
+async fn report_and_collect_volumes(deps: Arc<Deps>, cancel: CancellationToken) {
+    if let Some(link) = deps.volume_link.clone() {
+        let reporting = keep_reported(link, cancel.clone());
+        tokio::join!(reporting, collect_volumes(deps, cancel));
     }
 }
 
@@ -204,6 +218,7 @@ impl Agent {
             let view = TaskView {
                 task: task.task.clone(),
                 env_template: None,
+                image_volumes: task.machine.image_volumes().to_vec(),
                 status: task.machine.status().clone(),
                 running: task.machine.is_running(),
             };
@@ -225,6 +240,8 @@ impl Agent {
             programmed: programmed_watch.clone(),
             reporter: reporter.clone(),
         };
+        let volume_link =
+            (config.volumes.copies()).map(|copies| Arc::new(VolumeLink::new(link.clone(), copies)));
         let deps = Arc::new(Deps {
             files_lock: FairLock::default(),
             node: config.node_id.clone(),
@@ -238,6 +255,8 @@ impl Agent {
             images: Arc::default(),
             link: link.clone(),
             volumes: config.volumes.clone(),
+            volume_link,
+            task_removed: Notify::new(),
         });
         config.attachments.begin(Arc::new(link.clone()));
         let releaser = {
@@ -264,6 +283,7 @@ impl Agent {
             programmed,
             cancel.clone(),
         );
+        let volumes = report_and_collect_volumes(deps.clone(), cancel.clone());
         let collector = collect_garbage(deps, collect, cancel.clone());
         let session_loop = SessionLoop {
             connector: config.connector,
@@ -283,6 +303,7 @@ impl Agent {
         let worker = worker.run(inbox, adopted).instrument(span.clone());
         let programmer = programmer.instrument(span.clone());
         let collector = collector.instrument(span.clone());
+        let volumes = volumes.instrument(span.clone());
         let releaser = releaser.instrument(span.clone());
         Self {
             runtime: config.runtime,
@@ -303,6 +324,7 @@ impl Agent {
                 ("volume mover", tokio::spawn(mover)),
                 ("programmer", tokio::spawn(programmer)),
                 ("image collector", tokio::spawn(collector)),
+                ("volume records", tokio::spawn(volumes)),
                 ("attachments", tokio::spawn(releaser)),
             ],
         }
@@ -429,6 +451,7 @@ impl Agent {
                     status: task.status.clone().unwrap_or_default(),
                     task: Arc::new(task),
                     env_template: None,
+                    image_volumes: Vec::new(),
                     running: false,
                 }),
         );

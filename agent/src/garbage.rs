@@ -1,14 +1,16 @@
-//! The loop that deletes unused images and the logs of removed tasks.
+//! The loops that delete unused images, and the logs and anonymous volumes of removed tasks.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use swarm_engine::tasks::spec::container_spec;
+use swarm_proto::TaskId;
+use swarm_sys::retry::RETRY;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
 use crate::tasks::driver::Deps;
-use crate::timing::GARBAGE_RETRY;
+use crate::timing::{GARBAGE_RETRY, HISTORY_INTERVAL};
 
 /// Deletes obsolete task logs and unused images. Runs after tasks are removed, and when an unused
 /// image's retention period ends. Never removes an image during a pull.
@@ -77,4 +79,40 @@ async fn drop_forgotten_logs(deps: &Deps) -> Result<(), String> {
     let forgotten = forgotten.map_err(|status| status.message().to_owned())?;
     let dropped = deps.runtime.drop_logs(&forgotten).await;
     dropped.map_err(|error| error.to_string())
+}
+
+/// Deletes the anonymous volumes of each ended task once it has left the cluster's task history.
+/// Sends no request while the node has no such volume.
+pub(crate) async fn collect_volumes(deps: Arc<Deps>, cancel: CancellationToken) {
+    let collect = async {
+        // The history is usually trimmed just after a task ends, so the first checks are early.
+        let mut delay = RETRY;
+        loop {
+            let mut ended = deps.volumes.retained();
+            ended.retain(|id| deps.status_cache.status(&TaskId::from(id)).is_none());
+            let is_idle = ended.is_empty();
+            if !is_idle {
+                forget_volumes(&deps, ended).await;
+            }
+            tokio::select! {
+                () = deps.task_removed.notified() => delay = RETRY,
+                () = tokio::time::sleep(delay), if !is_idle => {
+                    delay = (delay * 2).min(HISTORY_INTERVAL);
+                }
+            }
+        }
+    };
+    cancel.run_until_cancelled(collect).await;
+}
+
+/// Deletes the anonymous volumes of those `ended` tasks that are no longer in the cluster state.
+async fn forget_volumes(deps: &Deps, mut ended: BTreeSet<String>) {
+    match deps.link.forgotten(ended.iter().cloned().collect()).await {
+        Ok(forgotten) => {
+            let forgotten = BTreeSet::from_iter(forgotten);
+            ended.retain(|id| forgotten.contains(id));
+            deps.volumes.forget(&ended).await;
+        }
+        Err(status) => tracing::debug!(%status, "cannot check the task history; retrying"),
+    }
 }

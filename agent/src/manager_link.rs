@@ -1,5 +1,7 @@
 //! Requests to the manager that holds this node's session.
 
+pub(crate) mod volumes;
+
 use std::sync::Arc;
 
 use bytes::Bytes;

@@ -1,5 +1,6 @@
 //! The lifecycle of this node's tasks: state machine, driver and supervisor.
 
+pub(crate) mod binding;
 pub(crate) mod driver;
 pub(crate) mod fair_lock;
 pub(crate) mod health;
@@ -9,3 +10,5 @@ mod recovery;
 pub mod spec;
 pub(crate) mod status_cache;
 pub(crate) mod supervisor;
+mod waiting;
+pub(crate) mod warnings;

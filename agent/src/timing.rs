@@ -21,6 +21,19 @@ pub(crate) const RELAY_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout of manager requests such as attaching a standalone container to a network, as in Docker.
 pub(crate) const ATTACH_TIMEOUT: Duration = Duration::from_secs(20);
 
+// Volumes.
+
+/// How long a task waits for a volume before its status says so. Each notice costs a Raft write.
+pub(crate) const VOLUME_WAIT_NOTICE: Duration = Duration::from_secs(1);
+/// Delay between a change to the node's volumes and its report, so that changes share a report.
+pub(crate) const VOLUME_REPORT_DELAY: Duration = Duration::from_millis(100);
+/// Interval of reports to managers that are too old to record volumes. It bounds the time from the
+/// last manager's upgrade until the node's volumes are recorded.
+pub(crate) const OLD_MANAGER_RETRY: Duration = Duration::from_secs(10);
+/// Longest interval for asking whether the ended tasks that have anonymous volumes on this node are
+/// still in the task history. Managers send no notification about an ended task.
+pub(crate) const HISTORY_INTERVAL: Duration = Duration::from_secs(15);
+
 // Containers and images.
 
 /// Delay before the first image garbage collection, and before a retry after a failure.

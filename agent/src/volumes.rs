@@ -3,6 +3,8 @@
 //! `reconciler` follows the node's volume assignments, and `plan` holds its decisions. For each
 //! move, it runs the loop of the `source` or of the `target`. Those reach a volume's data only
 //! through [`Transfer`]. See `docs/internals/volume-transfer.md`.
+//!
+//! `report` tells the managers which volumes the node has.
 
 mod attempt;
 mod disk_transfer;
@@ -12,6 +14,7 @@ mod plan;
 mod port;
 mod receiver;
 mod reconciler;
+pub(crate) mod report;
 mod source;
 mod target;
 #[cfg(test)]

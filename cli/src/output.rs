@@ -10,7 +10,9 @@ pub mod screen;
 pub mod template;
 mod text;
 
+use std::collections::BTreeSet;
 use std::io::{BufRead as _, ErrorKind, IsTerminal as _, Write as _};
+use std::sync::Mutex;
 
 pub use text::Text;
 
@@ -65,6 +67,15 @@ pub fn report(failure: &Failure) {
 /// Writes exactly one line to standard error.
 pub fn warn(text: &str) {
     eprint(&Text::from_iter([text]));
+}
+
+/// Like [`warn`], but skips a warning that this function has already printed.
+pub fn warn_once(text: &str) {
+    static PRINTED: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
+    let is_new = PRINTED.lock().map(|mut all| all.insert(text.to_owned()));
+    if is_new.unwrap_or(true) {
+        warn(text);
+    }
 }
 
 /// Prints a warning and prompts for confirmation. Returns whether the user confirmed.

@@ -134,17 +134,10 @@ impl NodeLocal for LocalService {
         &self,
         request: Request<ResolveImageRequest>,
     ) -> Result<Response<ResolveImageResponse>, Status> {
-        let request = request.into_inner();
-        let (image, platforms) = self
-            .node
-            .resolve_image(&request.image, request.auth.as_ref())
-            .await
-            .map_err(|error| runtime_status(&error))?;
-        Ok(Response::new(ResolveImageResponse {
-            image,
-            platforms,
-            volumes: Vec::new(),
-        }))
+        let resolved = self.node.resolve_image(request.get_ref()).await;
+        resolved
+            .map(Response::new)
+            .map_err(|error| runtime_status(&error))
     }
 
     type ExecStream = ResponseStream<ExecResponse>;

@@ -8,6 +8,7 @@ use swarm_proto::v1::{
     Container, ContainerSpec, HealthConfig, Mount, MountType, Volume, VolumeRole,
 };
 use swarm_proto::volume_record::is_built_in;
+use swarm_runtime::Fill;
 use swarm_runtime::image_service::Image;
 
 use crate::driver::begin;
@@ -152,10 +153,8 @@ async fn make(
             if shared.volumes.get(&mount.source)?.role() == VolumeRole::Superseded {
                 continue;
             }
-            let filled = shared
-                .runtime
-                .fill_volume(&config.owner, &mount.target, &path)
-                .await;
+            let fill = Fill::new(mount, path);
+            let filled = shared.runtime.fill_volume(&config.owner, &fill).await;
             filled.map_err(runtime_error)?;
         }
     }

@@ -341,7 +341,8 @@ async fn a_volume_is_in_use_as_soon_as_a_task_has_acquired_it() {
         source: "data".to_owned(),
         ..Mount::default()
     };
-    containers.acquire(&task, &mount).await.unwrap();
+    let volume = containers.ensure(&task, &mount).await.unwrap();
+    containers.acquire(&task, &volume).await.unwrap();
     let error = containers.remove_volume("data", false).await.unwrap_err();
     assert_eq!(error.kind, ErrorKind::Conflict);
     containers.release(&task).await;

@@ -10,6 +10,7 @@
 
 mod creation;
 mod directory;
+mod for_tasks;
 mod locks;
 mod mount;
 mod plugins;
@@ -41,7 +42,7 @@ use self::locks::Locks;
 pub use self::mount::unmount_all;
 use self::plugins::Plugins;
 pub(crate) use self::plugins::{PluginVolume, Status};
-pub(crate) use self::rules::{LOCAL, in_use, is_plain, is_prunable};
+pub(crate) use self::rules::{LOCAL, in_use, is_plain, is_prunable, retained_for};
 use self::tombstones::Tombstones;
 use crate::error::ContainerError;
 use crate::store::RecordStore;

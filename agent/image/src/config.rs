@@ -24,6 +24,13 @@ pub struct ImageConfig {
     pub rootfs: ImageRootfs,
 }
 
+/// Returns the paths that an image declares with `VOLUME`, given its configuration as JSON.
+pub(crate) fn declared_volumes(config: &[u8]) -> Vec<String> {
+    let config: serde_json::Value = serde_json::from_slice(config).unwrap_or_default();
+    let volumes = config["config"]["Volumes"].as_object();
+    volumes.map_or_else(Vec::new, |volumes| volumes.keys().cloned().collect())
+}
+
 /// The image's default process settings.
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
 #[serde(rename_all = "PascalCase", default)]

@@ -14,12 +14,12 @@ use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
 use swarm_proto::image::ImageRef;
-use swarm_proto::v1::{Platform, RegistryAuth};
+use swarm_proto::v1::{Platform, RegistryAuth, ResolveImageResponse};
 use tokio::sync::Semaphore;
 
 use self::manifest::{Descriptor, FetchedImage, platforms};
 use self::remote::Remote;
-use crate::config::ImageConfig;
+use crate::config::{ImageConfig, declared_volumes};
 use crate::credential_helper::Credentials;
 use crate::error::{ImageError, blocking};
 use crate::platform::Platforms;
@@ -182,12 +182,12 @@ impl Puller {
         Ok(record)
     }
 
-    /// Returns the image reference pinned to its current digest, and the image's platforms.
+    /// Returns the image reference pinned to its current digest, its platforms and its volumes.
     pub async fn resolve(
         &self,
         image: &str,
         auth: Option<&RegistryAuth>,
-    ) -> Result<(String, Vec<Platform>), ImageError> {
+    ) -> Result<ResolveImageResponse, ImageError> {
         let reference = parse(image)?;
         let (machine, progress) = (Platforms::this(), ProgressSender::default());
         let credentials = self.credentials(&reference, auth).await;
@@ -195,19 +195,46 @@ impl Puller {
         let (remote, found) = reached.await;
         let (body, digest) = found.map_err(|err| remote.error(err))?;
         let manifest = remote.parse(&body)?;
-        let platforms = if let Some(platforms) = platforms(&manifest) {
-            platforms
+        let (platforms, config) = if let Some(platforms) = platforms(&manifest) {
+            let config = self.config_in_index(&remote, body, &digest).await;
+            (platforms, config.unwrap_or_default())
         } else if let Some(config) = manifest.config {
-            let config: ImageConfig = serde_json::from_slice(&remote.small_blob(&config).await?)
+            let bytes = remote.small_blob(&config).await?;
+            let config: ImageConfig = serde_json::from_slice(&bytes)
                 .map_err(|err| remote.fail(format!("damaged image configuration: {err}")))?;
-            vec![Platform {
+            let platform = Platform {
                 architecture: config.architecture,
                 os: config.os,
-            }]
+            };
+            (vec![platform], bytes)
         } else {
             return Err(remote.fail("the manifest does not describe an image".into()));
         };
-        Ok((reference.pinned(&digest).to_string(), platforms))
+        Ok(ResolveImageResponse {
+            image: reference.pinned(&digest).to_string(),
+            platforms,
+            volumes: declared_volumes(&config),
+        })
+    }
+
+    /// Returns the configuration of an index's image for this machine, from the store if possible.
+    /// Returns `None` if there is no such image or it cannot be fetched.
+    async fn config_in_index(
+        &self,
+        remote: &Remote<'_>,
+        index: Vec<u8>,
+        digest: &str,
+    ) -> Option<Vec<u8>> {
+        let (store, wanted) = (self.store.clone(), digest.to_owned());
+        let stored = blocking(move || {
+            let record = store.find_digest(&wanted);
+            Ok(record.and_then(|record| store.blob(&record.config)))
+        });
+        if let Ok(Some(config)) = stored.await {
+            return Some(config);
+        }
+        let fetched = self.select_image(remote, index, digest).await;
+        fetched.ok().map(|found| found.config_bytes)
     }
 
     async fn local_by_digest(

@@ -8,11 +8,11 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
-use swarm_proto::v1::{Platform, RegistryAuth};
+use swarm_proto::v1::{RegistryAuth, ResolveImageResponse};
 use tokio::sync::{RwLock, RwLockReadGuard};
 
 use self::lookup::{NamedImage, all, describe, find, raw_config};
-use crate::config::ImageConfig;
+use crate::config::{ImageConfig, declared_volumes};
 use crate::error::{ImageError, blocking, failed};
 use crate::model::{HistoryEntry, Image, ImagesInUse};
 use crate::pull::Puller;
@@ -69,12 +69,12 @@ impl ImageService {
         self.lock.read().await
     }
 
-    /// Returns `image` pinned to its current digest at its registry, and the image's platforms.
+    /// Returns `image` pinned to its current digest at its registry, its platforms and its volumes.
     pub async fn resolve(
         &self,
         image: &str,
         auth: Option<&RegistryAuth>,
-    ) -> Result<(String, Vec<Platform>), ImageError> {
+    ) -> Result<ResolveImageResponse, ImageError> {
         self.puller.resolve(image, auth).await
     }
 
@@ -147,12 +147,11 @@ impl ImageService {
     /// Returns the paths that the image with this ID declares with `VOLUME`.
     pub async fn volumes(&self, id: String) -> Result<Vec<String>, ImageError> {
         let store = self.store.clone();
-        let config = blocking(move || raw_config(&store, &id)).await?;
-        let volumes = config["config"]["Volumes"]
-            .as_object()
-            .into_iter()
-            .flatten();
-        Ok(volumes.map(|(path, _)| path.clone()).collect())
+        blocking(move || {
+            let config = store.blob(&id).ok_or(io::ErrorKind::NotFound)?;
+            Ok(declared_volumes(&config))
+        })
+        .await
     }
 
     /// Returns the image's build history, newest step first.

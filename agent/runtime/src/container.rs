@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use swarm_proto::defaults::STOP_GRACE;
-use swarm_proto::v1::{ContainerSpec, HostOptions, LogDriver, ResourceRequirements};
+use swarm_proto::v1::{ContainerSpec, HostOptions, LogDriver, Mount, ResourceRequirements};
 use swarm_sys::owner::Owner;
 
 /// The configuration of one runtime container. Its ID is that of its owner, which is a swarm task
@@ -34,9 +34,31 @@ pub struct ContainerConfig {
     pub resolv_conf: String,
     /// Secrets and configs, which are never written to disk.
     pub files: Vec<ContainerFile>,
-    /// Volumes to populate from the image if they are empty, as pairs of a path in the image and a
-    /// directory on this node.
-    pub filled: Vec<(String, PathBuf)>,
+    /// Volumes to populate from the image if they are empty.
+    pub filled: Vec<Fill>,
+}
+
+/// A request to copy the image's files into a volume, if the mounted directory is empty.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Fill {
+    /// The directory in the image.
+    pub target: String,
+    /// The volume's directory on this node.
+    pub volume: PathBuf,
+    /// The mounted directory within the volume; empty for the whole volume.
+    pub sub_path: String,
+}
+
+impl Fill {
+    /// Returns the request for `mount`, whose volume is at `volume`.
+    #[must_use]
+    pub fn new(mount: &Mount, volume: PathBuf) -> Self {
+        Self {
+            target: mount.target.clone(),
+            volume,
+            sub_path: mount.sub_path.clone(),
+        }
+    }
 }
 
 impl ContainerConfig {

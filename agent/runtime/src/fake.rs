@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use swarm_proto::v1::{HealthConfig, Platform, RegistryAuth};
+use swarm_proto::v1::{HealthConfig, RegistryAuth, ResolveImageResponse};
 use swarm_sys::fuse::Fuse;
 use swarm_sys::owner::Owner;
 use tokio::sync::{mpsc, watch};
@@ -57,6 +57,8 @@ pub struct FakeRuntimeState {
     pub exec_exit: i32,
     /// The health check that the fake reports for every image.
     pub health: Option<HealthConfig>,
+    /// The `VOLUME` paths that the fake reports for every image.
+    pub volumes: Vec<String>,
     /// If set, containers exit with this code as soon as they start.
     pub exit_at_once: Option<i32>,
     /// The number of times that each call, such as "create a", will still panic before it has any
@@ -147,13 +149,16 @@ impl Runtime for FakeRuntime {
         &self,
         image: &str,
         _auth: Option<&RegistryAuth>,
-    ) -> Result<(String, Vec<Platform>), RuntimeError> {
+    ) -> Result<ResolveImageResponse, RuntimeError> {
         self.begin(format!("resolve {image}")).await;
         let image = image.to_owned();
         if self.state.borrow().missing_images.contains(&image) {
             return Err(RuntimeError::NoSuchImage { image });
         }
-        Ok((image, Vec::new()))
+        Ok(ResolveImageResponse {
+            image,
+            ..ResolveImageResponse::default()
+        })
     }
 
     async fn pull(
@@ -178,6 +183,10 @@ impl Runtime for FakeRuntime {
 
     async fn image_health(&self, _image: &str) -> Result<Option<HealthConfig>, RuntimeError> {
         Ok(self.look(|state| state.health.clone()))
+    }
+
+    async fn image_volumes(&self, _image: &str) -> Result<Vec<String>, RuntimeError> {
+        Ok(self.look(|state| state.volumes.clone()))
     }
 
     async fn create(&self, config: &ContainerConfig) -> Result<(), RuntimeError> {

@@ -2,4 +2,5 @@
 
 pub(crate) mod changes;
 pub(crate) mod copy;
+pub(crate) mod subpath;
 pub(crate) mod view;

@@ -41,7 +41,7 @@ mod watchdog;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-pub use container::{Container, ContainerConfig, ContainerFile, ContainerState, Exit};
+pub use container::{Container, ContainerConfig, ContainerFile, ContainerState, Exit, Fill};
 pub use error::RuntimeError;
 pub use logs::file::LogLimits;
 pub use oci::{Hold, OciEngine, OciRuntime, RuntimeConfig};
@@ -49,25 +49,31 @@ pub use shim::reexec::reexec;
 pub use spec::bundle::{MASKED_PATHS, READONLY_PATHS};
 pub use streams::{ExecConfig, ExecInput, ExecOutput, ExecSession, LogLine, LogOptions, LogStream};
 pub use swarm_image::ImageLimits;
-use swarm_proto::v1::{HealthConfig, Platform, RegistryAuth, Task};
+use swarm_proto::v1::{HealthConfig, RegistryAuth, ResolveImageResponse, Task};
 use swarm_sys::owner::Owner;
 
 /// A container runtime: pulls images, and creates and runs containers.
 #[async_trait::async_trait]
 pub trait Runtime: Send + Sync + 'static {
     /// Resolves `image` at its registry. Returns the reference pinned to its current digest
-    /// ("host/name:tag@sha256:…") and the platforms that the image supports.
+    /// ("host/name:tag@sha256:…"), the platforms that the image supports and its `VOLUME` paths.
     async fn resolve(
         &self,
         image: &str,
         auth: Option<&RegistryAuth>,
-    ) -> Result<(String, Vec<Platform>), RuntimeError>;
+    ) -> Result<ResolveImageResponse, RuntimeError>;
 
     /// Pulls the image to this node. Returns its config digest.
     async fn pull(&self, image: &str, auth: Option<&RegistryAuth>) -> Result<String, RuntimeError>;
 
     /// Returns the health check defined by an image that is already on this node.
     async fn image_health(&self, image: &str) -> Result<Option<HealthConfig>, RuntimeError>;
+
+    /// Returns the paths that an image on this node declares with `VOLUME`.
+    async fn image_volumes(&self, image: &str) -> Result<Vec<String>, RuntimeError> {
+        let _ = image;
+        Ok(Vec::new())
+    }
 
     /// Creates the container, ready to start. The image must already be on this node.
     async fn create(&self, config: &ContainerConfig) -> Result<(), RuntimeError>;

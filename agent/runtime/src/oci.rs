@@ -7,6 +7,7 @@
 mod create;
 mod directory;
 mod etc;
+mod fill;
 mod hold;
 mod images;
 mod in_use;
@@ -26,7 +27,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use swarm_image::{ImageLimits, ImageService, ImageSettings};
 use swarm_proto::defaults::STOP_GRACE;
-use swarm_proto::v1::{HealthConfig, Platform, RegistryAuth, Task};
+use swarm_proto::v1::{HealthConfig, RegistryAuth, ResolveImageResponse, Task};
 use swarm_sys::owner::Owner;
 
 use self::directory::private_dir;
@@ -124,7 +125,8 @@ impl RuntimeConfig {
 pub struct OciRuntime {
     config: RuntimeConfig,
     images: ImageService,
-    /// Mutexes that serialise the operations on each container, by container ID.
+    /// Mutexes that serialise the operations on each container, by container ID, and the filling
+    /// of each volume, by path.
     steps: Mutex<HashMap<String, Weak<tokio::sync::Mutex<()>>>>,
     /// Attach sessions waiting for the container's next start, by container ID.
     attachments: Mutex<HashMap<String, Vec<Attachment>>>,
@@ -226,12 +228,16 @@ impl OciRuntime {
     }
 
     fn step_lock(&self, owner: &Owner) -> Arc<tokio::sync::Mutex<()>> {
+        self.lock_of(owner.as_str())
+    }
+
+    fn lock_of(&self, key: &str) -> Arc<tokio::sync::Mutex<()>> {
         let mut steps = self.steps.lock();
         steps.retain(|_, lock| lock.strong_count() > 0);
-        let found = steps.get(owner.as_str()).and_then(Weak::upgrade);
+        let found = steps.get(key).and_then(Weak::upgrade);
         found.unwrap_or_else(|| {
             let lock = Arc::new(tokio::sync::Mutex::new(()));
-            steps.insert(owner.to_string(), Arc::downgrade(&lock));
+            steps.insert(key.to_owned(), Arc::downgrade(&lock));
             lock
         })
     }
@@ -289,7 +295,7 @@ impl Runtime for OciRuntime {
         &self,
         image: &str,
         auth: Option<&RegistryAuth>,
-    ) -> Result<(String, Vec<Platform>), RuntimeError> {
+    ) -> Result<ResolveImageResponse, RuntimeError> {
         Ok(self.images.resolve(image, auth).await?)
     }
 
@@ -300,6 +306,11 @@ impl Runtime for OciRuntime {
     async fn image_health(&self, image: &str) -> Result<Option<HealthConfig>, RuntimeError> {
         let (_, image) = self.images.pulled(image).await?;
         Ok(image.config.health())
+    }
+
+    async fn image_volumes(&self, image: &str) -> Result<Vec<String>, RuntimeError> {
+        let (record, _) = self.images.pulled(image).await?;
+        Ok(self.images.volumes(record.config).await?)
     }
 
     async fn create(&self, config: &ContainerConfig) -> Result<(), RuntimeError> {

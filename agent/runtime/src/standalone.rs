@@ -9,14 +9,14 @@
 //! ```
 
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::SystemTime;
 
 use swarm_proto::v1::{CpuMemoryOptions, ResourceRequirements};
 pub use swarm_sys::byte_stream::ByteStream;
 use swarm_sys::owner::Owner;
 
-use super::{ContainerConfig, ExecSession, Runtime, RuntimeError};
+use super::{ContainerConfig, ExecSession, Fill, Runtime, RuntimeError};
 
 /// Resource usage and limits of a container. CPU times are nanoseconds since its start and sizes
 /// are bytes. Values that the kernel does not report are 0.
@@ -252,13 +252,8 @@ pub trait StandaloneRuntime: Runtime {
     /// Returns the container's whole file system as a tar archive.
     async fn export(&self, owner: &Owner) -> Result<ByteStream, RuntimeError>;
 
-    /// Copies the container's files at `path` into the host directory `volume`, preserving owners,
-    /// modes and attributes, including those of `path` itself. Does nothing if the volume is not
-    /// empty or `path` does not exist.
-    async fn fill_volume(
-        &self,
-        owner: &Owner,
-        path: &str,
-        volume: &Path,
-    ) -> Result<(), RuntimeError>;
+    /// Copies a directory of the container into a volume, preserving owners, modes and attributes,
+    /// including those of the directory itself. Does nothing if the destination is not empty, or if
+    /// either directory does not exist.
+    async fn fill_volume(&self, owner: &Owner, fill: &Fill) -> Result<(), RuntimeError>;
 }

@@ -344,7 +344,8 @@ async fn an_index_is_resolved_for_this_machine_and_its_platforms_are_listed() {
     ]});
     let known = host.registry.put_manifest("multi", "1", kind, &index);
     let image = format!("{}/multi:1", host.registry.address);
-    let (pinned, platforms) = runtime.resolve(&image, None).await.unwrap();
+    let found = runtime.resolve(&image, None).await.unwrap();
+    let (pinned, platforms) = (found.image, found.platforms);
     assert_eq!(pinned, format!("{image}@{known}"));
     let shown: Vec<(&str, &str)> = platforms
         .iter()
@@ -463,11 +464,11 @@ async fn an_index_leads_to_the_best_image_whatever_it_leaves_out() {
     // Entries without a platform may be for any node.
     let index = json!({ "schemaVersion": 2, "manifests": [entry(&plain, None)] });
     registry.put_manifest("any", "1", kind, &index);
-    let (_, platforms) = runtime
+    let found = runtime
         .resolve(&format!("{}/any:1", registry.address), None)
         .await
         .unwrap();
-    assert_eq!(platforms, [swarm_proto::v1::Platform::default()]);
+    assert_eq!(found.platforms, [swarm_proto::v1::Platform::default()]);
 }
 
 #[tokio::test]
@@ -587,7 +588,7 @@ async fn an_image_that_was_in_use_a_moment_ago_is_kept() {
     let host = Host::new();
     let runtime = host.runtime();
     let image = host.serve_busybox();
-    let (pinned, _) = runtime.resolve(&image, None).await.unwrap();
+    let pinned = runtime.resolve(&image, None).await.unwrap().image;
     runtime.pull(&pinned, None).await.unwrap();
     let layers = count(&host.config.root.join("layers"));
     let config = host.container(&pinned, &["true"]);

@@ -408,7 +408,16 @@ async fn an_empty_volume_is_populated_from_the_image() {
     let config = create_rootfs(&host, &runtime, "true", |_| {}).await;
     let volume = host.dir.path().join("volume");
     fs::create_dir(&volume).unwrap();
-    let fill = async |path: &str| runtime.fill_volume(&config.owner, path, &volume).await;
+    let fill_part = async |target: &str, sub_path: &str| {
+        let fill = swarm_runtime::Fill {
+            target: target.to_owned(),
+            volume: volume.clone(),
+            sub_path: sub_path.to_owned(),
+        };
+        runtime.fill_volume(&config.owner, &fill).await
+    };
+    let fill = async |target: &str| fill_part(target, "").await;
+    fill_part("/bin", "missing").await.unwrap();
     fill("/none").await.unwrap();
     assert_eq!(fs::read_dir(&volume).unwrap().count(), 0);
     fill("/bin").await.unwrap();
@@ -416,6 +425,9 @@ async fn an_empty_volume_is_populated_from_the_image() {
     let count = fs::read_dir(&volume).unwrap().count();
     fill("/").await.unwrap();
     assert_eq!(fs::read_dir(&volume).unwrap().count(), count);
+    fs::create_dir(volume.join("part")).unwrap();
+    fill_part("/bin", "part").await.unwrap();
+    assert!(volume.join("part/busybox").exists());
 }
 
 #[tokio::test]

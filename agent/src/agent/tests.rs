@@ -1,5 +1,7 @@
 //! Tests of a whole agent against an in-process manager, with a fake runtime and data plane.
 
+mod volumes;
+
 use std::pin::Pin;
 use std::time::Duration;
 
@@ -11,6 +13,8 @@ use swarm_proto::v1::agent_message::Message as ToManager;
 use swarm_proto::v1::assignment_change::Change;
 use swarm_proto::v1::dispatcher_server::{Dispatcher, DispatcherServer};
 use swarm_proto::v1::manager_message::Message as FromManager;
+use swarm_proto::v1::node_volumes_server::NodeVolumesServer;
+use swarm_proto::v1::tasks_server::TasksServer;
 use swarm_proto::v1::{
     AgentMessage, Annotations, AssignmentChange, Assignments, AssignmentsType, ContainerSpec,
     EndpointEntry, HealthConfig, ManagerMessage, ManagerPeer, Meta, NetworkAttachment, Registered,
@@ -54,6 +58,7 @@ struct Manager {
     first: Mutex<Option<Assignments>>,
     session: Mutex<Option<mpsc::Sender<Result<ManagerMessage, Status>>>>,
     deaf: Mutex<bool>,
+    records: Arc<volumes::Records>,
 }
 
 impl Manager {
@@ -193,10 +198,14 @@ impl Rig {
         let manager = Arc::new(Manager::default());
         *manager.addr.lock() = listener.local_addr().unwrap().to_string();
         let service = DispatcherServer::new(Service(manager.clone()));
+        let history = TasksServer::from_arc(manager.records.clone());
+        let records = NodeVolumesServer::from_arc(manager.records.clone());
         let server = tokio::spawn(async move {
             let incoming = tokio_stream::wrappers::TcpListenerStream::new(listener);
             tonic::transport::Server::builder()
                 .add_service(service)
+                .add_service(records)
+                .add_service(history)
                 .serve_with_incoming(incoming)
                 .await
                 .unwrap();
@@ -469,6 +478,7 @@ fn a_crash_looping_service_resolves_to_the_last_task_that_ran() {
         TaskView {
             task: Arc::new(task),
             env_template: None,
+            image_volumes: Vec::new(),
             status,
             running: state == TaskState::Running,
         }

@@ -3,6 +3,7 @@
 //! The driver's only state is the steps in flight. When the agent stops, waits and image pulls are
 //! cancelled, steps that change kernel state run to completion, and the container keeps running.
 
+mod mount;
 mod prepare;
 
 use std::sync::Arc;
@@ -27,16 +28,19 @@ use tokio::sync::{Notify, OwnedRwLockReadGuard, RwLock, mpsc, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
+use self::mount::{Mounted, mount_all};
 use self::prepare::{create, pull, sandbox};
 use super::fair_lock::FairLock;
 use super::health;
 use super::machine::{Action, DesiredState, Event, Machine, Prepare, StepFailure};
 use super::spec::stop_grace;
 use super::status_cache::StatusCache;
+use super::waiting::Waiting;
 use crate::assignments::state::networks_of;
 use crate::assignments::store::{LocalStore, WriteBatch};
 use crate::assignments::tables::Programmed;
 use crate::manager_link::ManagerLink;
+use crate::manager_link::volumes::VolumeLink;
 use crate::session::reporter::Reporter;
 use crate::timing::WITHDRAWAL_TIMEOUT;
 
@@ -90,6 +94,10 @@ pub(crate) struct Deps {
     pub images: Arc<Images>,
     pub link: ManagerLink,
     pub volumes: Arc<dyn TaskVolumes>,
+    /// `None` if the node cannot have volumes.
+    pub volume_link: Option<Arc<VolumeLink>>,
+    /// Notified when a task has been removed from this node.
+    pub task_removed: Notify,
 }
 
 /// A task as last assigned, and whether it has since been unassigned.
@@ -102,6 +110,7 @@ pub(crate) struct Assignment {
 /// The result of a step.
 enum Done {
     Event(Event),
+    Mounted(Mounted),
     /// The result of saving the task's record, and the actions that were waiting for the save.
     Saved(Result<(), StepFailure>, Vec<AfterSave>),
     Nothing,
@@ -125,11 +134,13 @@ struct Driver {
     notes: (mpsc::UnboundedSender<Event>, mpsc::UnboundedReceiver<Event>),
     /// Cancels the interruptible waits when the agent stops.
     stop: CancellationToken,
-    /// Cancels an image pull and the wait for networks to be programmed.
+    /// Cancels an image pull, and the waits for networks and volumes.
     prepare: CancellationToken,
     /// Ends health checks.
     running: CancellationToken,
     sandbox: Arc<Mutex<Option<Sandbox>>>,
+    /// The mounts for the container that is about to be created.
+    mounted: Mounted,
     /// The last published state, and when the task entered it.
     since: (i32, prost_types::Timestamp),
     dirty: bool,
@@ -163,6 +174,7 @@ pub(crate) async fn drive(
         running: stop.child_token(),
         stop,
         sandbox: Arc::default(),
+        mounted: Mounted::default(),
         since: Default::default(),
         dirty: false,
         saving: false,
@@ -232,6 +244,14 @@ impl Driver {
                 let actions = self.machine.on(event);
                 self.perform_all(actions);
             }
+            Done::Mounted(mounted) => {
+                let actions = self.machine.on(Event::Mounted {
+                    warnings: mounted.warnings.clone(),
+                    image_volumes: mounted.image_volumes.clone(),
+                });
+                self.mounted = mounted;
+                self.perform_all(actions);
+            }
             Done::Saved(result, after) => {
                 self.saving = false;
                 for next in after {
@@ -267,6 +287,7 @@ impl Driver {
         let now = TaskView {
             task: self.task(),
             env_template: expanded.and_then(|expanded| expanded.env.clone()),
+            image_volumes: self.machine.image_volumes().to_vec(),
             status,
             running: self.machine.is_running(),
         };
@@ -334,10 +355,12 @@ impl Driver {
                     })
                 });
             }
+            Action::Mount => self.mount(),
             Action::Create => {
+                let mounted = std::mem::take(&mut self.mounted);
                 let (sandbox, expanded) = (self.sandbox.lock().clone(), self.expanded.clone());
                 self.step("create", async move {
-                    Done::Event(match create(&deps, expanded, sandbox).await {
+                    Done::Event(match create(&deps, expanded, sandbox, mounted).await {
                         Ok(()) => Event::Created,
                         Err(failure) => Event::PrepareFailed(Prepare::Container, failure),
                     })
@@ -487,6 +510,22 @@ impl Driver {
         }
     }
 
+    fn mount(&mut self) {
+        let (deps, expanded) = (self.deps.clone(), self.expanded.clone());
+        let (cancel, waiting) = (self.prepare.clone(), Waiting(self.notes.0.clone()));
+        self.step("mount", async move {
+            let mounting =
+                async { mount_all(&deps, &expanded.map_err(invalid)?.task, &waiting).await };
+            match cancel.run_until_cancelled(mounting).await {
+                None => Done::Event(Event::MountAbandoned),
+                Some(Ok(mounted)) => Done::Mounted(mounted),
+                Some(Err(failure)) => {
+                    Done::Event(Event::PrepareFailed(Prepare::Container, failure))
+                }
+            }
+        });
+    }
+
     fn step(&mut self, name: &'static str, step: impl Future<Output = Done> + Send + 'static) {
         self.steps.push(Box::pin(async move {
             let begin = Instant::now();
@@ -538,6 +577,13 @@ fn log_owner(task: &Task, status: &TaskStatus) -> Task {
         node_id: task.node_id.clone(),
         status: Some(status.clone()),
         ..Task::default()
+    }
+}
+
+fn invalid(text: String) -> StepFailure {
+    StepFailure {
+        code: "invalid-config",
+        text,
     }
 }
 

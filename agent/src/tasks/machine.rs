@@ -3,9 +3,10 @@
 //! Pure: step results and desired state come in as [`Event`]s, and [`super::driver`] performs the
 //! resulting [`Action`]s. Does no I/O and reads no clock.
 //!
-//! Startup: pull the image and create the sandbox, create the container, wait for the desired state
-//! RUNNING, start. Shutdown, for any reason: stop the container, remove the sandbox, then save and
-//! report the terminal status. This order keeps an address from being reassigned while in use.
+//! Startup: pull the image and create the sandbox, mount the volumes, create the container, wait
+//! for the desired state RUNNING, start. Shutdown, for any reason: stop the container, remove the
+//! sandbox, then save and report the terminal status. This order keeps an address from being
+//! reassigned while in use.
 //!
 //! Before a container that receives network traffic is stopped, the machine waits until the
 //! managers withdraw it from load balancing (or a timeout expires), then until its connections
@@ -22,6 +23,7 @@ use swarm_runtime::health::NO_EXIT_CODE;
 use swarm_runtime::{ContainerState, Exit};
 
 pub use self::messages::{Action, DesiredState, Event, Prepare, StepFailure};
+use super::warnings;
 use crate::assignments::store::TaskRecord;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -45,13 +47,15 @@ enum SandboxStep {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum ContainerStep {
     Absent,
+    Mounting,
+    Mounted,
     Creating,
     Created,
     Starting,
     Running,
     Stopping,
     Exited,
-    /// Creating or starting the container failed halfway, and its remains must be removed.
+    /// Mounting, creating or starting stopped halfway, and the remains must be removed.
     Broken,
     Removing,
 }
@@ -63,6 +67,9 @@ pub struct Machine {
     target: DesiredState,
     status: TaskStatus,
     started: bool,
+    /// As in [`TaskRecord`].
+    warnings: Vec<Reason>,
+    image_volumes: Vec<String>,
     image: Image,
     net: SandboxStep,
     container: ContainerStep,
@@ -110,6 +117,8 @@ impl Machine {
             id,
             target,
             started: record.started,
+            warnings: record.warnings.clone(),
+            image_volumes: record.image_volumes.clone(),
             image: Image::Absent,
             // At agent startup, reconciliation has already removed the sandboxes of ended tasks.
             net: if fresh || ended {
@@ -176,7 +185,21 @@ impl Machine {
         TaskRecord {
             status: Some(self.status.clone()),
             started: self.started && !Bug::StartForgotten.enabled(),
+            warnings: self.warnings.clone(),
+            image_volumes: self.image_volumes.clone(),
         }
+    }
+
+    /// The warnings about the task's named volumes.
+    #[must_use]
+    pub fn warnings(&self) -> &[Reason] {
+        &self.warnings
+    }
+
+    /// The `VOLUME` paths of its image at which the task has anonymous volumes.
+    #[must_use]
+    pub fn image_volumes(&self) -> &[String] {
+        &self.image_volumes
     }
 
     /// Whether the task is completely removed.
@@ -237,6 +260,12 @@ impl Machine {
                 self.ports = ports;
             }
             Event::SandboxAbandoned => self.net = SandboxStep::Absent,
+            Event::WaitingForVolume(text) => return self.report_waiting(&text),
+            Event::Mounted {
+                warnings,
+                image_volumes,
+            } => return self.mounted(warnings, image_volumes),
+            Event::MountAbandoned => self.container = ContainerStep::Broken,
             Event::Created => self.container = ContainerStep::Created,
             Event::PrepareFailed(step, failure) => {
                 match step {
@@ -338,6 +367,29 @@ impl Machine {
         self.steps()
     }
 
+    fn report_waiting(&mut self, text: &str) -> Vec<Action> {
+        let waiting = Some(reason("waiting-for-volume", &self.id, text));
+        if self.container != ContainerStep::Mounting || self.status.reason == waiting {
+            return Vec::new();
+        }
+        self.status.reason = waiting;
+        vec![Action::Report(self.status.clone())]
+    }
+
+    fn mounted(&mut self, warnings: Vec<Reason>, image_volumes: Vec<String>) -> Vec<Action> {
+        let was_waiting = self.status.reason.take().is_some();
+        let mut actions = Vec::new();
+        // A report also saves the record. An agent that restarts and finds the container does not
+        // repeat this step, so it needs these results.
+        if was_waiting || !warnings.is_empty() || !image_volumes.is_empty() {
+            actions.push(Action::Report(self.status.clone()));
+        }
+        (self.warnings, self.image_volumes) = (warnings, image_volumes);
+        self.container = ContainerStep::Mounted;
+        actions.extend(self.steps());
+        actions
+    }
+
     fn report_running(&mut self) -> Vec<Action> {
         let mut actions = Vec::new();
         self.status.healthy = true;
@@ -390,6 +442,10 @@ impl Machine {
         }
         match self.container {
             ContainerStep::Absent if self.image == Image::Present => {
+                self.container = ContainerStep::Mounting;
+                actions.push(Action::Mount);
+            }
+            ContainerStep::Mounted => {
                 self.container = ContainerStep::Creating;
                 actions.push(Action::Create);
             }
@@ -422,12 +478,16 @@ impl Machine {
     }
 
     fn plan_shutdown(&mut self, actions: &mut Vec<Action>) {
-        if !self.cancelled && (self.image == Image::Pulling || self.net == SandboxStep::Creating) {
+        let is_waiting = self.image == Image::Pulling
+            || self.net == SandboxStep::Creating
+            || self.container == ContainerStep::Mounting;
+        if is_waiting && !self.cancelled {
             self.cancelled = true;
             actions.push(Action::CancelPrepare);
         }
         match self.container {
-            ContainerStep::Creating
+            ContainerStep::Mounting
+            | ContainerStep::Creating
             | ContainerStep::Starting
             | ContainerStep::Stopping
             | ContainerStep::Removing => return,
@@ -464,7 +524,7 @@ impl Machine {
                 });
                 return;
             }
-            ContainerStep::Broken => {
+            ContainerStep::Mounted | ContainerStep::Broken => {
                 self.container = ContainerStep::Removing;
                 actions.push(Action::RemoveContainer);
                 return;
@@ -515,6 +575,10 @@ impl Machine {
 
     fn final_status(&self) -> TaskStatus {
         let mut status = self.ending.clone().unwrap_or_default();
+        // A job may end before anyone has seen it running.
+        if status.state() == TaskState::Complete {
+            status.reason = warnings::join(self.warnings.iter().cloned());
+        }
         if self.started {
             let exit = self.exit.unwrap_or(Exit {
                 code: 0,

@@ -58,6 +58,7 @@ pub(super) async fn drive_or_fail(
         let record = TaskRecord {
             status: Some(status),
             started: true,
+            ..TaskRecord::default()
         };
         // Assume that a container exists: the runtime does not list a partly created one, which
         // must still be removed with the task.
@@ -112,6 +113,7 @@ async fn fail(
     let record = TaskRecord {
         status: Some(status.clone()),
         started: true,
+        ..TaskRecord::default()
     };
     let mut batch = WriteBatch::default();
     batch.record(&id, &record);

@@ -258,6 +258,7 @@ impl Runner {
         self.actors.remove(id);
         let before = self.deps.status_cache.remove(id);
         self.deps.volumes.task_changed(before.as_ref(), None);
+        self.deps.task_removed.notify_one();
         if self.leaving.is_none() {
             self.deps.reporter.forget(id);
         }
@@ -370,5 +371,6 @@ fn known_record(task: &Task) -> TaskRecord {
             .as_ref()
             .is_some_and(|status| status.state >= TaskState::Starting as i32),
         status,
+        ..TaskRecord::default()
     }
 }

@@ -11,14 +11,15 @@ use crate::{output, volume_warnings};
 /// Creates the service and, unless detached, waits until it has converged.
 pub async fn run(flags: Create, daemon: &Daemon) -> Result {
     let mut spec = spec::create(&flags)?;
-    let warning = image::pin(daemon, &mut spec, &flags.common).await?;
+    let findings = image::pin(daemon, &mut spec, &flags.common).await?;
     let response = daemon
         .control()
         .create_service(CreateServiceRequest { spec: Some(spec) })
         .await?
         .into_inner();
     let service = response.service.unwrap_or_default();
-    for text in warning.into_iter().chain(response.warnings) {
+    service.spec.iter().for_each(|spec| findings.warn(spec));
+    for text in response.warnings {
         output::warn(&text);
     }
     volume_warnings::print(daemon, vec![service.id.clone()]).await;

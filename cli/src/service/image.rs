@@ -1,29 +1,74 @@
-//! Pins an image to its digest before a service is created or updated.
+//! Pins an image to its digest before a service is created or updated, and warns about its volumes.
 
 use std::time::Duration;
 
 use swarm_proto::image::ImageRef;
+use swarm_proto::image_volumes;
 use swarm_proto::v1::{ResolveImageRequest, ServiceSpec};
 use tonic::Code;
 
 use super::flags::Common;
-use crate::auth;
 use crate::daemon::Daemon;
 use crate::failure::Result;
+use crate::{auth, output};
 
 /// Timeout for resolving a tag to a digest. If it expires, each node resolves the tag on its own.
 const REGISTRY_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// Timeout for looking up the volumes of an image that is not being pinned.
+const VOLUMES_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// What was learned about an image that the user may need to know.
+#[derive(Default)]
+pub struct Findings {
+    /// The warning that the image could not be pinned.
+    unpinned: Option<String>,
+    /// The paths that the image declares with `VOLUME`, if they are known.
+    volumes: Vec<String>,
+}
+
+impl Findings {
+    /// Looks up the volumes of an image on this node or, if `registry` is set and the node does not
+    /// have the image, in its registry.
+    pub async fn look_up(daemon: &Daemon, image: &str, registry: bool) -> Self {
+        let volumes_of = async |local: bool| {
+            let request = ResolveImageRequest {
+                image: image.to_owned(),
+                auth: if local { None } else { auth::for_image(image) },
+                local,
+            };
+            let mut node = daemon.local();
+            let found = tokio::time::timeout(VOLUMES_TIMEOUT, node.resolve_image(request)).await;
+            Some(found.ok()?.ok()?.into_inner().volumes)
+        };
+        let volumes = match volumes_of(true).await {
+            None if registry => volumes_of(false).await,
+            found => found,
+        };
+        Self {
+            unpinned: None,
+            volumes: volumes.unwrap_or_default(),
+        }
+    }
+
+    /// Prints the warnings for the service that uses the image.
+    pub fn warn(&self, spec: &ServiceSpec) {
+        if let Some(text) = &self.unpinned {
+            output::warn(text);
+        }
+        let container = spec.task.as_ref().and_then(|task| task.container.as_ref());
+        let mounts = container.map_or(&[][..], |container| &container.mounts);
+        if let Some(text) = image_volumes::warning(&self.volumes, mounts) {
+            output::warn_once(&format!("service {}: {text}", spec.name()));
+        }
+    }
+}
+
 /// Queries the registry for the image's digest and platforms, and writes them into the spec.
-/// Returns a warning for the user if the registry is unreachable.
 ///
 /// # Errors
 /// Fails if the registry reports that the image does not exist, since no node could pull it.
-pub async fn pin(
-    daemon: &Daemon,
-    spec: &mut ServiceSpec,
-    flags: &Common,
-) -> Result<Option<String>> {
+pub async fn pin(daemon: &Daemon, spec: &mut ServiceSpec, flags: &Common) -> Result<Findings> {
     let task = spec.task.get_or_insert_default();
     let container = task.container.get_or_insert_default();
     let credentials = auth::for_image(&container.image);
@@ -32,7 +77,7 @@ pub async fn pin(
     }
     container.image = with_tag(&container.image);
     if flags.no_resolve_image || container.image.contains('@') {
-        return Ok(None);
+        return Ok(Findings::look_up(daemon, &container.image, !flags.no_resolve_image).await);
     }
     let request = ResolveImageRequest {
         image: container.image.clone(),
@@ -48,18 +93,24 @@ pub async fn pin(
             if !response.platforms.is_empty() {
                 task.placement.get_or_insert_default().platforms = response.platforms;
             }
-            Ok(None)
+            Ok(Findings {
+                unpinned: None,
+                volumes: response.volumes,
+            })
         }
         Ok(Err(status)) if status.code() == Code::NotFound => Err(format!(
             "{} in its registry (use --no-resolve-image to skip this check)",
             status.message()
         )
         .into()),
-        _ => Ok(Some(format!(
-            "image {} could not be accessed on a registry to record its digest. Each node will access {} independently, \
+        _ => Ok(Findings {
+            unpinned: Some(format!(
+                "image {} could not be accessed on a registry to record its digest. Each node will access {} independently, \
              possibly leading to different nodes running different versions of the image.",
-            container.image, container.image
-        ))),
+                container.image, container.image
+            )),
+            ..Findings::look_up(daemon, &container.image, false).await
+        }),
     }
 }
 

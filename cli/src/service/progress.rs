@@ -28,7 +28,7 @@ pub async fn wait(daemon: &Daemon, service: &Service, shown: &str, quiet: bool) 
             let closed = closed_ports(service, daemon).await.unwrap_or_default();
             closed.iter().for_each(|text| output::warn(text));
             if let Some(why) = unmounted_volume(service, daemon).await {
-                output::warn(&format!("service {}: {why}", service.name()));
+                output::warn_once(&format!("service {}: {why}", service.name()));
             }
             Ok(())
         }

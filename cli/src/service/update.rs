@@ -40,7 +40,7 @@ pub async fn run(mut flags: Update, daemon: &Daemon) -> Result {
     }
     // Resolve the image once, outside the retry loop, since the registry may be slow.
     let mut pinned: Option<ServiceSpec> = None;
-    let mut warning = None;
+    let mut findings = image::Findings::default();
     if let Some(image) = &flags.image {
         let mut wanted = ServiceSpec::default();
         let task = wanted.task.get_or_insert_default();
@@ -48,7 +48,7 @@ pub async fn run(mut flags: Update, daemon: &Daemon) -> Result {
             .get_or_insert_default()
             .image
             .clone_from(image);
-        warning = image::pin(daemon, &mut wanted, &flags.common).await?;
+        findings = image::pin(daemon, &mut wanted, &flags.common).await?;
         pinned = Some(wanted);
     }
     let service = change(daemon, &flags.service, |service: &Service| {
@@ -60,9 +60,7 @@ pub async fn run(mut flags: Update, daemon: &Daemon) -> Result {
         Ok(new)
     })
     .await?;
-    if let Some(text) = &warning {
-        output::warn(text);
-    }
+    service.spec.iter().for_each(|spec| findings.warn(spec));
     volume_warnings::print(daemon, vec![service.id.clone()]).await;
     output::line(&flags.service)?;
     if flags.common.detach {

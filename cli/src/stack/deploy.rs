@@ -207,6 +207,10 @@ async fn pin(
     let old = old.filter(|old| written(old).is_some() && written(old) == written(spec));
     if let Some(old) = old.filter(|_| flags.resolve_image != "always") {
         image::take(spec, old);
+        let container = spec.task.as_ref().and_then(|task| task.container.as_ref());
+        let pinned = container.map_or("", |container| &container.image);
+        let findings = image::Findings::look_up(daemon, pinned, false).await;
+        findings.warn(spec);
         return Ok(());
     }
     let common = Common {
@@ -214,9 +218,7 @@ async fn pin(
         no_resolve_image: flags.resolve_image == "never",
         ..Common::default()
     };
-    if let Some(warning) = image::pin(daemon, spec, &common).await? {
-        output::warn(&warning);
-    }
+    image::pin(daemon, spec, &common).await?.warn(spec);
     Ok(())
 }
 

@@ -97,6 +97,8 @@ impl Node {
                     }
                 }
             }
+            let volumes = &self.env.volumes;
+            volumes.forget(&volumes.retained()).await;
             Ok::<_, RuntimeError>(())
         };
         match tokio::time::timeout(CLEANUP_TIMEOUT, containers).await {

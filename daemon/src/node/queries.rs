@@ -7,7 +7,9 @@ use sha2::{Digest as _, Sha256};
 use swarm_agent::outbound_connections::of_process;
 use swarm_agent::{Agent, AgentError};
 use swarm_proto::defaults::GATEWAY_BRIDGE;
-use swarm_proto::v1::{InfoResponse, LocalNetwork, LocalState, Platform, RegistryAuth, TaskCalls};
+use swarm_proto::v1::{
+    InfoResponse, LocalNetwork, LocalState, ResolveImageRequest, ResolveImageResponse, TaskCalls,
+};
 use swarm_proto::{NetworkId, NodeId};
 use swarm_runtime::{ContainerState, ExecConfig, ExecSession, LogOptions, LogStream, RuntimeError};
 use swarm_sys::owner::Owner;
@@ -145,16 +147,22 @@ impl Node {
         local_networks(&member.agent, &member.identity.node_id()).await
     }
 
-    /// Resolves an image reference to its digest and platforms by querying the registry.
+    /// Describes an image as its registry or, if the request says so, this node has it.
     ///
     /// # Errors
     /// Fails if the image does not exist or the registry is unreachable.
     pub async fn resolve_image(
         &self,
-        image: &str,
-        auth: Option<&RegistryAuth>,
-    ) -> Result<(String, Vec<Platform>), RuntimeError> {
-        self.env.runtime.resolve(image, auth).await
+        request: &ResolveImageRequest,
+    ) -> Result<ResolveImageResponse, RuntimeError> {
+        let runtime = &self.env.runtime;
+        if !request.local {
+            return runtime.resolve(&request.image, request.auth.as_ref()).await;
+        }
+        Ok(ResolveImageResponse {
+            volumes: runtime.image_volumes(&request.image).await?,
+            ..ResolveImageResponse::default()
+        })
     }
 
     /// Starts a process in the container of a task of this node.

@@ -83,6 +83,30 @@ fn every_placeholder_of_swarm_is_filled_in() {
 }
 
 #[test]
+fn volume_labels_and_options_are_expanded() {
+    let settings = |value: &str| [("key".to_owned(), value.to_owned())].into();
+    let mount = |value| Mount {
+        volume_labels: settings(value),
+        volume_options: settings(value),
+        ..Mount::default()
+    };
+    let mut spec = ContainerSpec {
+        mounts: vec![mount(":/srv/{{.Task.Slot}}")],
+        ..ContainerSpec::default()
+    };
+    let from = Placeholders {
+        task: &Task {
+            slot: 2,
+            ..Task::default()
+        },
+        node_id: "n1",
+        node: &NodeDescription::default(),
+    };
+    expand(&mut spec, from).unwrap();
+    assert_eq!(spec.mounts, [mount(":/srv/2")]);
+}
+
+#[test]
 fn a_string_literal_may_contain_a_template() {
     for (text, expected) in [
         (r#"{{"{{index .env 0}}"}}"#, "{{index .env 0}}"),

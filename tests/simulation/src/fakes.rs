@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use swarm_proto::v1::{HealthConfig, Platform, RegistryAuth};
+use swarm_proto::v1::{HealthConfig, RegistryAuth, ResolveImageResponse};
 use swarm_runtime::fake::FakeRuntime;
 use swarm_runtime::{
     Container, ContainerConfig, ExecConfig, ExecSession, Exit, LogOptions, LogStream, Runtime,
@@ -58,7 +58,7 @@ impl Runtime for SimRuntime {
         &self,
         image: &str,
         auth: Option<&RegistryAuth>,
-    ) -> Result<(String, Vec<Platform>), RuntimeError> {
+    ) -> Result<ResolveImageResponse, RuntimeError> {
         self.inner.resolve(image, auth).await
     }
 

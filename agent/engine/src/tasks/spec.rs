@@ -2,7 +2,7 @@
 
 use sha2::{Digest as _, Sha256};
 use swarm_proto::names::task_name;
-use swarm_proto::v1::{ContainerSpec, Mount, Task};
+use swarm_proto::v1::{ContainerSpec, Mount, MountType, Task};
 
 /// The part of the spec that describes the container.
 ///
@@ -28,6 +28,16 @@ pub fn labels(task: &Task) -> [(String, String); 6] {
         ("task.name", task_name(task)),
     ]
     .map(|(key, value)| (format!("com.docker.swarm.{key}"), value))
+}
+
+/// Returns the mount of an anonymous volume at a path that the image declares with `VOLUME`.
+#[must_use]
+pub fn image_volume_mount(path: &str) -> Mount {
+    Mount {
+        r#type: MountType::Volume.into(),
+        target: path.to_owned(),
+        ..Mount::default()
+    }
 }
 
 /// Returns the name of a mount's volume. An anonymous volume gets a name unique to the task.

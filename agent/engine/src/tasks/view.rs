@@ -10,7 +10,7 @@ use swarm_proto::v1::{
 };
 
 use super::expanded::EnvTemplate;
-use super::spec::{labels, volume_name};
+use super::spec::{image_volume_mount, labels, volume_name};
 use crate::view::ContainerView;
 
 /// A snapshot of a task.
@@ -20,6 +20,8 @@ pub struct TaskView {
     pub task: Arc<Task>,
     /// The task's environment template, if its variables have placeholders.
     pub env_template: Option<Arc<EnvTemplate>>,
+    /// The `VOLUME` paths of its image at which the task has anonymous volumes.
+    pub image_volumes: Vec<String>,
     /// The newest status.
     pub status: TaskStatus,
     /// Whether its container's main process is running.
@@ -82,6 +84,8 @@ pub(crate) fn view_of_task(view: &TaskView) -> Option<ContainerView> {
     let mut spec = task_spec.and_then(|spec| spec.container.clone())?;
     // Do not expose registry credentials.
     spec.pull_auth = None;
+    let implicit = view.image_volumes.iter();
+    (spec.mounts).extend(implicit.map(|path| image_volume_mount(path)));
     for mount in &mut spec.mounts {
         if mount.r#type() == MountType::Volume {
             mount.source = volume_name(task, mount);
@@ -168,6 +172,7 @@ mod tests {
         let view = view_of_task(&TaskView {
             task: expanded.task,
             env_template: expanded.env,
+            image_volumes: Vec::new(),
             status: TaskStatus::default(),
             running: true,
         });

@@ -1,52 +1,103 @@
 //! Implements [`TaskVolumes`]: tasks use the same volumes as standalone containers.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
 
 use swarm_proto::ContainerId;
-use swarm_proto::v1::{ContainerPhase, Mount, MountType, Task, TaskState, Volume};
+use swarm_proto::v1::{ContainerPhase, Mount, Task, TaskState, Volume};
 use swarm_runtime::RuntimeError;
 use swarm_sys::owner::Owner;
 
+use super::retention;
 use super::spec::volume_name;
 use super::view::{TaskView, event_actions, phase, view_of_task};
 use super::volumes::TaskVolumes;
+use crate::copies::VolumeCopies;
+use crate::error::ContainerError;
 use crate::handle::Containers;
+use crate::shared::Shared;
 use crate::{ownership, volume_removal};
+
+/// Returns the mount's volume, which is created for the task unless it exists.
+async fn find_or_create(
+    shared: &Shared,
+    task: &Task,
+    mount: &Mount,
+) -> Result<Volume, ContainerError> {
+    let is_named = !mount.source.is_empty();
+    let wanted = Volume {
+        name: volume_name(task, mount),
+        labels: mount.volume_labels.clone(),
+        driver: mount.volume_driver.clone(),
+        options: mount.volume_options.clone(),
+        anonymous: !is_named,
+        ownership: (Volume::default().ownership_with(&[task])).filter(|_| is_named),
+        created_for: task.id.clone(),
+        ..Volume::default()
+    };
+    shared.volumes.set_aside(&wanted.name).await?;
+    let (volume, new) = shared.volumes.ensure(wanted).await?;
+    if !new {
+        return Ok(volume);
+    }
+    shared.emit_volume_event(&volume.name, "create");
+    // A missing volume is created again from its old record.
+    match volume.created_for == task.id {
+        true => Ok(volume),
+        false => shared.volumes.set_created_for(&volume.name, &task.id).await,
+    }
+}
 
 #[async_trait::async_trait]
 impl TaskVolumes for Containers {
-    async fn acquire(&self, task: &Task, mount: &Mount) -> Result<PathBuf, String> {
+    fn find(&self, name: &str) -> Option<Volume> {
+        self.shared().volumes.get(name).ok()
+    }
+
+    async fn ensure(&self, task: &Task, mount: &Mount) -> Result<Volume, String> {
         let shared = self.shared();
-        let is_named = !mount.source.is_empty();
-        let wanted = Volume {
-            name: volume_name(task, mount),
-            labels: mount.volume_labels.clone(),
-            driver: mount.volume_driver.clone(),
-            options: mount.volume_options.clone(),
-            anonymous: !is_named,
-            ownership: (Volume::default().ownership_with(&[task])).filter(|_| is_named),
-            ..Volume::default()
-        };
-        let (volume, new) = (shared.volumes.ensure(wanted).await).map_err(|error| error.message)?;
-        if new {
-            shared.emit_volume_event(&volume.name, "create");
-        }
-        if is_named {
+        let volume = (find_or_create(shared, task, mount).await).map_err(|error| error.message)?;
+        let name = &volume.name;
+        if !mount.source.is_empty() {
             ownership::admit(shared, task, &volume).await?;
+            (retention::detach(shared, &volume).await).map_err(|error| error.message)?;
         } else if !volume.anonymous {
-            let name = &volume.name;
             return Err(format!(
                 "cannot create an anonymous volume: a named volume {name} already exists"
             ));
         }
-        let user = ContainerId::from(&task.id);
-        let taken = shared.volumes.acquire(&volume.name, &user).await;
-        taken.map_err(|error| error.message)
+        shared.volumes.get(name).map_err(|error| error.message)
+    }
+
+    async fn acquire(&self, task: &Task, volume: &Volume) -> Result<PathBuf, String> {
+        let (volumes, user) = (&self.shared().volumes, ContainerId::from(&task.id));
+        let path = (volumes.acquire(&volume.name, &user).await).map_err(|error| error.message)?;
+        volumes.wait_until_responsive(volume).await;
+        Ok(path)
+    }
+
+    async fn release(&self, task: &Task) {
+        volume_removal::release(self.shared(), &ContainerId::from(&task.id)).await;
+    }
+
+    fn retained(&self) -> BTreeSet<String> {
+        retention::tasks(self.shared())
+    }
+
+    async fn forget(&self, tasks: &BTreeSet<String>) {
+        retention::end(self.shared(), tasks).await;
+    }
+
+    fn copies(&self) -> Option<Arc<dyn VolumeCopies>> {
+        Some(Arc::new(self.clone()))
     }
 
     async fn adopt(&self, tasks: &[Arc<Task>]) {
         ownership::derive(self.shared(), tasks).await;
+        for task in tasks {
+            retention::adopt(self.shared(), task).await;
+        }
     }
 
     async fn image_volumes(&self, container: &Owner) -> Result<Vec<String>, RuntimeError> {
@@ -74,17 +125,5 @@ impl TaskVolumes for Containers {
             let more = if *action == "die" { &code[..] } else { &[] };
             self.shared().emit(&view.container, *action, more);
         }
-    }
-
-    async fn release(&self, task: &Task) {
-        let shared = self.shared();
-        let id = ContainerId::from(&task.id);
-        volume_removal::release(shared, &id).await;
-        let spec = task.spec.as_ref().and_then(|spec| spec.container.as_ref());
-        let mounts = spec.into_iter().flat_map(|spec| &spec.mounts);
-        let unnamed =
-            mounts.filter(|mount| mount.r#type() == MountType::Volume && mount.source.is_empty());
-        let unnamed: Vec<String> = unnamed.map(|mount| volume_name(task, mount)).collect();
-        volume_removal::remove_anonymous(shared, &unnamed, &id).await;
     }
 }

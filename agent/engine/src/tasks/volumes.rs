@@ -1,11 +1,10 @@
 //! The interface through which tasks use this node's volumes and emit container events.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use swarm_proto::TaskId;
-use swarm_proto::v1::{Mount, Reason, Task};
-use swarm_proto::volumes::UNMOUNTED_VOLUME;
+use swarm_proto::v1::{Mount, Task, Volume};
 use swarm_runtime::RuntimeError;
 use swarm_sys::owner::Owner;
 
@@ -15,15 +14,36 @@ use crate::copies::VolumeCopies;
 /// The volume store, as used by tasks.
 #[async_trait::async_trait]
 pub trait TaskVolumes: Send + Sync + 'static {
-    /// Creates the mount's volume if necessary, marks it as used by the task and returns its path.
+    /// Returns the node's copy of a volume, whatever its role, if its data is present.
+    fn find(&self, _name: &str) -> Option<Volume> {
+        None
+    }
+
+    /// Creates the mount's volume if necessary, checks that the task may use it, and returns it. A
+    /// superseded copy of that name is kept under another name.
     ///
     /// # Errors
-    /// Returns a message for the user if access is denied or the volume cannot be created or
-    /// mounted.
-    async fn acquire(&self, task: &Task, mount: &Mount) -> Result<PathBuf, String>;
+    /// Returns a message for the user if access is denied or the volume cannot be created.
+    async fn ensure(&self, task: &Task, mount: &Mount) -> Result<Volume, String>;
 
-    /// Releases the volumes of a removed task container and deletes its anonymous volumes.
+    /// Mounts a volume from [`Self::ensure`], marks it as used by the task, and returns its path once
+    /// its file system responds. That may take any time; the future may be dropped meanwhile.
+    ///
+    /// # Errors
+    /// Returns a message for the user if the volume cannot be mounted.
+    async fn acquire(&self, task: &Task, volume: &Volume) -> Result<PathBuf, String>;
+
+    /// Releases the volumes of a removed task container. Its anonymous volumes are retained.
     async fn release(&self, task: &Task);
+
+    /// Returns the IDs of the tasks, ended or not, whose anonymous volumes are on this node.
+    fn retained(&self) -> BTreeSet<String> {
+        BTreeSet::new()
+    }
+
+    /// Deletes the anonymous volumes of these ended tasks. A volume that another container uses is
+    /// left to that container.
+    async fn forget(&self, _tasks: &BTreeSet<String>) {}
 
     /// Returns the node's copies of volumes, or `None` if the node cannot have any.
     fn copies(&self) -> Option<Arc<dyn VolumeCopies>> {
@@ -51,10 +71,16 @@ pub trait TaskVolumes: Send + Sync + 'static {
 #[derive(Debug)]
 pub struct NoVolumes;
 
+const UNSUPPORTED: &str = "this node does not support volumes";
+
 #[async_trait::async_trait]
 impl TaskVolumes for NoVolumes {
-    async fn acquire(&self, _: &Task, _: &Mount) -> Result<PathBuf, String> {
-        Err("this node does not support volumes".to_owned())
+    async fn ensure(&self, _: &Task, _: &Mount) -> Result<Volume, String> {
+        Err(UNSUPPORTED.to_owned())
+    }
+
+    async fn acquire(&self, _: &Task, _: &Volume) -> Result<PathBuf, String> {
+        Err(UNSUPPORTED.to_owned())
     }
 
     async fn release(&self, _: &Task) {}
@@ -73,51 +99,4 @@ pub async fn make_source(mount: &Mount) -> Result<(), String> {
             mount.source
         )
     })
-}
-
-/// Returns a warning for the task's status if its image has a `VOLUME` without a mount.
-pub async fn unmounted(volumes: &dyn TaskVolumes, task: &Task) -> Option<Reason> {
-    let container = Owner::Task(TaskId::from(&task.id));
-    let message = match volumes.image_volumes(&container).await {
-        Ok(paths) => {
-            let containers = task.spec.iter().flat_map(|spec| &spec.container);
-            let mounts: Vec<&Mount> = containers.flat_map(|spec| &spec.mounts).collect();
-            let path = paths.iter().find(|path| !is_mounted(path, &mounts))?;
-            format!(
-                "the image has the VOLUME {path:.200} without a mount, so its data is lost when the task is replaced: mount a volume or a tmpfs at that path"
-            )
-        }
-        Err(error) => {
-            format!("cannot check whether the image has a VOLUME without a mount: {error}")
-        }
-    };
-    Some(Reason {
-        code: UNMOUNTED_VOLUME.to_owned(),
-        message,
-        ..Reason::default()
-    })
-}
-
-/// Whether `path` or one of its parent directories is a mount target.
-fn is_mounted(path: &str, mounts: &[&Mount]) -> bool {
-    let path = Path::new("/").join(path);
-    mounts.iter().any(|mount| path.starts_with(&mount.target))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_a_mount_at_or_above_a_volume_covers_it() {
-        let covers = |target: &str, path| {
-            let mount = Mount {
-                target: target.to_owned(),
-                ..Mount::default()
-            };
-            is_mounted(path, &[&mount])
-        };
-        assert!(covers("/data/", "data") && covers("/var/lib", "/var/lib/db/"));
-        assert!(!covers("/data/sub", "/data") && !covers("/dat", "/data"));
-    }
 }

@@ -31,10 +31,15 @@ pub(crate) fn is_plain(volume: &Volume) -> bool {
 pub(crate) fn is_prunable(volume: &Volume) -> bool {
     match volume.role() {
         _ if !is_plain(volume) => false,
-        VolumeRole::Active => volume.reserved_for.is_empty(),
+        VolumeRole::Active => volume.reserved_for.is_empty() && retained_for(volume).is_none(),
         VolumeRole::Moving | VolumeRole::Frozen => false,
         VolumeRole::Superseded => true,
     }
+}
+
+/// Returns the ID of the task whose anonymous volume this is, and with whose history it is deleted.
+pub(crate) fn retained_for(volume: &Volume) -> Option<&str> {
+    (volume.anonymous && !volume.created_for.is_empty()).then_some(&volume.created_for)
 }
 
 /// Returns 256 random bits in hexadecimal, for an identity or the name of an anonymous volume.

@@ -1,7 +1,7 @@
 //! The fake runtime's support for standalone containers and the image service.
 
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::SystemTime;
 
 use bytes::Bytes;
@@ -17,7 +17,9 @@ use crate::standalone::{
     ByteStream, Change, ContainerStats, CpuStats, MemoryStats, PathStat, ProcessTable,
     StandaloneRuntime, UnpackOptions,
 };
-use crate::{ContainerConfig, ContainerState, ExecInput, ExecOutput, ExecSession, RuntimeError};
+use crate::{
+    ContainerConfig, ContainerState, ExecInput, ExecOutput, ExecSession, Fill, RuntimeError,
+};
 
 impl FakeRuntime {
     fn known(&self, owner: &Owner) -> Result<FakeContainer, RuntimeError> {
@@ -286,14 +288,9 @@ impl StandaloneRuntime for FakeRuntime {
         ))])))
     }
 
-    async fn fill_volume(
-        &self,
-        owner: &Owner,
-        path: &str,
-        volume: &Path,
-    ) -> Result<(), RuntimeError> {
-        self.begin(format!("fill {owner} {path} {}", volume.display()))
-            .await;
+    async fn fill_volume(&self, owner: &Owner, fill: &Fill) -> Result<(), RuntimeError> {
+        let (target, volume) = (&fill.target, fill.volume.display());
+        self.begin(format!("fill {owner} {target} {volume}")).await;
         self.known(owner).map(drop)
     }
 }

@@ -12,15 +12,14 @@ use swarm_sys::tree;
 
 /// Copies the contents of the directory `from` into the empty directory `to`. Also copies the
 /// owner, mode and extended attributes of `from` itself.
-pub(crate) fn copy(root: &OwnedFd, from: &Path, to: &Path) -> io::Result<()> {
+pub(crate) fn copy(root: &OwnedFd, from: &Path, to: File) -> io::Result<()> {
     let (read, write) = nix::unistd::pipe2(OFlag::O_CLOEXEC)?;
-    let target = OwnedFd::from(File::open(to)?);
     let unpack = std::thread::Builder::new()
         .name("fill-volume".to_owned())
         .spawn(move || {
             unpack_into(
                 File::from(read),
-                target.as_fd(),
+                to.as_fd(),
                 LiveTreeOptions::default(),
                 u64::MAX,
             )
@@ -39,9 +38,9 @@ pub(crate) fn copy(root: &OwnedFd, from: &Path, to: &Path) -> io::Result<()> {
 }
 
 /// Returns whether the directory is empty.
-pub(crate) fn is_empty(dir: &Path) -> io::Result<bool> {
+pub(crate) fn is_empty(dir: &File) -> io::Result<bool> {
     // Ignore `lost+found`, which a freshly formatted file system contains.
-    let names = tree::list(File::open(dir)?)?;
+    let names = tree::list(tree::open_dir(dir, Path::new("."))?)?;
     Ok(names.iter().all(|name| name == Path::new("lost+found")))
 }
 
@@ -73,9 +72,9 @@ mod tests {
             .set_xattr("user.note", b"a\nb")
             .unwrap();
         let root = OwnedFd::from(File::open(&from).unwrap());
-        assert!(is_empty(&to).unwrap());
-        copy(&root, Path::new("data"), &to).unwrap();
-        assert!(!is_empty(&to).unwrap());
+        assert!(is_empty(&File::open(&to).unwrap()).unwrap());
+        copy(&root, Path::new("data"), File::open(&to).unwrap()).unwrap();
+        assert!(!is_empty(&File::open(&to).unwrap()).unwrap());
         let meta = |path: &str| fs::symlink_metadata(to.join(path)).unwrap();
         assert_eq!(meta("").mode() & 0o7777, 0o2750);
         assert_eq!((meta("sub").uid(), meta("sub").gid()), (12, 3_000_000));

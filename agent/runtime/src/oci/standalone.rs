@@ -22,14 +22,16 @@ use super::{OciRuntime, etc};
 use crate::attach::Attachment;
 use crate::error::{blocking, failed};
 use crate::files::view::View;
-use crate::files::{changes, copy, view};
+use crate::files::{changes, view};
 use crate::shim::record::names;
 use crate::shim::{record, rootfs};
 use crate::spec::{self, options};
 use crate::standalone::{
     ByteStream, Change, ContainerStats, PathStat, ProcessTable, StandaloneRuntime, UnpackOptions,
 };
-use crate::{ContainerConfig, ContainerState, ExecSession, RuntimeError, cgroup, limits, stats};
+use crate::{
+    ContainerConfig, ContainerState, ExecSession, Fill, RuntimeError, cgroup, limits, stats,
+};
 
 fn not_running(owner: &Owner) -> RuntimeError {
     RuntimeError::Conflict(format!(
@@ -455,43 +457,10 @@ impl StandaloneRuntime for OciRuntime {
         )))
     }
 
-    async fn fill_volume(
-        &self,
-        owner: &Owner,
-        path: &str,
-        volume: &Path,
-    ) -> Result<(), RuntimeError> {
+    async fn fill_volume(&self, owner: &Owner, fill: &Fill) -> Result<(), RuntimeError> {
         let _guard = self.step_lock(owner).lock_owned().await;
         let dir = self.existing(owner)?;
-        self.fill(dir, path, volume).await
-    }
-}
-
-impl OciRuntime {
-    /// For each (path, volume) pair, copies the image's files at the path into the volume if the
-    /// volume is empty.
-    pub(super) async fn fill_all(
-        &self,
-        dir: &Path,
-        wanted: &[(String, PathBuf)],
-    ) -> Result<(), RuntimeError> {
-        for (path, volume) in wanted {
-            self.fill(dir.to_owned(), path, volume).await?;
-        }
-        Ok(())
-    }
-
-    async fn fill(&self, dir: PathBuf, path: &str, volume: &Path) -> Result<(), RuntimeError> {
-        let config = record::load(&dir);
-        let config = config.map_err(|err| failed("populate volume")(io::Error::other(err)))?;
-        // Mount the root without volumes, because they would hide the image's files.
-        let view = View::Bare(Box::new(config), dir);
-        let (wanted, volume): (String, PathBuf) = (format!("{path}/"), volume.to_owned());
-        let copied = view.with_root(move |root| match view::find(root, &wanted)? {
-            Some(found) if copy::is_empty(&volume)? => copy::copy(root, &found.place, &volume),
-            _ => Ok(()),
-        });
-        copied.await.map_err(failed("populate volume"))
+        self.fill_all(&dir, std::slice::from_ref(fill)).await
     }
 }
 

@@ -18,6 +18,7 @@ use nix::unistd::{UnlinkatFlags, unlinkat};
 use swarm_sys::tree;
 
 use super::record::{ShimConfig, names};
+use crate::files::subpath;
 use crate::spec::user;
 use crate::spec::user::{Credentials, UserSpec};
 
@@ -148,15 +149,14 @@ pub(crate) fn mount_shm_of(pid: i32, target: &Path) -> Result<(), String> {
     join().map_err(|err| format!("cannot join the shared memory of another container: {err}"))
 }
 
-/// Mounts each volume subpath under the directory `at`, named by its index in `parts`. Symlinks in
-/// a subpath cannot escape the volume.
+/// Mounts each volume subpath under the directory `at`, named by its index in `parts`. Fails if a
+/// subpath leaves its volume.
 pub(crate) fn mount_subpaths(parts: &[(String, String)], at: &Path) -> Result<(), String> {
     for (number, (volume, path)) in parts.iter().enumerate() {
         let place = at.join(number.to_string());
         let mount = || -> io::Result<()> {
             make_dir(at)?;
-            let root = tree::open_dir(&File::open(volume)?, Path::new("."))?;
-            let part = File::from(tree::open(&root, Path::new(path), OFlag::O_PATH)?);
+            let part = subpath::open(Path::new(volume), path)?;
             match part.metadata()?.is_dir() {
                 true => make_dir(&place)?,
                 false => drop(File::create(&place)?),

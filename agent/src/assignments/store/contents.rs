@@ -5,7 +5,9 @@ use std::sync::Arc;
 
 use prost::Message;
 use swarm_network::NetworkView;
-use swarm_proto::v1::{EndpointEntry, Network, ServiceEntry, SessionInfo, Task, TaskStatus};
+use swarm_proto::v1::{
+    EndpointEntry, Network, Reason, ServiceEntry, SessionInfo, Task, TaskStatus,
+};
 use swarm_proto::{NetworkId, ServiceId, TaskId};
 
 use crate::assignments::state::AssignmentState;
@@ -19,6 +21,12 @@ pub struct TaskRecord {
     /// Whether the container may have been started. If true, it must never be created again.
     #[prost(bool, tag = "2")]
     pub started: bool,
+    /// Warnings about the task's named volumes.
+    #[prost(message, repeated, tag = "3")]
+    pub warnings: Vec<Reason>,
+    /// The `VOLUME` paths of its image at which the task has anonymous volumes.
+    #[prost(string, repeated, tag = "4")]
+    pub image_volumes: Vec<String>,
 }
 
 /// A task found in the store.

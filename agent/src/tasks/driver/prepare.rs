@@ -5,34 +5,28 @@ use std::net::{IpAddr, Ipv4Addr};
 use swarm_engine::host_files::HostFiles;
 use swarm_engine::tasks::expanded::Expanded;
 use swarm_engine::tasks::spec::container_spec;
-use swarm_engine::tasks::volumes::{make_source, unmounted};
 use swarm_network::{NetworkError, Sandbox};
 use swarm_proto::TaskId;
 use swarm_proto::defaults::FILE_MODE;
 use swarm_proto::names::file_path;
-use swarm_proto::v1::{GetTaskFileRequest, MountType, ObjectKind, Task};
+use swarm_proto::v1::{GetTaskFileRequest, ObjectKind, Task};
 use swarm_runtime::ContainerFile;
 use swarm_sys::retry::pause;
 use tokio_util::sync::CancellationToken;
 use tonic::Code;
 
-use super::{Deps, runtime_failure};
+use super::mount::Mounted;
+use super::{Deps, invalid, runtime_failure};
 use crate::assignments::state::networks_of;
 use crate::tasks::machine::StepFailure;
 use crate::tasks::spec::{container_config, sandbox_spec};
+use crate::tasks::warnings;
 
 /// Number of attempts at a step that fails with a transient error.
 const ATTEMPTS: u32 = 3;
 /// Maximum bytes of secrets, configs and expanded environment that a task may hold in memory
 /// without holding `Deps::files_lock`.
 const SMALL_FILES_MAX: usize = 256 << 10;
-
-fn invalid(text: String) -> StepFailure {
-    StepFailure {
-        code: "invalid-config",
-        text,
-    }
-}
 
 pub(super) async fn pull(deps: &Deps, task: &Task) -> Result<(), StepFailure> {
     let spec = container_spec(task).map_err(invalid)?;
@@ -165,6 +159,7 @@ pub(super) async fn create(
     deps: &Deps,
     expanded: Result<Expanded, String>,
     sandbox: Option<Sandbox>,
+    mounted: Mounted,
 ) -> Result<(), StepFailure> {
     let sandbox =
         sandbox.ok_or_else(|| invalid("the task's network sandbox is missing".to_owned()))?;
@@ -192,29 +187,10 @@ pub(super) async fn create(
         // `container_config` appended.
         config.spec.env.splice(..env.len(), env);
     }
-    let unavailable = |text| StepFailure {
-        code: "volume-unavailable",
-        text,
-    };
-    for mount in &mut config.spec.mounts {
-        if mount.r#type() != MountType::Volume {
-            make_source(mount).await.map_err(unavailable)?;
-            continue;
-        }
-        let path = deps
-            .volumes
-            .acquire(&task, mount)
-            .await
-            .map_err(unavailable)?;
-        if !mount.no_copy && mount.sub_path.is_empty() {
-            config.filled.push((mount.target.clone(), path.clone()));
-        }
-        mount.source = path.to_string_lossy().into_owned();
-        mount.set_type(MountType::Bind);
-    }
+    (config.spec.mounts, config.filled) = (mounted.mounts, mounted.filled);
     let created = deps.runtime.create(&config).await;
     created.map_err(|error| runtime_failure("create-failed", &error))?;
-    if let Some(reason) = unmounted(&*deps.volumes, &task).await {
+    if let Some(reason) = warnings::while_running(&*deps.volumes, &task, &mounted.warnings).await {
         deps.reporter.note(&TaskId::from(&task.id), reason);
     }
     Ok(())

@@ -1,6 +1,6 @@
 //! The inputs and outputs of the state machine.
 
-use swarm_proto::v1::{HealthResult, PortConfig, Task, TaskStatus};
+use swarm_proto::v1::{HealthResult, PortConfig, Reason, Task, TaskStatus};
 use swarm_runtime::Exit;
 
 /// The permanent failure of a step.
@@ -57,6 +57,17 @@ pub enum Event {
     SandboxReady(Vec<PortConfig>),
     /// Sandbox creation was cancelled.
     SandboxAbandoned,
+    /// Mounting takes long. The text says what the task waits for.
+    WaitingForVolume(String),
+    /// The volumes are mounted.
+    Mounted {
+        /// Warnings about the named volumes.
+        warnings: Vec<Reason>,
+        /// The `VOLUME` paths of the image that got anonymous volumes.
+        image_volumes: Vec<String>,
+    },
+    /// Mounting was cancelled.
+    MountAbandoned,
     /// The container has been created.
     Created,
     /// A preparation step has failed permanently.
@@ -98,7 +109,7 @@ pub enum Prepare {
     Image,
     /// Creating the sandbox.
     Sandbox,
-    /// Creating the container.
+    /// Mounting the volumes or creating the container.
     Container,
 }
 
@@ -114,8 +125,10 @@ pub enum Action {
         /// Retry forever, because a running container depends on the sandbox.
         retry_forever: bool,
     },
-    /// Cancel an image pull or the wait for networks to be programmed.
+    /// Cancel an image pull, and the waits for networks and volumes.
     CancelPrepare,
+    /// Bind and mount the volumes.
+    Mount,
     /// Create the container.
     Create,
     /// Persist the `started` flag, so that the container is never started twice.

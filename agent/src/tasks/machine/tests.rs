@@ -101,6 +101,12 @@ impl Node {
                 Event::SandboxReady(Vec::new())
             }
             Action::CancelPrepare => return None,
+            Action::Mount if fail => Event::PrepareFailed(Prepare::Container, failure()),
+            Action::Mount if machine.cancelled => Event::MountAbandoned,
+            Action::Mount => Event::Mounted {
+                warnings: Vec::new(),
+                image_volumes: Vec::new(),
+            },
             Action::Create if fail => Event::PrepareFailed(Prepare::Container, failure()),
             Action::Create => {
                 assert!(self.sandbox, "a container without its sandbox");
@@ -280,6 +286,7 @@ fn a_container_that_does_not_stop_is_reported_and_tried_again() {
             ..Default::default()
         }),
         started: true,
+        ..TaskRecord::default()
     };
     let running = Some(ContainerState::Running { pid: 1 });
     let shutdown = TaskState::Shutdown as i32;
@@ -330,6 +337,7 @@ fn healthy() -> Machine {
             ..TaskStatus::default()
         }),
         started: true,
+        ..TaskRecord::default()
     };
     let wanted = desired_state(TaskState::Running as i32);
     let mut machine = Machine::new("a".into(), wanted, &record, running);
@@ -425,4 +433,26 @@ fn a_running_task_that_becomes_published_gets_another_attachment() {
         ..published
     };
     assert_eq!(machine.on(Event::Desired(more)), again);
+}
+
+#[test]
+fn a_task_that_completes_keeps_its_volume_warnings() {
+    let warning = reason("empty-volume-copy", &TaskId::from("a"), "empty");
+    let record = TaskRecord {
+        started: true,
+        warnings: vec![warning.clone()],
+        ..TaskRecord::default()
+    };
+    let exited = ContainerState::Exited(Exit {
+        code: 0,
+        oom_killed: false,
+    });
+    let target = desired_state(TaskState::Running as i32);
+    let mut machine = Machine::new(TaskId::from("a"), target, &record, Some(exited));
+    assert_eq!(machine.steps(), [Action::RemoveSandbox]);
+    let [Action::Finish(status)] = &machine.on(Event::SandboxRemoved)[..] else {
+        panic!("the task does not finish");
+    };
+    assert_eq!(status.state(), TaskState::Complete);
+    assert_eq!(status.reason, Some(warning));
 }

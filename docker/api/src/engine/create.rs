@@ -67,7 +67,9 @@ impl CreateRequest {
             all.push(mount);
         }
         for mount in host.mounts.iter().flatten() {
-            all.push(mount.clone().try_into()?);
+            let mount: v1::Mount = mount.clone().try_into()?;
+            check_subpath(&mount.sub_path)?;
+            all.push(mount);
         }
         for (target, options) in host.tmpfs.iter().flatten() {
             all.push(mounts::tmpfs(target, options)?);
@@ -161,5 +163,36 @@ fn network_name(name: &str) -> &str {
     match name {
         "" | "default" => "bridge",
         name => name,
+    }
+}
+
+/// Rejects a volume subpath that is absolute or climbs out of the volume, with Docker's message.
+fn check_subpath(path: &str) -> Result<(), ConvertError> {
+    let depth = path.split('/').try_fold(0_usize, |depth, part| match part {
+        "" | "." => Some(depth),
+        ".." => depth.checked_sub(1),
+        _ => Some(depth + 1),
+    });
+    if depth.is_none() || path.starts_with('/') || path.contains('\0') {
+        return Err(ConvertError::Invalid(
+            "invalid mount config for type \"volume\": subpath must be a relative path within the volume"
+                .to_owned(),
+        ));
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_subpath_must_stay_inside_its_volume() {
+        for inside in ["", "a", "./a/", "a/../b", "..a"] {
+            assert!(check_subpath(inside).is_ok(), "{inside}");
+        }
+        for outside in ["..", "../../f", "a/../../a", "/a", "a\0"] {
+            assert!(check_subpath(outside).is_err(), "{outside}");
+        }
     }
 }

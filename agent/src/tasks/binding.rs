@@ -1,0 +1,134 @@
+//! Gets the managers' consent before a task mounts a named volume.
+//!
+//! No task may write to a volume that the managers have not recorded, or start with an empty one
+//! while its slot's data is elsewhere. So a volume that the node has is bound to the task's slot
+//! first. For any other, the node asks whether it may create it, creates it, and then binds it.
+//!
+//! Every wait may be cancelled by dropping the future, and holds up only tasks that also need a
+//! manager or the same volume.
+
+use swarm_engine::tasks::volumes::TaskVolumes;
+use swarm_proto::v1::{
+    BindVolumeRequest, BindVolumeResponse, Mount, Reason, Task, Volume, VolumeRole,
+};
+use swarm_sys::retry::pause;
+use tokio_util::sync::CancellationToken;
+use tonic::Code;
+
+use super::waiting::Waiting;
+use crate::manager_link::volumes::VolumeLink;
+
+/// The binding of one mount of a named volume.
+pub(crate) struct Binding<'a> {
+    pub link: &'a VolumeLink,
+    pub volumes: &'a dyn TaskVolumes,
+    pub waiting: &'a Waiting,
+    pub task: &'a Task,
+    pub mount: &'a Mount,
+}
+
+impl Binding<'_> {
+    /// Returns the volume that the task may mount, and the managers' warning about it.
+    ///
+    /// # Errors
+    /// Returns a message for the user if the task must be rejected.
+    pub async fn run(&self) -> Result<(Volume, Option<Reason>), String> {
+        let name = &self.mount.source;
+        let never = CancellationToken::new();
+        let mut may_create = false;
+        let mut duplicates = 0;
+        loop {
+            let local = self.settled_copy().await;
+            let superseded = (local.as_ref()).filter(|copy| copy.role() == VolumeRole::Superseded);
+            if (local.is_none() || superseded.is_some()) && !may_create {
+                if let (None, Some(old)) = (self.ask(None, false).await?, superseded) {
+                    return Err(format!(
+                        "volume {name} has moved to node {}, and the copy on this node is outdated: run the task there",
+                        old.moved_to
+                    ));
+                }
+                may_create = true;
+                // A move may have begun to deliver the volume meanwhile, so look again.
+                continue;
+            }
+            let ensuring = self.volumes.ensure(self.task, self.mount);
+            let what = format!("volume {name} to be created or mounted");
+            let volume = self.waiting.on(what, ensuring).await?;
+            let created = is_new_for(self.task, &volume, may_create);
+            match self.ask(Some(&volume), created).await? {
+                Some(response) if response.duplicate => {
+                    pause(duplicates, &never).await;
+                    duplicates += 1;
+                    self.link.renew_identities(&[volume.id()]).await?;
+                }
+                response => return Ok((volume, response.and_then(|response| response.warning))),
+            }
+        }
+    }
+
+    /// Waits until no move or restore is about to replace the node's copy, and returns that copy.
+    async fn settled_copy(&self) -> Option<Volume> {
+        let (name, copies) = (&self.mount.source, &self.link.copies);
+        let mut changes = copies.changes();
+        loop {
+            // Look at the staged copies first, so that one that is promoted meanwhile is not missed.
+            let is_arriving = (copies.staged().iter()).any(|staged| staged.volume.name == *name);
+            let what = match self.volumes.find(name) {
+                _ if is_arriving => format!("volume {name} to be moved or restored to this node"),
+                Some(copy) if copy.role() == VolumeRole::Frozen => {
+                    format!("the move of volume {name} to node {}", copy.moved_to)
+                }
+                copy => return copy,
+            };
+            if self.waiting.on(what, changes.changed()).await.is_err() {
+                // The volume store has closed, so the agent is stopping.
+                return std::future::pending().await;
+            }
+        }
+    }
+
+    /// Calls `BindVolume` until a manager decides. Returns `None` if the managers are too old to
+    /// record volumes.
+    async fn ask(
+        &self,
+        volume: Option<&Volume>,
+        created: bool,
+    ) -> Result<Option<BindVolumeResponse>, String> {
+        let name = &self.mount.source;
+        let request = BindVolumeRequest {
+            task_id: self.task.id.clone(),
+            name: name.clone(),
+            copy: volume.map(|volume| volume.to_copy(true, None)),
+            created,
+        };
+        let asking = async {
+            let never = CancellationToken::new();
+            let mut attempt = 0;
+            loop {
+                let status = match self.link.bind(request.clone()).await {
+                    Ok(response) => return Ok(Some(response)),
+                    Err(status) => status,
+                };
+                match status.code() {
+                    Code::Unimplemented => return Ok(None),
+                    Code::FailedPrecondition
+                    | Code::InvalidArgument
+                    | Code::PermissionDenied
+                    | Code::ResourceExhausted => return Err(status.message().to_owned()),
+                    _ => tracing::info!(volume = name, %status, "cannot bind the volume; retrying"),
+                }
+                attempt += 1;
+                (self.link.or_new_session(pause(attempt, &never))).await;
+            }
+        };
+        let what = format!("a manager to confirm that the task may use volume {name}");
+        self.waiting.on(what, asking).await
+    }
+}
+
+/// Whether the task gets `volume` new and empty. That also holds if it was created for another task
+/// that starts at the same time (`was_absent`), or that ended before it mounted the volume.
+fn is_new_for(task: &Task, volume: &Volume, was_absent: bool) -> bool {
+    let is_by_task = !volume.created_for.is_empty() && volume.generation == 0;
+    is_by_task && (volume.created_for == task.id || was_absent || volume.last_used_at.is_none())
+}

@@ -1,0 +1,122 @@
+//! The step that binds and mounts a task's volumes.
+//!
+//! It may wait without limit for a manager, a move, a plugin or a file system. It therefore holds no
+//! lock that other tasks need, and may be cancelled at any point.
+
+use swarm_engine::tasks::spec::{container_spec, image_volume_mount};
+use swarm_engine::tasks::volumes::make_source;
+use swarm_proto::image_volumes;
+use swarm_proto::v1::{Mount, MountType, Reason, Task, Volume};
+use swarm_runtime::Fill;
+
+use super::{Deps, invalid, runtime_failure};
+use crate::tasks::binding::Binding;
+use crate::tasks::machine::StepFailure;
+use crate::tasks::waiting::Waiting;
+use crate::tasks::warnings::options_differ;
+
+/// Maximum number of anonymous volumes that a task gets for its image.
+const IMAGE_VOLUMES_MAX: usize = 256;
+
+/// A task's mounts, ready for the runtime.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Mounted {
+    /// All mounts, with volumes turned into bind mounts.
+    pub mounts: Vec<Mount>,
+    pub filled: Vec<Fill>,
+    pub warnings: Vec<Reason>,
+    /// The `VOLUME` paths of the image that got anonymous volumes.
+    pub image_volumes: Vec<String>,
+}
+
+/// Prepares the mounts of the task's spec, and an anonymous volume for each `VOLUME` without one.
+pub(super) async fn mount_all(
+    deps: &Deps,
+    task: &Task,
+    waiting: &Waiting,
+) -> Result<Mounted, StepFailure> {
+    let spec = container_spec(task).map_err(invalid)?;
+    let declared = deps.runtime.image_volumes(&spec.image).await;
+    let declared = declared.map_err(|error| runtime_failure("create-failed", &error))?;
+    let paths = image_volumes::unmounted(&declared, &spec.mounts);
+    if paths.len() > IMAGE_VOLUMES_MAX {
+        return Err(invalid(format!(
+            "the image has {} VOLUME paths without a mount: at most {IMAGE_VOLUMES_MAX} are allowed",
+            paths.len()
+        )));
+    }
+    let mut mounts = spec.mounts.clone();
+    mounts.extend(paths.iter().map(|path| image_volume_mount(path)));
+    let mut mounted = Mounted {
+        image_volumes: paths,
+        ..Mounted::default()
+    };
+    for mount in mounts {
+        let added = mounted.add(deps, task, mount, waiting).await;
+        added.map_err(|text| StepFailure {
+            code: "volume-unavailable",
+            text,
+        })?;
+    }
+    Ok(mounted)
+}
+
+impl Mounted {
+    async fn add(
+        &mut self,
+        deps: &Deps,
+        task: &Task,
+        mut mount: Mount,
+        waiting: &Waiting,
+    ) -> Result<(), String> {
+        if mount.r#type() == MountType::Volume {
+            let (volume, warning) = volume_for(deps, task, &mount, waiting).await?;
+            for warning in warning.into_iter().chain(options_differ(&mount, &volume)) {
+                self.warn(&volume, warning);
+            }
+            let what = format!("volume {} to be mounted", volume.name);
+            let path = (waiting.on(what, deps.volumes.acquire(task, &volume))).await?;
+            mount.source = path.to_string_lossy().into_owned();
+            mount.set_type(MountType::Bind);
+            if !mount.no_copy {
+                self.filled.push(Fill::new(&mount, path));
+            }
+        } else {
+            let what = format!("the mount source {} to be created", mount.source);
+            waiting.on(what, make_source(&mount)).await?;
+        }
+        self.mounts.push(mount);
+        Ok(())
+    }
+
+    /// Adds a warning, unless the volume has one of that kind already.
+    fn warn(&mut self, volume: &Volume, mut warning: Reason) {
+        warning.object = format!("volume {}", volume.name);
+        let is_same = |known: &Reason| known.code == warning.code && known.object == warning.object;
+        if !self.warnings.iter().any(is_same) {
+            self.warnings.push(warning);
+        }
+    }
+}
+
+/// Returns the mount's volume, and the managers' warning about it.
+async fn volume_for(
+    deps: &Deps,
+    task: &Task,
+    mount: &Mount,
+    waiting: &Waiting,
+) -> Result<(Volume, Option<Reason>), String> {
+    let volumes = &*deps.volumes;
+    if let Some(link) = (deps.volume_link.as_deref()).filter(|_| !mount.source.is_empty()) {
+        let binding = Binding {
+            link,
+            volumes,
+            waiting,
+            task,
+            mount,
+        };
+        return binding.run().await;
+    }
+    let what = format!("the volume at {} to be created", mount.target);
+    Ok((waiting.on(what, volumes.ensure(task, mount)).await?, None))
+}

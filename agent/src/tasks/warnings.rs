@@ -1,0 +1,114 @@
+//! The warnings about a task's volumes that its status carries.
+
+use std::collections::BTreeSet;
+
+use swarm_engine::tasks::spec::container_spec;
+use swarm_engine::tasks::volumes::TaskVolumes;
+use swarm_proto::image_volumes;
+use swarm_proto::v1::{Mount, Reason, Task, Volume};
+use swarm_proto::volume_record::OPTIONS_DIFFER;
+use swarm_proto::volumes::UNMOUNTED_VOLUME;
+
+/// Maximum number of warnings in one status. Managers drop the reason of an oversized status.
+const JOINED_MAX: usize = 6;
+
+/// Returns the reason for a running task's status: the warning about its image's `VOLUME`s without
+/// a mount, if there are any, and then the `others`. The task's container must exist.
+pub(crate) async fn while_running(
+    volumes: &dyn TaskVolumes,
+    task: &Task,
+    others: &[Reason],
+) -> Option<Reason> {
+    let mounts = container_spec(task).map_or(&[][..], |spec| &spec.mounts);
+    let message = match volumes.image_volumes(&task.into()).await {
+        Ok(declared) => image_volumes::warning(&declared, mounts),
+        Err(error) => Some(format!(
+            "cannot check whether the image has a VOLUME without a mount: {error}"
+        )),
+    };
+    let unmounted = message.map(|message| Reason {
+        code: UNMOUNTED_VOLUME.to_owned(),
+        message,
+        ..Reason::default()
+    });
+    // This warning goes first, because rebalancing looks for its code.
+    join(unmounted.into_iter().chain(others.iter().cloned()))
+}
+
+/// Joins warnings into one reason, which has the first code and the first object that is set.
+pub(crate) fn join(warnings: impl Iterator<Item = Reason>) -> Option<Reason> {
+    warnings.take(JOINED_MAX).reduce(|mut all, next| {
+        all.message = format!("{}; {:.500}", all.message, next.message);
+        if all.object.is_empty() {
+            all.object = next.object;
+        }
+        all
+    })
+}
+
+/// Returns a warning if the mount gives other options than the existing volume has. It names the
+/// options but not their values, which may contain passwords.
+pub(crate) fn options_differ(mount: &Mount, volume: &Volume) -> Option<Reason> {
+    let (wanted, actual) = (&mount.volume_options, &volume.options);
+    if wanted.is_empty() || wanted == actual {
+        return None;
+    }
+    let keys = wanted.keys().chain(actual.keys());
+    let differing = keys.filter(|key| wanted.get(*key) != actual.get(*key));
+    let differing: BTreeSet<&str> = differing.map(String::as_str).collect();
+    let differing = Vec::from_iter(differing).join(", ");
+    let name = &volume.name;
+    Some(Reason {
+        code: OPTIONS_DIFFER.to_owned(),
+        object: format!("volume {name}"),
+        message: format!(
+            "volume {name} already exists on this node with other options ({differing:.200}), so the mount's options are ignored: remove the volume or use another name"
+        ),
+        since: None,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn joined_warnings_have_the_first_code_and_name_a_volume() {
+        let reason = |code: &str, object: &str, message: &str| Reason {
+            code: code.to_owned(),
+            object: object.to_owned(),
+            message: message.to_owned(),
+            since: None,
+        };
+        let both = [
+            reason(UNMOUNTED_VOLUME, "", "a"),
+            reason(OPTIONS_DIFFER, "volume v", "b"),
+        ];
+        assert_eq!(
+            join(both.into_iter()),
+            Some(reason(UNMOUNTED_VOLUME, "volume v", "a; b"))
+        );
+    }
+
+    #[test]
+    fn only_explicit_options_that_differ_cause_a_warning() {
+        let options = |device: &str| {
+            let pairs = [("type", "nfs"), ("device", device)];
+            pairs
+                .map(|(key, value)| (key.to_owned(), value.to_owned()))
+                .into()
+        };
+        let volume = Volume {
+            driver: "local".to_owned(),
+            options: options(":/one"),
+            ..Volume::default()
+        };
+        let mut mount = Mount::default();
+        assert_eq!(options_differ(&mount, &volume), None);
+        mount.volume_options = options(":/one");
+        assert_eq!(options_differ(&mount, &volume), None);
+        mount.volume_options = options(":/two");
+        let message = options_differ(&mount, &volume).unwrap().message;
+        assert!(message.contains("other options (device)"), "{message}");
+    }
+}

@@ -1,0 +1,72 @@
+//! The loop that reports this node's volumes to the managers, in each session and after each change.
+
+use std::sync::Arc;
+
+use swarm_proto::v1::VolumeReport;
+use swarm_sys::retry::pause;
+use tokio::time::sleep;
+use tokio_util::sync::CancellationToken;
+use tonic::{Code, Status};
+
+use crate::manager_link::volumes::VolumeLink;
+use crate::timing::{OLD_MANAGER_RETRY, VOLUME_REPORT_DELAY};
+
+/// Keeps the managers' records of this node's volumes current until `cancel` is cancelled.
+pub(crate) async fn keep_reported(link: Arc<VolumeLink>, cancel: CancellationToken) {
+    let reporting = async {
+        let mut failures = 0;
+        loop {
+            link.session_after(None).await;
+            let session = link.session();
+            match report(&link).await {
+                Ok(known) => {
+                    failures = 0;
+                    tokio::select! {
+                        () = link.session_after(session) => {}
+                        () = link.bound.notified() => sleep(VOLUME_REPORT_DELAY).await,
+                        () = differs_from(&link, &known) => {}
+                    }
+                }
+                Err(status) if status.code() == Code::Unimplemented => {
+                    tracing::debug!("the managers do not record volumes yet");
+                    link.or_new_session(sleep(OLD_MANAGER_RETRY)).await;
+                }
+                Err(status) => {
+                    tracing::info!(%status, "cannot report the node's volumes; retrying");
+                    failures += 1;
+                    link.or_new_session(pause(failures, &cancel)).await;
+                }
+            }
+        }
+    };
+    cancel.run_until_cancelled(reporting).await;
+}
+
+/// Sends a report and acts on the response. Returns the report that needs no repeating.
+async fn report(link: &VolumeLink) -> Result<VolumeReport, Status> {
+    let (mut report, response) = link.report().await?;
+    let removed = std::mem::take(&mut report.removed);
+    if !removed.is_empty() {
+        let acknowledged = link.copies.acknowledge_removed(&removed).await;
+        acknowledged.map_err(Status::internal)?;
+    }
+    let renewed = link.renew_identities(&response.duplicates).await;
+    renewed.map_err(Status::internal)?;
+    Ok(report)
+}
+
+/// Waits until the node's report is no longer `known`.
+async fn differs_from(link: &VolumeLink, known: &VolumeReport) {
+    let mut changes = link.copies.changes();
+    loop {
+        sleep(VOLUME_REPORT_DELAY).await;
+        changes.mark_unchanged();
+        if link.copies.report() != *known {
+            return;
+        }
+        if changes.changed().await.is_err() {
+            // The volume store has closed, so the agent is stopping.
+            return std::future::pending().await;
+        }
+    }
+}
