@@ -108,8 +108,8 @@ impl CaService {
                 "{subject} is not in the cluster"
             )));
         };
-        // Refuse a certificate that predates the node's promotion. Otherwise whoever has the old
-        // worker key could renew again and get a manager certificate.
+        // Refuse a certificate that predates the node's promotion. Otherwise the holder of the old
+        // worker certificate could renew it and get a manager certificate.
         if node.role() == NodeRole::Manager && subject.as_of < node.role_since {
             return Err(Status::permission_denied(format!(
                 "cannot renew the expired certificate of {subject}: the node was promoted after the certificate was issued; demote the node first"

@@ -15,15 +15,16 @@ pub mod report;
 mod runc;
 mod services;
 mod streams;
+mod volumes;
 mod writes;
 
 use std::fs;
 use std::process::Child;
 
 use anyhow::{Context as _, Result};
+use report::Report;
 
 use crate::cluster::Cluster;
-use report::Report;
 
 /// Settings shared by all benchmarks.
 #[derive(Clone, Debug)]
@@ -75,6 +76,11 @@ pub const PARTS: &[Part] = &[
         name: "streams",
         about: "exec and logs throughput, compared with Docker with --with-docker",
         run: streams::run,
+    },
+    Part {
+        name: "volumes",
+        about: "moves of a busy PostgreSQL and of a million files, against rsync",
+        run: volumes::run,
     },
     Part {
         name: "polls",

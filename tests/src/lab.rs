@@ -8,6 +8,7 @@
 
 mod daemon;
 mod fault_injection;
+mod power;
 mod processes;
 mod setup;
 mod wait;
@@ -21,12 +22,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
-use nix::sys::signal::{SigHandler, Signal, kill, signal};
+use nix::sys::signal::{SigHandler, Signal, signal};
 use nix::unistd::Pid;
 use serde::{Deserialize, Serialize};
 
 pub use self::processes::alive;
-use self::processes::{Namespaces, enter, is_holder, namespaces_of, processes_in, remove_cgroups};
+use self::processes::{enter, is_holder, kill_all, namespaces_of, processes_in, remove_cgroups};
 pub use self::wait::{time_until, wait_until};
 
 /// The images, kept between labs because making them takes a while.
@@ -356,23 +357,8 @@ impl Lab {
         }
         // The PIDs may have been reused if the lab was killed or the machine restarted.
         holders.retain(|&pid| is_holder(pid));
-        // Processes may fork while being killed, so repeat until none is left. Keep the namespaces
-        // open meanwhile: they identify the lab's processes after the holders have died.
-        let mut namespaces = Namespaces::new();
-        wait_until(
-            Duration::from_secs(20),
-            "the lab's processes have ended",
-            || {
-                namespaces.append(&mut namespaces_of(&holders)?);
-                let processes = processes_in(&namespaces)?;
-                for &pid in &processes {
-                    let _ = kill(Pid::from_raw(pid), Signal::SIGKILL);
-                }
-                Ok(processes.is_empty().then_some(()))
-            },
-        )?;
-        drop(namespaces);
-        remove_cgroups()?;
+        kill_all(&holders)?;
+        remove_cgroups(&lab_name())?;
         // `fs::remove_dir_all` recurses, and containers can nest directories deeper than a stack.
         let removed = Command::new("rm").arg("-rf").arg(lab_dir()).status()?;
         ensure!(removed.success(), "removing {}", lab_dir().display());
@@ -430,6 +416,17 @@ impl Lab {
             String::from_utf8_lossy(&output.stderr)
         );
         Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+    }
+
+    /// Runs a script on a host.
+    fn on_host(&self, host: &str, script: &str) -> Result<()> {
+        let output = self.run(host, &["sh", "-c", script])?;
+        ensure!(
+            output.status.success(),
+            "on {host}: {script}: {}",
+            String::from_utf8_lossy(&output.stderr)
+        );
+        Ok(())
     }
 
     /// The switch's network namespace.

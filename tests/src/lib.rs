@@ -17,3 +17,5 @@ pub mod lab;
 #[cfg(feature = "measure")]
 pub mod linearizability;
 pub mod load;
+#[cfg(feature = "measure")]
+pub mod operator;

@@ -1,4 +1,4 @@
-//! Command line of the linearizability and false-alarm tests. See `docs/internals/testing.md`.
+//! Command line of the linearizability, false-alarm and volume tests. See `docs/internals/testing.md`.
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -7,7 +7,7 @@ use anyhow::{Context as _, Result, ensure};
 use clap::{Parser, Subcommand};
 use swarm_tests::cluster::Cluster;
 use swarm_tests::linearizability::{nemesis, run};
-use swarm_tests::{bug_injection, false_alarms};
+use swarm_tests::{bug_injection, false_alarms, operator};
 
 /// Inject faults into a cluster under load and check that the responses are linearizable
 #[derive(Parser)]
@@ -48,6 +48,15 @@ enum Part {
         /// Seconds with each stalling disk
         #[arg(long, default_value_t = 30)]
         stalled: u64,
+    },
+    /// Operate a cluster at random and check that no volume loses an acknowledged record
+    Volumes {
+        /// Number of operations
+        #[arg(long, default_value_t = 2000)]
+        steps: usize,
+        /// Random seed for the operations
+        #[arg(long, default_value_t = 1)]
+        seed: u64,
     },
 }
 
@@ -98,6 +107,7 @@ fn fire(args: Args) -> Result<()> {
                 }
             }
         }
+        Some(Part::Volumes { steps, seed }) => println!("{}", operator::run(seed, steps)?),
         Some(Part::Alarms { minutes, stalled }) => {
             let mut cluster = Cluster::up(5, 3)?;
             let options = false_alarms::Options {

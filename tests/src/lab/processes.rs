@@ -206,7 +206,24 @@ pub(super) fn processes_in(namespaces: &Namespaces) -> Result<BTreeSet<i32>> {
     }
 }
 
-pub(super) fn remove_cgroups() -> Result<()> {
+/// Kills the holders and every process in their namespaces.
+pub(super) fn kill_all(holders: &[i32]) -> Result<()> {
+    // Processes may fork while being killed, so repeat until none is left. Keep the namespaces open
+    // meanwhile: they identify the processes after the holders have died.
+    let mut namespaces = Namespaces::new();
+    wait_until(Duration::from_secs(20), "the processes have ended", || {
+        namespaces.append(&mut namespaces_of(holders)?);
+        let processes = processes_in(&namespaces)?;
+        for &pid in &processes {
+            let _ = kill(Pid::from_raw(pid), Signal::SIGKILL);
+        }
+        Ok(processes.is_empty().then_some(()))
+    })
+}
+
+/// Removes a cgroup and its children from every hierarchy.
+pub(super) fn remove_cgroups(name: &str) -> Result<()> {
+    let name = name.trim_start_matches('/');
     fn remove(dir: &Path) -> std::io::Result<()> {
         for entry in fs::read_dir(dir)?.flatten() {
             if entry.file_type()?.is_dir() {
@@ -225,11 +242,8 @@ pub(super) fn remove_cgroups() -> Result<()> {
     let Ok(hierarchies) = fs::read_dir("/sys/fs/cgroup") else {
         return Ok(());
     };
-    let mut dirs: Vec<PathBuf> = hierarchies
-        .flatten()
-        .map(|e| e.path().join(lab_name()))
-        .collect();
-    dirs.push(Path::new("/sys/fs/cgroup").join(lab_name()));
+    let mut dirs: Vec<PathBuf> = hierarchies.flatten().map(|e| e.path().join(name)).collect();
+    dirs.push(Path::new("/sys/fs/cgroup").join(name));
     for dir in dirs.iter().filter(|dir| dir.is_dir()) {
         // A cgroup stays busy until the kernel has let go of the last process.
         wait_until(

@@ -34,14 +34,20 @@ impl Lab {
         for name in &names {
             self.start(name)?;
         }
-        if !config.form {
-            return Ok(());
+        if config.form {
+            self.form()?;
+            self.formed_in = Some(begin.elapsed());
         }
+        Ok(())
+    }
+
+    fn form(&self) -> Result<()> {
+        let names = self.hosts();
         let first = &names[0];
         let addr = self.addr(first)?.to_owned();
         self.swarm(first, &["init", "--advertise-addr", &addr])?;
         for (number, name) in names.iter().enumerate().skip(1) {
-            let role = if number < config.managers {
+            let role = if number < self.managers {
                 "manager"
             } else {
                 "worker"
@@ -52,28 +58,13 @@ impl Lab {
                 &["join", "--token", token.trim(), &format!("{addr}:2377")],
             )?;
         }
-        self.wait_ready(Duration::from_secs(60))?;
-        self.formed_in = Some(begin.elapsed());
-        Ok(())
+        self.wait_ready(Duration::from_secs(60))
     }
 
     fn add_host(&mut self, number: usize) -> Result<()> {
         let name = format!("h{number}");
-        let addr = format!("{SUBNET}.{number}");
         let dir = host_dir(&name);
-        let mut binds = Vec::new();
-        for (own, place) in [
-            ("run", "/run/swarm"),
-            ("lib", "/var/lib/swarm"),
-            ("etc", "/etc/swarm"),
-            // For `ip netns` on a host: it names namespaces by files there.
-            ("netns", "/run/netns"),
-        ] {
-            fs::create_dir_all(dir.join(own))?;
-            // Mount points; empty directories of the machine itself.
-            fs::create_dir_all(place)?;
-            binds.push((dir.join(own), PathBuf::from(place)));
-        }
+        fs::create_dir_all(dir.join("etc"))?;
         let mirror = match self.short_names {
             true => format!("registry-mirrors = [\"http://{REGISTRY}\"]\n"),
             false => String::new(),
@@ -89,33 +80,48 @@ impl Lab {
             dir.join("resolv.conf"),
             format!("nameserver {SUBNET}.254\n"),
         )?;
+        let host = Host {
+            holder: 0,
+            swarmd: None,
+            addr: format!("{SUBNET}.{number}"),
+            bin_dir: None,
+        };
+        self.hosts.insert(name.clone(), host);
+        self.boot(&name)
+    }
+
+    /// Creates a host's namespaces and connects it to the switch.
+    pub(super) fn boot(&mut self, name: &str) -> Result<()> {
+        let dir = host_dir(name);
+        let mut binds = Vec::new();
+        for (own, place) in [
+            ("run", "/run/swarm"),
+            ("lib", "/var/lib/swarm"),
+            ("etc", "/etc/swarm"),
+            // For `ip netns` on a host: it names namespaces by files there.
+            ("netns", "/run/netns"),
+        ] {
+            fs::create_dir_all(dir.join(own))?;
+            // Mount points; empty directories of the machine itself.
+            fs::create_dir_all(place)?;
+            binds.push((dir.join(own), PathBuf::from(place)));
+        }
         binds.push((dir.join("resolv.conf"), PathBuf::from("/etc/resolv.conf")));
-        let holder = hold(&name, &binds)?;
-        self.hosts.insert(
-            name.clone(),
-            Host {
-                holder,
-                swarmd: None,
-                addr: addr.clone(),
-                bin_dir: None,
-            },
-        );
+        let host = self.hosts.get_mut(name).context("no such host")?;
+        host.holder = hold(name, &binds)?;
+        let (holder, addr) = (host.holder, host.addr.clone());
         self.save()?;
+        // The same MAC address at each boot, so that the other hosts' ARP caches stay valid.
+        let mac = format!("02:00:00:00:00:{:0>2}", &name[1..]);
         self.in_switch(&format!(
-            "ip link add {name} type veth peer name eth0 netns {holder} && \
+            "ip link add {name} type veth peer name eth0 address {mac} netns {holder} && \
              ip link set {name} master br0 up"
         ))?;
         let script = format!(
             "ip link set lo up && ip link set eth0 up && ip addr add {addr}/24 dev eth0 && \
              ip route add default via {SUBNET}.254"
         );
-        let output = self.run(&name, &["sh", "-c", &script])?;
-        ensure!(
-            output.status.success(),
-            "setting up {name}: {}",
-            String::from_utf8_lossy(&output.stderr)
-        );
-        Ok(())
+        self.on_host(name, &script)
     }
 
     /// Starts the registry, and waits until it responds.

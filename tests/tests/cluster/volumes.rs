@@ -1,4 +1,8 @@
-//! Named volumes of services: a task is scheduled on the node that has its data.
+//! Volumes of services: a task runs where its data is.
+
+mod moves;
+mod records;
+mod tasks;
 
 use anyhow::{Result, ensure};
 use swarm_tests::cluster::{Cluster, WAIT_TIMEOUT, busybox};
@@ -113,5 +117,13 @@ fn a_database_keeps_its_data_and_its_clients_over_a_restart_of_its_node() -> Res
     ensure!(count == "1000\n", "{count}");
     let now = cluster.wait_running("h1", "db", 1)?;
     ensure!(now[0].node == home && now[0].id != db[0].id, "{now:?}");
+    Ok(())
+}
+
+#[test]
+fn a_random_operator_loses_no_acknowledged_record() -> Result<()> {
+    // One step of each kind. `tests/fire volumes` runs longer.
+    let summary = swarm_tests::operator::run(1, 16)?;
+    ensure!(summary.moves > 0 && summary.records > 0, "{summary}");
     Ok(())
 }

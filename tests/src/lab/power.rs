@@ -1,0 +1,94 @@
+//! Cuts a host's power. A host with a disk of its own also loses what it has not synced.
+
+use std::fs::{self, File};
+use std::os::fd::AsRawFd as _;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+
+use super::processes::{kill_all, remove_cgroups};
+use super::{Lab, cgroup, host_dir, wait_until};
+
+const DATA_DIR: &str = "/var/lib/swarm";
+/// The argument of `EXT4_IOC_SHUTDOWN` that flushes neither data nor the journal.
+const NO_LOG_FLUSH: u32 = 2;
+
+nix::ioctl_read!(ext4_shutdown, b'X', 125, u32);
+
+fn disk_image(host: &str) -> PathBuf {
+    host_dir(host).join("disk")
+}
+
+impl Lab {
+    /// Moves a host's data directory to a file system of its own, of `megabytes` MiB.
+    ///
+    /// # Errors
+    /// Fails if the machine has no loop devices.
+    pub fn add_disk(&mut self, host: &str, megabytes: u64) -> Result<()> {
+        self.stop(host)?;
+        let image = disk_image(host);
+        File::create(&image)?.set_len(megabytes << 20)?;
+        let image = image.display();
+        self.on_host(host, &format!("mkfs.ext4 -q -m 0 -d {DATA_DIR} {image}"))?;
+        self.mount_disk(host)?;
+        self.start(host)
+    }
+
+    /// Returns a host's data directory, as seen from outside the host.
+    ///
+    /// # Errors
+    /// Fails if there is no such host.
+    pub fn data_dir(&self, host: &str) -> Result<PathBuf> {
+        Ok(format!("/proc/{}/root{DATA_DIR}", self.holder(host)?).into())
+    }
+
+    /// Disconnects a host and kills all its processes. Its mounts, links and `/run` are lost.
+    ///
+    /// # Errors
+    /// Fails if the host is already off, or a process does not end.
+    pub fn power_off(&mut self, host: &str) -> Result<()> {
+        self.in_switch(&format!("ip link del {host}"))?;
+        if disk_image(host).exists() {
+            let disk = File::open(self.data_dir(host)?)?;
+            ensure!(
+                disk.metadata()?.dev() != fs::metadata(host_dir(host))?.dev(),
+                "the disk of {host} is not mounted"
+            );
+            let mut flags = NO_LOG_FLUSH;
+            // SAFETY: the request reads one u32, which lives until it returns.
+            unsafe { ext4_shutdown(disk.as_raw_fd(), &raw mut flags) }?;
+        }
+        kill_all(&[self.holder(host)?])?;
+        remove_cgroups(&cgroup(host))?;
+        fs::remove_dir_all(host_dir(host).join("run"))?;
+        if let Some(host) = self.hosts.get_mut(host) {
+            host.swarmd = None;
+        }
+        self.save()
+    }
+
+    /// Boots a host after [`Lab::power_off`].
+    ///
+    /// # Errors
+    /// Fails if its disk cannot be mounted or swarmd does not start.
+    pub fn power_on(&mut self, host: &str) -> Result<()> {
+        self.boot(host)?;
+        if disk_image(host).exists() {
+            self.mount_disk(host)?;
+        }
+        self.start(host)
+    }
+
+    fn mount_disk(&self, host: &str) -> Result<()> {
+        let image = disk_image(host);
+        let image = image.display();
+        // The kernel unmounts an earlier mount in the background, with the namespace that had it.
+        let script =
+            format!("[ -z \"$(losetup -j {image})\" ] && mount -o loop {image} {DATA_DIR}");
+        wait_until(Duration::from_secs(20), "the disk is mounted", || {
+            self.on_host(host, &script).map(Some)
+        })
+    }
+}

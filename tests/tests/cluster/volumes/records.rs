@@ -1,0 +1,126 @@
+//! The cluster's records of volumes, and the placement that follows from them.
+
+use anyhow::{Result, ensure};
+use swarm_tests::cluster::Cluster;
+
+use crate::support::Commands as _;
+
+const IDLE: &str = "--init --restart-delay 100ms busybox sleep 1000000";
+
+/// Creates the service `db` on a worker, with a file in the volume `data`, and returns its host.
+fn database(cluster: &Cluster) -> Result<String> {
+    let line = format!("--mount source=data,target=/d --constraint node.role==worker {IDLE}");
+    let host = cluster.create_service("h1", "db", 1, &line)?.remove(0).node;
+    cluster.sh(&host, "db.1", "echo kept >/d/file")?;
+    Ok(host)
+}
+
+#[test]
+fn services_find_a_volume_by_its_record_and_report_empty_copies() -> Result<()> {
+    let mut cluster = Cluster::up(3, 1)?;
+    let home = database(&cluster)?;
+    let listing = "volume ls --all-nodes --format '{{.Name}} {{.Node}} {{.Scope}}'";
+    assert_eq!(cluster.cli("h1", listing)?, format!("data {home} local\n"));
+    assert_eq!(cluster.cli("h1", "volume ls -q")?, "");
+
+    // A job goes to the holder, although that node is the busiest.
+    let job =
+        "--mode replicated-job --restart-condition none --mount source=data,target=/d,readonly";
+    cluster.cli(
+        "h1",
+        &format!("service create -q --name dump {job} busybox cat /d/file"),
+    )?;
+    cluster.wait_output("h1", "service logs --raw dump", "kept")?;
+
+    // A service that cannot run there gets an empty copy, and the user is told three times.
+    let create = format!(
+        "service create -d --name other --constraint node.hostname==h1 --mount source=data,target=/d {IDLE}"
+    );
+    let (code, warning) = cluster.try_cli("h1", &create)?;
+    ensure!(
+        code == Some(0) && warning.contains("empty") && warning.contains(&home),
+        "{warning}"
+    );
+    cluster.wait_output("h1", "service ps --no-trunc other", "empty")?;
+    cluster.wait_output("h1", "events --since 1h --until 0s", "empty")?;
+
+    // Options that differ from the existing volume's are refused.
+    let tmpfs = "volume-opt=type=tmpfs,volume-opt=device=tmpfs";
+    let create =
+        format!("service create -d --name clash --mount source=data,target=/d,{tmpfs} {IDLE}");
+    cluster.cli_fails("h1", &create, "tmpfs")?;
+
+    // A service that is created again waits for the node with its data.
+    cluster.power_off(&home)?;
+    cluster.wait_output("h1", "node ls", "Down")?;
+    cluster.script(
+        "h1",
+        &format!("swarm service rm db; swarm service create -d --name db --mount source=data,target=/d {IDLE}"),
+    )?;
+    cluster.wait_output("h1", "service ps --no-trunc db", &format!("are on {home}"))?;
+    cluster.power_on(&home)?;
+    cluster.wait_running("h1", "db", 1)?;
+    assert_eq!(cluster.sh(&home, "db.1", "cat /d/file")?, "kept\n");
+    Ok(())
+}
+
+#[test]
+fn a_volume_follows_its_identity_and_not_its_name() -> Result<()> {
+    let cluster = Cluster::up(3, 1)?;
+    let home = database(&cluster)?;
+    let other = if home == "h2" { "h3" } else { "h2" };
+    cluster.cli(other, "volume create data")?;
+
+    // The host keeps its volume when it joins as a new node.
+    let join = cluster.script("h1", "swarm join-token worker | grep SWMTKN")?;
+    let old = cluster.cli("h1", &format!("node inspect -f {{{{.ID}}}} {home}"))?;
+    cluster.cli(&home, "leave")?;
+    cluster.wait_script("h1", &format!("swarm node rm {old}"))?;
+    cluster.wait_output("h1", "service ps --no-trunc db", "Pending")?;
+    cluster.script(&home, &join)?;
+    assert_eq!(cluster.wait_running("h1", "db", 1)?[0].node, home);
+    assert_eq!(cluster.sh(&home, "db.1", "cat /d/file")?, "kept\n");
+
+    // A volume that has vanished is not replaced by an empty one, until an admin chooses one.
+    cluster.cli("h1", "service scale db=0")?;
+    cluster.wait_script(&home, "[ -z \"$(swarm ps -q)\" ]")?;
+    cluster.script(&home, "rm -r /var/lib/swarm/volumes/data")?;
+    cluster.cli("h1", "service scale -d db=1")?;
+    cluster.wait_output("h1", "service ps --no-trunc db", "missing")?;
+    cluster.cli_fails("h1", "status", "db")?;
+    cluster.cli("h1", &format!("volume adopt data {other}"))?;
+    assert_eq!(cluster.wait_running("h1", "db", 1)?[0].node, other);
+    Ok(())
+}
+
+#[test]
+fn shared_and_ephemeral_volumes_tie_no_task_to_a_node() -> Result<()> {
+    let cluster = Cluster::up(2, 1)?;
+    let shared = tempfile::tempdir()?;
+    let bind = format!(
+        "volume-opt=type=none,volume-opt=o=bind,volume-opt=device={}",
+        shared.path().display()
+    );
+    cluster.cli("h1", "node update --availability pause h1")?;
+    let mounts = [
+        (
+            "shared",
+            format!("source=files,{bind},volume-label=swarm.scope=shared"),
+        ),
+        (
+            "memory",
+            "source=scratch,volume-opt=type=tmpfs,volume-opt=device=tmpfs".to_owned(),
+        ),
+        ("unnamed", "type=volume".to_owned()),
+        ("local", format!("source=own,{bind}")),
+    ];
+    for (name, mount) in &mounts {
+        cluster.create_service("h1", name, 1, &format!("--mount {mount},target=/d {IDLE}"))?;
+    }
+    cluster.cli("h1", "node update --availability active h1")?;
+    cluster.cli_fails("h1", "node drain --wait h2", "local.1")?;
+    for name in ["shared", "memory", "unnamed"] {
+        assert_eq!(cluster.wait_running("h1", name, 1)?[0].node, "h1");
+    }
+    cluster.wait_output("h1", "why h2", "local.1").map(drop)
+}
