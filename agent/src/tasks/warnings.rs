@@ -1,12 +1,10 @@
 //! The warnings about a task's volumes that its status carries.
 
-use std::collections::BTreeSet;
-
 use swarm_engine::tasks::spec::container_spec;
 use swarm_engine::tasks::volumes::TaskVolumes;
 use swarm_proto::image_volumes;
 use swarm_proto::v1::{Mount, Reason, Task, Volume};
-use swarm_proto::volume_record::OPTIONS_DIFFER;
+use swarm_proto::volume_record::{OPTIONS_DIFFER, is_built_in};
 use swarm_proto::volumes::UNMOUNTED_VOLUME;
 
 /// Maximum number of warnings in one status. Managers drop the reason of an oversized status.
@@ -49,14 +47,16 @@ pub(crate) fn join(warnings: impl Iterator<Item = Reason>) -> Option<Reason> {
 /// Returns a warning if the mount gives other options than the existing volume has. It names the
 /// options but not their values, which may contain passwords.
 pub(crate) fn options_differ(mount: &Mount, volume: &Volume) -> Option<Reason> {
-    let (wanted, actual) = (&mount.volume_options, &volume.options);
-    if wanted.is_empty() || wanted == actual {
+    // A plugin does not reveal the options of a volume that was created without swarmd.
+    let is_unknown = !is_built_in(&volume.driver) && volume.options.is_empty();
+    let differing: Vec<&str> = (mount.volume_options.iter())
+        .filter(|(key, value)| volume.options.get(*key) != Some(value))
+        .map(|(key, _)| key.as_str())
+        .collect();
+    if is_unknown || differing.is_empty() {
         return None;
     }
-    let keys = wanted.keys().chain(actual.keys());
-    let differing = keys.filter(|key| wanted.get(*key) != actual.get(*key));
-    let differing: BTreeSet<&str> = differing.map(String::as_str).collect();
-    let differing = Vec::from_iter(differing).join(", ");
+    let differing = differing.join(", ");
     let name = &volume.name;
     Some(Reason {
         code: OPTIONS_DIFFER.to_owned(),
