@@ -4,6 +4,7 @@
 //! Files are opened relative to the tree, never by a host path. Devices and FIFOs are not opened,
 //! because opening them can have side effects. All functions block.
 
+mod handle;
 mod links;
 mod sparse;
 mod walk;
@@ -12,16 +13,17 @@ use std::ffi::OsStr;
 use std::fs::File;
 use std::io::{self, Read, Seek as _, SeekFrom, Write};
 use std::ops::Range;
-use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::fd::OwnedFd;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
-use nix::fcntl::{AtFlags, OFlag, openat, readlinkat};
-use nix::sys::stat::{FileStat, Mode, fstatat, major, minor};
+use nix::fcntl::AtFlags;
+use nix::sys::stat::{FileStat, fstatat, major, minor};
 use tar_core::EntryType;
 use tar_core::builder::EntryBuilder;
 use xattr::FileExt as _;
 
+use self::handle::{Handle, mount_id};
 use self::links::Links;
 use self::walk::{Order, walk};
 use crate::tree;
@@ -173,12 +175,13 @@ impl<W: Write> Packer<W> {
     /// Writes one entry. If it is a directory whose contents belong in the archive, returns the
     /// open directory.
     fn entry(&mut self, parent: &OwnedFd, own: &Path, name: &[u8]) -> io::Result<Option<OwnedFd>> {
-        let Some(stat) = unless_deleted(fstatat(parent, own, AtFlags::AT_SYMLINK_NOFOLLOW))? else {
+        let Some(handle) = unless_deleted(Handle::new(parent, own))? else {
             return Ok(None);
         };
-        let kind = tree::kind(&stat);
+        let stat = handle.stat;
+        let (kind, inode) = (tree::kind(&stat), (stat.st_dev, stat.st_ino));
         if let Some(mount) = self.mount
-            && unless_deleted(mount_id(parent, own))?.is_some_and(|id| id != mount)
+            && unless_deleted(handle.mount_id())?.is_some_and(|id| id != mount)
         {
             if kind != libc::S_IFDIR {
                 return self.plain(name, 0).map(|()| None);
@@ -194,40 +197,34 @@ impl<W: Write> Packer<W> {
             return self.plain(&[dir, b".wh.", file].concat(), 0).map(|()| None);
         }
         if kind == libc::S_IFDIR {
-            return self.directory(parent, own, name, &stat);
+            return self.directory(&handle, name);
         }
         let is_linked =
             stat.st_nlink > 1 && (kind == libc::S_IFREG || self.purpose == Purpose::Backup);
-        if is_linked && let Some(known) = self.links.get(&stat)? {
+        if is_linked && let Some(known) = self.links.get(inode)? {
             let mut entry = EntryBuilder::new_ustar();
             entry.link_name(known).entry_type(EntryType::Link);
             return self.head(entry, name, &stat, 0).map(|()| None);
         }
         let is_written = match kind {
-            libc::S_IFREG => self.regular(parent, own, name, &stat)?,
-            _ => self.special(parent, own, name, &stat)?,
+            libc::S_IFREG => self.regular(&handle, name)?,
+            _ => self.special(&handle, name)?,
         };
         if is_linked && is_written {
-            self.links.insert(&stat, name)?;
+            self.links.insert(inode, name)?;
         }
         Ok(None)
     }
 
-    fn directory(
-        &mut self,
-        parent: &OwnedFd,
-        own: &Path,
-        name: &[u8],
-        stat: &FileStat,
-    ) -> io::Result<Option<OwnedFd>> {
-        let Some(dir) = open(parent, own, OFlag::O_DIRECTORY)? else {
+    fn directory(&mut self, handle: &Handle, name: &[u8]) -> io::Result<Option<OwnedFd>> {
+        let Some(dir) = unless_deleted(handle.open())? else {
             return Ok(None);
         };
         let name = [name.strip_suffix(b"/").unwrap_or(name), b"/"].concat();
         let mut entry = EntryBuilder::new_ustar();
         entry.entry_type(EntryType::Directory);
-        self.add_attributes(&mut entry, dir.list_xattr(), |key| dir.get_xattr(key))?;
-        self.head(entry, &name, stat, 0)?;
+        self.add_attributes(&mut entry, handle)?;
+        self.head(entry, &name, &handle.stat, 0)?;
         if self.purpose == Purpose::Layer && dir.get_xattr(tree::OPAQUE_XATTR)?.is_some() {
             self.plain(&[&name, &b".wh..wh..opq"[..]].concat(), 0)?;
         }
@@ -235,18 +232,12 @@ impl<W: Write> Packer<W> {
     }
 
     /// Writes a regular file. Returns false if it has been deleted.
-    fn regular(
-        &mut self,
-        parent: &OwnedFd,
-        own: &Path,
-        name: &[u8],
-        stat: &FileStat,
-    ) -> io::Result<bool> {
-        let Some(mut file) = open(parent, own, OFlag::O_NONBLOCK)? else {
+    fn regular(&mut self, handle: &Handle, name: &[u8]) -> io::Result<bool> {
+        let Some(mut file) = unless_deleted(handle.open())? else {
             return Ok(false);
         };
-        let mut entry = EntryBuilder::new_ustar();
-        self.add_attributes(&mut entry, file.list_xattr(), |key| file.get_xattr(key))?;
+        let (mut entry, stat) = (EntryBuilder::new_ustar(), &handle.stat);
+        self.add_attributes(&mut entry, handle)?;
         entry.entry_type(EntryType::Regular);
         let size = u64::try_from(stat.st_size).unwrap_or_default();
         let mut extents = None;
@@ -288,20 +279,14 @@ impl<W: Write> Packer<W> {
 
     /// Writes a symlink, FIFO or device. Returns false if it has been deleted, or is a socket,
     /// which tar cannot represent.
-    fn special(
-        &mut self,
-        parent: &OwnedFd,
-        own: &Path,
-        name: &[u8],
-        stat: &FileStat,
-    ) -> io::Result<bool> {
-        let mut entry = EntryBuilder::new_ustar();
+    fn special(&mut self, handle: &Handle, name: &[u8]) -> io::Result<bool> {
+        let (mut entry, stat) = (EntryBuilder::new_ustar(), &handle.stat);
         match tree::kind(stat) {
             libc::S_IFLNK => {
-                let Some(target) = unless_deleted(readlinkat(parent, own))? else {
+                let Some(target) = unless_deleted(handle.read_link())? else {
                     return Ok(false);
                 };
-                entry.link_name(target.as_bytes());
+                entry.link_name(target.as_os_str().as_bytes());
                 entry.entry_type(EntryType::Symlink);
             }
             libc::S_IFIFO => {
@@ -320,32 +305,19 @@ impl<W: Write> Packer<W> {
             }
             _ => return Ok(false),
         }
-        if self.purpose == Purpose::Backup {
-            // These calls neither open the file nor follow a symlink.
-            let path = Path::new(&format!("/proc/self/fd/{}", parent.as_raw_fd())).join(own);
-            let get = |key: &OsStr| xattr::get(&path, key);
-            if unless_deleted(self.add_attributes(&mut entry, xattr::list(&path), get))?.is_none() {
-                return Ok(false);
-            }
+        if self.purpose == Purpose::Backup
+            && unless_deleted(self.add_attributes(&mut entry, handle))?.is_none()
+        {
+            return Ok(false);
         }
         self.head(entry, name, stat, 0).map(|()| true)
     }
 
     /// Adds a file's extended attributes to its tar entry. Outside of backups, adds only the kinds
     /// allowed in images.
-    fn add_attributes(
-        &self,
-        entry: &mut EntryBuilder,
-        names: io::Result<xattr::XAttrs>,
-        get: impl Fn(&OsStr) -> io::Result<Option<Vec<u8>>>,
-    ) -> io::Result<()> {
-        let names = match names {
-            // The file system does not support extended attributes.
-            Err(err) if err.raw_os_error() == Some(libc::ENOTSUP) => return Ok(()),
-            other => other?,
-        };
+    fn add_attributes(&self, entry: &mut EntryBuilder, handle: &Handle) -> io::Result<()> {
         let mut total = 0;
-        for name in names {
+        for name in handle.attribute_names()? {
             let key = match (self.purpose, name.to_str()) {
                 // A label belongs to the host's policy, not to the data.
                 (_, Some("security.selinux")) => continue,
@@ -353,7 +325,9 @@ impl<W: Write> Packer<W> {
                 (_, Some(text)) if is_allowed_in_images(text) => text.to_owned(),
                 _ => continue,
             };
-            let Some(value) = get(&name)? else { continue };
+            let Some(value) = xattr::get_deref(handle.path(), &name)? else {
+                continue;
+            };
             total += key.len() + value.len();
             if self.purpose == Purpose::Backup && total > ATTRIBUTES_MAX {
                 return Err(io::Error::other("the extended attributes exceed 1 MiB"));
@@ -399,7 +373,7 @@ fn set_metadata(entry: &mut EntryBuilder, stat: &FileStat, purpose: Purpose) -> 
 /// Returns the bytes of file data that a backup of `root` holds. Holes and other mounts do not
 /// count, and hard-linked files count once.
 pub fn data_size(root: &OwnedFd) -> io::Result<u64> {
-    let (mount, mut total) = (mount_id(root, Path::new("."))?, 0_u64);
+    let mut total = 0_u64;
     walk(
         root.try_clone()?,
         Vec::new(),
@@ -410,9 +384,7 @@ pub fn data_size(root: &OwnedFd) -> io::Result<u64> {
                 return Ok(None);
             };
             if tree::kind(&stat) == libc::S_IFDIR {
-                let is_own = mount_id(dir, own).is_ok_and(|id| id == mount);
-                let opened = is_own.then(|| open(dir, own, OFlag::O_DIRECTORY).ok().flatten());
-                return Ok(opened.flatten().map(OwnedFd::from));
+                return Ok(tree::open_child(dir, own).ok());
             }
             let stored = stat.st_size.min(stat.st_blocks.saturating_mul(512));
             let share = u128::from(stored.unsigned_abs()) / u128::from(stat.st_nlink.max(1));
@@ -421,12 +393,6 @@ pub fn data_size(root: &OwnedFd) -> io::Result<u64> {
         },
     )?;
     Ok(total)
-}
-
-/// Opens an entry for reading, without following a symlink. Returns `None` if it has been deleted.
-fn open(parent: &OwnedFd, name: &Path, flags: OFlag) -> io::Result<Option<File>> {
-    let flags = flags | OFlag::O_RDONLY | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
-    Ok(unless_deleted(openat(parent, name, flags, Mode::empty()))?.map(File::from))
 }
 
 /// Returns `None` for a file that was deleted after its directory was listed.
@@ -449,27 +415,6 @@ fn is_pseudo_fs(dir: &File) -> bool {
         SYSFS_MAGIC,
     ];
     fstatfs(dir).is_ok_and(|fs| kinds.contains(&fs.filesystem_type()))
-}
-
-/// Returns the ID of the mount that contains `name`.
-fn mount_id(parent: &OwnedFd, name: &Path) -> io::Result<u64> {
-    let name = std::ffi::CString::new(name.as_os_str().as_bytes())?;
-    // SAFETY: all zeros are a valid `statx`.
-    let mut found: libc::statx = unsafe { std::mem::zeroed() };
-    // SAFETY: `name` is NUL-terminated, and `name` and `found` outlive the call.
-    let result = unsafe {
-        libc::statx(
-            parent.as_raw_fd(),
-            name.as_ptr(),
-            libc::AT_SYMLINK_NOFOLLOW | libc::AT_NO_AUTOMOUNT,
-            libc::STATX_MNT_ID,
-            &raw mut found,
-        )
-    };
-    match result {
-        0 => Ok(found.stx_mnt_id),
-        _ => Err(io::Error::last_os_error()),
-    }
 }
 
 fn is_allowed_in_images(attribute: &str) -> bool {

@@ -36,6 +36,10 @@ pub const DEPTH_MAX: usize = 1000;
 /// Maximum number of directory levels that [`remove`] keeps open.
 const OPEN_LEVELS: usize = 32;
 
+/// Maximum number of subdirectory names that [`remove`] holds for one directory. It reads the
+/// directory again for the rest.
+const REMOVAL_BATCH: usize = 1024;
+
 /// The cap on the reported size of a tree (1 PiB), so that sums of sizes cannot overflow.
 const SIZE_MAX: u64 = 1 << 50;
 
@@ -160,7 +164,7 @@ pub fn make_dirs(
 }
 
 /// Opens a subdirectory without following a symbolic link or entering another mount.
-fn open_child(dir: impl AsFd, name: &Path) -> nix::Result<OwnedFd> {
+pub(crate) fn open_child(dir: impl AsFd, name: &Path) -> nix::Result<OwnedFd> {
     let how = OpenHow::new()
         .flags(OFlag::O_RDONLY | OFlag::O_DIRECTORY | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC)
         .resolve(ResolveFlag::RESOLVE_NO_XDEV);
@@ -180,7 +184,7 @@ pub fn remove_tree(path: &Path) -> io::Result<()> {
     }
 }
 
-/// Removes a directory tree of any depth, in linear time and with a bounded number of descriptors.
+/// Removes a directory tree of any depth, with bounded memory and descriptors.
 ///
 /// A subtree deeper than [`OPEN_LEVELS`] is moved to the top directory before it is removed. The
 /// walk never opens `..`, for two reasons: a running container can change where it leads, and
@@ -191,9 +195,13 @@ pub fn remove_tree(path: &Path) -> io::Result<()> {
 pub fn remove(path: &Path) -> io::Result<()> {
     let flags = OFlag::O_RDONLY | OFlag::O_DIRECTORY | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
     let top = nix::fcntl::open(path, flags, Mode::empty())?;
-    let mut levels = vec![Level::emptied(top, PathBuf::new())?];
+    let mut levels = vec![Level::new(top, PathBuf::new())];
     while let Some(level) = levels.last_mut() {
         let Some(name) = level.subdirectories.pop() else {
+            if level.has_more {
+                level.read()?;
+                continue;
+            }
             if let (Some(done), Some(parent)) = (levels.pop(), levels.last()) {
                 unlinkat(&parent.dir, &done.name, UnlinkatFlags::RemoveDir)?;
             }
@@ -205,11 +213,11 @@ pub fn remove(path: &Path) -> io::Result<()> {
             // Move a deep subtree to the top directory, to limit open descriptors. If the rename
             // fails, as it does across quota projects or subvolumes, remove the subtree in place.
             if renameat(parent, &name, &levels[0].dir, &moved).is_ok() {
-                levels[0].subdirectories.push(moved);
+                levels[0].add(moved);
                 continue;
             }
         }
-        let level = Level::emptied(open_child(parent, &name)?, name)?;
+        let level = Level::new(open_child(parent, &name)?, name);
         levels.push(level);
     }
     std::fs::remove_dir(path)
@@ -220,33 +228,52 @@ struct Level {
     dir: OwnedFd,
     /// The directory's name in its parent directory.
     name: PathBuf,
+    /// At most [`REMOVAL_BATCH`].
     subdirectories: Vec<PathBuf>,
+    /// Whether the directory has entries beyond `subdirectories`.
+    has_more: bool,
 }
 
 impl Level {
-    /// Unlinks everything in `dir` except its subdirectories.
-    fn emptied(dir: OwnedFd, name: PathBuf) -> io::Result<Self> {
-        let mut subdirectories = Vec::new();
-        for entry in Dir::from_fd(dir.try_clone()?)?.iter() {
-            let entry = entry?;
+    fn new(dir: OwnedFd, name: PathBuf) -> Self {
+        Self {
+            dir,
+            name,
+            subdirectories: Vec::new(),
+            has_more: true,
+        }
+    }
+
+    /// Unlinks files and collects subdirectories, until the directory ends or the batch is full.
+    fn read(&mut self) -> io::Result<()> {
+        self.has_more = false;
+        // Dropping the iterator rewinds the directory for the next call.
+        for entry in Dir::from_fd(self.dir.try_clone()?)?.iter() {
+            let (entry, dir) = (entry?, &self.dir);
             let name = Path::new(OsStr::from_bytes(entry.file_name().to_bytes()));
             if matches!(name.as_os_str().as_bytes(), b"." | b"..") {
                 continue;
             }
             let is_dir = match entry.file_type() {
                 Some(kind) => kind == Type::Directory,
-                None => kind(&fstatat(&dir, name, AtFlags::AT_SYMLINK_NOFOLLOW)?) == libc::S_IFDIR,
+                None => kind(&fstatat(dir, name, AtFlags::AT_SYMLINK_NOFOLLOW)?) == libc::S_IFDIR,
             };
             match is_dir {
-                true => subdirectories.push(name.to_owned()),
-                false => unlinkat(&dir, name, UnlinkatFlags::NoRemoveDir)?,
+                true => self.add(name.to_owned()),
+                false => unlinkat(dir, name, UnlinkatFlags::NoRemoveDir)?,
+            }
+            if self.has_more {
+                break;
             }
         }
-        Ok(Self {
-            dir,
-            name,
-            subdirectories,
-        })
+        Ok(())
+    }
+
+    fn add(&mut self, subdirectory: PathBuf) {
+        match self.subdirectories.len() < REMOVAL_BATCH {
+            true => self.subdirectories.push(subdirectory),
+            false => self.has_more = true,
+        }
     }
 }
 
@@ -465,5 +492,19 @@ mod tests {
                 "{err}"
             );
         }
+    }
+
+    #[test]
+    fn more_subdirectories_than_a_batch_are_removed_at_any_depth() {
+        let dir = tempfile::tempdir().unwrap();
+        let top = dir.path().join("top");
+        for wide in [top.clone(), top.join("a/".repeat(OPEN_LEVELS - 1))] {
+            for number in 0..=2 * REMOVAL_BATCH {
+                fs::create_dir_all(wide.join(number.to_string())).unwrap();
+                fs::write(wide.join(format!("file{number}")), "").unwrap();
+            }
+        }
+        remove(&top).unwrap();
+        assert!(!top.exists());
     }
 }
