@@ -170,7 +170,11 @@ fn crafted(entries: &[(EntryType, &str, &str)]) -> Vec<u8> {
     add(EntryType::Regular, MANIFEST_FILE, "", &json);
     add(EntryType::Directory, "data/", "", b"");
     for (kind, path, link) in entries {
-        add(*kind, path, link, b"");
+        // An entry with a body has its contents in place of the link target.
+        match kind {
+            EntryType::Regular | EntryType::XHeader => add(*kind, path, "", link.as_bytes()),
+            _ => add(*kind, path, link, b""),
+        }
     }
     zstd::encode_all(&builder.into_inner().unwrap()[..], 1).unwrap()
 }
@@ -185,13 +189,11 @@ fn no_entry_reaches_outside_the_target() {
     let (up, absolute) = ((Symlink, "data/up", "../outside"), outside.join("new"));
     let to_file = (Symlink, "data/f", "../outside/file");
     restore(&crafted(&[up, to_file]), &dir.path().join("valid")).unwrap();
-    let cases: [&[_]; 8] = [
+    let cases: [&[_]; 6] = [
         &[(Regular, "data/../outside/new", "")],
         &[(Regular, absolute.to_str().unwrap(), "")],
         &[(Regular, "other", "")],
         &[up, (Regular, "data/up/new", "")],
-        &[up, (Directory, "data/up", "")],
-        &[to_file, (Regular, "data/f", "")],
         &[up, (Link, "data/hard", "data/up/file")],
         &[(Link, "data/hard", "../outside/file")],
     ];
@@ -199,7 +201,61 @@ fn no_entry_reaches_outside_the_target() {
         let restored = restore(&crafted(entries), &dir.path().join(number.to_string()));
         assert!(restored.is_err(), "{entries:?}");
     }
+    // An entry with the path of a symlink replaces the symlink itself.
+    let (new, file) = ((Regular, "data/up/new", ""), (Regular, "data/f", "x"));
+    let replacing = crafted(&[up, (Directory, "data/up", ""), new, to_file, file]);
+    restore(&replacing, &dir.path().join("replaced")).unwrap();
+    sh(
+        dir.path(),
+        "cd replaced; test ! -L up -a ! -L f -a -f up/new",
+    );
     assert_eq!(describe(&outside), before);
+}
+
+#[test]
+fn a_path_that_was_recreated_during_the_backup_is_restored() {
+    use EntryType::{Directory, Link, Regular};
+    let dir = tempfile::tempdir().unwrap();
+    let archive = crafted(&[
+        (Regular, "data/f", "old"),
+        (Link, "data/hard", "data/f"),
+        (Link, "data/f", "data/f"),
+        (Directory, "data/d", ""),
+        (Regular, "data/d/first", ""),
+        (Regular, "data/f", "new"),
+        (Directory, "data/d", ""),
+        (Regular, "data/d/second", ""),
+        (Regular, "data/d", "skipped"),
+        (Link, "data/to-skipped", "data/d"),
+    ]);
+    let target = dir.path().join("target");
+    restore(&archive, &target).unwrap();
+    let check = r#"[ "$(cat f hard) $(echo d/*)" = "newold d/first d/second" ]"#;
+    sh(&target, check);
+}
+
+#[test]
+fn an_attribute_of_another_file_system_is_skipped() {
+    let dir = tempfile::tempdir().unwrap();
+    let archive = crafted(&[
+        (
+            EntryType::XHeader,
+            "x",
+            "34 SCHILY.xattr.system.nfs4_acl=a\n",
+        ),
+        (EntryType::Regular, "data/f", ""),
+    ]);
+    restore(&archive, &dir.path().join("skipped")).unwrap();
+    let archive = crafted(&[
+        (
+            EntryType::XHeader,
+            "x",
+            "37 SCHILY.xattr.system.posix_acl_x=a\n",
+        ),
+        (EntryType::Regular, "data/f", ""),
+    ]);
+    let error = restore(&archive, &dir.path().join("refused")).unwrap_err();
+    assert!(error.to_string().contains("not supported"), "{error}");
 }
 
 #[test]

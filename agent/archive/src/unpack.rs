@@ -1,8 +1,11 @@
 //! Creates the files of an untrusted archive in an empty directory.
 //!
-//! Unlike an image layer, an archive must list each directory directly before its contents, and no
-//! path twice. So only the current directory's ancestors are kept in memory, and every entry is
-//! created under a new name in a directory that is already open: no path is ever resolved.
+//! Unlike an image layer, an archive must list each directory directly before its contents. So only
+//! the current directory's ancestors are kept in memory, and every entry is created under a new name
+//! in a directory that is already open: no path is ever resolved.
+//!
+//! A path occurs twice if a running container recreated it during the backup. As with tar, the later
+//! entry replaces the earlier one, but a directory is never removed.
 
 use std::ffi::{OsStr, OsString};
 use std::fs::File;
@@ -12,14 +15,17 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Component, Path, PathBuf};
 
+use nix::errno::Errno;
 use nix::fcntl::{AtFlags, OFlag, openat};
 use nix::sys::stat::{
-    FchmodatFlags, Mode, SFlag, UtimensatFlags, fchmodat, makedev, mkdirat, mknodat, utimensat,
+    FchmodatFlags, Mode, SFlag, UtimensatFlags, fchmodat, fstatat, makedev, mkdirat, mknodat,
+    utimensat,
 };
-use nix::unistd::{Gid, Uid, fchownat, linkat, symlinkat};
+use nix::unistd::{Gid, Uid, UnlinkatFlags, fchownat, linkat, symlinkat, unlinkat};
 use percent_encoding::percent_decode;
 use swarm_image::archive::{Archive, Entry, Kind};
-use swarm_sys::tree::DEPTH_MAX;
+use swarm_sys::tree::{self, DEPTH_MAX};
+use xattr::FileExt as _;
 
 use crate::error::RestoreError;
 use crate::manifest::DATA_DIR;
@@ -45,6 +51,8 @@ struct Unpacker {
     levels: Vec<Level>,
     space: Space,
     buffer: Vec<u8>,
+    /// Whether a path has occurred twice. The target of a later hard link may then be gone.
+    has_duplicates: bool,
 }
 
 /// Unpacks the remaining entries of `archive` into `target`.
@@ -60,6 +68,7 @@ pub(crate) fn unpack(archive: &mut Archive<impl Read>, target: &Path) -> Result<
         levels: Vec::new(),
         space: Space::new(target),
         buffer: vec![0; 128 << 10],
+        has_duplicates: false,
     };
     unpacker.enter(dir.into(), DATA_DIR.into(), root)?;
     while let Some(entry) = archive.next_entry().map_err(RestoreError::Damaged)? {
@@ -79,6 +88,20 @@ impl Unpacker {
         let failed = |error: io::Error| cannot_write(&entry.path, error);
         self.space.take(ENTRY_BYTES).map_err(failed)?;
         let parent = &self.levels[parents.len() - 1].dir;
+        if let Ok(earlier) = fstatat(parent, name, AtFlags::AT_SYMLINK_NOFOLLOW) {
+            self.has_duplicates = true;
+            let is_dir = tree::kind(&earlier) == SFlag::S_IFDIR.bits();
+            match &entry.kind {
+                Kind::Directory if is_dir => {
+                    let dir = reopen_dir(parent, name).map_err(failed)?;
+                    return self.enter(dir, name.to_owned(), entry);
+                }
+                Kind::Link(target) if *target == entry.path => return Ok(()),
+                _ if is_dir => return Ok(()),
+                _ => unlinkat(parent, name, UnlinkatFlags::NoRemoveDir)
+                    .map_err(|error| failed(error.into()))?,
+            }
+        }
         let node = |kind, device| mknodat(parent, name, kind, Mode::empty(), device);
         let created = match &entry.kind {
             Kind::Directory => {
@@ -89,7 +112,11 @@ impl Unpacker {
             }
             Kind::Link(target) => {
                 let (above, file) = split(target)?;
-                return (self.link(&above[1..], file, parent, name)).map_err(failed);
+                return match self.link(&above[1..], file, parent, name) {
+                    // The target's path now belongs to a directory, or to nothing.
+                    Err(Errno::ENOENT | Errno::EPERM) if self.has_duplicates => Ok(()),
+                    linked => linked.map_err(|error| failed(error.into())),
+                };
             }
             Kind::File { size } => {
                 let flags = OFlag::O_WRONLY | OFlag::O_CREAT | OFlag::O_EXCL | OFlag::O_CLOEXEC;
@@ -167,12 +194,12 @@ impl Unpacker {
         file: &OsStr,
         parent: &OwnedFd,
         name: &OsStr,
-    ) -> io::Result<()> {
-        let mut dir = self.levels[0].dir.try_clone()?;
+    ) -> nix::Result<()> {
+        let mut dir = open_dir(&self.levels[0].dir, OsStr::new("."))?;
         for part in above {
             dir = open_dir(&dir, part)?;
         }
-        Ok(linkat(&dir, file, parent, name, AtFlags::empty())?)
+        linkat(&dir, file, parent, name, AtFlags::empty())
     }
 }
 
@@ -194,6 +221,16 @@ fn open_dir(parent: impl AsFd, name: &OsStr) -> nix::Result<OwnedFd> {
     openat(parent, name, flags, Mode::empty())
 }
 
+/// Opens a completed directory for further entries, which must not inherit its default ACL.
+fn reopen_dir(parent: &OwnedFd, name: &OsStr) -> io::Result<OwnedFd> {
+    const DEFAULT_ACL: &str = "system.posix_acl_default";
+    let dir = File::from(open_dir(parent, name)?);
+    if dir.get_xattr(DEFAULT_ACL).is_ok_and(|acl| acl.is_some()) {
+        dir.remove_xattr(DEFAULT_ACL)?;
+    }
+    Ok(dir.into())
+}
+
 /// Sets the owner, mode, extended attributes and time of the entry just created as `name`.
 fn set_metadata(parent: &OwnedFd, name: &OsStr, entry: &Entry) -> io::Result<()> {
     let id = |id: u64| u32::try_from(id).map_err(|_| nix::Error::EINVAL);
@@ -209,13 +246,24 @@ fn set_metadata(parent: &OwnedFd, name: &OsStr, entry: &Entry) -> io::Result<()>
         let path = Path::new(&format!("/proc/self/fd/{}", parent.as_raw_fd())).join(name);
         let key: Vec<u8> = percent_decode(key).collect();
         let key = OsStr::from_bytes(&key);
-        xattr::set(path, key, value).map_err(|error| {
+        if let Err(error) = xattr::set(path, key, value)
+            && (error.raw_os_error() != Some(Errno::EOPNOTSUPP as i32) || is_essential(key))
+        {
             let text = format!("cannot set the extended attribute {key:?}: {error}");
-            io::Error::new(error.kind(), text)
-        })?;
+            return Err(io::Error::new(error.kind(), text));
+        }
     }
     let (time, no_follow) = (&entry.mtime, UtimensatFlags::NoFollowSymlink);
     Ok(utimensat(parent, name, time, time, no_follow)?)
+}
+
+/// Whether an extended attribute holds data or permissions that a restore must not drop. Others,
+/// such as `btrfs.compression`, belong to one kind of file system.
+fn is_essential(key: &OsStr) -> bool {
+    let key = key.as_bytes();
+    key == b"security.capability"
+        || key.starts_with(b"user.")
+        || key.starts_with(b"system.posix_acl_")
 }
 
 fn refused(path: &Path, reason: &'static str) -> RestoreError {
