@@ -9,14 +9,15 @@
 //! applies to each series, so a new, empty volume never displaces the backups of a lost one. The
 //! names are unique, so the directories of several managers can be copied into one.
 
+use std::cmp::Reverse;
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, Write as _};
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 
-use jiff::Timestamp;
 use jiff::civil::DateTime;
 use jiff::tz::TimeZone;
+use jiff::{SignedDuration, Timestamp};
 use sha2::{Digest as _, Sha256};
 use swarm_proto::v1::ClusterVolume;
 
@@ -28,6 +29,8 @@ const TIME: &str = "%Y%m%dT%H%M%SZ";
 const SUFFIX: &str = ".tar.zst.age";
 /// Maximum length of the hostname in a file name.
 const HOSTNAME_MAX: usize = 128;
+/// How far the clock of a backup's writer may be ahead before its date counts as wrong.
+const CLOCK_SKEW_MAX: SignedDuration = SignedDuration::from_mins(5);
 
 /// A backup in a directory, as its path describes it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -116,29 +119,35 @@ impl Series {
         Ok(files)
     }
 
-    /// Stores the key file next to the backups, for `age --identity`.
+    /// Starts the scheduled backup that begins at `time`. First deletes what a crash of the same
+    /// `writer`, a manager's ID, has left of this series, and stores the key file.
     ///
     /// # Errors
-    /// Fails if the file cannot be written.
-    pub fn store_key(&self, key: &ScheduleKey) -> io::Result<()> {
+    /// Fails if the directory cannot be changed.
+    pub fn begin(&self, time: Timestamp, writer: &str, key: &ScheduleKey) -> io::Result<NewFile> {
+        // Other writers, and other volumes of the same name, may share the directory.
+        let prefix = format!("{PARTIAL}{}-{writer}-", self.id);
+        self.remove_partial(&prefix)?;
+        self.store_key(key, &prefix)?;
+        NewFile::with_prefix(&self.path_at(time), MAGIC, &prefix)
+    }
+
+    /// Stores the key file next to the backups, for `age --identity`.
+    fn store_key(&self, key: &ScheduleKey, prefix: &str) -> io::Result<()> {
         let digest = hex::encode(&Sha256::digest(&key.recipient)[..4]);
         let path = self.dir.join(format!("key-{digest}.age"));
         if path.exists() {
             return Ok(());
         }
-        let mut file = NewFile::create(&path, MAGIC)?;
+        let mut file = NewFile::with_prefix(&path, MAGIC, prefix)?;
         file.write_all(&key.key_file)?;
         file.commit()
     }
 
-    /// Deletes the unfinished files that a crash has left.
-    ///
-    /// # Errors
-    /// Fails if one cannot be deleted.
-    pub fn remove_partial(&self) -> io::Result<()> {
+    fn remove_partial(&self, prefix: &str) -> io::Result<()> {
         for entry in fs::read_dir(&self.dir)? {
             let entry = entry?;
-            if entry.file_name().to_string_lossy().starts_with(PARTIAL) {
+            if entry.file_name().to_string_lossy().starts_with(prefix) {
                 fs::remove_file(entry.path())?;
             }
         }
@@ -174,8 +183,16 @@ fn stored_in(dir: &Path) -> io::Result<Vec<Stored>> {
     for entry in fs::read_dir(dir)? {
         files.extend(Stored::parse(entry?.path()));
     }
-    files.sort_by_key(|file| std::cmp::Reverse(file.time));
+    let now = Timestamp::now();
+    files.sort_by_key(|file| newest_first(file.time, now));
     Ok(files)
+}
+
+/// Returns the key that sorts backups from newest to oldest. Those dated in the future come last:
+/// they were written while a clock was wrong, so their age is unknown.
+#[must_use]
+pub fn newest_first(time: Timestamp, now: Timestamp) -> impl Ord {
+    (time.duration_since(now) > CLOCK_SKEW_MAX, Reverse(time))
 }
 
 #[cfg(test)]
@@ -209,6 +226,37 @@ mod tests {
         assert!(hosts(newest(root.path()).unwrap()).eq(["h_2", "..h3"]));
         for name in ["", "..", "a/b"] {
             assert!(Series::open(root.path(), &volume(name, "x", "h1")).is_err());
+        }
+    }
+
+    #[test]
+    fn a_backup_from_the_future_counts_as_the_oldest() {
+        let (root, now) = (tempfile::tempdir().unwrap(), Timestamp::now());
+        let open = |host| Series::open(root.path(), &volume("db", "x", host)).unwrap();
+        for (host, minutes) in [("past", -60), ("skewed", 1), ("future", 60)] {
+            let time = now + SignedDuration::from_mins(minutes);
+            fs::write(open(host).path_at(time), "").unwrap();
+        }
+        let hosts = open("h1").list().unwrap().into_iter().map(|f| f.hostname);
+        assert!(hosts.eq(["skewed", "past", "future"]));
+        assert_eq!(newest(root.path()).unwrap()[0].hostname, "skewed");
+    }
+
+    #[test]
+    fn a_writer_deletes_only_its_own_unfinished_file_of_the_volume() {
+        let (root, now) = (tempfile::tempdir().unwrap(), Timestamp::now());
+        let key = ScheduleKey {
+            recipient: String::new(),
+            key_file: Vec::new(),
+        };
+        let open = |id| Series::open(root.path(), &volume("db", id, "h1")).unwrap();
+        let begin = |id, writer| open(id).begin(now, writer, &key).unwrap();
+        let manual = NewFile::create(&open("x").path_at(now), MAGIC).unwrap();
+        let (crashed, others) = (begin("x", "m1"), [begin("x", "m2"), begin("y", "m1")]);
+        begin("x", "m1").commit().unwrap();
+        assert!(crashed.commit().is_err());
+        for file in others.into_iter().chain([manual]) {
+            file.commit().unwrap();
         }
     }
 }

@@ -22,6 +22,11 @@ impl NewFile {
     /// Fails if the directory is not writable, or if `path` is a file whose first bytes differ from
     /// `magic`, so that a mistyped path destroys nothing but a backup.
     pub fn create(path: &Path, magic: &[u8]) -> io::Result<Self> {
+        Self::with_prefix(path, magic, PARTIAL)
+    }
+
+    /// Like [`Self::create`], with this name prefix for the unfinished file.
+    pub(crate) fn with_prefix(path: &Path, magic: &[u8], prefix: &str) -> io::Result<Self> {
         if let Ok(there) = File::open(path) {
             let mut head = Vec::new();
             there.take(magic.len() as u64).read_to_end(&mut head)?;
@@ -31,7 +36,7 @@ impl NewFile {
         }
         // Replace the target of a symbolic link, not the link.
         let path = fs::canonicalize(path).or_else(|_| std::path::absolute(path))?;
-        let temporary = NamedTempFile::with_prefix_in(PARTIAL, path.parent().unwrap_or(&path))?;
+        let temporary = NamedTempFile::with_prefix_in(prefix, path.parent().unwrap_or(&path))?;
         Ok(Self { temporary, path })
     }
 

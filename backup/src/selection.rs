@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use swarm_proto::level;
 use swarm_proto::v1::{BackupConsistency, ClusterVolume, Node, NodeState, Service, VolumeScope};
 
 /// With the value "false" on a volume or a service, excludes the volume unless it is named.
@@ -48,6 +49,16 @@ pub fn unavailable(volume: &ClusterVolume, node: Option<&Node>) -> Option<&'stat
         Some(_) if volume.missing => Some("its node no longer has it"),
         Some(_) => None,
     }
+}
+
+/// Returns the hostnames of the nodes that are too old to report their volumes, sorted. No
+/// [`Selection`] includes those volumes.
+pub fn unreported<'a>(nodes: impl IntoIterator<Item = &'a Node>) -> Vec<&'a str> {
+    let described = nodes.into_iter().flat_map(|node| &node.description);
+    let old = described.filter(|known| known.feature_level < level::VOLUMES);
+    let mut hostnames: Vec<&str> = old.map(|known| known.hostname.as_str()).collect();
+    hostnames.sort_unstable();
+    hostnames
 }
 
 /// The volumes that a backup of the cluster covers.
@@ -108,7 +119,9 @@ pub fn select<'a>(
 
 #[cfg(test)]
 mod tests {
-    use swarm_proto::v1::{Annotations, NodeStatus, ServiceSpec, VolumeBinding, VolumeDetails};
+    use swarm_proto::v1::{
+        Annotations, NodeDescription, NodeStatus, ServiceSpec, VolumeBinding, VolumeDetails,
+    };
 
     use super::*;
 
@@ -167,5 +180,19 @@ mod tests {
         let found = named.volumes.iter().map(|(one, _)| one.name());
         assert!(found.eq(["cached", "nfs"]));
         assert_eq!(named.unknown, ["typo"]);
+    }
+
+    #[test]
+    fn nodes_below_the_feature_level_are_named() {
+        let nodes = [("new", level::VOLUMES), ("old", level::VOLUMES - 1)];
+        let nodes = nodes.map(|(hostname, feature_level)| Node {
+            description: Some(NodeDescription {
+                hostname: hostname.to_owned(),
+                feature_level,
+                ..NodeDescription::default()
+            }),
+            ..Node::default()
+        });
+        assert_eq!(unreported(&nodes), ["old"]);
     }
 }

@@ -13,6 +13,7 @@ use anyhow::{Context as _, Result};
 use jiff::Timestamp;
 use jiff::civil::DateTime;
 use jiff::tz::TimeZone;
+use swarm_backup::directory::newest_first;
 use swarm_identity::backup::BackupKey;
 use swarm_manager::clock::span;
 use swarm_proto::NodeId;
@@ -82,7 +83,7 @@ fn write_if_due(state: &State, end: &str, now: Timestamp) -> Result<Duration> {
         span(schedule.every.as_ref(), BACKUP_RETRY),
     );
     DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
-    let older = own_files(dir, end)?;
+    let older = own_files(dir, end, now)?;
     // Skip backups dated in the future: they were written while the clock was wrong.
     let age = older
         .iter()
@@ -104,12 +105,12 @@ fn write_if_due(state: &State, end: &str, now: Timestamp) -> Result<Duration> {
 }
 
 /// Lists the backups in `dir` whose names end with `end`, newest first.
-fn own_files(dir: &Path, end: &str) -> Result<Vec<(Timestamp, PathBuf)>> {
+fn own_files(dir: &Path, end: &str, now: Timestamp) -> Result<Vec<(Timestamp, PathBuf)>> {
     let dated = fs::read_dir(dir)?.flatten().filter_map(|entry| {
         let at = DateTime::strptime(NAME, entry.file_name().to_str()?.strip_suffix(end)?).ok()?;
         Some((TimeZone::UTC.to_timestamp(at).ok()?, entry.path()))
     });
     let mut files: Vec<_> = dated.collect();
-    files.sort_by(|a, b| b.cmp(a));
+    files.sort_by_key(|(at, _)| newest_first(*at, now));
     Ok(files)
 }

@@ -6,6 +6,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 
 use futures::{Stream, StreamExt as _};
+use swarm_identity::principal::Permission;
 use swarm_identity::principal_of;
 use swarm_proto::v1::node_local_server::NodeLocal;
 use swarm_proto::v1::{
@@ -71,8 +72,13 @@ impl NodeLocal for LocalService {
         finish(async move { node.leave(force).await }).await
     }
 
-    async fn info(&self, _: Request<InfoRequest>) -> Result<Response<InfoResponse>, Status> {
-        Ok(Response::new(self.node.info()))
+    async fn info(&self, request: Request<InfoRequest>) -> Result<Response<InfoResponse>, Status> {
+        let mut info = self.node.info();
+        // The error may name the volumes and containers of any user.
+        if !principal_of(&request).has(Permission::ReadAll) {
+            info.backup_error.clear();
+        }
+        Ok(Response::new(info))
     }
 
     async fn list_calls(

@@ -44,8 +44,11 @@ pub(crate) const BACKUP_HEARTBEAT: Duration = Duration::from_secs(1);
 pub(crate) const BACKUP_SILENCE_MAX: Duration = Duration::from_secs(60);
 /// How long a volume's backup or restore may make no progress while no container waits for it.
 pub(crate) const BACKUP_IDLE_MAX: Duration = Duration::from_secs(600);
-/// Timeout for a command that runs in a container before or after a backup, such as a dump.
+/// Timeout for the commands that run in containers before a backup, such as dumps, and again for
+/// those that run after it.
 pub(crate) const BACKUP_COMMAND_TIMEOUT: Duration = Duration::from_secs(3600);
+/// The lower bound of that timeout for a schedule with a short interval.
+pub(crate) const BACKUP_COMMAND_TIMEOUT_MIN: Duration = Duration::from_secs(30);
 /// How long a backup may make no progress while containers are paused for it.
 pub(crate) const QUIET_IDLE_MAX: Duration = Duration::from_secs(30);
 /// Maximum total time that paused containers wait for a slow client once the spool is full. A lower

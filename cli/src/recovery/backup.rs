@@ -17,7 +17,7 @@ use crate::daemon::Daemon;
 use crate::failure::Result;
 use crate::output::human::{parse_duration, show_duration};
 use crate::passphrase::Passphrase;
-use crate::volume::backup::Directory;
+use crate::volume::backup::{Directory, warn_of_unreported};
 use crate::volume::inventory;
 use crate::{output, terminal};
 
@@ -102,6 +102,7 @@ async fn volume_schedule(
 ) -> Result<VolumeBackupSchedule> {
     // An older manager would ignore this part of the schedule, so fail here if it cannot list.
     inventory::volumes(daemon, ListVolumesRequest::default()).await?;
+    warn_of_unreported(inventory::nodes(daemon).await?.values());
     let key = ScheduleKey::generate(passphrase)
         .map_err(|error| format!("cannot create the key for the backups: {error}"))?;
     Ok(VolumeBackupSchedule {

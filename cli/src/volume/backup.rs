@@ -8,12 +8,14 @@ use jiff::Timestamp;
 use swarm_backup::directory::Series;
 use swarm_backup::encryption::{Encryption, MAGIC};
 use swarm_backup::file::NewFile;
-use swarm_backup::selection::select;
+use swarm_backup::selection::{select, unreported};
+use swarm_backup::terms::Terms;
 use swarm_proto::v1::{
     BackupConsistency, BackupVolumeRequest, ClusterVolume, ListServicesRequest, ListVolumesRequest,
-    VolumeScope,
+    Node, VolumeScope,
 };
 use tokio::signal::unix::{SignalKind, signal};
+use tonic::Request;
 
 use super::inventory;
 use super::locations::{Locations, hostnames};
@@ -69,12 +71,12 @@ pub async fn run(flags: Backup, daemon: &Daemon) -> Result {
         after: flags.after.unwrap_or_default(),
         no_pause: flags.no_pause,
     };
-    let request = BackupVolumeRequest {
+    let request = Request::new(BackupVolumeRequest {
         name: name.clone(),
         node_id: known.address(&node_id),
         consistency: (asked != BackupConsistency::default()).then_some(asked),
         ..BackupVolumeRequest::default()
-    };
+    });
     let encryption = Encryption::passphrase(&flags.passphrase.get(true)?);
     let Some(path) = path else {
         let written = download(daemon, request, &encryption, io::stdout(), "the output");
@@ -125,6 +127,7 @@ impl Directory {
             volumes: inventory::volumes(daemon, ListVolumesRequest::default()).await?,
             nodes: inventory::nodes(daemon).await?,
         };
+        warn_of_unreported(known.nodes.values());
         let services = daemon.services(ListServicesRequest::default()).await?;
         let selection = select(names, &known.volumes, &services, |id| known.nodes.get(id));
         if let Some(name) = selection.unknown.first() {
@@ -147,8 +150,12 @@ impl Directory {
                 node_id: self.known.address(&volume.node_id),
                 ..BackupVolumeRequest::default()
             };
+            let terms = Terms {
+                volume_id: Some(volume.id.clone()),
+                interval: None,
+            };
             let path = series.path_at(Timestamp::now());
-            save(daemon, request, &encryption, &path).await?;
+            save(daemon, terms.request(request)?, &encryption, &path).await?;
             let path = path.display();
             output::line(&format!("Volume {name} on {host} saved to {path}."))
         };
@@ -166,10 +173,20 @@ impl Directory {
     }
 }
 
+/// Warns of the nodes whose volumes a backup of the cluster cannot include.
+pub fn warn_of_unreported<'a>(nodes: impl IntoIterator<Item = &'a Node>) {
+    let hostnames = unreported(nodes).join(", ");
+    if !hostnames.is_empty() {
+        output::warn(&format!(
+            "WARNING: the volumes of these nodes are not backed up until their swarmd is upgraded: {hostnames}"
+        ));
+    }
+}
+
 /// Writes the backup to a file that appears only when it is complete.
 async fn save(
     daemon: &Daemon,
-    request: BackupVolumeRequest,
+    request: Request<BackupVolumeRequest>,
     encryption: &Encryption,
     path: &Path,
 ) -> Result {
@@ -183,7 +200,7 @@ async fn save(
 /// lacks its final block, so no tool accepts it.
 async fn download<W: Write>(
     daemon: &Daemon,
-    request: BackupVolumeRequest,
+    request: Request<BackupVolumeRequest>,
     encryption: &Encryption,
     out: W,
     shown: &str,
@@ -191,7 +208,7 @@ async fn download<W: Write>(
     let failed = |error| cannot_write(shown, &error);
     // Derive the key first, so that no container is paused meanwhile.
     let mut file = encryption.wrap(out).map_err(failed)?;
-    let name = request.name.clone();
+    let name = request.get_ref().name.clone();
     let response = daemon.volume_backups().backup_volume(request).await?;
     let (mut chunks, mut meter) = (response.into_inner(), Meter::new("Read"));
     while let Some(chunk) = chunks.message().await? {

@@ -1,6 +1,7 @@
 //! `swarm volume restore`
 
 mod plan;
+mod successors;
 mod upload;
 
 use std::path::{Path, PathBuf};
@@ -92,8 +93,15 @@ impl Job<'_> {
         if files.is_empty() {
             return Err(format!("{shown} has no backups of volumes").into());
         }
+        let choices = plan::all(self.known, &files, node, self.replace);
+        for lost in plan::without_backup(self.known, &choices) {
+            let (name, host) = (lost.name(), &lost.hostname);
+            output::warn(&format!(
+                "WARNING: volume {name} on {host} is unavailable, and no backup of it can be restored from {shown}"
+            ));
+        }
         let mut errors = Vec::new();
-        for (file, choice) in plan::all(self.known, &files, node, self.replace) {
+        for (file, choice) in choices {
             let (name, host) = (&file.name, &file.hostname);
             match choice {
                 Choice::Restore(target) => {

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use swarm_archive::{Manifest, free_bytes};
+use swarm_backup::terms::Terms;
 use swarm_proto::v1::{BackupVolumeRequest, VolumeArchiveChunk};
 use swarm_sys::owner::Owner;
 use tokio::sync::mpsc;
@@ -19,7 +20,7 @@ use tonic::Status;
 
 use super::local::{LocalVolumes, blocking, internal, status};
 use super::manifest;
-use super::plan::has_commands;
+use super::plan::{check_volume, command_timeout, has_commands};
 use super::quiesce::while_quiet;
 use super::spool::{CHUNK, Spool};
 use crate::timing::{BACKUP_HEARTBEAT, BACKUP_IDLE_MAX, QUIET_IDLE_MAX, QUIET_WAIT_MAX};
@@ -33,17 +34,23 @@ type Message = Result<VolumeArchiveChunk, Status>;
 struct Export {
     local: LocalVolumes,
     request: BackupVolumeRequest,
+    terms: Terms,
     client: mpsc::Sender<Message>,
     read_bytes: Arc<AtomicU64>,
     total_bytes: AtomicU64,
 }
 
 /// Starts a backup, and returns the messages for its client. Dropping the receiver aborts it.
-pub(super) fn start(local: &LocalVolumes, request: BackupVolumeRequest) -> mpsc::Receiver<Message> {
+pub(super) fn start(
+    local: &LocalVolumes,
+    request: BackupVolumeRequest,
+    terms: Terms,
+) -> mpsc::Receiver<Message> {
     let (client, messages) = mpsc::channel(QUEUE);
     let export = Export {
         local: local.clone(),
         request,
+        terms,
         client,
         read_bytes: Arc::default(),
         total_bytes: AtomicU64::default(),
@@ -54,22 +61,22 @@ pub(super) fn start(local: &LocalVolumes, request: BackupVolumeRequest) -> mpsc:
 
 impl Export {
     async fn run(self) {
-        // The backup uses the volume like a container, so the volume cannot be removed meanwhile.
-        let user = Owner::Container(swarm_proto::id::random_id().as_str().into());
         let result = tokio::select! {
-            result = self.send(&user) => result,
+            result = self.send() => result,
             never = self.heartbeats() => match never {},
         };
-        self.local.containers.release_volumes(&user).await;
         let (name, hostname) = (&self.request.name, &self.local.hostname);
         let last = result.map(|()| VolumeArchiveChunk {
             complete: true,
             ..self.chunk(Bytes::new())
         });
         let last = last.map_err(|cause| {
-            let text = format!("cannot back up volume {name} on {hostname}");
-            tracing::warn!("{text}: {}", cause.message());
-            Status::new(cause.code(), format!("{text}: {}", cause.message()))
+            let text = format!(
+                "cannot back up volume {name} on {hostname}: {}",
+                cause.message()
+            );
+            tracing::warn!("{text}");
+            Status::new(cause.code(), with_output(text, &cause, &self.terms))
         });
         tokio::select! {
             biased;
@@ -78,12 +85,28 @@ impl Export {
         }
     }
 
-    async fn send(&self, user: &Owner) -> Result<(), Status> {
+    async fn send(&self) -> Result<(), Status> {
+        // The backup uses the volume like a container, so the volume cannot be removed meanwhile.
+        let user = Owner::Container(swarm_proto::id::random_id().as_str().into());
+        let spooled = self.capture(&user).await;
+        // Release it first, so that a slow client does not hold up a move.
+        self.local.containers.release_volumes(&user).await;
+        self.unless_aborted(self.drain(spooled?)).await
+    }
+
+    /// Acquires and reads the volume. Returns what the client has yet to receive.
+    async fn capture(&self, user: &Owner) -> Result<Spool, Status> {
         let (local, name) = (&self.local, &self.request.name);
+        let checked = || {
+            let volume = local.containers.volume(name).map_err(status)?.volume;
+            check_volume(&volume, &self.terms).map(|()| volume)
+        };
         let prepare = async {
+            // Even a brief use could make a move fail, so check before acquiring the volume too.
+            checked()?;
             let dir = local.containers.acquire_volume(name, user).await;
             let dir = dir.map_err(status)?;
-            let volume = local.containers.volume(name).map_err(status)?.volume;
+            let volume = checked()?;
             let (path, data_dir) = (dir.clone(), local.data_dir.clone());
             let (root, size, spool, room) = blocking(move || {
                 let root = OwnedFd::from(File::open(path)?);
@@ -102,11 +125,12 @@ impl Export {
         // Leave half of the free space to the containers.
         let mut spool = Spool::new(file, if is_quiet { room / 2 } else { 0 });
         let read = self.read(root, manifest, &mut spool, is_quiet);
+        let limit = command_timeout(&self.terms);
         match is_quiet {
-            true => while_quiet(local, &self.request, &dir, self.aborted(), read).await?,
+            true => while_quiet(local, &self.request, &dir, limit, self.aborted(), read).await?,
             false => self.unless_aborted(read).await?,
         }
-        self.unless_aborted(self.drain(spool)).await
+        Ok(spool)
     }
 
     /// Reads the whole volume. What the client does not take at once goes to `spool`. If
@@ -203,6 +227,17 @@ impl Export {
     }
 }
 
+/// Appends the output of a failed command, which is in the details of `cause`. The output may contain
+/// secrets, so a schedule, which logs and publishes its errors, does not get it.
+fn with_output(text: String, cause: &Status, terms: &Terms) -> String {
+    match cause.details() {
+        output @ [_, ..] if terms.interval.is_none() => {
+            format!("{text}: {}", String::from_utf8_lossy(output))
+        }
+        _ => text,
+    }
+}
+
 fn gone() -> Status {
     Status::cancelled("the client has disconnected")
 }
@@ -240,5 +275,19 @@ impl Write for Sink {
 
     fn flush(&mut self) -> io::Result<()> {
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_schedule_does_not_get_the_output_of_a_command() {
+        let cause = Status::with_details(tonic::Code::Internal, "", "secret".into());
+        let mut terms = Terms::default();
+        assert_eq!(with_output("a".to_owned(), &cause, &terms), "a: secret");
+        terms.interval = Some(Duration::ZERO);
+        assert_eq!(with_output("a".to_owned(), &cause, &terms), "a");
     }
 }

@@ -10,6 +10,8 @@ const ANONYMOUS_LABEL: &str = "com.docker.volume.anonymous";
 
 pub(super) fn describe(volume: Volume, hostname: &str, size: u64) -> Manifest {
     let owner = |VolumeOwner { service_id, labels }| Owner { service_id, labels };
+    // The restored volume has no options or plugin from which a restriction could follow.
+    let ownership = volume.restriction().or(volume.ownership);
     Manifest {
         format: FORMAT,
         name: volume.name,
@@ -17,7 +19,7 @@ pub(super) fn describe(volume: Volume, hostname: &str, size: u64) -> Manifest {
         time: format!("{:.0}", Timestamp::now()),
         size,
         labels: volume.labels,
-        ownership: volume.ownership.map(|known| Ownership {
+        ownership: ownership.map(|known| Ownership {
             access: known.access().as_str_name().to_owned(),
             owners: known.owners.into_iter().map(owner).collect(),
         }),
@@ -65,5 +67,15 @@ mod tests {
         let volume = restored(manifest, "copy");
         assert_eq!(volume.labels, [label("team", "a")].into());
         assert_eq!(volume.ownership, original.ownership);
+    }
+
+    #[test]
+    fn a_volume_that_only_admins_could_mount_stays_so() {
+        let original = Volume {
+            driver: "plugin".to_owned(),
+            ..Volume::default()
+        };
+        let restriction = restored(describe(original, "h1", 0), "copy").restriction();
+        assert_eq!(restriction.unwrap().access(), VolumeAccess::Admins);
     }
 }

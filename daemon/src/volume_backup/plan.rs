@@ -1,10 +1,16 @@
-//! Decides what a backup does to each running container that mounts the volume.
+//! Decides whether a backup may begin, and what it does to each running container that mounts the volume.
+
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use swarm_backup::selection::consistency;
+use swarm_backup::terms::Terms;
 use swarm_engine::ContainerView;
-use swarm_proto::v1::{BackupConsistency, BackupVolumeRequest, MountType};
+use swarm_proto::v1::{BackupConsistency, BackupVolumeRequest, MountType, Volume, VolumeRole};
 use swarm_sys::owner::Owner;
+use tonic::Status;
+
+use crate::timing::{BACKUP_COMMAND_TIMEOUT, BACKUP_COMMAND_TIMEOUT_MIN};
 
 /// What is done to one container. It is stored during the backup, so that it can be undone.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -49,6 +55,25 @@ impl Step {
             false => Owner::Container(self.id.as_str().into()),
         }
     }
+}
+
+/// Checks that `volume` is the one that the client means, and that no move needs it.
+pub(super) fn check_volume(volume: &Volume, terms: &Terms) -> Result<(), Status> {
+    let why = if (terms.volume_id.as_ref()).is_some_and(|id| *id != volume.id()) {
+        "the node now has another volume of that name, and the recorded one may be lost; see `swarm volume ls --all-nodes`"
+    } else if matches!(volume.role(), VolumeRole::Moving | VolumeRole::Frozen) {
+        "it is being moved; try again when the move has ended"
+    } else {
+        return Ok(());
+    };
+    Err(Status::failed_precondition(why))
+}
+
+/// Returns the time limit for the commands before a backup, and for those after it. A node takes
+/// one backup at a time, so on a schedule they may together take only half of the interval.
+pub(super) fn command_timeout(terms: &Terms) -> Duration {
+    let share = terms.interval.map_or(Duration::MAX, |every| every / 4);
+    share.clamp(BACKUP_COMMAND_TIMEOUT_MIN, BACKUP_COMMAND_TIMEOUT)
 }
 
 pub(super) fn has_commands(asked: &BackupConsistency) -> bool {
@@ -124,5 +149,34 @@ mod tests {
         let (writer, reader) = (step(&request, false, label), step(&request, true, label));
         assert_eq!((&*writer.before, writer.pause), ("flag", false));
         assert_eq!((&*reader.before, reader.pause), ("", false));
+    }
+
+    #[test]
+    fn a_recreated_or_moving_volume_is_refused() {
+        let volume = |identity: &str, role: VolumeRole| Volume {
+            identity: identity.to_owned(),
+            role: role.into(),
+            ..Volume::default()
+        };
+        let terms = Terms {
+            volume_id: Some(volume("old", VolumeRole::Active).id()),
+            interval: None,
+        };
+        let is_allowed = |identity, role| check_volume(&volume(identity, role), &terms).is_ok();
+        assert!(is_allowed("old", VolumeRole::Active));
+        assert!(!is_allowed("new", VolumeRole::Active));
+        assert!(!is_allowed("old", VolumeRole::Moving) && !is_allowed("old", VolumeRole::Frozen));
+    }
+
+    #[test]
+    fn scheduled_commands_get_a_quarter_of_the_interval() {
+        let timeouts = [None, Some(1), Some(600), Some(86_400)].map(|seconds| {
+            let terms = Terms {
+                volume_id: None,
+                interval: seconds.map(Duration::from_secs),
+            };
+            command_timeout(&terms).as_secs()
+        });
+        assert_eq!(timeouts, [3600, 30, 150, 3600]);
     }
 }

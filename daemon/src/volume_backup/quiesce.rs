@@ -5,13 +5,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::pin::pin;
+use std::time::Duration;
 
+use futures::future::join_all;
 use swarm_proto::v1::BackupVolumeRequest;
 use swarm_runtime::health::run_command;
 use swarm_runtime::standalone::StandaloneRuntime as _;
 use swarm_runtime::{Hold, OciRuntime};
 use swarm_sys::owner::Owner;
-use tonic::Status;
+use tokio::time::Instant;
+use tonic::{Code, Status};
 
 use super::local::{LocalVolumes, blocking, internal};
 use super::plan::Step;
@@ -21,11 +24,13 @@ use crate::timing::BACKUP_COMMAND_TIMEOUT;
 const RECORDS: &str = "volume-backups";
 
 /// Runs `read` while the containers that mount `dir` are quiet. Gives up with the error that
-/// `aborted` returns. Must itself run to completion.
+/// `aborted` returns. Must itself run to completion. `limit` is the time for all commands before
+/// `read`, and again for those after it.
 pub(super) async fn while_quiet(
     local: &LocalVolumes,
     request: &BackupVolumeRequest,
     dir: &Path,
+    limit: Duration,
     aborted: impl Future<Output = Status>,
     read: impl Future<Output = Result<(), Status>>,
 ) -> Result<(), Status> {
@@ -48,12 +53,12 @@ pub(super) async fn while_quiet(
     }
     let record = store(&local.run_dir, &steps).await?;
 
-    let mut begun = 0;
+    let (mut begun, deadline) = (0, Instant::now() + limit);
     let work = async {
         for step in &steps {
             begun += 1;
             tokio::select! {
-                done = run(runtime, step, "before", &step.before) => done?,
+                done = run(runtime, step, "before", &step.before, deadline) => done?,
                 status = &mut aborted => return Err(status),
             }
         }
@@ -66,7 +71,7 @@ pub(super) async fn while_quiet(
     };
     let result = work.await;
     hold.resume().await;
-    let undone = run_after(runtime, &steps[..begun]).await;
+    let undone = run_after(runtime, &steps[..begun], limit).await;
     let _ = tokio::fs::remove_file(record).await;
     result.and(undone)
 }
@@ -95,11 +100,12 @@ async fn check_undisturbed(
     }
 }
 
-/// Runs all `after` commands, and returns the first failure.
-async fn run_after(runtime: &OciRuntime, steps: &[Step]) -> Result<(), Status> {
-    let mut result = Ok(());
-    for step in steps {
-        let done = run(runtime, step, "after", &step.after).await;
+/// Runs all `after` commands, and returns the first failure. They run concurrently, so that one that
+/// hangs takes no time from the others.
+async fn run_after(runtime: &OciRuntime, steps: &[Step], limit: Duration) -> Result<(), Status> {
+    let (mut result, deadline) = (Ok(()), Instant::now() + limit);
+    let commands = (steps.iter()).map(|step| run(runtime, step, "after", &step.after, deadline));
+    for done in join_all(commands).await {
         if let Err(status) = &done {
             tracing::warn!("{}", status.message());
         }
@@ -108,28 +114,38 @@ async fn run_after(runtime: &OciRuntime, steps: &[Step]) -> Result<(), Status> {
     result
 }
 
-/// Runs a shell command in the step's container. `when` is "before" or "after".
-async fn run(runtime: &OciRuntime, step: &Step, when: &str, command: &str) -> Result<(), Status> {
+/// Runs a shell command in the step's container. `when` is "before" or "after". The command's output
+/// is in the details of the error, not in its message, which is logged.
+async fn run(
+    runtime: &OciRuntime,
+    step: &Step,
+    when: &str,
+    command: &str,
+    deadline: Instant,
+) -> Result<(), Status> {
     if command.is_empty() {
         return Ok(());
     }
     let (owner, command) = (step.owner(), ["/bin/sh", "-c", command].map(str::to_owned));
-    let why = if runtime.is_paused(&owner).await.unwrap_or(false) {
-        "the container is paused".to_owned()
+    let (why, output) = if runtime.is_paused(&owner).await.unwrap_or(false) {
+        ("the container is paused".to_owned(), String::new())
     } else {
-        let result = run_command(runtime, &owner, &command, BACKUP_COMMAND_TIMEOUT).await;
-        match (result.exit_code, result.output.trim()) {
-            (0, _) => return Ok(()),
-            (..0, "") => "it did not finish".to_owned(),
-            (..0, output) => format!("it did not finish: {output}"),
-            (code, "") => format!("exit status {code}"),
-            (code, output) => format!("exit status {code}: {output}"),
-        }
+        let result = run_command(runtime, &owner, &command, deadline - Instant::now()).await;
+        let why = match result.exit_code {
+            0 => return Ok(()),
+            ..0 if Instant::now() >= deadline => "it did not finish in time".to_owned(),
+            ..0 => "it did not finish".to_owned(),
+            code => format!("exit status {code}"),
+        };
+        (why, result.output.trim().to_owned())
     };
     let name = &step.name;
-    Err(Status::failed_precondition(format!(
-        "the command to run {when} the backup failed in container {name}: {why}"
-    )))
+    let text = format!("the command to run {when} the backup failed in container {name}: {why}");
+    Err(Status::with_details(
+        Code::FailedPrecondition,
+        text,
+        output.into(),
+    ))
 }
 
 /// Records the steps. They are not synced, because no container outlives a power cut.
@@ -171,7 +187,7 @@ impl Interrupted {
         local.backups.spawn(async move {
             for (path, steps) in self.0 {
                 // Failures are logged, and there is no client to tell.
-                let _ = run_after(&runtime, &steps).await;
+                let _ = run_after(&runtime, &steps, BACKUP_COMMAND_TIMEOUT).await;
                 let _ = tokio::fs::remove_file(path).await;
             }
         });

@@ -3,6 +3,8 @@
 //! One manager keeps the backups of each volume (see [`keeper`]), so a volume is paused once per
 //! interval. The time of its last backup is read from the file names.
 
+mod agenda;
+
 use std::collections::BTreeMap;
 use std::io::Write as _;
 use std::path::Path;
@@ -14,9 +16,9 @@ use futures::future::BoxFuture;
 use jiff::Timestamp;
 use swarm_archive::Space;
 use swarm_backup::directory::{Series, Stored};
-use swarm_backup::encryption::{MAGIC, ScheduleKey};
-use swarm_backup::file::NewFile;
+use swarm_backup::encryption::ScheduleKey;
 use swarm_backup::selection::{is_ready, select};
+use swarm_backup::terms::Terms;
 use swarm_docker_http::nodes::{Io, Nodes};
 use swarm_manager::Relay;
 use swarm_manager::clock::span;
@@ -28,25 +30,15 @@ use tokio::task::spawn_blocking;
 use tokio::time::{Instant, timeout};
 use tonic::Status;
 
+use self::agenda::Agenda;
 use super::remote;
 use crate::timing::{BACKUP_RETRY, BACKUP_SILENCE_MAX};
-
-/// Maximum number of failures that `swarm status` lists for one manager.
-const FAILURES_SHOWN: usize = 5;
 
 struct Scheduler {
     consensus: Arc<dyn Consensus>,
     nodes: ViaRelay,
     own: NodeId,
-    /// The volumes whose last backup failed, by ID.
-    failed: BTreeMap<String, Failure>,
-}
-
-struct Failure {
-    message: String,
-    /// The delay before the next attempt. It grows, because each attempt pauses containers.
-    delay: Duration,
-    at: Instant,
+    errors: watch::Sender<String>,
 }
 
 fn schedule_of(state: &State) -> Option<&BackupSchedule> {
@@ -63,11 +55,11 @@ pub(crate) async fn run(
     errors: watch::Sender<String>,
 ) {
     let store = consensus.store().clone();
-    let mut scheduler = Scheduler {
+    let scheduler = Scheduler {
         consensus,
         nodes: ViaRelay(relay),
         own,
-        failed: BTreeMap::new(),
+        errors,
     };
     loop {
         let mut state = store.state();
@@ -81,10 +73,11 @@ pub(crate) async fn run(
             let Some(schedule) = &schedule else {
                 return std::future::pending().await;
             };
+            let mut agenda = Agenda::new(span(schedule.every.as_ref(), BACKUP_RETRY));
             loop {
-                let (wait, problems) = scheduler.pass(schedule).await;
-                errors.send_replace(summary(problems));
-                tokio::time::sleep(wait).await;
+                scheduler.pass(schedule, &mut agenda).await;
+                scheduler.publish(&agenda);
+                tokio::time::sleep(agenda.until_due(Instant::now())).await;
             }
         };
         tokio::select! {
@@ -92,20 +85,17 @@ pub(crate) async fn run(
             () = changed => {}
             () = follow => {}
         }
-        scheduler.failed.clear();
-        errors.send_replace(String::new());
+        scheduler.errors.send_replace(String::new());
     }
 }
 
 impl Scheduler {
-    /// Takes the backups that are due. Returns the time until the next pass, and all problems.
-    async fn pass(&mut self, schedule: &BackupSchedule) -> (Duration, Vec<String>) {
-        let every = span(schedule.every.as_ref(), BACKUP_RETRY);
-        let first_delay = every.min(BACKUP_RETRY);
+    /// Takes the backups that are due.
+    async fn pass(&self, schedule: &BackupSchedule, agenda: &mut Agenda) {
         // Use a linearizable read, or a partitioned manager would act on stale records. The backup
         // of the cluster's state reports that failure.
         let (Ok(state), Some(wanted)) = (self.consensus.read().await, &schedule.volumes) else {
-            return (first_delay, Vec::new());
+            return agenda.update(Vec::new(), Vec::new(), Instant::now());
         };
         let volumes = state.volumes_after("").map(|volume| &**volume);
         let services = state.services().map(|service| &**service);
@@ -116,39 +106,50 @@ impl Scheduler {
             keeper(state.nodes().map(|node| &**node), holder).is_some_and(|one| one.id == *own)
         };
         let unknown = selection.unknown.iter().filter(|_| keeps(""));
-        let mut problems: Vec<_> = unknown
+        let mut obstacles: Vec<_> = unknown
             .map(|name| format!("no node has a volume {name}"))
             .collect();
-        let (mut wait, mut failed) = (first_delay, std::mem::take(&mut self.failed));
+        let (mut kept, mut subjects) = (BTreeMap::new(), Vec::new());
         for (volume, unavailable) in selection.volumes {
             if !keeps(&volume.node_id) {
                 continue;
             }
             let subject = format!("volume {} on {}", volume.name(), volume.hostname);
             if let Some(why) = unavailable {
-                problems.push(format!("{subject}: {why}"));
+                obstacles.push(format!("{subject}: {why}"));
                 continue;
             }
-            let failure = match failed.remove(&volume.id) {
-                Some(last) if last.at.elapsed() < last.delay => last,
-                last => match self.back_up_if_due(&state, schedule, volume).await {
-                    Ok(next) => {
-                        wait = wait.min(next);
-                        continue;
-                    }
-                    Err(error) => {
-                        let message = format!("{subject}: {error:#}");
-                        tracing::error!(error = message, "scheduled backup failed");
-                        let delay = last.map_or(first_delay, |last| last.delay.saturating_mul(2));
-                        let (delay, at) = (delay.min(every), Instant::now());
-                        Failure { message, delay, at }
-                    }
-                },
-            };
-            problems.push(failure.message.clone());
-            self.failed.insert(volume.id.clone(), failure);
+            kept.insert(&volume.id, volume);
+            subjects.push((volume.id.clone(), subject));
         }
-        (wait, problems)
+        agenda.update(subjects, obstacles, Instant::now());
+        let ids = agenda.pass(Instant::now());
+        for volume in ids.iter().filter_map(|id| kept.get(id)) {
+            let attempt = self.back_up_if_due(&state, schedule, volume);
+            let result = self.while_publishing(agenda, attempt).await;
+            let result = result.map_err(|error| format!("{error:#}"));
+            if let Err(error) = &result {
+                let (volume, node) = (volume.name(), &volume.hostname);
+                tracing::error!(volume, node, error, "scheduled backup failed");
+            }
+            agenda.record(&volume.id, result, Instant::now());
+        }
+    }
+
+    /// Awaits `work`, and meanwhile publishes the problems whenever a volume becomes overdue.
+    async fn while_publishing<T>(&self, agenda: &Agenda, work: impl Future<Output = T>) -> T {
+        let mut work = std::pin::pin!(work);
+        loop {
+            let wait = agenda.until_overdue(Instant::now());
+            self.publish(agenda);
+            if let Ok(done) = timeout(wait, &mut work).await {
+                return done;
+            }
+        }
+    }
+
+    fn publish(&self, agenda: &Agenda) {
+        self.errors.send_replace(agenda.problems(Instant::now()));
     }
 
     /// Backs up the volume if that is due, and returns the time until its next backup. Deletes old
@@ -176,17 +177,20 @@ impl Scheduler {
             key_file: stored.key_file.into(),
         };
         let mut space = Space::new(series.dir());
-        let created = spawn_blocking(move || {
-            series.remove_partial()?;
-            series.store_key(&key)?;
-            (key.encryption()?).wrap(NewFile::create(&series.path_at(now), MAGIC)?)
-        });
+        let writer = self.own.to_string();
+        let created =
+            spawn_blocking(move || key.encryption()?.wrap(series.begin(now, &writer, &key)?));
         let mut file = created.await?.with_context(|| schedule.dir.clone())?;
         let request = BackupVolumeRequest {
             name: volume.name().to_owned(),
             services: remote::service_labels(state, &volume.node_id),
             ..BackupVolumeRequest::default()
         };
+        let terms = Terms {
+            volume_id: Some(volume.id.clone()),
+            interval: Some(every),
+        };
+        let request = terms.request(request)?;
         let mut holder = responding(remote::connect(&self.nodes, &volume.node_id)).await?;
         let mut chunks = responding(holder.backup_volume(request))
             .await?
@@ -226,13 +230,6 @@ fn time_until_due(older: &[Stored], now: Timestamp, every: Duration) -> Option<D
     let age = |file: &Stored| Duration::try_from(now.duration_since(file.time)).ok();
     let wait = every.checked_sub(older.iter().find_map(age)?);
     wait.filter(|wait| !wait.is_zero())
-}
-
-fn summary(mut problems: Vec<String>) -> String {
-    let more = problems.len().saturating_sub(FAILURES_SHOWN);
-    problems.truncate(FAILURES_SHOWN);
-    problems.extend((more > 0).then(|| format!("{more} more volumes")));
-    problems.join("; ")
 }
 
 /// Awaits a response from a volume's node, which sends heartbeats while it is at work.

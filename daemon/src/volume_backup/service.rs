@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use futures::StreamExt as _;
 use futures::stream::{self, BoxStream};
+use swarm_backup::terms::Terms;
 use swarm_docker_http::nodes::Nodes;
 use swarm_proto::v1::volume_backups_server::{VolumeBackups, VolumeBackupsServer};
 use swarm_proto::v1::{
@@ -43,6 +44,7 @@ impl VolumeBackups for Service {
         &self,
         request: Request<BackupVolumeRequest>,
     ) -> Result<Response<Self::BackupVolumeStream>, Status> {
+        let terms = Terms::read(request.metadata())?;
         let mut request = request.into_inner();
         let node_id = std::mem::take(&mut request.node_id);
         let labels = self.node.query_manager(|manager| {
@@ -53,11 +55,11 @@ impl VolumeBackups for Service {
             request.services = labels.await.unwrap_or_default();
         }
         if node_id.is_empty() {
-            let messages = export::start(&self.local, request);
+            let messages = export::start(&self.local, request, terms);
             return Ok(Response::new(ReceiverStream::new(messages).boxed()));
         }
         let mut holder = remote::connect(&*self.nodes, &node_id).await?;
-        let messages = holder.backup_volume(request).await;
+        let messages = holder.backup_volume(terms.request(request)?).await;
         let messages = messages.map_err(remote::explained)?.into_inner();
         Ok(Response::new(messages.boxed()))
     }

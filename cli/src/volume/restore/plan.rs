@@ -6,6 +6,7 @@ use swarm_backup::directory::Stored;
 use swarm_backup::selection::is_ready;
 use swarm_proto::v1::{ClusterVolume, Node, NodeAvailability};
 
+use super::successors::successors;
 use crate::failure::Result;
 use crate::volume::inventory::{hostname, refers_to_node};
 use crate::volume::locations::{Locations, hostnames};
@@ -21,7 +22,7 @@ pub(super) struct Target<'a> {
 #[derive(Debug)]
 pub(super) enum Choice<'a> {
     Restore(Target<'a>),
-    Skip(&'static str),
+    Skip(String),
     /// Every node that could take the volume has one of its name.
     NoNode,
 }
@@ -92,43 +93,67 @@ pub(super) fn all<'a>(
 ) -> Vec<(&'a Stored, Choice<'a>)> {
     let present = known.volumes.iter().filter(|one| !one.missing);
     let mut taken: BTreeSet<_> = present.map(|one| (one.name(), &*one.node_id)).collect();
+    let successors = successors(known, files);
     // Volumes whose host is back choose first, so that no other volume takes their place.
     let mut files: Vec<&Stored> = files.iter().collect();
     files.sort_by_key(|file| {
-        let mut nodes = known.nodes.values();
-        !nodes.any(|node| node.hostname() == file.hostname && is_ready(node))
+        let is_back = |host: &Node| node.map_or(is_ready(host), |chosen| host.id == chosen);
+        !(known.nodes.values()).any(|host| host.hostname() == file.hostname && is_back(host))
     });
+    let backed_up: BTreeSet<&str> = files.iter().map(|file| &*file.id).collect();
     let mut seen = BTreeSet::new();
     let choose = |file: &'a Stored| {
         let record = known.named(&file.name).find(|one| one.id == file.id);
         let is_newest = seen.insert((&file.name, &file.hostname));
         let is_available = |one: &ClusterVolume| known.problem(one).is_none();
-        let has_other = known.named(&file.name).any(|one| one.id != file.id);
-        match record {
-            Some(record) if is_available(record) && replace => {
+        let lost = match (record, successors.get(&*file.id).copied()) {
+            (Some(record), _) if is_available(record) && replace => {
                 return Choice::Restore(Target {
                     node_id: record.node_id.clone(),
                     stands_in_for: None,
                 });
             }
-            Some(record) if is_available(record) => return Choice::Skip("the volume exists"),
-            Some(record) if !record.bindings.is_empty() => {}
-            Some(_) if !known.named(&file.name).any(is_available) => {}
-            None if is_newest && !has_other => {}
-            _ => return Choice::Skip("another volume has taken over its name"),
-        }
-        let host = record.map_or(&file.hostname, |record| &record.hostname);
+            (Some(record), _) if is_available(record) => {
+                return Choice::Skip("the volume exists".to_owned());
+            }
+            (_, Some(other)) if is_available(other) || backed_up.contains(&*other.id) => {
+                let host = &other.hostname;
+                return Choice::Skip(format!("the volume on {host} has taken its place"));
+            }
+            (None, None) if !is_newest => {
+                return Choice::Skip("that node had a newer volume of its name".to_owned());
+            }
+            (record, successor) => successor.or(record),
+        };
+        let host = lost.map_or(&file.hostname, |lost| &lost.hostname);
         let mut nodes = candidates(known, host, node).into_iter();
         let Some(node_id) = nodes.find(|id| taken.insert((&file.name, id))) else {
             return Choice::NoNode;
         };
         Choice::Restore(Target {
             node_id: node_id.to_owned(),
-            stands_in_for: record.filter(|record| can_follow(known, record, node_id)),
+            stands_in_for: lost.filter(|lost| can_follow(known, lost, node_id)),
         })
     };
     let choices: Vec<_> = files.iter().copied().map(choose).collect();
     files.into_iter().zip(choices).collect()
+}
+
+/// Returns the lost volumes for which slots wait, and which no choice restores or tries to restore.
+pub(super) fn without_backup<'a>(
+    known: &'a Locations,
+    choices: &[(&Stored, Choice<'_>)],
+) -> Vec<&'a ClusterVolume> {
+    let is_covered = |volume: &ClusterVolume| {
+        choices.iter().any(|(file, choice)| match choice {
+            _ if file.id == volume.id => true,
+            Choice::Restore(target) => target.stands_in_for.is_some_and(|one| one.id == volume.id),
+            Choice::Skip(_) | Choice::NoNode => false,
+        })
+    };
+    let awaited = known.volumes.iter().filter(|one| !one.bindings.is_empty());
+    let lost = awaited.filter(|one| known.problem(one).is_some());
+    lost.filter(|one| !is_covered(one)).collect()
 }
 
 /// Returns the IDs of the nodes that may get a volume that was on `host`, best first.
@@ -188,25 +213,59 @@ mod tests {
         assert!(plan(&["h2", "h3"], None, None).contains("--node (h2, h3)"));
     }
 
-    #[test]
-    fn lost_volumes_of_one_name_go_to_different_nodes() {
-        let files = ["h2", "h4", "h5", "old"].map(|host| Stored {
+    /// Plans the restore of the backups of "db" from these hosts, taken at second 100.
+    fn plan_all(known: &Locations, hosts: &[&str]) -> Vec<String> {
+        let file = |host: &&str| Stored {
             name: "db".to_owned(),
             id: format!("db-{host}"),
-            hostname: host.to_owned(),
-            time: jiff::Timestamp::UNIX_EPOCH,
+            hostname: (*host).to_owned(),
+            time: jiff::Timestamp::from_second(100).unwrap(),
             path: "".into(),
-        });
-        let plan = |hosts: &[&str]| -> Vec<String> {
-            let known = cluster(hosts);
-            let choices = all(&known, &files, None, false).into_iter();
-            let shown = choices.map(|(_, choice)| match choice {
-                Choice::Restore(target) => show(&target),
-                Choice::Skip(_) => "skip".to_owned(),
-                Choice::NoNode => "no node".to_owned(),
-            });
-            shown.collect()
         };
+        let files: Vec<Stored> = hosts.iter().map(file).collect();
+        let choices = all(known, &files, None, false).into_iter();
+        let shown = choices.map(|(_, choice)| match choice {
+            Choice::Restore(target) => show(&target),
+            Choice::Skip(_) => "skip".to_owned(),
+            Choice::NoNode => "no node".to_owned(),
+        });
+        shown.collect()
+    }
+
+    /// Builds a cluster whose only volume has no backup, and was created on `host` at `second`.
+    fn with_new_volume(host: &str, second: u64) -> Locations {
+        let mut known = cluster(&[host]);
+        let created = std::time::UNIX_EPOCH + std::time::Duration::from_secs(second);
+        known.volumes[0].id = "new".to_owned();
+        known.volumes[0].details.as_mut().unwrap().created_at = Some(created.into());
+        known
+    }
+
+    #[test]
+    fn a_restored_volume_that_is_lost_before_its_first_backup_is_restored_again() {
+        let mut known = with_new_volume("h3", 200);
+        assert_eq!(plan_all(&known, &["h4"]), ["id-h1 h3"]);
+        let mut original = volume("db", "h4");
+        original.bindings.clear();
+        known.volumes.push(original);
+        assert_eq!(plan_all(&known, &["h4"]), ["id-h1 h3"]);
+        assert_eq!(without_backup(&known, &[]), [&known.volumes[0]]);
+        // A volume that existed beside the one in the backup holds other data.
+        assert_eq!(plan_all(&with_new_volume("h3", 50), &["h4"]), ["id-h1 -"]);
+    }
+
+    #[test]
+    fn an_available_volume_stands_for_one_backup_only() {
+        let known = with_new_volume("h1", 200);
+        assert_eq!(plan_all(&known, &["h2", "h1"]), ["id-h2 -", "skip"]);
+        assert_eq!(plan_all(&known, &["h2", "h4"]), ["id-h2 -", "skip"]);
+        assert_eq!(plan_all(&known, &["h4"]), ["skip"]);
+        assert_eq!(plan_all(&with_new_volume("h1", 50), &["h4"]), ["id-h2 -"]);
+    }
+
+    #[test]
+    fn lost_volumes_of_one_name_go_to_different_nodes() {
+        let plan = |hosts: &[&str]| plan_all(&cluster(hosts), &["h2", "h4", "h5", "old"]);
         assert_eq!(
             plan(&["h4", "h5"]),
             ["skip", "id-h1 h4", "id-h2 h5", "skip"]
