@@ -3,6 +3,7 @@
 //! The parsers check syntax only; [`swarm_proto::validate`] has the rules for the parsed values.
 //! Syntax that the server also parses, such as tmpfs options, is in [`swarm_proto`].
 
+mod csv;
 mod file;
 mod health;
 mod host;

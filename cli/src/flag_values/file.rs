@@ -2,13 +2,15 @@
 
 use swarm_proto::v1::FileReference;
 
+use super::csv;
+
 /// Parses "password" or "source=password,target=/etc/key,uid=1000,gid=1000,mode=0400".
 pub fn file_reference(text: &str) -> Result<FileReference, String> {
     let mut file = FileReference::default();
     if !text.contains(['=', ',']) {
         text.clone_into(&mut file.id);
     } else {
-        for field in text.split(',') {
+        for field in &csv::fields(text)? {
             let (key, value) = field
                 .split_once('=')
                 .ok_or_else(|| format!("invalid field '{field}' must be a key=value pair"))?;

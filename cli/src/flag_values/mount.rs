@@ -3,6 +3,7 @@
 use swarm_proto::keyword::Keyword as _;
 use swarm_proto::v1::{Mount, MountType};
 
+use super::csv;
 use super::pairs::key_value;
 use crate::output::human;
 
@@ -12,7 +13,7 @@ pub fn mount(text: &str) -> Result<Mount, String> {
         r#type: MountType::Volume.into(),
         ..Mount::default()
     };
-    for field in text.split(',') {
+    for field in &csv::fields(text)? {
         let (key, value) = match field.split_once('=') {
             Some((key, value)) => (key.trim(), Some(value)),
             None => (field.trim(), None),

@@ -3,34 +3,35 @@
 use swarm_proto::extra_host::Address;
 use swarm_proto::v1::NetworkAttachmentConfig;
 
+use super::csv;
 use super::pairs::key_value;
 
 /// A field of `--network`, other than the network's name.
-pub enum NetworkField<'a> {
-    Alias(&'a str),
-    Ip(&'a str),
-    Ip6(&'a str),
-    MacAddress(&'a str),
+pub enum NetworkField {
+    Alias(String),
+    Ip(String),
+    Ip6(String),
+    MacAddress(String),
     DriverOpt(String, String),
 }
 
 /// Splits "name" or "name=net,alias=a,ip=10.0.1.5,driver-opt=k=v" into the network's name and the
 /// other fields, in the order given.
-pub fn network_fields(text: &str) -> Result<(&str, Vec<NetworkField<'_>>), String> {
+pub fn network_fields(text: &str) -> Result<(String, Vec<NetworkField>), String> {
     if !text.contains('=') {
-        return Ok((text, Vec::new()));
+        return Ok((text.to_owned(), Vec::new()));
     }
-    let (mut name, mut fields) = ("", Vec::new());
-    for field in text.split(',') {
+    let (mut name, mut fields) = (String::new(), Vec::new());
+    for field in &csv::fields(text)? {
         let (key, value) = field.split_once('=').ok_or_else(|| {
             format!("invalid field {field:?} of network {text:?}: expected key=value")
         })?;
         match key.trim().to_lowercase().as_str() {
-            "name" => name = value,
-            "alias" => fields.push(NetworkField::Alias(value)),
-            "ip" => fields.push(NetworkField::Ip(value)),
-            "ip6" => fields.push(NetworkField::Ip6(value)),
-            "mac-address" => fields.push(NetworkField::MacAddress(value)),
+            "name" => value.clone_into(&mut name),
+            "alias" => fields.push(NetworkField::Alias(value.to_owned())),
+            "ip" => fields.push(NetworkField::Ip(value.to_owned())),
+            "ip6" => fields.push(NetworkField::Ip6(value.to_owned())),
+            "mac-address" => fields.push(NetworkField::MacAddress(value.to_owned())),
             "driver-opt" => {
                 let (key, value) = key_value(value)?;
                 fields.push(NetworkField::DriverOpt(key, value));
@@ -38,9 +39,9 @@ pub fn network_fields(text: &str) -> Result<(&str, Vec<NetworkField<'_>>), Strin
             other => return Err(format!("invalid field key {other} of network {text:?}")),
         }
     }
-    match name {
-        "" => Err(format!("network name/id is not specified in {text:?}")),
-        name => Ok((name, fields)),
+    match name.is_empty() {
+        true => Err(format!("network name/id is not specified in {text:?}")),
+        false => Ok((name, fields)),
     }
 }
 
@@ -48,14 +49,14 @@ pub fn network_fields(text: &str) -> Result<(&str, Vec<NetworkField<'_>>), Strin
 pub fn network(text: &str) -> Result<NetworkAttachmentConfig, String> {
     let (name, fields) = network_fields(text)?;
     let mut attachment = NetworkAttachmentConfig {
-        target: name.to_owned(),
+        target: name,
         ..NetworkAttachmentConfig::default()
     };
     for field in fields {
         match field {
             NetworkField::Alias(alias) => attachment.aliases.push(alias.to_lowercase()),
             NetworkField::Ip(address) | NetworkField::Ip6(address) => {
-                attachment.add_slot_address(address);
+                attachment.add_slot_address(&address);
             }
             NetworkField::MacAddress(address) => {
                 return Err(format!(

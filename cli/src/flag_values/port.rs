@@ -5,6 +5,7 @@ use std::net::Ipv4Addr;
 use swarm_proto::keyword::Keyword as _;
 use swarm_proto::v1::{PortConfig, PortProtocol, PublishMode};
 
+use super::csv;
 use super::keyword::choices;
 
 /// Maximum number of ports in one `--publish` range.
@@ -62,7 +63,7 @@ fn at_address(text: &str) -> (&str, &str) {
 
 fn publish_long(text: &str) -> Result<PortConfig, String> {
     let mut config = PortConfig::default();
-    for field in text.split(',') {
+    for field in &csv::fields(text)? {
         let (key, value) = field
             .split_once('=')
             .filter(|(_, value)| !value.is_empty())

@@ -99,13 +99,10 @@ fn endpoint(text: &str) -> Result<(String, EndpointSettings), String> {
     let mut ipam = EndpointIpamConfig::default();
     for field in fields {
         match field {
-            NetworkField::Alias(alias) => settings
-                .aliases
-                .get_or_insert_default()
-                .push(alias.to_owned()),
-            NetworkField::Ip(address) => address.clone_into(&mut ipam.ipv4_address),
-            NetworkField::Ip6(address) => address.clone_into(&mut ipam.ipv6_address),
-            NetworkField::MacAddress(address) => address.clone_into(&mut settings.mac_address),
+            NetworkField::Alias(alias) => settings.aliases.get_or_insert_default().push(alias),
+            NetworkField::Ip(address) => ipam.ipv4_address = address,
+            NetworkField::Ip6(address) => ipam.ipv6_address = address,
+            NetworkField::MacAddress(address) => settings.mac_address = address,
             NetworkField::DriverOpt(key, value) => {
                 settings
                     .driver_opts
@@ -115,5 +112,5 @@ fn endpoint(text: &str) -> Result<(String, EndpointSettings), String> {
         }
     }
     settings.ipam_config = non_default(ipam);
-    Ok((name.to_owned(), settings))
+    Ok((name, settings))
 }
