@@ -11,6 +11,7 @@ mod meter;
 pub mod moves;
 mod owners;
 mod restore;
+mod revive;
 
 use std::collections::BTreeMap;
 
@@ -45,6 +46,7 @@ pub enum Command {
     Owners,
     Prune(Prune),
     Restore(restore::Restore),
+    Revive(revive::Revive),
     #[command(alias = "remove")]
     Rm(Rm),
 }
@@ -144,6 +146,7 @@ pub async fn run(command: Command, target: &Target) -> Result {
         Command::Owners => owners::list(engine).await,
         Command::Prune(flags) => prune(flags, engine).await,
         Command::Restore(flags) => restore::run(flags, &daemon().await?).await,
+        Command::Revive(flags) => revive::run(flags, target).await,
         Command::Rm(flags) => rm(flags, target).await,
     }
 }

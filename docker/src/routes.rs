@@ -70,6 +70,7 @@ pub fn of_node() -> Vec<Route> {
         post("/volumes/prune", volumes::prune),
         get("/volumes/{name}", volumes::inspect),
         delete("/volumes/{name}", volumes::remove),
+        post("/volumes/{name}/revive", volumes::revive).for_admins(),
         get("/volume-owners", volume_owners::list),
         post("/volumes/{name}/owners", volume_owners::assign),
     ];

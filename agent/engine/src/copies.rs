@@ -14,6 +14,9 @@ pub struct Assignment {
     pub reserved_for: String,
     /// Hostname of the node to which the volume is moving or has moved.
     pub moved_to: String,
+    /// The ID and generation of the copy that the decision is about; `None` for any copy. Another
+    /// copy can take over a name at any time, and is then left unchanged.
+    pub subject: Option<(String, u64)>,
 }
 
 /// A volume that is being received. Containers and users cannot see it.
@@ -44,14 +47,15 @@ pub trait VolumeCopies: Send + Sync + 'static {
     /// Stops reporting these volume IDs as removed, because the managers have recorded that.
     async fn acknowledge_removed(&self, ids: &[String]) -> Result<(), String>;
 
-    /// Gives a copy a new identity and generation 0, which makes it a volume of its own.
+    /// Gives a copy a new identity and generation 0, which makes it a volume of its own. Leaves a
+    /// superseded copy unchanged.
     async fn renew_identity(&self, name: &str) -> Result<(), String>;
 
     /// Stores the managers' decision about a copy.
     ///
     /// # Errors
-    /// [`VolumeRole::Moving`] fails while a running standalone container uses the volume, and
-    /// [`VolumeRole::Frozen`] while any running container does.
+    /// [`VolumeRole::Moving`] fails while a backup or a running standalone container uses the volume,
+    /// and [`VolumeRole::Frozen`] while any running container does.
     async fn assign(&self, name: &str, assignment: Assignment) -> Result<(), String>;
 
     /// Returns the directory with the data of a copy.

@@ -153,7 +153,7 @@ async fn make(
             if shared.volumes.get(&mount.source)?.role() == VolumeRole::Superseded {
                 continue;
             }
-            let fill = Fill::new(mount, path);
+            let fill = Fill::new(mount, &mount.source, path);
             let filled = shared.runtime.fill_volume(&config.owner, &fill).await;
             filled.map_err(runtime_error)?;
         }

@@ -133,9 +133,8 @@ pub(crate) async fn remove(
     })
 }
 
-/// Removes a volume that has no record: one that only a plugin knows, or with `force` the copy that
-/// an interrupted move or restore has left. Returns `not_found` if there is none, unless
-/// `force` is set.
+/// Removes a volume that only a plugin knows. Returns `not_found` if there is none, unless `force`
+/// is set.
 pub(crate) async fn remove_unrecorded(
     shared: &Shared,
     name: &str,
@@ -143,9 +142,6 @@ pub(crate) async fn remove_unrecorded(
     not_found: ContainerError,
 ) -> Result<(), ContainerError> {
     let volumes = &shared.volumes;
-    if force && volumes.is_abandoned(name) {
-        return volumes.discard(name).await;
-    }
     let Some(found) = volumes.plugins.find(name).await else {
         return if force { Ok(()) } else { Err(not_found) };
     };

@@ -14,6 +14,7 @@ mod for_tasks;
 mod locks;
 mod mount;
 mod plugins;
+mod remote;
 mod removal;
 mod report;
 mod roles;
@@ -82,6 +83,8 @@ pub(crate) struct Volumes {
     wanted: Mutex<Users>,
     /// The users in `taken` that acquired their volumes from an earlier process.
     adopted: Mutex<BTreeSet<ContainerId>>,
+    /// The users in `taken` that are backups.
+    backups: Mutex<BTreeSet<ContainerId>>,
     /// The names that this process has staged since the node last left a swarm.
     receiving: Mutex<BTreeSet<String>>,
     /// Serialises the creation, mounting, unmounting and removal of each volume.
@@ -119,6 +122,7 @@ impl Volumes {
             taken: Mutex::default(),
             wanted: Mutex::default(),
             adopted: Mutex::default(),
+            backups: Mutex::default(),
             receiving: Mutex::default(),
             locks: Locks::default(),
             recording: Arc::default(),

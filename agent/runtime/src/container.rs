@@ -43,18 +43,22 @@ pub struct ContainerConfig {
 pub struct Fill {
     /// The directory in the image.
     pub target: String,
-    /// The volume's directory on this node.
+    /// The volume's name, for messages.
+    pub name: String,
+    /// The volume's directory on this node. Its sibling with the extension `fill` is used for
+    /// temporary files.
     pub volume: PathBuf,
     /// The mounted directory within the volume; empty for the whole volume.
     pub sub_path: String,
 }
 
 impl Fill {
-    /// Returns the request for `mount`, whose volume is at `volume`.
+    /// Returns the request for `mount`, whose volume `name` is at `volume`.
     #[must_use]
-    pub fn new(mount: &Mount, volume: PathBuf) -> Self {
+    pub fn new(mount: &Mount, name: &str, volume: PathBuf) -> Self {
         Self {
             target: mount.target.clone(),
+            name: name.to_owned(),
             volume,
             sub_path: mount.sub_path.clone(),
         }

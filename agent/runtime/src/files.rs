@@ -2,5 +2,6 @@
 
 pub(crate) mod changes;
 pub(crate) mod copy;
+pub(crate) mod populate;
 pub(crate) mod subpath;
 pub(crate) mod view;

@@ -411,6 +411,7 @@ async fn an_empty_volume_is_populated_from_the_image() {
     let fill_part = async |target: &str, sub_path: &str| {
         let fill = swarm_runtime::Fill {
             target: target.to_owned(),
+            name: "volume".to_owned(),
             volume: volume.clone(),
             sub_path: sub_path.to_owned(),
         };

@@ -5,7 +5,9 @@ use std::sync::Arc;
 use swarm_engine::copies::VolumeCopies;
 use swarm_proto::SessionId;
 use swarm_proto::v1::node_volumes_client::NodeVolumesClient;
-use swarm_proto::v1::{BindVolumeRequest, BindVolumeResponse, VolumeReport, VolumeReportResponse};
+use swarm_proto::v1::{
+    BindVolumeRequest, BindVolumeResponse, VolumeReport, VolumeReportResponse, VolumeRole,
+};
 use tokio::sync::{Mutex, Notify, RwLock};
 use tonic::{Code, Response, Status};
 
@@ -61,14 +63,15 @@ impl VolumeLink {
         .await
     }
 
-    /// Gives new identities to the volumes that still have one of these IDs.
+    /// Gives new identities to the volumes that still have one of these IDs, except superseded
+    /// copies, which rightly share their ID with the authoritative copy.
     pub async fn renew_identities(&self, ids: &[String]) -> Result<(), String> {
         if ids.is_empty() {
             return Ok(());
         }
         let _renewing = self.renewing.lock().await;
         for volume in self.copies.volumes() {
-            if ids.contains(&volume.id()) {
+            if volume.role() != VolumeRole::Superseded && ids.contains(&volume.id()) {
                 tracing::warn!(
                     volume = volume.name,
                     "another node has a volume with the same identity; giving this one a new identity"

@@ -113,6 +113,7 @@ impl From<swarm_transfer::Error> for TransferError {
     fn from(error: swarm_transfer::Error) -> Self {
         match error {
             swarm_transfer::Error::Connection(_) => Self::Connection(error.to_string()),
+            swarm_transfer::Error::Mismatch { .. } => Self::Mismatch(error.to_string()),
             _ => Self::Failed(error.to_string()),
         }
     }

@@ -34,14 +34,19 @@ pub(super) fn reassignments(
     let reassign = |copy: &Volume| {
         let record = records.get(copy.id().as_str())?;
         let wanted = assignment(node_id, copy, record, &assignments.moves)?;
-        let present = Assignment {
-            role: copy.role(),
-            reserved_for: copy.reserved_for.clone(),
-            moved_to: copy.moved_to.clone(),
-        };
-        (wanted != present).then(|| (copy.name.clone(), wanted))
+        (wanted != present(copy)).then(|| (copy.name.clone(), wanted))
     };
     copies.iter().filter_map(reassign).collect()
+}
+
+/// Returns the assignment that would leave the copy as it is.
+fn present(copy: &Volume) -> Assignment {
+    Assignment {
+        role: copy.role(),
+        reserved_for: copy.reserved_for.clone(),
+        moved_to: copy.moved_to.clone(),
+        subject: Some((copy.id(), copy.generation)),
+    }
 }
 
 fn assignment(
@@ -50,16 +55,19 @@ fn assignment(
     record: &AssignedVolume,
     moves: &[VolumeMove],
 ) -> Option<Assignment> {
-    // A superseded copy never returns: a record that names it is older than the move. It gets no
-    // other change either, because a received copy can take over its name at any time.
+    let reserved = Assignment {
+        reserved_for: record.reserved_for.clone(),
+        ..present(copy)
+    };
+    // A superseded copy never returns: a record that names it is older than the move.
     if copy.role() == VolumeRole::Superseded {
-        return None;
+        return Some(reserved);
     }
     if record.generation > copy.generation {
         return Some(Assignment {
             role: VolumeRole::Superseded,
-            reserved_for: String::new(),
             moved_to: record.hostname.clone(),
+            ..reserved
         });
     }
     if record.generation < copy.generation || record.node_id != node_id {
@@ -72,8 +80,8 @@ fn assignment(
             Some(MovePhase::Finishing) => VolumeRole::Frozen,
             Some(_) => VolumeRole::Moving,
         },
-        reserved_for: record.reserved_for.clone(),
         moved_to: String::new(),
+        ..reserved
     })
 }
 
@@ -251,6 +259,25 @@ mod tests {
             let assigned = steps.pop().map(|(_, assignment)| assignment.role);
             assert_eq!(assigned, expected, "{role:?} with {assignments:?}");
         }
+    }
+
+    #[test]
+    fn a_superseded_copy_follows_the_reservation_of_its_record() {
+        let assignments = VolumeAssignments {
+            volumes: vec![AssignedVolume {
+                reserved_for: "shop".into(),
+                ..record("other", 2)
+            }],
+            ..VolumeAssignments::default()
+        };
+        let expected = Assignment {
+            role: VolumeRole::Superseded,
+            reserved_for: "shop".into(),
+            moved_to: String::new(),
+            subject: Some((volume_id("secret"), 1)),
+        };
+        let steps = reassignments("me", &[copy(VolumeRole::Superseded)], &assignments);
+        assert_eq!(steps, [("db".to_owned(), expected)]);
     }
 
     #[test]

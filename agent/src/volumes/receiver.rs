@@ -12,7 +12,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::attempt::Attempt;
 use super::plan::{has_caught_up, staged_record};
-use super::transfer::{Mode, Pass, TransferError};
+use super::transfer::{Mode, Pass, Retries, TransferError};
 use super::wire;
 
 /// The state of one attempt's reception, which outlasts connections.
@@ -50,15 +50,16 @@ impl<'a> Receiver<'a> {
         mut self,
         mut connections: mpsc::Receiver<BoxStream>,
     ) -> Result<Vec<Staged>, String> {
+        let mut retries = Retries::default();
         let mut next = connections.recv().await;
         while let Some(peer) = next {
             next = tokio::select! {
                 next = connections.recv() => next,
                 received = self.receive(peer) => match received {
                     Ok(()) => return Ok(self.staged),
-                    Err(TransferError::Failed(reason)) => return Err(reason),
-                    Err(TransferError::Connection(error)) => {
-                        tracing::info!(error, "lost the connection to the source");
+                    Err(error) => {
+                        let error = retries.allow(error)?;
+                        tracing::info!(error, "waiting for the source to connect again");
                         connections.recv().await
                     }
                 },

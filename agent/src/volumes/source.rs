@@ -15,7 +15,7 @@ use tokio::time::{Instant, timeout};
 
 use super::attempt::{Attempt, MoveState};
 use super::managers::Backoff;
-use super::transfer::{Mode, TransferError};
+use super::transfer::{Mode, Retries, TransferError};
 use super::wire;
 
 /// Timeout of a direct connection. A firewall that drops packets delays each connection this long.
@@ -40,12 +40,10 @@ pub(super) async fn run(attempt: &Attempt) -> Result<(), String> {
         size_bytes = size_bytes.saturating_add(size);
     }
     let (mut backoff, mut outage) = (Backoff::default(), None);
+    let mut retries = Retries::default();
     loop {
         let Err(error) = serve(attempt, size_bytes).await;
-        let error = match error {
-            TransferError::Connection(error) => error,
-            TransferError::Failed(reason) => return Err(reason),
-        };
+        let error = retries.allow(error)?;
         tracing::info!(
             target_node = moving.target,
             error,

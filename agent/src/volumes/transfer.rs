@@ -15,6 +15,9 @@ pub enum TransferError {
     /// The connection was lost. The step can be resumed over a new one.
     #[error("{0}")]
     Connection(String),
+    /// The copy differs from the original. Another pass compares all files by content.
+    #[error("{0}")]
+    Mismatch(String),
     /// The move cannot succeed. The message is for the user.
     #[error("{0}")]
     Failed(String),
@@ -30,7 +33,28 @@ impl TransferError {
     pub(super) fn in_volume(self, name: &str) -> Self {
         match self {
             Self::Failed(reason) => Self::Failed(format!("volume {name}: {reason}")),
+            Self::Mismatch(reason) => Self::Mismatch(format!("volume {name}: {reason}")),
             lost @ Self::Connection(_) => lost,
+        }
+    }
+}
+
+/// Decides which errors one side of a move survives: lost connections, and one mismatch.
+#[derive(Default)]
+pub(super) struct Retries {
+    has_mismatched: bool,
+}
+
+impl Retries {
+    /// Returns the error's message: as `Ok` if the move continues over a new connection.
+    pub fn allow(&mut self, error: TransferError) -> Result<String, String> {
+        match error {
+            TransferError::Connection(reason) => Ok(reason),
+            TransferError::Mismatch(reason) if !self.has_mismatched => {
+                self.has_mismatched = true;
+                Ok(reason)
+            }
+            TransferError::Mismatch(reason) | TransferError::Failed(reason) => Err(reason),
         }
     }
 }
@@ -87,4 +111,17 @@ pub struct Capacity {
     pub used: u64,
     /// Free space on the file system, which all staged copies share.
     pub free: u64,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_first_mismatch_is_retried() {
+        let mut retries = Retries::default();
+        assert!(retries.allow(TransferError::Mismatch("a".into())).is_ok());
+        assert!(retries.allow(TransferError::Connection("b".into())).is_ok());
+        assert!(retries.allow(TransferError::Mismatch("c".into())).is_err());
+    }
 }

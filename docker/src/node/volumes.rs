@@ -72,6 +72,13 @@ pub async fn remove(req: ApiRequest) -> ApiResult {
     Ok(empty(StatusCode::NO_CONTENT))
 }
 
+/// `swarm volume revive`. Not part of Docker's API.
+pub async fn revive(req: ApiRequest) -> ApiResult {
+    let handle = super::containers(&req.api)?;
+    handle.revive_volume(req.variable("name")).await?;
+    Ok(empty(StatusCode::NO_CONTENT))
+}
+
 /// `docker volume prune`
 pub async fn prune(req: ApiRequest) -> ApiResult {
     let filters = req.filters()?;

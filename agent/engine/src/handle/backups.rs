@@ -13,9 +13,12 @@ impl Containers {
     /// [`Self::release_volumes`] is called for `user`.
     ///
     /// # Errors
-    /// Fails if the volume is missing, frozen or superseded, or cannot be mounted.
+    /// Fails if the volume is missing, being moved or superseded, or cannot be mounted.
     pub async fn acquire_volume(&self, name: &str, user: &Owner) -> Result<PathBuf> {
-        self.0.volumes.acquire(name, &user.as_str().into()).await
+        self.0
+            .volumes
+            .acquire_for_backup(name, &user.as_str().into())
+            .await
     }
 
     /// Creates a staged copy for the data that is to replace that of the volume of the same name.

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use futures::StreamExt as _;
+use swarm_proto::ContainerId;
 use swarm_proto::v1::{ContainerPhase, MountType};
 use swarm_runtime::image_service::Images;
 use swarm_runtime::standalone::{
@@ -277,11 +278,16 @@ impl Containers {
     }
 
     /// Mounts the volumes of a stopped container for `docker cp`. For `writing`, also checks that
-    /// no move forbids it.
+    /// no move forbids it, and keeps the volumes from being frozen.
     async fn lease_volumes(&self, view: &ContainerView, writing: bool) -> Result<Lease> {
         let volumes = &self.0.volumes;
         let lease = volumes.lease();
         if view.is_running() || view.task.is_some() {
+            if writing {
+                for name in self.writable_plain_volumes(view) {
+                    volumes.acquire(&name, &lease.user).await?;
+                }
+            }
             return Ok(lease);
         }
         let mounts = view.container.spec.iter().flat_map(|spec| &spec.mounts);
@@ -292,6 +298,23 @@ impl Containers {
             }
         }
         Ok(lease)
+    }
+
+    /// Returns the volumes that a container has acquired, may write to, and that can be moved.
+    fn writable_plain_volumes(&self, view: &ContainerView) -> Vec<String> {
+        let volumes = &self.0.volumes;
+        let is_read_only = |name: &str| {
+            let mounts = view.container.spec.iter().flat_map(|spec| &spec.mounts);
+            let mut own = mounts.filter(|mount| mount.source == name).peekable();
+            own.peek().is_some() && own.all(|mount| mount.read_only)
+        };
+        let mut taken = volumes.taken();
+        taken.retain(|name, users| {
+            users.contains(&ContainerId::from(view.owner.as_str()))
+                && !is_read_only(name)
+                && volumes.get(name).is_ok_and(|volume| is_plain(&volume))
+        });
+        taken.into_keys().collect()
     }
 
     /// Streams a container's whole file system as a tar archive.

@@ -98,13 +98,17 @@ impl Containers {
     }
 
     /// Removes a volume and its data. With `force`, neither an unknown name nor an unavailable
-    /// plugin is an error, and the copy from an interrupted move or restore is deleted.
+    /// plugin is an error. If an interrupted move or restore has left a copy of that name, `force`
+    /// deletes that copy and nothing else.
     ///
     /// # Errors
     /// Fails if a container uses the volume or a move needs it.
     pub async fn remove_volume(&self, name: &str, force: bool) -> Result<()> {
         let (shared, name) = (self.0.clone(), name.to_owned());
         uncancellable(async move {
+            if force && shared.volumes.discard_abandoned(&name).await? {
+                return Ok(());
+            }
             match volume_removal::remove(&shared, &name, Reason::Requested { force }).await {
                 Err(error) if error.kind == ErrorKind::NotFound => {
                     volume_removal::remove_unrecorded(&shared, &name, force, error).await
@@ -113,6 +117,14 @@ impl Containers {
             }
         })
         .await
+    }
+
+    /// Turns a superseded copy into an ordinary volume with a new identity.
+    ///
+    /// # Errors
+    /// Fails if the volume does not exist or is not superseded, or a newer copy is arriving.
+    pub async fn revive_volume(&self, name: &str) -> Result<()> {
+        self.0.volumes.revive(name).await
     }
 
     /// Releases the volumes of a task whose container was removed while no agent was running.

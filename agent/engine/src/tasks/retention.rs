@@ -8,7 +8,6 @@ use swarm_proto::ContainerId;
 use swarm_proto::v1::{MountType, Task, Volume};
 
 use super::spec::{container_spec, volume_name};
-use crate::error::ContainerError;
 use crate::shared::Shared;
 use crate::volume_removal::{self, Reason};
 use crate::volumes::retained_for;
@@ -40,14 +39,6 @@ pub(super) async fn adopt(shared: &Shared, task: &Task) {
     }
 }
 
-/// Lets an anonymous volume outlive its task, because another container uses it.
-pub(super) async fn detach(shared: &Shared, volume: &Volume) -> Result<(), ContainerError> {
-    if retained_for(volume).is_some() {
-        shared.volumes.set_created_for(&volume.name, "").await?;
-    }
-    Ok(())
-}
-
 /// Deletes the anonymous volumes of these ended tasks, or detaches those that are in use.
 pub(super) async fn end(shared: &Shared, tasks: &BTreeSet<String>) {
     for volume in shared.volumes.all() {
@@ -61,8 +52,8 @@ pub(super) async fn end(shared: &Shared, tasks: &BTreeSet<String>) {
         };
         let users = volume_removal::users(shared).remove(name);
         if users.is_some_and(|users| users.iter().any(|user| *user != task)) {
-            match detach(shared, &volume).await {
-                Ok(()) => continue,
+            match shared.volumes.set_created_for(name, "").await {
+                Ok(_) => continue,
                 Err(detaching) => error = detaching,
             }
         }

@@ -61,7 +61,9 @@ impl TaskVolumes for Containers {
         let name = &volume.name;
         if !mount.source.is_empty() {
             ownership::admit(shared, task, &volume).await?;
-            (retention::detach(shared, &volume).await).map_err(|error| error.message)?;
+            if volume.anonymous {
+                (shared.volumes.make_named(name).await).map_err(|error| error.message)?;
+            }
         } else if !volume.anonymous {
             return Err(format!(
                 "cannot create an anonymous volume: a named volume {name} already exists"

@@ -3,16 +3,13 @@
 use std::sync::Arc;
 use std::time::SystemTime;
 
-use swarm_proto::v1::{Volume, VolumeRole};
+use swarm_proto::v1::{Volume, VolumeRole, VolumeScope};
 use swarm_proto::volume_record::{check_scope_label, is_built_in};
 
 use super::mount::Options;
-use super::rules::{self, LOCAL};
+use super::rules::{self, ANONYMOUS, LOCAL};
 use super::{Result, Volumes, cannot};
 use crate::error::ContainerError;
-
-/// Label of anonymous volumes, which `docker volume prune` looks for.
-const ANONYMOUS: &str = "com.docker.volume.anonymous";
 
 impl Volumes {
     /// Creates the volume unless it exists, generating a name if it has none. Returns the volume
@@ -33,12 +30,22 @@ impl Volumes {
             Options::parse(&wanted)?;
         }
         let turn = self.locks.lock(&name).await;
-        self.check_not_staged(&name)?;
+        self.check_not_staged("create", &name)?;
         let mut volume = match self.read(&name)? {
             Some(existing) => {
                 check_reusable(&existing, &wanted)?;
-                if !self.was_removed_elsewhere(&existing).await {
+                if is_built_in(&existing.driver)
+                    || !self.plugins.lacks(&existing.driver, &name).await
+                {
                     return Ok((existing, false));
+                }
+                if !existing.global {
+                    self.recreate_in_plugin(&existing).await?;
+                    return Ok((existing, false));
+                }
+                // Another node may have removed the volume from the plugin, so this is a new one.
+                if wanted.options.is_empty() {
+                    wanted.options = existing.options;
                 }
                 wanted.driver = existing.driver;
                 wanted
@@ -80,7 +87,7 @@ impl Volumes {
         };
         let name = &volume.name;
         // Staging takes only the `recording` lock, so it may have claimed the name meanwhile.
-        self.check_not_staged(name)?;
+        self.check_not_staged("create", name)?;
         if self.read(name)?.is_some_and(|other| !other.global) {
             return Err(ContainerError::conflict(format!(
                 "create {name}: the volume has just been received from a move or a backup: try again"
@@ -94,23 +101,37 @@ impl Volumes {
         Ok(volume)
     }
 
-    /// Whether another node has removed this volume from a plugin of global scope.
-    async fn was_removed_elsewhere(&self, volume: &Volume) -> bool {
-        volume.global && self.plugins.lacks(&volume.driver, &volume.name).await
+    /// Creates a volume again in a plugin that no longer has it.
+    ///
+    /// # Errors
+    /// Fails unless the volume is shared: any other would come back without its data.
+    pub(super) async fn recreate_in_plugin(&self, volume: &Volume) -> Result<()> {
+        let Volume { name, driver, .. } = volume;
+        if volume.scope() != VolumeScope::Shared {
+            return Err(ContainerError::conflict(format!(
+                "volume {name}: plugin {driver} no longer has the volume: restore the plugin's state, or run `swarm volume rm {name}` and create the volume again; if its data is on shared storage, give it the label swarm.scope=shared"
+            )));
+        }
+        tracing::warn!(volume = %name, plugin = %driver, "creating a volume again that its plugin no longer has");
+        let created = self.plugins.create(volume).await;
+        created
+            .map(drop)
+            .map_err(|error| error.during("create", name))
     }
 
-    fn check_not_staged(&self, name: &str) -> Result<()> {
+    /// Fails `operation` if a copy of that name is staged.
+    pub(super) fn check_not_staged(&self, operation: &str, name: &str) -> Result<()> {
         let dir = self.staging_directory(name);
         if !matches!(dir.read(), Ok(Some(_))) {
             return Ok(());
         }
         Err(ContainerError::conflict(match self.is_abandoned(name) {
             true => format!(
-                "create {name}: an interrupted move or restore has left a copy of the volume on this node: unless it resumes, save what you need from {}, then run `swarm volume rm --force {name}`",
+                "{operation} {name}: an interrupted move or restore has left a copy of the volume on this node: unless it resumes, save what you need from {}, then run `swarm volume rm --force {name}`, which deletes only that copy",
                 dir.data().display()
             ),
             false => format!(
-                "create {name}: this node is receiving the volume from a move or a backup: wait until that has finished; if it has ended, restart swarmd to see how to proceed"
+                "{operation} {name}: this node is receiving the volume from a move or a backup: wait until that has finished; if it has ended, restart swarmd to see how to proceed"
             ),
         }))
     }

@@ -3,6 +3,7 @@
 //!
 //! ```text
 //! NAME/_data       the data, or the point at which it is mounted
+//! NAME/_data.fill  an image's files, while the runtime copies them into the volume
 //! NAME/record      the `Volume` message, with the secret identity
 //! NAME/last-used   an empty file; its modification time is the time of the last use
 //! NAME/mounts/ID   one empty file for each container for which a plugin has mounted the volume
@@ -137,12 +138,21 @@ impl VolumeDir {
         sync(self.parent())
     }
 
-    /// Exchanges the `_data` of two directories atomically and durably.
+    /// Exchanges the `_data` of two directories atomically. The caller then syncs both.
     pub fn exchange_data(&self, other: &Self) -> io::Result<()> {
         let (own, theirs) = (self.data(), other.data());
-        renameat_with(CWD, &own, CWD, &theirs, RenameFlags::EXCHANGE)?;
-        sync(&self.path)?;
-        sync(&other.path)
+        Ok(renameat_with(
+            CWD,
+            &own,
+            CWD,
+            &theirs,
+            RenameFlags::EXCHANGE,
+        )?)
+    }
+
+    /// Makes the directory's entries durable.
+    pub fn sync(&self) -> io::Result<()> {
+        sync(&self.path)
     }
 
     /// Removes what is left of a missing or partly created volume.

@@ -6,6 +6,7 @@ use nix::sys::statfs::statfs;
 use swarm_proto::v1::Volume;
 
 use super::locks::detached;
+use super::rules::ANONYMOUS;
 use super::{Result, Volumes, is_plain};
 
 impl Volumes {
@@ -18,6 +19,19 @@ impl Volumes {
                 ..volumes.get(&name)?
             };
             volumes.record(&volume).map(|()| volume)
+        })
+        .await
+    }
+
+    /// Turns an anonymous volume into an ordinary one, which belongs to no task or container.
+    pub async fn make_named(self: &Arc<Self>, name: &str) -> Result<()> {
+        let name = name.to_owned();
+        self.change(move |volumes| {
+            let mut volume = volumes.get(&name)?;
+            volume.anonymous = false;
+            volume.created_for.clear();
+            volume.labels.remove(ANONYMOUS);
+            volumes.record(&volume)
         })
         .await
     }

@@ -2,7 +2,6 @@
 //! mount or unmount may never return.
 
 use std::io;
-use std::net::ToSocketAddrs as _;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
@@ -10,6 +9,7 @@ use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use swarm_proto::v1::Volume;
 
 use super::directory::DATA;
+use super::remote;
 use crate::error::ContainerError;
 
 /// A volume's mount options, as for mount(8). They may contain a password, so they are never
@@ -50,7 +50,7 @@ impl Options {
             }
         }
         let (mut flags, mut data) = (MsFlags::empty(), Vec::new());
-        for word in value("o").split(',').filter(|word| !word.is_empty()) {
+        for word in remote::words(&kind, &value("o")) {
             match flag(word) {
                 Some((flag, true)) => flags.insert(flag),
                 Some((flag, false)) => flags.remove(flag),
@@ -70,10 +70,16 @@ impl Options {
         if is_mounted(at)? {
             return Ok(());
         }
-        let data = match self.kind.starts_with("nfs") || self.kind == "cifs" {
-            true => with_address(&self.data)?,
-            false => self.data.clone(),
-        };
+        self.mount_new(at).map_err(|error| {
+            let (kind, device) = (&self.kind, remote::masked(&self.device));
+            let text =
+                format!("failed to mount local volume: type {kind}, device {device}: {error}");
+            io::Error::new(error.kind(), text)
+        })
+    }
+
+    fn mount_new(&self, at: &Path) -> io::Result<()> {
+        let data = remote::with_address(&self.kind, &self.device, &self.data, remote::resolve)?;
         let kind = Some(self.kind.as_str()).filter(|kind| *kind != "none");
         let bind = self.flags.contains(MsFlags::MS_BIND);
         mount(
@@ -120,23 +126,6 @@ fn flag(word: &str) -> Option<(MsFlags, bool)> {
         "rbind" => (MsFlags::MS_BIND | MsFlags::MS_REC, true),
         _ => return None,
     })
-}
-
-/// Resolves "addr=nas.example" to an IP address, because the kernel does not resolve names.
-fn with_address(data: &str) -> io::Result<String> {
-    let words = data
-        .split(',')
-        .map(|word| match word.strip_prefix("addr=") {
-            Some(host) => {
-                let found = (host, 0).to_socket_addrs()?.next();
-                let found = found.ok_or_else(|| {
-                    io::Error::other(format!("cannot resolve host {host}: no IP address found"))
-                })?;
-                Ok(format!("addr={}", found.ip()))
-            }
-            None => Ok(word.to_owned()),
-        });
-    Ok(words.collect::<io::Result<Vec<_>>>()?.join(","))
 }
 
 /// Makes the directory `source` visible at `at`, unless it is already. An earlier mount is covered

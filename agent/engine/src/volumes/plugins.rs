@@ -23,7 +23,8 @@ use swarm_sys::retry::pause;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use self::client::{PluginError, call};
+pub(super) use self::client::PluginError;
+use self::client::call;
 use super::directory;
 
 /// Timeout of a request that is part of creating, mounting, unmounting or removing a volume.

@@ -12,18 +12,40 @@ use crate::copies::Assignment;
 use crate::error::ContainerError;
 
 impl Volumes {
-    /// Gives a copy a new identity and generation 0.
+    /// Gives a copy a new identity and generation 0, unless it is superseded.
     pub async fn renew_identity(self: &Arc<Self>, name: &str) -> Result<()> {
         let name = name.to_owned();
-        self.change(move |volumes| volumes.record(&rules::renewed(volumes.get(&name)?)))
-            .await
+        self.change(move |volumes| match volumes.get(&name)? {
+            volume if volume.role() == VolumeRole::Superseded => Ok(()),
+            volume => volumes.record(&rules::renewed(volume)),
+        })
+        .await
+    }
+
+    /// Turns a superseded copy into an ordinary volume with a new identity.
+    pub async fn revive(self: &Arc<Self>, name: &str) -> Result<()> {
+        let name = name.to_owned();
+        self.change(move |volumes| {
+            let volume = volumes.get(&name)?;
+            if volume.role() != VolumeRole::Superseded {
+                return Err(ContainerError::conflict(format!(
+                    "revive {name}: the volume is not a superseded copy: `swarm volume ls` marks those"
+                )));
+            }
+            volumes.check_not_staged("revive", &name)?;
+            volumes.record(&Volume {
+                created_for: String::new(),
+                ..rules::renewed(volume)
+            })
+        })
+        .await
     }
 
     /// Stores an assignment.
     ///
     /// # Errors
-    /// A change to the role moving or frozen fails if a container other than those in `tolerated`
-    /// has acquired the volume.
+    /// A change to the role moving or frozen fails if a backup, or a container other than those in
+    /// `tolerated`, has acquired the volume.
     pub async fn assign(
         self: &Arc<Self>,
         name: &str,
@@ -33,9 +55,18 @@ impl Volumes {
         let name = name.to_owned();
         self.change(move |volumes| {
             let volume = volumes.get(&name)?;
+            let found = (volume.id(), volume.generation);
+            if (assignment.subject.as_ref()).is_some_and(|subject| *subject != found) {
+                return Ok(());
+            }
             let role = assignment.role;
             if role != volume.role() && matches!(role, VolumeRole::Moving | VolumeRole::Frozen) {
                 let users = volumes.taken.lock().get(&name).cloned().unwrap_or_default();
+                if !users.is_disjoint(&volumes.backups.lock()) {
+                    return Err(ContainerError::conflict(format!(
+                        "volume {name} is being backed up: move it when the backup has finished"
+                    )));
+                }
                 if let Some(user) = users.difference(&tolerated).next() {
                     return Err(ContainerError::conflict(format!(
                         "volume {name} is in use by container {:.12}: stop that container first",
@@ -69,9 +100,12 @@ impl Volumes {
     pub async fn leave_swarm(self: &Arc<Self>) -> Result<()> {
         self.change(|volumes| {
             for volume in volumes.present() {
-                if volume.role() != VolumeRole::Superseded {
-                    volumes.apply(&volume, Assignment::default())?;
+                let mut assignment = Assignment::default();
+                if volume.role() == VolumeRole::Superseded {
+                    assignment.role = VolumeRole::Superseded;
+                    assignment.moved_to.clone_from(&volume.moved_to);
                 }
+                volumes.apply(&volume, assignment)?;
             }
             volumes.receiving.lock().clear();
             Ok(())

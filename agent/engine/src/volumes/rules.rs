@@ -12,14 +12,17 @@ use crate::error::ContainerError;
 
 /// The built-in driver.
 pub(crate) const LOCAL: &str = "local";
+/// Label of anonymous volumes, which `docker volume prune` looks for.
+pub(super) const ANONYMOUS: &str = "com.docker.volume.anonymous";
 /// Maximum length of a volume name, which is also a directory name.
 const NAME_MAX: usize = 255;
 
-/// The kind of container that mounts a volume.
+/// The kind of user that mounts a volume.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Access {
     Task,
     Standalone { read_only: bool },
+    Backup,
 }
 
 /// Whether the volume is an ordinary directory, as opposed to a mount.
@@ -33,7 +36,7 @@ pub(crate) fn is_prunable(volume: &Volume) -> bool {
         _ if !is_plain(volume) => false,
         VolumeRole::Active => volume.reserved_for.is_empty() && retained_for(volume).is_none(),
         VolumeRole::Moving | VolumeRole::Frozen => false,
-        VolumeRole::Superseded => true,
+        VolumeRole::Superseded => volume.reserved_for.is_empty(),
     }
 }
 
@@ -80,7 +83,7 @@ pub(super) fn check_access(volume: &Volume, access: Access) -> Result<(), Contai
         | (VolumeRole::Superseded, Access::Standalone { read_only: true }) => Ok(()),
         (VolumeRole::Moving | VolumeRole::Frozen, _) => Err(moving("mount", volume)),
         (VolumeRole::Superseded, _) => Err(ContainerError::conflict(format!(
-            "mount {name}: the volume has moved to {}, and this copy is superseded: mount it read-only in a standalone container, or remove it with `swarm volume rm {name}`",
+            "mount {name}: the volume has moved to {}, and this copy is superseded: mount it read-only in a standalone container, make it a volume of its own with `swarm volume revive {name}`, or remove it with `swarm volume rm {name}`",
             destination(volume)
         ))),
     }

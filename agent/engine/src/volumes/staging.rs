@@ -105,15 +105,21 @@ impl Volumes {
             let failed = |error| cannot("cannot replace the data of volume", &name, error);
             let volume = volumes.replaceable(&name)?;
             let staged = volumes.staging_directory(&name);
-            let mut former = rules::renewed(volume.clone());
-            former.name = volumes.superseded_name(&volume);
-            former.set_role(VolumeRole::Superseded);
+            let former = volumes.kept_aside(&volume);
             let (kept, own) = (volumes.directory(&former.name), volumes.directory(&name));
-            staged.write(&former).map_err(failed)?;
-            staged.rename(kept.path()).map_err(failed)?;
+            let exchanged = (staged.write(&former))
+                .and_then(|()| staged.rename(kept.path()))
+                .and_then(|()| own.exchange_data(&kept));
+            if let Err(error) = exchanged {
+                // `kept` still has the replacement, which must not pass for the former data.
+                volumes.delete(&kept).map_err(failed)?;
+                volumes.changed.send_replace(());
+                return Err(failed(error));
+            }
+            volumes.receiving.lock().remove(&name);
             volumes.update_index(&former);
             deletion::start(vec![kept.scratch()]);
-            own.exchange_data(&kept).map_err(failed)?;
+            own.sync().and_then(|()| kept.sync()).map_err(failed)?;
             volumes.measure_soon(&name);
             volumes.measure_soon(&former.name);
             Ok(volume)
@@ -125,12 +131,26 @@ impl Volumes {
     pub async fn discard(self: &Arc<Self>, name: &str) -> Result<()> {
         rules::check_name(name)?;
         let name = name.to_owned();
-        self.change(move |volumes| {
-            volumes.receiving.lock().remove(&name);
-            let deleted = volumes.delete(&volumes.staging_directory(&name));
-            deleted.map_err(|error| cannot("cannot delete the received copy of", &name, error))
+        self.change(move |volumes| volumes.delete_staged(&name))
+            .await
+    }
+
+    /// Deletes a staged copy if it is abandoned. Returns whether there was such a copy.
+    pub async fn discard_abandoned(self: &Arc<Self>, name: &str) -> Result<bool> {
+        let name = name.to_owned();
+        self.change(move |volumes| match volumes.is_abandoned(&name) {
+            true => volumes.delete_staged(&name).map(|()| true),
+            false => Ok(false),
         })
         .await
+    }
+
+    fn delete_staged(&self, name: &str) -> Result<()> {
+        self.receiving.lock().remove(name);
+        let deleted = self.delete(&self.staging_directory(name));
+        // Tasks wait for as long as a copy of their volume is staged.
+        self.changed.send_replace(());
+        deleted.map_err(|error| cannot("cannot delete the received copy of", name, error))
     }
 
     /// Whether a staged copy of this name is left from an earlier process or membership.
@@ -150,10 +170,15 @@ impl Volumes {
 
     fn rename_superseded(&self, name: &str) -> Result<()> {
         let found = self.read(name)?;
-        let Some(mut volume) = found.filter(|one| one.role() == VolumeRole::Superseded) else {
+        let Some(old) = found.filter(|one| one.role() == VolumeRole::Superseded) else {
             return Ok(());
         };
-        volume.name = self.superseded_name(&volume);
+        let volume = self.kept_aside(&old);
+        // The identity changes first, so that no crash leaves it under two names.
+        self.record(&Volume {
+            name: old.name,
+            ..volume.clone()
+        })?;
         let renamed = (self.directory(name)).rename(self.directory(&volume.name).path());
         renamed.map_err(|error| cannot("cannot rename the superseded volume", name, error))?;
         {
@@ -168,14 +193,20 @@ impl Volumes {
         Ok(())
     }
 
-    /// Returns a free name for a superseded copy.
-    fn superseded_name(&self, volume: &Volume) -> String {
+    /// Returns the record under which a volume's data is kept once its name is needed: superseded,
+    /// with a free name and an identity of its own.
+    fn kept_aside(&self, volume: &Volume) -> Volume {
         let is_free = |name: &String| {
             self.last_known(name).is_none()
                 && !self.directory(name).path().exists()
                 && !self.staging_directory(name).path().exists()
         };
-        (rules::superseded_names(volume).find(is_free)).unwrap_or_default()
+        Volume {
+            name: (rules::superseded_names(volume).find(is_free)).unwrap_or_default(),
+            role: VolumeRole::Superseded.into(),
+            moved_to: volume.moved_to.clone(),
+            ..rules::renewed(volume.clone())
+        }
     }
 
     /// Returns the record of a volume whose data may be replaced.

@@ -45,6 +45,7 @@ async fn assign(volumes: &Arc<Volumes>, role: VolumeRole) -> Result<()> {
         role,
         reserved_for: "shop".to_owned(),
         moved_to: "h2".to_owned(),
+        subject: None,
     };
     volumes.assign("db", assignment, BTreeSet::new()).await
 }
@@ -213,6 +214,9 @@ async fn promotion_keeps_the_superseded_copy_under_another_name() {
     assert_eq!(volumes.get("db"), Ok(returning));
     assert_eq!(row(&volumes, "db"), "new");
     assert_eq!(row(&volumes, "db.superseded-0-2"), "old");
+    let kept = volumes.get("db.superseded-0-2").unwrap();
+    assert_eq!(kept.role(), VolumeRole::Superseded);
+    assert_ne!(kept.identity, volumes.get("db").unwrap().identity);
     assert!(volumes.staged().is_empty());
 }
 
@@ -289,4 +293,93 @@ async fn another_driver_and_an_unknown_scope_are_refused() {
     (labelled.labels).insert("swarm.scope".to_owned(), "global".to_owned());
     let error = volumes.ensure(labelled).await.unwrap_err();
     assert_eq!(error.kind, ErrorKind::Invalid);
+}
+
+#[tokio::test]
+async fn discarding_an_abandoned_copy_wakes_waiters_and_keeps_the_superseded_one() {
+    let (root, volumes, db) = with_db().await;
+    assign(&volumes, VolumeRole::Superseded).await.unwrap();
+    volumes.stage(db).await.unwrap();
+    assert_eq!(volumes.discard_abandoned("db").await, Ok(false));
+    let volumes = open(&root).await;
+    let changes = volumes.changes();
+    assert_eq!(volumes.discard_abandoned("db").await, Ok(true));
+    assert!(changes.has_changed().unwrap());
+    assert_eq!(volumes.staged(), []);
+    assert_eq!(row(&volumes, "db"), "old");
+}
+
+#[tokio::test]
+async fn a_failed_exchange_leaves_no_superseded_volume() {
+    let (root, volumes, db) = with_db().await;
+    let staged = volumes.stage_replacement(named("db")).await.unwrap();
+    fs::remove_dir(staged.data).unwrap();
+    assert!(volumes.replace_data("db").await.is_err());
+    assert_eq!(volumes.all(), [db]);
+    assert!(!root.path().join("volumes/db.superseded-0").exists());
+    assert_eq!(row(&volumes, "db"), "old");
+}
+
+#[tokio::test]
+async fn only_reviving_makes_a_superseded_copy_usable() {
+    let (_root, volumes, db) = with_db().await;
+    assert!(volumes.revive("db").await.is_err());
+    assign(&volumes, VolumeRole::Superseded).await.unwrap();
+    volumes.renew_identity("db").await.unwrap();
+    let reserved = volumes.get("db").unwrap();
+    assert!(reserved.identity == db.identity && !is_prunable(&reserved));
+
+    volumes.stage(db.clone()).await.unwrap();
+    assert!(volumes.revive("db").await.is_err());
+    volumes.discard("db").await.unwrap();
+    volumes.revive("db").await.unwrap();
+    let late = Assignment {
+        role: VolumeRole::Superseded,
+        subject: Some((db.id(), db.generation)),
+        ..Assignment::default()
+    };
+    volumes.assign("db", late, BTreeSet::new()).await.unwrap();
+    let revived = volumes.get("db").unwrap();
+    assert!(revived.role() == VolumeRole::Active && revived.identity != db.identity);
+    assert_eq!(row(&volumes, "db"), "old");
+}
+
+#[tokio::test]
+async fn a_backup_and_a_move_exclude_each_other() {
+    let (_root, volumes, _) = with_db().await;
+    let backup = ContainerId::from("backup");
+    volumes.acquire_for_backup("db", &backup).await.unwrap();
+    let error = assign(&volumes, VolumeRole::Moving).await.unwrap_err();
+    assert!(error.message.contains("is being backed up"), "{error}");
+    volumes.release(&backup).await;
+    assign(&volumes, VolumeRole::Moving).await.unwrap();
+    assert!(volumes.acquire_for_backup("db", &backup).await.is_err());
+}
+
+#[tokio::test]
+async fn an_anonymous_volume_can_become_an_ordinary_one() {
+    let (_root, volumes, _) = with_db().await;
+    let anonymous = Volume {
+        anonymous: true,
+        created_for: "task".to_owned(),
+        ..Volume::default()
+    };
+    let (Volume { name, .. }, _) = volumes.ensure(anonymous).await.unwrap();
+    volumes.make_named(&name).await.unwrap();
+    let volume = volumes.get(&name).unwrap();
+    assert!(!volume.anonymous && volume.labels.is_empty() && volume.created_for.is_empty());
+}
+
+#[tokio::test]
+async fn only_a_shared_volume_is_created_again_in_its_plugin() {
+    let (_root, volumes, _) = with_db().await;
+    let mut volume = Volume {
+        driver: "absent".to_owned(),
+        ..named("files")
+    };
+    let refused = volumes.recreate_in_plugin(&volume).await.unwrap_err();
+    assert!(refused.message.contains("swarm volume rm files"));
+    (volume.labels).insert("swarm.scope".to_owned(), "shared".to_owned());
+    let attempted = volumes.recreate_in_plugin(&volume).await.unwrap_err();
+    assert!(attempted.message.starts_with("create files"), "{attempted}");
 }

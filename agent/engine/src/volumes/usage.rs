@@ -16,6 +16,7 @@ use tokio::task::JoinHandle;
 
 use super::locks::detached;
 use super::mount::{self, Options};
+use super::plugins::PluginError;
 use super::rules::{self, Access, is_plain};
 use super::{Result, Users, Volumes, cannot};
 use crate::error::ContainerError;
@@ -149,6 +150,17 @@ impl Volumes {
             .await
     }
 
+    /// Like [`Self::acquire`], for a backup. A backup and a move exclude each other, because the
+    /// move could not freeze the volume after it has stopped the tasks.
+    pub async fn acquire_for_backup(
+        self: &Arc<Self>,
+        name: &str,
+        user: &ContainerId,
+    ) -> Result<PathBuf> {
+        self.backups.lock().insert(user.clone());
+        self.acquire_as(name, user, Access::Backup).await
+    }
+
     async fn acquire_as(
         self: &Arc<Self>,
         name: &str,
@@ -207,7 +219,17 @@ impl Volumes {
         // Recorded first, so that the plugin gets an Unmount request whatever happens next.
         let (noted, id) = (dir.clone(), container.clone());
         (detached(move || noted.add_plugin_mount(&id)).await).map_err(failed)?;
-        match self.plugins.mount(volume, container).await {
+        let mut mounted = self.plugins.mount(volume, container).await;
+        if mounted.as_ref().is_err_and(PluginError::is_refusal)
+            && self.plugins.lacks(&volume.driver, &volume.name).await
+        {
+            if let Err(error) = self.recreate_in_plugin(volume).await {
+                dir.remove_plugin_mount(container).map_err(failed)?;
+                return Err(error);
+            }
+            mounted = self.plugins.mount(volume, container).await;
+        }
+        match mounted {
             Ok(source) => (detached(move || mount::bind(&source, &data)).await).map_err(failed),
             Err(error) => {
                 if !error.may_have_acted() {
@@ -227,6 +249,7 @@ impl Volumes {
     /// Ends a container's use of its volumes at once, and returns the work that follows from that.
     fn start_release(self: &Arc<Self>, container: &ContainerId) -> Vec<JoinHandle<()>> {
         let released = remove_user(&mut self.taken.lock(), container, |_| true);
+        self.backups.lock().remove(container);
         let mut work = Vec::new();
         for name in &released {
             self.measure_soon(name);

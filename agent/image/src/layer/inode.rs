@@ -130,7 +130,7 @@ pub(super) fn set_attributes(
         match xattr_set(file, key, value) {
             // Ignore ENOTSUP, because containers still work on a file system without extended
             // attributes.
-            Err(err) if other && err.raw_os_error() == Some(libc::ENOTSUP) => {}
+            Err(err) if err.raw_os_error() == Some(libc::ENOTSUP) => {}
             result => result.map_err(|err| {
                 let key = String::from_utf8_lossy(key);
                 io::Error::new(

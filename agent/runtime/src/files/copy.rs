@@ -6,7 +6,7 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::path::Path;
 
 use nix::fcntl::OFlag;
-use swarm_image::layer::{LiveTreeOptions, unpack_into};
+use swarm_image::layer::{LayerError, LiveTreeOptions, unpack_into};
 use swarm_sys::pack::Packer;
 use swarm_sys::tree;
 
@@ -33,7 +33,10 @@ pub(crate) fn copy(root: &OwnedFd, from: &Path, to: File) -> io::Result<()> {
     // Report the unpacking error first, because it makes packing fail with only "broken pipe".
     unpacked
         .map_err(|_| io::Error::other("the thread that copies files panicked"))?
-        .map_err(io::Error::other)?;
+        .map_err(|err| match &err {
+            LayerError::Write { source, .. } => io::Error::new(source.kind(), err),
+            _ => io::Error::other(err),
+        })?;
     packed
 }
 

@@ -1,13 +1,11 @@
 //! Populates empty volumes with the files that the image has at their mount targets.
 
 use std::io;
-use std::os::fd::OwnedFd;
 use std::path::Path;
 
 use super::OciRuntime;
-use crate::error::failed;
+use crate::files::populate::populate;
 use crate::files::view::{self, View};
-use crate::files::{copy, subpath};
 use crate::shim::record;
 use crate::{Fill, RuntimeError};
 
@@ -16,7 +14,13 @@ impl OciRuntime {
     pub(super) async fn fill_all(&self, dir: &Path, wanted: &[Fill]) -> Result<(), RuntimeError> {
         for fill in wanted {
             let filled = self.fill(dir, fill.clone()).await;
-            filled.map_err(failed("populate volume"))?;
+            filled.map_err(|err| RuntimeError::Failed {
+                step: "populate volume",
+                reason: format!(
+                    "cannot copy {} from the image into volume {}: {err}; to mount the volume as it is, add the mount option volume-nocopy",
+                    fill.target, fill.name
+                ),
+            })?;
         }
         Ok(())
     }
@@ -30,20 +34,11 @@ impl OciRuntime {
         let view = View::Bare(Box::new(config), dir.to_owned());
         view.with_root(move |root| {
             let _filling = filling;
-            populate(root, &fill)
+            match view::find(root, &format!("{}/", fill.target))? {
+                Some(found) => populate(root, &found.place, &fill),
+                None => Ok(()),
+            }
         })
         .await
-    }
-}
-
-fn populate(root: &OwnedFd, fill: &Fill) -> io::Result<()> {
-    let Some(found) = view::find(root, &format!("{}/", fill.target))? else {
-        return Ok(());
-    };
-    match subpath::open_dir(&fill.volume, &fill.sub_path) {
-        Ok(to) if copy::is_empty(&to)? => copy::copy(root, &found.place, to),
-        Err(err) if fill.sub_path.is_empty() => Err(err),
-        // A subpath may be a file. If it is invalid, mounting it reports the error.
-        _ => Ok(()),
     }
 }

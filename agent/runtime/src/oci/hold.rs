@@ -1,11 +1,12 @@
-//! Holds a directory still while it is backed up: containers that mount it cannot start, and
-//! running ones can be paused.
+//! Holds a directory still while it is backed up: containers that mount it cannot start or
+//! receive files, and running ones can be paused.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use swarm_sys::owner::Owner;
 use tokio::sync::{Mutex, MutexGuard, RwLock, RwLockReadGuard, watch};
+use tokio::time::timeout;
 
 use super::OciRuntime;
 use crate::standalone::StandaloneRuntime as _;
@@ -22,8 +23,26 @@ pub(super) struct Holds {
     dir: watch::Sender<Option<PathBuf>>,
     /// Each start has a read lock, so the write lock waits for the starts in progress.
     starts: RwLock<()>,
+    /// The container of each `docker cp` that is writing.
+    uploads: watch::Sender<Vec<Owner>>,
     /// The containers that the hold has paused.
     pub paused: watch::Sender<BTreeSet<Owner>>,
+}
+
+/// A `docker cp` into a container. No directory that the container mounts is held while it exists.
+pub(super) struct Upload {
+    uploads: watch::Sender<Vec<Owner>>,
+    owner: Owner,
+}
+
+impl Drop for Upload {
+    fn drop(&mut self) {
+        self.uploads.send_modify(|owners| {
+            if let Some(at) = owners.iter().position(|owner| *owner == self.owner) {
+                owners.swap_remove(at);
+            }
+        });
+    }
 }
 
 /// A held directory. Dropping it lets containers start, and resumes those that are still paused.
@@ -38,7 +57,7 @@ impl OciRuntime {
     /// path below it.
     ///
     /// # Errors
-    /// Fails if a start that has already begun does not finish.
+    /// Fails if a start or an upload that has already begun does not finish.
     pub async fn hold(&self, dir: &Path) -> Result<Hold<'_>, RuntimeError> {
         let hold = Hold {
             runtime: self,
@@ -46,10 +65,15 @@ impl OciRuntime {
             _turn: self.holds.turn.lock().await,
         };
         self.holds.dir.send_replace(Some(dir.to_owned()));
-        match tokio::time::timeout(HOLD_TIMEOUT, self.holds.starts.write()).await {
+        let busy = |why| RuntimeError::Conflict(format!("{why}; try again"));
+        let started = timeout(HOLD_TIMEOUT, self.holds.starts.write()).await;
+        drop(started.map_err(|_| busy("a container on this node is still starting"))?);
+        let (mounting, mut uploads) = (self.mounting(dir).await?, self.holds.uploads.subscribe());
+        let ended = uploads.wait_for(|owners| !owners.iter().any(|owner| mounting.contains(owner)));
+        match timeout(HOLD_TIMEOUT, ended).await {
             Ok(_) => Ok(hold),
-            Err(_) => Err(RuntimeError::Conflict(
-                "a container on this node is still starting; try again".to_owned(),
+            Err(_) => Err(busy(
+                "files are being copied into a container that mounts the volume",
             )),
         }
     }
@@ -72,6 +96,15 @@ impl OciRuntime {
         let mut sources = self.bind_sources().await?;
         sources.retain(|_, paths| paths.iter().any(|path| path.starts_with(dir)));
         Ok(sources.into_keys().collect())
+    }
+
+    /// Waits until the container mounts no held directory. Keep the result while writing to it.
+    pub(super) async fn admit_upload(&self, owner: &Owner) -> Result<Upload, RuntimeError> {
+        let _admitted = self.admit(owner).await?;
+        let uploads = self.holds.uploads.clone();
+        uploads.send_modify(|owners| owners.push(owner.clone()));
+        let owner = owner.clone();
+        Ok(Upload { uploads, owner })
     }
 
     /// Waits until the container mounts no held directory. Keep the guard while starting it.

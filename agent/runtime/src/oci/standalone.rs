@@ -391,6 +391,7 @@ impl StandaloneRuntime for OciRuntime {
                 "container rootfs is marked read-only".into(),
             ));
         }
+        let upload = self.admit_upload(owner).await?;
         let (view, guard) = self.view(owner).await?;
         let max_bytes = self.config.images.unpacked_bytes;
         let (sender, source) = Source::new();
@@ -398,7 +399,7 @@ impl StandaloneRuntime for OciRuntime {
         let wanted = format!("{}/", path.trim_end_matches('/'));
         let (requested, id) = (path.to_owned(), owner.clone());
         let unpack = view.with_root(move |root| {
-            let _guard = guard;
+            let _guards = (guard, upload);
             let Some(found) = view::find(root, &wanted)? else {
                 return Ok(Err(match view::find(root, &requested)? {
                     Some(_) => {

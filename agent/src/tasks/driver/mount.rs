@@ -79,7 +79,7 @@ impl Mounted {
             mount.source = path.to_string_lossy().into_owned();
             mount.set_type(MountType::Bind);
             if !mount.no_copy {
-                self.filled.push(Fill::new(&mount, path));
+                self.filled.push(Fill::new(&mount, &volume.name, path));
             }
         } else {
             let what = format!("the mount source {} to be created", mount.source);

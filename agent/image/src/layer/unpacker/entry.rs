@@ -67,8 +67,11 @@ impl Unpacker<'_> {
             if !matches!(entry.kind, Kind::Directory) {
                 return Err(refused(path, "the archive's root entry is not a directory"));
             }
-            set_owner_and_mode(self.root, OsStr::new("."), uid, gid, Some(entry.mode))
-                .map_err(sys)?;
+            match set_owner_and_mode(self.root, OsStr::new("."), uid, gid, Some(entry.mode)) {
+                // A file server may not let root change the top directory of a volume.
+                Err(nix::Error::EPERM) if !is_layer => {}
+                set => set.map_err(sys)?,
+            }
             return self.set_time_later(path, entry.mtime);
         }
         let (above, name) = tree::split(path);

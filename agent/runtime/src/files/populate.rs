@@ -1,0 +1,187 @@
+//! Copies an image's directory into an empty volume. All functions block.
+//!
+//! A half-populated volume would pass for a populated one. So the files are first copied to a
+//! scratch directory beside the volume, and then renamed into it; the next call completes
+//! interrupted renames. Nothing in the volume is ever deleted or replaced.
+//!
+//! A volume that is a mount of its own is written directly, because a rename cannot reach it.
+
+use std::fs::{self, File};
+use std::io::{self, ErrorKind};
+use std::os::fd::OwnedFd;
+use std::os::unix::fs::{MetadataExt as _, fchown};
+use std::path::Path;
+
+use nix::fcntl::{OFlag, OpenHow, ResolveFlag, openat2};
+use rustix::fs::{RenameFlags, renameat_with};
+use rustix::io::Errno;
+use swarm_sys::tree;
+use xattr::FileExt as _;
+
+use super::copy::{copy, is_empty};
+use super::subpath;
+use crate::Fill;
+
+/// The copy of the image's directory, in the scratch directory.
+const FILES: &str = "files";
+/// A file in the scratch directory that exists once the copy is complete. It holds the subpath.
+const COMPLETE: &str = "complete";
+
+/// Copies the directory `from` of `root` to the mounted directory, if that is empty and writable.
+pub(crate) fn populate(root: &OwnedFd, from: &Path, fill: &Fill) -> io::Result<()> {
+    let to = match subpath::open_dir(&fill.volume, &fill.sub_path) {
+        Ok(to) => to,
+        Err(err) if fill.sub_path.is_empty() && !is_refusal(&err) => return Err(err),
+        // A subpath may be a file. If it is invalid, mounting it reports the error.
+        Err(_) => return Ok(()),
+    };
+    let copied = if is_on_parent_mount(fill) {
+        match copy_through_scratch(root, from, fill, &to) {
+            // A quota project or a subvolume also stops renames.
+            Err(err) if err.kind() == ErrorKind::CrossesDevices => copy_directly(root, from, &to),
+            copied => copied,
+        }
+    } else {
+        copy_directly(root, from, &to)
+    };
+    match copied {
+        // The storage is read-only, or its server denies root access.
+        Err(err) if is_refusal(&err) && is_empty(&to).unwrap_or(true) => Ok(()),
+        copied => copied,
+    }
+}
+
+fn is_refusal(err: &io::Error) -> bool {
+    matches!(
+        err.kind(),
+        ErrorKind::PermissionDenied | ErrorKind::ReadOnlyFilesystem
+    )
+}
+
+/// Whether the mounted directory is on the same mount as the volume's parent directory.
+fn is_on_parent_mount(fill: &Fill) -> bool {
+    let (parent, name) = tree::split(&fill.volume);
+    let how = OpenHow::new()
+        .flags(OFlag::O_PATH | OFlag::O_CLOEXEC)
+        .resolve(ResolveFlag::RESOLVE_BENEATH | ResolveFlag::RESOLVE_NO_XDEV);
+    let path = Path::new(name).join(&fill.sub_path);
+    File::open(parent).is_ok_and(|parent| openat2(&parent, &path, how).is_ok())
+}
+
+fn copy_directly(root: &OwnedFd, from: &Path, to: &File) -> io::Result<()> {
+    match is_empty(to)? {
+        true => copy(root, from, to.try_clone()?),
+        false => Ok(()),
+    }
+}
+
+fn copy_through_scratch(root: &OwnedFd, from: &Path, fill: &Fill, to: &File) -> io::Result<()> {
+    let scratch = fill.volume.with_extension("fill");
+    let (files, complete) = (scratch.join(FILES), scratch.join(COMPLETE));
+    if !fs::read_to_string(&complete).is_ok_and(|sub_path| sub_path == fill.sub_path) {
+        if !is_empty(to)? {
+            return Ok(());
+        }
+        tree::remove_tree(&scratch)?;
+        let prepared = fs::create_dir_all(&files)
+            .and_then(|()| copy(root, from, File::open(&files)?))
+            .and_then(|()| copy_metadata(&File::open(&files)?, to))
+            .and_then(|()| fs::write(&complete, &fill.sub_path));
+        if prepared.is_err() {
+            // The next call tries again if this fails too.
+            let _ = tree::remove_tree(&scratch);
+            return prepared;
+        }
+    }
+    match move_entries(&File::open(files)?, to) {
+        Err(err) if err.kind() != ErrorKind::CrossesDevices => Err(err),
+        moved => {
+            fs::remove_file(complete)?;
+            tree::remove_tree(&scratch).and(moved)
+        }
+    }
+}
+
+/// Copies the owner, mode and extended attributes of a directory, except its security labels.
+fn copy_metadata(from: &File, to: &File) -> io::Result<()> {
+    let meta = from.metadata()?;
+    fchown(to, Some(meta.uid()), Some(meta.gid()))?;
+    to.set_permissions(meta.permissions())?;
+    // Listing fails on a file system without extended attributes.
+    for key in from.list_xattr().into_iter().flatten() {
+        if !key.as_encoded_bytes().starts_with(b"security.")
+            && let Some(value) = from.get_xattr(&key)?
+        {
+            to.set_xattr(&key, &value)?;
+        }
+    }
+    Ok(())
+}
+
+/// Renames the entries of `from` into `to`, except those whose name is taken.
+fn move_entries(from: &File, to: &File) -> io::Result<()> {
+    let modified = from.metadata()?.modified()?;
+    for name in tree::list(from)? {
+        match renameat_with(from, &name, to, &name, RenameFlags::NOREPLACE) {
+            Ok(()) | Err(Errno::EXIST) => {}
+            // The file system lacks `RENAME_NOREPLACE`, so no rename can reach the volume.
+            Err(Errno::INVAL) => return Err(ErrorKind::CrossesDevices.into()),
+            Err(err) => return Err(err.into()),
+        }
+    }
+    to.set_modified(modified)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Creates `files` in a directory, populates its volume, and returns the volume's contents.
+    fn populated(files: &[(&str, &str)]) -> Vec<String> {
+        let dir = tempfile::tempdir().unwrap();
+        for (path, text) in [("image/a", "image"), ("image/b", "image")]
+            .iter()
+            .chain(files)
+        {
+            let path = dir.path().join(path);
+            fs::create_dir_all(path.parent().unwrap()).unwrap();
+            fs::write(path, text).unwrap();
+        }
+        let fill = Fill {
+            target: "/image".to_owned(),
+            name: "db".to_owned(),
+            volume: dir.path().join("_data"),
+            sub_path: String::new(),
+        };
+        fs::create_dir_all(&fill.volume).unwrap();
+        let root = OwnedFd::from(File::open(dir.path()).unwrap());
+        populate(&root, Path::new("image"), &fill).unwrap();
+        assert!(!dir.path().join("_data.fill").exists());
+        let read = |name| fs::read_to_string(fill.volume.join(name)).unwrap_or_default();
+        ["a", "b"].map(read).to_vec()
+    }
+
+    #[test]
+    fn an_interrupted_copy_starts_again() {
+        assert_eq!(
+            populated(&[("_data.fill/files/a", "im")]),
+            ["image", "image"]
+        );
+    }
+
+    #[test]
+    fn interrupted_renames_are_completed_and_replace_nothing() {
+        let left = [
+            ("_data.fill/complete", ""),
+            ("_data.fill/files/a", "image"),
+            ("_data.fill/files/b", "image"),
+            ("_data/a", "own"),
+        ];
+        assert_eq!(populated(&left), ["own", "image"]);
+    }
+
+    #[test]
+    fn a_volume_with_files_is_left_alone() {
+        assert_eq!(populated(&[("_data/a", "own")]), ["own", ""]);
+    }
+}

@@ -1,0 +1,30 @@
+//! `swarm volume revive`
+
+use swarm_docker_api::engine::system::Info;
+
+use super::all_nodes::with_location;
+use crate::engine::{ApiRequest, Engine, Target};
+use crate::failure::Result;
+use crate::output;
+
+/// Make a superseded copy on this node an ordinary volume, without the changes since its move
+#[derive(clap::Args, Clone, Debug)]
+pub struct Revive {
+    /// Volume name
+    volume: String,
+}
+
+/// Revives the copy, and says how to make tasks use it.
+pub async fn run(flags: Revive, target: &Target) -> Result {
+    let (engine, name) = (Engine::of(target), &flags.volume);
+    let Info { name: host, .. } = engine.fetch(ApiRequest::get(&["info"])).await?;
+    let call = ApiRequest::post(&["volumes", name, "revive"]);
+    if let Err(failure) = engine.call(call).await {
+        return Err(with_location(failure, name, target).await);
+    }
+    output::line(&format!(
+        "Volume {name} on {host} is now an ordinary volume. Changes made after it was superseded are absent.\n\
+         To make tasks use it instead of another volume of that name, run on a manager:\n  \
+         swarm volume adopt {name} {host}"
+    ))
+}
