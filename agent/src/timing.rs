@@ -23,6 +23,9 @@ pub(crate) const ATTACH_TIMEOUT: Duration = Duration::from_secs(20);
 
 // Volumes.
 
+/// How long a service's last task drains its connections when it stops for a move of its volumes.
+/// Requests in progress can finish in that time, but it adds to the service's downtime.
+pub(crate) const MOVE_DRAIN_TIMEOUT: Duration = Duration::from_millis(250);
 /// How long a task waits for a volume before its status says so. Each notice costs a Raft write.
 pub(crate) const VOLUME_WAIT_NOTICE: Duration = Duration::from_secs(1);
 /// Delay between a change to the node's volumes and its report, so that changes share a report.

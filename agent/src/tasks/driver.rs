@@ -3,6 +3,7 @@
 //! The driver's only state is the steps in flight. When the agent stops, waits and image pulls are
 //! cancelled, steps that change kernel state run to completion, and the container keeps running.
 
+mod drain;
 mod mount;
 mod prepare;
 
@@ -28,6 +29,7 @@ use tokio::sync::{Notify, OwnedRwLockReadGuard, RwLock, mpsc, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
+use self::drain::drain;
 use self::mount::{Mounted, mount_all};
 use self::prepare::{create, pull, sandbox};
 use super::fair_lock::FairLock;
@@ -423,15 +425,9 @@ impl Driver {
                 let notes = self.notes.0.clone();
                 self.step("drain", async move {
                     let notify = |count| drop(notes.send(Event::StillServing(count)));
-                    let gone = async {
-                        let drain_sandbox =
-                            deps.dataplane
-                                .drain_sandbox(&owner, stop_grace(&task), &notify);
-                        drain_sandbox.await;
-                    };
                     tokio::select! {
                         () = stop.cancelled() => Done::Nothing,
-                        () = gone => Done::Event(Event::Drained),
+                        () = drain(&deps, &owner, &task, &notify) => Done::Event(Event::Drained),
                     }
                 });
             }

@@ -74,3 +74,20 @@ fn a_move_keeps_every_kind_of_file_and_the_old_copy() -> Result<()> {
     assert_eq!(cluster.cli("h2", "volume ls -q")?, "data\nwal\n");
     Ok(())
 }
+
+#[test]
+fn a_client_that_keeps_its_connection_does_not_hold_up_a_move() -> Result<()> {
+    let cluster = Cluster::up(2, 1)?;
+    cluster.cli("h1", "network create -d overlay net")?;
+    // With this grace period, a full drain would outlast the test.
+    let line = "--network net --stop-grace-period 1h --mount source=data,target=/d --init \
+                busybox sh -c 'nc -l -p 80 >/d/received'";
+    let host = cluster.create_service("h1", "db", 1, line)?.remove(0).node;
+    let line = "--network net --init busybox sh -c 'while echo; do sleep 0.1; done | nc db 80'";
+    cluster.create_service("h1", "client", 1, &format!("--restart-delay 100ms {line}"))?;
+    cluster.wait_script(&host, &format!("[ -s {DATA}/received ]"))?;
+    let target = if host == "h1" { "h2" } else { "h1" };
+    cluster.script("h1", &format!("timeout 60 swarm volume move data {target}"))?;
+    assert_eq!(cluster.wait_running("h1", "db", 1)?[0].node, target);
+    Ok(())
+}
