@@ -19,8 +19,9 @@ const ROWS: u64 = 920_000;
 const FILES: u64 = 1_000_000;
 
 /// Commits numbered rows as fast as it can, each with an update of a random old row, and logs the
-/// numbers that the server has acknowledged.
+/// numbers that the server has acknowledged. A second client opens a connection for each commit.
 const WRITER: &str = r#"export PGPASSWORD=secret PGCONNECT_TIMEOUT=2; echo 0 >/tmp/acknowledged
+while :; do psql -h db -U postgres -qc "insert into visits default values" 2>/dev/null; sleep 0.05; done &
 while :; do
   awk -v n=$(tail -n 1 /tmp/acknowledged) -v rows=$ROWS 'BEGIN { srand(n); while (1) printf "with old as (update big set n = n + 1 where id = %d) insert into log values (%d) on conflict (n) do update set n = log.n returning n;\n", rand() * rows, ++n }' |
     psql -h db -U postgres -qAt -v ON_ERROR_STOP=1 >>/tmp/acknowledged 2>/dev/null
@@ -43,7 +44,7 @@ pub fn run(bench: &Bench, report: &mut Report) -> Result<()> {
     add_peak_memory(&cluster, "peak memory of swarmd, MB", &mut section)?;
     move_many_files(&cluster, &mut section)?;
     section.note(
-        "PostgreSQL with 1 GB and one client that commits without pause. The copy is of the stopped database: \
+        "PostgreSQL with 1 GB and a client that commits without pause. The copy is of the stopped database: \
          the whole `swarm volume move`, with TLS, verification and sync, against `rsync -a` to an rsync daemon, with none of them.",
     );
     conditions.sample()?;
@@ -95,6 +96,7 @@ fn start_database(cluster: &Cluster) -> Result<&'static str> {
         &format!(
             "create table big as select id, 0 as n, repeat(md5(id::text), 32) as text from generate_series(1, {ROWS}) id;
             alter table big add primary key (id);
+            create table visits (at timestamptz default clock_timestamp());
             create table log (n int primary key, at timestamptz default clock_timestamp())"
         ),
     )?;
@@ -123,7 +125,7 @@ fn move_database(
     rounds: usize,
     section: &mut Section,
 ) -> Result<&'static str> {
-    let [mut whole, mut outage, mut between] = std::array::from_fn(|_| Samples::default());
+    let [mut whole, mut outage, mut beyond] = std::array::from_fn(|_| Samples::default());
     for _ in 0..rounds {
         let first = wait_for_commits(cluster)?;
         whole.push(move_volume(cluster, "pgdata", host)?);
@@ -137,41 +139,48 @@ fn move_database(
             found == last.to_string(),
             "{found} of {last} committed rows are left"
         );
+        let since = format!("(select at from log where n = {first})");
         let gaps =
-            format!("select at - lag(at) over (order by n) as gap from log where n > {first}");
-        outage.push(
-            query(
-                cluster,
-                &format!("select extract(epoch from max(gap)) from ({gaps}) gaps"),
-            )?
-            .parse()?,
-        );
-        between.push(time_between_processes(cluster)?);
+            format!("select at - lag(at) over (order by at) as gap from visits where at > {since}");
+        let gap: f64 = query(
+            cluster,
+            &format!("select extract(epoch from max(gap)) from ({gaps}) gaps"),
+        )?
+        .parse()?;
+        outage.push(gap);
+        beyond.push(gap - own_stop_and_start(cluster)?);
     }
     section.add_samples("busy database: whole move, s", &whole, None);
     section.add_samples(
-        "busy database: longest time without a commit, s",
+        "busy database: downtime for new connections, s",
         &outage,
         None,
     );
     let goal = Some(Goal::AtMost(3.0));
     section.add_samples(
-        "busy database: from its exit to its next start, s",
-        &between,
+        "busy database: the same without its own stop and start, s",
+        &beyond,
         goal,
     );
     Ok(host)
 }
 
-/// Returns the seconds between the last shutdown of PostgreSQL and its last start, from its log.
-fn time_between_processes(cluster: &Cluster) -> Result<f64> {
-    let script = r#"log=$(swarm service logs --raw db 2>&1)
-        for text in 'database system is shut down' 'starting PostgreSQL'; do
-            date -u +%s.%N -d "$(echo "$log" | grep "$text" | sort | tail -n 1 | cut -d ' ' -f 1,2)"
-        done"#;
-    let times = cluster.host_sh("h1", script)?;
-    let (stop, start) = times.trim().split_once('\n').context("two times")?;
-    Ok(start.parse::<f64>()? - stop.parse::<f64>()?)
+/// Returns the seconds that PostgreSQL's last shutdown and last start took, according to its log.
+fn own_stop_and_start(cluster: &Cluster) -> Result<f64> {
+    let log = cluster.host_sh("h1", "swarm service logs --raw db 2>&1")?;
+    let time_of = |text: &str| -> Result<f64> {
+        let line = log.lines().filter(|line| line.contains(text)).max();
+        let time = line
+            .and_then(|line| line.split_once(" ["))
+            .context(text.to_owned())?
+            .0;
+        Ok(cluster
+            .host_sh("h1", &format!("date +%s.%N -d '{time}'"))?
+            .trim()
+            .parse()?)
+    };
+    let stop = time_of("system is shut down")? - time_of("fast shutdown request")?;
+    Ok(stop + time_of("ready to accept connections")? - time_of("starting PostgreSQL")?)
 }
 
 /// Moves a volume away from `host`, prunes the old copy, and returns the seconds that the move took.

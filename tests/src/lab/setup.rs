@@ -19,8 +19,9 @@ impl Lab {
     pub(super) fn build(&mut self, config: &LabConfig) -> Result<()> {
         self.switch = hold("switch", &[])?;
         self.save()?;
+        // Without an address of its own, the bridge would change it when a host is disconnected.
         self.in_switch(
-            "ip link set lo up && ip link add br0 type bridge && ip link set br0 up \
+            "ip link set lo up && ip link add br0 address 02:00:00:00:00:fe type bridge && ip link set br0 up \
              && ip addr add 172.30.99.254/24 dev br0",
         )?;
         self.start_dns()?;
