@@ -29,13 +29,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
 
-use swarm_proto::v1::{FileSpec, NetworkSpec, ServiceSpec};
-
-pub use context::{FILE_MAX, Problem};
-
 use context::Context;
+pub use context::{FILE_MAX, Problem};
 use fields::{Field, Fields};
 use objects::{File, Objects};
+use swarm_proto::v1::{FileSpec, NetworkSpec, ServiceSpec};
 
 /// The files, variables and options from which a stack is loaded.
 pub struct Input<'a> {
@@ -64,6 +62,8 @@ pub struct Stack {
     pub services: Vec<ServiceSpec>,
     /// External networks, each with the error to report if it does not exist.
     pub external: Vec<(String, Problem)>,
+    /// Names of the external volumes that the services mount, except templates.
+    pub external_volumes: BTreeSet<String>,
     /// One line for each setting that is ignored or applied differently than written.
     pub warnings: Vec<String>,
 }
@@ -151,6 +151,12 @@ fn stack(model: &Field<'_>) -> Stack {
         files("secrets", &objects.secrets),
         files("configs", &objects.configs),
     );
+    let mounted: BTreeSet<&str> = services.iter().flat_map(mount_sources).collect();
+    let external_volumes = (objects.volumes.into_values())
+        .filter(|volume| volume.labels.is_none())
+        .map(|volume| volume.name)
+        .filter(|name| mounted.contains(name.as_str()) && !name.contains("{{"))
+        .collect();
     let mut external = Vec::new();
     let used = objects.networks.into_iter();
     let used = used.filter(|(short, _)| networks.contains(short));
@@ -166,6 +172,7 @@ fn stack(model: &Field<'_>) -> Stack {
     Stack {
         networks: networks.collect(),
         external,
+        external_volumes,
         secrets,
         configs,
         services,
@@ -190,6 +197,13 @@ fn files_of(service: &ServiceSpec) -> impl Iterator<Item = &str> {
     let containers = task.into_iter().flat_map(|task| &task.container);
     let files = containers.flat_map(|one| one.secrets.iter().chain(&one.configs));
     files.map(|file| file.id.as_str())
+}
+
+/// Returns the volume names and host paths that a service mounts.
+fn mount_sources(service: &ServiceSpec) -> impl Iterator<Item = &str> {
+    let containers = service.task.iter().flat_map(|task| &task.container);
+    let mounts = containers.flat_map(|container| &container.mounts);
+    mounts.map(|mount| mount.source.as_str())
 }
 
 /// Returns the secrets or configs that a service refers to, by their names in the Compose file.

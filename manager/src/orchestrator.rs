@@ -32,6 +32,7 @@ mod restart;
 pub mod roles;
 pub(crate) mod run;
 mod slot;
+mod slot_data;
 pub(crate) mod subnet_growth;
 mod update;
 pub mod view;

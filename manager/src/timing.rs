@@ -86,5 +86,10 @@ pub(crate) const STOP_MARGIN: Duration = Duration::from_secs(10);
 pub(crate) const SCALE_DOWN_DELAY: Duration = Duration::from_secs(60);
 /// Time without progress after which a move that has stopped its tasks lets them run again. A
 /// longer time extends the outage if a node hangs; a shorter one interrupts a target that is still
-/// writing its copy to a slow disk.
+/// writing its copy to a slow disk. It is extended for a slow move, and for each further attempt.
 pub(crate) const MOVE_STALL_MAX: Duration = Duration::from_secs(60);
+/// Upper bound to which a slow copy extends [`MOVE_STALL_MAX`] in a move's first attempt.
+pub(crate) const SLOW_MOVE_STALL_MAX: Duration = Duration::from_secs(30 * 60);
+/// Time beyond the stop grace period by which the last uses of volumes may differ although their
+/// tasks were stopped together. It allows for slow nodes, and for clocks that differ.
+pub(crate) const LAST_USE_TOLERANCE: Duration = Duration::from_secs(15);

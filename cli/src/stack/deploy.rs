@@ -16,6 +16,7 @@ use crate::daemon::Daemon;
 use crate::failure::{Failure, Result};
 use crate::service::flags::Common;
 use crate::service::{self, image, progress};
+use crate::volume::inventory;
 use crate::{compose, output, volume_warnings};
 
 /// The flags that select the Compose files, variables and profiles.
@@ -143,6 +144,7 @@ pub async fn run(flags: Deploy, daemon: &Daemon) -> Result {
         return Err(to_failure(&missing));
     }
     stack.warnings.iter().for_each(|text| output::warn(text));
+    warn_about_external_volumes(daemon, &stack.external_volumes).await;
     let known = services_of(daemon, &flags.stack).await?;
     for spec in &mut stack.services {
         pin(daemon, &flags, spec, &known).await?;
@@ -176,6 +178,22 @@ pub async fn run(flags: Deploy, daemon: &Daemon) -> Result {
         }
     }
     Ok(())
+}
+
+/// Warns about each of these volumes that has no record. Docker accepts such a stack, so neither
+/// that nor an error fails the command.
+async fn warn_about_external_volumes(daemon: &Daemon, names: &BTreeSet<String>) {
+    for name in names {
+        let Ok(found) = inventory::volumes(daemon, inventory::named(name)).await else {
+            return;
+        };
+        if found.iter().all(|volume| volume.name() != name) {
+            output::warn(&format!(
+                "no node is known to have the external volume {name}, so tasks get a new, empty \
+                 volume of that name; check the name with `swarm volume ls --all-nodes`"
+            ));
+        }
+    }
 }
 
 fn read(path: &Path) -> io::Result<Vec<u8>> {

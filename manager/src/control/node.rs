@@ -121,10 +121,11 @@ impl Control {
         // state.
         let expected = node.version();
         let mut actions = vec![remove(ObjectKind::Node, &id, expected)];
-        // Without force the records stay, and their slots wait for the host to join again.
-        if request.force {
-            actions.extend(admin::give_up_node(&state, &id));
-        }
+        // Without force the bound records stay, and their slots wait for the host to join again.
+        actions.extend(match request.force {
+            true => admin::give_up_node(&state, &id),
+            false => admin::remove_unneeded(&state, &id),
+        });
         self.write(actions).await?;
         Ok(RemoveNodeResponse { id })
     }

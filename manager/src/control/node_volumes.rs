@@ -14,7 +14,7 @@ use swarm_proto::v1::{
     VolumeReportResponse, WatchVolumesRequest,
 };
 use swarm_proto::{NodeId, level};
-use swarm_store::State;
+use swarm_store::{State, is_older_than};
 use tokio::sync::Mutex;
 use tonic::{Request, Response, Status};
 
@@ -22,7 +22,9 @@ use self::watchers::Watchers;
 use super::Control;
 use super::attachment::node_of;
 use crate::dispatcher::Relay;
+use crate::scheduler::volume_affinity::hostname;
 use crate::volumes::bind::{Bind, Verdict};
+use crate::volumes::copy::awaits_report;
 use crate::volumes::report::Report;
 
 /// Number of locks among which the nodes are distributed.
@@ -86,6 +88,22 @@ impl NodeVolumes {
         self.control.write_decided(|| lock.lock(), decide).await
     }
 
+    /// Logs that these copies on the node become volumes of their own. A report may list thousands,
+    /// so only the first is named.
+    fn log_duplicates(&self, node_id: &NodeId, ids: &[String]) {
+        let state = self.control.consensus.store().state();
+        if let Some(volume) = ids.first().and_then(|id| state.volume(id)) {
+            tracing::warn!(
+                volume = volume.name(),
+                recorded_on = volume.hostname,
+                also_on = hostname(&state, node_id),
+                count = ids.len(),
+                "two nodes have a volume with the same identity; both are kept, and tasks stay with \
+                 the recorded one unless you run `swarm volume adopt`"
+            );
+        }
+    }
+
     /// Confirms that the recorded node of a volume is alive now, after the caller has claimed the
     /// same identity. The two are then different hosts. Its Ready status does not prove this: a
     /// host that leaves and joins again can report before its former node is marked Down.
@@ -100,13 +118,23 @@ impl NodeVolumes {
     }
 }
 
-/// Returns the calling node. Fails while a manager is too old to record volumes.
+/// Returns the calling node. Fails while it or a manager is too old to record volumes. A node
+/// whose upgrade is on trial advertises its former level, because it may be rolled back.
 fn caller<'a>(state: &'a State, node_id: &NodeId) -> Result<&'a Node, Status> {
     state
         .allows(level::VOLUMES)
         .map_err(Status::unimplemented)?;
     let node = state.node(node_id).map(|node| &**node);
-    node.ok_or_else(|| Status::permission_denied("this node is not a member of the cluster"))
+    let node =
+        node.ok_or_else(|| Status::permission_denied("this node is not a member of the cluster"))?;
+    let mut described = node.description.iter();
+    match described.any(|known| is_older_than(known, level::VOLUMES)) {
+        false => Ok(node),
+        true => Err(Status::unimplemented(format!(
+            "this node's volumes are not recorded until it advertises feature level {}",
+            level::VOLUMES
+        ))),
+    }
 }
 
 #[tonic::async_trait]
@@ -118,17 +146,19 @@ impl NodeVolumesApi for NodeVolumes {
         let node_id = node_of(&request)?;
         let report = Report::new(request.into_inner())?;
         let decide = |state: &State, node: &Node| {
-            let outcome = report.decide(state, node);
-            Ok((
-                outcome.transactions,
-                (outcome.duplicates, outcome.contested),
-            ))
+            let mut outcome = report.decide(state, node);
+            Ok((std::mem::take(&mut outcome.transactions), outcome))
         };
-        let (mut duplicates, contested) = self.write_for(&node_id, decide).await?;
-        for (holder, ids) in contested {
+        let outcome = self.write_for(&node_id, decide).await?;
+        if let Some(holder) = &outcome.awaited {
+            return Err(awaits_report(holder));
+        }
+        let mut duplicates = outcome.duplicates;
+        for (holder, ids) in outcome.contested {
             self.confirm_alive(&holder).await?;
             duplicates.extend(ids);
         }
+        self.log_duplicates(&node_id, &duplicates);
         Ok(Response::new(VolumeReportResponse { duplicates }))
     }
 
@@ -180,7 +210,7 @@ mod tests {
 
     use super::super::testing::Fixture;
     use super::*;
-    use crate::volumes::testing::copy;
+    use crate::volumes::testing::{advertise, copy};
 
     /// Returns a cluster with the nodes n1 and n2, whose agents respond if `are_alive`.
     fn start(are_alive: bool) -> (Fixture, NodeVolumes) {
@@ -228,6 +258,16 @@ mod tests {
         old.description.get_or_insert_default().feature_level = level::VOLUMES - 1;
         fixture.write([create(old)]);
         assert_eq!(report(&api, "n1", "a").await, Err(Code::Unimplemented));
+    }
+
+    #[tokio::test]
+    async fn a_node_that_is_rolled_back_has_no_records() {
+        let (fixture, api) = start(true);
+        report(&api, "n1", "a").await.unwrap();
+        fixture.write([advertise("n1", level::VOLUMES - 1)]);
+        assert_eq!(report(&api, "n1", "a").await, Err(Code::Unimplemented));
+        let state = fixture.control.state().await.unwrap();
+        assert!(!state.node("n1").unwrap().volumes_recorded);
     }
 
     #[tokio::test]

@@ -180,7 +180,7 @@ impl VolumeControl for Control {
 #[cfg(test)]
 mod tests {
     use swarm_identity::Principal;
-    use swarm_proto::v1::{PersonRole, RemoveNodeRequest, VolumeDetails};
+    use swarm_proto::v1::{PersonRole, RemoveNodeRequest, VolumeBinding, VolumeDetails};
     use swarm_store::Consensus as _;
     use swarm_store::testing::{create, node, observe};
 
@@ -196,6 +196,11 @@ mod tests {
             create(ClusterVolume {
                 id: "v".to_owned(),
                 node_id: "n1".to_owned(),
+                bindings: vec![VolumeBinding {
+                    service_name: "archive".to_owned(),
+                    slot: 1,
+                    service_id: String::new(),
+                }],
                 details: Some(VolumeDetails {
                     name: "data".to_owned(),
                     labels: pairs(&[("team", "shop")]),

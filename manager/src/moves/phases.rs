@@ -24,6 +24,7 @@ use tonic::Status;
 use super::plan;
 use crate::orchestrator::view::{has_ended, is_live, is_lost, update};
 use crate::scheduler::volume_affinity::{hostname, mounts_volume};
+use crate::volumes::record::MOVE_CUT_OFF;
 
 /// Maximum size in bytes of a target's addresses.
 const ENDPOINT_MAX: usize = 4096;
@@ -150,7 +151,7 @@ fn check_possible(state: &State, moving: &VolumeMove) -> Result<(), String> {
     // An epoch is the first log index after a recovery. The nodes may have got further with the
     // move than the recovered state shows.
     if moving.version() < state.epoch() {
-        return Err("the cluster was recovered or restored: start the move again".to_owned());
+        return Err(MOVE_CUT_OFF.to_owned());
     }
     member(state, &moving.source, "source")?;
     let target = member(state, &moving.target, "target")?;

@@ -2,6 +2,7 @@
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use swarm_proto::v1::{
     MovePhase, ObjectKind, ObjectRef, RemoveObject, StoreAction, VolumeMove, store_action,
@@ -11,7 +12,7 @@ use tokio::time::Instant;
 
 use super::phases;
 use crate::leader::{ActionGroup, Feed, LoopContext, sleep_until};
-use crate::timing::MOVE_STALL_MAX;
+use crate::timing::{MOVE_STALL_MAX, SLOW_MOVE_STALL_MAX};
 
 /// Number of ended moves that are kept.
 pub(super) const ENDED_KEPT: usize = 20;
@@ -72,32 +73,89 @@ pub(crate) async fn run(context: LoopContext) {
     }
 }
 
-/// For each FINISHING move, its version and the time by which it must have another. The times are
-/// monotonic, so a jump of the wall clock interrupts no move. A new leader starts them afresh.
+/// The timing of each active move, by ID. The times are monotonic, so a jump of the wall clock
+/// interrupts no move. A new leader starts them afresh.
 #[derive(Debug, Default)]
-struct Deadlines(BTreeMap<String, (u64, Instant)>);
+struct Deadlines(BTreeMap<String, Timing>);
+
+#[derive(Clone, Copy, Debug)]
+struct Timing {
+    attempt: u64,
+    /// When the attempt began.
+    begun: Instant,
+    /// How long the attempt took to reach FINISHING, once it has.
+    copying: Option<Duration>,
+    /// In FINISHING, the move's version and the time by which it must have another.
+    deadline: Option<(u64, Instant)>,
+}
+
+impl Timing {
+    fn update(known: Option<Self>, moving: &VolumeMove, now: Instant) -> Self {
+        let known = known.filter(|known| known.attempt == moving.attempt);
+        let mut timing = known.unwrap_or(Self {
+            attempt: moving.attempt,
+            begun: now,
+            copying: None,
+            deadline: None,
+        });
+        let has_changed = (timing.deadline).is_none_or(|(version, _)| version != moving.version());
+        if moving.phase() == MovePhase::Finishing && has_changed {
+            let copying = *timing.copying.get_or_insert(now - timing.begun);
+            let limit = stall_limit(copying, moving.attempt);
+            timing.deadline = Some((moving.version(), now + limit));
+        }
+        timing
+    }
+}
+
+/// Returns how long FINISHING may show no progress. A pass over empty files and a sync to disk
+/// change no byte count, and take longer for a volume that took long to copy.
+fn stall_limit(copying: Duration, attempt: u64) -> Duration {
+    let first = (copying.saturating_mul(3)).clamp(MOVE_STALL_MAX, SLOW_MOVE_STALL_MAX);
+    first * (1 << attempt.min(phases::ATTEMPTS_MAX - 1))
+}
 
 impl Deadlines {
     fn update(&mut self, state: &State, now: Instant) {
-        let finishing = (state.volume_moves()).filter(|one| one.phase() == MovePhase::Finishing);
-        let deadlines = finishing.map(|moving| {
+        let active = state.volume_moves().filter(|moving| moving.is_active());
+        let timings = active.map(|moving| {
             let known = self.0.get(&moving.id).copied();
-            let known = known.filter(|(version, _)| *version == moving.version());
-            let deadline = known.unwrap_or((moving.version(), now + MOVE_STALL_MAX));
-            (moving.id.clone(), deadline)
+            (moving.id.clone(), Timing::update(known, moving, now))
         });
-        self.0 = deadlines.collect();
+        self.0 = timings.collect();
     }
 
     fn has_passed(&self, moving: &VolumeMove, now: Instant) -> bool {
-        self.0.get(&moving.id).is_some_and(|(_, at)| *at <= now)
+        let deadline = self.0.get(&moving.id).and_then(|timing| timing.deadline);
+        deadline.is_some_and(|(_, at)| at <= now)
     }
 
     fn next_after(&self, now: Instant) -> Option<Instant> {
-        self.0
-            .values()
-            .map(|(_, at)| *at)
-            .filter(|at| *at > now)
-            .min()
+        let deadlines = self.0.values().filter_map(|timing| timing.deadline);
+        deadlines.map(|(_, at)| at).filter(|at| *at > now).min()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_slow_copy_and_each_attempt_extend_the_stall_limit() {
+        for (copying, attempt, limit) in
+            [(1, 0, 60), (100, 0, 300), (100, 1, 600), (9999, 99, 28_800)]
+        {
+            let mut moving = VolumeMove {
+                attempt,
+                ..VolumeMove::default()
+            };
+            let begun = Instant::now();
+            let timing = Timing::update(None, &moving, begun);
+            assert_eq!(timing.deadline, None);
+            moving.set_phase(MovePhase::Finishing);
+            let now = begun + Duration::from_secs(copying);
+            let (_, at) = Timing::update(Some(timing), &moving, now).deadline.unwrap();
+            assert_eq!((at - now).as_secs(), limit);
+        }
     }
 }

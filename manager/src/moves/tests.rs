@@ -414,3 +414,54 @@ proptest! {
         prop_assert_eq!(world.state.index(), index, "a converged cluster writes nothing");
     }
 }
+
+fn drain_gradually(world: &mut TestCluster) {
+    world.change_node("n0", |node| {
+        let spec = node.spec.as_mut().unwrap();
+        (spec.availability, spec.rolling_drain) = (NodeAvailability::Drain.into(), true);
+    });
+    world.settle();
+}
+
+#[test]
+fn a_task_returns_to_a_draining_source_when_its_move_is_interrupted_or_cancelled() {
+    let mut world = with_db();
+    drain_gradually(&mut world);
+    let id = finishing(&mut world);
+    let interruption = run::decide(world.state(), |_| true).concat();
+    world.write(interruption);
+    world.settle();
+    assert_eq!(world.nodes_of("db"), ["n0"]);
+    send(&mut world, &id, &Update::CaughtUp(true)).unwrap();
+    world.settle();
+    world.write(phases::cancel(&get(&world, &id)).unwrap());
+    world.settle();
+    let running = world.running("db");
+    world.settle_for(100);
+    assert!(running.len() == 1 && world.running("db") == running);
+    assert!(world.why_pending("db").contains("1 node is drained"));
+    let id = finishing(&mut world);
+    send(&mut world, &id, &Update::Verified(true)).unwrap();
+    world.settle();
+    assert_eq!(world.nodes_of("db"), ["n1"]);
+}
+
+#[test]
+fn a_task_that_fails_on_a_draining_holder_follows_its_restart_policy() {
+    for (condition, restarted) in [(RestartCondition::Any, 1), (RestartCondition::None, 0)] {
+        let mut world = TestCluster::with_volumes(2);
+        world.service("db", 1, |service| {
+            mount(service, "data");
+            task_spec(service).restart = Some(RestartPolicy {
+                condition: condition.into(),
+                ..RestartPolicy::default()
+            });
+        });
+        world.settle_volumes();
+        drain_gradually(&mut world);
+        let id = world.running("db").remove(0).id;
+        world.report(&id, TaskState::Failed);
+        world.settle_for(100);
+        assert_eq!(world.running("db").len(), restarted);
+    }
+}

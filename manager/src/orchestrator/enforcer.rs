@@ -6,9 +6,9 @@
 use swarm_proto::v1::{Node, NodeAvailability, Service, Task, TaskState};
 use swarm_store::State;
 
-use super::view::{availability, is_live, is_lost};
+use super::view::{availability, is_draining_gradually, is_live, is_lost};
 use crate::scheduler::constraint::Constraint;
-use crate::scheduler::volume_affinity::stopping_move;
+use crate::scheduler::volume_affinity::{Affinity, affinity, stopping_move};
 
 /// Parses the service's current constraints; a task's own copy may be older.
 pub(crate) fn constraints(service: &Service) -> Vec<Constraint> {
@@ -25,8 +25,12 @@ pub(crate) fn constraints(service: &Service) -> Vec<Constraint> {
 
 /// Whether the node may keep tasks with these constraints.
 pub(crate) fn may_stay(node: &Node, constraints: &[Constraint]) -> bool {
+    availability(node) != NodeAvailability::Drain && is_suitable(node, constraints)
+}
+
+/// Like [`may_stay`], ignoring a drain.
+fn is_suitable(node: &Node, constraints: &[Constraint]) -> bool {
     !is_lost(node)
-        && availability(node) != NodeAvailability::Drain
         && constraints
             .iter()
             .all(|constraint| constraint.matches(node))
@@ -35,9 +39,18 @@ pub(crate) fn may_stay(node: &Node, constraints: &[Constraint]) -> bool {
 /// Whether the task is assigned to a node that it must leave.
 pub(crate) fn must_leave(state: &State, task: &Task, constraints: &[Constraint]) -> bool {
     !task.node_id.is_empty()
-        && state
-            .node(&task.node_id)
-            .is_none_or(|node| !may_stay(node, constraints))
+        && state.node(&task.node_id).is_none_or(|node| {
+            let is_kept = || is_suitable(node, constraints) && is_kept_by_volumes(state, task);
+            !may_stay(node, constraints) && !is_kept()
+        })
+}
+
+/// Whether the task's volumes keep it on its node during a rolling drain.
+pub(crate) fn is_kept_by_volumes(state: &State, task: &Task) -> bool {
+    task.named_volumes().next().is_some()
+        && (state.node(&task.node_id)).is_some_and(|node| is_draining_gradually(node))
+        && matches!(affinity(state, task), Affinity::Node(holder)
+            if holder.node.id == task.node_id && holder.keeps_during_drain(task))
 }
 
 /// Whether the task must stop so that the move of one of its volumes can finish.
@@ -55,15 +68,9 @@ pub(crate) fn is_moving(state: &State, task: &Task, constraints: &[Constraint]) 
     is_replica
         && state.node(&task.node_id).is_some_and(|node| {
             let should_move = match availability(node) {
-                NodeAvailability::Drain => {
-                    node.spec.as_ref().is_some_and(|spec| spec.rolling_drain)
-                }
+                NodeAvailability::Drain => is_draining_gradually(node),
                 _ => task.moving,
             };
-            should_move
-                && !is_lost(node)
-                && constraints
-                    .iter()
-                    .all(|constraint| constraint.matches(node))
+            should_move && is_suitable(node, constraints)
         })
 }

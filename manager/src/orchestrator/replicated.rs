@@ -1,6 +1,6 @@
 //! Orchestrates replicated services.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
 use swarm_proto::v1::{Task, TaskState};
@@ -8,9 +8,10 @@ use swarm_store::State;
 
 use super::slot::{Pass, Slot, SlotKey};
 use super::view::{desire, give_up, is_good, is_live, on_lost_node};
-use super::{CREATE_MAX, Decision};
+use super::{CREATE_MAX, Decision, slot_data};
 
-/// Brings the service to `replicas` slots. New ones take the lowest free numbers.
+/// Brings the service to `replicas` slots. New ones take the lowest free numbers, except that a
+/// service without slots resumes with those whose volumes it used last.
 pub(crate) fn decide<'a>(pass: &mut Pass<'a>, replicas: u64) -> Vec<Slot<'a>> {
     let mut slots: BTreeMap<u64, Vec<&Arc<Task>>> = BTreeMap::new();
     let mut leaving: HashMap<u64, Vec<&Arc<Task>>> = HashMap::new();
@@ -25,14 +26,18 @@ pub(crate) fn decide<'a>(pass: &mut Pass<'a>, replicas: u64) -> Vec<Slot<'a>> {
         }
     }
     let wanted = usize::try_from(replicas).unwrap_or(usize::MAX);
-    for number in surplus(pass.state, &slots, slots.len().saturating_sub(wanted)) {
+    for number in surplus(pass, &slots, slots.len().saturating_sub(wanted)) {
         let gone = slots.remove(&number).unwrap_or_default();
         let group = gone.iter().map(|task| desire(task, TaskState::Remove));
         pass.decision.push(group.collect());
     }
     let missing = wanted.saturating_sub(slots.len()).min(CREATE_MAX);
-    let free: Vec<u64> = (1..)
-        .filter(|number| !slots.contains_key(number))
+    let resumed = match slots.is_empty() && missing > 0 {
+        true => slot_data::used_last(pass.state, pass.service, pass.now),
+        false => BTreeSet::new(),
+    };
+    let others = (1..).filter(|number| !slots.contains_key(number) && !resumed.contains(number));
+    let free: Vec<u64> = (resumed.iter().copied().chain(others))
         .take(missing)
         .collect();
     let mut settled = Vec::with_capacity(slots.len() + missing);
@@ -47,12 +52,21 @@ pub(crate) fn decide<'a>(pass: &mut Pass<'a>, replicas: u64) -> Vec<Slot<'a>> {
     settled
 }
 
-/// Chooses the slots to remove: first those that are not running, then those on the nodes with the
-/// most tasks of the service, then the highest numbers.
-fn surplus(state: &State, slots: &BTreeMap<u64, Vec<&Arc<Task>>>, count: usize) -> Vec<u64> {
+/// Chooses the slots to remove. Slots with the service's original data go last.
+fn surplus(pass: &Pass<'_>, slots: &BTreeMap<u64, Vec<&Arc<Task>>>, count: usize) -> Vec<u64> {
     if count == 0 {
         return Vec::new();
     }
+    let kept = slot_data::with_originals(pass.state, pass.service, |one| slots.contains_key(&one));
+    let (last, first): (Vec<_>, Vec<_>) = slots.iter().partition(|(one, _)| kept.contains(one));
+    let mut chosen = least_useful(pass.state, first, count);
+    chosen.extend(least_useful(pass.state, last, count - chosen.len()));
+    chosen
+}
+
+/// Chooses up to `count` slots: first those that are not running, then those on the nodes with the
+/// most tasks of the service, then the highest numbers.
+fn least_useful(state: &State, slots: Vec<(&u64, &Vec<&Arc<Task>>)>, count: usize) -> Vec<u64> {
     let mut idle = Vec::new();
     let mut by_node: HashMap<&str, Vec<u64>> = HashMap::new();
     for (&number, tasks) in slots {

@@ -219,7 +219,10 @@ impl<'a> Pass<'a> {
             // for an update.
             may_start &= !is_kept;
             let stays = is_kept
-                || (!enforcer::blocks_volume_move(self.state, task)
+                || (self
+                    .ended_before(task, &tasks)
+                    .is_none_or(|old| !is_wanted(old))
+                    && !enforcer::blocks_volume_move(self.state, task)
                     && (is_moving || !enforcer::must_leave(self.state, task, &self.constraints)));
             if !is_live(task) || !stays {
                 stopped_now.push(task);
@@ -427,6 +430,7 @@ impl<'a> Pass<'a> {
         // clocks differ.
         let just_ended = slot.tasks.iter().rfind(|task| is_wanted(task));
         let last = *just_ended.or(slot.tasks.last())?;
+        let last = self.ended_before(last, &slot.tasks).unwrap_or(last);
         let same_spec = !self.is_dirty(last);
         if !same_spec && !is_wanted(last) && ended_by_itself(last) {
             return None; // The slot had finished; a new spec reaches it as an update.
@@ -442,6 +446,21 @@ impl<'a> Pass<'a> {
         };
         let waits = slot.tasks.iter().any(|task| self.occupies(task));
         Some(self.make(slot.place, succession, waits))
+    }
+
+    /// Returns the predecessor of an unassigned `task`, if it has ended by itself on the draining
+    /// node that holds its volumes. `task` was created to replace it elsewhere. If it started on
+    /// that node instead, it would bypass the restart policy.
+    fn ended_before(&self, task: &Task, tasks: &[&'a Arc<Task>]) -> Option<&'a Arc<Task>> {
+        if !task.node_id.is_empty() {
+            return None;
+        }
+        let mut older = tasks.iter().rev().skip_while(|other| other.id != task.id);
+        older.nth(1).copied().filter(|old| {
+            ended_by_itself(old)
+                && !self.is_dirty(old)
+                && enforcer::is_kept_by_volumes(self.state, old)
+        })
     }
 
     /// Applies the restart policy to `last`; `None` if it forbids a successor.

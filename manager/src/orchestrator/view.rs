@@ -74,6 +74,11 @@ pub fn is_lost(node: &Node) -> bool {
     matches!(state, Some(NodeState::Down | NodeState::Disconnected))
 }
 
+/// Whether the node is in a rolling drain: its tasks run on until others have replaced them.
+pub(crate) fn is_draining_gradually(node: &Node) -> bool {
+    availability(node) == NodeAvailability::Drain && node.spec.iter().any(|spec| spec.rolling_drain)
+}
+
 /// Whether the task's node is removed, down or disconnected.
 pub(crate) fn on_lost_node(state: &State, task: &Task) -> bool {
     !task.node_id.is_empty() && state.node(&task.node_id).is_none_or(|node| is_lost(node))

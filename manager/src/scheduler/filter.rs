@@ -100,10 +100,15 @@ impl Needs {
     /// Returns how many more tasks fit on the node. `of_service` is the number of the service's
     /// tasks already on it.
     pub(crate) fn room(&self, info: &NodeInfo, of_service: u32) -> Result<u32, Obstacle> {
-        let node = info.node.as_deref().ok_or(Obstacle::Down)?;
-        if let Some(obstacle) = info.closed {
-            return Err(obstacle);
+        match info.closed {
+            Some(obstacle) => Err(obstacle),
+            None => self.room_if_open(info, of_service),
         }
+    }
+
+    /// Like [`Self::room`], ignoring the node's state and availability.
+    pub(crate) fn room_if_open(&self, info: &NodeInfo, of_service: u32) -> Result<u32, Obstacle> {
+        let node = info.node.as_deref().ok_or(Obstacle::Down)?;
         // A node that has not reported its level counts as level 1.
         let level = node.description.as_ref().map_or(0, |d| d.feature_level);
         if level.max(1) < self.level {

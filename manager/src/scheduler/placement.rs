@@ -360,6 +360,7 @@ fn volume_differs(old: Option<&ClusterVolume>, new: Option<&ClusterVolume>) -> b
         || old.missing != new.missing
         || old.bindings != new.bindings
         || old.scope() != new.scope()
+        || old.superseded.len() != new.superseded.len()
 }
 
 /// Whether the queue entry is the current version of a pending task.

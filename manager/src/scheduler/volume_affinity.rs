@@ -2,6 +2,7 @@
 //!
 //! The answer comes from the volume records. [`history`] infers it for nodes that have no records.
 
+pub(crate) mod copies;
 mod history;
 pub(crate) mod mounts;
 
@@ -13,7 +14,7 @@ use swarm_store::State;
 pub(crate) use self::history::History;
 use super::HashMap;
 use super::filter::Needs;
-use crate::orchestrator::view::is_lost;
+use crate::orchestrator::view::{is_draining_gradually, is_lost};
 
 /// The restriction that a slot's volumes put on the placement of its task.
 #[derive(Clone, Debug, PartialEq)]
@@ -193,11 +194,11 @@ impl<'a> Affinities<'a> {
             if self.state.node(&volume.node_id).is_none() {
                 return Err(format!(
                     "its volumes are on {host}, which is no longer in the cluster: join that host again, {}",
-                    replace_advice(volume)
+                    replace_advice(self.state, volume)
                 ));
             }
             if volume.missing {
-                let advice = replace_advice(volume);
+                let advice = replace_advice(self.state, volume);
                 return Err(format!("volume {name} is missing on {host}: {advice}"));
             }
         }
@@ -214,6 +215,13 @@ impl<'a> Affinities<'a> {
 }
 
 impl Holder<'_> {
+    /// Whether the holder runs the task although it is being drained. A rolling drain stops a
+    /// replica only when it can run elsewhere, so one that its volumes tie may also restart there.
+    pub(crate) fn keeps_during_drain(&self, task: &Task) -> bool {
+        let is_replica = task.slot > 0 && task.run == 0;
+        is_replica && !self.volumes.is_empty() && is_draining_gradually(self.node)
+    }
+
     /// Returns the message for a task that cannot run on the holder because of `cause`.
     #[must_use]
     pub fn explain(&self, state: &State, cause: &str) -> String {
@@ -221,7 +229,7 @@ impl Holder<'_> {
         let advice = match self.volumes.first() {
             None => format!("`swarm node rm --force {host}` abandons those volumes"),
             Some(volume) if is_lost(self.node) => {
-                format!("start {host} again, {}", replace_advice(volume))
+                format!("start {host} again, {}", replace_advice(state, volume))
             }
             Some(volume) => match state.active_move_of(&volume.id) {
                 Some(moving) => describe(state, moving),
@@ -236,11 +244,12 @@ impl Holder<'_> {
 }
 
 /// Lists the commands that replace a volume whose data is out of reach.
-fn replace_advice(volume: &ClusterVolume) -> String {
+fn replace_advice(state: &State, volume: &ClusterVolume) -> String {
     let (name, host) = (volume.name(), &volume.hostname);
-    format!(
+    let advice = format!(
         "restore volume {name} with `swarm volume restore`, use another copy with `swarm volume adopt {name} NODE`, or start empty with `swarm volume forget {name} --node {host}`"
-    )
+    );
+    copies::with_revive_advice(advice, state, volume)
 }
 
 fn describe(state: &State, moving: &VolumeMove) -> String {

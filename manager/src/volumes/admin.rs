@@ -5,11 +5,13 @@ use std::collections::BTreeSet;
 
 use swarm_proto::v1::{
     AdoptVolumeRequest, ClusterVolume, StoreAction, TaskState, VolumeBinding, VolumeRef,
+    VolumeScope,
 };
 use swarm_store::State;
-use tonic::Status;
+use tonic::{Code, Status};
 
 use super::{bindings, lookup, record};
+use crate::scheduler::volume_affinity::copies::with_revive_advice;
 
 /// The changes that make slots use another volume.
 #[derive(Debug, Default)]
@@ -26,12 +28,15 @@ pub(crate) fn adopt(state: &State, request: &AdoptVolumeRequest) -> Result<Adopt
     let wanted = request.volume.clone().unwrap_or_default();
     let target = lookup::resolve(state, &wanted, "NODE", |one| {
         record::is_available(state, one)
-    })?;
+    });
+    let target = target.map_err(|status| suggest_revive(state, &wanted.r#ref, status))?;
     let (name, host) = (target.name(), record::hostname(state, target));
     if is_lost(state, target) {
-        return Err(Status::failed_precondition(format!(
+        let message = format!(
             "cannot adopt volume {name} on {host}: it is missing, or its node has been removed"
-        )));
+        );
+        let message = with_revive_advice(message, state, target);
+        return Err(Status::failed_precondition(message));
     }
     // The slot of a global service stays on its host.
     let follows = |from: &ClusterVolume, slot: &VolumeBinding| {
@@ -76,6 +81,19 @@ pub(crate) fn adopt(state: &State, request: &AdoptVolumeRequest) -> Result<Adopt
     }
     adoption.actions.extend(record::save(state, to));
     Ok(adoption)
+}
+
+/// Extends the error for a volume that was not found, if a superseded copy has that name.
+fn suggest_revive(state: &State, name: &str, status: Status) -> Status {
+    let mut named = state.volumes_named(name);
+    match named.find(|volume| !volume.superseded.is_empty()) {
+        Some(volume) if status.code() == Code::NotFound => Status::not_found(with_revive_advice(
+            status.message().to_owned(),
+            state,
+            volume,
+        )),
+        _ => status,
+    }
 }
 
 /// Returns the ID of the slot's service, if the slot has a task on the node of `former`. A job's
@@ -123,6 +141,15 @@ pub(crate) fn give_up_node(state: &State, node_id: &str) -> Vec<StoreAction> {
     removed.chain(unlisted).collect()
 }
 
+/// Returns the actions that remove the records of a node that no slot can wait for.
+pub(crate) fn remove_unneeded(state: &State, node_id: &str) -> Vec<StoreAction> {
+    let unneeded = state.volumes_on_node(node_id).filter(|volume| {
+        volume.scope() == VolumeScope::Ephemeral
+            || (volume.bindings.is_empty() && volume.superseded.is_empty())
+    });
+    unneeded.map(|volume| record::remove(volume)).collect()
+}
+
 /// Whether no member of the cluster has the volume.
 fn is_lost(state: &State, volume: &ClusterVolume) -> bool {
     volume.missing || state.node(&volume.node_id).is_none()
@@ -143,10 +170,9 @@ fn check_not_moving(state: &State, volume: &ClusterVolume) -> Result<(), Status>
 mod tests {
     use swarm_proto::v1::{NodeState, ObjectKind};
     use swarm_store::testing::{create, observe, remove};
-    use tonic::Code;
 
     use super::*;
-    use crate::volumes::testing::{World, copy, host};
+    use crate::volumes::testing::{World, copy, host, with};
 
     fn data_on(node: &str) -> VolumeRef {
         VolumeRef {
@@ -201,5 +227,24 @@ mod tests {
         let mut world = World::with_database();
         world.write(forget(&world.state, &data_on("")).unwrap().0);
         assert_eq!(world.volume("a").bindings, []);
+    }
+
+    #[test]
+    fn adopting_a_superseded_copy_says_how_to_revive_it() {
+        let mut world = World::with_moved_database();
+        world.report("n2", []);
+        for node in ["n1", "n2"] {
+            let error = adopt_on(&world, node).unwrap_err();
+            assert!(error.message().contains("volume revive data"), "{error}");
+        }
+    }
+
+    #[test]
+    fn a_removed_node_leaves_only_the_records_that_are_needed() {
+        let mut world = World::with_database();
+        let anonymous = with(copy("c", "scratch"), |all| all.anonymous = true);
+        world.report("n1", [copy("a", "data"), copy("b", "unused"), anonymous]);
+        world.write(remove_unneeded(&world.state, "n1"));
+        assert!(world.has("a") && !world.has("b") && !world.has("c"));
     }
 }

@@ -11,6 +11,9 @@ use swarm_store::{Event, State};
 use super::{record, uses};
 use crate::scheduler::volume_affinity::{mounts_volume, next_task};
 
+/// The reservation of a superseded copy of a volume that no service uses.
+const RECOVERY: &str = "recovery";
+
 /// Returns the node's assignments. They include the records of the volumes in `staged_ids`.
 pub(crate) fn of(state: &State, node_id: &str, staged_ids: &[String]) -> VolumeAssignments {
     let moves: Vec<VolumeMove> = (state.volume_moves())
@@ -31,14 +34,28 @@ pub(crate) fn of(state: &State, node_id: &str, staged_ids: &[String]) -> VolumeA
         node_id: volume.node_id.clone(),
         hostname: record::hostname(state, volume).to_owned(),
         generation: volume.generation,
-        reserved_for: (users(state, volume).next())
-            .map_or_else(String::new, |service| service.name().to_owned()),
+        reserved_for: reservation(state, volume, node_id).to_owned(),
     });
     VolumeAssignments {
         revision: state.index(),
         volumes: volumes.collect(),
         images: images(state, moves.iter().filter(|one| one.target == node_id)),
         moves,
+    }
+}
+
+/// Returns what the node's copy of the volume is protected from pruning for; empty for nothing. A
+/// superseded copy is protected only while it may be the last one.
+fn reservation<'a>(state: &'a State, volume: &'a ClusterVolume, node_id: &str) -> &'a str {
+    let user = users(state, volume).next().map(Service::name);
+    let is_superseded = volume.superseded.iter().any(|copy| copy.node_id == node_id);
+    let is_arriving = (state.active_move_of(&volume.id)).is_some_and(|one| one.target == node_id);
+    if is_superseded && !record::is_available(state, volume) {
+        user.unwrap_or(RECOVERY)
+    } else if is_superseded && !is_arriving {
+        ""
+    } else {
+        user.unwrap_or_default()
     }
 }
 
@@ -99,9 +116,18 @@ pub(crate) fn affected_nodes<'a>(state: &'a State, events: &'a [Event]) -> BTree
                 volumes.extend(service.flat_map(|one| state.volumes_of_service(one.name())));
             }
             Event::Node {
-                old: Some(removed),
-                new: None,
-            } => nodes.extend([removed.id.as_str()]),
+                old: Some(old),
+                new,
+            } => {
+                if new.is_none() {
+                    nodes.insert(old.id.as_str());
+                }
+                // The reservation of a superseded copy depends on the state of the volume's node.
+                if new.as_ref().is_none_or(|new| new.status != old.status) {
+                    let held = state.volumes_on_node(&old.id);
+                    volumes.extend(held.filter(|volume| !volume.superseded.is_empty()));
+                }
+            }
             _ => {}
         }
     }
@@ -119,8 +145,8 @@ pub(crate) fn affected_nodes<'a>(state: &'a State, events: &'a [Event]) -> BTree
 
 #[cfg(test)]
 mod tests {
-    use swarm_proto::v1::{MovePhase, ObjectKind};
-    use swarm_store::testing::remove;
+    use swarm_proto::v1::{MovePhase, NodeState, ObjectKind};
+    use swarm_store::testing::{observe, remove};
 
     use super::*;
     use crate::volumes::testing::{World, copy};
@@ -148,5 +174,19 @@ mod tests {
         assert_eq!((target.volumes.len(), target.moves.len()), (1, 1));
         assert_eq!(target.images[0].image, "nginx");
         assert_eq!(of(&world.state, "n1", &[]).images, []);
+    }
+
+    #[test]
+    fn a_superseded_copy_is_reserved_only_while_the_volume_is_unavailable() {
+        let mut world = World::with_moved_database();
+        let reserved = |world: &World| of(&world.state, "n1", &[]).volumes.remove(0).reserved_for;
+        assert_eq!(reserved(&world), "");
+        let before = world.state.clone();
+        world.write([observe("n2", NodeState::Down)]);
+        assert_eq!(reserved(&world), "db");
+        let events = world.state.changes_since(&before);
+        assert!(affected_nodes(&world.state, &events).contains("n1"));
+        world.write([remove(ObjectKind::Service, "db-id")]);
+        assert_eq!(reserved(&world), RECOVERY);
     }
 }

@@ -11,11 +11,11 @@ use swarm_proto::volume_record::{EMPTY_COPY, OPTIONS_DIFFER};
 use swarm_store::State;
 use tonic::Status;
 
-use super::copy::{Quota, ReportedCopy, Standing};
+use super::copy::{Quota, ReportedCopy, Standing, awaits_report};
 use super::history::History;
 use super::{bindings, options, record, uses};
 use crate::scheduler::volume_affinity::mounts::{is_local_for, is_undefined};
-use crate::scheduler::volume_affinity::returns_to;
+use crate::scheduler::volume_affinity::{copies, returns_to};
 
 /// Reason code of a task whose slot has changed to another existing volume.
 const REBOUND: &str = "volume-rebound";
@@ -86,7 +86,11 @@ impl Bind {
             return Ok(Verdict::Granted(Vec::new(), None));
         };
         match copy.standing(state, node) {
-            Standing::Authoritative(volume) => mounting.bind(*volume),
+            Standing::Authoritative(mut volume) => {
+                copy.describe_scope(&mut volume);
+                mounting.bind(*volume)
+            }
+            Standing::Undecided(holder) => Err(awaits_report(&holder)),
             Standing::Duplicate => Ok(Verdict::Duplicate),
             Standing::Contested(holder) => Ok(Verdict::Contested(holder)),
             Standing::Superseded => {
@@ -145,12 +149,13 @@ impl<'a> Mounting<'a> {
             (released.bindings).retain(|old| !bindings::is_same_slot(old, &slot));
             actions.extend(record::save(state, released));
         }
-        // A job that got an empty copy by accident must find the real volume on its next run.
-        let is_stray_job = self.task.run > 0 && !volume.created_beside.is_empty();
-        if !is_stray_job && !uses::is_per_task(self.task, self.mount) {
+        // A job that got a stray copy must find the real volume on its next run.
+        let intended = (self.task.run > 0).then(|| copies::intended(state, &volume));
+        let intended = intended.flatten();
+        if intended.is_none() && !uses::is_per_task(self.task, self.mount) {
             bindings::add(state, &mut volume, slot);
         }
-        let warning = self.warning(&volume, previous);
+        let warning = self.warning(&volume, previous, intended);
         actions.extend(record::save(state, volume));
         Ok(Verdict::Granted(actions, warning))
     }
@@ -232,13 +237,17 @@ impl<'a> Mounting<'a> {
             true => format!("use the one on {here} with `swarm volume adopt {name} {here}`"),
             false => format!("start empty after `swarm volume forget {name} --node {holder}`"),
         };
-        format!("the task's volume {name} {cause}: {remedy}, or {alternative}")
+        let message = format!("the task's volume {name} {cause}: {remedy}, or {alternative}");
+        match record::is_available(self.state, bound) {
+            true => message,
+            false => copies::with_revive_advice(message, self.state, bound),
+        }
     }
 
     /// Returns the hostnames of the nodes with other lasting volumes of the same name.
     fn other_holders(&self, volume: &ClusterVolume) -> Vec<String> {
         let hostnames: BTreeSet<&str> = (self.state.volumes_named(self.name))
-            .filter(|other| other.id != volume.id && other.scope() != VolumeScope::Ephemeral)
+            .filter(|other| other.id != volume.id && copies::is_lasting(other))
             .map(|other| record::hostname(self.state, other))
             .collect();
         let first = hostnames.into_iter().take(BESIDE_MAX);
@@ -246,7 +255,13 @@ impl<'a> Mounting<'a> {
     }
 
     /// Returns the most important thing that the task's status should say about its volume.
-    fn warning(&self, volume: &ClusterVolume, previous: Option<&ClusterVolume>) -> Option<Reason> {
+    /// `intended` is the other volume that a job probably means.
+    fn warning(
+        &self,
+        volume: &ClusterVolume,
+        previous: Option<&ClusterVolume>,
+        intended: Option<&ClusterVolume>,
+    ) -> Option<Reason> {
         let (name, here) = (self.name, self.node.hostname());
         let left = previous.filter(|old| is_local_for(self.task, old));
         let (code, message) = if let Some(left) = left {
@@ -272,6 +287,21 @@ impl<'a> Mounting<'a> {
                      not shared with {others}"
                 ),
             };
+            let revivable = (self.state.volumes_named(name))
+                .find(|old| !old.superseded.is_empty() && !record::is_available(self.state, old));
+            match revivable {
+                Some(old) => (
+                    EMPTY_COPY,
+                    copies::with_revive_advice(message, self.state, old),
+                ),
+                None => (EMPTY_COPY, message),
+            }
+        } else if let Some(intended) = intended {
+            let holder = record::hostname(self.state, intended);
+            let message = format!(
+                "uses the volume {name} on {here}, which does not share the data of the volume of \
+                 that name on {holder}"
+            );
             (EMPTY_COPY, message)
         } else {
             (OPTIONS_DIFFER, self.explain_options(volume)?)

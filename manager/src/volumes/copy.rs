@@ -10,8 +10,10 @@ use swarm_proto::v1::{
 };
 use swarm_proto::volume_record::volume_id;
 use swarm_store::State;
+use tonic::Status;
 
 use super::{bindings, record};
+use crate::orchestrator::view::is_lost;
 
 /// Maximum number of volumes that reports can record for one node.
 pub(super) const VOLUMES_MAX: usize = 10_000;
@@ -50,6 +52,17 @@ pub(super) enum Standing {
     /// The record belongs to the Ready node with this ID. The copy is a duplicate if that node is
     /// alive. Otherwise the caller may be the same host, which has left and joined again.
     Contested(String),
+    /// The copy claims a move that a restored state does not show. Whether that is true depends on
+    /// the report of the recorded node, which has this hostname.
+    Undecided(String),
+}
+
+/// Returns the error that makes a node with a [`Standing::Undecided`] copy try again.
+pub(crate) fn awaits_report(holder: &str) -> Status {
+    Status::unavailable(format!(
+        "a volume of this node is recorded on node {holder}, which has not reported its volumes \
+         since the cluster was restored; try again"
+    ))
 }
 
 impl ReportedCopy {
@@ -93,7 +106,7 @@ impl ReportedCopy {
         let Some(known) = state.volume(&self.id) else {
             return match self.superseded {
                 true => Standing::Superseded,
-                false => Standing::Authoritative(Box::new(self.new_record(node))),
+                false => Standing::Authoritative(Box::new(self.new_record(state, node))),
             };
         };
         // A renamed record would carry its bindings to another name, and so capture those slots.
@@ -106,8 +119,12 @@ impl ReportedCopy {
         let mut volume = ClusterVolume::clone(known);
         let is_holder = known.node_id == node.id;
         if self.generation > known.generation && known.epoch < state.epoch() {
-            // The state was restored from before a move. The record keeps its epoch, because yet
-            // another node may have the result of a later move.
+            // The state was restored, perhaps from before a move. Any former holder knows the
+            // identity, so the recorded node gets the chance to show that it still has the volume.
+            let may_report = state.node(&known.node_id).is_some_and(|one| !is_lost(one));
+            if !is_holder && may_report && !known.missing && !may_be_frozen(state, known) {
+                return Standing::Undecided(record::hostname(state, known).to_owned());
+            }
             volume.generation = self.generation;
             let replaced = SupersededCopy {
                 node_id: known.node_id.clone(),
@@ -126,6 +143,9 @@ impl ReportedCopy {
         volume.node_id.clone_from(&node.id);
         node.hostname().clone_into(&mut volume.hostname);
         volume.missing = false;
+        if !may_be_frozen(state, &volume) {
+            volume.epoch = state.epoch();
+        }
         volume.superseded.retain(|copy| copy.node_id != node.id);
         if !is_holder {
             bindings::drop_taken(state, &mut volume);
@@ -133,15 +153,15 @@ impl ReportedCopy {
         Standing::Authoritative(Box::new(volume))
     }
 
-    /// Builds the first record of the volume. Its epoch is 0, because only a move that these
-    /// managers complete proves that a generation is the latest.
-    fn new_record(&self, node: &Node) -> ClusterVolume {
+    /// Builds the first record of the volume.
+    fn new_record(&self, state: &State, node: &Node) -> ClusterVolume {
         ClusterVolume {
             id: self.id.clone(),
             details: Some(self.details.clone()),
             node_id: node.id.clone(),
             hostname: node.hostname().to_owned(),
             generation: self.generation,
+            epoch: state.epoch(),
             ..ClusterVolume::default()
         }
     }
@@ -153,6 +173,14 @@ impl ReportedCopy {
             size_bytes: size_to_store(stored, self.details.size_bytes),
             ..self.details.clone()
         });
+    }
+
+    /// Copies the scope to the record. An anonymous volume becomes a named one when a task mounts
+    /// it by name, and must tie that task's slot from then on.
+    pub(super) fn describe_scope(&self, volume: &mut ClusterVolume) {
+        if let Some(details) = &mut volume.details {
+            (details.scope, details.anonymous) = (self.details.scope, self.details.anonymous);
+        }
     }
 
     /// Lists this copy on `node` among the record's superseded copies.
@@ -172,6 +200,18 @@ impl ReportedCopy {
         };
         list_superseded(state, volume, copy);
     }
+}
+
+/// Whether the last recovery cut off a move of the volume from its recorded node. If that move has
+/// completed, the node may not know it, and reports its frozen copy like an active one.
+fn may_be_frozen(state: &State, volume: &ClusterVolume) -> bool {
+    state.volume_moves().any(|moving| {
+        let is_cut_off = match moving.version() < state.epoch() {
+            true => moving.is_active(),
+            false => moving.message == record::MOVE_CUT_OFF,
+        };
+        is_cut_off && moving.source == volume.node_id && moving.includes(&volume.id)
+    })
 }
 
 /// Adds or updates the entry of a superseded copy. A new entry replaces that of the same host from

@@ -6,11 +6,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use swarm_proto::task_state::is_terminal;
-use swarm_proto::v1::{ClusterVolume, Node, Task, TaskState, VolumeBinding};
+use swarm_proto::v1::{
+    ClusterVolume, Node, StoreAction, Task, TaskState, VolumeBinding, VolumeScope,
+};
 use swarm_store::State;
 
-use super::{bindings, uses};
+use super::{bindings, record, uses};
 use crate::clock::since_epoch;
+use crate::scheduler::volume_affinity::copies;
 
 /// The volumes that the tasks on one node name. Computed on first use.
 pub(super) struct History<'a> {
@@ -33,13 +36,44 @@ impl<'a> History<'a> {
     }
 
     /// Binds the slots that last used a volume of this name on the node, unless they are bound.
+    /// A job is not bound if it probably means another volume.
     pub(super) fn adopt(&self, volume: &mut ClusterVolume) {
         let slots = self.slots.get_or_init(|| self.find_slots());
-        for slot in slots.get(volume.name()).into_iter().flatten() {
-            if bindings::bound(self.state, volume.name(), slot, &self.node.id).is_none() {
+        let (jobs, services): (Vec<_>, Vec<_>) = (slots.get(volume.name()).into_iter().flatten())
+            .filter(|slot| {
+                bindings::bound(self.state, volume.name(), slot, &self.node.id).is_none()
+            })
+            .partition(|slot| copies::is_job(self.state, slot));
+        for slot in services {
+            bindings::add(self.state, volume, slot.clone());
+        }
+        if !jobs.is_empty() && copies::intended(self.state, volume).is_none() {
+            for slot in jobs {
                 bindings::add(self.state, volume, slot.clone());
             }
         }
+    }
+
+    /// Releases the jobs from other nodes' volumes of the same name, if only `volume` has a
+    /// service. They were adopted there only because those nodes reported first.
+    pub(super) fn release_jobs(&self, volume: &ClusterVolume) -> Vec<StoreAction> {
+        let (state, here) = (self.state, &self.node.id);
+        if volume.scope() != VolumeScope::Local || !copies::has_service(state, volume) {
+            return Vec::new();
+        }
+        // The report itself may update the records with a copy on this node.
+        let is_elsewhere = |other: &ClusterVolume| {
+            other.node_id != *here && other.superseded.iter().all(|copy| copy.node_id != *here)
+        };
+        let strays = state.volumes_named(volume.name()).filter(|other| {
+            other.id != volume.id && is_elsewhere(other) && !copies::has_service(state, other)
+        });
+        let release = |known: &ClusterVolume| {
+            let mut stray = known.clone();
+            stray.bindings.retain(|slot| !copies::is_job(state, slot));
+            record::save(state, stray)
+        };
+        strays.filter_map(|known| release(known)).collect()
     }
 
     /// Whether a task on the node that has not ended names this volume.

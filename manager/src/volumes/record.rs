@@ -11,6 +11,9 @@ use swarm_store::State;
 /// Maximum size of one transaction in bytes, unless a single action is larger.
 const BATCH_BYTES: usize = 256 << 10;
 
+/// The message of a move that has failed because it was active in a recovered state.
+pub(crate) const MOVE_CUT_OFF: &str = "the cluster was recovered or restored: start the move again";
+
 /// Returns the action that stores `new`, or `None` if the state already has it. An update is
 /// conditional on the version in `new`.
 pub(super) fn save(state: &State, new: ClusterVolume) -> Option<StoreAction> {

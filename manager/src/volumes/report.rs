@@ -36,6 +36,8 @@ pub(crate) struct Outcome {
     pub(crate) duplicates: Vec<String>,
     /// IDs of the copies that are duplicates if a node is alive, by the ID of that node.
     pub(crate) contested: BTreeMap<String, Vec<String>>,
+    /// The hostname of a node that must report before one of the copies can be judged.
+    pub(crate) awaited: Option<String>,
 }
 
 impl Report {
@@ -80,10 +82,14 @@ impl Report {
                 Standing::Authoritative(mut volume) => {
                     copy.describe(&mut volume);
                     match known {
-                        None if quota.admit(state, &volume) => history.adopt(&mut volume),
+                        _ if quota.admit(state, &volume) => {}
                         None => continue,
-                        Some(_) if quota.admit(state, &volume) => {}
                         Some(known) => volume.details.clone_from(&known.details),
+                    }
+                    // While the node was rolled back, its tasks used volumes without binding them.
+                    if known.is_none() || !node.volumes_recorded {
+                        history.adopt(&mut volume);
+                        actions.extend(history.release_jobs(&volume));
                     }
                     holds_any = true;
                     actions.extend(record::save(state, *volume));
@@ -104,6 +110,7 @@ impl Report {
                     let ids = outcome.contested.entry(holder).or_default();
                     ids.push(copy.id.clone());
                 }
+                Standing::Undecided(holder) => outcome.awaited = Some(holder),
             }
             present.insert(copy.id.as_str());
         }

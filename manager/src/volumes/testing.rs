@@ -3,14 +3,15 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use swarm_proto::v1::store_action::Action;
 use swarm_proto::v1::{
-    BindVolumeRequest, ClusterVolume, Mount, MountType, MovePhase, MovedVolume, Node, Reason,
-    Service, StoreAction, Task, TaskState, TaskStatus, VolumeCopy, VolumeDetails, VolumeMove,
-    VolumeReport,
+    BindVolumeRequest, ClusterVolume, Mount, MountType, MovePhase, MovedVolume, Node,
+    NodeObservation, Reason, ReplicatedJob, Service, ServiceMode, StoreAction, Task, TaskState,
+    TaskStatus, VolumeCopy, VolumeDetails, VolumeMove, VolumeReport, service_mode,
 };
 use swarm_proto::volume_record::volume_id;
 use swarm_store::State;
-use swarm_store::testing::{cluster, create, node, transaction};
+use swarm_store::testing::{cluster, create, node, transaction, update};
 use tonic::Status;
 
 use super::bind::{Bind, Verdict};
@@ -27,6 +28,28 @@ pub(crate) fn host(id: &str, hostname: &str) -> Node {
     let mut node = node(id, "");
     hostname.clone_into(&mut node.description.get_or_insert_default().hostname);
     node
+}
+
+/// Returns the action with which the node's agent reports its feature level.
+pub(crate) fn advertise(id: &str, feature_level: u32) -> StoreAction {
+    let mut description = host(id, id).description;
+    description.get_or_insert_default().feature_level = feature_level;
+    StoreAction {
+        action: Some(Action::NodeObservation(NodeObservation {
+            node_id: id.to_owned(),
+            status: None,
+            description,
+        })),
+    }
+}
+
+/// Like [`service`], for a job.
+pub(crate) fn job(name: &str, source: &str) -> Service {
+    let mut job = service(name, source);
+    let mode = Some(service_mode::Mode::ReplicatedJob(ReplicatedJob::default()));
+    job.spec.as_mut().unwrap().mode = Some(ServiceMode { mode });
+    job.begin_run(None, None);
+    job
 }
 
 pub(crate) fn copy(identity: &str, name: &str) -> VolumeCopy {
@@ -109,6 +132,19 @@ impl World {
         let db = service("db", "data");
         world.write([create(db.clone()), create(task("t1", &db, 1, "n1"))]);
         world.bind("t1", Some(copy("a", "data")), true).unwrap();
+        world
+    }
+
+    /// Like [`Self::with_database`], after a move to n2 that has left a superseded copy on n1.
+    pub(crate) fn with_moved_database() -> Self {
+        let mut world = Self::with_database();
+        world.write([update(ClusterVolume {
+            node_id: "n2".to_owned(),
+            hostname: "n2".to_owned(),
+            generation: 1,
+            ..world.volume("a")
+        })]);
+        world.report("n1", [copy("a", "data")]);
         world
     }
 

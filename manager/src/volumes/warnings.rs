@@ -12,6 +12,7 @@ use swarm_store::{State, is_older_than};
 
 use super::{assignments, bindings, options, record, uses};
 use crate::clock::since_epoch;
+use crate::scheduler::volume_affinity::copies::is_lasting;
 use crate::scheduler::volume_affinity::{next_task, returns_to};
 
 /// Maximum number of volume names and slots that are examined for one service.
@@ -238,8 +239,7 @@ impl Copies<'_> {
     /// Returns the volumes of this name whose data outlives a task.
     fn known(&self, name: &str) -> Vec<&ClusterVolume> {
         let volumes = self.state.volumes_named(name).map(|volume| &**volume);
-        let lasting = volumes.filter(|volume| volume.scope() != VolumeScope::Ephemeral);
-        lasting.collect()
+        volumes.filter(|volume| is_lasting(volume)).collect()
     }
 
     /// Lists the hostnames of the volumes' nodes: "h1, h2 and 3 more".

@@ -5,9 +5,10 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use proptest::prelude::*;
+use swarm_proto::v1::service_mode::Mode;
 use swarm_proto::v1::{
     ContainerSpec, DependencyCondition, MountType, PublishMode, RestartCondition, ServiceSpec,
-    TaskSpec, service_mode::Mode,
+    TaskSpec,
 };
 
 use crate::compose::test_files::{SUPPORT_FILES, VALID};
@@ -463,4 +464,18 @@ proptest! {
         let text: String = text.into_iter().collect();
         let _ = loaded(&text, &[("over.yaml", VALID[file].1)], &["-c", "over.yaml"]);
     }
+}
+
+#[test]
+fn only_mounted_external_volumes_with_fixed_names_are_listed() {
+    let text = r#"
+services: {web: {image: nginx, volumes: ["own:/a", "old:/b", "each:/c"]}}
+volumes:
+  own: {}
+  old: {external: true, name: archive}
+  each: {external: true, name: "data-{{.Task.Slot}}"}
+  unused: {external: true}
+"#;
+    let stack = loaded(text, &[], &[]).unwrap();
+    assert_eq!(Vec::from_iter(stack.external_volumes), ["archive"]);
 }

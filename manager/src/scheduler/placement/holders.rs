@@ -5,12 +5,12 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use swarm_proto::v1::VolumeScope;
 use swarm_store::State;
 
 use super::Scheduler;
 use crate::clock::since_epoch;
 use crate::scheduler::HashMap;
+use crate::scheduler::volume_affinity::copies::{has_local_data, has_service};
 
 /// For each volume name, the number of live tasks that mount it, by node index. This covers the
 /// time between a task's assignment and the creation of its volume's record.
@@ -52,6 +52,8 @@ impl Mounted {
 /// How likely a copy is the one that the user means. Fields are compared in order.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 struct Merit {
+    /// A slot of a service other than a job is bound to the copy.
+    has_service: bool,
     in_use: bool,
     /// The copy was not created empty while another one existed.
     is_original: bool,
@@ -74,6 +76,7 @@ impl Scheduler {
     /// Returns the local volumes of this name that exist or are about to, by node index.
     fn copies(&self, state: &State, name: &str) -> BTreeMap<u32, Merit> {
         let unrecorded = Merit {
+            has_service: false,
             in_use: true,
             is_original: state.volumes_named(name).next().is_none(),
             last_used: Duration::ZERO,
@@ -86,8 +89,9 @@ impl Scheduler {
                 continue;
             };
             let is_mounted = copies.remove(node).is_some();
-            if volume.scope() == VolumeScope::Local && !volume.missing {
+            if has_local_data(volume) && !volume.missing {
                 let merit = Merit {
+                    has_service: has_service(state, volume),
                     in_use: details.in_use || is_mounted,
                     is_original: volume.created_beside.is_empty(),
                     last_used: (details.last_used_at.as_ref()).map_or(Duration::ZERO, since_epoch),

@@ -289,3 +289,30 @@ fn rebalancing_moves_tasks_only_if_no_data_stays_behind() {
     assert_eq!([moves(&of_type("nfs")), moves(&of_type("tmpfs"))], [2, 2]);
     assert_eq!([moves(&mounts(&["data"])), moves(&mounts(&[""]))], [0, 0]);
 }
+
+#[test]
+fn a_new_slot_prefers_the_volume_of_a_service_to_one_that_was_used_later() {
+    let mut world = with_db();
+    world.change_volume("data@n1", |volume| {
+        volume.created_beside = vec!["n2".into()]
+    });
+    world.add_volume("data", "n2", VolumeScope::Local);
+    world.change_volume("data@n2", |volume| {
+        volume.details.as_mut().unwrap().in_use = true
+    });
+    world.service("backup", 1, mounts(&["data"]));
+    world.settle();
+    assert_eq!(world.nodes_of("backup"), ["n1"]);
+}
+
+#[test]
+fn an_anonymous_volume_attracts_a_slot_that_names_it() {
+    let mut world = TestCluster::with_volumes(3);
+    world.add_volume("0a1b", "n2", VolumeScope::Ephemeral);
+    world.change_volume("0a1b@n2", |volume| {
+        volume.details.as_mut().unwrap().anonymous = true
+    });
+    world.service("db", 1, mounts(&["0a1b"]));
+    world.settle();
+    assert_eq!(world.nodes_of("db"), ["n2"]);
+}

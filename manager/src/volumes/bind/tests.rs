@@ -5,7 +5,7 @@ use swarm_store::testing::{create, remove};
 use tonic::Code;
 
 use super::*;
-use crate::volumes::testing::{World, constrained, copy, mounts, pairs, service, task, with};
+use crate::volumes::testing::{World, constrained, copy, job, mounts, pairs, service, task, with};
 
 fn refusal(result: Result<Option<Reason>, Status>) -> String {
     let status = result.unwrap_err();
@@ -136,4 +136,63 @@ fn a_full_list_of_bindings_loses_removed_services_first() {
     }
     assert_eq!(volume.bindings.len(), bindings::BINDINGS_MAX);
     assert!(volume.is_bound_to("db", 1) && !volume.is_bound_to("gone", 1));
+}
+
+#[test]
+fn a_job_is_warned_about_a_stray_copy_on_each_run_but_bound_to_any_volume_of_a_service() {
+    let mut world = World::with_database();
+    world.report("n2", [copy("b", "data")]);
+    let backup = job("backup", "data");
+    let run = |id, node| Task {
+        run: 1,
+        ..task(id, &backup, 1, node)
+    };
+    world.write([
+        create(backup.clone()),
+        create(run("j1", "n2")),
+        create(run("j2", "n3")),
+    ]);
+    for _ in 0..2 {
+        let warning = world.bind("j1", Some(copy("b", "data")), false).unwrap();
+        assert!(warning.unwrap().message.ends_with("of that name on n1"));
+        assert_eq!(world.volume("b").bindings, []);
+    }
+    world.write([create(task("t2", &service("db", "data"), 2, "n3"))]);
+    world.bind("t2", Some(copy("c", "data")), true).unwrap();
+    assert_eq!(
+        world.bind("j2", Some(copy("c", "data")), false).unwrap(),
+        None
+    );
+    assert!(world.volume("c").is_bound_to("backup", 1));
+}
+
+#[test]
+fn an_anonymous_volume_counts_when_a_task_mounts_it_by_name() {
+    let mut world = World::new();
+    world.report("n1", [with(copy("a", "data"), |all| all.anonymous = true)]);
+    let db = service("db", "data");
+    world.write([
+        create(db.clone()),
+        create(task("t1", &db, 1, "n2")),
+        create(task("t2", &db, 2, "n1")),
+    ]);
+    let warning = world.bind("t1", Some(copy("b", "data")), true).unwrap();
+    assert_eq!(warning.unwrap().code, EMPTY_COPY);
+    world.bind("t2", Some(copy("a", "data")), false).unwrap();
+    assert_eq!(world.volume("a").scope(), VolumeScope::Local);
+}
+
+#[test]
+fn an_empty_copy_beside_a_lost_volume_names_its_superseded_copy() {
+    let mut world = World::with_moved_database();
+    world.report("n2", []);
+    let web = service("web", "data");
+    world.write([create(web.clone()), create(task("t2", &web, 1, "n3"))]);
+    let warning = world.bind("t2", Some(copy("b", "data")), true).unwrap();
+    assert!(
+        warning
+            .unwrap()
+            .message
+            .contains("copy on n1, run `swarm volume revive data`")
+    );
 }

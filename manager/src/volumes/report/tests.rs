@@ -1,11 +1,12 @@
 //! Tests of `report.rs`.
 
-use swarm_proto::v1::{NodeState, Task, TaskState, VolumeCopy};
+use swarm_proto::level;
+use swarm_proto::v1::{MovePhase, NodeState, Task, TaskState, VolumeCopy};
 use swarm_proto::volume_record::volume_id;
 use swarm_store::testing::{create, observe, report, update};
 
 use super::*;
-use crate::volumes::testing::{World, copy, service, task, with};
+use crate::volumes::testing::{World, advertise, copy, job, service, task, with};
 
 fn generation(generation: u64) -> VolumeCopy {
     VolumeCopy {
@@ -89,7 +90,13 @@ fn a_higher_generation_is_believed_only_after_a_restore() {
     world.report("n1", [superseded]);
     assert!(world.volume("a").missing);
     world.send("n1", removal());
-    world.report("n2", [generation(1)]);
+    world.report(
+        "n2",
+        [VolumeCopy {
+            superseded: true,
+            ..generation(1)
+        }],
+    );
     world.report("n3", [generation(2)]);
     let volume = world.volume("a");
     assert_eq!((volume.node_id.as_str(), volume.generation), ("n3", 2));
@@ -145,4 +152,95 @@ fn a_large_report_is_bounded_and_split() {
     });
     world.report("n2", [huge]);
     assert!(world.volume("a").details.unwrap().labels.is_empty());
+}
+
+#[test]
+fn after_a_restore_a_claimant_waits_for_the_recorded_node() {
+    let claimed = || {
+        let mut world = World::with_database();
+        world.restore(false);
+        let outcome = world.report("n2", [generation(1)]);
+        assert_eq!(outcome.awaited.as_deref(), Some("n1"));
+        assert!(outcome.duplicates.is_empty() && world.volume("a").node_id == "n1");
+        world
+    };
+    let mut world = claimed();
+    world.report("n1", [generation(0)]);
+    assert_eq!(world.report("n2", [generation(1)]).duplicates.len(), 1);
+    assert_eq!(world.volume("a").node_id, "n1");
+
+    let departures: [fn(&mut World); 3] = [
+        |world| {
+            drop(world.report(
+                "n1",
+                [VolumeCopy {
+                    superseded: true,
+                    ..generation(0)
+                }],
+            ))
+        },
+        |world| drop(world.report("n1", [])),
+        |world| world.write([observe("n1", NodeState::Down)]),
+    ];
+    for depart in departures {
+        let mut world = claimed();
+        depart(&mut world);
+        assert_eq!(world.report("n2", [generation(1)]).awaited, None);
+        let volume = world.volume("a");
+        assert!(volume.node_id == "n2" && !volume.missing && volume.is_bound_to("db", 1));
+    }
+}
+
+#[test]
+fn the_target_of_a_move_that_a_restore_cut_off_replaces_the_frozen_source() {
+    for has_failed in [false, true] {
+        let mut world = World::with_database();
+        world.start_move("a", "n2", MovePhase::Finishing);
+        world.restore(false);
+        if has_failed {
+            let mut moving = (**world.state.volume_move("move").unwrap()).clone();
+            moving.set_phase(MovePhase::Failed);
+            record::MOVE_CUT_OFF.clone_into(&mut moving.message);
+            world.write([update(moving)]);
+        }
+        world.report("n1", [generation(0)]);
+        world.report("n2", [generation(1)]);
+        assert_eq!(world.volume("a").node_id, "n2");
+    }
+}
+
+#[test]
+fn slots_that_started_during_a_rollback_are_adopted_by_a_known_volume() {
+    let mut world = World::new();
+    world.report("n1", [copy("a", "data")]);
+    let db = service("db", "data");
+    world.write([
+        advertise("n1", level::VOLUMES - 1),
+        create(db.clone()),
+        create(task("t1", &db, 1, "n1")),
+        report("t1", TaskState::Running, 1),
+    ]);
+    world.write([advertise("n1", level::VOLUMES)]);
+    world.report("n1", [copy("a", "data")]);
+    assert!(world.volume("a").is_bound_to("db", 1));
+    assert!(world.state.node("n1").unwrap().volumes_recorded);
+}
+
+#[test]
+fn a_job_is_not_adopted_by_a_stray_copy_in_either_order() {
+    for nodes in [["n1", "n2"], ["n2", "n1"]] {
+        let mut world = World::new();
+        for (service, node) in [(service("db", "data"), "n1"), (job("backup", "data"), "n2")] {
+            world.write([
+                create(service.clone()),
+                create(task(node, &service, 1, node)),
+                report(node, TaskState::Running, 1),
+            ]);
+        }
+        for node in nodes {
+            world.report(node, [copy(node, "data")]);
+        }
+        assert!(world.volume("n1").is_bound_to("db", 1));
+        assert_eq!(world.volume("n2").bindings, []);
+    }
 }

@@ -2,14 +2,14 @@
 
 use std::sync::Arc;
 
-use swarm_proto::NodeId;
 use swarm_proto::v1::rejection::Code;
 use swarm_proto::v1::{Node, NodeObservation, NodeState, Rejection, UsageReport};
+use swarm_proto::{NodeId, level};
 
 use crate::draft::{Draft, Kind};
 use crate::objects::after;
 use crate::rejection::reject;
-use crate::state::State;
+use crate::state::{State, is_older_than};
 
 impl Kind for Node {
     fn create(mut self, draft: &mut Draft) -> Result<(), Rejection> {
@@ -136,6 +136,8 @@ impl Draft {
         }
         if let Some(description) = &seen.description {
             new.description = Some(description.clone());
+            // An agent that was rolled back no longer keeps its volume records current.
+            new.volumes_recorded &= !is_older_than(description, level::VOLUMES);
         }
         if new != *old {
             new.meta = self.updated_meta(&old.meta);

@@ -9,7 +9,7 @@ use swarm_proto::v1::{Task, TaskState};
 use swarm_store::State;
 
 use super::{PASS_MAX, Pass, explain_to};
-use crate::orchestrator::view::is_live;
+use crate::orchestrator::view::{is_live, is_wanted};
 use crate::scheduler::HashMap;
 use crate::scheduler::explain::{self, Tally};
 use crate::scheduler::filter::{Needs, Obstacle};
@@ -130,7 +130,14 @@ impl Group<'_> {
     fn place_on(&mut self, task: Arc<Task>, holder: Option<&Holder<'_>>) {
         let id = holder.map_or(&task.node_id, |holder| &holder.node.id);
         let node = self.scheduler.index(id);
-        let error = match (self.room(node), holder) {
+        let room = match self.room(node) {
+            Err(Obstacle::Drained) if holder.is_some_and(|one| self.restarts_on(one, &task)) => {
+                let (info, of_service) = self.scheduler.node_with(node, &self.key.0);
+                self.needs.room_if_open(info, of_service)
+            }
+            room => room,
+        };
+        let error = match (room, holder) {
             (Ok(_), _) if self.needs.invalid.is_none() => return self.assign(&task, node),
             (Ok(_), _) => explain::message(&self.needs, &Tally::new()),
             (Err(obstacle), _) => {
@@ -142,6 +149,16 @@ impl Group<'_> {
             }
         };
         self.leave_pending(task, error);
+    }
+
+    /// Whether the task starts on the drained holder of its volumes, because its slot would
+    /// otherwise be down. While the slot has a task there, this one waits for the volumes to move.
+    fn restarts_on(&self, holder: &Holder<'_>, task: &Task) -> bool {
+        let mut there = self.state.tasks_on_node(&holder.node.id);
+        holder.keeps_during_drain(task)
+            && !there.any(|other| {
+                other.service_id == task.service_id && other.slot == task.slot && is_wanted(other)
+            })
     }
 
     /// Places tasks that may run on several nodes.

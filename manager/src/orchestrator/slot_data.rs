@@ -1,0 +1,135 @@
+//! Finds the slots that hold a replicated service's data, so that scaling keeps or refills them.
+//!
+//! Only volumes whose name is not a template count. Each node has its own volume of such a name, so
+//! the slot's number decides which of them a task gets, although nothing in the spec shows that.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use swarm_proto::defaults::STOP_GRACE;
+use swarm_proto::v1::{ClusterVolume, Service};
+use swarm_store::State;
+
+use crate::clock::since_epoch;
+use crate::scheduler::volume_affinity::mounts::is_local_for;
+use crate::scheduler::volume_affinity::{next_task, returns_to};
+use crate::timing::LAST_USE_TOLERANCE;
+use crate::volumes::record::is_available;
+
+/// Returns each slot with each of its local volumes.
+fn bound<'a>(state: &'a State, service: &'a Service) -> Vec<(u64, &'a ClusterVolume)> {
+    let mut task = next_task(service, 0);
+    let mut found = Vec::new();
+    for volume in state.volumes_of_service(service.name()) {
+        let is_mounted = (task.named_volumes()).any(|mount| mount.source == volume.name());
+        if !is_mounted || !is_local_for(&task, volume) {
+            continue;
+        }
+        for binding in (volume.bindings.iter()).filter(|one| one.service_name == service.name()) {
+            task.slot = binding.slot;
+            if task.slot != 0 && returns_to(state, &task, volume) {
+                found.push((task.slot, &**volume));
+            }
+        }
+    }
+    found
+}
+
+/// Returns the slots whose volumes were in use until the service last stopped.
+pub(super) fn used_last(state: &State, service: &Service, now: Duration) -> BTreeSet<u64> {
+    let mut last_uses: BTreeMap<u64, Duration> = BTreeMap::new();
+    for (slot, volume) in bound(state, service) {
+        let used = volume.details.as_ref().and_then(|details| {
+            // A node that is away cannot report that its volume is no longer in use.
+            match details.in_use && is_available(state, volume) {
+                true => Some(now),
+                false => details.last_used_at.as_ref().map(since_epoch),
+            }
+        });
+        let last = last_uses.entry(slot).or_default();
+        *last = used.unwrap_or_default().max(*last);
+    }
+    let latest = last_uses.values().copied().max().unwrap_or_default();
+    let cutoff = latest.saturating_sub(stop_grace(service).saturating_add(LAST_USE_TOLERANCE));
+    last_uses.retain(|_, used| *used >= cutoff);
+    last_uses.into_keys().collect()
+}
+
+fn stop_grace(service: &Service) -> Duration {
+    let task = service.spec.as_ref().and_then(|spec| spec.task.as_ref());
+    let grace = task.and_then(|task| task.container.as_ref()?.stop_grace_period);
+    (grace.and_then(|grace| grace.try_into().ok())).unwrap_or(STOP_GRACE)
+}
+
+/// Returns the slots with original volumes that precede the first slot with a further empty copy;
+/// empty if there is no such slot. Only slots for which `exists` is true count.
+pub(super) fn with_originals(
+    state: &State,
+    service: &Service,
+    exists: impl Fn(u64) -> bool,
+) -> BTreeSet<u64> {
+    let mut slots = bound(state, service);
+    slots.retain(|(slot, volume)| exists(*slot) && !volume.missing);
+    let further = (slots.iter()).filter(|(_, volume)| !volume.created_beside.is_empty());
+    let first_further = further.map(|(slot, _)| *slot).min().unwrap_or(0);
+    let numbers = slots.into_iter().map(|(slot, _)| slot);
+    numbers.filter(|slot| *slot < first_further).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use swarm_proto::v1::NodeState;
+
+    use super::*;
+    use crate::clock::timestamp;
+    use crate::orchestrator::view::is_live;
+    use crate::test_cluster::TestCluster;
+    use crate::test_cluster::volumes::mounts;
+
+    fn live_slots(world: &TestCluster) -> Vec<u64> {
+        let tasks = world.tasks("db").into_iter().filter(is_live);
+        let slots: BTreeSet<u64> = tasks.map(|task| task.slot).collect();
+        slots.into_iter().collect()
+    }
+
+    #[test]
+    fn a_stopped_service_resumes_with_the_slots_that_ran_last() {
+        for (name, second, lead, expected) in [
+            ("data", "data@n1", 3600, 2),
+            ("data", "data@n1", 5, 1),
+            ("data-{{.Task.Slot}}", "data-2@n1", 3600, 1),
+        ] {
+            let mut world = TestCluster::with_volumes(2);
+            world.service("db", 2, mounts(&[name]));
+            world.settle_volumes();
+            world.scale("db", 0);
+            world.settle();
+            world.change_volume(second, |volume| {
+                let used = timestamp(Duration::from_secs(lead));
+                volume.details.as_mut().unwrap().last_used_at = Some(used);
+            });
+            world.scale("db", 1);
+            world.settle();
+            assert_eq!(live_slots(&world), [expected]);
+            world.scale("db", 3);
+            world.settle();
+            assert_eq!(live_slots(&world), [1, 2, 3]);
+        }
+    }
+
+    #[test]
+    fn scaling_down_removes_a_further_empty_copy_before_the_data() {
+        let mut world = TestCluster::with_volumes(2);
+        world.service("db", 1, mounts(&["data"]));
+        world.settle_volumes();
+        world.set_node_state("n0", NodeState::Down);
+        world.scale("db", 2);
+        world.settle_volumes();
+        world.change_volume("data@n1", |volume| {
+            volume.created_beside = vec!["n0".into()]
+        });
+        world.scale("db", 1);
+        world.settle();
+        assert_eq!(live_slots(&world), [1]);
+    }
+}
