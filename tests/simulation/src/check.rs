@@ -24,6 +24,7 @@ use tokio::sync::watch;
 use crate::nodes;
 use crate::sim::Sim;
 use crate::units::HostId;
+use crate::volumes::ledger;
 use crate::world::{self, digest};
 
 /// Number of recent states that the reference log retains for comparison with snapshots.
@@ -273,7 +274,7 @@ pub fn after_step(sim: &mut Sim, host: HostId) -> Step {
         let committed = checker.counts.entries > entries;
         (checker.violation.take(), voted, committed)
     });
-    if let Some(violation) = violation {
+    if let Some(violation) = violation.or_else(|| ledger::check_step(host).err()) {
         sim.fail(violation);
     }
     Step { voted, committed }
@@ -536,6 +537,9 @@ impl Checker {
             }
         }
         if let Err(reason) = check_state(&change.state, &self.start_first) {
+            self.report_violation(format!("after {index}: {reason}"));
+        }
+        if let Err(reason) = ledger::follow(change) {
             self.report_violation(format!("after {index}: {reason}"));
         }
         let entry = Entry {

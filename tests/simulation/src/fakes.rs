@@ -1,4 +1,4 @@
-//! Wraps the agent's fake runtime to add realistic latencies and report task starts to the checker.
+//! Wraps the agent's fake runtime to add realistic latencies, and to check task starts.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,6 +14,7 @@ use swarm_sys::owner::Owner;
 
 use crate::rng::Rng;
 use crate::units::{HostId, MILLI};
+use crate::volumes::ledger;
 use crate::{check, world};
 
 /// The image used by jobs. Its containers exit on their own, and succeed four times out of five.
@@ -37,6 +38,11 @@ impl SimRuntime {
             inner,
             rng: Mutex::new(Rng::new(seed, &format!("runtime {host} {boot}"))),
         })
+    }
+
+    /// Lets a container write to its volumes.
+    fn write(&self, owner: &Owner) {
+        ledger::write(self.host, owner.as_str()).unwrap_or_else(check::report_violation);
     }
 
     async fn takes(&self, millis: u64) {
@@ -75,8 +81,10 @@ impl Runtime for SimRuntime {
         self.takes(10).await;
         if let Owner::Task(task) = owner {
             check::started(self.host, task);
+            ledger::check_start(self.host, task).unwrap_or_else(check::report_violation);
         }
         let pid = self.inner.start(owner).await;
+        self.write(owner);
         self.takes(5).await;
         pid
     }
@@ -102,6 +110,7 @@ impl Runtime for SimRuntime {
 
     async fn stop(&self, owner: &Owner, grace: Duration) -> Result<Exit, RuntimeError> {
         self.takes(60).await;
+        self.write(owner);
         self.inner.stop(owner, grace).await
     }
 

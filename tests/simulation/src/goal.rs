@@ -15,6 +15,7 @@ use swarm_runtime::{ContainerFile, ContainerState};
 use swarm_store::State;
 
 use crate::machine::Machine;
+use crate::volumes::ledger;
 use crate::{nodes, scenario};
 
 fn live<'a>(tasks: impl Iterator<Item = &'a Arc<Task>>) -> impl Iterator<Item = &'a Arc<Task>> {
@@ -49,7 +50,7 @@ pub fn missing(state: &State, machines: &[Arc<Machine>]) -> Option<String> {
             task.id
         ));
     }
-    None
+    ledger::unsettled(state)
 }
 
 fn service_missing(state: &State, service: &Service, nodes: usize) -> Option<String> {

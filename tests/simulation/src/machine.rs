@@ -16,6 +16,8 @@ use crate::net::ip_of;
 use crate::rng::Rng;
 use crate::seams::DiskFaults;
 use crate::units::HostId;
+use crate::volumes::ledger;
+use crate::volumes::store::SimVolumes;
 
 /// The state of a machine that outlives its process.
 pub struct Machine {
@@ -29,6 +31,8 @@ pub struct Machine {
     pub runtime: Arc<FakeRuntime>,
     /// Its networks.
     pub dataplane: Arc<FakeDataplane>,
+    /// Its volumes.
+    pub volumes: Arc<SimVolumes>,
     /// The seed of the simulation.
     pub seed: u64,
 }
@@ -43,11 +47,15 @@ impl Machine {
     pub fn new(seed: u64, host: HostId) -> Arc<Self> {
         let disk_faults = DiskFaults::new(Rng::new(seed, &format!("disk {host}")));
         let fuse = Arc::new(Fuse::default());
+        let runtime = FakeRuntime::new(Arc::clone(&fuse));
+        let volumes = SimVolumes::new(host, Arc::clone(&disk_faults), Arc::clone(&runtime));
+        ledger::register(Arc::clone(&volumes));
         let machine = Arc::new(Self {
             host,
             disk: MemoryDisk::new(disk_faults.clone()),
             disk_faults,
-            runtime: FakeRuntime::new(Arc::clone(&fuse)),
+            runtime,
+            volumes,
             dataplane: FakeDataplane::new(fuse),
             seed,
         });
@@ -59,6 +67,7 @@ impl Machine {
     pub fn lose_power(&self, rng: &mut Rng) {
         self.disk
             .crash(&mut |most| rng.between(0, most as u64) as usize);
+        self.volumes.lose_power(rng);
         self.runtime.change(|state| state.containers.clear());
         self.dataplane.change(|state| {
             state.sandboxes.clear();
@@ -69,6 +78,10 @@ impl Machine {
     /// Erases all state, as if a new machine had taken the same address.
     pub fn wipe(&self) {
         self.disk.wipe();
+        let volumes = std::mem::take(&mut *self.volumes.contents());
+        for copy in volumes.copies.values().chain(volumes.staged.values()) {
+            ledger::destroyed(self.host, &copy.volume);
+        }
         let _ = std::fs::remove_dir_all(self.dir());
         std::fs::create_dir_all(self.dir()).expect("a directory in memory can be made");
         self.runtime.change(|state| *state = Default::default());

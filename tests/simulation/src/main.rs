@@ -19,6 +19,7 @@ mod scenario;
 mod seams;
 mod sim;
 mod units;
+mod volumes;
 mod workload;
 mod world;
 
@@ -208,9 +209,10 @@ fn simulate(args: &Args, seed: u64) -> bool {
         scenario::faults(),
     );
     eprintln!(
-        "  {network:?}\n  {:?}\n  {:?}",
+        "  {network:?}\n  {:?}\n  {:?}\n  {:?}",
         workload::counts(),
-        check::with(|c| c.counts)
+        check::with(|c| c.counts),
+        volumes::ledger::counts(),
     );
     let failure = sim.failure();
     match failure {

@@ -14,6 +14,7 @@ use crate::scenario::{
 };
 use crate::sim::Sim;
 use crate::units::{HostId, MICRO, MILLI, SECOND};
+use crate::volumes::ledger;
 use crate::workload::{self, Client};
 use crate::world::{self, after};
 use crate::{check, nodes};
@@ -39,6 +40,10 @@ const BYTES_MAX: usize = 64 << 20;
 const VOTES: u64 = 12;
 /// On average, one in this many entries breaks all connections of the first host to apply it.
 const COMMITS: u64 = 150;
+/// On average, one in this many phase changes of a move causes a fault on its source or target.
+const PHASES: u64 = 4;
+/// Interval at which running tasks write to their volumes.
+const WRITE_INTERVAL: u64 = 100 * MILLI;
 /// Interval between convergence checks.
 const POLL_INTERVAL: u64 = 200 * MILLI;
 
@@ -125,6 +130,7 @@ fn form(sim: &mut Sim) {
         let one = Client::new(seed, &format!("c{number}a"));
         let two = Client::new(seed, &format!("c{number}b"));
         let admin = (number == 0).then(|| Client::new(seed, "admin"));
+        let volumes = (number == 1).then(|| Client::new(seed, "volumes"));
         sim.boot(host, async move {
             tokio::spawn(watcher.watch());
             tokio::spawn(one.run());
@@ -132,12 +138,23 @@ fn form(sim: &mut Sim) {
             if let Some(admin) = admin {
                 admin.administer().await;
             }
-            std::future::pending::<()>().await;
+            if let Some(volumes) = volumes {
+                volumes.use_volumes().await;
+            }
         });
     }
-    after(6 * SECOND, inject_fault);
+    write_records(sim);
+    after(6 * SECOND, inject_faults);
     let end = with(|scenario| scenario.fault_duration);
     after(6 * SECOND + end, heal);
+}
+
+/// Lets the running tasks write to their volumes, now and at every interval.
+fn write_records(sim: &mut Sim) {
+    if let Err(reason) = ledger::write_all() {
+        sim.fail(reason);
+    }
+    after(WRITE_INTERVAL, write_records);
 }
 
 /// Returns whether this host may lose its Raft log. No cluster survives losing a majority of logs,
@@ -230,6 +247,21 @@ fn after_step(sim: &mut Sim, host: HostId) {
     if step.committed {
         committed(host);
     }
+    if let Some(hosts) = ledger::take_advanced() {
+        move_advanced(hosts);
+    }
+}
+
+/// Sometimes injects a fault on one of a move's nodes. Its phases are so short that faults at
+/// random times would rarely hit them.
+fn move_advanced(hosts: [HostId; 2]) {
+    let (is_due, host, delay) = with(|Scenario { rng, .. }| {
+        let host = hosts[rng.below(2) as usize];
+        (rng.once_in(PHASES), host, rng.around(40 * MILLI))
+    });
+    if is_due {
+        after(delay, move |sim| inject_fault(sim, Some(host)));
+    }
 }
 
 /// Sometimes cuts the power right after a manager has voted, to test that votes are durable.
@@ -269,11 +301,20 @@ fn end_container(sim: &mut Sim, host: HostId) {
 }
 
 /// Injects one random fault and schedules the next.
-fn inject_fault(sim: &mut Sim) {
+fn inject_faults(sim: &mut Sim) {
+    if !healing() {
+        inject_fault(sim, None);
+        let pause = with(|scenario| scenario.rng.around(1200 * MILLI));
+        after(pause, inject_faults);
+    }
+}
+
+/// Injects one random fault on `victim`, or else on a random host.
+fn inject_fault(sim: &mut Sim, victim: Option<HostId>) {
     if healing() {
         return;
     }
-    let (fault, direction, mut host, other, length, pause) = with(|scenario| {
+    let (fault, direction, mut host, other, length) = with(|scenario| {
         scenario.faults += 1;
         let machines = scenario.machines.len() as u64;
         let all = machines + scenario.clients.len() as u64;
@@ -285,10 +326,9 @@ fn inject_fault(sim: &mut Sim) {
         let host = scenario.rng.below(among) as usize;
         let other = scenario.rng.below(all) as usize;
         let length = scenario.rng.around(3 * SECOND);
-        let pause = scenario.rng.around(1200 * MILLI);
         let fault = scenario.rng.weighted(&scenario.weights);
         let direction = scenario.rng.below(3);
-        (fault, direction, host, other, length, pause)
+        (fault, direction, host, other, length)
     });
     // Target the leader more often than other hosts.
     if let Some(leader) = check::leader()
@@ -296,6 +336,7 @@ fn inject_fault(sim: &mut Sim) {
     {
         host = leader;
     }
+    let host = victim.unwrap_or(host);
     let machine = machine_of(host);
     tracing::info!(
         ?fault,
@@ -364,7 +405,6 @@ fn inject_fault(sim: &mut Sim) {
             "unbounded backlog: {events} pending events, {bytes} bytes in flight"
         ));
     }
-    after(pause, inject_fault);
 }
 
 fn cut(one: HostId, other: HostId, direction: u64, length: u64) {

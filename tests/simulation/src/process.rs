@@ -7,10 +7,10 @@ use std::time::Duration;
 use anyhow::Context as _;
 use parking_lot::Mutex;
 use swarm_agent::description::{DescriptionConfig, DescriptionError, HostDescription};
+use swarm_agent::volumes::MoveConfig;
 use swarm_daemon::address::LocalAddress;
 use swarm_daemon::{Environment, Host, ManagerSlot, Node, Tune};
 use swarm_disk::Threads;
-use swarm_engine::tasks::volumes::NoVolumes;
 use swarm_network::Dataplane;
 use swarm_proto::level::LEVEL;
 use swarm_proto::v1::{InitRequest, JoinClusterRequest, NodeDescription, Platform, Resources};
@@ -25,6 +25,7 @@ use crate::scenario::{machine_of, manager_addrs, with};
 use crate::seams::SimNet;
 use crate::sim::Sim;
 use crate::units::{HostId, MILLI, SECOND};
+use crate::volumes::transfer::SimTransfer;
 use crate::world::{self, after};
 use crate::{check, nodes};
 
@@ -116,11 +117,14 @@ impl Machine {
             threads: Threads::CallerRuntime,
             tune: self.tune(),
             journal_max: 0,
-            moves: Default::default(),
+            moves: MoveConfig {
+                transfer: SimTransfer::shared(self.seed, Arc::clone(&self.volumes)),
+                port: 0,
+            },
             runtime: SimRuntime::shared(self.seed, self.host, Arc::clone(&self.runtime)),
             attachments: Default::default(),
             containers: None,
-            volumes: Arc::new(NoVolumes),
+            volumes: self.volumes.clone(),
             docker_tls: Default::default(),
             relay: Default::default(),
             dataplane: Arc::clone(&self.dataplane) as Arc<dyn Dataplane>,
@@ -155,6 +159,7 @@ impl Machine {
     }
 
     async fn serve(&self, begin: EntryMode) -> anyhow::Result<()> {
+        self.volumes.reopen();
         let (fatal, mut reason) = mpsc::channel(1);
         let node = Node::new(self.environment(), ManagerSlot::default(), fatal);
         nodes::register(self.host, Arc::clone(&node));
@@ -191,6 +196,7 @@ impl Machine {
             }
         }
         while node.with_membership(|_| ()).is_none() {
+            self.volumes.leave_cluster();
             let entered = if begin == EntryMode::Init && !check::initialized() {
                 let request = InitRequest {
                     advertise_addr: addr.clone(),

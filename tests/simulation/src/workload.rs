@@ -7,6 +7,7 @@
 mod secrets;
 mod spec;
 mod stacks;
+mod volumes;
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -440,6 +441,11 @@ impl Client {
     }
 
     fn control(&mut self) -> Option<ControlClient<Channel>> {
+        self.channel().map(ControlClient::new)
+    }
+
+    /// Returns a channel to a random manager.
+    fn channel(&mut self) -> Option<Channel> {
         if self.identity.is_none() {
             self.identity =
                 Identity::on(check::material(&scenario::managers())?, SimNet::shared()).ok();
@@ -458,7 +464,7 @@ impl Client {
                 channel
             }
         };
-        Some(ControlClient::new(channel))
+        Some(channel)
     }
 
     async fn call<T, F>(&mut self, call: impl FnOnce(ControlClient<Channel>) -> F) -> Outcome<T>

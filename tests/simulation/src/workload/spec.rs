@@ -168,7 +168,7 @@ impl Client {
         (networks, replicas_max.unwrap_or(6))
     }
 
-    fn update(&mut self) -> UpdateConfig {
+    pub(super) fn update(&mut self) -> UpdateConfig {
         let order = if self.rng.once_in(4) {
             UpdateOrder::StartFirst
         } else {
@@ -204,7 +204,7 @@ fn port_of(name: &str) -> u32 {
     1024 + (hash % 60_000) as u32
 }
 
-fn duration(millis: u64) -> prost_types::Duration {
+pub(super) fn duration(millis: u64) -> prost_types::Duration {
     let duration = Duration::from_millis(millis);
     prost_types::Duration {
         seconds: duration.as_secs() as i64,

@@ -1,0 +1,383 @@
+//! The volume store of one machine. Like the real one, it makes each change atomic and durable.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, Weak};
+use std::time::SystemTime;
+
+use parking_lot::{Mutex, MutexGuard};
+use swarm_disk::memory::FaultInjector as _;
+use swarm_engine::copies::{Assignment, Staged, VolumeCopies};
+use swarm_engine::tasks::volumes::TaskVolumes;
+use swarm_proto::v1::{Mount, Task, TransferReceipt, Volume, VolumeReport, VolumeRole};
+use swarm_runtime::ContainerState;
+use swarm_runtime::fake::FakeRuntime;
+use tokio::sync::watch;
+
+use crate::rng::Rng;
+use crate::seams::DiskFaults;
+use crate::units::HostId;
+
+/// One copy of a volume.
+#[derive(Clone, Debug, Default)]
+pub struct SimCopy {
+    /// Its identity, generation and role.
+    pub volume: Volume,
+    /// Its data, in ascending order.
+    pub records: Vec<u64>,
+    /// The receipt of a staged copy.
+    pub receipt: Option<TransferReceipt>,
+    /// Whether it is usable only because its node left the cluster during a move.
+    pub thawed: bool,
+}
+
+/// A task that has acquired volumes.
+#[derive(Clone, Debug, Default)]
+pub struct User {
+    /// The name of its service.
+    pub service: String,
+    /// Its slot; 0 in a global service.
+    pub slot: u64,
+    /// The names of its volumes.
+    pub volumes: BTreeSet<String>,
+}
+
+/// The contents of a store.
+#[derive(Debug, Default)]
+pub struct Contents {
+    /// The volumes, by name.
+    pub copies: BTreeMap<String, SimCopy>,
+    /// The volumes that are being received, by name.
+    pub staged: BTreeMap<String, SimCopy>,
+    /// The tasks that have acquired volumes, by ID.
+    pub users: BTreeMap<String, User>,
+    /// IDs of removed volumes, until the managers have recorded the removal.
+    removed: BTreeSet<String>,
+}
+
+impl Contents {
+    fn copy(&mut self, name: &str) -> Result<&mut SimCopy, String> {
+        (self.copies.get_mut(name)).ok_or_else(|| format!("no such volume: {name}"))
+    }
+
+    /// Returns the staged copy of this name.
+    pub fn staged_copy(&mut self, name: &str) -> Result<&mut SimCopy, String> {
+        (self.staged.get_mut(name)).ok_or_else(|| format!("no such staged volume: {name}"))
+    }
+
+    fn users_of<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a String> {
+        let users = self.users.iter();
+        users.filter_map(move |(task, user)| user.volumes.contains(name).then_some(task))
+    }
+
+    /// Fails if a volume that is not superseded has this name.
+    fn check_vacant(&self, name: &str) -> Result<(), String> {
+        match self.copies.get(name).map(|copy| copy.volume.role()) {
+            None | Some(VolumeRole::Superseded) => Ok(()),
+            Some(_) => Err(format!("this node already has a volume {name}")),
+        }
+    }
+
+    /// Frees the name of a superseded copy by renaming the copy.
+    fn set_aside(&mut self, name: &str) {
+        if self.check_vacant(name).is_ok()
+            && let Some(mut copy) = self.copies.remove(name)
+        {
+            copy.volume.name = format!("{name}.superseded-{}", copy.volume.generation);
+            while self.copies.contains_key(&copy.volume.name) {
+                copy.volume.name.push_str("-2");
+            }
+            self.copies.insert(copy.volume.name.clone(), copy);
+        }
+    }
+}
+
+/// The volumes of one machine. They outlive its process.
+pub struct SimVolumes {
+    /// The machine's host ID.
+    pub host: HostId,
+    this: Weak<Self>,
+    contents: Mutex<Contents>,
+    changed: watch::Sender<()>,
+    /// Number of identities that the machine has generated.
+    identities: AtomicU64,
+    disk: Arc<DiskFaults>,
+    runtime: Arc<FakeRuntime>,
+}
+
+impl SimVolumes {
+    /// Creates an empty store that shares the faults of `disk`.
+    pub fn new(host: HostId, disk: Arc<DiskFaults>, runtime: Arc<FakeRuntime>) -> Arc<Self> {
+        Arc::new_cyclic(|this| Self {
+            host,
+            this: this.clone(),
+            contents: Mutex::default(),
+            changed: watch::Sender::default(),
+            identities: AtomicU64::default(),
+            disk,
+            runtime,
+        })
+    }
+
+    /// Gives access to the contents without simulating the disk or notifying the agent.
+    pub fn contents(&self) -> MutexGuard<'_, Contents> {
+        self.contents.lock()
+    }
+
+    /// Applies a change between two syncs, so that a crash can come before or after it.
+    pub async fn change<T>(
+        &self,
+        change: impl FnOnce(&mut Contents) -> Result<T, String>,
+    ) -> Result<T, String> {
+        let synced = self.disk.sync(Path::new("volumes")).await;
+        synced.map_err(|error| error.to_string())?;
+        let result = change(&mut self.contents())?;
+        self.changed.send_replace(());
+        // The change has taken effect, so this sync only takes time.
+        let _ = self.disk.sync(Path::new("volumes")).await;
+        Ok(result)
+    }
+
+    /// Returns whether the task's container is running.
+    pub fn is_running(&self, task: &str) -> bool {
+        matches!(self.container(task), Some(ContainerState::Running { .. }))
+    }
+
+    fn container(&self, task: &str) -> Option<ContainerState> {
+        (self.runtime).look(|state| Some(state.containers.get(task)?.state.clone()))
+    }
+
+    /// Releases the volumes of tasks that have no container, as a starting process does.
+    pub fn reopen(&self) {
+        (self.contents().users).retain(|task, _| self.container(task).is_some());
+    }
+
+    /// Ends the reservations and moves of the cluster that the node has left.
+    pub fn leave_cluster(&self) {
+        self.reopen();
+        for copy in self.contents().copies.values_mut() {
+            if copy.volume.role() != VolumeRole::Superseded {
+                copy.thawed |= copy.volume.role() != VolumeRole::Active;
+                assign(&mut copy.volume, Assignment::default());
+            }
+        }
+    }
+
+    /// Applies a power cut: a staged copy without a receipt loses some of its data.
+    pub fn lose_power(&self, rng: &mut Rng) {
+        for copy in self.contents().staged.values_mut() {
+            if copy.receipt.is_none() {
+                let kept = rng.between(0, copy.records.len() as u64);
+                copy.records.truncate(kept as usize);
+            }
+        }
+    }
+
+    /// Removes an unused volume that no move needs, like `swarm volume rm`.
+    pub fn remove(&self, name: &str) -> Option<Volume> {
+        let mut contents = self.contents();
+        let role = contents.copies.get(name)?.volume.role();
+        let is_moving = matches!(role, VolumeRole::Moving | VolumeRole::Frozen);
+        if is_moving || contents.users_of(name).next().is_some() {
+            return None;
+        }
+        let volume = contents.copies.remove(name)?.volume;
+        if role != VolumeRole::Superseded {
+            contents.removed.insert(volume.id());
+        }
+        self.changed.send_replace(());
+        Some(volume)
+    }
+
+    fn new_identity(&self) -> String {
+        format!("h{}-{}", self.host, self.identities.fetch_add(1, Relaxed))
+    }
+}
+
+fn assign(volume: &mut Volume, assignment: Assignment) {
+    volume.set_role(assignment.role);
+    volume.reserved_for = assignment.reserved_for;
+    volume.moved_to = assignment.moved_to;
+}
+
+fn staged(volume: &Volume) -> Staged {
+    Staged {
+        volume: volume.clone(),
+        data: PathBuf::new(),
+        scratch: PathBuf::new(),
+    }
+}
+
+#[async_trait::async_trait]
+impl TaskVolumes for SimVolumes {
+    fn find(&self, name: &str) -> Option<Volume> {
+        Some(self.contents().copies.get(name)?.volume.clone())
+    }
+
+    async fn ensure(&self, task: &Task, mount: &Mount) -> Result<Volume, String> {
+        let name = &mount.source;
+        self.change(|contents| {
+            contents.set_aside(name);
+            if contents.staged.contains_key(name) {
+                return Err(format!("this node is receiving volume {name}"));
+            }
+            let copy = contents
+                .copies
+                .entry(name.clone())
+                .or_insert_with(|| SimCopy {
+                    volume: Volume {
+                        name: name.clone(),
+                        identity: self.new_identity(),
+                        driver: "local".to_owned(),
+                        labels: mount.volume_labels.clone(),
+                        options: mount.volume_options.clone(),
+                        created_at: Some(SystemTime::now().into()),
+                        created_for: task.id.clone(),
+                        ..Volume::default()
+                    },
+                    ..SimCopy::default()
+                });
+            match copy.volume.role() {
+                VolumeRole::Frozen => Err(format!("volume {name} is frozen")),
+                _ => Ok(copy.volume.clone()),
+            }
+        })
+        .await
+    }
+
+    async fn acquire(&self, task: &Task, volume: &Volume) -> Result<PathBuf, String> {
+        let name = &volume.name;
+        self.change(|contents| {
+            let volume = &mut contents.copy(name)?.volume;
+            if matches!(volume.role(), VolumeRole::Frozen | VolumeRole::Superseded) {
+                return Err(format!("volume {name} is {:?}", volume.role()));
+            }
+            volume.last_used_at = Some(SystemTime::now().into());
+            let user = contents.users.entry(task.id.clone()).or_default();
+            (user.service, user.slot) = (task.service_name().to_owned(), task.slot);
+            user.volumes.insert(name.clone());
+            Ok(self.data_dir(name))
+        })
+        .await
+    }
+
+    async fn release(&self, task: &Task) {
+        if self.contents().users.remove(&task.id).is_some() {
+            self.changed.send_replace(());
+        }
+    }
+
+    fn copies(&self) -> Option<Arc<dyn VolumeCopies>> {
+        Some(self.this.upgrade()?)
+    }
+}
+
+#[async_trait::async_trait]
+impl VolumeCopies for SimVolumes {
+    fn volumes(&self) -> Vec<Volume> {
+        let contents = self.contents();
+        (contents.copies.values().map(|copy| copy.volume.clone())).collect()
+    }
+
+    fn report(&self) -> VolumeReport {
+        let contents = self.contents();
+        let copies = contents.copies.iter().map(|(name, copy)| {
+            let in_use = contents.users_of(name).next().is_some();
+            copy.volume.to_copy(in_use, None)
+        });
+        VolumeReport {
+            copies: copies.collect(),
+            removed: contents.removed.iter().cloned().collect(),
+            truncated: false,
+        }
+    }
+
+    fn changes(&self) -> watch::Receiver<()> {
+        self.changed.subscribe()
+    }
+
+    async fn acknowledge_removed(&self, ids: &[String]) -> Result<(), String> {
+        self.change(|contents| {
+            contents.removed.retain(|id| !ids.contains(id));
+            Ok(())
+        })
+        .await
+    }
+
+    async fn renew_identity(&self, name: &str) -> Result<(), String> {
+        self.change(|contents| {
+            let volume = &mut contents.copy(name)?.volume;
+            (volume.identity, volume.generation) = (self.new_identity(), 0);
+            assign(volume, Assignment::default());
+            Ok(())
+        })
+        .await
+    }
+
+    async fn assign(&self, name: &str, assignment: Assignment) -> Result<(), String> {
+        let may_write = |task: &&String| {
+            let container = self.container(task);
+            !matches!(container, Some(ContainerState::Exited(_)))
+        };
+        self.change(|contents| {
+            if assignment.role == VolumeRole::Frozen
+                && let Some(task) = contents.users_of(name).find(may_write)
+            {
+                return Err(format!("volume {name} is in use by task {task}"));
+            }
+            let copy = contents.copy(name)?;
+            copy.thawed = false;
+            assign(&mut copy.volume, assignment);
+            Ok(())
+        })
+        .await
+    }
+
+    fn data_dir(&self, name: &str) -> PathBuf {
+        Path::new("/volumes").join(name)
+    }
+
+    async fn stage(&self, mut volume: Volume) -> Result<Staged, String> {
+        volume.set_role(VolumeRole::Active);
+        volume.moved_to.clear();
+        self.change(|contents| {
+            let name = &volume.name;
+            contents.check_vacant(name)?;
+            let other = contents.staged.get(name);
+            if other.is_some_and(|other| other.volume.identity != volume.identity) {
+                return Err(format!("this node is receiving another volume {name}"));
+            }
+            contents.staged.entry(name.clone()).or_default().volume = volume.clone();
+            Ok(staged(&volume))
+        })
+        .await
+    }
+
+    fn staged(&self) -> Vec<Staged> {
+        let contents = self.contents();
+        (contents.staged.values().map(|copy| staged(&copy.volume))).collect()
+    }
+
+    async fn promote(&self, name: &str) -> Result<(), String> {
+        self.change(|contents| {
+            contents.check_vacant(name)?;
+            let copy = std::mem::take(contents.staged_copy(name)?);
+            contents.staged.remove(name);
+            contents.set_aside(name);
+            contents.removed.remove(&copy.volume.id());
+            contents.copies.insert(name.to_owned(), copy);
+            Ok(())
+        })
+        .await
+    }
+
+    async fn discard(&self, name: &str) -> Result<(), String> {
+        self.change(|contents| {
+            contents.staged.remove(name);
+            Ok(())
+        })
+        .await
+    }
+}

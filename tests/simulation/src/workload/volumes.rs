@@ -1,0 +1,317 @@
+//! The client that runs services with volumes, and moves, removes and forgets those volumes.
+
+use std::sync::Arc;
+
+use swarm_engine::copies::VolumeCopies as _;
+use swarm_proto::v1::service_mode::Mode;
+use swarm_proto::v1::volume_control_client::VolumeControlClient;
+use swarm_proto::v1::volume_moves_client::VolumeMovesClient;
+use swarm_proto::v1::{
+    ClusterVolume, ContainerSpec, CreateServiceRequest, EvacuateVolumesRequest,
+    ForgetVolumeRequest, GlobalMode, Mount, MountType, MoveRequest, MoveVolumeRequest,
+    RemoveServiceRequest, ReplicatedMode, RestartPolicy, ServiceMode, ServiceSpec, TaskSpec,
+    UpdateServiceRequest, VolumeRef,
+};
+use swarm_store::State;
+use tonic::transport::Channel;
+use tonic::{Response, Status};
+
+use super::spec::duration;
+use super::{Client, DONE, REQUEST_TIMEOUT, marked};
+use crate::units::{HostId, MILLI, SECOND};
+use crate::volumes::ledger;
+use crate::{check, scenario, world};
+
+/// A service's name, its maximum number of replicas (0 for a global service) and its volumes.
+type Template = (&'static str, u64, &'static [&'static str]);
+
+/// A volume on a file server.
+const SHARED: &str = "uploads";
+/// The volume of the global service. It is never moved, because its slot could not follow.
+const PER_NODE: &str = "spool";
+/// The service with two volumes.
+const DB: Template = ("db", 1, &["db-data", "db-log"]);
+/// The services that are created and removed at random, always under these names.
+const SERVICES: [Template; 5] = [
+    DB,
+    ("db-reader", 2, &["db-data"]),
+    ("shards", 3, &["shard-{{.Task.Slot}}"]),
+    ("web", 2, &[SHARED]),
+    ("collector", 0, &[PER_NODE]),
+];
+/// The service whose volume must move once the faults have ended.
+const LAST: Template = ("last", 1, &["last"]);
+/// Largest cluster that runs the global service.
+const GLOBAL_MAX: u64 = 8;
+/// Mean delay between two requests, in nanoseconds.
+const PAUSE: u64 = 700 * MILLI;
+
+#[derive(Clone, Copy, Debug)]
+enum Operation {
+    Deploy,
+    RemoveService,
+    Move,
+    Cancel,
+    Evacuate,
+    Forget,
+    RemoveVolume,
+}
+
+/// Base weights of the operations, which each seed then randomizes.
+const OPERATIONS: [(Operation, u64); 7] = [
+    (Operation::Deploy, 10),
+    (Operation::RemoveService, 6),
+    (Operation::Move, 20),
+    (Operation::Cancel, 6),
+    (Operation::Evacuate, 6),
+    (Operation::Forget, 1),
+    (Operation::RemoveVolume, 4),
+];
+
+impl Client {
+    /// Issues random requests about volumes until faults end. Then moves one more volume, and keeps
+    /// doing what the cluster leaves to its user.
+    pub async fn use_volumes(mut self) {
+        let mut operations = self.rng.stress(&OPERATIONS);
+        operations.extend([(Operation::Deploy, 8), (Operation::Move, 8)]);
+        while !scenario::healing() {
+            world::sleep(self.rng.around(PAUSE)).await;
+            if let Some(state) = check::newest() {
+                let operation = self.rng.weighted(&operations);
+                self.operate(operation, &state).await;
+            }
+        }
+        loop {
+            world::sleep(SECOND / 2).await;
+            if let Some(state) = check::newest() {
+                discard_abandoned(&state);
+                self.reunite(&state).await;
+                self.move_last(&state).await;
+            }
+        }
+    }
+
+    /// Performs one operation on objects from `state`. Returns `None` if there are none.
+    async fn operate(&mut self, operation: Operation, state: &State) -> Option<()> {
+        match operation {
+            Operation::Deploy => {
+                let template = *self.rng.pick(&SERVICES)?;
+                self.deploy(template, state).await;
+            }
+            Operation::RemoveService => {
+                let r#ref = self.rng.pick(&SERVICES)?.0.to_owned();
+                let request = RemoveServiceRequest { r#ref };
+                self.write(|mut client| async move { client.remove_service(request).await })
+                    .await;
+            }
+            Operation::Move => {
+                let volume = self.some_volume(state)?;
+                self.move_volume(&volume, state).await;
+            }
+            Operation::Cancel => {
+                let active = state.volume_moves().filter(|moving| moving.is_active());
+                let ids: Vec<&String> = active.map(|moving| &moving.id).collect();
+                let id = String::clone(self.rng.pick(&ids)?);
+                let request = MoveRequest { id };
+                self.write_on_channel(async |to| {
+                    VolumeMovesClient::new(to).cancel_move(request).await
+                })
+                .await;
+            }
+            Operation::Evacuate => {
+                let node = self.some_volume(state)?.node_id.clone();
+                let request = EvacuateVolumesRequest { node };
+                self.write_on_channel(async |to| {
+                    VolumeMovesClient::new(to).evacuate_volumes(request).await
+                })
+                .await;
+            }
+            Operation::Forget => {
+                let volume = self.some_volume(state)?;
+                self.forget(&volume).await;
+            }
+            Operation::RemoveVolume => {
+                let host = self.rng.below(scenario::machines()) as HostId;
+                let volumes = scenario::machine_of(host).volumes.volumes();
+                remove_volume(host, self.rng.pick(&volumes)?.name.clone());
+            }
+        }
+        Some(())
+    }
+
+    /// Takes the next step towards moving the volume of [`LAST`], or reports that it has moved.
+    async fn move_last(&mut self, state: &State) {
+        if state.service_by_name(LAST.0).is_none() {
+            return self.deploy(LAST, state).await;
+        }
+        let mut volumes = state.volumes_named(LAST.0);
+        let Some(volume) = volumes.find(|volume| !volume.bindings.is_empty()) else {
+            return;
+        };
+        if volume.generation > 0 {
+            DONE.with_borrow_mut(|done| done.insert(self.name.clone(), true));
+        }
+        let is_done = DONE.with_borrow(|done| done[&self.name]);
+        if !is_done && state.active_move_of(&volume.id).is_none() {
+            self.move_volume(volume, state).await;
+        }
+    }
+
+    /// Brings the volumes of [`DB`] to one node. While the service did not exist, each could move
+    /// on its own, and its task then waits for the user.
+    async fn reunite(&mut self, state: &State) {
+        let (service, _, names) = DB;
+        let bound = |name| (state.volumes_named(name)).find(|one| one.is_bound_to(service, 1));
+        let (Some(data), Some(log)) = (bound(names[0]), bound(names[1])) else {
+            return;
+        };
+        let is_moving = |volume: &ClusterVolume| state.active_move_of(&volume.id).is_some();
+        if data.node_id == log.node_id || is_moving(data) || is_moving(log) {
+            return;
+        }
+        if (state.volumes_named(log.name())).any(|other| other.node_id == data.node_id) {
+            self.forget(log).await;
+        } else {
+            self.move_to(log, data.node_id.clone()).await;
+        }
+    }
+
+    /// Creates the service, or scales it and possibly replaces its tasks.
+    async fn deploy(&mut self, (name, replicas_max, volumes): Template, state: &State) {
+        let mode = match replicas_max {
+            0 if scenario::machines() > GLOBAL_MAX => return,
+            0 => Mode::Global(GlobalMode {}),
+            _ => Mode::Replicated(ReplicatedMode {
+                replicas: Some(self.rng.between(1, replicas_max)),
+                autoscale: None,
+            }),
+        };
+        let task = TaskSpec {
+            container: Some(ContainerSpec {
+                image: format!("registry.example/app:{}", self.rng.below(2)),
+                mounts: volumes.iter().copied().map(mount).collect(),
+                ..Default::default()
+            }),
+            restart: Some(RestartPolicy {
+                delay: Some(duration(self.rng.between(50, 1500))),
+                ..Default::default()
+            }),
+            ..Default::default()
+        };
+        let spec = Some(ServiceSpec {
+            annotations: marked(name, self.mark()),
+            task: Some(task.into()),
+            mode: Some(ServiceMode { mode: Some(mode) }),
+            update: Some(self.update()),
+            ..Default::default()
+        });
+        if let Some(service) = state.service_by_name(name) {
+            let request = UpdateServiceRequest {
+                service_id: service.id.clone(),
+                version: service.version(),
+                spec,
+            };
+            self.write(|mut client| async move { client.update_service(request).await })
+                .await;
+        } else {
+            let request = CreateServiceRequest { spec };
+            self.write(|mut client| async move { client.create_service(request).await })
+                .await;
+        }
+    }
+
+    /// Asks to move the volume to a random node, which the managers may refuse.
+    async fn move_volume(&mut self, volume: &ClusterVolume, state: &State) {
+        let others = state.nodes().filter(|node| node.id != volume.node_id);
+        let targets: Vec<String> = others.map(|node| node.id.clone()).collect();
+        if let Some(target) = self.rng.pick(&targets).cloned() {
+            self.move_to(volume, target).await;
+        }
+    }
+
+    async fn move_to(&mut self, volume: &ClusterVolume, target: String) {
+        let volume = by_id(volume.id.clone());
+        let request = MoveVolumeRequest { volume, target };
+        self.write_on_channel(async |to| VolumeMovesClient::new(to).move_volume(request).await)
+            .await;
+    }
+
+    async fn forget(&mut self, volume: &ClusterVolume) {
+        ledger::forgetting(&volume.id);
+        let volume = by_id(volume.id.clone());
+        let request = ForgetVolumeRequest { volume };
+        self.write_on_channel(async |to| VolumeControlClient::new(to).forget_volume(request).await)
+            .await;
+    }
+
+    fn some_volume(&mut self, state: &State) -> Option<Arc<ClusterVolume>> {
+        let volumes = state.volumes_after("").filter(|one| one.name() != PER_NODE);
+        let volumes: Vec<_> = volumes.cloned().collect();
+        self.rng.pick(&volumes).cloned()
+    }
+
+    /// Like [`Self::write`], for a service other than `Control`.
+    async fn write_on_channel<T, F>(&mut self, call: impl FnOnce(Channel) -> F)
+    where
+        F: Future<Output = Result<Response<T>, Status>>,
+    {
+        if let Some(channel) = self.channel() {
+            let response = tokio::time::timeout(REQUEST_TIMEOUT, call(channel)).await;
+            let outcome = self.classify(response);
+            self.wrote(&outcome);
+        }
+    }
+}
+
+fn mount(name: &str) -> Mount {
+    let mut mount = Mount {
+        r#type: MountType::Volume.into(),
+        source: name.to_owned(),
+        target: format!("/{}", world::digest(name.as_bytes())),
+        ..Default::default()
+    };
+    if name == SHARED {
+        let options = [("type", "nfs"), ("o", "addr=nfs"), ("device", ":/uploads")];
+        mount.volume_options = options
+            .map(|(key, value)| (key.into(), value.into()))
+            .into();
+    }
+    mount
+}
+
+fn by_id(r#ref: String) -> Option<VolumeRef> {
+    let node = String::new();
+    Some(VolumeRef { r#ref, node })
+}
+
+/// Runs `swarm volume rm` on the host.
+fn remove_volume(host: HostId, name: String) {
+    let store = Arc::clone(&scenario::machine_of(host).volumes);
+    world::after(0, move |sim| {
+        sim.spawn(host, async move {
+            if let Some(removed) = store.remove(&name) {
+                tracing::info!(volume = name, "a user has removed a volume");
+                ledger::destroyed(host, &removed);
+            }
+        });
+    });
+}
+
+/// Deletes the staged copies of volumes that were given up during their move. The nodes keep such a
+/// copy until a user removes it, because it may be the only complete one.
+fn discard_abandoned(state: &State) {
+    for host in 0..scenario::machines() as HostId {
+        let store = Arc::clone(&scenario::machine_of(host).volumes);
+        for staged in store.staged() {
+            let (id, store) = (staged.volume.id(), Arc::clone(&store));
+            if state.volume(&id).is_none() && ledger::was_given_up(&id) {
+                world::after(0, move |sim| {
+                    sim.spawn(host, async move {
+                        let discarded = store.discard(&staged.volume.name).await;
+                        tracing::info!(id, ?discarded, "a user has removed a staged copy");
+                    });
+                });
+            }
+        }
+    }
+}
