@@ -150,6 +150,14 @@ bugs! {
         "an agent keeps a network after its last task",
         "moby/moby#39225",
         "no node holds a network without a task on it";
+    SlotUnbound, "slot-unbound",
+        "the managers do not record which volumes a slot has used",
+        "moby/swarmkit#2373",
+        "a task starts on the volumes that its slot has written";
+    FinalPassSkipped, "final-pass-skipped",
+        "a move completes without the last changes to its volumes",
+        "xcp-ng/xcp#444",
+        "a volume's recorded node has a complete copy";
 }
 
 /// The enabled bug's index in [`ALL`] plus one; 0 = none.

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use swarm_engine::copies::Staged;
 use swarm_identity::net::BoxStream;
+use swarm_proto::bug_injection::Bug;
 use swarm_proto::v1::move_update::Update;
 use swarm_proto::v1::{MoveProgress, TransferOffer, TransferRequest, Volume};
 use tokio::sync::{mpsc, watch};
@@ -85,6 +86,9 @@ impl<'a> Receiver<'a> {
                     () = attempt.wait_for(|state| state.moving.stops_tasks().then_some(())) => {}
                 }
             }
+        }
+        if Bug::FinalPassSkipped.enabled() {
+            return Ok(());
         }
         self.round(peer, Mode::Final).await.map(drop)
     }

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use swarm_proto::bug_injection::Bug;
 use swarm_proto::v1::{ClusterVolume, Task, VolumeBinding};
 use swarm_store::State;
 
@@ -38,6 +39,9 @@ pub(super) fn bound<'a>(
 /// Binds a slot to the volume. A full list loses the oldest binding of a removed service, or else
 /// of a job, or else the oldest of all.
 pub(super) fn add(state: &State, volume: &mut ClusterVolume, new: VolumeBinding) {
+    if Bug::SlotUnbound.enabled() {
+        return;
+    }
     let bindings = &mut volume.bindings;
     if let Some(old) = bindings.iter_mut().find(|old| is_same_slot(old, &new)) {
         *old = new;
