@@ -309,8 +309,10 @@ impl VolumeCopies for SimVolumes {
     async fn renew_identity(&self, name: &str) -> Result<(), String> {
         self.change(|contents| {
             let volume = &mut contents.copy(name)?.volume;
-            (volume.identity, volume.generation) = (self.new_identity(), 0);
-            assign(volume, Assignment::default());
+            if volume.role() != VolumeRole::Superseded {
+                (volume.identity, volume.generation) = (self.new_identity(), 0);
+                assign(volume, Assignment::default());
+            }
             Ok(())
         })
         .await
@@ -322,6 +324,11 @@ impl VolumeCopies for SimVolumes {
             !matches!(container, Some(ContainerState::Exited(_)))
         };
         self.change(|contents| {
+            let volume = &contents.copy(name)?.volume;
+            let found = (volume.id(), volume.generation);
+            if (assignment.subject.as_ref()).is_some_and(|subject| *subject != found) {
+                return Ok(());
+            }
             if assignment.role == VolumeRole::Frozen
                 && let Some(task) = contents.users_of(name).find(may_write)
             {
