@@ -116,6 +116,17 @@ fn all_users_stop_and_follow_their_volumes_without_any_delay() {
 }
 
 #[test]
+fn the_volumes_of_a_removed_service_move_together() {
+    let mut world = TestCluster::with_volumes(3);
+    world.service("db", 1, mounts(&["data", "logs"]));
+    world.settle_volumes();
+    world.write([testing::remove(ObjectKind::Service, "db")]);
+    world.settle();
+    let id = start(&mut world, "n1").unwrap();
+    assert_eq!(get(&world, &id).names(), "data, logs");
+}
+
+#[test]
 fn a_move_that_cannot_work_is_refused_with_the_reason() {
     type Change = fn(&mut TestCluster);
     let cases: [(Change, &str); 13] = [

@@ -8,7 +8,7 @@ use swarm_store::State;
 
 use crate::orchestrator::view::is_live;
 use crate::scheduler::reservations::Follower;
-use crate::scheduler::volume_affinity::mounts::fixed_name;
+use crate::scheduler::volume_affinity::mounts::{fixed_name, is_plain};
 use crate::scheduler::volume_affinity::{next_task, returns_to};
 
 /// Volumes by ID.
@@ -106,14 +106,12 @@ impl<'a> Users<'a> {
         while let Some(volume) = set.volumes.get(visited).copied() {
             visited += 1;
             let id = volume.id.as_str();
+            self.former_companions(volume)
+                .for_each(|other| set.add(other));
             for ((_, slot), user) in
                 others.extract_if(.., |(_, user)| user.volumes.contains_key(id))
             {
-                for volume in user.volumes.values() {
-                    if set.volumes.iter().all(|known| known.id != volume.id) {
-                        set.volumes.push(volume);
-                    }
-                }
+                user.volumes.values().for_each(|other| set.add(other));
                 set.objection = set.objection.or_else(|| user.objection(*slot));
                 let mut tasks = self.state.tasks_of_service(&user.service.id);
                 set.followers.push(Follower {
@@ -123,6 +121,35 @@ impl<'a> Users<'a> {
             }
         }
         set
+    }
+
+    /// Returns the movable volumes that a slot of a removed service used together with `volume`.
+    /// The slot needs them on one node when the service is created again.
+    fn former_companions(
+        &self,
+        volume: &'a ClusterVolume,
+    ) -> impl Iterator<Item = &'a ClusterVolume> + use<'a> {
+        let state = self.state;
+        (volume.bindings.iter())
+            .filter(move |slot| {
+                slot.slot != 0 && state.service_by_name(&slot.service_name).is_none()
+            })
+            .flat_map(move |slot| {
+                (state.volumes_of_service(&slot.service_name))
+                    .filter(move |other| other.bindings.contains(slot))
+            })
+            .filter(move |other| other.node_id == volume.node_id && !other.missing)
+            .filter(|other| other.scope() == VolumeScope::Local)
+            .filter(|other| other.details.as_ref().is_some_and(is_plain))
+            .map(AsRef::as_ref)
+    }
+}
+
+impl<'a> MoveSet<'a> {
+    fn add(&mut self, volume: &'a ClusterVolume) {
+        if self.volumes.iter().all(|known| known.id != volume.id) {
+            self.volumes.push(volume);
+        }
     }
 }
 
