@@ -274,6 +274,9 @@ impl SessionLoop {
             }
         }
         drop(verified);
+        if epoch(&registered.info) > epoch(&self.state.borrow().info) {
+            self.reporter.revoke_acknowledgements();
+        }
         self.begin(addr, registered);
         let mut live = Live {
             addr: addr.to_owned(),

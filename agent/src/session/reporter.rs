@@ -1,8 +1,8 @@
 //! Queue of task statuses for the managers.
 //!
-//! Keeps the newest status of each task until a manager acknowledges it, so the queue is bounded by
-//! the number of tasks. States only advance: a newer status replaces an unsent one. After a
-//! reconnect, all unacknowledged statuses are resent; merging them is idempotent.
+//! Keeps the newest status of each task, so the queue is bounded by the number of tasks. States only
+//! advance: a newer status replaces an unsent one. After a reconnect, all unacknowledged statuses
+//! are resent, and after a disaster recovery the others too; merging them is idempotent.
 //!
 //! Informational statuses, such as PREPARING, are held back while a report is in flight, and a
 //! later status usually replaces them. Each would otherwise cost a Raft write.
@@ -97,6 +97,13 @@ impl Reporter {
         self.changed.notify_one();
     }
 
+    /// Marks all statuses as unacknowledged, because a recovered or restored cluster may lack them.
+    /// They are sent after the next [`Self::restart`].
+    pub fn revoke_acknowledgements(&self) {
+        let queue = &mut *self.queue.lock();
+        queue.entries.append(&mut queue.committed);
+    }
+
     /// How many tasks have a status that no manager has acknowledged.
     #[must_use]
     pub fn unacknowledged(&self) -> usize {
@@ -115,7 +122,10 @@ struct Entry {
 
 #[derive(Debug, Default)]
 struct Queue {
+    /// The statuses that no manager has acknowledged.
     entries: BTreeMap<TaskId, Entry>,
+    /// The acknowledged statuses of the other tasks.
+    committed: BTreeMap<TaskId, Entry>,
     /// Entries not sent in this session, oldest change first.
     unsent: BTreeMap<u64, TaskId>,
     /// See [`Reporter::note`].
@@ -156,11 +166,13 @@ impl Queue {
             order,
             sent_in: None,
         };
+        self.committed.remove(task);
         self.entries.insert(task.clone(), entry);
     }
 
     fn forget(&mut self, task: &TaskId) {
         self.notes.remove(task);
+        self.committed.remove(task);
         if let Some(entry) = self.entries.remove(task) {
             self.unsent.remove(&entry.order);
         }
@@ -205,8 +217,9 @@ impl Queue {
         // Ignore the part of an acknowledgement that covers reports not yet sent.
         let sequence = sequence.min(self.last_sequence);
         self.acked_sequence = self.acked_sequence.max(sequence);
-        self.entries
-            .retain(|_, entry| entry.sent_in.is_none_or(|sent| sent > sequence));
+        let is_covered = |entry: &Entry| entry.sent_in.is_some_and(|sent| sent <= sequence);
+        let covered = self.entries.extract_if(.., |_, entry| is_covered(entry));
+        self.committed.extend(covered);
     }
 
     fn restart(&mut self) {
@@ -221,9 +234,10 @@ impl Queue {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use proptest::prelude::*;
     use swarm_proto::v1::TaskState;
+
+    use super::*;
 
     fn status(state: TaskState) -> TaskStatus {
         TaskStatus {
@@ -244,6 +258,22 @@ mod tests {
         let sent = report.updates[0].status.as_ref().unwrap();
         assert_eq!(sent.state, TaskState::Running as i32);
         assert_eq!(queue.next_report(), None);
+    }
+
+    #[test]
+    fn acknowledged_statuses_are_resent_only_after_a_recovery() {
+        let reporter = Reporter::new(1);
+        for task in ["kept", "removed"] {
+            reporter.push(&TaskId::from(task), status(TaskState::Running));
+        }
+        let report = reporter.next_report().unwrap();
+        reporter.acknowledged(report.sequence);
+        reporter.forget(&TaskId::from("removed"));
+        reporter.restart();
+        assert_eq!(reporter.next_report(), None);
+        reporter.revoke_acknowledgements();
+        reporter.restart();
+        assert_eq!(reporter.next_report().unwrap().updates, report.updates[..1]);
     }
 
     #[test]
