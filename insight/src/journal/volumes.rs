@@ -3,7 +3,7 @@
 //! Measurements, such as a volume's size and a move's progress, get no entries. Neither do anonymous
 //! volumes, which come and go with containers.
 
-use swarm_proto::v1::{ClusterVolume, MovePhase, VolumeBinding, VolumeMove};
+use swarm_proto::v1::{ClusterVolume, MovePhase, VolumeBinding, VolumeMove, VolumeScope};
 use swarm_store::State;
 
 use crate::display;
@@ -66,6 +66,8 @@ fn of_use(
 ) -> Option<Description> {
     let only_in = |has: &ClusterVolume, lacks: &ClusterVolume| -> Vec<VolumeBinding> {
         let all = has.bindings.iter();
+        // The slots of other volumes change with every failover, which means nothing for the data.
+        let all = all.filter(|_| has.scope() == VolumeScope::Local);
         let only = all.filter(|one| !lacks.is_bound_to(&one.service_name, one.slot));
         only.cloned().collect()
     };
