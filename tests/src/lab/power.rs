@@ -50,8 +50,11 @@ impl Lab {
     /// Fails if the host is already off, or a process does not end.
     pub fn power_off(&mut self, host: &str) -> Result<()> {
         self.in_switch(&format!("ip link del {host}"))?;
+        // The open directory keeps the disk mounted; unmounting it would write everything back.
+        let disk = File::open(self.data_dir(host)?)?;
+        // First, because an `fsync` that races with the shutdown can succeed without having written.
+        kill_all(&[self.holder(host)?])?;
         if disk_image(host).exists() {
-            let disk = File::open(self.data_dir(host)?)?;
             ensure!(
                 disk.metadata()?.dev() != fs::metadata(host_dir(host))?.dev(),
                 "the disk of {host} is not mounted"
@@ -60,7 +63,6 @@ impl Lab {
             // SAFETY: the request reads one u32, which lives until it returns.
             unsafe { ext4_shutdown(disk.as_raw_fd(), &raw mut flags) }?;
         }
-        kill_all(&[self.holder(host)?])?;
         remove_cgroups(&cgroup(host))?;
         fs::remove_dir_all(host_dir(host).join("run"))?;
         if let Some(host) = self.hosts.get_mut(host) {
