@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 
-use super::processes::{kill_all, remove_cgroups};
+use super::processes::{kill_all, remove_cgroups, stop_all};
 use super::{Lab, cgroup, host_dir, wait_until};
 
 const DATA_DIR: &str = "/var/lib/swarm";
@@ -50,11 +50,11 @@ impl Lab {
     /// Fails if the host is already off, or a process does not end.
     pub fn power_off(&mut self, host: &str) -> Result<()> {
         self.in_switch(&format!("ip link del {host}"))?;
-        // The open directory keeps the disk mounted; unmounting it would write everything back.
-        let disk = File::open(self.data_dir(host)?)?;
-        // First, because an `fsync` that races with the shutdown can succeed without having written.
-        kill_all(&[self.holder(host)?])?;
+        // An `fsync` that races with the shutdown can succeed without having written, so stop the
+        // processes first. Killing them would unmount their overlays, which syncs the disk.
+        stop_all(self.holder(host)?)?;
         if disk_image(host).exists() {
+            let disk = File::open(self.data_dir(host)?)?;
             ensure!(
                 disk.metadata()?.dev() != fs::metadata(host_dir(host))?.dev(),
                 "the disk of {host} is not mounted"
@@ -63,6 +63,7 @@ impl Lab {
             // SAFETY: the request reads one u32, which lives until it returns.
             unsafe { ext4_shutdown(disk.as_raw_fd(), &raw mut flags) }?;
         }
+        kill_all(&[self.holder(host)?])?;
         remove_cgroups(&cgroup(host))?;
         fs::remove_dir_all(host_dir(host).join("run"))?;
         if let Some(host) = self.hosts.get_mut(host) {

@@ -206,6 +206,15 @@ pub(super) fn processes_in(namespaces: &Namespaces) -> Result<BTreeSet<i32>> {
     }
 }
 
+/// Sends SIGSTOP to the holder and every process in its namespaces.
+pub(super) fn stop_all(holder: i32) -> Result<()> {
+    for pid in processes_in(&namespaces_of(&[holder])?)? {
+        // It may have exited.
+        let _ = kill(Pid::from_raw(pid), Signal::SIGSTOP);
+    }
+    Ok(())
+}
+
 /// Kills the holders and every process in their namespaces.
 pub(super) fn kill_all(holders: &[i32]) -> Result<()> {
     // Processes may fork while being killed, so repeat until none is left. Keep the namespaces open
