@@ -211,7 +211,16 @@ async fn download<W: Write>(
     let name = request.get_ref().name.clone();
     let response = daemon.volume_backups().backup_volume(request).await?;
     let (mut chunks, mut meter) = (response.into_inner(), Meter::new("Read"));
-    while let Some(chunk) = chunks.message().await? {
+    let interrupted = |status: tonic::Status| match status.code() {
+        tonic::Code::Unknown | tonic::Code::Internal
+            if std::error::Error::source(&status).is_some() =>
+        {
+            format!("cannot back up volume {name}: the connection to swarmd was lost; try again")
+                .into()
+        }
+        _ => Failure::from(status),
+    };
+    while let Some(chunk) = chunks.message().await.map_err(interrupted)? {
         file.write_all(&chunk.data).map_err(failed)?;
         meter.show(chunk.read_bytes, chunk.total_bytes);
         if chunk.complete {

@@ -1,11 +1,17 @@
 //! `swarm volume adopt` and `swarm volume forget`, which change the volume that a slot returns to.
 
-use swarm_proto::v1::{AdoptVolumeRequest, ForgetVolumeRequest, VolumeRef};
+use std::time::Duration;
 
-use super::inventory::{explained, node_reference, slot_names};
+use swarm_proto::v1::{AdoptVolumeRequest, ClusterVolume, ForgetVolumeRequest, VolumeRef};
+
+use super::inventory::{explained, node_reference, refers_to_node, slot_names};
+use super::locations::wait_for_record;
 use crate::daemon::Daemon;
 use crate::failure::Result;
 use crate::output;
+
+/// How long `adopt` waits for a node to report a new volume.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Make tasks use a node's volume instead of another one of the same name; deletes no data
 #[derive(clap::Args, Clone, Debug)]
@@ -38,10 +44,16 @@ pub struct Forget {
 
 /// Binds the slots of the replaced volume to the adopted one.
 pub async fn adopt(flags: Adopt, daemon: &Daemon) -> Result {
+    let node = node_reference(daemon, Some(flags.node)).await?;
+    // The volume may be so new that its node has not reported it yet. If it does not exist, the
+    // request below explains that.
+    let is_meant = |one: &ClusterVolume| refers_to_node(&node, &one.node_id, &one.hostname);
+    let recorded = wait_for_record(daemon, &flags.volume, is_meant);
+    let _ = tokio::time::timeout(REPORT_TIMEOUT, recorded).await;
     let request = AdoptVolumeRequest {
         volume: Some(VolumeRef {
             r#ref: flags.volume,
-            node: node_reference(daemon, Some(flags.node)).await?,
+            node,
         }),
         from: node_reference(daemon, flags.from).await?,
     };
@@ -61,7 +73,7 @@ pub async fn forget(flags: Forget, daemon: &Daemon) -> Result {
         "WARNING! The tasks that use volume {name} will no longer return to it, and may start with an empty volume."
     );
     if !flags.force && !output::confirmed(&warning)? {
-        return Ok(());
+        return Err(format!("volume {name} was not forgotten; confirm, or use --force").into());
     }
     let request = ForgetVolumeRequest {
         volume: Some(VolumeRef {

@@ -3,7 +3,9 @@
 use std::collections::BTreeMap;
 
 use swarm_backup::selection::unavailable;
-use swarm_proto::v1::{ClusterVolume, GetNodeRequest, InfoResponse, ListVolumesRequest, Node};
+use swarm_proto::v1::{
+    ClusterVolume, GetNodeRequest, InfoResponse, ListVolumesRequest, Node, ObjectKind,
+};
 use tonic::Code;
 
 use super::inventory;
@@ -101,4 +103,17 @@ pub async fn records(daemon: &Daemon, name: &str) -> Result<Vec<ClusterVolume>> 
 pub fn hostnames(volumes: &[&ClusterVolume]) -> String {
     let names: Vec<&str> = volumes.iter().map(|one| one.hostname.as_str()).collect();
     names.join(", ")
+}
+
+/// Waits until the cluster has a record of a volume `name` for which `is_meant` is true.
+pub async fn wait_for_record(
+    daemon: &Daemon,
+    name: &str,
+    is_meant: impl Fn(&ClusterVolume) -> bool,
+) -> Result {
+    let pending = async || {
+        let is_recorded = records(daemon, name).await?.iter().any(&is_meant);
+        Ok(Vec::from_iter((!is_recorded).then(String::new)))
+    };
+    (daemon.follow(&[ObjectKind::ClusterVolume], true, pending)).await
 }

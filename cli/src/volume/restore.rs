@@ -9,12 +9,12 @@ use std::time::Duration;
 
 use swarm_backup::directory;
 use swarm_proto::v1::{
-    AdoptVolumeRequest, ClusterVolume, ObjectKind, RestoreVolumeRequest, RestoredVolume, VolumeRef,
+    AdoptVolumeRequest, ClusterVolume, RestoreVolumeRequest, RestoredVolume, VolumeRef,
 };
 
 use self::plan::{Choice, Target};
 use super::inventory::slot_names;
-use super::locations::{Locations, records};
+use super::locations::{Locations, wait_for_record};
 use crate::daemon::Daemon;
 use crate::failure::Result;
 use crate::output;
@@ -152,13 +152,7 @@ impl Job<'_> {
 
     /// Waits for the record of the restored volume, and gives it the slots of `lost`.
     async fn adopt(&self, name: &str, restored: &RestoredVolume, lost: &ClusterVolume) -> Result {
-        let recorded = self
-            .daemon
-            .follow(&[ObjectKind::ClusterVolume], true, async || {
-                let all = records(self.daemon, name).await?;
-                let is_recorded = all.iter().any(|one| one.id == restored.id);
-                Ok(Vec::from_iter((!is_recorded).then(String::new)))
-            });
+        let recorded = wait_for_record(self.daemon, name, |one| one.id == restored.id);
         let recorded = tokio::time::timeout(RECORD_TIMEOUT, recorded).await;
         recorded.map_err(|_| "its node has not reported it")??;
         let request = AdoptVolumeRequest {

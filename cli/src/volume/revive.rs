@@ -23,8 +23,9 @@ pub async fn run(flags: Revive, target: &Target) -> Result {
         return Err(with_location(failure, name, target).await);
     }
     output::line(&format!(
-        "Volume {name} on {host} is now an ordinary volume. Changes made after it was superseded are absent.\n\
-         To make tasks use it instead of another volume of that name, run on a manager:\n  \
-         swarm volume adopt {name} {host}"
+        "Volume {name} on {host} is now an ordinary volume. Changes made after it was superseded are absent."
+    ))?;
+    output::line(&format!(
+        "To make tasks use it instead of another volume of that name, run on a manager: swarm volume adopt {name} {host}"
     ))
 }

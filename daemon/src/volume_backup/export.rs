@@ -98,7 +98,7 @@ impl Export {
     async fn capture(&self, user: &Owner) -> Result<Spool, Status> {
         let (local, name) = (&self.local, &self.request.name);
         let checked = || {
-            let volume = local.containers.volume(name).map_err(status)?.volume;
+            let volume = local.containers.volume_record(name).map_err(status)?;
             check_volume(&volume, &self.terms).map(|()| volume)
         };
         let prepare = async {

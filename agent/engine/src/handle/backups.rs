@@ -9,6 +9,14 @@ use super::{Containers, Result};
 use crate::copies::Staged;
 
 impl Containers {
+    /// Returns a volume's record. Unlike [`Self::volume`], it includes the secret identity.
+    ///
+    /// # Errors
+    /// Fails if the volume does not exist or is missing.
+    pub fn volume_record(&self, name: &str) -> Result<Volume> {
+        self.0.volumes.get(name)
+    }
+
     /// Mounts a volume if necessary, and returns the path of its data. The volume is in use until
     /// [`Self::release_volumes`] is called for `user`.
     ///

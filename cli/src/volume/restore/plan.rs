@@ -50,6 +50,10 @@ pub(super) fn one<'a>(
             let text = format!("several nodes have a volume {name}: choose with --node ({nodes})");
             return Err(text.into());
         }
+        // A new host with the name of the lost one is the likeliest to meet the same constraints.
+        (None, [lost]) => (known.nodes.values())
+            .find(|host| is_ready(host) && host.hostname() == lost.hostname)
+            .map_or(&known.own.node_id, |host| &host.id),
         (None, _) => &known.own.node_id,
     };
     let is_replaced = |one: &ClusterVolume| one.node_id == node_id && !one.missing;
@@ -211,6 +215,9 @@ mod tests {
         assert_eq!(plan(&["h3", "h4"], None, Some("h4")), "id-h1 h4");
         assert!(plan(&["h3", "h4"], None, None).contains("--from (h3, h4)"));
         assert!(plan(&["h2", "h3"], None, None).contains("--node (h2, h3)"));
+        let mut rebuilt = cluster(&["h2"]);
+        rebuilt.volumes[0].node_id = "former-h2".to_owned();
+        assert_eq!(show(&one(&rebuilt, "db", None, None).unwrap()), "id-h2 h2");
     }
 
     /// Plans the restore of the backups of "db" from these hosts, taken at second 100.

@@ -91,3 +91,23 @@ fn a_client_that_keeps_its_connection_does_not_hold_up_a_move() -> Result<()> {
     assert_eq!(cluster.wait_running("h1", "db", 1)?[0].node, target);
     Ok(())
 }
+
+#[test]
+fn the_old_copy_can_stand_in_for_a_lost_target() -> Result<()> {
+    let mut cluster = Cluster::up(2, 1)?;
+    cluster.script(
+        "h1",
+        &format!("swarm volume create data; echo kept >{DATA}/file"),
+    )?;
+    cluster.wait_output("h1", "volume ls --all-nodes", "data")?;
+    let line = "--mount source=data,target=/d --init busybox sleep 1000000";
+    cluster.create_service("h1", "db", 1, line)?;
+    cluster.cli("h1", "volume move data h2")?;
+    cluster.power_off("h2")?;
+    cluster.wait_output("h1", "why db", "volume revive data")?;
+    cluster.wait_script("h1", "swarm volume inspect data | grep -i superseded")?;
+    cluster.script("h1", "swarm volume revive data; swarm volume adopt data h1")?;
+    assert_eq!(cluster.wait_running("h1", "db", 1)?[0].node, "h1");
+    assert_eq!(cluster.sh("h1", "db.1", "cat /d/file")?, "kept\n");
+    Ok(())
+}
