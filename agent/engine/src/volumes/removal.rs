@@ -62,7 +62,18 @@ impl Volumes {
 
     fn move_to_trash(&self, volume: &Volume) -> Result<PathBuf> {
         let name = &volume.name;
-        if self.find(name)?.volume != *volume {
+        let now = self.find(name)?.volume;
+        // The time of the last use and the end of a reservation are written in the background, and
+        // are no reason to keep the volume.
+        let expected = Volume {
+            last_used_at: now.last_used_at,
+            reserved_for: match now.reserved_for.is_empty() {
+                true => String::new(),
+                false => volume.reserved_for.clone(),
+            },
+            ..volume.clone()
+        };
+        if now != expected {
             return Err(ContainerError::conflict(format!(
                 "remove {name}: the volume has just changed: try again"
             )));
