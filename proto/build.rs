@@ -17,7 +17,6 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "check",
         "recovery",
         "upgrade",
-        "volume",
         "volume_api",
         "volume_transfer",
         "volume_backup",
