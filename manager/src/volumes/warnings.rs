@@ -294,8 +294,8 @@ pub fn awaited(state: &State) -> Vec<String> {
     }
     lines.push(
         "A volume is back as soon as the host that has it is in the swarm. If that host is lost, \
-         run `swarm volume restore` on another one, or give up the data with `swarm volume forget \
-         NAME --node NODE`."
+         run `swarm volume restore` (with `--all DIR` for a directory of backups), or give up the \
+         data with `swarm volume forget NAME --node NODE`."
             .to_owned(),
     );
     lines
