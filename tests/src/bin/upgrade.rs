@@ -50,6 +50,7 @@ fn main() -> Result<()> {
     let mut cluster = Cluster::of(Lab::up(&config)?);
     form(&cluster)?;
     create_services(&cluster)?;
+    let has_volume = create_database(&cluster)?;
     extend_heartbeat(&cluster, &to)?;
     create_history(&cluster)?;
     let before = containers(&cluster)?;
@@ -83,6 +84,10 @@ fn main() -> Result<()> {
 
     check_old_containers(&cluster, &before, &confined)?;
     check_new_features(&cluster)?;
+    match has_volume {
+        true => check_adopted_volume(&cluster)?,
+        false => println!("the old build has no volumes to adopt"),
+    }
     remove_old_containers(&cluster, &before)?;
     println!(
         "{} writes kept, the longest time without one {:.2} s; {good} requests, none failed; no container restarted",
@@ -136,6 +141,40 @@ fn create_services(cluster: &Cluster) -> Result<()> {
     ];
     create("probe", 1, &probe)?;
     create("spare", 1, &[&nginx()])?;
+    Ok(())
+}
+
+/// Creates a service with a file in a volume. Returns false if the build has no volumes.
+fn create_database(cluster: &Cluster) -> Result<bool> {
+    if cluster.swarm(WORKER, &["volume", "ls"]).is_err() {
+        return Ok(false);
+    }
+    let args = [
+        "--constraint=node.hostname!=h1",
+        "--constraint=node.hostname!=h3",
+        "--mount=source=data,target=/data",
+        "--init",
+        &busybox(),
+        "sleep",
+        "1000000",
+    ];
+    let task = cluster.service("h1", "db", 1, &args)?.remove(0);
+    cluster.sh(&task.node, &task.name, "echo kept >/data/file")?;
+    Ok(true)
+}
+
+/// Checks that the old build's volume gets a record with its slot, and moves with its task.
+fn check_adopted_volume(cluster: &Cluster) -> Result<()> {
+    wait_until(WAIT_TIMEOUT, "the volume is recorded for its slot", || {
+        let listing = cluster.swarm("h1", &["volume", "ls", "--all-nodes"])?;
+        Ok(listing.contains("db.1").then_some(()))
+    })?;
+    let source = cluster.wait_running("h1", "db", 1)?.remove(0).node;
+    let target = if source == WORKER { "h2" } else { WORKER };
+    cluster.swarm("h1", &["volume", "move", "data", target])?;
+    let found = cluster.sh(target, "db.1", "cat /data/file")?;
+    ensure!(found == "kept\n", "the moved volume has {found:?}");
+    println!("a volume of the old build was adopted and moved");
     Ok(())
 }
 

@@ -212,6 +212,13 @@ fn a_backup_is_restored_on_three_new_hosts() -> Result<()> {
     }
     cluster.wait_ready_nodes("h2", 3)?;
     assert_eq!(cluster.script("h2", PRESERVED_STATE)?, facts);
+    // The service waits for its volume until that is restored or given up.
+    cluster.wait_output(
+        "h1",
+        "service ps --no-trunc web",
+        "no longer in the cluster",
+    )?;
+    cluster.cli("h1", "volume forget --force data")?;
     let task = &cluster.wait_running("h1", "web", 3)?[0];
     assert_eq!(
         cluster.sh(&task.node, &task.name, "cat /run/secrets/key")?,
