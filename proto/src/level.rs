@@ -30,7 +30,11 @@ use crate::v1::{
 ///   rebalancing; `--on-silence`.
 /// - 8: volume claims and restricted volumes; agents report an image's unmounted `VOLUME`.
 /// - 9: volumes as cluster objects; moves and backups of volumes; volume plugins.
-pub const LEVEL: u32 = 9;
+/// - 10: published ports that are open to IPv6 clients of IPv4-only tasks.
+pub const LEVEL: u32 = 10;
+
+/// First feature level that supports `PortConfig::dual_stack`.
+pub const DUAL_STACK: u32 = 10;
 
 /// First feature level at which managers record volumes, and agents report and move them.
 pub const VOLUMES: u32 = 9;

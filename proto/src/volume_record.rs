@@ -126,6 +126,7 @@ impl Volume {
             identity: self.identity.clone(),
             generation: self.generation,
             superseded: self.role() == VolumeRole::Superseded,
+            frozen: self.role() == VolumeRole::Frozen,
             details: Some(VolumeDetails {
                 name: self.name.clone(),
                 scope: self.scope().into(),
@@ -138,6 +139,7 @@ impl Volume {
                 size_bytes,
                 in_use,
                 last_used_at: self.last_used_at,
+                restored_from: self.restored_from.clone(),
             }),
         }
     }

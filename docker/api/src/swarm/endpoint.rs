@@ -140,7 +140,7 @@ impl TryFrom<PortConfig> for v1::PortConfig {
             target_port: port.target_port,
             published_port: port.published_port,
             publish_mode: parse::<PublishMode>("publish mode", &port.publish_mode)?.into(),
-            address: String::new(),
+            ..Self::default()
         })
     }
 }

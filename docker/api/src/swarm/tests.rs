@@ -170,7 +170,7 @@ prop_compose! {
 prop_compose! {
     fn any_port()(name in "[a-z]{0,3}", protocol in 0..3, target_port in 1..9_u32, published_port in 0..9_u32,
         publish_mode in 0..2) -> PortConfig {
-        PortConfig { name, protocol, target_port, published_port, publish_mode, address: String::new() }
+        PortConfig { name, protocol, target_port, published_port, publish_mode, ..PortConfig::default() }
     }
 }
 

@@ -376,7 +376,7 @@ proptest! {
         let _ = placement(&Placement { constraints: one(3), ..Default::default() });
         let _ = attachments(&[NetworkAttachmentConfig { target: texts[4].clone(), aliases: one(5), ..Default::default() }]);
         let _ = endpoint_spec(&EndpointSpec { mode: numbers[2], ports: vec![PortConfig { name: texts[0].clone(),
-            protocol: numbers[3], target_port: numbers[4] as u32, published_port: numbers[5] as u32, publish_mode: 1, address: texts[1].clone() }] });
+            protocol: numbers[3], target_port: numbers[4] as u32, published_port: numbers[5] as u32, publish_mode: 1, address: texts[1].clone(), ..Default::default() }] });
         let _ = update_config("update", Some(&UpdateConfig { delay: span, failure_action: numbers[2],
             max_failure_ratio: f32::from_bits(numbers[5] as u32), ..Default::default() }));
     }
