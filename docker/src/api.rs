@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use http::StatusCode;
 use swarm_docker_http::nodes::Nodes;
 use swarm_docker_http::{Services, on_behalf_of};
 use swarm_engine::Containers;
@@ -113,6 +114,19 @@ impl Api {
     #[must_use]
     pub fn containers(&self) -> Option<&Containers> {
         self.containers.as_ref()
+    }
+
+    /// Like [`Self::containers`], for a request that cannot be served without the handle.
+    ///
+    /// # Errors
+    /// Fails with 403 if there is no handle, because the caller lacks the required role.
+    pub fn require_containers(&self) -> Result<&Containers, ApiError> {
+        self.containers().ok_or_else(|| {
+            ApiError::new(
+                StatusCode::FORBIDDEN,
+                "permission denied: standalone containers and local networks require the admin role; use services and overlay networks",
+            )
+        })
     }
 
     /// Returns the directory that holds images and containers.

@@ -16,11 +16,10 @@ pub mod volumes;
 pub mod warnings;
 
 use http::StatusCode;
-use swarm_engine::{ContainerError, Containers, ErrorKind};
+use swarm_engine::{ContainerError, ErrorKind};
 use swarm_proto::image::ImageRef;
 use swarm_runtime::RuntimeError;
 
-use crate::Api;
 use crate::response::ApiError;
 
 impl From<ContainerError> for ApiError {
@@ -63,16 +62,4 @@ fn with_tag(image: &str) -> String {
         Some(tag) if !image.ends_with(&format!(":{tag}")) => format!("{image}:{tag}"),
         _ => image.to_owned(),
     }
-}
-
-/// Returns the handle for the node's containers.
-///
-/// # Errors
-/// Fails with 403 if `api` has no container handle, because the caller lacks the required role.
-pub fn containers(api: &Api) -> Result<&Containers, ApiError> {
-    api.containers().ok_or_else(|| {
-        ApiError::new(http::StatusCode::FORBIDDEN,
-            "permission denied: standalone containers and local networks require the admin role; use services and overlay networks",
-        )
-    })
 }

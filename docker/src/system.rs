@@ -20,7 +20,7 @@ use swarm_proto::v1::{
     ContainerPhase, InfoRequest, InfoResponse, LocalState, NodeRole, ResolveImageRequest,
 };
 
-use crate::Api;
+use crate::api::Api;
 use crate::node::network_names::network_names;
 use crate::node::{self, images, show};
 use crate::request::ApiRequest;
@@ -261,7 +261,7 @@ pub async fn disk_usage(req: ApiRequest) -> ApiResult {
 pub async fn auth(mut req: ApiRequest) -> ApiResult {
     let login: AuthConfig = req.json().await?;
     let registry = login.serveraddress.clone();
-    let handle = node::containers(&req.api)?;
+    let handle = req.api.require_containers()?;
     if !handle.images().login(&registry, login.into()).await? {
         return Err(ApiError::new(
             StatusCode::UNAUTHORIZED,

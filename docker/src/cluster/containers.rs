@@ -13,7 +13,7 @@ use super::members::{
     ACTION_TIMEOUT, LIST_TIMEOUT, Member, Members, NodeRequest, fetch_all, fetch_json, send,
 };
 use super::{entries, find, names};
-use crate::Api;
+use crate::api::Api;
 use crate::filters::Filters;
 use crate::request::ApiRequest;
 use crate::response::{ApiError, ApiResult, empty, json as json_response, ok};

@@ -26,7 +26,7 @@ use super::names::ENTRY_LABEL;
 use super::placement::{Candidate, Requirements, choose, in_info};
 use super::rules::{self, RuleKind, set_label};
 use super::{entries, find, networks};
-use crate::Api;
+use crate::api::Api;
 use crate::filters::Filters;
 use crate::request::{ApiRequest, Query};
 use crate::response::{ApiError, ApiResult};

@@ -15,7 +15,7 @@ use tonic::{Code, Status};
 
 use super::members::{ACTION_TIMEOUT, LIST_TIMEOUT, Member, Members, NodeRequest, fetch_json};
 use super::names::{EntryAction, entry_action};
-use crate::Api;
+use crate::api::Api;
 use crate::request::Query;
 use crate::response::ApiError;
 

@@ -21,7 +21,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use super::members::{LIST_TIMEOUT, Member, Members, NodeRequest, send};
 use super::names::{ENTRY_LABEL, TASK_LABEL};
 use super::progress::lines;
-use crate::Api;
+use crate::api::Api;
 use crate::filters::Filters;
 use crate::request::{ApiRequest, Query};
 use crate::response::{self, ApiError, ApiResult};

@@ -10,7 +10,7 @@ use swarm_proto::v1::ClusterContainer;
 use super::entries;
 use super::members::{LIST_TIMEOUT, Member, Members, NodeRequest, fetch_all, fetch_json};
 use super::names::{best_match, known};
-use crate::Api;
+use crate::api::Api;
 use crate::response::ApiError;
 
 /// Length of a full container ID.

@@ -15,7 +15,7 @@ use super::find::first;
 use super::forward::relay_response;
 use super::members::{ACTION_TIMEOUT, LIST_TIMEOUT, Member, Members, NodeRequest, fetch_all, send};
 use super::progress;
-use crate::Api;
+use crate::api::Api;
 use crate::request::{ApiRequest, Query};
 use crate::response::{ApiError, ApiResult, empty, ok};
 

@@ -15,7 +15,7 @@ use swarm_docker_api::decode::decode;
 use swarm_docker_api::engine::system::ErrorResponse;
 use swarm_proto::v1::{ListNodesRequest, Node, NodeAvailability, NodeRole, NodeState};
 
-use crate::Api;
+use crate::api::Api;
 use crate::nodes::send_request;
 use crate::request::Query;
 use crate::response::ApiError;

@@ -12,7 +12,7 @@ use super::members::{
 };
 use super::rules::{part, put};
 use super::{entries, find, names};
-use crate::Api;
+use crate::api::Api;
 use crate::filters::Filters;
 use crate::request::{ApiRequest, Query};
 use crate::response::{ApiError, ApiResult, empty, json as json_response, ok};

@@ -21,7 +21,7 @@ use tokio_util::codec::{FramedRead, LinesCodec};
 use tokio_util::io::StreamReader;
 
 use super::members::{Member, Members, send_http, target};
-use crate::Api;
+use crate::api::Api;
 use crate::request::Query;
 use crate::response::{self, ApiError, ApiResult};
 

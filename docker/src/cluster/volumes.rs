@@ -16,7 +16,7 @@ use super::members::{
 };
 use super::placement::{Candidate, Requirements, choose};
 use super::{entries, rules};
-use crate::Api;
+use crate::api::Api;
 use crate::request::ApiRequest;
 use crate::response::{ApiError, ApiResult, ok};
 

@@ -12,7 +12,6 @@ use swarm_runtime::{ExecConfig, ExecInput, ExecOutput, ExecSession};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::sync::mpsc;
 
-use super::containers;
 use crate::hijack::{self, Channel, Io, MULTIPLEXED, RAW, frame};
 use crate::request::{ApiRequest, read};
 use crate::response::{self, ApiError, ApiResult, ok};
@@ -181,7 +180,7 @@ async fn relay_input(
 /// `docker attach`, and `docker run` without -d
 pub async fn attach(req: ApiRequest) -> ApiResult {
     let reference = req.variable("id").to_owned();
-    let handle = containers(&req.api)?.clone();
+    let handle = req.api.require_containers()?.clone();
     let view = handle.find(&reference)?;
     let query = &req.query;
     let tty = (view.container.spec.as_ref()).is_some_and(|spec| spec.tty);
@@ -247,7 +246,7 @@ fn size(req: &ApiRequest) -> Result<(u16, u16), ApiError> {
 /// Resizes a container's terminal.
 pub async fn resize(req: ApiRequest) -> ApiResult {
     let (rows, columns) = size(&req)?;
-    let handle = containers(&req.api)?;
+    let handle = req.api.require_containers()?;
     handle.resize(req.variable("id"), rows, columns).await?;
     Ok(response::empty(StatusCode::OK))
 }
@@ -275,7 +274,9 @@ pub async fn exec_create(mut req: ApiRequest) -> ApiResult {
         },
         docker_config: given.to_string(),
     };
-    let id = containers(&req.api)?
+    let id = req
+        .api
+        .require_containers()?
         .exec_create(req.variable("id"), new)
         .await?;
     Ok(response::json(
@@ -301,7 +302,7 @@ fn console(size: Option<&[u16]>) -> (u16, u16) {
 pub async fn exec_start(mut req: ApiRequest) -> ApiResult {
     let given: ExecStartConfig = req.json().await?;
     let id = req.variable("id").to_owned();
-    let handle = containers(&req.api)?.clone();
+    let handle = req.api.require_containers()?.clone();
     let exec = handle.exec_inspect(&id)?;
     if exec.running || exec.exit_code.is_some() {
         return Err(ApiError::new(
@@ -362,7 +363,7 @@ pub async fn exec_start(mut req: ApiRequest) -> ApiResult {
 /// Resizes an exec instance's terminal.
 pub async fn exec_resize(req: ApiRequest) -> ApiResult {
     let (rows, columns) = size(&req)?;
-    let handle = containers(&req.api)?;
+    let handle = req.api.require_containers()?;
     handle
         .exec_resize(req.variable("id"), rows, columns)
         .await?;
@@ -371,7 +372,10 @@ pub async fn exec_resize(req: ApiRequest) -> ApiResult {
 
 /// Inspects an exec instance. Clients read the exit code here.
 pub async fn exec_inspect(req: ApiRequest) -> ApiResult {
-    let exec = containers(&req.api)?.exec_inspect(req.variable("id"))?;
+    let exec = req
+        .api
+        .require_containers()?
+        .exec_inspect(req.variable("id"))?;
     let config = stored_config(&exec)?;
     let mut command = exec.command.into_iter();
     ok(&ExecInspect {

@@ -28,7 +28,7 @@ use crate::request::ApiRequest;
 use crate::response::{self, ApiError, ApiResult, empty, ok};
 
 fn handle(req: &ApiRequest) -> Result<&Containers, ApiError> {
-    super::containers(&req.api)
+    req.api.require_containers()
 }
 
 fn done() -> ApiResult {

@@ -69,14 +69,14 @@ fn path(req: &ApiRequest) -> Result<&str, ApiError> {
 
 /// Returns the metadata of a path in a container, in a response header.
 pub async fn stat(req: ApiRequest) -> ApiResult {
-    let handle = super::containers(&req.api)?;
+    let handle = req.api.require_containers()?;
     let stat = handle.stat(req.variable("id"), path(&req)?).await?;
     with_stat(empty(StatusCode::OK), &stat)
 }
 
 /// `docker cp CONTAINER:PATH -`
 pub async fn read(req: ApiRequest) -> ApiResult {
-    let handle = super::containers(&req.api)?;
+    let handle = req.api.require_containers()?;
     let (stat, bytes) = handle.read_archive(req.variable("id"), path(&req)?).await?;
     with_stat(archive(bytes), &stat)
 }
@@ -87,7 +87,7 @@ pub async fn write(req: ApiRequest) -> ApiResult {
         keep_kinds: req.query.flag("noOverwriteDirNonDir"),
         as_user: req.query.flag("copyUIDGID"),
     };
-    let handle = super::containers(&req.api)?.clone();
+    let handle = req.api.require_containers()?.clone();
     let (id, path) = (req.variable("id").to_owned(), path(&req)?.to_owned());
     handle
         .write_archive(&id, &path, options, req.body())
@@ -97,7 +97,7 @@ pub async fn write(req: ApiRequest) -> ApiResult {
 
 /// `docker export`
 pub async fn export(req: ApiRequest) -> ApiResult {
-    let handle = super::containers(&req.api)?;
+    let handle = req.api.require_containers()?;
     Ok(archive(handle.export(req.variable("id")).await?))
 }
 

@@ -29,7 +29,7 @@ use crate::swarm::registry_auth;
 use crate::version::ApiVersion;
 
 fn handle(req: &ApiRequest) -> Result<&Containers, ApiError> {
-    super::containers(&req.api)
+    req.api.require_containers()
 }
 
 fn seconds(created: &str) -> i64 {

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use swarm_proto::v1::ListLocalNetworksRequest;
 
+use crate::api::Api;
 use crate::response::ApiError;
-use crate::{Api, node};
 
 /// Maps the network ID stored in a container's endpoint to the network's display details.
 pub type NetworkNames = BTreeMap<String, NetworkName>;
@@ -30,7 +30,7 @@ pub async fn network_names(api: &Api) -> Result<NetworkNames, ApiError> {
         let gateway = String::new();
         (id.clone(), NetworkName { name, id, gateway })
     });
-    let bridges = node::containers(api)?.networks().await?.into_iter();
+    let bridges = api.require_containers()?.networks().await?.into_iter();
     let bridges = bridges.map(|view| {
         let (name, id) = (view.network.name, view.docker_id);
         let gateway = view

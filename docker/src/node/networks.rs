@@ -109,7 +109,7 @@ pub async fn connect(mut req: ApiRequest) -> ApiResult {
     }
     let settings = given.endpoint_config.unwrap_or_default();
     let mut endpoint = settings.into_endpoint(network)?;
-    let handle = super::containers(&req.api)?;
+    let handle = req.api.require_containers()?;
     if endpoint.wanted_mac.is_empty()
         && let Ok(view) = handle.find(&given.container)
     {
@@ -127,7 +127,7 @@ pub async fn connect(mut req: ApiRequest) -> ApiResult {
 /// `docker network disconnect`
 pub async fn disconnect(mut req: ApiRequest) -> ApiResult {
     let given: ConnectRequest = read(req.value().await?)?;
-    let handle = super::containers(&req.api)?;
+    let handle = req.api.require_containers()?;
     handle
         .disconnect(&given.container, req.variable("id"), given.force)
         .await?;

@@ -124,7 +124,7 @@ fn convert(
 
 /// Returns one sample, or streams one per second until the container is removed.
 pub async fn stats(req: ApiRequest) -> ApiResult {
-    let handle = super::containers(&req.api)?.clone();
+    let handle = req.api.require_containers()?.clone();
     let view = handle.find(req.variable("id"))?;
     // Streaming is the default.
     let stream = req.query.get("stream").is_empty() || req.query.flag("stream");

@@ -18,7 +18,7 @@ const LABEL_BYTES_MAX: usize = 512;
 
 /// `swarm volume owners`
 pub async fn list(req: ApiRequest) -> ApiResult {
-    let volumes = super::containers(&req.api)?.volumes();
+    let volumes = req.api.require_containers()?.volumes();
     let owners = volumes.iter().map(|view| VolumeOwners::from(&view.volume));
     ok(&owners.collect::<Vec<_>>())
 }
@@ -27,7 +27,7 @@ pub async fn list(req: ApiRequest) -> ApiResult {
 pub async fn assign(mut req: ApiRequest) -> ApiResult {
     let given: VolumeAssignment = req.json().await?;
     let ownership = ownership(given.owners)?;
-    let handle = super::containers(&req.api)?;
+    let handle = req.api.require_containers()?;
     handle
         .assign_volume(req.variable("name"), ownership)
         .await?;

@@ -12,7 +12,7 @@ use crate::response::{self, ApiError, ApiResult, empty, ok};
 use crate::version::ApiVersion;
 
 fn handle(req: &ApiRequest) -> Result<&Containers, ApiError> {
-    super::containers(&req.api)
+    req.api.require_containers()
 }
 
 /// Converts a volume to Docker's type.
@@ -74,7 +74,7 @@ pub async fn remove(req: ApiRequest) -> ApiResult {
 
 /// `swarm volume revive`. Not part of Docker's API.
 pub async fn revive(req: ApiRequest) -> ApiResult {
-    let handle = super::containers(&req.api)?;
+    let handle = req.api.require_containers()?;
     handle.revive_volume(req.variable("name")).await?;
     Ok(empty(StatusCode::NO_CONTENT))
 }

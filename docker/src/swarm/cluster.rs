@@ -18,7 +18,7 @@ use swarm_proto::v1::{
 use tokio::time::{Instant, sleep};
 use tonic::{Code, Status};
 
-use crate::Api;
+use crate::api::Api;
 use crate::request::ApiRequest;
 use crate::response::{ApiError, ApiResult, empty, ok};
 

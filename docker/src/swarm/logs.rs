@@ -22,7 +22,7 @@ use tokio::sync::OnceCell;
 use tonic::transport::Channel as Connection;
 use tonic::{Code, Status};
 
-use crate::Api;
+use crate::api::Api;
 use crate::hijack::{Channel, MULTIPLEXED, RAW, frame};
 use crate::nodes::local;
 use crate::request::{ApiRequest, Query};

@@ -10,10 +10,11 @@ use swarm_proto::v1::{GetNetworkRequest, ListLocalNetworksRequest, ListNetworksR
 use tokio::time::timeout;
 use tonic::Code;
 
+use crate::api::Api;
 use crate::filters::Filters;
+use crate::node;
 use crate::request::ApiRequest;
 use crate::response::{ApiError, ApiResult, ok};
-use crate::{Api, node};
 
 /// How long a worker waits for a manager to list the swarm-scoped networks.
 const MANAGER_TIMEOUT: Duration = Duration::from_secs(5);

@@ -9,7 +9,7 @@ use swarm_proto::v1::{
     Network, Service, Task, TaskState,
 };
 
-use crate::Api;
+use crate::api::Api;
 use crate::request::ApiRequest;
 use crate::response::{ApiError, ApiResult, ok};
 

@@ -19,7 +19,7 @@ const PRIVATE_IPC_SINCE: ApiVersion = ApiVersion(1, 40);
 /// `docker create`, and the first half of `docker run`
 pub async fn create(mut req: ApiRequest) -> ApiResult {
     let given = req.value().await?;
-    let handle = node::containers(&req.api)?.clone();
+    let handle = req.api.require_containers()?.clone();
     let request: CreateRequest = read(given.clone())?;
     let image = match request.config.image.as_str() {
         "" => return Err(ApiError::bad_request("no image was specified")),

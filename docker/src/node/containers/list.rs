@@ -10,7 +10,7 @@ use swarm_proto::v1::ContainerPhase;
 use super::range::range;
 use crate::filters::Filters;
 use crate::node::network_names::{NetworkNames, network_names};
-use crate::node::{self, show, status};
+use crate::node::{show, status};
 use crate::request::ApiRequest;
 use crate::response::{ApiError, ApiResult, ok};
 
@@ -22,7 +22,7 @@ pub async fn list(req: ApiRequest) -> ApiResult {
         "network", "publish", "since", "status", "volume",
     ])?;
     let limit = req.query.number::<i64>("limit")?.unwrap_or_default();
-    let handle = node::containers(&req.api)?;
+    let handle = req.api.require_containers()?;
     let names = network_names(&req.api).await?;
     let chosen = ListFilter::new(&filters, handle, &names)?;
     // A `limit` parameter, or a `status` or `exited` filter, implies `--all`.

@@ -7,14 +7,13 @@ use swarm_proto::v1::{ContainerPhase, LogLine};
 use swarm_runtime::LogOptions;
 
 use crate::hijack::{MULTIPLEXED, RAW};
-use crate::node;
 use crate::request::ApiRequest;
 use crate::response::{self, ApiError, ApiResult};
 use crate::swarm::logs::LogQuery;
 
 /// `docker logs`
 pub async fn logs(req: ApiRequest) -> ApiResult {
-    let handle = node::containers(&req.api)?;
+    let handle = req.api.require_containers()?;
     let view = handle.find(req.variable("id"))?;
     // On this endpoint a non-numeric `tail` means all lines.
     let wanted = match req.query.get("tail").parse::<i64>() {

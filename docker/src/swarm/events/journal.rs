@@ -9,7 +9,7 @@ use swarm_docker_api::swarm::event::Event;
 use swarm_proto::v1::{EventsRequest, ObjectKind};
 use tonic::Status;
 
-use crate::Api;
+use crate::api::Api;
 
 /// Reads events from the manager's on-disk journal between `since` and `until`. `known` is the time
 /// from which the caller already has the events; only earlier ones are returned.

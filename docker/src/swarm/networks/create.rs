@@ -17,7 +17,7 @@ fn created(id: String) -> ApiResult {
 
 /// Creates a node-local bridge.
 async fn create_bridge(req: &ApiRequest, given: CreateNetwork) -> ApiResult {
-    let handle = node::containers(&req.api)?;
+    let handle = req.api.require_containers()?;
     let docker_config = match &given.ipam.options {
         Some(options) if !options.is_empty() => json!({"IPAM": {"Options": options}}).to_string(),
         _ => String::new(),

@@ -8,9 +8,9 @@ use swarm_proto::v1::{InfoRequest, ListNetworksRequest, RemoveNetworkRequest};
 use tonic::Code;
 
 use super::{PREDEFINED, find, list_all};
+use crate::api::Api;
 use crate::request::ApiRequest;
 use crate::response::{ApiError, ApiResult, empty, ok};
-use crate::{Api, node};
 
 /// `network rm`
 pub async fn remove(req: ApiRequest) -> ApiResult {
@@ -32,7 +32,7 @@ pub async fn remove(req: ApiRequest) -> ApiResult {
         ));
     }
     if !network.is_swarm_scoped() {
-        let handle = node::containers(&req.api)?;
+        let handle = req.api.require_containers()?;
         handle.remove_network(&network.id).await?;
         return Ok(empty(StatusCode::NO_CONTENT));
     }
