@@ -5,6 +5,7 @@ mod index;
 mod log;
 mod names;
 mod place;
+mod scratch;
 mod space;
 mod table;
 

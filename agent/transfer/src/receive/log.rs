@@ -10,6 +10,7 @@ use std::sync::Arc;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use super::scratch;
 use crate::frame;
 
 const BUFFER_SIZE: usize = 64 << 10;
@@ -32,12 +33,7 @@ pub struct Log {
 impl Log {
     /// Opens or creates the log at `path`.
     pub fn open(path: &Path) -> io::Result<Self> {
-        let file = File::options()
-            .read(true)
-            .write(true)
-            .create(true)
-            .truncate(false)
-            .open(path)?;
+        let file = scratch::open(path)?;
         Ok(Self {
             written: file.metadata()?.len(),
             file: Arc::new(file),

@@ -13,6 +13,8 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use twox_hash::XxHash3_128;
 
+use super::scratch;
+
 /// The number of slots that are read at once.
 const WINDOW: usize = 8;
 
@@ -42,12 +44,7 @@ enum Probe<V> {
 impl<V: Serialize + DeserializeOwned, const SLOT: usize> Table<V, SLOT> {
     /// Opens the table at `path`, or creates it with room for `expected` entries.
     pub fn open(path: &Path, seed: u64, expected: u64) -> io::Result<Self> {
-        let file = File::options()
-            .read(true)
-            .write(true)
-            .create(true)
-            .truncate(false)
-            .open(path)?;
+        let file = scratch::open(path)?;
         let slots = file.metadata()?.len() / SLOT as u64;
         let mut capacity = slots.saturating_sub(PROBES_MAX as u64);
         if capacity == 0 {
