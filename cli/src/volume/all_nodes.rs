@@ -4,12 +4,13 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use swarm_proto::v1::{
-    ClusterVolume, ListVolumesRequest, VolumeBinding, VolumeDetails, VolumeScope,
+    ClusterVolume, ListServicesRequest, ListVolumesRequest, VolumeBinding, VolumeDetails,
+    VolumeScope,
 };
 use swarm_proto::volume_state::VolumeState;
 use tonic::Code;
 
-use super::inventory::{self, Inventory, refers_to_node, slot_names};
+use super::inventory::{self, Inventory, refers_to_node, slot_list};
 use super::json;
 use crate::daemon::Daemon;
 use crate::engine::Target;
@@ -153,7 +154,39 @@ fn matches(copy: &VolumeCopy<'_>, filters: &ParsedFilters) -> bool {
         && filters.values("label").iter().all(has_label)
 }
 
-fn row(copy: &VolumeCopy<'_>, inventory: &Inventory, now: Duration) -> Row {
+/// Returns the names of the services that are bound to one of the copies but no longer exist.
+async fn removed_services<'a>(
+    daemon: &Daemon,
+    copies: &'a [VolumeCopy<'_>],
+) -> Result<BTreeSet<&'a str>> {
+    let bindings = copies.iter().flat_map(VolumeCopy::bindings);
+    let mut removed: BTreeSet<&str> = bindings
+        .map(|binding| binding.service_name.as_str())
+        .collect();
+    if !removed.is_empty() {
+        for service in daemon.services(ListServicesRequest::default()).await? {
+            removed.remove(service.name());
+        }
+    }
+    Ok(removed)
+}
+
+/// Lists the first few slots, and marks those of the `removed` services.
+fn used_by(bindings: &[VolumeBinding], removed: &BTreeSet<&str>) -> String {
+    slot_list(bindings, |binding| {
+        match removed.contains(binding.service_name.as_str()) {
+            true => format!("{} (removed)", binding.slot_name()),
+            false => binding.slot_name(),
+        }
+    })
+}
+
+fn row(
+    copy: &VolumeCopy<'_>,
+    inventory: &Inventory,
+    removed: &BTreeSet<&str>,
+    now: Duration,
+) -> Row {
     let details = copy.volume.details.clone().unwrap_or_default();
     let last_used = match (copy.state, &details.last_used_at) {
         (VolumeState::Superseded, _) => String::new(),
@@ -183,7 +216,7 @@ fn row(copy: &VolumeCopy<'_>, inventory: &Inventory, now: Duration) -> Row {
         ("UsedBy", slots.join(",")),
         ("LastUsed", last_used),
     ])
-    .displayed_as("UsedBy", slot_names(copy.bindings()))
+    .displayed_as("UsedBy", used_by(copy.bindings(), removed))
     .with_labels(details.labels)
 }
 
@@ -198,10 +231,11 @@ pub async fn ls(nodes: Nodes, filters: &[String], format: &Format, daemon: &Daem
     if format.quiet {
         return output::lines(copies.iter().map(|copy| copy.volume.name()));
     }
+    let removed = removed_services(daemon, &copies).await?;
     let now = human::now();
     let rows: Vec<Row> = copies
         .iter()
-        .map(|copy| row(copy, &inventory, now))
+        .map(|copy| row(copy, &inventory, &removed, now))
         .collect();
     list::show(format, COLUMNS, &rows)
 }
@@ -290,7 +324,9 @@ mod tests {
         let filters = parse_filters(&filters)?;
         let copies = copies_on(&all, node)?;
         let copies = copies.iter().filter(|copy| matches(copy, &filters));
-        let rows: Vec<Row> = copies.map(|copy| row(copy, &all, Duration::ZERO)).collect();
+        let rows: Vec<Row> = copies
+            .map(|copy| row(copy, &all, &BTreeSet::new(), Duration::ZERO))
+            .collect();
         let format = "{{.Name}} {{.Node}} {{.Size}} {{.State}} [{{.UsedBy}}]";
         Ok(list::rendered(format, COLUMNS, &rows))
     }
@@ -311,6 +347,17 @@ mod tests {
         assert_eq!(listed("h3", &[]).unwrap(), "");
         assert_eq!(listed("h9", &[]).unwrap(), REMOVED);
         assert!(listed("h8", &[]).is_err());
+    }
+
+    #[test]
+    fn the_slots_of_removed_services_are_marked() {
+        let bindings = [("db", 1), ("logs", 0), ("web", 2)].map(|(name, slot)| VolumeBinding {
+            service_name: name.to_owned(),
+            slot,
+            ..VolumeBinding::default()
+        });
+        let shown = used_by(&bindings, &["db", "logs"].into());
+        assert_eq!(shown, "db.1 (removed), logs (removed), web.2");
     }
 
     #[test]

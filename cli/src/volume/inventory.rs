@@ -130,8 +130,15 @@ pub async fn node_reference(daemon: &Daemon, given: Option<String>) -> Result<St
 
 /// Lists the first few slots: "db.1, db.2, db.3 and 4 more".
 pub fn slot_names(bindings: &[VolumeBinding]) -> String {
-    let shown = bindings.iter().take(SLOTS_SHOWN);
-    let names: Vec<String> = shown.map(VolumeBinding::slot_name).collect();
+    slot_list(bindings, VolumeBinding::slot_name)
+}
+
+/// Like [`slot_names`], with `describe` producing the text for each slot.
+pub fn slot_list(
+    bindings: &[VolumeBinding],
+    describe: impl Fn(&VolumeBinding) -> String,
+) -> String {
+    let names: Vec<String> = bindings.iter().take(SLOTS_SHOWN).map(describe).collect();
     match bindings.len() - names.len() {
         0 => names.join(", "),
         more => format!("{} and {more} more", names.join(", ")),
