@@ -326,14 +326,13 @@ impl Components {
         // Standalone containers do not depend on swarm membership, so restore them before the node
         // restores its membership.
         let containers = Containers::open(ContainersConfig {
-            data_dir: args.data_dir.clone(),
-            plugin_dir: (file.volume_plugin_dir.clone()).unwrap_or_else(|| PLUGIN_DIR.into()),
-            runtime: runtime.clone(),
-            images: runtime.clone(),
-            dataplane: dataplane.clone(),
             attachments: attachments.clone(),
-            disk: SystemDisk::shared(),
-            threads: Threads::Dedicated,
+            ..ContainersConfig::new(
+                args.data_dir.clone(),
+                (file.volume_plugin_dir.clone()).unwrap_or_else(|| PLUGIN_DIR.into()),
+                runtime.clone(),
+                dataplane.clone(),
+            )
         })
         .await
         .context("cannot restore this node's standalone containers")?;

@@ -126,16 +126,12 @@ async fn a_standalone_container_survives_init_and_leave() {
     runtime.change(|state| {
         state.images.insert("nginx".to_owned());
     });
-    let config = ContainersConfig {
-        data_dir: dir.path().to_owned(),
-        plugin_dir: dir.path().join("plugins"),
-        runtime: runtime.clone(),
-        images: runtime.clone(),
-        dataplane: dataplane.clone(),
-        attachments: Default::default(),
-        disk: SystemDisk::shared(),
-        threads: Threads::Dedicated,
-    };
+    let config = ContainersConfig::new(
+        dir.path().to_owned(),
+        dir.path().join("plugins"),
+        runtime.clone(),
+        dataplane.clone(),
+    );
     let containers = Containers::open(config).await.unwrap();
     let mut web = NewContainer::default();
     "web".clone_into(&mut web.container.name);

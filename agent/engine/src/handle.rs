@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use swarm_disk::{Disk, Threads};
+use swarm_disk::{Disk, SystemDisk, Threads};
 use swarm_network::Dataplane;
 use swarm_proto::ContainerId;
 use swarm_proto::v1::{Container, ContainerPhase, ContainerProgress};
@@ -65,6 +65,28 @@ pub struct ContainersConfig {
     pub disk: Arc<dyn Disk>,
     /// Threads for blocking disk I/O.
     pub threads: Threads,
+}
+
+impl ContainersConfig {
+    /// Returns a configuration that uses the host's disk and has no attachments to cluster networks.
+    /// `runtime` is also the image service.
+    pub fn new(
+        data_dir: PathBuf,
+        plugin_dir: PathBuf,
+        runtime: Arc<impl StandaloneRuntime + Images + 'static>,
+        dataplane: Arc<dyn Dataplane>,
+    ) -> Self {
+        Self {
+            data_dir,
+            plugin_dir,
+            runtime: runtime.clone(),
+            images: runtime,
+            dataplane,
+            attachments: Attachments::default(),
+            disk: SystemDisk::shared(),
+            threads: Threads::Dedicated,
+        }
+    }
 }
 
 /// All containers of this node. Clones share state.

@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use serde_json::json;
-use swarm_disk::{SystemDisk, Threads};
 use swarm_network::fake::FakeDataplane;
 use swarm_proto::v1::{
     BridgeNetwork, Container, ContainerEndpoint, ContainerNetworking, ContainerPhase,
@@ -40,16 +39,12 @@ impl Host {
     }
 
     async fn open(&self) -> Containers {
-        let config = ContainersConfig {
-            data_dir: self.dir.path().to_owned(),
-            plugin_dir: self.dir.path().join("plugins"),
-            runtime: self.runtime.clone(),
-            images: self.runtime.clone(),
-            dataplane: self.dataplane.clone(),
-            attachments: Default::default(),
-            disk: SystemDisk::shared(),
-            threads: Threads::Dedicated,
-        };
+        let config = ContainersConfig::new(
+            self.dir.path().to_owned(),
+            self.dir.path().join("plugins"),
+            self.runtime.clone(),
+            self.dataplane.clone(),
+        );
         Containers::open(config).await.unwrap()
     }
 

@@ -10,7 +10,6 @@ use std::sync::Arc;
 
 use futures::StreamExt as _;
 use support::{Host, is_alive};
-use swarm_disk::{SystemDisk, Threads};
 use swarm_engine::{
     Containers, ContainersConfig, NewContainer, NewExec, Remove, StopOptions, WaitUntil,
 };
@@ -27,16 +26,12 @@ async fn open(host: &Host) -> Containers {
     let names = support::program("swarm-names");
     let mut network = DataplaneConfig::new(host.dir.path().join("net"), names);
     network.host_netns = Some(host.netns.clone());
-    let config = ContainersConfig {
-        data_dir: host.dir.path().join("data"),
-        plugin_dir: host.dir.path().join("plugins"),
-        runtime: runtime.clone(),
-        images: runtime,
-        dataplane: Arc::new(KernelDataplane::new(network).unwrap()),
-        attachments: Default::default(),
-        disk: SystemDisk::shared(),
-        threads: Threads::Dedicated,
-    };
+    let config = ContainersConfig::new(
+        host.dir.path().join("data"),
+        host.dir.path().join("plugins"),
+        runtime,
+        Arc::new(KernelDataplane::new(network).unwrap()),
+    );
     Containers::open(config).await.unwrap()
 }
 

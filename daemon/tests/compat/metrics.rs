@@ -149,14 +149,13 @@ async fn start_manager(dir: &Path, runtime: &Arc<FakeRuntime>) -> SocketAddr {
     dataplane.change(|state| state.denials.push(Denial::default()));
     let attachments = Attachments::default();
     let containers = Containers::open(ContainersConfig {
-        data_dir: dir.to_owned(),
-        plugin_dir: dir.join("plugins"),
-        runtime: runtime.clone(),
-        images: runtime.clone(),
-        dataplane: dataplane.clone(),
         attachments: attachments.clone(),
-        disk: SystemDisk::shared(),
-        threads: Threads::Dedicated,
+        ..ContainersConfig::new(
+            dir.to_owned(),
+            dir.join("plugins"),
+            runtime.clone(),
+            dataplane.clone(),
+        )
     });
     let containers = containers.await.unwrap();
     let environment = Environment {

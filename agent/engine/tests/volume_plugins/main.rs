@@ -8,7 +8,6 @@ use std::process::Stdio;
 use std::sync::Arc;
 
 use mock::Mock;
-use swarm_disk::{SystemDisk, Threads};
 use swarm_engine::{Containers, ContainersConfig, NewContainer, Remove};
 use swarm_network::fake::FakeDataplane;
 use swarm_proto::v1::{Container, ContainerSpec, Mount, MountType, Volume};
@@ -46,16 +45,12 @@ impl Host {
     }
 
     async fn open(&self) -> Containers {
-        let config = ContainersConfig {
-            data_dir: self.dir.path().to_owned(),
-            plugin_dir: self.path("plugins"),
-            runtime: self.runtime.clone(),
-            images: self.runtime.clone(),
-            dataplane: self.dataplane.clone(),
-            attachments: Default::default(),
-            disk: SystemDisk::shared(),
-            threads: Threads::Dedicated,
-        };
+        let config = ContainersConfig::new(
+            self.dir.path().to_owned(),
+            self.path("plugins"),
+            self.runtime.clone(),
+            self.dataplane.clone(),
+        );
         Containers::open(config).await.unwrap()
     }
 }

@@ -106,16 +106,12 @@ impl Tasks for Records {
 
 impl Rig {
     async fn store(&self) -> Containers {
-        let config = ContainersConfig {
-            data_dir: self.dir.path().to_owned(),
-            plugin_dir: self.dir.path().join("plugins"),
-            runtime: self.runtime.clone(),
-            images: self.runtime.clone(),
-            dataplane: self.dataplane.clone(),
-            attachments: Default::default(),
-            disk: swarm_disk::SystemDisk::shared(),
-            threads: Threads::Dedicated,
-        };
+        let config = ContainersConfig::new(
+            self.dir.path().to_owned(),
+            self.dir.path().join("plugins"),
+            self.runtime.clone(),
+            self.dataplane.clone(),
+        );
         Containers::open(config).await.unwrap()
     }
 
