@@ -88,14 +88,13 @@ impl Engine {
         let dataplane = FakeDataplane::new(fuse);
         let attachments = Attachments::default();
         let containers = Containers::open(ContainersConfig {
-            data_dir: data_dir.clone(),
-            plugin_dir: data_dir.join("plugins"),
-            runtime: runtime.clone(),
-            images: runtime.clone(),
-            dataplane: dataplane.clone(),
             attachments: attachments.clone(),
-            disk: SystemDisk::shared(),
-            threads: Threads::Dedicated,
+            ..ContainersConfig::new(
+                data_dir.clone(),
+                data_dir.join("plugins"),
+                runtime.clone(),
+                dataplane.clone(),
+            )
         });
         let containers = containers.await.unwrap();
         let (relay, managers) = Relay::new();
@@ -466,6 +465,23 @@ async fn services(engine: &Engine) {
         events.starts_with("create") && events.ends_with("remove"),
         "{events}"
     );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn service_writes_warn_about_an_image_volume_without_a_mount() {
+    let engine = Engine::start().await;
+    engine.init().await;
+    (engine.runtime).change(|state| state.volumes = vec!["/data".to_owned()]);
+    let warns = async |command: &str| {
+        let output = engine.output(&Vec::from_iter(command.split(' '))).await;
+        let errors = String::from_utf8_lossy(&output.stderr);
+        assert!(output.status.success(), "docker {command}: {errors}");
+        errors.contains("service db: the image has the VOLUME /data without a mount")
+    };
+    assert!(warns("service create -d --no-resolve-image --replicas 0 --name db postgres").await);
+    assert!(warns("service update -d --env-add A=1 db").await);
+    assert!(!warns("service update -d --mount-add src=data,dst=/data db").await);
+    engine.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -16,6 +16,7 @@ use swarm_proto::v1::recovery_client::RecoveryClient;
 use swarm_proto::v1::volume_control_client::VolumeControlClient;
 
 use crate::cache::ResponseCache;
+use crate::declared_volumes::DeclaredVolumes;
 use crate::event_log::EventLog;
 use crate::response::ApiError;
 
@@ -29,6 +30,7 @@ pub struct Api {
     nodes: Option<Arc<dyn Nodes>>,
     placing: Arc<tokio::sync::Mutex<()>>,
     cache: Arc<ResponseCache>,
+    declared_volumes: Arc<DeclaredVolumes>,
 }
 
 /// Static information about the engine.
@@ -52,6 +54,7 @@ impl Api {
             nodes: None,
             placing: Arc::default(),
             cache: Arc::default(),
+            declared_volumes: Arc::default(),
         }
     }
 
@@ -102,6 +105,10 @@ impl Api {
 
     pub(crate) fn cache(&self) -> &ResponseCache {
         &self.cache
+    }
+
+    pub(crate) fn declared_volumes(&self) -> &DeclaredVolumes {
+        &self.declared_volumes
     }
 
     /// Returns swarmd's version.

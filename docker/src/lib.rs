@@ -8,6 +8,7 @@
 mod api;
 mod cache;
 pub mod cluster;
+mod declared_volumes;
 mod event_log;
 pub mod filters;
 #[cfg(feature = "fuzzing")]

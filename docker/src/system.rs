@@ -282,6 +282,8 @@ pub async fn distribution(req: ApiRequest) -> ApiResult {
         local: false,
     };
     let found = req.api.local().resolve_image(request).await?.into_inner();
+    let declared = req.api.declared_volumes();
+    declared.insert(&found.image, found.volumes);
     let digest = found
         .image
         .rsplit_once('@')

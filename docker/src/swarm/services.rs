@@ -1,14 +1,15 @@
 //! `docker service`
 
+mod warnings;
+
 use http::StatusCode;
 use swarm_docker_api::swarm::service::{self, ServiceCreated, ServiceUpdated};
 use swarm_docker_api::swarm::service_spec;
 use swarm_proto::v1::{
-    CreateServiceRequest, Filters as Common, GetServiceRequest, GetVolumeWarningsRequest,
-    InfoRequest, ListServicesRequest, PortConfig, RemoveServiceRequest, RollbackServiceRequest,
-    Service, ServiceSpec, UpdateServiceRequest,
+    CreateServiceRequest, Filters as Common, GetServiceRequest, InfoRequest, ListServicesRequest,
+    PortConfig, RemoveServiceRequest, RollbackServiceRequest, Service, ServiceSpec,
+    UpdateServiceRequest,
 };
-use swarm_proto::volumes;
 use tonic::{Code, Status};
 
 use super::registry_auth;
@@ -112,25 +113,6 @@ async fn write_error(req: &ApiRequest, networks: &[String], status: Status) -> A
     ApiError::from_write_status(status)
 }
 
-/// Returns the `Warnings` of the response to a write: `warnings`, and those about the service's
-/// volumes. The write has succeeded, so a failure to get the latter is ignored.
-async fn with_volume_warnings(
-    req: &ApiRequest,
-    service: &Service,
-    mut warnings: Vec<String>,
-) -> Option<Vec<String>> {
-    if service.spec.iter().flat_map(volumes::sources).count() > 0 {
-        let services = vec![service.id.clone()];
-        let mut client = req.api.volume_control();
-        let response = client.get_volume_warnings(GetVolumeWarningsRequest { services });
-        if let Ok(response) = response.await {
-            warnings.extend(response.into_inner().warnings);
-        }
-    }
-    let escaped = (warnings.iter()).map(|text| swarm_text::escape(text).into_owned());
-    (!warnings.is_empty()).then(|| escaped.collect())
-}
-
 /// `service create`
 pub async fn create(mut req: ApiRequest) -> ApiResult {
     let spec = spec(&mut req).await?;
@@ -141,7 +123,7 @@ pub async fn create(mut req: ApiRequest) -> ApiResult {
         Err(status) => return Err(write_error(&req, &networks, status).await),
     };
     let service = made.service.unwrap_or_default();
-    let warnings = with_volume_warnings(&req, &service, made.warnings).await;
+    let warnings = warnings::collect(&req.api, &service, made.warnings).await;
     let id = service.id;
     Ok(json(StatusCode::CREATED, &ServiceCreated { id, warnings }))
 }
@@ -182,7 +164,7 @@ pub async fn update(mut req: ApiRequest) -> ApiResult {
     };
     match written {
         Ok(service) => {
-            let warnings = with_volume_warnings(&req, service.get_ref(), Vec::new()).await;
+            let warnings = warnings::collect(&req.api, service.get_ref(), Vec::new()).await;
             ok(&ServiceUpdated { warnings })
         }
         Err(status) => Err(write_error(&req, &networks, status).await),
