@@ -239,7 +239,7 @@ fn services(view: &View<'_>, found: &mut Findings) -> usize {
             );
             found.add(severity, subject.clone(), text, &why);
         }
-        for copy in why::empty_copies(view.state, service) {
+        for copy in why::doubtful_copies(view.state, service) {
             found.add(Severity::Warning, subject.clone(), copy.text, copy.advice);
         }
         for closed in why::closed_ports(view, service) {

@@ -335,16 +335,20 @@ impl<P: ClusterAccess> Insight for InsightService<P> {
         let snapshot = self.snapshot().await?;
         let (state, now) = (Arc::clone(&snapshot.state), (self.clock)());
         let explained = compute(move || {
-            let (kind, id) =
-                why::resolve(&state, request.kind(), &request.r#ref).map_err(|error| {
-                    let hint = suggestion(&state, &request.r#ref);
-                    Status::not_found(format!("{error}{hint}"))
-                })?;
+            let (view, name) = (View::new(&state, now), &request.r#ref);
+            let (kind, id) = match why::resolve(&state, request.kind(), name) {
+                Ok(found) => found,
+                Err(error) => {
+                    return why::explain_ambiguous(&view, &error).ok_or_else(|| {
+                        Status::not_found(format!("{error}{}", suggestion(&state, name)))
+                    });
+                }
+            };
             let refused = || {
                 let kinds = "only services, tasks, nodes, networks and volumes are supported";
                 Status::invalid_argument(format!("cannot explain a {}: {kinds}", kind.word()))
             };
-            why::explain(&View::new(&state, now), kind, &id).ok_or_else(refused)
+            why::explain(&view, kind, &id).ok_or_else(refused)
         });
         let mut explained = explained.await??;
         self.add_lines(&mut explained).await;

@@ -25,7 +25,7 @@ pub use self::service::{Replica, ServiceHealth, service_health};
 pub(crate) use self::service::{closed_ports, stopped};
 pub use self::slot::ReplicaState;
 pub(crate) use self::slot::ending;
-pub(crate) use self::volume::{empty_copies, state_of as volume_state};
+pub(crate) use self::volume::{doubtful_copies, state_of as volume_state};
 
 /// Machine-readable reason code for a cluster whose managers cannot commit changes.
 pub const QUORUM_LOST: &str = "quorum-lost";
@@ -127,6 +127,16 @@ pub fn explain(view: &View<'_>, kind: ObjectKind, id: &str) -> Option<Explained>
     explained.explanation.set_kind(kind);
     id.clone_into(&mut explained.explanation.id);
     Some(explained)
+}
+
+/// Explains all volumes of a name that [`resolve`] has found ambiguous; `None` for any other error.
+pub(crate) fn explain_ambiguous(view: &View<'_>, error: &ResolveError) -> Option<Explained> {
+    match error {
+        ResolveError::Ambiguous {
+            kind, reference, ..
+        } if *kind == ObjectKind::ClusterVolume.word() => volume::explain_named(view, reference),
+        _ => None,
+    }
 }
 
 /// Builds a section of an explanation that reports `subject` as healthy.

@@ -9,6 +9,7 @@ pub(crate) mod assignments;
 pub(crate) mod bind;
 mod bindings;
 pub(crate) mod copy;
+mod cut_off;
 mod history;
 pub(crate) mod lookup;
 pub(crate) mod options;

@@ -19,6 +19,8 @@ pub const FORMAT: u32 = 1;
 pub struct Manifest {
     /// See [`FORMAT`].
     pub format: u32,
+    /// The volume's public ID; empty if the backup does not record it.
+    pub id: String,
     /// The volume's name.
     pub name: String,
     /// Hostname of the volume's node.

@@ -117,7 +117,7 @@ impl VolumeLink {
             None => Err(Status::unavailable(
                 "the session with the manager has ended",
             )),
-            Some(Err(status)) if is_unknown_method(&status) => {
+            Some(Err(status)) if is_unsupported(&status) => {
                 Err(Status::unimplemented(status.message()))
             }
             Some(result) => result,
@@ -125,10 +125,28 @@ impl VolumeLink {
     }
 }
 
-/// Whether the manager's release lacks the service. A manager denies access to every method that it
-/// does not know, and names the method.
-fn is_unknown_method(status: &Status) -> bool {
-    status.code() == Code::PermissionDenied
-        && status.message().contains("/swarm.v1.NodeVolumes/")
-        && !swarm_identity::is_removed(status)
+/// Whether a `NodeVolumes` request has failed because the managers do not record volumes yet. A
+/// manager whose release lacks the service denies access to the method, and names it.
+pub(crate) fn is_unsupported(status: &Status) -> bool {
+    match status.code() {
+        Code::Unimplemented => true,
+        Code::PermissionDenied => {
+            status.message().contains("/swarm.v1.NodeVolumes/")
+                && !swarm_identity::is_removed(status)
+        }
+        _ => false,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_denial_of_the_method_itself_means_an_old_manager() {
+        let denied = |text| is_unsupported(&Status::permission_denied(text));
+        assert!(denied("may not call /swarm.v1.NodeVolumes/WatchVolumes"));
+        assert!(!denied("the task does not mount the requested volume"));
+        assert!(is_unsupported(&Status::unimplemented("")));
+    }
 }

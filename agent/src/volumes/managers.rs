@@ -21,6 +21,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
 
+use crate::manager_link::volumes::is_unsupported;
 use crate::session::{Connector, SessionState};
 
 /// Timeout of one `UpdateMove`, which includes a Raft write.
@@ -142,7 +143,7 @@ impl Managers {
             let ids = staged.borrow_and_update().clone();
             let watching = async {
                 match self.watch_once(&manager, &ids, &latest, &mut backoff).await {
-                    Err(status) if status.code() == Code::Unimplemented => {
+                    Err(status) if is_unsupported(&status) => {
                         sleep(UNSUPPORTED_RETRY).await;
                     }
                     Err(status) => tracing::debug!(%status, "cannot watch this node's volumes"),

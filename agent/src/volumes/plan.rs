@@ -171,6 +171,7 @@ pub(super) fn staged_record(
         generation: record.generation.saturating_add(1),
         reserved_for: record.reserved_for.clone(),
         last_used_at: offered.last_used_at,
+        restored_from: offered.restored_from.clone(),
         ..Volume::default()
     })
 }

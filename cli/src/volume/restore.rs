@@ -1,7 +1,6 @@
 //! `swarm volume restore`
 
 mod plan;
-mod successors;
 mod upload;
 
 use std::path::{Path, PathBuf};

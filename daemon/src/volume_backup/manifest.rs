@@ -2,6 +2,7 @@
 
 use jiff::Timestamp;
 use swarm_archive::{FORMAT, Manifest, Owner, Ownership};
+use swarm_proto::id::is_id;
 use swarm_proto::v1::{Volume, VolumeAccess, VolumeOwner, VolumeOwnership};
 use swarm_proto::volume_record::SCOPE_LABEL;
 
@@ -10,10 +11,12 @@ const ANONYMOUS_LABEL: &str = "com.docker.volume.anonymous";
 
 pub(super) fn describe(volume: Volume, hostname: &str, size: u64) -> Manifest {
     let owner = |VolumeOwner { service_id, labels }| Owner { service_id, labels };
+    let id = volume.id();
     // The restored volume has no options or plugin from which a restriction could follow.
     let ownership = volume.restriction().or(volume.ownership);
     Manifest {
         format: FORMAT,
+        id,
         name: volume.name,
         node: hostname.to_owned(),
         time: format!("{:.0}", Timestamp::now()),
@@ -35,6 +38,7 @@ pub(super) fn restored(manifest: Manifest, name: &str) -> Volume {
         name: name.to_owned(),
         created_at: Some(std::time::SystemTime::now().into()),
         labels,
+        restored_from: Some(manifest.id).filter(|id| is_id(id)).unwrap_or_default(),
         ownership: manifest.ownership.map(|stored| VolumeOwnership {
             access: (VolumeAccess::from_str_name(&stored.access))
                 .unwrap_or(VolumeAccess::Admins)
@@ -67,6 +71,7 @@ mod tests {
         let volume = restored(manifest, "copy");
         assert_eq!(volume.labels, [label("team", "a")].into());
         assert_eq!(volume.ownership, original.ownership);
+        assert_eq!(volume.restored_from, original.id());
     }
 
     #[test]

@@ -10,7 +10,10 @@ pub(crate) fn of(code: &str, service: &str, text: &str) -> String {
         // The message lists the exact commands, of which the advice names the one that keeps data.
         "no-suitable-node" if has("is being moved") => String::new(),
         "no-suitable-node" if has("no longer in the cluster") => {
-            "join that host again to get the data back; otherwise restore or forget the volume, as shown above".to_owned()
+            "restore the volume from a backup with `swarm volume restore`, or join that host again if it still has the data; otherwise forget the volume, as shown above".to_owned()
+        }
+        "no-suitable-node" if has(" may have moved from ") => {
+            "start or join the node that the volume was moved to; if no node has a newer copy, revive and adopt the old one, as shown above".to_owned()
         }
         "no-suitable-node" if has(" is missing on ") => {
             "check that node's data disk; if the data is lost, restore or forget the volume, as shown above".to_owned()
@@ -46,6 +49,9 @@ pub(crate) fn of(code: &str, service: &str, text: &str) -> String {
         }
         WAITS_FOR_VOLUME => {
             "check that the node can reach the volume's file server or plugin; the task starts once the mount succeeds".to_owned()
+        }
+        "volume-unavailable" if has("error looking up volume plugin") => {
+            "start the volume plugin on that node, or add a constraint that selects the nodes that run it".to_owned()
         }
         "image-not-found" => format!(
             "check the image name and tag, then run `swarm service update --image IMAGE {service}`"

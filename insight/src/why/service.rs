@@ -12,7 +12,7 @@ use swarm_proto::v1::{
 use swarm_proto::volume_record::EMPTY_COPY;
 
 use super::slot::{ReplicaState, by_age, details, ending, next_task, nodes, replica_state};
-use super::volume::empty_copies;
+use super::volume::doubtful_copies;
 use super::{Explained, LogSource, View, advice_for, bad, good, spec};
 use crate::display::{self, count};
 
@@ -247,8 +247,8 @@ pub(super) fn explain(view: &View<'_>, service: &Arc<Service>) -> Explained {
             .push(bad("ports", "not open on every node", closed.clone()));
         explanation.advice.push(advice_for("port-taken", &name, ""));
     }
-    let empty = empty_copies(view.state, service);
-    for copy in &empty {
+    let doubtful = doubtful_copies(view.state, service);
+    for copy in &doubtful {
         explanation
             .parts
             .push(bad("volume", &copy.text, Vec::new()));
@@ -278,7 +278,7 @@ pub(super) fn explain(view: &View<'_>, service: &Arc<Service>) -> Explained {
             )
         }
         (None, None) if fits_nowhere => format!("{name} has no task: no node is eligible"),
-        (None, None) if !empty.is_empty() => format!("{name} {}", empty[0].text),
+        (None, None) if !doubtful.is_empty() => format!("{name} {}", doubtful[0].text),
         (None, None) if health.wanted == 0 => format!("{name} has 0 desired tasks"),
         (None, None) if !closed.is_empty() => format!("all tasks are running, but {}", closed[0]),
         (None, None) if held.is_some() => {
@@ -291,11 +291,11 @@ pub(super) fn explain(view: &View<'_>, service: &Arc<Service>) -> Explained {
         && worst.is_none()
         && closed.is_empty()
         && held.is_none()
-        && empty.is_empty();
+        && doubtful.is_empty();
     explanation.code = match (&service.reason, worst) {
         (Some(reason), _) => reason.code.clone(),
         (None, Some(replica)) => replica.state.code.clone(),
-        (None, None) if !empty.is_empty() => EMPTY_COPY.to_owned(),
+        (None, None) if !doubtful.is_empty() => EMPTY_COPY.to_owned(),
         (None, None) if !closed.is_empty() => "port-taken".to_owned(),
         (None, None) if held.is_some() => "update-stopped".to_owned(),
         (None, None) => String::new(),

@@ -256,7 +256,7 @@ fn current_set<'a>(state: &'a State, moving: &VolumeMove) -> Option<MoveSet<'a>>
 fn source_of<'a>(state: &'a State, volume: &ClusterVolume) -> Result<&'a Node, String> {
     let Some(source) = state.node(&volume.node_id) else {
         return Err(format!(
-            "its node {} is no longer in the cluster: join that host again, or run `swarm volume restore`",
+            "its node {} is no longer in the cluster: run `swarm volume restore`, or join that host again if it still has the data",
             volume.hostname
         ));
     };

@@ -18,7 +18,7 @@ use super::HashMap;
 use super::filter::{HostPort, NodeInfo, host_ports, reserved};
 use super::generic::Given;
 use super::load::Measured;
-use super::volume_affinity::mounts::local_names;
+use super::volume_affinity::mounts::{lacks_plugin, local_names};
 use crate::clock::since_epoch;
 
 /// Number of failures of a service's tasks on a node, within [`FAILURE_WINDOW`], after which that
@@ -322,11 +322,14 @@ impl Scheduler {
             .services
             .entry(ServiceId::from(&task.service_id))
             .or_default();
-        if info.failures.len() >= FAILURES_KEPT {
-            info.failures.pop_front();
+        // Another try on a node without the plugin would only use up the task's restart attempts.
+        let weight = if lacks_plugin(task) { FAILURES_MAX } else { 1 };
+        for _ in 0..weight {
+            if info.failures.len() >= FAILURES_KEPT {
+                info.failures.pop_front();
+            }
+            (info.failures).push_back((node, at.map_or(Duration::ZERO, since_epoch)));
         }
-        info.failures
-            .push_back((node, at.map_or(Duration::ZERO, since_epoch)));
     }
 }
 
@@ -406,4 +409,29 @@ fn group_key(task: &Task) -> GroupKey {
     };
     let version = task.spec_version.map_or(0, |version| version.index);
     (ServiceId::from(owner), version)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn one_rejection_for_a_missing_plugin_makes_a_node_the_last_choice() {
+        let failures = |err: &str| {
+            let mut scheduler = Scheduler::default();
+            scheduler.note_failure(&Task {
+                status: Some(TaskStatus {
+                    state: TaskState::Rejected.into(),
+                    err: err.to_owned(),
+                    ..TaskStatus::default()
+                }),
+                ..Task::default()
+            });
+            let counts = scheduler.services.values().map(|one| one.failures.len());
+            counts.sum::<usize>()
+        };
+        let missing = r#"create data: error looking up volume plugin nas: plugin "nas" not found"#;
+        assert_eq!(failures(missing), FAILURES_MAX as usize);
+        assert_eq!(failures("no such image"), 1);
+    }
 }

@@ -11,6 +11,7 @@ use std::sync::Arc;
 use swarm_proto::v1::{ClusterVolume, Endpoint, Node, NodeDescription, Service, Task, VolumeMove};
 use swarm_store::State;
 
+pub use self::copies::has_departed;
 pub(crate) use self::history::History;
 use super::HashMap;
 use super::filter::Needs;
@@ -193,9 +194,12 @@ impl<'a> Affinities<'a> {
             let (name, host) = (volume.name(), &volume.hostname);
             if self.state.node(&volume.node_id).is_none() {
                 return Err(format!(
-                    "its volumes are on {host}, which is no longer in the cluster: join that host again, {}",
+                    "its volumes are on {host}, which is no longer in the cluster: {}; if that host still has the data, join it again instead",
                     replace_advice(self.state, volume)
                 ));
+            }
+            if has_departed(volume) {
+                return Err(copies::explain_departure(self.state, volume));
             }
             if volume.missing {
                 let advice = replace_advice(self.state, volume);

@@ -29,12 +29,19 @@ pub(crate) fn of(state: &State, node_id: &str, staged_ids: &[String]) -> VolumeA
         .chain(moved)
         .map(|volume| (volume.id.as_str(), volume))
         .collect();
-    let volumes = volumes.into_values().map(|volume| AssignedVolume {
-        id: volume.id.clone(),
-        node_id: volume.node_id.clone(),
-        hostname: record::hostname(state, volume).to_owned(),
-        generation: volume.generation,
-        reserved_for: reservation(state, volume, node_id).to_owned(),
+    let volumes = volumes.into_values().filter_map(|volume| {
+        let assigned = AssignedVolume {
+            id: volume.id.clone(),
+            node_id: volume.node_id.clone(),
+            hostname: record::hostname(state, volume).to_owned(),
+            generation: volume.generation,
+            reserved_for: reservation(state, volume, node_id).to_owned(),
+        };
+        let is_unconfirmed = volume.node_id == node_id && volume.epoch < state.epoch();
+        match is_unconfirmed && !staged_ids.contains(&volume.id) {
+            true => unconfirmed(volume, assigned),
+            false => Some(assigned),
+        }
     });
     VolumeAssignments {
         revision: state.index(),
@@ -42,6 +49,19 @@ pub(crate) fn of(state: &State, node_id: &str, staged_ids: &[String]) -> VolumeA
         images: images(state, moves.iter().filter(|one| one.target == node_id)),
         moves,
     }
+}
+
+/// Returns what the holder is told of a record that may be older than a move. The record itself
+/// would thaw a frozen copy, so it is withheld until the holder's report has confirmed it.
+fn unconfirmed(volume: &ClusterVolume, assigned: AssignedVolume) -> Option<AssignedVolume> {
+    let own = (volume.superseded.iter()).find(|copy| copy.node_id == volume.node_id)?;
+    // A later generation on an unknown node supersedes the copy, so that an admin can revive it.
+    Some(AssignedVolume {
+        node_id: String::new(),
+        hostname: String::new(),
+        generation: own.generation.saturating_add(1),
+        ..assigned
+    })
 }
 
 /// Returns what the node's copy of the volume is protected from pruning for; empty for nothing. A

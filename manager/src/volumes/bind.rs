@@ -90,6 +90,9 @@ impl Bind {
                 copy.describe_scope(&mut volume);
                 mounting.bind(*volume)
             }
+            Standing::Displaced(volume) => Err(Status::failed_precondition(
+                copies::explain_departure(state, &volume),
+            )),
             Standing::Undecided(holder) => Err(awaits_report(&holder)),
             Standing::Duplicate => Ok(Verdict::Duplicate),
             Standing::Contested(holder) => Ok(Verdict::Contested(holder)),

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use prost::Message as _;
 use prost_types::Timestamp;
+use swarm_proto::id::is_id;
 use swarm_proto::names::is_container_name;
 use swarm_proto::v1::{
     ClusterVolume, Node, SupersededCopy, VolumeCopy, VolumeDetails, VolumeScope,
@@ -12,7 +13,7 @@ use swarm_proto::volume_record::volume_id;
 use swarm_store::State;
 use tonic::Status;
 
-use super::{bindings, record};
+use super::{bindings, cut_off, record};
 use crate::orchestrator::view::is_lost;
 
 /// Maximum number of volumes that reports can record for one node.
@@ -35,8 +36,9 @@ const SIZE_STEP: u64 = 1 << 20;
 pub(crate) struct ReportedCopy {
     /// The ID of the volume's record.
     pub(super) id: String,
-    generation: u64,
+    pub(super) generation: u64,
     superseded: bool,
+    frozen: bool,
     pub(super) details: VolumeDetails,
 }
 
@@ -45,6 +47,9 @@ pub(crate) struct ReportedCopy {
 pub(super) enum Standing {
     /// The copy is the volume. The value is the record with the copy's node as its holder.
     Authoritative(Box<ClusterVolume>),
+    /// The copy was frozen by a move that a restored state does not show, so another node may have
+    /// a newer one. The value is the record, which is missing until that node reports.
+    Displaced(Box<ClusterVolume>),
     /// A move has replaced the copy.
     Superseded,
     /// The copy is a different volume and needs its own identity.
@@ -52,21 +57,22 @@ pub(super) enum Standing {
     /// The record belongs to the Ready node with this ID. The copy is a duplicate if that node is
     /// alive. Otherwise the caller may be the same host, which has left and joined again.
     Contested(String),
-    /// The copy claims a move that a restored state does not show. Whether that is true depends on
-    /// the report of the recorded node, which has this hostname.
+    /// A restored state does not show whether a move of the volume has completed. That depends on
+    /// the report of the node with this hostname.
     Undecided(String),
 }
 
 /// Returns the error that makes a node with a [`Standing::Undecided`] copy try again.
-pub(crate) fn awaits_report(holder: &str) -> Status {
+pub(crate) fn awaits_report(other: &str) -> Status {
     Status::unavailable(format!(
-        "a volume of this node is recorded on node {holder}, which has not reported its volumes \
+        "a volume of this node may belong to node {other}, which has not reported its volumes \
          since the cluster was restored; try again"
     ))
 }
 
 impl ReportedCopy {
-    /// Validates `copy`. Drops invalid times, and options, labels and owners beyond their limit.
+    /// Validates `copy`. Drops an invalid time or origin, and options, labels and owners beyond
+    /// their limit.
     pub(crate) fn new(copy: VolumeCopy) -> Result<Self, &'static str> {
         let mut details = copy.details.ok_or("its description is missing")?;
         if !(1..=TEXT_MAX).contains(&copy.identity.len()) {
@@ -87,6 +93,9 @@ impl ReportedCopy {
         });
         details.created_at.take_if(|time| !is_valid_time(time));
         details.last_used_at.take_if(|time| !is_valid_time(time));
+        if !is_id(&details.restored_from) {
+            details.restored_from.clear();
+        }
         truncate(&mut details.options);
         truncate(&mut details.labels);
         if let Some(ownership) = &mut details.ownership {
@@ -97,6 +106,7 @@ impl ReportedCopy {
             id: volume_id(&copy.identity),
             generation: copy.generation,
             superseded: copy.superseded,
+            frozen: copy.frozen,
             details,
         })
     }
@@ -106,7 +116,7 @@ impl ReportedCopy {
         let Some(known) = state.volume(&self.id) else {
             return match self.superseded {
                 true => Standing::Superseded,
-                false => Standing::Authoritative(Box::new(self.new_record(state, node))),
+                false => self.confirm(state, node, self.new_record(node)),
             };
         };
         // A renamed record would carry its bindings to another name, and so capture those slots.
@@ -122,7 +132,8 @@ impl ReportedCopy {
             // The state was restored, perhaps from before a move. Any former holder knows the
             // identity, so the recorded node gets the chance to show that it still has the volume.
             let may_report = state.node(&known.node_id).is_some_and(|one| !is_lost(one));
-            if !is_holder && may_report && !known.missing && !may_be_frozen(state, known) {
+            let was_moving = cut_off::target_of(state, known).is_some();
+            if !is_holder && may_report && !known.missing && !was_moving {
                 return Standing::Undecided(record::hostname(state, known).to_owned());
             }
             volume.generation = self.generation;
@@ -142,26 +153,38 @@ impl ReportedCopy {
         }
         volume.node_id.clone_from(&node.id);
         node.hostname().clone_into(&mut volume.hostname);
-        volume.missing = false;
-        if !may_be_frozen(state, &volume) {
-            volume.epoch = state.epoch();
-        }
-        volume.superseded.retain(|copy| copy.node_id != node.id);
         if !is_holder {
             bindings::drop_taken(state, &mut volume);
         }
-        Standing::Authoritative(Box::new(volume))
+        self.confirm(state, node, volume)
     }
 
-    /// Builds the first record of the volume.
-    fn new_record(&self, state: &State, node: &Node) -> ClusterVolume {
+    /// Confirms the record that names `node` as the holder, unless the copy was frozen before the
+    /// state was restored.
+    fn confirm(&self, state: &State, node: &Node, mut volume: ClusterVolume) -> Standing {
+        if !self.frozen || volume.epoch >= state.epoch() {
+            volume.missing = false;
+            volume.epoch = state.epoch();
+            volume.superseded.retain(|copy| copy.node_id != node.id);
+            return Standing::Authoritative(Box::new(volume));
+        }
+        let target = cut_off::target_of(state, &volume).and_then(|id| state.node(id));
+        if let Some(target) = target.filter(|target| !is_lost(target) && !volume.missing) {
+            return Standing::Undecided(target.hostname().to_owned());
+        }
+        volume.missing = true;
+        self.list_as_superseded(state, node, &mut volume);
+        Standing::Displaced(Box::new(volume))
+    }
+
+    /// Builds the first record of the volume, which is not confirmed yet.
+    fn new_record(&self, node: &Node) -> ClusterVolume {
         ClusterVolume {
             id: self.id.clone(),
             details: Some(self.details.clone()),
             node_id: node.id.clone(),
             hostname: node.hostname().to_owned(),
             generation: self.generation,
-            epoch: state.epoch(),
             ..ClusterVolume::default()
         }
     }
@@ -200,18 +223,6 @@ impl ReportedCopy {
         };
         list_superseded(state, volume, copy);
     }
-}
-
-/// Whether the last recovery cut off a move of the volume from its recorded node. If that move has
-/// completed, the node may not know it, and reports its frozen copy like an active one.
-fn may_be_frozen(state: &State, volume: &ClusterVolume) -> bool {
-    state.volume_moves().any(|moving| {
-        let is_cut_off = match moving.version() < state.epoch() {
-            true => moving.is_active(),
-            false => moving.message == record::MOVE_CUT_OFF,
-        };
-        is_cut_off && moving.source == volume.node_id && moving.includes(&volume.id)
-    })
 }
 
 /// Adds or updates the entry of a superseded copy. A new entry replaces that of the same host from

@@ -12,7 +12,7 @@ use tonic::Status;
 
 use super::copy::{Quota, ReportedCopy, Standing, VOLUMES_MAX};
 use super::history::History;
-use super::record;
+use super::{cut_off, record};
 
 /// Maximum number of copies, and of removed volumes, in one report.
 const ENTRIES_MAX: usize = 2 * VOLUMES_MAX;
@@ -79,7 +79,7 @@ impl Report {
         for copy in &self.copies {
             let known = state.volume(&copy.id);
             match copy.standing(state, node) {
-                Standing::Authoritative(mut volume) => {
+                Standing::Authoritative(mut volume) | Standing::Displaced(mut volume) => {
                     copy.describe(&mut volume);
                     match known {
                         _ if quota.admit(state, &volume) => {}
@@ -100,6 +100,9 @@ impl Report {
                     copy.list_as_superseded(state, node, &mut volume);
                     // On the recorded node, this means that the volume's successor is unknown.
                     volume.missing |= volume.node_id == node.id;
+                    if copy.generation < known.generation {
+                        cut_off::note_absence(state, node, &mut volume);
+                    }
                     actions.extend(record::save(state, volume));
                 }
                 Standing::Duplicate => {
@@ -114,8 +117,9 @@ impl Report {
             }
             present.insert(copy.id.as_str());
         }
-        let expected =
-            (state.volumes_on_node(&node.id)).chain(state.volumes_superseded_on(&node.id));
+        let expected = (state.volumes_on_node(&node.id))
+            .chain(state.volumes_superseded_on(&node.id))
+            .chain(cut_off::bound_for(state, node).filter_map(|id| state.volume(id)));
         for volume in expected.filter(|volume| present.insert(&volume.id)) {
             actions.extend(self.handle_unlisted(state, node, &history, volume));
         }
@@ -146,6 +150,7 @@ impl Report {
             return None;
         }
         let mut volume = known.clone();
+        cut_off::note_absence(state, node, &mut volume);
         volume.superseded.retain(|copy| copy.node_id != node.id);
         // Removing a superseded copy says nothing about the volume, even on its recorded node.
         let was_authoritative = volume.superseded.len() == known.superseded.len();

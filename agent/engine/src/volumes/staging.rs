@@ -103,8 +103,9 @@ impl Volumes {
         let name = name.to_owned();
         self.change(move |volumes| {
             let failed = |error| cannot("cannot replace the data of volume", &name, error);
-            let volume = volumes.replaceable(&name)?;
+            let mut volume = volumes.replaceable(&name)?;
             let staged = volumes.staging_directory(&name);
+            let origin = staged.read().map_err(failed)?.map(|new| new.restored_from);
             let former = volumes.kept_aside(&volume);
             let (kept, own) = (volumes.directory(&former.name), volumes.directory(&name));
             let exchanged = (staged.write(&former))
@@ -122,6 +123,13 @@ impl Volumes {
             own.sync().and_then(|()| kept.sync()).map_err(failed)?;
             volumes.measure_soon(&name);
             volumes.measure_soon(&former.name);
+            if let Some(origin) = origin.filter(|id| !id.is_empty() && *id != volume.id()) {
+                volume.restored_from = origin;
+                // The data is in place, so the restore has succeeded even if this fails.
+                if let Err(error) = volumes.record(&volume) {
+                    tracing::warn!(volume = name, %error, "cannot record the origin of a volume");
+                }
+            }
             Ok(volume)
         })
         .await

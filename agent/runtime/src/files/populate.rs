@@ -2,7 +2,8 @@
 //!
 //! A half-populated volume would pass for a populated one. So the files are first copied to a
 //! scratch directory beside the volume, and then renamed into it; the next call completes
-//! interrupted renames. Nothing in the volume is ever deleted or replaced.
+//! interrupted renames. The files are on disk before the first rename, so a power cut leaves no
+//! truncated file in the volume. Nothing in the volume is ever deleted or replaced.
 //!
 //! A volume that is a mount of its own is written directly, because a rename cannot reach it.
 
@@ -13,7 +14,7 @@ use std::os::unix::fs::{MetadataExt as _, fchown};
 use std::path::Path;
 
 use nix::fcntl::{OFlag, OpenHow, ResolveFlag, openat2};
-use rustix::fs::{RenameFlags, renameat_with};
+use rustix::fs::{RenameFlags, renameat_with, syncfs};
 use rustix::io::Errno;
 use swarm_sys::tree;
 use xattr::FileExt as _;
@@ -69,10 +70,13 @@ fn is_on_parent_mount(fill: &Fill) -> bool {
 }
 
 fn copy_directly(root: &OwnedFd, from: &Path, to: &File) -> io::Result<()> {
-    match is_empty(to)? {
-        true => copy(root, from, to.try_clone()?),
-        false => Ok(()),
+    if is_empty(to)? {
+        copy(root, from, to.try_clone()?)?;
+        if !is_empty(to)? {
+            syncfs(to)?;
+        }
     }
+    Ok(())
 }
 
 fn copy_through_scratch(root: &OwnedFd, from: &Path, fill: &Fill, to: &File) -> io::Result<()> {
@@ -86,7 +90,7 @@ fn copy_through_scratch(root: &OwnedFd, from: &Path, fill: &Fill, to: &File) -> 
         let prepared = fs::create_dir_all(&files)
             .and_then(|()| copy(root, from, File::open(&files)?))
             .and_then(|()| copy_metadata(&File::open(&files)?, to))
-            .and_then(|()| fs::write(&complete, &fill.sub_path));
+            .and_then(|()| mark_complete(&scratch, &fill.sub_path));
         if prepared.is_err() {
             // The next call tries again if this fails too.
             let _ = tree::remove_tree(&scratch);
@@ -100,6 +104,19 @@ fn copy_through_scratch(root: &OwnedFd, from: &Path, fill: &Fill, to: &File) -> 
             tree::remove_tree(&scratch).and(moved)
         }
     }
+}
+
+/// Writes the copy to disk, and then the file that declares it complete.
+fn mark_complete(scratch: &Path, sub_path: &str) -> io::Result<()> {
+    let (files, complete) = (File::open(scratch.join(FILES))?, scratch.join(COMPLETE));
+    // Most mounts have nothing to copy, and their containers need not wait for the disk.
+    if is_empty(&files)? {
+        return fs::write(complete, sub_path);
+    }
+    syncfs(&files)?;
+    fs::write(&complete, sub_path)?;
+    File::open(complete)?.sync_all()?;
+    File::open(scratch)?.sync_all()
 }
 
 /// Copies the owner, mode and extended attributes of a directory, except its security labels.
@@ -118,18 +135,24 @@ fn copy_metadata(from: &File, to: &File) -> io::Result<()> {
     Ok(())
 }
 
-/// Renames the entries of `from` into `to`, except those whose name is taken.
+/// Durably renames the entries of `from` into `to`, except those whose name is taken.
 fn move_entries(from: &File, to: &File) -> io::Result<()> {
     let modified = from.metadata()?.modified()?;
+    let mut has_moved = false;
     for name in tree::list(from)? {
         match renameat_with(from, &name, to, &name, RenameFlags::NOREPLACE) {
-            Ok(()) | Err(Errno::EXIST) => {}
+            Ok(()) => has_moved = true,
+            Err(Errno::EXIST) => {}
             // The file system lacks `RENAME_NOREPLACE`, so no rename can reach the volume.
             Err(Errno::INVAL) => return Err(ErrorKind::CrossesDevices.into()),
             Err(err) => return Err(err.into()),
         }
     }
-    to.set_modified(modified)
+    to.set_modified(modified)?;
+    match has_moved {
+        true => to.sync_all(),
+        false => Ok(()),
+    }
 }
 
 #[cfg(test)]

@@ -6,7 +6,6 @@ use swarm_backup::directory::Stored;
 use swarm_backup::selection::is_ready;
 use swarm_proto::v1::{ClusterVolume, Node, NodeAvailability};
 
-use super::successors::successors;
 use crate::failure::Result;
 use crate::volume::inventory::{hostname, refers_to_node};
 use crate::volume::locations::{Locations, hostnames};
@@ -97,20 +96,27 @@ pub(super) fn all<'a>(
 ) -> Vec<(&'a Stored, Choice<'a>)> {
     let present = known.volumes.iter().filter(|one| !one.missing);
     let mut taken: BTreeSet<_> = present.map(|one| (one.name(), &*one.node_id)).collect();
-    let successors = successors(known, files);
-    // Volumes whose host is back choose first, so that no other volume takes their place.
+    let mut hosts = BTreeSet::new();
+    let newest = files
+        .iter()
+        .filter(|file| hosts.insert((&file.name, &file.hostname)));
+    let newest: BTreeSet<&str> = newest.map(|file| &*file.id).collect();
+    let record_of = |file: &'a Stored| known.named(&file.name).find(|one| one.id == file.id);
+    // Volumes that the cluster knows choose first, and among them those whose host is back, so that
+    // no other volume takes their place.
     let mut files: Vec<&Stored> = files.iter().collect();
-    files.sort_by_key(|file| {
+    files.sort_by_cached_key(|&file| {
         let is_back = |host: &Node| node.map_or(is_ready(host), |chosen| host.id == chosen);
-        !(known.nodes.values()).any(|host| host.hostname() == file.hostname && is_back(host))
+        (
+            record_of(file).or_else(|| successor(known, file)).is_none(),
+            !(known.nodes.values()).any(|host| host.hostname() == file.hostname && is_back(host)),
+        )
     });
     let backed_up: BTreeSet<&str> = files.iter().map(|file| &*file.id).collect();
-    let mut seen = BTreeSet::new();
     let choose = |file: &'a Stored| {
-        let record = known.named(&file.name).find(|one| one.id == file.id);
-        let is_newest = seen.insert((&file.name, &file.hostname));
+        let is_newest = newest.contains(&*file.id);
         let is_available = |one: &ClusterVolume| known.problem(one).is_none();
-        let lost = match (record, successors.get(&*file.id).copied()) {
+        let lost = match (record_of(file), successor(known, file)) {
             (Some(record), _) if is_available(record) && replace => {
                 return Choice::Restore(Target {
                     node_id: record.node_id.clone(),
@@ -141,6 +147,29 @@ pub(super) fn all<'a>(
     };
     let choices: Vec<_> = files.iter().copied().map(choose).collect();
     files.into_iter().zip(choices).collect()
+}
+
+/// Returns the volume that has taken the place of the one in the backup, if that is no longer in
+/// use: one that was restored from it, or else one that was created anew on its host.
+fn successor<'a>(known: &'a Locations, file: &'a Stored) -> Option<&'a ClusterVolume> {
+    let is_lost = |one: &ClusterVolume| known.problem(one).is_some();
+    let in_use =
+        || (known.named(&file.name)).filter(|one| !is_lost(one) || !one.bindings.is_empty());
+    if in_use().any(|one| one.id == file.id) {
+        return None;
+    }
+    let origin = |one: &'a ClusterVolume| one.details.as_ref().map_or("", |all| &all.restored_from);
+    let fitting = in_use().filter(|one| match origin(one) {
+        "" => one.hostname == file.hostname,
+        id => id == file.id,
+    });
+    fitting.min_by_key(|one| {
+        (
+            origin(one).is_empty(),
+            one.bindings.is_empty(),
+            is_lost(one),
+        )
+    })
 }
 
 /// Returns the lost volumes for which slots wait, and which no choice restores or tries to restore.
@@ -239,47 +268,43 @@ mod tests {
         shown.collect()
     }
 
-    /// Builds a cluster whose only volume has no backup, and was created on `host` at `second`.
-    fn with_new_volume(host: &str, second: u64) -> Locations {
+    /// Builds a cluster whose only volume is on `host`, has no backup, and was restored from the
+    /// volume with the ID `origin`.
+    fn with_new_volume(host: &str, origin: &str) -> Locations {
         let mut known = cluster(&[host]);
-        let created = std::time::UNIX_EPOCH + std::time::Duration::from_secs(second);
         known.volumes[0].id = "new".to_owned();
-        known.volumes[0].details.as_mut().unwrap().created_at = Some(created.into());
+        known.volumes[0].details.as_mut().unwrap().restored_from = origin.to_owned();
         known
     }
 
     #[test]
     fn a_restored_volume_that_is_lost_before_its_first_backup_is_restored_again() {
-        let mut known = with_new_volume("h3", 200);
+        let mut known = with_new_volume("h3", "db-h4");
         assert_eq!(plan_all(&known, &["h4"]), ["id-h1 h3"]);
         let mut original = volume("db", "h4");
         original.bindings.clear();
         known.volumes.push(original);
         assert_eq!(plan_all(&known, &["h4"]), ["id-h1 h3"]);
         assert_eq!(without_backup(&known, &[]), [&known.volumes[0]]);
-        // A volume that existed beside the one in the backup holds other data.
-        assert_eq!(plan_all(&with_new_volume("h3", 50), &["h4"]), ["id-h1 -"]);
+        // A volume that was not restored from the backup holds other data.
+        assert_eq!(plan_all(&with_new_volume("h3", ""), &["h4"]), ["id-h1 -"]);
     }
 
     #[test]
     fn an_available_volume_stands_for_one_backup_only() {
-        let known = with_new_volume("h1", 200);
-        assert_eq!(plan_all(&known, &["h2", "h1"]), ["id-h2 -", "skip"]);
-        assert_eq!(plan_all(&known, &["h2", "h4"]), ["id-h2 -", "skip"]);
+        let known = with_new_volume("h1", "db-h4");
         assert_eq!(plan_all(&known, &["h4"]), ["skip"]);
-        assert_eq!(plan_all(&with_new_volume("h1", 50), &["h4"]), ["id-h2 -"]);
+        assert_eq!(plan_all(&known, &["h5"]), ["id-h2 -"]);
+        assert_eq!(plan_all(&known, &["h1", "h4"]), ["skip", "id-h2 -"]);
+        let created_anew = with_new_volume("h1", "");
+        assert_eq!(plan_all(&created_anew, &["h2", "h1"]), ["skip", "id-h2 -"]);
+        assert_eq!(plan_all(&created_anew, &["h4"]), ["id-h2 -"]);
     }
 
     #[test]
     fn lost_volumes_of_one_name_go_to_different_nodes() {
-        let plan = |hosts: &[&str]| plan_all(&cluster(hosts), &["h2", "h4", "h5", "old"]);
-        assert_eq!(
-            plan(&["h4", "h5"]),
-            ["skip", "id-h1 h4", "id-h2 h5", "skip"]
-        );
-        assert_eq!(
-            plan(&["h2", "h4", "h5"]),
-            ["skip", "id-h1 h4", "no node", "skip"]
-        );
+        let plan = |hosts: &[&str]| plan_all(&cluster(hosts), &["h2", "h4", "h5"]);
+        assert_eq!(plan(&["h4", "h5"]), ["id-h1 h4", "id-h2 h5", "no node"]);
+        assert_eq!(plan(&["h2", "h4", "h5"]), ["skip", "id-h1 h4", "no node"]);
     }
 }

@@ -46,6 +46,24 @@ pub(crate) fn is_lasting(volume: &ClusterVolume) -> bool {
     volume.scope() == VolumeScope::Shared || has_local_data(volume)
 }
 
+/// Whether a move has taken the volume from its recorded node to an unknown one, or may have.
+#[must_use]
+pub fn has_departed(volume: &ClusterVolume) -> bool {
+    let mut copies = volume.superseded.iter();
+    volume.missing
+        && copies.any(|copy| copy.node_id == volume.node_id && copy.generation == volume.generation)
+}
+
+/// Gives the cause and the remedies for a volume that [`has_departed`].
+pub(crate) fn explain_departure(state: &State, volume: &ClusterVolume) -> String {
+    let (name, host) = (volume.name(), &volume.hostname);
+    let message = format!(
+        "volume {name} may have moved from {host} to another node, which the restored state does \
+         not show: start or join the node with the newer copy, or run `swarm volume restore`"
+    );
+    with_revive_advice(message, state, volume)
+}
+
 /// Says how to return to the volume's latest superseded copy, if it has one.
 pub(crate) fn revive_advice(state: &State, volume: &ClusterVolume) -> Option<String> {
     let copy = (volume.superseded.iter())

@@ -3,7 +3,8 @@
 use std::collections::BTreeSet;
 
 use swarm_proto::v1::{
-    ClusterVolume, Mount, Node, NodeDescription, Platform, Task, VolumeDetails, VolumeScope,
+    ClusterVolume, Mount, Node, NodeDescription, Platform, Task, TaskState, VolumeDetails,
+    VolumeScope,
 };
 use swarm_proto::volume_record::{SCOPE_LABEL, is_built_in};
 use swarm_store::State;
@@ -90,6 +91,13 @@ pub(crate) fn is_undefined(mount: &Mount, volume: &ClusterVolume) -> bool {
 /// Whether the volume is a directory in the node's data directory: it has no plugin and no options.
 pub(crate) fn is_plain(details: &VolumeDetails) -> bool {
     is_built_in(&details.driver) && details.options.is_empty()
+}
+
+/// Whether the task was rejected with Docker's error for a volume plugin that its node lacks.
+pub(crate) fn lacks_plugin(task: &Task) -> bool {
+    let mut status = task.status.iter();
+    task.state() == TaskState::Rejected
+        && status.any(|status| status.err.contains("error looking up volume plugin"))
 }
 
 /// Returns the IDs of the nodes that have a shared volume of each name; `None` if there is no name.

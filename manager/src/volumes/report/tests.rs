@@ -6,6 +6,8 @@ use swarm_proto::volume_record::volume_id;
 use swarm_store::testing::{create, observe, report, update};
 
 use super::*;
+use crate::scheduler::volume_affinity::{Affinity, affinity, next_task};
+use crate::volumes::assignments;
 use crate::volumes::testing::{World, advertise, copy, job, service, task, with};
 
 fn generation(generation: u64) -> VolumeCopy {
@@ -13,6 +15,19 @@ fn generation(generation: u64) -> VolumeCopy {
         generation,
         ..copy("a", "data")
     }
+}
+
+fn frozen() -> VolumeCopy {
+    VolumeCopy {
+        frozen: true,
+        ..generation(0)
+    }
+}
+
+/// Returns the node and generation of the record in n1's assignments.
+fn assigned(world: &World) -> Option<(String, u64)> {
+    let record = assignments::of(&world.state, "n1", &[]).volumes.pop()?;
+    Some((record.node_id, record.generation))
 }
 
 fn removal() -> VolumeReport {
@@ -203,9 +218,70 @@ fn the_target_of_a_move_that_a_restore_cut_off_replaces_the_frozen_source() {
             record::MOVE_CUT_OFF.clone_into(&mut moving.message);
             world.write([update(moving)]);
         }
-        world.report("n1", [generation(0)]);
+        world.report("n1", [frozen()]);
         world.report("n2", [generation(1)]);
         assert_eq!(world.volume("a").node_id, "n2");
+    }
+}
+
+#[test]
+fn a_copy_frozen_by_a_move_that_the_restored_state_lacks_waits_for_the_newer_one() {
+    let mut world = World::with_database();
+    world.restore(false);
+    assert_eq!(assigned(&world), None);
+    world.report("n1", [frozen()]);
+    assert!(world.report("n1", [frozen()]).transactions.is_empty());
+    assert_eq!(assigned(&world), Some((String::new(), 1)));
+    let next = next_task(&service("db", "data"), 1);
+    let Affinity::Waits(why) = affinity(&world.state, &next) else {
+        panic!("the slot does not wait");
+    };
+    assert!(why.contains("may have moved from n1") && why.contains("volume revive data"));
+    world.report("n2", [generation(1)]);
+    let volume = world.volume("a");
+    assert!(volume.node_id == "n2" && !volume.missing && volume.is_bound_to("db", 1));
+    assert_eq!(assigned(&world), Some(("n2".to_owned(), 1)));
+}
+
+#[test]
+fn a_frozen_copy_without_a_record_yields_to_the_newer_one() {
+    let mut world = World::new();
+    world.restore(false);
+    world.report("n1", [frozen()]);
+    assert!(world.volume("a").missing);
+    assert!(world.report("n2", [generation(1)]).duplicates.is_empty());
+    assert_eq!(world.volume("a").node_id, "n2");
+}
+
+#[test]
+fn a_frozen_copy_thaws_if_its_move_is_known_not_to_have_completed() {
+    let thawed = Some(("n1".to_owned(), 0));
+    let mut cancelled = World::with_database();
+    cancelled.restore(false);
+    cancelled.report("n1", [generation(0)]);
+    cancelled.start_move("a", "n2", MovePhase::Cancelled);
+    cancelled.report("n1", [frozen()]);
+    assert!(assigned(&cancelled) == thawed && !cancelled.volume("a").missing);
+
+    let mut cut_off = World::with_database();
+    cut_off.start_move("a", "n2", MovePhase::Finishing);
+    cut_off.restore(false);
+    cut_off.report("n3", []);
+    assert_eq!(cut_off.report("n1", [frozen()]).awaited.unwrap(), "n2");
+    assert_eq!(assigned(&cut_off), None);
+    cut_off.report("n2", []);
+    assert_eq!(cut_off.report("n1", [frozen()]).awaited, None);
+    assert!(assigned(&cut_off) == thawed && !cut_off.volume("a").missing);
+}
+
+#[test]
+fn only_an_id_is_recorded_as_the_origin_of_a_restored_volume() {
+    let mut world = World::new();
+    for (origin, is_kept) in [(volume_id("b"), true), ("x".repeat(1000), false)] {
+        let restored = with(copy("a", "data"), |all| all.restored_from = origin);
+        world.report("n1", [restored]);
+        let recorded = world.volume("a").details.unwrap().restored_from;
+        assert_eq!(!recorded.is_empty(), is_kept);
     }
 }
 
