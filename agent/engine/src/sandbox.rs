@@ -13,6 +13,7 @@ use swarm_proto::v1::{
     AttachRequest, Container, ContainerEndpoint, ContainerNetworking, ContainerSpec, PortConfig,
     PublishMode,
 };
+use swarm_proto::validate::text;
 use swarm_proto::{ContainerId, NetworkId, TaskId};
 use swarm_runtime::ContainerConfig;
 use swarm_sys::owner::Owner;
@@ -82,7 +83,7 @@ pub(crate) fn sandbox_spec(container: &Container) -> Result<Option<SandboxSpec>,
         nameservers.push(addr);
     }
     let attachments = networking.endpoints.into_iter().map(|endpoint| {
-        let aliases = names_of(Some(&spec), &container.id, &endpoint);
+        let aliases = names_of(container, &endpoint);
         let addr = match endpoint.address.as_str() {
             "" => endpoint.wanted_address,
             _ => endpoint.address,
@@ -135,20 +136,18 @@ pub(crate) fn link_names(link: &str) -> (&str, &str) {
     (&alias[plain(alias)..], &other[plain(other)..])
 }
 
-/// Returns the container's DNS aliases on a network, in addition to its name.
-pub(crate) fn names_of(
-    spec: Option<&ContainerSpec>,
-    container: &str,
-    endpoint: &ContainerEndpoint,
-) -> Vec<String> {
+/// Returns the container's DNS names on a network, in addition to its name: its aliases, its short
+/// ID, and then its hostnames. The DNS server tells hostnames from aliases by this order.
+fn names_of(container: &Container, endpoint: &ContainerEndpoint) -> Vec<String> {
+    let short = docker_id(&container.id)[..SHORT_ID].to_owned();
     let mut names = endpoint.aliases.clone();
-    let short = docker_id(container)[..SHORT_ID].to_owned();
-    let hostname = spec.map_or("", |spec| &spec.hostname);
-    // Skip a hostname that is not a valid DNS name.
-    let plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-.".contains(&byte);
-    let hostname = Some(hostname.to_owned())
-        .filter(|hostname| !hostname.is_empty() && hostname.bytes().all(plain));
-    for name in [Some(short), hostname].into_iter().flatten() {
+    names.retain(|alias| *alias != short);
+    names.push(short);
+    let hostname = container.spec.as_ref().map_or("", |spec| &spec.hostname);
+    let hostnames = [hostname.to_owned(), full_name(container, hostname)];
+    // The managers would reject the attachment for a hostname that is not a valid DNS name.
+    let is_valid = |name: &String| text::domain("hostname", name).is_ok();
+    for name in hostnames.into_iter().filter(is_valid) {
         if !names.contains(&name) {
             names.push(name);
         }
@@ -162,7 +161,7 @@ pub(crate) fn attach_request(container: &Container, endpoint: &ContainerEndpoint
         id: endpoint.attachment.clone(),
         network: endpoint.network_id.clone(),
         name: container.name.clone(),
-        aliases: names_of(container.spec.as_ref(), &container.id, endpoint),
+        aliases: names_of(container, endpoint),
         address: endpoint.wanted_address.clone(),
         address6: endpoint.wanted_address6.clone(),
     }
@@ -382,6 +381,20 @@ mod tests {
         assert_eq!(config.hostname, docker_id(&container.id)[..12]);
         let line = format!("172.17.0.2\t{}\n", config.hostname);
         assert!(config.etc_hosts.ends_with(&line), "{}", config.etc_hosts);
+    }
+
+    #[test]
+    fn hostnames_follow_the_short_id_among_the_dns_names() {
+        let mut container = on("net");
+        container.spec.get_or_insert_default().hostname = "db".to_owned();
+        container.host.get_or_insert_default().domainname = "example.com".to_owned();
+        let short = &docker_id(&container.id)[..SHORT_ID];
+        let endpoint = ContainerEndpoint {
+            aliases: vec![short.to_owned(), "store".to_owned()],
+            ..ContainerEndpoint::default()
+        };
+        let names = names_of(&container, &endpoint);
+        assert_eq!(names, ["store", short, "db", "db.example.com"]);
     }
 
     #[test]

@@ -12,6 +12,7 @@ mod handover;
 mod recent_answers;
 pub mod resolvconf;
 mod server;
+pub(super) mod table;
 pub(super) mod upstream;
 pub(super) mod wire;
 

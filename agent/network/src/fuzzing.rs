@@ -10,8 +10,9 @@ use hickory_proto::op::{Message, MessageType, Query};
 use hickory_proto::rr::{Name, RecordType};
 use swarm_sys::owner::Owner;
 
-use super::dns::answer::{self, Outcome, Table};
+use super::dns::answer::{self, Outcome};
 use super::dns::resolvconf::ResolvConf;
+use super::dns::table::Table;
 use super::dns::wire::{
     self, NetworkRecords, Reply, Request as Frame, SandboxDns, ServiceRecord, TaskRecord,
 };
@@ -29,11 +30,13 @@ fn network() -> NetworkRecords {
         slot: n.to_string(),
         addr: IpAddr::from([10, 0, 1, 10 + n]),
         aliases: vec!["db".into()],
+        hostnames: vec![format!("db{n}.example")],
         ready,
     };
     NetworkRecords {
         id: "n1".into(),
         name: "back".into(),
+        subnets: vec![],
         services: vec![
             ServiceRecord {
                 id: "s1".into(),
@@ -57,6 +60,8 @@ fn sandbox_dns() -> SandboxDns {
         links: vec![("db".into(), "web".into())],
         networks: vec!["n1".into()],
         own: vec!["box".into()],
+        aliases: vec![],
+        subnets: vec![],
         addrs: vec![IpAddr::from([10, 0, 1, 50])],
         external: true,
         nameservers: vec![],
@@ -83,7 +88,7 @@ pub fn dns_query(data: &[u8]) {
                 assert_eq!(read.metadata.message_type, MessageType::Response);
             }
         }
-        Outcome::Forward(query) => {
+        Outcome::Forward { query, .. } => {
             assert!(!is_answer);
             assert_eq!(query.queries.len(), 1);
             let failed = answer::respond(&query, hickory_proto::op::ResponseCode::ServFail);

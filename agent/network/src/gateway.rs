@@ -116,17 +116,23 @@ impl Gateway {
     pub fn dns_records(&self, bridge: &NetworkId) -> Option<NetworkRecords> {
         let state = self.state.lock();
         let bridge = state.bridge(bridge)?;
-        let containers = bridge.leases.iter().map(|(owner, lease)| TaskRecord {
-            id: owner.to_string(),
-            service: String::new(),
-            slot: String::new(),
-            addr: IpAddr::V4(lease.addr),
-            aliases: lease.names.clone(),
-            ready: true,
+        let containers = bridge.leases.iter().map(|(owner, lease)| {
+            let (aliases, hostnames) = TaskRecord::split_names(&lease.names);
+            TaskRecord {
+                id: owner.to_string(),
+                service: String::new(),
+                slot: String::new(),
+                addr: IpAddr::V4(lease.addr),
+                aliases,
+                hostnames,
+                ready: true,
+            }
         });
         Some(NetworkRecords {
             id: bridge.plan.id.to_string(),
             name: bridge.plan.name.clone(),
+            // Each sandbox has the subnets of all bridges in its own configuration.
+            subnets: Vec::new(),
             services: Vec::new(),
             tasks: containers.collect(),
         })

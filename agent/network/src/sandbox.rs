@@ -242,8 +242,13 @@ impl Sandboxes {
     fn dns_config(&self, live: &LiveSandbox) -> SandboxDns {
         let views = self.tables.snapshot(live.plan.networks());
         let has_router = egress::router(&live.plan, &views).is_some();
+        // An adopted sandbox knows its own ingress subnet before the managers have sent any table.
+        let mut ingress = Vec::from_iter(live.plan.ingress.iter().map(|(_, addr)| addr.trunc()));
+        for view in self.tables.all().iter().filter(|view| view.is_ingress()) {
+            ingress.extend(view.network.cidrs());
+        }
         self.gateway
-            .read(|state| describe::for_dns(live, state, has_router))
+            .read(|state| describe::for_dns(live, state, has_router, &ingress))
     }
 
     /// Syncs the routes and policies of all sandboxes on a network.

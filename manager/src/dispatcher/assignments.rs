@@ -11,6 +11,7 @@
 
 mod delta;
 mod encode;
+mod hostname;
 mod journal;
 mod node;
 mod rows;

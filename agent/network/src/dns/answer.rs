@@ -2,120 +2,34 @@
 //!
 //! This module uses no socket and no clock, and never panics on input from a container.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::borrow::Cow;
 use std::net::IpAddr;
 
 use hickory_proto::op::{Message, MessageType, OpCode, Query, ResponseCode};
 use hickory_proto::rr::rdata::PTR;
 use hickory_proto::rr::{DNSClass, Name, RData, Record, RecordType};
 
-use super::wire::{NetworkRecords, SandboxDns};
+use super::table::{Entry, Rank, Table};
+use super::wire::SandboxDns;
 
 /// The TTL of our records, in seconds. It is short because tasks change often.
 pub const TTL: u32 = 1;
-/// Length of a container's default hostname, which is a prefix of its task ID.
-const SHORT: usize = 12;
 /// Maximum UDP response size without EDNS, in bytes.
 const UDP_MIN: usize = 512;
 /// Maximum UDP response size with EDNS, in bytes. Networks often drop larger responses.
 const UDP_MAX: usize = 4096;
-
-/// The lookup tables of one network. Names are lowercase and have no trailing dot.
-#[derive(Debug, Default, PartialEq, Eq)]
-pub struct Table {
-    forward: BTreeMap<String, BTreeSet<IpAddr>>,
-    reverse: BTreeMap<IpAddr, String>,
-}
-
-impl Table {
-    /// Builds the forward and reverse records of a network.
-    #[must_use]
-    pub fn build(network: &NetworkRecords) -> Self {
-        let mut table = Self::default();
-        let suffix = network.name.to_lowercase();
-        let mut add = |name: &str, addrs: &[IpAddr]| {
-            let name = name.to_lowercase();
-            for name in [format!("{name}.{suffix}"), name] {
-                table.forward.entry(name).or_default().extend(addrs);
-            }
-        };
-        let mut ready: BTreeMap<&str, Vec<IpAddr>> = BTreeMap::new();
-        for task in network.tasks.iter().filter(|task| task.ready) {
-            ready
-                .entry(task.service.as_str())
-                .or_default()
-                .push(task.addr);
-        }
-        for service in &network.services {
-            let tasks = ready
-                .get(service.id.as_str())
-                .map_or(&[][..], Vec::as_slice);
-            for name in &service.names {
-                match service.vip {
-                    Some(vip) => add(name, &[vip]),
-                    None => add(name, tasks),
-                }
-                add(&format!("tasks.{name}"), tasks);
-            }
-        }
-        let name_of: BTreeMap<&str, &str> = network
-            .services
-            .iter()
-            .filter_map(|service| Some((service.id.as_str(), service.names.first()?.as_str())))
-            .collect();
-        let vip_of: BTreeMap<(&str, bool), IpAddr> = (network.services.iter())
-            .filter_map(|service| {
-                Some(((service.id.as_str(), service.vip?.is_ipv6()), service.vip?))
-            })
-            .collect();
-        for task in &network.tasks {
-            if let Some(service) = name_of.get(task.service.as_str()) {
-                add(
-                    &format!("{service}.{}.{}", task.slot, task.id),
-                    &[task.addr],
-                );
-                // The container's default hostname.
-                add(
-                    &task.id.chars().take(SHORT).collect::<String>(),
-                    &[task.addr],
-                );
-            }
-            let vip = vip_of
-                .get(&(task.service.as_str(), task.addr.is_ipv6()))
-                .copied();
-            let answers: &[IpAddr] = if task.ready { &[task.addr] } else { &[] };
-            for alias in &task.aliases {
-                match vip {
-                    Some(vip) => add(alias, &[vip]),
-                    None => add(alias, answers),
-                }
-                add(&format!("tasks.{alias}"), answers);
-            }
-        }
-        for task in &network.tasks {
-            if let Some(service) = name_of.get(task.service.as_str()) {
-                let name = format!("{service}.{}.{}.{suffix}", task.slot, task.id);
-                table.reverse.insert(task.addr, name);
-            } else if let Some(name) = task.aliases.first() {
-                table.reverse.insert(task.addr, format!("{name}.{suffix}"));
-            }
-        }
-        for service in &network.services {
-            if let (Some(vip), Some(name)) = (service.vip, service.names.first()) {
-                table.reverse.insert(vip, format!("{name}.{suffix}"));
-            }
-        }
-        table
-    }
-}
 
 /// The decision for one DNS packet.
 #[derive(Debug)]
 pub enum Outcome {
     /// Send this response.
     Answer(Message),
-    /// Forward this query upstream, because the name is not a container or service name.
-    Forward(Message),
+    /// Forward the query upstream.
+    Forward {
+        query: Message,
+        /// Whether the name has addresses in the cluster, so that the response cannot be NXDOMAIN.
+        name_exists: bool,
+    },
     /// Drop the packet, which is not a query.
     Ignore,
 }
@@ -160,29 +74,26 @@ pub fn decide<'a>(
         return Outcome::Answer(respond(&query, ResponseCode::NotImp));
     }
     let tables: Vec<&Table> = tables.into_iter().collect();
-    if question.query_type() == RecordType::PTR {
-        return match reverse(question, sandbox, &tables) {
-            Some(name) => {
-                let mut answer = respond(&query, ResponseCode::NoError);
-                let record =
-                    Record::from_rdata(question.name().clone(), TTL, RData::PTR(PTR(name)));
-                answer.add_answer(record);
-                Outcome::Answer(answer)
-            }
-            None => Outcome::Forward(query),
-        };
+    let kind = question.query_type();
+    if let Some(addr) = reverse_address(question) {
+        return reverse(addr, query, sandbox, &tables);
     }
     let name = question.name().to_lowercase().to_ascii();
     let name = name.trim_end_matches('.');
-    let wanted = |addr: &IpAddr| match question.query_type() {
+    let entry = match look_up(name, sandbox, &tables) {
+        Some(entry) if !entry.may_be_domain || leads_to_addresses(kind) => entry,
+        entry => {
+            let name_exists = entry.is_some();
+            return Outcome::Forward { query, name_exists };
+        }
+    };
+    let wanted = |addr: &IpAddr| match kind {
         RecordType::A => addr.is_ipv4(),
         RecordType::AAAA => addr.is_ipv6(),
         kind => kind == RecordType::ANY,
     };
-    // A known name without an address of this type gets an empty response.
-    let Some(mut addrs) = forward(name, sandbox, &tables, wanted) else {
-        return Outcome::Forward(query);
-    };
+    // A known name without a record of this type gets an empty response.
+    let mut addrs: Vec<IpAddr> = entry.addrs.iter().copied().filter(wanted).collect();
     let mut answer = respond(&query, ResponseCode::NoError);
     if !addrs.is_empty() {
         let middle = turn % addrs.len();
@@ -195,52 +106,91 @@ pub fn decide<'a>(
     Outcome::Answer(answer)
 }
 
-/// Looks up `name` in the first network that has it, and returns the addresses for which `wanted`
-/// returns true. Returns `None` if the name is unknown.
-fn forward(
-    name: &str,
-    sandbox: &SandboxDns,
-    tables: &[&Table],
-    wanted: impl Fn(&IpAddr) -> bool,
-) -> Option<Vec<IpAddr>> {
+/// Whether a client can learn a name's addresses from records of this type. CNAME, HTTPS and SVCB
+/// records name another host, and the last two also carry address hints.
+fn leads_to_addresses(kind: RecordType) -> bool {
+    use RecordType::{A, AAAA, ANY, CNAME, HTTPS, SVCB};
+    matches!(kind, A | AAAA | ANY | CNAME | HTTPS | SVCB)
+}
+
+/// Looks up a lowercase name for a sandbox. Returns `None` if the name is unknown.
+fn look_up<'a>(name: &str, sandbox: &SandboxDns, tables: &[&'a Table]) -> Option<Cow<'a, Entry>> {
     let mut links = sandbox.links.iter();
-    let linked = links.find(|(link, _)| link.eq_ignore_ascii_case(name));
-    let target = linked.map(|(_, target)| target.to_lowercase());
-    let name = target.as_deref().unwrap_or(name);
-    let known = tables.iter().find_map(|table| table.forward.get(name));
-    if let Some(found) = known.filter(|found| !found.is_empty()) {
-        return Some(found.iter().copied().filter(wanted).collect());
-    }
-    let mut own = sandbox.own.iter();
-    match own.any(|own| own.eq_ignore_ascii_case(name)) {
-        // A container resolves its own name even before it appears in the network's table.
-        true => {
-            let addrs = sandbox.addrs.iter().copied();
-            Some(addrs.filter(wanted).take(1).collect())
+    match links.find(|(link, _)| link.eq_ignore_ascii_case(name)) {
+        Some((_, target)) => {
+            let mut entry = look_up_unlinked(&target.to_lowercase(), sandbox, tables)?;
+            entry.to_mut().may_be_domain = name.contains('.');
+            Some(entry)
         }
-        false => known.map(|_| Vec::new()),
+        None => look_up_unlinked(name, sandbox, tables),
     }
 }
 
-fn reverse(question: &Query, sandbox: &SandboxDns, tables: &[&Table]) -> Option<Name> {
-    let net = question.name().parse_arpa_name().ok()?;
-    let addr = net.addr();
-    if net.prefix_len() < net.max_prefix_len() {
+/// Returns the entry of the highest rank, from the first network that has one.
+fn look_up_unlinked<'a>(
+    name: &str,
+    sandbox: &SandboxDns,
+    tables: &[&'a Table],
+) -> Option<Cow<'a, Entry>> {
+    let of_rank = |rank| tables.iter().find_map(|table| table.get(rank, name));
+    let known = Rank::ALL.into_iter().find_map(of_rank);
+    if known.is_some_and(|entry| !entry.addrs.is_empty()) {
+        return known.map(Cow::Borrowed);
+    }
+    let is_among = |names: &[String]| names.iter().any(|own| own.eq_ignore_ascii_case(name));
+    let is_alias = is_among(&sandbox.aliases);
+    if !is_alias && !is_among(&sandbox.own) {
+        return known.map(Cow::Borrowed);
+    }
+    // A container resolves its own names even before it appears in the network's table.
+    let first = |is_family: fn(&IpAddr) -> bool| sandbox.addrs.iter().copied().find(is_family);
+    let addrs = [first(IpAddr::is_ipv4), first(IpAddr::is_ipv6)];
+    Some(Cow::Owned(Entry {
+        addrs: addrs.into_iter().flatten().collect(),
+        may_be_domain: is_alias && name.contains('.'),
+    }))
+}
+
+/// Returns the address that a reverse lookup asks about; `None` for any other question.
+fn reverse_address(question: &Query) -> Option<IpAddr> {
+    if question.query_type() != RecordType::PTR {
         return None;
     }
-    let name = tables
-        .iter()
-        .find_map(|table| table.reverse.get(&addr))
-        .or_else(|| {
-            sandbox
-                .addrs
-                .contains(&addr)
-                .then(|| sandbox.own.first())
-                .flatten()
-        })?;
-    let mut name = Name::from_ascii(name).ok()?;
-    name.set_fqdn(true);
-    Some(name)
+    let net = question.name().parse_arpa_name().ok()?;
+    (net.prefix_len() == net.max_prefix_len()).then(|| net.addr())
+}
+
+/// Decides a reverse lookup of `addr`. No upstream server knows the cluster's own subnets, so an
+/// address without a name in one of them gets NXDOMAIN.
+fn reverse(addr: IpAddr, query: Message, sandbox: &SandboxDns, tables: &[&Table]) -> Outcome {
+    let own = || {
+        sandbox
+            .own
+            .first()
+            .filter(|_| sandbox.addrs.contains(&addr))
+    };
+    let name = tables.iter().find_map(|table| table.name_of(addr));
+    let name = name.or_else(|| own().map(String::as_str));
+    if let Some(mut name) = name.and_then(|name| Name::from_ascii(name).ok())
+        && let Some(question) = query.queries.first()
+    {
+        name.set_fqdn(true);
+        let mut answer = respond(&query, ResponseCode::NoError);
+        let data = RData::PTR(PTR(name));
+        answer.add_answer(Record::from_rdata(question.name().clone(), TTL, data));
+        return Outcome::Answer(answer);
+    }
+    let of_networks = tables.iter().flat_map(|table| table.subnets());
+    match of_networks
+        .chain(&sandbox.subnets)
+        .any(|subnet| subnet.contains(addr))
+    {
+        true => Outcome::Answer(respond(&query, ResponseCode::NXDomain)),
+        false => Outcome::Forward {
+            query,
+            name_exists: false,
+        },
+    }
 }
 
 /// Creates a response to `query` with no records.
@@ -297,265 +247,4 @@ pub fn udp_limit(packet: &[u8]) -> usize {
 }
 
 #[cfg(test)]
-mod tests {
-    use proptest::prelude::*;
-
-    use super::super::wire::{ServiceRecord, TaskRecord};
-    use super::*;
-
-    fn addr(last: u8) -> IpAddr {
-        [10, 0, 1, last].into()
-    }
-
-    fn network(vip: Option<IpAddr>) -> Table {
-        let task = |n: u8, ready| TaskRecord {
-            id: format!("task{n}"),
-            service: "s1".into(),
-            slot: n.to_string(),
-            addr: addr(10 + n),
-            aliases: vec![],
-            ready,
-        };
-        Table::build(&NetworkRecords {
-            id: "n1".into(),
-            name: "back".into(),
-            services: vec![ServiceRecord {
-                id: "s1".into(),
-                names: vec!["Web".into(), "www".into()],
-                vip,
-            }],
-            tasks: vec![task(1, true), task(2, true), task(3, false)],
-        })
-    }
-
-    fn sandbox() -> SandboxDns {
-        SandboxDns {
-            id: "t".into(),
-            netns: "/x".into(),
-            networks: vec!["n1".into()],
-            own: vec!["box".into()],
-            links: vec![("Database".into(), "web".into())],
-            addrs: vec![addr(50)],
-            external: true,
-            nameservers: vec![],
-            search: vec![],
-        }
-    }
-
-    fn question(name: &str, kind: RecordType) -> Vec<u8> {
-        let mut query = Message::query();
-        query.add_query(Query::query(Name::from_ascii(name).unwrap(), kind));
-        query.to_vec().unwrap()
-    }
-
-    fn ask(table: &Table, name: &str) -> Option<Vec<IpAddr>> {
-        ask_for(RecordType::A, table, name)
-    }
-
-    fn ask_for(kind: RecordType, table: &Table, name: &str) -> Option<Vec<IpAddr>> {
-        match decide(&question(name, kind), &sandbox(), [table], 0) {
-            Outcome::Answer(answer) => {
-                let records = answer.answers.iter();
-                Some(records.filter_map(|record| record.data.ip_addr()).collect())
-            }
-            _ => None,
-        }
-    }
-
-    #[test]
-    fn all_names_of_a_service_resolve_to_its_vip() {
-        let table = network(Some(addr(2)));
-        for name in ["web", "WEB.", "www", "web.back", "www.back."] {
-            assert_eq!(ask(&table, name), Some(vec![addr(2)]), "{name}");
-        }
-    }
-
-    #[test]
-    fn a_link_alias_resolves_to_its_target() {
-        let table = network(Some(addr(2)));
-        assert_eq!(ask(&table, "database"), Some(vec![addr(2)]));
-        assert_eq!(ask(&Table::default(), "database"), None);
-    }
-
-    #[test]
-    fn a_service_without_a_vip_resolves_to_its_ready_tasks() {
-        let table = network(None);
-        assert_eq!(ask(&table, "web"), Some(vec![addr(11), addr(12)]));
-    }
-
-    #[test]
-    fn the_tasks_prefix_resolves_to_the_ready_tasks() {
-        let table = network(Some(addr(2)));
-        for name in ["tasks.web", "tasks.www.back."] {
-            assert_eq!(ask(&table, name), Some(vec![addr(11), addr(12)]), "{name}");
-        }
-    }
-
-    #[test]
-    fn one_task_has_a_name_even_before_it_is_ready() {
-        let table = network(Some(addr(2)));
-        assert_eq!(ask(&table, "web.3.task3"), Some(vec![addr(13)]));
-        // Its default host name, too.
-        assert_eq!(ask(&table, "task3"), Some(vec![addr(13)]));
-        assert_eq!(ask(&table, "web.1.task1.back"), Some(vec![addr(11)]));
-    }
-
-    #[test]
-    fn a_known_name_without_the_record_type_gets_an_empty_response() {
-        let table = network(Some(addr(2)));
-        let outcome = decide(&question("web", RecordType::AAAA), &sandbox(), [&table], 0);
-        let Outcome::Answer(answer) = outcome else {
-            panic!("{outcome:?}");
-        };
-        assert_eq!(answer.metadata.response_code, ResponseCode::NoError);
-        assert!(answer.answers.is_empty());
-    }
-
-    #[test]
-    fn names_resolve_to_a_and_aaaa_records() {
-        let six = |last: u8| IpAddr::from([0xfd00, 0, 0, 0, 0, 0, 0, u16::from(last)]);
-        let tasks = [addr(11), six(11)].map(|addr| TaskRecord {
-            id: "t".into(),
-            service: "s1".into(),
-            slot: "1".into(),
-            addr,
-            aliases: vec![],
-            ready: true,
-        });
-        let table = Table::build(&NetworkRecords {
-            id: "n1".into(),
-            name: "back".into(),
-            services: vec![ServiceRecord {
-                id: "s1".into(),
-                names: vec!["web".into()],
-                vip: Some(six(2)),
-            }],
-            tasks: tasks.into(),
-        });
-        for (kind, name, expected) in [
-            (RecordType::AAAA, "web", vec![six(2)]),
-            (RecordType::A, "web", vec![]),
-            (RecordType::AAAA, "tasks.web", vec![six(11)]),
-            (RecordType::A, "tasks.web", vec![addr(11)]),
-            (RecordType::ANY, "tasks.web", vec![addr(11), six(11)]),
-        ] {
-            assert_eq!(ask_for(kind, &table, name), Some(expected), "{kind} {name}");
-        }
-    }
-
-    #[test]
-    fn unknown_names_are_forwarded() {
-        let table = network(None);
-        for name in ["example.com", "webx", "1.1.0.10.in-addr.arpa"] {
-            assert_eq!(ask(&table, name), None, "{name}");
-        }
-    }
-
-    #[test]
-    fn reverse_lookups_return_ptr_records() {
-        let table = network(Some(addr(2)));
-        for (addr, name) in [
-            ("2.1.0.10.in-addr.arpa.", "web.back."),
-            ("11.1.0.10.in-addr.arpa.", "web.1.task1.back."),
-            ("50.1.0.10.in-addr.arpa.", "box."),
-        ] {
-            let outcome = decide(&question(addr, RecordType::PTR), &sandbox(), [&table], 0);
-            let Outcome::Answer(answer) = outcome else {
-                panic!("{outcome:?}");
-            };
-            let RData::PTR(PTR(found)) = &answer.answers[0].data else {
-                panic!("{answer:?}");
-            };
-            assert_eq!(found.to_ascii().to_lowercase(), name);
-        }
-    }
-
-    #[test]
-    fn a_standalone_container_has_forward_and_reverse_records() {
-        let table = Table::build(&NetworkRecords {
-            id: "n1".into(),
-            name: "mynet".into(),
-            services: vec![],
-            tasks: vec![TaskRecord {
-                id: "c1".into(),
-                service: String::new(),
-                slot: String::new(),
-                addr: addr(7),
-                aliases: vec!["db".into(), "0123456789ab".into(), "store".into()],
-                ready: true,
-            }],
-        });
-        for name in ["db", "db.mynet", "0123456789ab", "STORE"] {
-            assert_eq!(ask(&table, name), Some(vec![addr(7)]), "{name}");
-        }
-        assert_eq!(table.reverse[&addr(7)], "db.mynet");
-    }
-
-    #[test]
-    fn answers_rotate_round_robin() {
-        let table = network(None);
-        let first = |turn| match decide(&question("web", RecordType::A), &sandbox(), [&table], turn)
-        {
-            Outcome::Answer(answer) => answer.answers[0].data.clone(),
-            other => panic!("{other:?}"),
-        };
-        assert_ne!(first(0), first(1));
-    }
-
-    #[test]
-    fn an_oversized_udp_response_is_truncated_and_flagged() {
-        let tasks = (0..200)
-            .map(|n| TaskRecord {
-                id: format!("t{n}"),
-                service: "s1".into(),
-                slot: n.to_string(),
-                addr: addr(n),
-                aliases: vec![],
-                ready: true,
-            })
-            .collect();
-        let table = Table::build(&NetworkRecords {
-            id: "n".into(),
-            name: "back".into(),
-            services: vec![ServiceRecord {
-                id: "s1".into(),
-                names: vec!["web".into()],
-                vip: None,
-            }],
-            tasks,
-        });
-        let outcome = decide(&question("web", RecordType::A), &sandbox(), [&table], 0);
-        let Outcome::Answer(answer) = outcome else {
-            panic!("{outcome:?}");
-        };
-        let cut = encode(answer.clone(), Some(512)).unwrap();
-        assert!(cut.len() <= 512);
-        let cut = Message::from_vec(&cut).unwrap();
-        assert!(cut.metadata.truncation && cut.answers.len() > 20);
-        let whole = Message::from_vec(&encode(answer, None).unwrap()).unwrap();
-        assert!(!whole.metadata.truncation);
-        assert_eq!(whole.answers.len(), 200);
-    }
-
-    proptest! {
-        #[test]
-        fn an_arbitrary_packet_causes_no_panic(packet in proptest::collection::vec(any::<u8>(), 0..80)) {
-            let table = network(None);
-            let _ = udp_limit(&packet);
-            if let Outcome::Answer(answer) = decide(&packet, &sandbox(), [&table], 7) {
-                prop_assert!(encode(answer, Some(512)).is_some_and(|bytes| bytes.len() <= 512));
-            }
-        }
-
-        #[test]
-        fn a_corrupted_query_causes_no_panic(at in 0usize..40, value: u8) {
-            let table = network(None);
-            let mut packet = question("tasks.web.back", RecordType::A);
-            let at = at % packet.len();
-            packet[at] = value;
-            if let Outcome::Answer(answer) = decide(&packet, &sandbox(), [&table], 3) {
-                prop_assert!(encode(answer, Some(512)).is_some_and(|bytes| bytes.len() <= 512));
-            }
-        }
-    }
-}
+mod tests;

@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use ipnet::IpNet;
 use parking_lot::Mutex;
 use swarm_proto::NetworkId;
 use swarm_sys::owner::Owner;
@@ -20,7 +21,7 @@ use tokio_util::sync::CancellationToken;
 
 use self::desired::{Desired, Job, Subject};
 use self::supervisor::Supervisor;
-use super::wire::{NetworkRecords, SandboxDns, ServiceRecord, TaskRecord};
+use super::wire::{NetworkRecords, SandboxDns, ServiceRecord, Subnet, TaskRecord};
 use crate::config::DataplaneConfig;
 use crate::naming::{STANDALONE_PREFIX, label};
 use crate::timing::TRIAL_TIMEOUT;
@@ -209,7 +210,14 @@ pub fn network_records(view: &NetworkView) -> NetworkRecords {
         })
     });
     let tasks = view.endpoints.values().flat_map(|endpoint| {
-        endpoint.addrs().map(|addr| TaskRecord {
+        let (aliases, mut hostnames) = match endpoint.service_id.is_empty() {
+            true => TaskRecord::split_names(&endpoint.aliases),
+            false => (endpoint.aliases.clone(), Vec::new()),
+        };
+        if !endpoint.hostname.is_empty() {
+            hostnames.push(endpoint.hostname.clone());
+        }
+        endpoint.addrs().map(move |addr| TaskRecord {
             id: endpoint.task_id.clone(),
             service: endpoint.service_id.clone(),
             slot: match endpoint.slot {
@@ -217,7 +225,8 @@ pub fn network_records(view: &NetworkView) -> NetworkRecords {
                 slot => slot.to_string(),
             },
             addr,
-            aliases: endpoint.aliases.clone(),
+            aliases: aliases.clone(),
+            hostnames: hostnames.clone(),
             ready: endpoint.ready && !endpoint.draining,
         })
     });
@@ -227,9 +236,12 @@ pub fn network_records(view: &NetworkView) -> NetworkRecords {
         .as_ref()
         .and_then(|spec| spec.annotations.as_ref())
         .map(|annotations| annotations.name.clone());
+    let is_private = |subnet: &IpNet| !view.network.is(|spec| spec.shares(*subnet));
+    let subnets = view.network.cidrs().filter(is_private);
     NetworkRecords {
         id: view.network.id.clone(),
         name: name.unwrap_or_default(),
+        subnets: subnets.map(Subnet::from).collect(),
         services: services.collect(),
         tasks: tasks.collect(),
     }

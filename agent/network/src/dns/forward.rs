@@ -15,7 +15,7 @@ use super::upstream::{ClientQuery, Server, Upstream};
 /// Maximum number of search domains that are tried.
 const DOMAINS_MAX: usize = 6;
 
-/// A sandbox's configuration for resolving external names.
+/// How to resolve one query of a sandbox upstream.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct UpstreamConfig {
     /// The upstream servers, in order of preference.
@@ -24,6 +24,8 @@ pub struct UpstreamConfig {
     pub search: Vec<String>,
     /// Names with fewer dots than this are tried in the search domains.
     pub ndots: usize,
+    /// Whether the name has addresses in the cluster.
+    pub name_exists: bool,
 }
 
 /// Forwards a query and returns the encoded response, truncated to `limit` bytes. Returns SERVFAIL
@@ -45,6 +47,11 @@ pub async fn forward(
         }
     }
     match found {
+        // NXDOMAIN would deny the name's addresses too, and a mail server would not try them.
+        Some((_, ResponseCode::NXDomain)) if upstream_config.name_exists => answer::encode(
+            answer::respond(&question.query, ResponseCode::NoError),
+            limit,
+        ),
         Some((bytes, _)) if limit.is_none_or(|limit| bytes.len() <= limit) => Some(bytes),
         Some((bytes, _)) => answer::encode(Message::from_vec(&bytes).ok()?, limit),
         None => answer::encode(
@@ -120,6 +127,7 @@ mod tests {
             servers: Vec::new(),
             search: vec!["a.example".into(), "b.example.".into()],
             ndots,
+            name_exists: false,
         };
         let names = longer_names(&query, &upstream_config);
         names.iter().map(ToString::to_string).collect()

@@ -68,6 +68,7 @@ mod tests {
             slot: last.to_string(),
             addr: addr(*last),
             aliases: Vec::new(),
+            hostnames: Vec::new(),
             ready: true,
         };
         NetworkRecords {

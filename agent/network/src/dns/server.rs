@@ -22,10 +22,11 @@ use tokio::sync::{Notify, Semaphore};
 use tokio::task::{JoinHandle, JoinSet, LocalSet};
 use tokio::time::timeout;
 
-use super::answer::{self, Outcome, Table};
+use super::answer::{self, Outcome};
 use super::forward::{UpstreamConfig, forward};
 use super::handover::Inherited;
 use super::recent_answers::RecentAnswers;
+use super::table::Table;
 use super::upstream::{ClientQuery, ResolvConfCache, Server, Upstream};
 use super::wire::{self, DNS_ADDR, DNS_PORT, NetworkRecords, Reply, Request, SandboxDns, VERSION};
 use crate::host::netns::run_in;
@@ -332,7 +333,7 @@ impl State {
             Outcome::Ignore => Decision::Ignore,
             // One of the sandbox's networks has no records yet, so the name may be a service's.
             // Neither forwarding the query nor returning NXDOMAIN is safe.
-            Outcome::Forward(query)
+            Outcome::Forward { query, .. }
                 if served
                     .names
                     .networks
@@ -342,16 +343,22 @@ impl State {
                 Decision::Answer(answer::respond(&query, ResponseCode::ServFail))
             }
             // Internal networks have no egress, not even for DNS queries.
-            Outcome::Forward(query) if !served.names.external => {
-                Decision::Answer(answer::respond(&query, ResponseCode::NXDomain))
+            Outcome::Forward { query, name_exists } if !served.names.external => {
+                let code = match name_exists {
+                    true => ResponseCode::NoError,
+                    false => ResponseCode::NXDomain,
+                };
+                Decision::Answer(answer::respond(&query, code))
             }
-            Outcome::Forward(query) => Decision::Forward(query, self.upstream_config(served)),
+            Outcome::Forward { query, name_exists } => {
+                Decision::Forward(query, self.upstream_config(served, name_exists))
+            }
         }
     }
 
     /// Returns a sandbox's upstream configuration. Custom servers are queried from inside the
     /// sandbox, and the host's servers from the host.
-    fn upstream_config(&self, served: &ServedSandbox) -> UpstreamConfig {
+    fn upstream_config(&self, served: &ServedSandbox, name_exists: bool) -> UpstreamConfig {
         let host = self.host.borrow_mut().get();
         let own = served.names.nameservers.iter();
         let own = own.map(|addr| Server {
@@ -371,6 +378,7 @@ impl State {
             servers,
             search,
             ndots: host.ndots(),
+            name_exists,
         }
     }
 }

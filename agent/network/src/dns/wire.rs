@@ -9,6 +9,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::path::PathBuf;
 use std::time::Duration;
 
+use ipnet::IpNet;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
@@ -19,9 +20,11 @@ pub const DNS_ADDR: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 0, 11));
 pub const DNS_PORT: u16 = 40053;
 
 /// The protocol version.
-pub const VERSION: u32 = 7;
+pub const VERSION: u32 = 8;
 /// Maximum frame size in bytes: enough for several hundred thousand endpoints.
 const FRAME_MAX: u32 = 32 << 20;
+/// Length of the prefix of a container's ID that is its default hostname.
+const SHORT_ID: usize = 12;
 
 /// A message from the agent.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -69,10 +72,15 @@ pub struct SandboxDns {
     pub networks: Vec<String>,
     /// The sandbox's own names, which resolve to its first address.
     pub own: Vec<String>,
+    /// Like `own`, but chosen by the user, so they may also exist outside the cluster.
+    pub aliases: Vec<String>,
     /// Docker links, as (alias, DNS name of the target). Only this sandbox can resolve the aliases.
     pub links: Vec<(String, String)>,
     /// The sandbox's addresses.
     pub addrs: Vec<IpAddr>,
+    /// The subnets of the host's bridges and of the ingress network. Reverse lookups in them are
+    /// not forwarded.
+    pub subnets: Vec<Subnet>,
     /// Whether queries for external names are forwarded.
     pub external: bool,
     /// Upstream servers, queried from inside the sandbox. If empty, the host's servers are used.
@@ -88,6 +96,8 @@ pub struct NetworkRecords {
     pub id: String,
     /// The network's name. Clients may append it to any name on the network, as in "web.backend".
     pub name: String,
+    /// The subnets that exist only in the cluster. Reverse lookups in them are not forwarded.
+    pub subnets: Vec<Subnet>,
     /// The services on the network.
     pub services: Vec<ServiceRecord>,
     /// The tasks and standalone containers on the network.
@@ -118,8 +128,40 @@ pub struct TaskRecord {
     pub addr: IpAddr,
     /// Additional DNS names of the endpoint.
     pub aliases: Vec<String>,
+    /// The hostnames that the user chose. They resolve unless they are another kind of name too.
+    pub hostnames: Vec<String>,
     /// Whether the task is ready for traffic, and so is included in DNS answers for its service.
     pub ready: bool,
+}
+
+impl TaskRecord {
+    /// Splits the DNS names of a standalone container into (aliases, hostnames). They are stored as
+    /// one list: the container's name, its aliases, its short ID, and then its hostnames.
+    pub fn split_names(names: &[String]) -> (Vec<String>, Vec<String>) {
+        let is_short_id = |name: &String| {
+            name.len() == SHORT_ID && name.bytes().all(|byte| byte.is_ascii_hexdigit())
+        };
+        let id = names.iter().rposition(is_short_id);
+        let (aliases, hostnames) = names.split_at(id.map_or(names.len(), |id| id + 1));
+        (aliases.to_vec(), hostnames.to_vec())
+    }
+}
+
+/// A subnet, as its first and last address.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Subnet(IpAddr, IpAddr);
+
+impl Subnet {
+    /// Whether `addr` is in the subnet.
+    pub fn contains(self, addr: IpAddr) -> bool {
+        (self.0..=self.1).contains(&addr)
+    }
+}
+
+impl From<IpNet> for Subnet {
+    fn from(net: IpNet) -> Self {
+        Self(net.network(), net.broadcast())
+    }
 }
 
 /// Writes one frame.

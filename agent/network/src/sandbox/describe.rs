@@ -3,13 +3,14 @@
 use ipnet::IpNet;
 use swarm_proto::NetworkId;
 use swarm_proto::id::docker_id;
+use swarm_proto::network::{GATEWAY_IPV6, INGRESS_IPV6};
 use swarm_proto::v1::PortConfig;
 
 use super::live::LiveSandbox;
 use crate::BRIDGE;
 use crate::bridges::DEFAULT;
 use crate::dns::resolvconf::ResolvConf;
-use crate::dns::wire::SandboxDns;
+use crate::dns::wire::{SandboxDns, Subnet};
 use crate::gateway::GatewayState;
 use crate::model::{Endpoint, Sandbox};
 use crate::naming::{is_standalone, label, mac_of, mac_text, short};
@@ -42,8 +43,13 @@ pub fn for_runtime(live: &LiveSandbox, gateway: &GatewayState, resolver: ResolvC
 }
 
 /// Returns the DNS server's configuration for a sandbox. `has_router` is true if the sandbox's
-/// default gateway is a router on a macvlan network.
-pub fn for_dns(live: &LiveSandbox, gateway: &GatewayState, has_router: bool) -> SandboxDns {
+/// default gateway is a router on a macvlan network. `ingress` has the ingress network's subnets.
+pub fn for_dns(
+    live: &LiveSandbox,
+    gateway: &GatewayState,
+    has_router: bool,
+    ingress: &[IpNet],
+) -> SandboxDns {
     let spec = &live.plan.spec;
     let id = match is_standalone(&spec.owner) {
         true => docker_id(spec.owner.as_str()),
@@ -57,19 +63,19 @@ pub fn for_dns(live: &LiveSandbox, gateway: &GatewayState, has_router: bool) -> 
     let networks = networks.filter(|network| network.as_str() != DEFAULT);
     let addrs = endpoints(live, gateway).into_iter();
     let addrs = addrs.filter_map(|endpoint| endpoint.addr.parse::<IpNet>().ok());
-    let mut own = vec![short(&id).to_owned(), spec.name.clone()];
-    if is_standalone(&spec.owner) {
-        let aliases = spec
-            .attachments
-            .iter()
-            .flat_map(|attachment| &attachment.aliases);
-        own.extend(aliases.cloned());
-    }
+    let aliases = spec
+        .attachments
+        .iter()
+        .flat_map(|attachment| &attachment.aliases);
+    let subnets = (gateway.subnets().into_iter())
+        .chain(ingress.iter().copied())
+        .chain([GATEWAY_IPV6, INGRESS_IPV6].map(IpNet::from));
     SandboxDns {
         id: label(&spec.owner),
         netns: live.netns.path().to_owned(),
         networks: networks.map(ToString::to_string).collect(),
-        own,
+        own: vec![short(&id).to_owned(), spec.name.clone()],
+        aliases: aliases.cloned().collect(),
         links: (spec.attachments.iter())
             .flat_map(|attachment| attachment.links.iter().cloned())
             .collect(),
@@ -77,6 +83,7 @@ pub fn for_dns(live: &LiveSandbox, gateway: &GatewayState, has_router: bool) -> 
             .chain(live.plan.second.values().copied())
             .map(|addr| addr.addr())
             .collect(),
+        subnets: subnets.map(Subnet::from).collect(),
         external: has_router
             || live.granted.gateway_addr.is_some()
             || gateway.egress_bridge(&live.plan.bridges).is_some(),

@@ -15,7 +15,7 @@ use swarm_proto::v1::{
 };
 use swarm_store::State;
 
-use super::{change, is_assigned};
+use super::{change, hostname, is_assigned};
 
 /// Returns the fields common to all endpoint table rows of a node: its VXLAN tunnel address and the
 /// data that its peers need. Returns `None` if the node has no data path address.
@@ -90,6 +90,10 @@ fn endpoint(state: &State, network: &Network, task: &Task) -> Option<EndpointEnt
         addr: addr.clone(),
         addr6,
         aliases: attachment.aliases.clone(),
+        hostname: (state.node(&task.node_id))
+            .filter(|_| !attachment.ingress)
+            .and_then(|node| hostname::of(task, node))
+            .unwrap_or_default(),
         vni: vni_of(network, addr),
         ready: wanted && healthy && !task.sidelined && task.state() == TaskState::Running,
         draining: !wanted,
