@@ -11,13 +11,19 @@ use std::os::fd::AsFd as _;
 use std::os::unix::fs::MetadataExt as _;
 use std::time::Duration;
 
+use swarm_proto::defaults::INGRESS_LINK;
+
 use crate::host::family::Family;
 use crate::host::netns::run_in;
-use crate::host::nft::{Batch, Hook, Nft, TYPE_PROTO_PORT};
+use crate::host::nft::{Batch, Hook, Nft, Rule, TYPE_PROTO_PORT};
 
 const TABLE: &str = "swarm-requests";
 /// The name of the chain and of the counter set.
 const NAME: &str = "requests";
+/// The name of the chain that counts the requests which the container forwards.
+const FORWARDED: &str = "forwarded";
+/// The number of rules in both chains.
+const RULES: usize = 7;
 /// The ports that are counted: those below the default `ip_local_port_range`.
 const SERVED: RangeInclusive<u16> = 1..=32767;
 /// Maximum number of port counters. A counter expires after [`IDLE_MAX`] without requests.
@@ -29,29 +35,40 @@ fn rules(family: Family) -> Batch {
     batch.add_table();
     batch.add_counters(NAME, (TYPE_PROTO_PORT, 8), PORTS_MAX, IDLE_MAX);
     // Run after the network policy, so that denied packets are not counted.
-    batch.add_chain(
-        NAME,
-        Some(Hook {
-            kind: "filter",
-            hook: libc::NF_INET_LOCAL_IN as u32,
-            priority: 10,
-        }),
-    );
+    for (chain, hook) in [
+        (NAME, libc::NF_INET_LOCAL_IN),
+        (FORWARDED, libc::NF_INET_FORWARD),
+    ] {
+        batch.add_chain(chain, Some(Hook::filter(hook, 10)));
+        batch.flush_chain(chain);
+    }
     batch.add_rule(NAME, |rule| {
         rule.arrives_by("lo", true).accept();
     });
-    batch.add_rule(NAME, |rule| {
-        rule.is_pushed()
-            .destination_ports(&SERVED)
-            .load_protocol_and_port()
-            .count_in(NAME);
-    });
-    batch.add_rule(NAME, |rule| {
-        rule.protocol(libc::IPPROTO_UDP as u8)
-            .destination_ports(&SERVED)
-            .load_protocol_and_port()
-            .count_in(NAME);
-    });
+    for protocol in [libc::IPPROTO_TCP, libc::IPPROTO_UDP] {
+        let is_request = |rule: &mut Rule<'_>| {
+            match protocol {
+                libc::IPPROTO_TCP => rule.is_pushed(),
+                _ => rule.protocol(protocol as u8),
+            };
+        };
+        batch.add_rule(NAME, |rule| {
+            is_request(rule);
+            rule.destination_ports(&SERVED)
+                .load_protocol_and_port()
+                .count_in(NAME);
+        });
+        // Count what arrives from the container's networks, not what clients behind it send out.
+        for links in ["eth", INGRESS_LINK] {
+            batch.add_rule(FORWARDED, |rule| {
+                is_request(rule);
+                rule.arrives_by_prefix(links)
+                    .is_original_direction(true)
+                    .load_protocol_and_port()
+                    .count_in(NAME);
+            });
+        }
+    }
     batch
 }
 
@@ -66,7 +83,7 @@ pub fn count(pid: i32) -> io::Result<u64> {
     }
     let nft = run_in(Some(netns.as_fd()), Nft::open)?;
     let of = |family, number| -> io::Result<u64> {
-        if nft.rules(number as u8, TABLE)?.is_empty() {
+        if nft.rules(number as u8, TABLE)?.len() != RULES {
             nft.commit(rules(family))?;
         }
         Ok(nft

@@ -9,6 +9,7 @@ mod describe;
 mod drain;
 mod egress;
 pub mod lb;
+mod listeners;
 mod live;
 mod macvlan;
 mod plan;
@@ -224,6 +225,7 @@ impl Sandboxes {
         let owner = live.plan.spec.owner.clone();
         let ipv6 = egress::ipv6_addrs(&live.plan, &self.tables.snapshot(live.plan.networks()));
         live.granted = self.gateway.resume(&owner, ipv6);
+        self.builder.sync_listeners(&mut live);
         *self.slots.get_or_insert(&owner).lock() = Some(live);
     }
 

@@ -14,6 +14,9 @@ pub(crate) const DRAIN_REPORT_AFTER: Duration = Duration::from_millis(500);
 /// clients keep such connections in pools. A longer timeout slows every update. A shorter one cuts
 /// off sessions that pause between requests.
 pub(crate) const CONNECTION_IDLE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Idle time after which a drain stops waiting for a connection that the task forwards. It is long
+/// because the kernel cannot tell whether such a connection has a request in progress.
+pub(crate) const FORWARDED_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Minimum interval between checks of whether a draining task's connections have become idle.
 pub(crate) const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// After the grace period, connection draining delays a task's responses. This is the maximum wait

@@ -3,6 +3,7 @@
 mod addresses;
 mod check;
 mod encrypted;
+mod inside_task;
 mod ipv6;
 mod policy;
 

@@ -5,6 +5,7 @@
 mod batch;
 mod client;
 mod conntrack;
+mod forwarded;
 mod protocol;
 mod rule;
 mod tables;
@@ -15,7 +16,9 @@ pub use client::Nft;
 pub(crate) use client::parse_elements;
 #[cfg(feature = "fuzzing")]
 pub(crate) use conntrack::parse_connection;
+pub use forwarded::count_forwarded;
 pub use protocol::{
     TYPE_LINK, TYPE_PORT, TYPE_PROTO_PORT, address_and_port, address_protocol_and_port, link_name,
 };
+pub use rule::Rule;
 pub use tables::{INGRESS_TABLE, POLICY_TABLE, TABLE};

@@ -151,8 +151,14 @@ pub fn rules(
             .is_original_direction(true)
             .set_ct_mark_from_source_mac();
     });
+    // Mark the responses that the task forwards from a server behind it.
+    batch.add_rule("remember", |rule| {
+        rule.is_original_direction(false).restore_mark_in(subnet);
+    });
     if let Some(gateway) = gateway {
-        batch.add_chain("deliver", hook("nat", ARRIVAL, -100));
+        // Run last, for requests that neither the task's rules nor the listener lookup translated.
+        let last = Hook::AFTER_CONTAINER_NAT + 1;
+        batch.add_chain("deliver", hook("nat", ARRIVAL, last));
         batch.add_rule("deliver", |rule| {
             rule.arrives_by(LINK, true)
                 .load_target(gateway, None)

@@ -11,6 +11,7 @@ use parking_lot::Mutex;
 use swarm_proto::NetworkId;
 use swarm_proto::network::Driver;
 
+use super::listeners::{BridgeAddrs, Listeners};
 use super::live::LiveSandbox;
 use super::plan::SandboxPlan;
 use super::{egress, macvlan, routes};
@@ -157,7 +158,39 @@ impl SandboxBuilder {
             self.plan_egress(&live.plan),
         );
         self.gateway
-            .attach(user, egress, &mut live.links, &mut live.granted)
+            .attach(user, egress, &mut live.links, &mut live.granted)?;
+        self.sync_listeners(live);
+        Ok(())
+    }
+
+    /// Lets a sandbox's published ports reach listeners on any of its addresses. A failure is only
+    /// logged, because wildcard listeners are reachable without these rules.
+    pub fn sync_listeners(&self, live: &mut LiveSandbox) {
+        let (plan, gateway) = (&live.plan, live.granted.gateway_addr);
+        let owner = &plan.spec.owner;
+        if plan.ingress.is_none() && plan.host_ports.is_empty() && live.listeners.is_none() {
+            return;
+        }
+        let bridges = self.gateway.read(|state| {
+            let addr_on = |bridge| Some(IpAddr::from(state.lease(bridge, owner)?.addr));
+            BridgeAddrs {
+                gateway,
+                published: gateway.or_else(|| addr_on(state.egress_bridge(&plan.bridges)?)),
+                networks: plan.bridge_networks().filter_map(addr_on).collect(),
+            }
+        });
+        let wanted = Listeners::plan(plan, &bridges);
+        if live.listeners.as_ref() == Some(&wanted) {
+            return;
+        }
+        match wanted.install(&live.netns.nft) {
+            Ok(()) => live.listeners = Some(wanted),
+            Err(error) => tracing::warn!(
+                %owner, %error,
+                "cannot install the listener lookup, which needs the nft_socket module; \
+                 published ports reach only programs that listen on all addresses"
+            ),
+        }
     }
 
     fn plan_egress(&self, plan: &SandboxPlan) -> Option<EgressRequest> {

@@ -1,6 +1,7 @@
 //! Connection draining: ends the inbound TCP connections of a task without losing a request.
 //!
 //! 1. Before the stop signal, wait until no connection is in use, for at most the grace period.
+//!    That includes the connections that the task forwards to servers behind it.
 //! 2. A keep-alive client never closes its connection, and the application cannot close it safely
 //!    either: a request sent while the FIN is in flight is lost. So after the grace period, hold
 //!    back responses in the kernel. Each active client then waits for a response and sends nothing.
@@ -24,11 +25,11 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::host::family::Family;
 use crate::host::netns::run_in;
-use crate::host::nft::{Batch, Hook, Nft, TYPE_PORT, Value};
+use crate::host::nft::{Batch, Hook, Nft, TYPE_PORT, Value, count_forwarded};
 use crate::host::sockets::{Connections, watch_closed_sockets};
 use crate::timing::{
-    CLIENT_PAUSE, CONNECTION_IDLE_TIMEOUT, DRAIN_REPORT_AFTER, FLUSH_TIMEOUT, IDLE_POLL_INTERVAL,
-    QUIESCE_TIMEOUT, RESPONSE_HOLD, SOCKET_POLL,
+    CLIENT_PAUSE, CONNECTION_IDLE_TIMEOUT, DRAIN_REPORT_AFTER, FLUSH_TIMEOUT,
+    FORWARDED_IDLE_TIMEOUT, IDLE_POLL_INTERVAL, QUIESCE_TIMEOUT, RESPONSE_HOLD, SOCKET_POLL,
 };
 
 const TABLE: &str = "swarm-drain";
@@ -54,13 +55,23 @@ impl Drains {
         let connections = netns.run(Connections::list).await?;
         let ports = connections.listening_ports();
         self.0.lock().insert(owner.clone(), ports.clone());
-        if connections
-            .in_use(&ports, CONNECTION_IDLE_TIMEOUT)
-            .is_empty()
+        let mut is_forwarding = netns.is_forwarding().await;
+        if !is_forwarding
+            && connections
+                .in_use(&ports, CONNECTION_IDLE_TIMEOUT)
+                .is_empty()
         {
             return Ok(());
         }
-        match timeout(grace, until_unused(&netns, &ports, on_wait)).await {
+        let unused = async {
+            // Poll, because a namespace's conntrack events may be disabled.
+            while is_forwarding {
+                sleep(IDLE_POLL_INTERVAL).await;
+                is_forwarding = netns.is_forwarding().await;
+            }
+            until_unused(&netns, &ports, on_wait).await
+        };
+        match timeout(grace, unused).await {
             Ok(unused) => unused,
             Err(_) => hold_responses(&netns, &ports).await,
         }
@@ -92,6 +103,13 @@ impl Namespace {
         let file = Arc::clone(&self.0);
         let done = tokio::task::spawn_blocking(move || run_in(Some(file.as_fd()), inside));
         done.await.map_err(io::Error::other)?
+    }
+
+    /// Whether the namespace forwards a connection that may be in use. Ignores errors, so that they
+    /// cannot keep the task's own connections from being drained.
+    async fn is_forwarding(&self) -> bool {
+        let count = self.run(|| count_forwarded(FORWARDED_IDLE_TIMEOUT)).await;
+        count.is_ok_and(|count| count > 0)
     }
 
     /// Polls the sockets while `pending` returns true, for at most `limit`. Polling is needed

@@ -2,9 +2,10 @@
 //!
 //! [`plan`] computes the desired backends from the endpoint tables, and [`changes`] the difference;
 //! both are pure. [`install`] and [`update`] turn the result into nftables batches. On the output
-//! hook, a verdict map selects the VIP's chain, which DNATs to the backends round-robin. The cost
-//! per packet is independent of the number of services and backends. Connections keep their
-//! backend, and a service without backends rejects connections at once.
+//! hook, and on the prerouting hook for packets that the container forwards, a verdict map selects
+//! the VIP's chain, which DNATs to the backends round-robin. The cost per packet is independent of
+//! the number of services and backends. Connections keep their backend, and a service without
+//! backends rejects connections at once.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -18,7 +19,6 @@ use crate::host::family::{Family, octets};
 use crate::host::nft::{Batch, Hook, Nft, TABLE, Value};
 use crate::model::NetworkView;
 
-const OUTPUT: u32 = 3;
 const VIPS: &str = "vips";
 const SERVED: &str = "served";
 
@@ -132,14 +132,11 @@ pub fn install(family: Family, balance: &Balance) -> Batch {
     }
     batch.add_elements(VIPS, &vips);
     batch.add_elements(SERVED, &served);
-    batch.add_chain(
-        "balance",
-        Some(Hook {
-            kind: "nat",
-            hook: OUTPUT,
-            priority: -100,
-        }),
-    );
+    // Run just after the container's iptables rules; equal priorities have no stable order.
+    let output = Hook::nat(libc::NF_INET_LOCAL_OUT, libc::NF_IP_PRI_NAT_DST + 1);
+    batch.add_chain("balance", Some(output));
+    let prerouting = Hook::nat(libc::NF_INET_PRE_ROUTING, Hook::AFTER_CONTAINER_NAT);
+    batch.add_chain("balance-forwarded", Some(prerouting));
     if Family::of(DNS_ADDR) == family {
         for protocol in [libc::IPPROTO_UDP, libc::IPPROTO_TCP] {
             batch.add_rule("balance", |rule| {
@@ -151,26 +148,30 @@ pub fn install(family: Family, balance: &Balance) -> Batch {
             });
         }
     }
-    batch.add_rule("balance", |rule| {
-        rule.load_destination().jump_by(VIPS);
-    });
+    for chain in ["balance", "balance-forwarded"] {
+        batch.add_rule(chain, |rule| {
+            rule.load_destination().jump_by(VIPS);
+        });
+    }
     // A packet that is still addressed to a VIP after DNAT has no backend.
-    batch.add_chain(
-        "refuse",
-        Some(Hook {
-            kind: "filter",
-            hook: OUTPUT,
-            priority: 0,
-        }),
-    );
-    batch.add_rule("refuse", |rule| {
-        rule.load_destination()
-            .is_in(SERVED)
-            .protocol(libc::IPPROTO_TCP as u8)
-            .reset();
-    });
-    batch.add_rule("refuse", |rule| {
-        rule.load_destination().is_in(SERVED).reject();
+    for (chain, hook) in [
+        ("refuse", libc::NF_INET_LOCAL_OUT),
+        ("forward", libc::NF_INET_FORWARD),
+    ] {
+        batch.add_chain(chain, Some(Hook::filter(hook, 0)));
+        batch.add_rule(chain, |rule| {
+            rule.load_destination()
+                .is_in(SERVED)
+                .protocol(libc::IPPROTO_TCP as u8)
+                .reset();
+        });
+        batch.add_rule(chain, |rule| {
+            rule.load_destination().is_in(SERVED).reject();
+        });
+    }
+    // The container's own sockets take their MSS from the route. Do the same for forwarded ones.
+    batch.add_rule("forward", |rule| {
+        rule.is_syn().clamp_mss_to_route();
     });
     batch
 }
@@ -181,7 +182,7 @@ pub fn is_intact(nft: &Nft, family: Family, balance: &Balance) -> io::Result<boo
         .iter()
         .filter(|(vip, backends)| Family::of(**vip) == family && !backends.is_empty())
         .count();
-    let fixed = if family == Family::of(DNS_ADDR) { 5 } else { 3 };
+    let fixed = if family == Family::of(DNS_ADDR) { 9 } else { 7 };
     Ok(nft.elements(family, VIPS)?.len() == served
         && nft.rules(family.number(), TABLE)?.len() == served + fixed)
 }

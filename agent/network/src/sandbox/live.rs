@@ -11,6 +11,7 @@ use swarm_proto::NetworkId;
 use swarm_proto::network::{Driver, GATEWAY_IPV6, INGRESS_IPV6, embed};
 
 use super::lb::{self, Balance};
+use super::listeners::Listeners;
 use super::plan::SandboxPlan;
 use super::policy::{self, Filters};
 use super::routes::Routed;
@@ -44,6 +45,8 @@ pub struct LiveSandbox {
     pub balance: Option<Balance>,
     /// The ports and address in the installed ingress rules; `None` until this process writes them.
     open: Option<Opened>,
+    /// The installed listener lookup; `None` until this process has written it.
+    pub listeners: Option<Listeners>,
     /// The routes that this process has written, by network.
     pub routed: BTreeMap<NetworkId, Routed>,
     /// The installed policy filters; `None` until this process has written them.
@@ -71,6 +74,7 @@ impl LiveSandbox {
             granted: Granted::default(),
             balance: None,
             open: None,
+            listeners: None,
             routed: BTreeMap::new(),
             filters: None,
             filter_rules: Vec::new(),

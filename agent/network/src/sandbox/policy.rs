@@ -2,6 +2,7 @@
 //! a client cannot change them.
 //!
 //! The rules match the client's source address, which the overlay protects from spoofing.
+//! They apply to packets that the container receives and to packets that it forwards.
 //! They check every client packet, so revoking a rule also ends the connections it allowed.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -19,6 +20,7 @@ use crate::host::family::{Family, address};
 use crate::host::nft::{Batch, Hook, Nft, POLICY_TABLE, address_protocol_and_port};
 
 const CHAIN: &str = "callers";
+const FORWARDED: &str = "forwarded";
 const ANSWERS: &str = "answers";
 const DENIED: &str = "denied";
 /// Maximum denial counters (client, protocol, port) per container. Further denials are not counted.
@@ -113,7 +115,6 @@ pub fn plan(view: &NetworkView, owner: &Owner, own: IpAddr) -> Option<Filter> {
 
 /// Returns a batch that replaces the policy rules of one address family and keeps the counters.
 pub fn rules(family: Family, filters: &Filters) -> Batch {
-    const INPUT: u32 = 1;
     let mut batch = Batch::of(family, POLICY_TABLE);
     batch.add_table();
     if filters.is_empty() {
@@ -126,32 +127,53 @@ pub fn rules(family: Family, filters: &Filters) -> Batch {
         DENIED_MAX,
         DENIED_LIFE,
     );
-    batch.add_chain(
-        CHAIN,
-        Some(Hook {
-            kind: "filter",
-            hook: INPUT,
-            priority: 0,
-        }),
-    );
-    batch.flush_chain(CHAIN);
-    batch.add_rule(CHAIN, |rule| {
+    for (chain, hook) in [
+        (CHAIN, libc::NF_INET_LOCAL_IN),
+        (FORWARDED, libc::NF_INET_FORWARD),
+    ] {
+        batch.add_chain(chain, Some(Hook::filter(hook, 0)));
+        batch.flush_chain(chain);
+    }
+    limit_requests(&mut batch, filters, Path::Local);
+    limit_udp_responses(&mut batch, filters);
+    limit_forwarded_udp_responses(&mut batch, filters);
+    limit_requests(&mut batch, filters, Path::Forwarded);
+    batch
+}
+
+/// Where a request goes after it has arrived in the container's namespace.
+#[derive(Clone, Copy, Debug)]
+enum Path {
+    /// To one of the container's sockets.
+    Local,
+    /// To a server behind the container. Rules match the port that the client connected to.
+    Forwarded,
+}
+
+/// Adds rules that accept responses and allowed requests, and count and deny all other packets.
+fn limit_requests(batch: &mut Batch, filters: &Filters, path: Path) {
+    let family = batch.family;
+    let chain = match path {
+        Path::Local => CHAIN,
+        Path::Forwarded => FORWARDED,
+    };
+    batch.add_rule(chain, |rule| {
         rule.is_original_direction(false).accept();
     });
-    batch.add_rule(CHAIN, |rule| {
+    batch.add_rule(chain, |rule| {
         rule.is_related_icmp().accept();
     });
     for (link, filter) in filters {
         for Allowance { peers, ports } in &filter.inbound {
             let set = batch.add_addresses(peers);
-            batch.add_rule(CHAIN, |rule| {
+            batch.add_rule(chain, |rule| {
                 if let Some((protocol, ports)) = ports {
-                    rule.protocol(if *protocol == PortProtocol::Udp {
-                        UDP
-                    } else {
-                        TCP
-                    })
-                    .destination_ports(ports);
+                    let is_udp = *protocol == PortProtocol::Udp;
+                    rule.protocol(if is_udp { UDP } else { TCP });
+                    match path {
+                        Path::Local => rule.destination_ports(ports),
+                        Path::Forwarded => rule.original_ports(ports),
+                    };
                 }
                 rule.arrives_by(link, true).source_among(set).accept();
             });
@@ -164,37 +186,63 @@ pub fn rules(family: Family, filters: &Filters) -> Batch {
                 .copied()
                 .collect(),
         );
-        batch.add_rule(CHAIN, |rule| {
+        batch.add_rule(chain, |rule| {
             rule.arrives_by(link, true)
                 .protocol(family.icmp())
                 .source_among(may_ping)
                 .accept();
         });
         // Drop invalid packets, such as a late response, without counting them as denials.
-        batch.add_rule(CHAIN, |rule| {
+        batch.add_rule(chain, |rule| {
             rule.arrives_by(link, true).is_invalid().drop();
         });
         for protocol in [TCP, UDP, family.icmp()] {
-            batch.add_rule(CHAIN, |rule| {
-                rule.arrives_by(link, true)
-                    .protocol(protocol)
-                    .load_client(protocol != family.icmp())
-                    .count_in(DENIED);
+            batch.add_rule(chain, |rule| {
+                rule.arrives_by(link, true).protocol(protocol);
+                match (path, protocol != family.icmp()) {
+                    (Path::Forwarded, true) => rule.load_original_client(),
+                    (_, has_port) => rule.load_client(has_port),
+                }
+                .count_in(DENIED);
             });
         }
         let known = batch.add_addresses(&filter.known);
-        batch.add_rule(CHAIN, |rule| {
+        batch.add_rule(chain, |rule| {
             rule.arrives_by(link, true)
                 .source_among(known)
                 .protocol(TCP)
                 .reset();
         });
-        batch.add_rule(CHAIN, |rule| {
+        batch.add_rule(chain, |rule| {
             rule.arrives_by(link, true).drop();
         });
     }
-    limit_udp_responses(&mut batch, filters);
-    batch
+}
+
+/// Like [`limit_udp_responses`], for the responses of servers behind the container.
+fn limit_forwarded_udp_responses(batch: &mut Batch, filters: &Filters) {
+    for (link, filter) in filters {
+        for allowance in &filter.inbound {
+            let Some(ports) = allowance.udp_ports() else {
+                continue;
+            };
+            let peers = batch.add_addresses(&allowance.peers);
+            batch.add_rule(FORWARDED, |rule| {
+                rule.protocol(UDP)
+                    .is_original_direction(false)
+                    .leaves_by(link, true)
+                    .original_ports(&ports)
+                    .destination_among(peers)
+                    .accept();
+            });
+        }
+        batch.add_rule(FORWARDED, |rule| {
+            rule.protocol(UDP)
+                .is_original_direction(false)
+                .leaves_by(link, true)
+                .drop();
+        });
+    }
 }
 
 /// Adds rules that send UDP responses only to clients that the policy still allows. TCP needs no
@@ -232,9 +280,10 @@ fn limit_udp_responses(batch: &mut Batch, filters: &Filters) {
         }
     }
     for (link, filter) in filters {
-        // Drop all other UDP responses, with two exceptions. Responses from published ports have
-        // a source address outside `filter.own`. Late responses to a removed client, which is not
-        // in `filter.known`, pass because dropping them would make the server's send call fail.
+        // Drop all other UDP responses, with two exceptions. Responses from published ports leave
+        // by another interface or from an address outside `filter.own`. Late responses to a removed
+        // client, which is not in `filter.known`, pass because dropping them would make the
+        // server's send call fail.
         let (own, known) = (
             batch.add_addresses(&filter.own),
             batch.add_addresses(&filter.known),

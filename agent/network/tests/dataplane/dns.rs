@@ -68,6 +68,36 @@ fn outside_server(lab: &Lab) {
     name_server(&lab.switch(), "192.0.2.254", |_| Some(7));
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn only_what_the_cluster_cannot_know_is_asked_upstream() {
+    let (lab, mut view, one, _) = two_hosts().await;
+    name_server(&lab.switch(), "192.0.2.254", |name| {
+        (name != "db.internal.").then_some(7)
+    });
+    edit(&mut view, 12, |row| {
+        row.hostname = "db.internal".into();
+        row.aliases = vec!["shop.example".into()];
+    });
+    lab.set_network(&view).await;
+    let reverse = |addr: &str| Name::from(addrs(&[addr])[0]).to_ascii();
+    let gateway = one.host_addr.unwrap().to_string();
+    let upstream = &["198.51.100.7"][..];
+    for (kind, name, found, code) in [
+        (RecordType::A, "db.internal", &["10.77.0.12"][..], "NoError"),
+        // The name exists, although the upstream server denies it.
+        (RecordType::MX, "db.internal", &[], "NoError"),
+        (RecordType::TXT, "shop.example", upstream, "NoError"),
+        (RecordType::MX, "tasks.web", &[], "NoError"),
+        (RecordType::PTR, &reverse("10.77.0.99"), &[], "NXDomain"),
+        (RecordType::PTR, &reverse(&gateway), &[], "NXDomain"),
+        (RecordType::PTR, &reverse("192.0.2.9"), upstream, "NoError"),
+    ] {
+        let response = resolve_as(kind, &one.netns, name).unwrap();
+        assert_eq!(response, (addrs(found), code.to_owned()), "{kind} {name}");
+    }
+    lab.end().await;
+}
+
 /// One host with one container.
 async fn one_host() -> (Lab, NetworkView, Sandbox) {
     let lab = Lab::new(1).await;

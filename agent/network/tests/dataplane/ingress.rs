@@ -14,7 +14,7 @@ use swarm_sys::owner::Owner;
 use super::lab::*;
 
 /// Returns an ingress network with `nodes` nodes, where "web" publishes TCP and UDP port 8080.
-fn ingress(nodes: u8) -> NetworkView {
+pub fn ingress(nodes: u8) -> NetworkView {
     let mut view = network("i", "10.255.0.0/16", 5900, false);
     view.network.spec.as_mut().unwrap().ingress = true;
     for node in 1..=nodes {
@@ -64,7 +64,7 @@ fn publish(view: &mut NetworkView, ports: &[(&str, u32)]) {
 }
 
 /// Adds the published task `n` on `host`, and returns its sandbox spec.
-fn add_published(view: &mut NetworkView, n: u8, host: u8) -> SandboxSpec {
+pub fn add_published(view: &mut NetworkView, n: u8, host: u8) -> SandboxSpec {
     let web = view.services["web"].clone();
     add_task(view, n, host);
     let ports = web.ports.clone();
@@ -106,11 +106,12 @@ fn answer(sandbox: &Sandbox, name: &'static str) {
 }
 
 /// Sends a request, and returns the server's name and the client address that it saw.
-fn request(from: &Path, to: &str, udp: bool) -> std::io::Result<(String, String)> {
+pub fn request(from: &Path, to: &str, udp: bool) -> std::io::Result<(String, String)> {
     let response = match udp {
         false => fetch(from, to)?,
         true => within(from, || {
-            let socket = UdpSocket::bind("0.0.0.0:0")?;
+            let is_ipv6 = to.starts_with('[');
+            let socket = UdpSocket::bind(if is_ipv6 { "[::]:0" } else { "0.0.0.0:0" })?;
             socket.set_read_timeout(Some(Duration::from_secs(3)))?;
             socket.connect(to)?;
             socket.send(b"?")?;

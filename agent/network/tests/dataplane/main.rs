@@ -5,8 +5,10 @@
 mod bridges;
 mod dns;
 mod drain;
+mod forwarding;
 mod ingress;
 mod ipv6;
 mod lab;
+mod listeners;
 mod repair;
 mod traffic;

@@ -34,6 +34,30 @@ pub struct Hook {
     pub priority: i32,
 }
 
+impl Hook {
+    /// The priority of a sandbox's DNAT chains on the prerouting hook. The first chain that
+    /// translates a connection wins, so the container's own NAT rules take precedence.
+    pub const AFTER_CONTAINER_NAT: i32 = 1000;
+
+    /// Returns a hook for a chain of type "filter". `hook` is an `NF_INET_*` constant.
+    pub const fn filter(hook: i32, priority: i32) -> Self {
+        Self {
+            kind: "filter",
+            hook: hook as u32,
+            priority,
+        }
+    }
+
+    /// Returns a hook for a chain of type "nat", which sees only the first packet of a connection.
+    pub const fn nat(hook: i32, priority: i32) -> Self {
+        Self {
+            kind: "nat",
+            hook: hook as u32,
+            priority,
+        }
+    }
+}
+
 /// The value of a set or map element.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Value {

@@ -53,7 +53,7 @@ pub(crate) fn parse_connection(payload: &[u8]) -> Option<Flow<'_>> {
 
 impl Nft {
     /// Returns the number of conntrack entries in this namespace.
-    fn count_flows(&self) -> io::Result<u32> {
+    pub(super) fn count_flows(&self) -> io::Result<u32> {
         const GET_STATS: u16 = (1 << 8) | 5;
         const ENTRIES: u16 = 1;
         let mut request = Request::default();

@@ -1,5 +1,8 @@
 //! A builder for the match and action expressions of one nftables rule.
 
+mod forwarded;
+mod socket;
+
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
 
@@ -244,14 +247,19 @@ impl Rule<'_> {
 
     /// Clamps the TCP MSS option to `bytes`. Never raises it.
     pub fn clamp_mss(&mut self, bytes: u16) -> &mut Self {
-        const MAXSEG: u8 = 2;
-        const TCP_OPTION: u32 = 1;
         self.expression("immediate", |e| {
             e.be32(1, REG).nest(2, |data| {
                 data.attr(1, &bytes.to_be_bytes());
             });
         })
-        .expression("exthdr", |e| {
+        .write_mss()
+    }
+
+    /// Lowers the TCP MSS option to the loaded value.
+    fn write_mss(&mut self) -> &mut Self {
+        const MAXSEG: u8 = 2;
+        const TCP_OPTION: u32 = 1;
+        self.expression("exthdr", |e| {
             e.u8(2, MAXSEG)
                 .be32(3, 2)
                 .be32(4, 2)
@@ -479,6 +487,17 @@ impl Rule<'_> {
     /// Accepts the packet in this chain.
     pub fn accept(&mut self) -> &mut Self {
         self.verdict(libc::NF_ACCEPT)
+    }
+
+    /// Continues in `chain`.
+    pub fn jump(&mut self, chain: &str) -> &mut Self {
+        self.expression("immediate", |e| {
+            e.be32(1, 0).nest(2, |data| {
+                data.nest(2, |verdict| {
+                    verdict.be32(1, libc::NFT_JUMP as u32).text(2, chain);
+                });
+            });
+        })
     }
 
     fn verdict(&mut self, code: i32) -> &mut Self {

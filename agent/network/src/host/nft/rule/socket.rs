@@ -1,0 +1,33 @@
+//! Expressions that look up the local socket of a packet.
+
+use std::net::IpAddr;
+
+use super::{REG, Rule};
+
+impl Rule<'_> {
+    /// Matches if a local socket would receive the packet. Needs the `nft_socket` module.
+    pub fn has_socket(&mut self) -> &mut Self {
+        const TRANSPARENT: u32 = 0;
+        const AT_MOST: u32 = 3;
+        // Loading any field ends the rule if there is no socket. The comparison is always true;
+        // `nft list` needs one to print the rule.
+        self.expression("socket", |e| {
+            e.be32(1, TRANSPARENT).be32(2, REG);
+        })
+        .compare(AT_MOST, &[1])
+    }
+
+    /// Overwrites the destination address, bypassing conntrack and leaving the checksums as they
+    /// are. The chain must restore the original address before it ends.
+    pub fn overwrite_destination(&mut self, addr: IpAddr) -> &mut Self {
+        const NETWORK_HEADER: u32 = 1;
+        let (_, length) = self.1.address();
+        let offset = self.1.source() + length;
+        self.load_target(addr, None).expression("payload", |e| {
+            e.be32(2, NETWORK_HEADER)
+                .be32(3, offset)
+                .be32(4, length)
+                .be32(5, REG);
+        })
+    }
+}
