@@ -12,6 +12,7 @@ mod attachment;
 mod client_certificate;
 mod cluster;
 mod container;
+mod dual_stack;
 mod error;
 mod files;
 mod filter;

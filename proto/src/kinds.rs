@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use crate::ports::overlap;
 use crate::v1::{
     Cluster, ClusterContainer, ClusterVolume, Config, Meta, Network, Node, NodeState, Object,
     ObjectKind, PortConfig, Secret, Service, StackRevision, StagedPart, TakenPort, Task, TaskState,
@@ -138,7 +139,9 @@ impl Node {
                 && (taken.protocol, taken.port) == (port.protocol, port.published_port)
                 && (port.address.is_empty()
                     || taken.address.is_empty()
-                    || port.address == taken.address)
+                    || port
+                        .host_ip()
+                        .is_some_and(|ip| overlap(Some(ip), taken.address.parse().ok())))
         })
     }
 }

@@ -55,6 +55,11 @@ pub const RELAY: u32 = 3;
 /// Returns the feature level that a node must have to run this task.
 #[must_use]
 pub fn to_run(task: &Task) -> u32 {
+    // `dual_stack` needs no level here: an older agent ignores it and publishes the port on IPv4.
+    let mut ports = task.endpoint.iter().flat_map(|endpoint| &endpoint.ports);
+    if ports.any(needs_proxy) {
+        return DUAL_STACK;
+    }
     // An older agent does not check volume permissions (claims). It may therefore run the task only
     // if all claims are inherited, meaning that the service already had access to those volumes.
     if task.volume_claims.iter().any(|claim| !claim.inherited) {
@@ -115,6 +120,14 @@ pub fn to_join(network: &Network) -> u32 {
 
 fn is_at_ipv6(port: &PortConfig) -> bool {
     port.address.parse::<std::net::Ipv6Addr>().is_ok()
+}
+
+/// Whether the port has an IPv6 host address that agents below [`DUAL_STACK`] cannot publish on.
+fn needs_proxy(port: &PortConfig) -> bool {
+    port.host_ip().is_some_and(|ip| {
+        let is_host_mode = port.publish_mode() == PublishMode::Host;
+        ip.is_ipv6() && (is_host_mode || ip.is_unspecified() || ip.is_loopback())
+    })
 }
 
 fn has_slot_addresses(spec: &ServiceSpec) -> bool {
@@ -222,8 +235,19 @@ fn has_ownership(object: &object::Object) -> bool {
     }
 }
 
+/// Whether the service has a port that needs feature level [`DUAL_STACK`].
+fn has_address_families(spec: &ServiceSpec) -> bool {
+    let mut ports = spec.endpoint.iter().flat_map(|endpoint| &endpoint.ports);
+    ports.any(|port| port.dual_stack || needs_proxy(port))
+}
+
 /// Returns the feature level that a manager needs to store this object.
 fn of_object(object: &Object) -> u32 {
+    if let Some(object::Object::Service(service)) = &object.object
+        && service.spec.iter().any(has_address_families)
+    {
+        return DUAL_STACK;
+    }
     if matches!(&object.object, Some(object::Object::Node(node)) if node.volumes_recorded) {
         return VOLUMES;
     }

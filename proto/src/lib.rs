@@ -26,6 +26,7 @@ pub mod mount;
 pub mod names;
 pub mod network;
 pub mod policy;
+pub mod ports;
 pub mod privileges;
 mod redaction;
 pub mod replace;

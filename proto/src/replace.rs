@@ -35,7 +35,7 @@ pub fn same_container(old: &TaskSpec, new: &TaskSpec) -> bool {
 /// Whether the host-mode ports are equal. They cannot change once a container has started.
 #[must_use]
 pub fn same_host_ports(old: &[PortConfig], new: &[PortConfig]) -> bool {
-    fn host(ports: &[PortConfig]) -> Vec<(i32, u32, u32, &str)> {
+    fn host(ports: &[PortConfig]) -> Vec<(i32, u32, u32, &str, bool)> {
         let mut host: Vec<_> = ports
             .iter()
             .filter(|port| port.publish_mode() == PublishMode::Host)
@@ -46,6 +46,7 @@ pub fn same_host_ports(old: &[PortConfig], new: &[PortConfig]) -> bool {
                     port.target_port,
                     port.published_port,
                     address,
+                    port.dual_stack,
                 )
             })
             .collect();

@@ -9,14 +9,22 @@ use super::objects::{HOST, Network};
 use super::yaml::Value;
 use crate::flag_values;
 
+/// The host address that restricts a port to IPv4.
+const ANY_IPV4: &str = "0.0.0.0";
+
 /// Returns the published ports. A duplicate replaces the earlier entry.
 pub fn ports(service: &Fields<'_>) -> Vec<PortConfig> {
     let mut all: Vec<PortConfig> = Vec::new();
     let identity = |port: &PortConfig| {
         let numbers = (port.target_port, port.published_port, port.protocol);
-        (numbers, port.address.clone())
+        let address = if port.address == ANY_IPV4 {
+            ""
+        } else {
+            &port.address
+        };
+        (numbers, address.to_owned())
     };
-    let mut indices = BTreeMap::new();
+    let mut indices: BTreeMap<_, usize> = BTreeMap::new();
     for field in service.items("ports") {
         let found = match field.is_map() {
             true => long(&field),
@@ -24,6 +32,13 @@ pub fn ports(service: &Fields<'_>) -> Vec<PortConfig> {
         };
         for port in found.unwrap_or_default() {
             match indices.get(&identity(&port)) {
+                // An entry for each address family adds up to all addresses.
+                Some(index) if all[*index].address != port.address => {
+                    all[*index] = PortConfig {
+                        address: String::new(),
+                        ..port
+                    };
+                }
                 Some(index) => all[*index] = port,
                 None => {
                     indices.insert(identity(&port), all.len());
@@ -43,7 +58,6 @@ fn short(field: &Field<'_>) -> Option<Vec<PortConfig>> {
         return None;
     }
     let ports = published(field, text)?;
-    // A wildcard address is the same as no address.
     Some(ports.into_iter().map(clear_wildcard_address).collect())
 }
 
@@ -52,8 +66,9 @@ fn published(field: &Field<'_>, text: &str) -> Option<Vec<PortConfig>> {
     ports.map_err(|message| field.problem(message)).ok()
 }
 
+/// Treats "::" as no address, that is, all addresses of both families.
 fn clear_wildcard_address(mut port: PortConfig) -> PortConfig {
-    if ["0.0.0.0", "::"].contains(&port.address.as_str()) {
+    if port.address == "::" {
         port.address.clear();
     }
     port

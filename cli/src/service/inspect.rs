@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use swarm_docker_api::swarm::service;
 use swarm_proto::names::file_path;
+use swarm_proto::ports::IPV6_LABEL;
 use swarm_proto::v1::service_mode::Mode;
 use swarm_proto::v1::{
     GetNetworkRequest, HealthConfig, HostOptions, ObjectKind, Resources, Service, UpdateConfig,
@@ -245,6 +246,10 @@ fn pretty(service: &Service, networks: &[String]) -> output::Text {
             out.line(&format!("  PublishMode = {mode}"));
             if !port.address.is_empty() {
                 out.line(&format!("  Address = {}", port.address));
+            } else if !port.dual_stack {
+                out.line(&format!(
+                    "  IPv6 = only on IPv6 networks; set the label {IPV6_LABEL}=true to open it"
+                ));
             }
         }
     }

@@ -233,7 +233,7 @@ fn change_ports(spec: &mut ServiceSpec, flags: &Update) -> Result<(), String> {
     }
     // Several published ports may map to one target port.
     for port in new {
-        if !endpoint.ports.contains(&port) {
+        if !endpoint.ports.iter().any(|old| old.as_requested() == port) {
             endpoint.ports.push(port);
         }
     }

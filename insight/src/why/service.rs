@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use swarm_manager::clock::since_epoch;
 use swarm_manager::orchestrator::view::{created_at, ended_by_itself, is_wanted};
+use swarm_proto::ports::IPV6_LABEL;
 use swarm_proto::v1::service_mode::Mode;
 use swarm_proto::v1::{
     ExplanationPart, PublishMode, RunState, Service, Task, TaskState, UpdateState,
@@ -205,6 +206,36 @@ pub(crate) fn closed_ports(view: &View<'_>, service: &Service) -> Vec<String> {
     closed
 }
 
+/// Builds a note on ports that are closed to IPv6 clients although nodes use IPv6 among themselves,
+/// and may thus have no IPv4 address.
+fn ipv4_only_ports(view: &View<'_>, service: &Service) -> Option<ExplanationPart> {
+    let is_ipv6 = |addr: &String| addr.contains(':');
+    let mut descriptions = view
+        .state
+        .nodes()
+        .filter_map(|node| node.description.as_ref());
+    let endpoint = service.endpoint.as_ref()?;
+    let mut tasks = view.state.tasks_of_service(&service.id);
+    let ports: Vec<String> = (endpoint.ports.iter())
+        .filter(|port| port.address.is_empty() && !port.dual_stack)
+        .map(|port| format!("{}/{}", port.published_port, port.protocol().word()))
+        .collect();
+    let applies = !ports.is_empty()
+        && descriptions.any(|known| is_ipv6(&known.data_path_addr))
+        && !tasks.any(|task| {
+            task.networks
+                .iter()
+                .flat_map(|one| &one.addresses)
+                .any(is_ipv6)
+        });
+    applies.then(|| {
+        let (ports, name) = (ports.join(", "), service.name());
+        good("ports", format!(
+            "IPv4 only: {ports}; for IPv6 clients, run `swarm service update --label-add {IPV6_LABEL}=true {name}`"
+        ))
+    })
+}
+
 /// Builds the "run" section of an explanation, which describes a job's latest run.
 fn run(service: &Service) -> Option<ExplanationPart> {
     let run = service.current_run()?;
@@ -247,6 +278,7 @@ pub(super) fn explain(view: &View<'_>, service: &Arc<Service>) -> Explained {
             .push(bad("ports", "not open on every node", closed.clone()));
         explanation.advice.push(advice_for("port-taken", &name, ""));
     }
+    explanation.parts.extend(ipv4_only_ports(view, service));
     let doubtful = doubtful_copies(view.state, service);
     for copy in &doubtful {
         explanation

@@ -9,6 +9,7 @@ use ipnet::IpNet;
 use swarm_proto::defaults::{API_PORT, DATA_PATH_PORT, INGRESS_NETWORK};
 use swarm_proto::id::random_id;
 use swarm_proto::network::tunnel_port;
+use swarm_proto::ports::overlap;
 use swarm_proto::v1::{
     Annotations, Network, NetworkSpec, Node, PortConfig, PortProtocol, PublishMode, ServiceSpec,
     StoreAction, TakenPort, object, service_mode,
@@ -22,6 +23,10 @@ fn ports(spec: &ServiceSpec) -> &[PortConfig] {
     spec.endpoint
         .as_ref()
         .map_or(&[], |endpoint| &endpoint.ports)
+}
+
+fn requested(ports: &[PortConfig]) -> Vec<PortConfig> {
+    ports.iter().map(PortConfig::as_requested).collect()
 }
 
 fn is_ingress(port: &PortConfig) -> bool {
@@ -68,9 +73,15 @@ pub(super) fn check(
     old: Option<&ServiceSpec>,
     spec: &ServiceSpec,
 ) -> Result<(), Status> {
-    let before = old.map_or(&[][..], ports);
-    let new = ports(spec).iter().filter(|port| !before.contains(port));
-    for port in new.filter(|port| is_ingress(port) && port.published_port != 0) {
+    let before = requested(old.map_or(&[], ports));
+    let new: Vec<PortConfig> = (requested(ports(spec)).into_iter())
+        .filter(|port| !before.contains(port))
+        .collect();
+    check_wildcards(state, id, &new)?;
+    for port in new
+        .iter()
+        .filter(|port| is_ingress(port) && port.published_port != 0)
+    {
         let data_path = state.cluster().map_or(0, |cluster| cluster.data_path_port);
         let data_path = if data_path == 0 {
             DATA_PATH_PORT.into()
@@ -102,6 +113,35 @@ pub(super) fn check(
     check_host_ports(state, id, spec)
 }
 
+/// Rejects a port whose address overlaps that of another service's port because one of them is
+/// 0.0.0.0 or ::. The state machine takes different addresses to be disjoint.
+fn check_wildcards(state: &State, id: &str, new: &[PortConfig]) -> Result<(), Status> {
+    for port in new
+        .iter()
+        .filter(|port| port.published_port != 0 && port.host_ip().is_some())
+    {
+        let conflicts = |other: &PortConfig| {
+            (other.protocol, other.published_port) == (port.protocol, port.published_port)
+                && (is_ingress(port) || is_ingress(other))
+                && other.host_ip().is_some_and(|ip| Some(ip) != port.host_ip())
+                && overlap(port.host_ip(), other.host_ip())
+        };
+        for other in state.services().filter(|other| other.id != id) {
+            let mut published = other.endpoint.iter().flat_map(|endpoint| &endpoint.ports);
+            if let Some(taken) = published.find(|other| conflicts(other)) {
+                return Err(Status::failed_precondition(format!(
+                    "port '{}' is already in use by service '{}' ({}) at {}",
+                    port.published_port,
+                    other.name(),
+                    other.id,
+                    taken.address
+                )));
+            }
+        }
+    }
+    Ok(())
+}
+
 /// Returns a warning for each port that no node can open yet: its host address is in no node's
 /// network, or no node has the label that supplies the address.
 pub(super) fn unreachable_port_warnings(state: &State, spec: &ServiceSpec) -> Vec<String> {
@@ -118,7 +158,9 @@ pub(super) fn unreachable_port_warnings(state: &State, spec: &ServiceSpec) -> Ve
             }
             None => {
                 let address: IpAddr = port.address.parse().ok()?;
-                let known = address.is_loopback() || state.nodes().any(|n| is_near(n, address));
+                let known = address.is_loopback()
+                    || address.is_unspecified()
+                    || state.nodes().any(|n| is_near(n, address));
                 (!known).then(|| format!("no node is in the network of {address}"))
             }
         };
@@ -191,7 +233,7 @@ fn host_ports(spec: &ServiceSpec) -> Vec<(u32, i32)> {
 /// Whether both specs publish the same ports, and either both or neither run on every node. If so,
 /// the port conflict checks need not be repeated.
 pub(super) fn same_references(old: &ServiceSpec, new: &ServiceSpec) -> bool {
-    ports(old) == ports(new) && is_everywhere(old) == is_everywhere(new)
+    requested(ports(old)) == requested(ports(new)) && is_everywhere(old) == is_everywhere(new)
 }
 
 fn is_everywhere(spec: &ServiceSpec) -> bool {

@@ -20,8 +20,8 @@ use super::filter::{NameMatch, any_of, check, passes};
 use super::page::Page;
 use super::references::Budget;
 use super::{
-    Control, bounded, create, error, expecting, found, ports, privileges, redact, references,
-    remove, revisions, update, validate, written,
+    Control, bounded, create, dual_stack, error, expecting, found, ports, privileges, redact,
+    references, remove, revisions, update, validate, written,
 };
 
 /// The network name that selects host networking.
@@ -92,6 +92,7 @@ impl Control {
         // Run the stateless checks before the linearizable read.
         validate::service_spec(&spec).map_err(error::invalid)?;
         let state = self.state().await?;
+        dual_stack::assign(&state, None, &mut spec);
         let (new, network) = creation(&state, spec, &mut Budget::default())?;
         let id = new.id.clone();
         let warnings = new.spec.as_ref().map(|spec| {
@@ -113,7 +114,7 @@ impl Control {
         &self,
         request: UpdateServiceRequest,
     ) -> Result<Service, Status> {
-        let spec = request
+        let mut spec = request
             .spec
             .ok_or_else(|| Status::invalid_argument("the service's spec is missing"))?;
         validate::service_spec(&spec).map_err(error::invalid)?;
@@ -128,6 +129,7 @@ impl Control {
         if old.version() != request.version {
             return Err(error::out_of_sequence());
         }
+        dual_stack::assign(&state, Some(&old), &mut spec);
         let (new, network) = change(&state, old, spec, &mut Budget::default())?;
         let action = update(object::Object::Service(new));
         self.check_volume_options(&state, std::slice::from_ref(&action))?;

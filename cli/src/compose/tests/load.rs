@@ -235,6 +235,15 @@ fn jobs_have_a_schedule_and_extend_others() {
 }
 
 #[test]
+fn only_the_ipv4_wildcard_alone_restricts_a_port_to_ipv4() {
+    let stack =
+        web("ports: ['0.0.0.0:1:1', '[::]:2:2', '0.0.0.0:3:3', '[::]:3:3', '[::1]:4:4']").unwrap();
+    let ports = &stack.services[0].endpoint.as_ref().unwrap().ports;
+    let addresses: Vec<&str> = ports.iter().map(|port| port.address.as_str()).collect();
+    assert_eq!(addresses, ["0.0.0.0", "", "", "::1"]);
+}
+
+#[test]
 fn keys_reach_their_fields() {
     let stack = web(
         "hostname: h, user: 1000:1000, working_dir: /w, tty: yes, init: true, read_only: true, group_add: [5], \

@@ -22,7 +22,9 @@ use tonic::Status;
 pub use self::differences::differences;
 use super::super::files::{content_differs, is_replaced};
 use super::super::references::Budget;
-use super::super::{create, error, expecting, network, remove, service, update, validate};
+use super::super::{
+    create, dual_stack, error, expecting, network, remove, service, update, validate,
+};
 use crate::clock::timestamp;
 
 /// Docker's label for the stack that an object belongs to.
@@ -402,7 +404,12 @@ impl Planner<'_> {
             annotations: self.labelled(spec.annotations.clone()),
             ..spec.clone()
         };
-        let Some(old) = self.state.service_by_name(name).cloned() else {
+        let old = self.state.service_by_name(name).cloned();
+        // An undo restores the ports as they were stored.
+        if !self.is_undo {
+            dual_stack::assign(&self.state, old.as_deref(), &mut spec);
+        }
+        let Some(old) = old else {
             let (mut new, network) =
                 service::creation(&self.state, spec, self.budget).map_err(named)?;
             new.volume_claims = claims.to_vec();

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use swarm_proto::cron::CronSchedule;
 use swarm_proto::network::{SLOT_ADDRESSES, is_ipv6};
+use swarm_proto::ports::{IPV6_LABEL, overlap};
 use swarm_proto::template;
 use swarm_proto::v1::{
     Annotations, ContainerSpec, Dependency, DependencyCondition, EndpointMode, EndpointSpec,
@@ -77,7 +78,7 @@ pub fn service_spec(spec: &ServiceSpec) -> Result<(), Invalid> {
     if let Some(endpoint) = &spec.endpoint {
         endpoint_spec(endpoint)?;
     }
-    Ok(())
+    ipv6_label(spec)
 }
 
 fn mode(mode: Option<&ServiceMode>) -> Result<(), Invalid> {
@@ -388,6 +389,17 @@ fn update_config(what: &str, config: Option<&UpdateConfig>) -> Result<(), Invali
     Ok(())
 }
 
+fn ipv6_label(spec: &ServiceSpec) -> Result<(), Invalid> {
+    let labels = spec.annotations.as_ref().map(|named| &named.labels);
+    match labels.and_then(|labels| labels.get(IPV6_LABEL)) {
+        Some(value) if value.parse::<bool>().is_err() => Err(Invalid::argument(format!(
+            "invalid value {} for the label {IPV6_LABEL}: expected true or false",
+            text::quoted(value)
+        ))),
+        _ => Ok(()),
+    }
+}
+
 fn endpoint_spec(endpoint: &EndpointSpec) -> Result<(), Invalid> {
     let mode = EndpointMode::try_from(endpoint.mode)
         .map_err(|_| Invalid::argument(format!("unknown endpoint mode {}", endpoint.mode)))?;
@@ -428,7 +440,10 @@ fn endpoint_spec(endpoint: &EndpointSpec) -> Result<(), Invalid> {
         let others = published
             .entry((port.published_port, port.protocol))
             .or_default();
-        let meets = |other: &&str| other.is_empty() || address.is_empty() || *other == address;
+        let meets = |other: &&str| match (other.parse(), address.parse()) {
+            (Ok(other), Ok(address)) => overlap(Some(other), Some(address)),
+            _ => other.is_empty() || address.is_empty() || *other == address,
+        };
         let taken = others.iter().any(meets);
         others.push(address);
         if port.published_port != 0 && taken {
@@ -458,19 +473,16 @@ fn published_address(port: &PortConfig) -> Result<(), Invalid> {
         )));
     }
     match (address.parse::<IpAddr>(), label) {
-        (Ok(IpAddr::V4(_)), _) => Ok(()),
         (Ok(IpAddr::V6(at)), _)
-            if port.publish_mode() == PublishMode::Ingress
-                && !at.is_loopback()
-                && !at.is_unspecified() =>
+            if at.is_multicast() || at.is_unicast_link_local() || at.to_ipv4_mapped().is_some() =>
         {
-            Ok(())
+            Err(Invalid::unsupported(format!(
+                "port {} cannot be published at {}, which is a multicast, link-local or IPv4-mapped address: give another address of a node, or omit the address to publish on all IPv4 and IPv6 addresses",
+                port.published_port,
+                quoted()
+            )))
         }
-        (Ok(IpAddr::V6(_)), _) => Err(Invalid::unsupported(format!(
-            "port {} cannot be published at {}: omit the address to publish on all IPv4 and IPv6 addresses, or give an IPv4 address; mode=ingress also accepts a node's own IPv6 address",
-            port.published_port,
-            quoted()
-        ))),
+        (Ok(_), _) => Ok(()),
         (Err(_), Some(key)) if !key.is_empty() => text::line("published address", address),
         _ => Err(Invalid::argument(format!(
             "invalid published address {}: expected an IP address, as in 127.0.0.1:5432, or a node label that contains each node's address, as in node.labels.public:5432",

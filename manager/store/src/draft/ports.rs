@@ -215,7 +215,7 @@ fn chosen_before(old: &Service, port: &PortConfig) -> Option<u32> {
     let endpoint = old.endpoint.as_ref()?;
     let requested = endpoint.spec.as_ref()?.ports.iter();
     let mut both = requested.zip(&endpoint.ports);
-    let found = both.find(|(requested, _)| *requested == port);
+    let found = both.find(|(requested, _)| requested.as_requested() == port.as_requested());
     found.map(|(_, given)| given.published_port)
 }
 

@@ -230,7 +230,10 @@ fn ports_must_be_in_range_and_unique() {
     assert_eq!(at("127.0.0.1", Host), Ok(()));
     assert!(text(at("node.labels.public", Host)).contains("use mode=ingress"));
     assert!(text(at("here", Ingress)).contains("invalid published address"));
-    assert!(text(at("::1", Ingress)).contains("IPv4"));
+    for address in ["::1", "::", "2001:db8::1", "0.0.0.0"] {
+        assert_eq!((at(address, Ingress), at(address, Host)), (Ok(()), Ok(())));
+    }
+    assert!(text(at("fe80::1", Ingress)).contains("link-local"));
     assert_eq!(
         text(with_ports(Dnsrr, vec![port(80, 8080, Ingress)])),
         "EndpointSpec: port published with ingress mode can't be used with dnsrr mode"
