@@ -522,7 +522,7 @@ async fn the_docker_command_runs_containers() {
     assert_eq!(
         engine.docker(&ps).await,
         format!(
-            "{} web nginx running 0.0.0.0:8080->80/tcp \"serve\"",
+            "{} web nginx running 0.0.0.0:8080->80/tcp, [::]:8080->80/tcp \"serve\"",
             &id[..12]
         )
     );

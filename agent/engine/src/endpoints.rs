@@ -34,6 +34,10 @@ pub(crate) async fn resolve_networking(
         let first = networking.endpoints.first();
         networking.mode = first.map_or(bridges::DEFAULT.to_owned(), |one| one.network_id.clone());
     }
+    // Containers that an earlier release created lack this flag, and stay IPv4-only.
+    for port in &mut networking.ports {
+        port.dual_stack = port.host_address.is_empty();
+    }
     let mut first = ContainerEndpoint {
         network_id: networking.mode.clone(),
         ..ContainerEndpoint::default()

@@ -116,6 +116,7 @@ pub(crate) fn sandbox_spec(container: &Container) -> Result<Option<SandboxSpec>,
         },
         publish_mode: PublishMode::Host.into(),
         address: port.host_address,
+        dual_stack: port.dual_stack,
         ..PortConfig::default()
     });
     Ok(Some(SandboxSpec {
@@ -185,6 +186,7 @@ pub(crate) fn record_sandbox(networking: &mut ContainerNetworking, sandbox: &San
     }
     for (port, bound) in networking.ports.iter_mut().zip(&sandbox.host_ports) {
         port.bound_port = bound.published_port;
+        port.bound_dual_stack = bound.dual_stack;
     }
 }
 
@@ -197,6 +199,7 @@ pub(crate) fn clear_sandbox(networking: &mut ContainerNetworking) {
     }
     for port in &mut networking.ports {
         port.bound_port = 0;
+        port.bound_dual_stack = false;
     }
 }
 

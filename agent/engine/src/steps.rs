@@ -252,15 +252,18 @@ fn port_taken(container: &Container, port: u32, program: &str) -> ContainerError
     let address = (ports.filter(|one| one.host_port == port))
         .map(|one| one.host_address.as_str())
         .find(|address| !address.is_empty());
+    let address = match address.unwrap_or("0.0.0.0") {
+        ipv6 if ipv6.contains(':') => format!("[{ipv6}]"),
+        ipv4 => ipv4.to_owned(),
+    };
     let owner = match program {
         "" => String::new(),
         program => format!(" to {program}"),
     };
     ContainerError::failed(format!(
-        "failed to set up container networking: driver failed programming external connectivity on endpoint {} ({}): Bind for {}:{port} failed: port is already allocated{owner}",
+        "failed to set up container networking: driver failed programming external connectivity on endpoint {} ({}): Bind for {address}:{port} failed: port is already allocated{owner}",
         container.name,
         docker_id(&container.id),
-        address.unwrap_or("0.0.0.0"),
     ))
 }
 

@@ -12,7 +12,7 @@ pub struct DataplaneConfig {
     /// Candidate subnets for the gateway bridge; the first that overlaps no host route is used.
     /// They are IPv4 subnets, because the host's forwarding settings and port reservations are too.
     pub gateway_pools: Vec<Ipv4Net>,
-    /// The executable of the DNS and WireGuard helpers. It must call [`super::reexec`].
+    /// The executable of the helper processes. It must call [`super::reexec`].
     pub helper_exe: PathBuf,
     /// Path of the host's resolv.conf.
     pub resolv_conf: PathBuf,

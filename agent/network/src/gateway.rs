@@ -44,6 +44,7 @@ use crate::host::family::Family;
 use crate::host::netns::Netns;
 use crate::interfaces::InterfaceNames;
 use crate::naming::is_standalone;
+use crate::proxy::{Proxy, Publisher};
 use crate::tables::Tables;
 use crate::underlay::DataPath;
 use crate::{BRIDGE, bridges};
@@ -80,6 +81,7 @@ pub struct Gateway {
     host: Arc<Mutex<Host>>,
     tables: Arc<Tables>,
     data_path: Arc<DataPath>,
+    proxy: Arc<Proxy>,
 }
 
 impl Gateway {
@@ -91,6 +93,7 @@ impl Gateway {
         host: Arc<Mutex<Host>>,
         tables: Arc<Tables>,
         data_path: Arc<DataPath>,
+        proxy: Arc<Proxy>,
     ) -> Self {
         Self {
             state: Mutex::new(GatewayState::new(vxlan_port)),
@@ -99,6 +102,7 @@ impl Gateway {
             host,
             tables,
             data_path,
+            proxy,
         }
     }
 
@@ -235,7 +239,7 @@ impl Gateway {
             let name = interface_name(&state, bridge, user.netns, names)?;
             state.set_default_route(user.netns, &name, bridge)?;
         }
-        granted.ports = publish_ports(&host, &mut state, user, egress_bridge)?;
+        granted.ports = publish_ports(&host, &self.proxy, &mut state, user, egress_bridge)?;
         let ipv6 = egress.map(|request| request.ipv6).unwrap_or_default();
         self.set_ipv6_user(&host, &state, user.owner, ipv6)
     }
@@ -269,7 +273,7 @@ impl Gateway {
     pub fn detach(&self, owner: &Owner) -> Result<(), NetworkError> {
         let host = self.host.lock();
         let mut state = self.state.lock();
-        let detached = state.detach(&host, owner);
+        let detached = state.detach(&host, &self.proxy, owner);
         detached.and(self.set_ipv6_user(&host, &state, owner, Ipv6Addrs::new()))
     }
 
@@ -291,7 +295,10 @@ impl Gateway {
     /// See [`GatewayState::adopt_tasks`].
     pub fn adopt_tasks(&self, sandboxes: &[BridgeUser<'_>]) -> Result<(), NetworkError> {
         let host = self.host.lock();
-        self.state.lock().adopt_tasks(&host, sandboxes)
+        let mut state = self.state.lock();
+        state.adopt_tasks(&host, &self.proxy, sandboxes)?;
+        state.ports.release_unused(&self.proxy, Publisher::Task);
+        Ok(())
     }
 
     /// See [`GatewayState::adopt_standalone`].
@@ -302,9 +309,12 @@ impl Gateway {
         tasks: &[IpAddr],
     ) -> Result<(), NetworkError> {
         let host = self.host.lock();
-        self.state
-            .lock()
-            .adopt_standalone(&host, plans, sandboxes, tasks)
+        let mut state = self.state.lock();
+        let adopted = state.adopt_standalone(&host, &self.proxy, plans, sandboxes, tasks);
+        state
+            .ports
+            .release_unused(&self.proxy, Publisher::Standalone);
+        adopted
     }
 
     /// Records the IPv6 addresses of a sandbox that survived a restart. Returns its gateway bridge
@@ -326,6 +336,8 @@ impl Gateway {
     pub fn repair(&self, host: &Host, has_ingress: bool) -> Result<RepairReport, NetworkError> {
         let ingress = has_ingress.then_some(INGRESS);
         let mut report = self.state.lock().repair(host, ingress)?;
+        let closed = self.state.lock().ports.reserve_missing(host, &self.proxy);
+        report.problems.extend(closed);
         if self.ipv6.lock().is_on() {
             self.sync_ipv6(host, &self.state.lock())?;
             let links: Vec<String> = [BRIDGE]
@@ -413,16 +425,20 @@ fn interface_name(
 /// Publishes a sandbox's host ports through its egress bridge, and returns the port numbers.
 fn publish_ports(
     host: &Host,
+    proxy: &Proxy,
     state: &mut GatewayState,
     user: BridgeUser<'_>,
     egress_bridge: Option<&NetworkId>,
 ) -> Result<Vec<u16>, NetworkError> {
     match egress_bridge.and_then(|bridge| state.target(bridge, user.owner)) {
-        Some(target) => state.ports.publish(host, user.owner, target, user.ports),
+        Some(target) => state
+            .ports
+            .publish(host, proxy, user.owner, target, user.ports),
         // Like Docker, silently ignore the ports of a standalone container without egress.
-        None if is_standalone(user.owner) => {
-            state.ports.unpublish(host, user.owner).map(|()| Vec::new())
-        }
+        None if is_standalone(user.owner) => state
+            .ports
+            .unpublish(host, proxy, user.owner)
+            .map(|()| Vec::new()),
         None if user.ports.is_empty() => Ok(Vec::new()),
         None => Err(NetworkError::Invalid(
             "cannot publish a port of a task that has only internal networks".to_owned(),

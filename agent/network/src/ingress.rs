@@ -9,6 +9,7 @@
 mod endpoint;
 mod node;
 mod plan;
+mod ports;
 mod rules;
 pub mod sandbox;
 

@@ -14,6 +14,7 @@
 //! | 5 | `Meshes::state`, or the shared `Host` | no |
 //! | 6 | `Gateway::state` | no |
 //! | 7 | `Gateway::ipv6` or `Ingress::endpoint` | no |
+//! | 8 | `Proxy::listeners` | no |
 //!
 //! Take a lock only while holding locks of a lower rank. All other locks, such as those of `Tables`
 //! and `DataPath`, are held briefly and may be taken under any of these.
@@ -49,6 +50,7 @@ use crate::mesh::Meshes;
 use crate::model::{NetworkView, Sandbox, SandboxSpec};
 use crate::naming::{NetnsDir, is_standalone};
 use crate::overlay::Overlays;
+use crate::proxy::Proxy;
 use crate::reconcile::{Adopter, Repairer, Targets, Updater};
 use crate::sandbox::{Drains, SandboxBuilder, SandboxPlan, Sandboxes};
 use crate::sync::blocking;
@@ -77,7 +79,7 @@ pub struct KernelDataplane {
     background: Background,
 }
 
-/// The repair loop and the check loops.
+/// The repair loop, the check loops and the loop that restarts the proxy.
 #[derive(Debug)]
 struct Background {
     /// The host problems that the repair loop has found.
@@ -88,13 +90,19 @@ struct Background {
 }
 
 impl Background {
-    fn start(repairer: Arc<Repairer>, watcher: HostWatcher, checker: Arc<Checker>) -> Self {
+    fn start(
+        repairer: Arc<Repairer>,
+        watcher: HostWatcher,
+        checker: Arc<Checker>,
+        proxy: Arc<Proxy>,
+    ) -> Self {
         let cancel = CancellationToken::new();
         let (sender, problems) = watch::channel(Vec::new());
         let repairs = repairer.run(watcher, sender, cancel.clone());
         let checks = checker.run(cancel.clone());
+        let restarts = proxy.run(cancel.clone());
         let handle = tokio::spawn(async {
-            tokio::join!(repairs, checks);
+            tokio::join!(repairs, checks, restarts);
         });
         Self {
             problems,
@@ -144,12 +152,14 @@ impl KernelDataplane {
             data_path.clone(),
             meshes.clone(),
         ));
+        let proxy = Arc::new(Proxy::new(&config, open_host(&config)?.netns));
         let gateway = Arc::new(Gateway::new(
             &config,
             meshes.vxlan_port(),
             host.clone(),
             tables.clone(),
             data_path.clone(),
+            proxy.clone(),
         ));
         let ingress = Arc::new(Ingress::new(
             host.clone(),
@@ -157,6 +167,7 @@ impl KernelDataplane {
             data_path.clone(),
             overlays.clone(),
             gateway.clone(),
+            proxy.clone(),
         ));
         let builder = SandboxBuilder::new(
             host.clone(),
@@ -215,7 +226,7 @@ impl KernelDataplane {
         ));
         Ok(Self {
             tunnel_key: meshes.tunnel_key(),
-            background: Background::start(repairer.clone(), watcher, checker.clone()),
+            background: Background::start(repairer.clone(), watcher, checker.clone(), proxy),
             drains: Drains::default(),
             bridge_dns: tokio::sync::Mutex::default(),
             tables,

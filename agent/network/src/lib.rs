@@ -18,6 +18,7 @@
 //! | `sandbox` | `Sandboxes`, `Drains` | Interfaces, routes, load balancing, policies, draining |
 //! | `ingress` | `Ingress` | The routing mesh: ports published on every node |
 //! | `gateway` | `Gateway` | Host bridges, egress and host-mode ports |
+//! | `proxy` | `Proxy` | Published ports for IPv6 clients of IPv4-only containers |
 //! | `overlay` | `Overlays` | VXLAN devices, forwarding entries and the eBPF fast path |
 //! | `mesh` | `Meshes` | Paths to other nodes, and the WireGuard device (`tunnel`) |
 //! | [`dns`] | `DnsClient` | The embedded DNS server |
@@ -35,6 +36,7 @@ pub mod fake;
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;
 mod gateway;
+mod helper;
 pub mod host;
 mod ingress;
 mod interfaces;
@@ -43,6 +45,7 @@ mod mesh;
 mod model;
 mod naming;
 mod overlay;
+mod proxy;
 mod reconcile;
 pub mod request_counter;
 mod sandbox;
@@ -172,14 +175,15 @@ pub trait Dataplane: Send + Sync + 'static {
     }
 }
 
-/// Runs the DNS helper (`names`) or the WireGuard helper (`tunnel`) if the first command-line
-/// argument selects one. Returns `None` otherwise.
+/// Runs the DNS helper (`names`), the WireGuard helper (`tunnel`) or the IPv6 proxy (`proxy`) if the
+/// first command-line argument selects one. Returns `None` otherwise.
 #[must_use]
 pub fn reexec() -> Option<ExitCode> {
     let mut args = std::env::args_os().skip(1);
     let ended = match args.next()?.to_str()? {
         "names" => dns::helper_main(args),
         "tunnel" => tunnel::userspace::main().map_err(|error| format!("tunnel: {error}")),
+        "proxy" => proxy::server::main().map_err(|error| format!("proxy: {error}")),
         _ => return None,
     };
     Some(

@@ -78,6 +78,26 @@ pub(crate) const TUNNEL_KEY_LIFETIME: Duration = Duration::from_secs(12 * 3600);
 /// Timeout for a response from the userspace WireGuard helper, after which it is replaced.
 pub(crate) const TUNNEL_HELPER_TIMEOUT: Duration = Duration::from_secs(3);
 
+// Helper processes.
+
+/// Initial delay before restarting a helper that keeps crashing; doubles each time.
+pub(crate) const HELPER_RESTART_DELAY: Duration = Duration::from_millis(20);
+/// Maximum delay before restarting a helper.
+pub(crate) const HELPER_RESTART_DELAY_MAX: Duration = Duration::from_secs(2);
+
+// The proxy for IPv6 clients of published ports.
+
+/// Timeout for a message on the proxy's control socket, after which the proxy is replaced.
+pub(crate) const PROXY_CONTROL_TIMEOUT: Duration = Duration::from_secs(5);
+/// Timeout for a connection to a backend. Allows for four SYN retransmissions.
+pub(crate) const PROXY_CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
+/// Idle time before the first TCP keep-alive probe, and the interval between probes.
+pub(crate) const PROXY_KEEPALIVE: Duration = Duration::from_secs(30);
+/// Idle time after which a UDP session ends: conntrack's default timeout for a UDP stream.
+pub(crate) const PROXY_UDP_IDLE_TIMEOUT: Duration = Duration::from_secs(120);
+/// Delay after a failed `accept`, so that a lack of memory or descriptors causes no busy loop.
+pub(crate) const PROXY_ACCEPT_RETRY: Duration = Duration::from_millis(20);
+
 // The embedded DNS server.
 
 /// Timeout for a response from the DNS server process.
@@ -85,10 +105,6 @@ pub(crate) const DNS_PROCESS_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long after swarmd starts the old DNS server or its sockets are kept for sandboxes that the
 /// agent has not listed yet.
 pub(crate) const DNS_ADOPT_TIMEOUT: Duration = Duration::from_secs(10);
-/// Initial delay before restarting the DNS server process; doubles each time.
-pub(crate) const DNS_RESTART_DELAY: Duration = Duration::from_millis(20);
-/// Maximum delay before restarting the DNS server process.
-pub(crate) const DNS_RESTART_DELAY_MAX: Duration = Duration::from_secs(2);
 /// Time after which a TCP connection without a query is closed.
 pub(crate) const DNS_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Delay before a query is also sent to the next upstream server. With a shorter delay, every query

@@ -56,7 +56,7 @@ pub fn summary(
             false => word.clone(),
         })
         .collect();
-    let ports = network::ports(view).iter();
+    let ports = network::bindings(view);
     let (size_rw, size_root_fs) = sizes.unzip();
     ContainerSummary {
         id: view.docker_id.clone(),
@@ -66,6 +66,7 @@ pub fn summary(
         command: command.join(" "),
         created: container.created_at.unwrap_or_default().seconds,
         ports: ports
+            .iter()
             .map(|port| Port::new(port, view.is_running()))
             .collect(),
         size_rw,

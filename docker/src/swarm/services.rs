@@ -182,7 +182,7 @@ fn keep_addresses(old: &Service, new: &mut ServiceSpec) {
         let same = |old: &&PortConfig| {
             PortConfig {
                 address: String::new(),
-                ..(*old).clone()
+                ..old.as_requested()
             } == *port
         };
         if let Some(old) = old.ports.iter().find(same) {

@@ -2,6 +2,7 @@
 
 mod addresses;
 mod check;
+mod dual_stack;
 mod encrypted;
 mod inside_task;
 mod ipv6;

@@ -107,6 +107,8 @@ pub(crate) fn view_of_task(view: &TaskView) -> Option<ContainerView> {
         host_address: port.address.clone(),
         host_port: port.published_port,
         bound_port: port.published_port,
+        dual_stack: port.dual_stack,
+        bound_dual_stack: port.dual_stack,
     });
     let container = Container {
         id: task.id.clone(),

@@ -1,4 +1,4 @@
-//! A test binary with only the DNS and WireGuard helpers (`swarmd names`, `swarmd tunnel`).
+//! A test binary with only the helpers: `swarmd names`, `swarmd tunnel` and `swarmd proxy`.
 
 use std::process::ExitCode;
 

@@ -3,11 +3,13 @@
 use std::net::IpAddr;
 use std::os::fd::OwnedFd;
 
+use swarm_proto::ports::overlap;
 use swarm_proto::v1::{PortConfig, PortProtocol};
 
 use crate::NetworkError;
 use crate::host::family::octets;
 use crate::host::nft::Value;
+use crate::proxy::{ProxyPort, ipv4_side};
 
 /// The nftables map of ports published on all host addresses.
 pub const PORTS: &str = "ports";
@@ -23,19 +25,33 @@ pub struct Binding {
     pub host_port: u16,
     pub target: (IpAddr, u16),
     pub holder: Option<OwnedFd>,
+    /// Whether a port on all addresses should be open in the IPv6 proxy.
+    pub dual_stack: bool,
+    /// Whether the port is open in the IPv6 proxy.
+    pub is_proxied: bool,
 }
 
 impl Binding {
     /// Returns the name of the binding's nftables map, and its element in that map.
     pub fn element(&self) -> (&'static str, (Vec<u8>, Value)) {
-        let key = key(self.at, self.protocol, self.host_port);
-        (map(self.at), (key, Value::Data(encode_target(self.target))))
+        let at = ipv4_side(self.at);
+        let key = key(at, self.protocol, self.host_port);
+        (map(at), (key, Value::Data(encode_target(self.target))))
+    }
+
+    /// Returns the port that the IPv6 proxy must listen on for this binding, if any.
+    pub fn proxy_port(&self) -> Option<ProxyPort> {
+        ProxyPort::of(self.protocol, self.host_port, self.at, self.dual_stack)
+    }
+
+    /// Whether the port is published on all IPv6 addresses if its sandbox has IPv6.
+    pub fn covers_ipv6(&self) -> bool {
+        self.at.is_none_or(|at| at.is_ipv6() && at.is_unspecified())
     }
 
     /// Whether this binding conflicts with the given port.
     pub fn excludes(&self, protocol: u8, port: u16, at: Option<IpAddr>) -> bool {
-        let same_address = self.at.is_none() || at.is_none() || self.at == at;
-        same_address && (self.protocol, self.host_port) == (protocol, port)
+        overlap(self.at, at) && (self.protocol, self.host_port) == (protocol, port)
     }
 
     /// Whether this binding satisfies the requested port.
@@ -43,6 +59,7 @@ impl Binding {
         self.protocol == port.protocol
             && self.target == (target, port.target)
             && self.at == at
+            && self.dual_stack == port.dual_stack
             && (port.published == 0 || port.published == self.host_port)
     }
 }
@@ -70,6 +87,8 @@ pub struct PublishedPort {
     pub protocol: u8,
     pub published: u16,
     pub target: u16,
+    /// See `PortConfig::dual_stack`.
+    pub dual_stack: bool,
     /// The host address; `None` = the bridge's default, or all addresses.
     at: Option<IpAddr>,
 }
@@ -97,19 +116,20 @@ impl PublishedPort {
         }
         let at = match port.address.as_str() {
             "" => None,
-            address => match address.parse() {
-                Ok(IpAddr::V4(at)) => Some(IpAddr::V4(at)),
-                _ => {
-                    return Err(NetworkError::Invalid(format!(
-                        "cannot publish a port on {address:?}: use an IPv4 address of this host"
-                    )));
-                }
-            },
+            address => {
+                let at: IpAddr = address.parse().map_err(|_| {
+                    NetworkError::Invalid(format!(
+                        "cannot publish a port on {address:?}: use an IP address of this host"
+                    ))
+                })?;
+                Some(at.to_canonical())
+            }
         };
         Ok(Self {
             protocol: protocol as u8,
             published: number(port.published_port)?,
             target,
+            dual_stack: port.dual_stack,
             at,
         })
     }
@@ -117,8 +137,7 @@ impl PublishedPort {
     /// Returns the host address to bind, or `None` for all addresses. `otherwise` is the bridge's
     /// default; it applies only if the port specifies no address, not even 0.0.0.0.
     pub fn host_address(&self, otherwise: Option<IpAddr>) -> Option<IpAddr> {
-        let at = self.at.or(otherwise);
-        at.filter(|at| !at.is_unspecified())
+        self.at.or(otherwise.filter(|at| !at.is_unspecified()))
     }
 }
 
@@ -149,7 +168,7 @@ mod tests {
         assert!(PublishedPort::parse(&port(80, 80, PortProtocol::Tcp)).is_ok());
         assert!(PublishedPort::parse(&port(0, 80, PortProtocol::Udp)).is_ok());
         let elsewhere = PortConfig {
-            address: "::1".to_owned(),
+            address: "localhost".to_owned(),
             ..port(80, 80, PortProtocol::Tcp)
         };
         for bad in [
@@ -172,6 +191,8 @@ mod tests {
             host_port: 80,
             target: ([172, 17, 0, 2].into(), 80),
             holder: None,
+            dual_stack: false,
+            is_proxied: false,
         };
         assert!(binding(at(1)).excludes(6, 80, at(1)));
         assert!(binding(at(1)).excludes(6, 80, None));
@@ -192,6 +213,9 @@ mod tests {
         let own = Some(IpAddr::from([192, 0, 2, 1]));
         assert_eq!(parse("").host_address(None), None);
         assert_eq!(parse("").host_address(own), own);
-        assert_eq!(parse("0.0.0.0").host_address(own), None);
+        assert_eq!(
+            parse("0.0.0.0").host_address(own),
+            Some([0, 0, 0, 0].into())
+        );
     }
 }

@@ -182,7 +182,7 @@ impl Ipv6Gateway {
                 .ports
                 .of(owner)
                 .iter()
-                .filter(|binding| binding.at.is_none())
+                .filter(|binding| binding.covers_ipv6())
             {
                 let (addr, port) = binding.target;
                 let target = encode_target((embed(GATEWAY_IPV6, addr).addr(), port));

@@ -15,6 +15,7 @@ use crate::host::nft::{
     Batch, Hook, TYPE_LINK, TYPE_PROTO_PORT, address_and_port, address_protocol_and_port,
 };
 use crate::host::settings::{HostSettings, OPENED};
+use crate::proxy::RELAY_SUBNET;
 
 /// Returns a batch that replaces our IPv4 table on the host.
 pub fn ipv4(
@@ -27,6 +28,12 @@ pub fn ipv4(
     for (map, element) in ports.elements() {
         batch.add_elements(map, &[element]);
     }
+    // Only the IPv6 proxy may use the loopback addresses that stand for IPv6 host addresses.
+    batch.add_rule("guard", |rule| {
+        rule.arrives_by("lo", false)
+            .destination_in(RELAY_SUBNET.into())
+            .drop();
+    });
     batch.add_set(OPENED, (TYPE_LINK, 16), None);
     batch.add_elements(OPENED, &settings.opened());
     for bridge in bridges.values() {

@@ -27,6 +27,7 @@ use crate::host::netns::Netns;
 use crate::host::nft::Value;
 use crate::host::route::Link;
 use crate::host::settings::{self, HostSettings};
+use crate::proxy::Proxy;
 
 /// The host's bridges, their published ports, and the host settings they need.
 #[derive(Debug, Default)]
@@ -240,8 +241,13 @@ impl GatewayState {
     }
 
     /// Disconnects a sandbox from all bridges and unpublishes its ports. Idempotent.
-    pub fn detach(&mut self, host: &Host, owner: &Owner) -> Result<(), NetworkError> {
-        let mut result = self.ports.unpublish(host, owner);
+    pub fn detach(
+        &mut self,
+        host: &Host,
+        proxy: &Proxy,
+        owner: &Owner,
+    ) -> Result<(), NetworkError> {
+        let mut result = self.ports.unpublish(host, proxy, owner);
         let bridges: Vec<NetworkId> = self.bridges.keys().cloned().collect();
         for bridge in bridges {
             result = result.and(self.leave(host, owner, &bridge));
@@ -326,7 +332,6 @@ impl GatewayState {
         if !complete || reopened {
             self.write_rules(host)?;
         }
-        self.ports.reserve_missing(host);
         ours.extend(also.map(str::to_owned));
         report.problems = open_firewall(host, FAMILY, &ours, &mut report.restored)?;
         Ok(report)
@@ -347,6 +352,7 @@ impl GatewayState {
     pub fn adopt_tasks(
         &mut self,
         host: &Host,
+        proxy: &Proxy,
         sandboxes: &[BridgeUser<'_>],
     ) -> Result<(), NetworkError> {
         let links = adopt::find_gateway(&mut self.bridges, host, sandboxes)?;
@@ -354,7 +360,7 @@ impl GatewayState {
         for bridge in self.bridges.values_mut() {
             bridge.reserved.clear();
         }
-        self.claim(host, sandboxes, &links, TASK_VETH_PREFIX)
+        self.claim(host, proxy, sandboxes, &links, TASK_VETH_PREFIX)
     }
 
     /// After a restart, takes over the given bridge networks and standalone containers, and removes
@@ -362,6 +368,7 @@ impl GatewayState {
     pub fn adopt_standalone(
         &mut self,
         host: &Host,
+        proxy: &Proxy,
         plans: Vec<BridgePlan>,
         sandboxes: &[BridgeUser<'_>],
         tasks: &[IpAddr],
@@ -377,7 +384,7 @@ impl GatewayState {
             self.ports
                 .keep_unclaimed(adopt::ports_to(host, &gateway.reserved)?);
         }
-        self.claim(host, sandboxes, &links, STANDALONE_VETH_PREFIX)
+        self.claim(host, proxy, sandboxes, &links, STANDALONE_VETH_PREFIX)
             .and(each_bridge)
     }
 
@@ -386,6 +393,7 @@ impl GatewayState {
     fn claim(
         &mut self,
         host: &Host,
+        proxy: &Proxy,
         sandboxes: &[BridgeUser<'_>],
         links: &[Link],
         veth_prefix: &str,
@@ -404,7 +412,7 @@ impl GatewayState {
             let egress_bridge = egress_bridge.unwrap_or_else(gateway_id);
             if let Some(target) = self.target(&egress_bridge, adopted.owner) {
                 self.ports
-                    .adopt(host, &known, adopted.owner, target, adopted.ports);
+                    .adopt(host, proxy, &known, adopted.owner, target, adopted.ports);
             }
         }
         adopt::remove_orphans(&self.bridges, host, links, veth_prefix)?;

@@ -16,7 +16,10 @@ use super::sockets::{self, SocketInfo};
 /// Maximum number of other programs' listening ports that a node reports to the managers.
 const TAKEN_MAX: usize = 256;
 
-/// Reserves a port (0 = any free one) on the host address `at` (`None` = all addresses). Returns
+/// The file name of the IPv6 proxy's control socket, which is the last argument of its process.
+pub(crate) const PROXY_SOCKET: &str = "proxy.sock";
+
+/// Reserves a port (0 = any free one) on the IPv4 address `at` (`None` = all addresses). Returns
 /// the socket and the port number. If only connections that no process owns (such as TIME_WAIT)
 /// block the bind, succeeds without a socket, and the caller must retry later to get one.
 ///
@@ -37,12 +40,20 @@ pub fn reserve(
                 && i32::from(protocol) == libc::IPPROTO_TCP
                 && sockets::owned_by_processes(protocol)?
                     .iter()
-                    .all(|found| found.port != port) =>
+                    .all(|found| found.port != port || found.is_ipv6_only) =>
         {
             Ok((None, port))
         }
         Err(error) => Err(error),
     })
+}
+
+/// Whether the process is this one or the IPv6 proxy.
+fn is_ours(pid: i32) -> bool {
+    let line = fs::read_to_string(format!("/proc/{pid}/cmdline")).unwrap_or_default();
+    let arguments: Vec<&str> = line.split_terminator('\0').collect();
+    pid == process::id().cast_signed()
+        || matches!(arguments[..], [_, "proxy", socket] if socket.ends_with(PROXY_SOCKET))
 }
 
 fn take(protocol: u8, port: u16, at: IpAddr) -> io::Result<(OwnedFd, u16)> {
@@ -109,9 +120,8 @@ fn drop_all_packets(socket: &OwnedFd) -> io::Result<()> {
 pub fn program_at(protocol: u8, port: u16) -> io::Result<Option<String>> {
     let sockets = sockets::owned_by_processes(protocol)?.into_iter();
     let here = sockets.filter(|socket| socket.port == port);
-    let own = process::id() as i32;
     let owners = sockets::owners(&here.map(|socket| socket.inode).collect());
-    let mut others = owners.into_values().filter(|(pid, _)| *pid != own);
+    let mut others = owners.into_values().filter(|(pid, _)| !is_ours(*pid));
     Ok(others.next().map(|(_, program)| program))
 }
 
@@ -155,7 +165,7 @@ fn described(sockets: &[SocketInfo]) -> Vec<TakenPort> {
     let mut taken = Vec::new();
     for socket in sockets {
         let owner = owners.get(&socket.inode);
-        if owner.is_some_and(|(pid, _)| *pid == process::id() as i32) {
+        if owner.is_some_and(|(pid, _)| is_ours(*pid)) {
             continue;
         }
         let protocol = match i32::from(socket.protocol) {

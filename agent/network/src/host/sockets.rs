@@ -32,6 +32,8 @@ pub struct SocketInfo {
     pub port: u16,
     /// The local address; `None` = wildcard.
     pub at: Option<IpAddr>,
+    /// Whether the socket cannot carry IPv4.
+    pub is_ipv6_only: bool,
     /// The socket's inode; 0 if no process has it open.
     pub inode: u32,
     peer: Option<IpAddr>,
@@ -82,6 +84,7 @@ fn all(protocol: u8) -> io::Result<Vec<SocketInfo>> {
     const SOCK_DIAG_BY_FAMILY: u16 = 20;
     const ALL_STATES: u32 = u32::MAX;
     const INFO: u16 = 2;
+    const V6_ONLY: u16 = 11;
     const RETRANSMISSION_TIMER: u8 = 1;
     // Offsets in `struct inet_diag_msg`.
     const TIMER: usize = 2;
@@ -104,11 +107,14 @@ fn all(protocol: u8) -> io::Result<Vec<SocketInfo>> {
             let known = |at: IpAddr| Some(at).filter(|at| !at.is_unspecified());
             let number = |at: usize| as_u32(found.get(at..at + 4)?);
             let info = attribute(found.get(ATTRIBUTES..)?, INFO);
+            let at = known(address(&found[8..8 + length])?);
             Some(SocketInfo {
                 protocol,
                 state: found[1],
                 port: u16::from_be_bytes(found[4..6].try_into().ok()?),
-                at: known(address(&found[8..8 + length])?),
+                at,
+                is_ipv6_only: at.is_some_and(|at| at.to_canonical().is_ipv6())
+                    || attribute(found.get(ATTRIBUTES..)?, V6_ONLY) == Some(&[1]),
                 inode: number(INODE)?,
                 peer: known(address(&found[24..24 + length])?),
                 unanswered: number(UNREAD)? > 0 || info.is_some_and(has_unanswered_data),
@@ -263,6 +269,7 @@ mod tests {
             state,
             port: 80,
             at: Some(IpAddr::from([10, 0, 0, 2])),
+            is_ipv6_only: false,
             inode: 0,
             peer: Some(IpAddr::from([10, 0, 0, 3])),
             unanswered: false,

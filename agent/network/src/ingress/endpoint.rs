@@ -1,9 +1,9 @@
 //! The node's endpoint on the ingress network: its interface, routes, reserved ports and rules.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr};
-use std::os::fd::{AsFd as _, OwnedFd};
+use std::os::fd::AsFd as _;
 
 use ipnet::IpNet;
 use swarm_proto::NetworkId;
@@ -11,16 +11,17 @@ use swarm_proto::defaults::INGRESS_LINK as LINK;
 use swarm_sys::owner::Owner;
 
 use super::plan::{Plan, Port, StaleFlows};
+use super::ports::Reservations;
 use super::rules::{self, INGRESS_MARK};
 use crate::error::{NetworkError, failed_to};
 use crate::host::family::Family;
 use crate::host::firewall::{Chain, Rule};
 use crate::host::nft::{Batch, INGRESS_TABLE};
-use crate::host::ports::{program_at, reserve};
 use crate::host::route::RoutingRule;
 use crate::host::{Host, netns};
 use crate::naming::mac_of;
 use crate::overlay::Overlay;
+use crate::proxy::Proxy;
 
 /// Routing table for traffic to tasks. The main table is not used, because the ingress subnet may
 /// overlap an external network.
@@ -31,10 +32,7 @@ const TABLE: u8 = 101;
 pub struct IngressEndpoint {
     network: Option<NetworkId>,
     plan: Option<Plan>,
-    /// Sockets that reserve the ports; `None` for a port that could not be bound yet.
-    held: BTreeMap<Port, Option<OwnedFd>>,
-    /// Ports that another process uses, with that process's name.
-    taken: BTreeMap<Port, String>,
+    ports: Reservations,
     /// The index of the ingress interface.
     link: u32,
     /// The task addresses that have a neighbour entry on the ingress interface.
@@ -54,6 +52,7 @@ impl IngressEndpoint {
     pub fn attach(
         &mut self,
         host: &Host,
+        proxy: &Proxy,
         overlay: &mut Overlay,
         network: &NetworkId,
         plan: Plan,
@@ -69,7 +68,7 @@ impl IngressEndpoint {
         }
         let stale = StaleFlows::between(self.plan.as_ref(), &plan);
         (self.plan, self.mtu) = (Some(plan), mtu);
-        self.take_ports(host)?;
+        self.take_ports(host, proxy)?;
         if self.written.is_none() {
             self.write(host)?;
         }
@@ -112,57 +111,17 @@ impl IngressEndpoint {
         self.network = Some(network);
     }
 
-    /// Returns one message for each published port that another process uses.
+    /// Returns one message for each published port that is not open.
     pub fn problems(&self) -> Vec<String> {
-        let names = self.plan.as_ref().map(|plan| &plan.names);
-        let of = |port: &Port| {
-            names
-                .and_then(|names| names.get(port))
-                .map_or("", |name| name)
-        };
-        let sentence = |(port, program): (&Port, &String)| {
-            let protocol = match i32::from(port.protocol) {
-                libc::IPPROTO_UDP => "udp",
-                _ => "tcp",
-            };
-            format!(
-                "port {}/{protocol} of service {} is not open on this node: in use by {program}",
-                port.number,
-                of(port)
-            )
-        };
-        self.taken.iter().map(sentence).collect()
+        self.ports.problems.clone()
     }
 
     /// Binds the ports that must be published and releases the others. If that changes anything,
     /// marks the nftables rules for rewriting.
-    fn take_ports(&mut self, host: &Host) -> Result<(), NetworkError> {
-        let wanted = self.plan.as_ref().map(|plan| plan.ports.keys().copied());
-        let wanted: BTreeSet<Port> = wanted.into_iter().flatten().collect();
-        let before: BTreeSet<Port> = self.held.keys().copied().collect();
-        self.held.retain(|port, _| wanted.contains(port));
-        self.taken.clear();
-        for port in wanted {
-            if let Some(Some(_)) = self.held.get(&port) {
-                continue;
-            }
-            match reserve(host, port.protocol, port.number, port.at) {
-                Ok((holder, _)) => drop(self.held.insert(port, holder)),
-                Err(error) if error.raw_os_error() == Some(libc::EADDRINUSE) => {
-                    self.held.remove(&port);
-                    let program = host.run(|| program_at(port.protocol, port.number));
-                    let program = program.ok().flatten();
-                    let program = program.unwrap_or_else(|| "another program".to_owned());
-                    self.taken.insert(port, program);
-                }
-                // The host does not have the port's IP address at the moment, so skip the port.
-                Err(error) if error.raw_os_error() == Some(libc::EADDRNOTAVAIL) => {
-                    self.held.remove(&port);
-                }
-                Err(error) => return Err(failed_to("bind a published port")(error)),
-            }
-        }
-        if !before.iter().eq(self.held.keys()) {
+    fn take_ports(&mut self, host: &Host, proxy: &Proxy) -> Result<(), NetworkError> {
+        if let Some(plan) = &self.plan
+            && self.ports.sync(host, proxy, plan)?
+        {
             self.written = None;
         }
         Ok(())
@@ -199,9 +158,10 @@ impl IngressEndpoint {
         let Some(plan) = &self.plan else {
             return Ok(());
         };
-        let open = |port: &Port| self.held.contains_key(port);
+        let open = |port: &Port| self.ports.held.contains_key(port);
         let needs_ipv6 = plan.has_ipv6()
             || self
+                .ports
                 .held
                 .keys()
                 .any(|port| port.at.is_some_and(|at| at.is_ipv6()));
@@ -220,7 +180,7 @@ impl IngressEndpoint {
 
     /// Restores rules that other programs removed, and reserves ports that have become free.
     /// Returns true if rules were missing.
-    pub fn repair(&mut self, host: &Host) -> Result<bool, NetworkError> {
+    pub fn repair(&mut self, host: &Host, proxy: &Proxy) -> Result<bool, NetworkError> {
         let Some(plan) = &self.plan else {
             return Ok(false);
         };
@@ -231,7 +191,7 @@ impl IngressEndpoint {
             None => Ok(()),
         });
         configured.map_err(failed_to("repair the ingress interface and its routes"))?;
-        self.take_ports(host)?;
+        self.take_ports(host, proxy)?;
         let found =
             read_rules(host).map_err(failed_to("read the nftables rules for published ports"))?;
         let missing = self

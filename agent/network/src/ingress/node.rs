@@ -13,6 +13,7 @@ use crate::error::{NetworkError, failed_to};
 use crate::gateway::{Gateway, RepairReport};
 use crate::host::Host;
 use crate::overlay::Overlays;
+use crate::proxy::{Proxy, Publisher};
 use crate::tables::Tables;
 use crate::underlay::DataPath;
 
@@ -27,6 +28,7 @@ pub struct Ingress {
     data_path: Arc<DataPath>,
     overlays: Arc<Overlays>,
     gateway: Arc<Gateway>,
+    proxy: Arc<Proxy>,
 }
 
 impl Ingress {
@@ -36,6 +38,7 @@ impl Ingress {
         data_path: Arc<DataPath>,
         overlays: Arc<Overlays>,
         gateway: Arc<Gateway>,
+        proxy: Arc<Proxy>,
     ) -> Self {
         Self {
             membership: Mutex::default(),
@@ -45,6 +48,7 @@ impl Ingress {
             data_path,
             overlays,
             gateway,
+            proxy,
         }
     }
 
@@ -75,7 +79,7 @@ impl Ingress {
             let path_mtu = self.tables.path_mtu(network);
             self.endpoint
                 .lock()
-                .attach(&host, overlay, network, plan, path_mtu)
+                .attach(&host, &self.proxy, overlay, network, plan, path_mtu)
         })
     }
 
@@ -90,6 +94,9 @@ impl Ingress {
             return self.leave(&attached);
         }
         let host = self.host.lock();
+        if wanted.is_none() {
+            self.proxy.retain(Publisher::Ingress, |_| false);
+        }
         match (has_interface(&host)?, wanted) {
             (true, Some(network)) => self.endpoint.lock().adopt(network),
             (true, None) => IngressEndpoint::remove(&host)?,
@@ -102,7 +109,7 @@ impl Ingress {
     /// caller holds the lock of `host`.
     pub fn repair_ports(&self, host: &Host, report: &mut RepairReport) -> Result<(), NetworkError> {
         let mut endpoint = self.endpoint.lock();
-        if endpoint.repair(host)? {
+        if endpoint.repair(host, &self.proxy)? {
             report
                 .restored
                 .push("the nftables rules for published ports".to_owned());
@@ -133,6 +140,7 @@ impl Ingress {
             return Ok(());
         }
         self.endpoint.lock().stop_repairing();
+        self.proxy.retain(Publisher::Ingress, |_| false);
         IngressEndpoint::remove(&self.host.lock())?;
         self.overlays.detach(&Owner::Node, network)?;
         *self.endpoint.lock() = IngressEndpoint::default();

@@ -11,6 +11,7 @@ use swarm_proto::v1::{EndpointEntry, PortConfig, PortProtocol};
 
 use crate::host::family::Family;
 use crate::model::NetworkView;
+use crate::proxy::ProxyPort;
 
 /// A published port of this node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -30,6 +31,8 @@ pub struct Plan {
     pub own: IpNet,
     /// The backends (task address and target port) of each port, in round-robin order.
     pub ports: BTreeMap<Port, Vec<(IpAddr, u16)>>,
+    /// The IPv6 side of each port that has one.
+    pub proxied: BTreeMap<Port, ProxyPort>,
     /// The service name of each port, for messages.
     pub names: BTreeMap<Port, String>,
     /// The addresses of all published tasks, ready or not.
@@ -125,6 +128,7 @@ pub fn plan(view: &NetworkView, here: IpAddr) -> Option<Plan> {
     let mut plan = Plan {
         own: own.addr.parse().ok()?,
         ports: BTreeMap::new(),
+        proxied: BTreeMap::new(),
         names: BTreeMap::new(),
         tasks: BTreeSet::new(),
     };
@@ -173,6 +177,8 @@ pub fn plan(view: &NetworkView, here: IpAddr) -> Option<Plan> {
                     own.filter_map(|own| Some((*addr, number(own.target_port)?)))
                 });
                 plan.ports.insert(port, backends.collect());
+                let proxied = ProxyPort::of(protocol, published, at, config.dual_stack);
+                plan.proxied.extend(proxied.map(|proxied| (port, proxied)));
                 plan.names.insert(port, service.name.clone());
             }
         }

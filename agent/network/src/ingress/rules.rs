@@ -9,6 +9,7 @@ use crate::host::family::{Family, octets};
 use crate::host::nft::{
     Batch, Hook, INGRESS_TABLE, TYPE_PROTO_PORT, Value, address_and_port, address_protocol_and_port,
 };
+use crate::proxy::ipv4_side;
 
 /// Verdict maps of the ports that have backends: on all host addresses, and on a specific one.
 const PORTS: &str = "ports";
@@ -49,15 +50,9 @@ fn add_ports(batch: &mut Batch, family: Family, plan: &Plan, open: impl Fn(&Port
             .iter()
             .filter(|(addr, _)| Family::of(*addr) == family)
             .collect();
-        // Do not publish the port over IPv6 if no task has an IPv6 address.
-        if !port
-            .at
-            .map_or(family == Family::V4 || !backends.is_empty(), |at| {
-                Family::of(at) == family
-            })
-        {
+        let Some(port) = &matched_in(family, port, !backends.is_empty()) else {
             continue;
-        }
+        };
         let (ports, closed) = match port.at {
             Some(_) => (PORTS_AT, CLOSED_AT),
             None => (PORTS, CLOSED),
@@ -81,6 +76,17 @@ fn add_ports(batch: &mut Batch, family: Family, plan: &Plan, open: impl Fn(&Port
         });
         batch.add_elements(ports, &[(key(port), Value::Jump(chain))]);
     }
+}
+
+/// Returns the port as the rules of `family` must match it; `None` if they must ignore it.
+fn matched_in(family: Family, port: &Port, has_backends: bool) -> Option<Port> {
+    let at = match family {
+        Family::V4 => ipv4_side(port.at),
+        // If no task has an IPv6 address, the port is either closed or served by the IPv6 proxy.
+        Family::V6 if !has_backends || port.at.is_some_and(|at| at.is_ipv4()) => return None,
+        Family::V6 => port.at.filter(|at| !at.is_unspecified()),
+    };
+    Some(Port { at, ..*port })
 }
 
 /// Adds the chains that forward connections to tasks and return the responses to clients.

@@ -17,14 +17,17 @@ use crate::naming::{is_standalone, label, mac_of, mac_text, short};
 
 /// Returns what the container runtime needs to know about a sandbox.
 pub fn for_runtime(live: &LiveSandbox, gateway: &GatewayState, resolver: ResolvConf) -> Sandbox {
+    let bindings = gateway.ports.of(&live.plan.spec.owner);
     let host_ports = live
         .plan
         .spec
         .host_ports
         .iter()
         .zip(&live.granted.ports)
-        .map(|(port, bound)| PortConfig {
+        .enumerate()
+        .map(|(at, (port, bound))| PortConfig {
             published_port: u32::from(*bound),
+            dual_stack: (bindings.get(at)).is_some_and(|one| one.at.is_none() && one.is_proxied),
             ..port.clone()
         })
         .collect();

@@ -34,7 +34,7 @@ pub fn ingress(nodes: u8) -> NetworkView {
     view
 }
 
-fn publish(view: &mut NetworkView, ports: &[(&str, u32)]) {
+pub fn publish(view: &mut NetworkView, ports: &[(&str, u32)]) {
     let both = [PortProtocol::Tcp, PortProtocol::Udp];
     let ports = ports.iter().flat_map(|(address, published_port)| {
         both.map(|protocol| PortConfig {

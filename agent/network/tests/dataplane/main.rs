@@ -10,5 +10,6 @@ mod ingress;
 mod ipv6;
 mod lab;
 mod listeners;
+mod proxy;
 mod repair;
 mod traffic;

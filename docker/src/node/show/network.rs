@@ -20,6 +20,19 @@ pub fn ports(view: &ContainerView) -> &[PublishedBinding] {
     networking.map_or(&[], |networking| &networking.ports)
 }
 
+/// Returns the container's published ports as Docker lists them: a port that is bound in both
+/// address families appears a second time, at "::".
+pub fn bindings(view: &ContainerView) -> Vec<PublishedBinding> {
+    let each = ports(view).iter().flat_map(|port| {
+        let ipv6 = (view.is_running() && port.bound_dual_stack).then(|| PublishedBinding {
+            host_address: "::".to_owned(),
+            ..port.clone()
+        });
+        std::iter::once(port.clone()).chain(ipv6)
+    });
+    each.collect()
+}
+
 /// Returns "host", "container:ID", or the name of the container's first network.
 pub fn network_mode(view: &ContainerView, names: &NetworkNames) -> String {
     let mode = view.container.networking.clone().unwrap_or_default().mode;
@@ -46,7 +59,7 @@ pub fn settings<'a>(
     };
     if view.is_running() {
         settings.sandbox_id = endpoint_id(view, "");
-        settings.ports = port_map(ports(view), exposed);
+        settings.ports = port_map(&bindings(view), exposed);
     }
     settings
 }

@@ -8,7 +8,7 @@ use super::{Steps as _, captured, form};
 use crate::support::Commands as _;
 
 /// Adds IPv6 addresses: fd99::n for host n, and fd99::fe for the switch.
-fn give_ipv6(cluster: &Cluster) -> Result<()> {
+pub(super) fn give_ipv6(cluster: &Cluster) -> Result<()> {
     cluster.in_switch("ip address add fd99::fe/64 dev br0 nodad")?;
     cluster.hosts().iter().try_for_each(|host| {
         cluster

@@ -3,16 +3,14 @@
 //! The helper's exit closes the connection, which wakes the loop at once.
 
 use std::io;
-use std::os::fd::{AsRawFd, OwnedFd};
-use std::os::unix::fs::OpenOptionsExt as _;
-use std::process::Stdio;
+use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use swarm_sys::process::Handle;
 use tokio::net::UnixStream;
-use tokio::process::Command;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
@@ -21,9 +19,8 @@ use super::desired::{Desired, Job, Subject};
 use crate::config::DataplaneConfig;
 use crate::dns::wire::{Reply, Request, VERSION};
 use crate::dns::{handover, wire};
-use crate::timing::{
-    DNS_ADOPT_TIMEOUT, DNS_PROCESS_TIMEOUT, DNS_RESTART_DELAY, DNS_RESTART_DELAY_MAX,
-};
+use crate::helper;
+use crate::timing::{DNS_ADOPT_TIMEOUT, DNS_PROCESS_TIMEOUT};
 
 /// The state of the supervisor loop.
 pub(super) struct Supervisor {
@@ -57,7 +54,7 @@ impl Connection {
     }
 
     async fn end(mut self) {
-        kill_server(self.process.as_ref());
+        helper::kill(self.process.as_ref());
         // The connection closes when the process exits.
         let _ = timeout(
             DNS_PROCESS_TIMEOUT,
@@ -98,13 +95,7 @@ impl Supervisor {
                         Disconnect::Outdated => (wanted, backoff) = (true, Duration::ZERO),
                         Disconnect::Lost => {
                             wanted = !self.desired.lock().sandboxes.is_empty();
-                            // Restart at once, because containers have no DNS meanwhile. Back off
-                            // only if the server keeps crashing.
-                            backoff = if since.elapsed() > DNS_RESTART_DELAY_MAX {
-                                Duration::ZERO
-                            } else {
-                                (backoff * 2).clamp(DNS_RESTART_DELAY, DNS_RESTART_DELAY_MAX)
-                            };
+                            backoff = helper::restart_delay(backoff, since.elapsed());
                             if wanted {
                                 tracing::warn!("the DNS server exited");
                             }
@@ -117,7 +108,7 @@ impl Supervisor {
                     }
                 }
                 Err(error) => {
-                    backoff = (backoff * 2).clamp(DNS_RESTART_DELAY, DNS_RESTART_DELAY_MAX);
+                    backoff = helper::restart_delay(backoff, Duration::ZERO);
                     tracing::warn!(%error, "cannot connect to the DNS server");
                     if let Some(job) = pending.take() {
                         let _ = job.done.send(Err(error.to_string()));
@@ -177,7 +168,7 @@ impl Supervisor {
                             let _ = job.done.send(Ok(Duration::ZERO));
                         } else {
                             tracing::warn!(%error, "the DNS server does not respond");
-                            kill_server(connection.process.as_ref());
+                            helper::kill(connection.process.as_ref());
                             *pending = Some(job);
                         }
                         return Disconnect::Lost;
@@ -290,13 +281,7 @@ impl Supervisor {
     /// Starts a DNS server process that inherits `sockets` from the process it replaces.
     async fn start(&self, sockets: &[OwnedFd]) -> io::Result<Connection> {
         let (ours, theirs) = std::os::unix::net::UnixStream::pair()?;
-        // Only root may read the log, which can contain container names and queries.
-        let log = std::fs::File::options()
-            .mode(0o600)
-            .create(true)
-            .write(true)
-            .truncate(true)
-            .open(self.config.run_dir.join("names.log"))?;
+        let log = helper::create_log(&self.config.run_dir.join("names.log"))?;
         let numbers: Vec<i32> = sockets.iter().map(AsRawFd::as_raw_fd).collect();
         let mut command = Command::new(&self.config.helper_exe);
         command
@@ -310,42 +295,18 @@ impl Supervisor {
                     .iter()
                     .flat_map(|number| ["--socket".to_owned(), number.to_string()]),
             )
-            .current_dir("/")
             .stdin(Stdio::from(OwnedFd::from(theirs)))
             .stdout(Stdio::null())
-            .stderr(log)
-            .kill_on_drop(false);
+            .stderr(log);
         let netns = match &self.config.host_netns {
             Some(path) => Some(std::fs::File::open(path)?),
             None => None,
         };
-        // SAFETY: between fork and exec only the system calls setns, setsid and fcntl are made;
-        // they allocate nothing.
-        unsafe {
-            command.pre_exec(move || {
-                if let Some(netns) = &netns
-                    && libc::setns(netns.as_raw_fd(), libc::CLONE_NEWNET) != 0
-                {
-                    return Err(io::Error::last_os_error());
-                }
-                libc::setsid();
-                for number in &numbers {
-                    libc::fcntl(*number, libc::F_SETFD, 0);
-                }
-                Ok(())
-            });
-        }
-        let child = command.spawn().map_err(|error| {
-            io::Error::new(
-                error.kind(),
-                format!("cannot start {}: {error}", self.config.helper_exe.display()),
-            )
-        })?;
-        // The child has not been reaped, so its PID cannot have been reused.
-        let pid = child.id().and_then(|pid| i32::try_from(pid).ok());
-        let process = pid.and_then(|pid| Handle::open(pid).ok().flatten());
-        // Close our copy of the child's socket, or we would not see EOF when the child exits.
-        drop(command);
+        let process = Some(helper::spawn(
+            command,
+            netns.as_ref().map(AsFd::as_fd),
+            numbers,
+        )?);
         ours.set_nonblocking(true)?;
         let mut stream = UnixStream::from_std(ours)?;
         match exchange(&mut stream, &Request::Hello(VERSION)).await {
@@ -358,7 +319,7 @@ impl Supervisor {
                 "unexpected handshake reply from the DNS server: {other:?}"
             ))),
             Err(error) => {
-                kill_server(process.as_ref());
+                helper::kill(process.as_ref());
                 Err(error)
             }
         }
@@ -399,21 +360,11 @@ async fn exchange(stream: &mut UnixStream, request: &Request) -> io::Result<Repl
 
 /// Opens a handle to the server process at the other end of `stream`; `None` if it has exited.
 fn server_of(stream: &UnixStream) -> Option<Handle> {
-    let pid = stream.peer_cred().ok()?.pid().filter(|pid| *pid > 1)?;
-    let process = Handle::open(pid).ok()??;
+    let process = helper::peer(stream)?;
     // If the server is still connected, its PID was not reused before the handle was opened.
     match stream.try_read(&mut [0]) {
         Err(error) if error.kind() == io::ErrorKind::WouldBlock => Some(process),
         _ => None,
-    }
-}
-
-/// Kills an unresponsive or outdated server.
-fn kill_server(process: Option<&Handle>) {
-    if let Some(process) = process
-        && let Err(error) = process.signal(libc::SIGKILL)
-    {
-        tracing::warn!(%error, "cannot kill the DNS server");
     }
 }
 
