@@ -78,6 +78,17 @@ impl ManagerLink {
 
 #[async_trait::async_trait]
 impl Managers for ManagerLink {
+    fn has_leader(&self) -> bool {
+        self.session.borrow().has_leader()
+    }
+
+    async fn wait_for_leader(&self) {
+        let mut session = self.session.clone();
+        if session.wait_for(SessionState::has_leader).await.is_err() {
+            std::future::pending::<()>().await;
+        }
+    }
+
     async fn networks(&self) -> Result<Vec<Network>, Status> {
         with_timeout(async {
             let mut client = self.client().await?;

@@ -7,6 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures::StreamExt as _;
 use futures::stream::BoxStream;
@@ -16,9 +17,18 @@ use swarm_sys::retry::RETRY;
 use tokio::sync::watch;
 use tonic::Status;
 
+/// How long a starting container waits for the release of unused attachments.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
+
 /// The cluster's managers, as seen by the engine. The agent implements this trait.
 #[async_trait::async_trait]
 pub trait Managers: Send + Sync + 'static {
+    /// Whether the node has a session with a manager that can reach the leader.
+    fn has_leader(&self) -> bool;
+
+    /// Waits until [`Self::has_leader`] is true. Never returns after the agent has stopped.
+    async fn wait_for_leader(&self);
+
     /// Lists all cluster networks.
     async fn networks(&self) -> Result<Vec<Network>, Status>;
 
@@ -77,6 +87,32 @@ impl Attachments {
     fn link(&self) -> Result<Arc<dyn Managers>, Status> {
         let link = self.0.managers.borrow().clone();
         link.ok_or_else(|| Status::unavailable("this node is not part of a swarm"))
+    }
+
+    /// Fails with the reason if a request for an attachment cannot succeed now.
+    pub(crate) fn check_leader(&self) -> Result<(), Status> {
+        let reason = match &*self.0.managers.borrow() {
+            Some(managers) if managers.has_leader() => return Ok(()),
+            Some(_) => "waiting for a connection to a manager that has a quorum",
+            None => "waiting until this node is in a swarm and unlocked",
+        };
+        Err(Status::unavailable(reason))
+    }
+
+    /// Waits until [`Self::check_leader`] succeeds, also across restarts of the agent.
+    pub(crate) async fn wait_for_leader(&self) {
+        let mut current = self.0.managers.subscribe();
+        loop {
+            let managers = current.borrow_and_update().clone();
+            let found = async {
+                managers?.wait_for_leader().await;
+                Some(())
+            };
+            tokio::select! {
+                Some(()) = found => return,
+                _ = current.changed() => {}
+            }
+        }
     }
 
     /// Lists all cluster networks. The list is empty while the node is not in a swarm.
@@ -237,19 +273,29 @@ impl Attachments {
         surplus
     }
 
+    /// Releases the attachments that no container uses, without waiting for
+    /// [`Self::release_unused`] to do so.
+    pub(crate) async fn release_surplus(&self) -> Result<(), Status> {
+        let managers = self.link()?;
+        let released = tokio::time::timeout(RELEASE_TIMEOUT, self.detach_surplus(&*managers));
+        let late = |_| Status::deadline_exceeded("no manager responded in time");
+        released.await.map_err(late)?
+    }
+
+    async fn detach_surplus(&self, managers: &dyn Managers) -> Result<(), Status> {
+        for id in self.surplus(managers) {
+            managers.detach(&id).await?;
+        }
+        Ok(())
+    }
+
     /// Releases attachments that no container uses, until the agent stops.
     pub async fn release_unused(&self, managers: &dyn Managers) {
         let mut held = self.0.held.subscribe();
         let mut changes = managers.changes();
         loop {
             held.mark_unchanged();
-            let released = async {
-                for id in self.surplus(managers) {
-                    managers.detach(&id).await?;
-                }
-                Ok::<_, Status>(())
-            };
-            if let Err(status) = released.await {
+            if let Err(status) = self.detach_surplus(managers).await {
                 tracing::warn!(
                     error = status.message(),
                     "cannot release an unused network attachment; retrying"

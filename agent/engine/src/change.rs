@@ -3,6 +3,7 @@
 use swarm_proto::ContainerId;
 use swarm_proto::v1::{Container, ContainerPhase, ContainerProgress};
 
+use crate::connect::{attach, is_on_cluster_network, replace_network};
 use crate::error::ContainerError;
 use crate::networks::network_error;
 use crate::reattach::reattach;
@@ -11,7 +12,7 @@ use crate::sandbox::{
     Mode, attachments_of, container_config, link_names, mode, owner, record_sandbox, sandbox_spec,
 };
 use crate::shared::Shared;
-use crate::steps::{attach, linked, runtime_error};
+use crate::steps::{linked, runtime_error};
 
 /// Applies a change to the container's record, and to the container itself if it is running.
 /// Returns the new record.
@@ -77,9 +78,17 @@ pub(crate) async fn change(
                 renew_sandbox(shared, &mut container).await?;
             }
         }
+        Change::RememberBridge { id, name } => {
+            // A container that has started meanwhile makes the removal fail.
+            if !runs {
+                replace_network(container.networking.get_or_insert_default(), &id, &name);
+            }
+        }
         Change::LeaveSwarm => {
             let networking = container.networking.get_or_insert_default();
-            networking.endpoints.retain(|one| one.attachment.is_empty());
+            networking
+                .endpoints
+                .retain(|one| !is_on_cluster_network(one));
             if runs {
                 renew_sandbox(shared, &mut container).await?;
             }

@@ -25,6 +25,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::Instrument as _;
 
 use crate::change::change;
+use crate::connect::missing_manager;
 use crate::error::ContainerError;
 use crate::machine::{Action, Event, LifecycleEvent, Machine, RequestId};
 use crate::pending_request::{PendingRequest, Response};
@@ -263,12 +264,7 @@ impl Driver {
                 }
             }
             Action::Emit(event) => emit(&shared, &container, event),
-            Action::Launch => self.step(async move {
-                match steps::launch(&shared, &container).await {
-                    Ok((networking, pid)) => Done::Launched(Box::new(networking), pid),
-                    Err((code, error)) => Done::Event(Event::StartFailed { code, error }),
-                }
-            }),
+            Action::Launch => self.step(launch(shared, container, self.machine.is_start_requested())),
             Action::Watch => {
                 let started = self.started;
                 let since = container.progress.and_then(|progress| progress.started_at);
@@ -337,6 +333,10 @@ impl Driver {
                     () = tokio::time::sleep(wait) => Done::Event(Event::Due(number)),
                 }
             }),
+            Action::AwaitManager(number) => self.step(async move {
+                let found = cancel.run_until_cancelled(shared.attachments.wait_for_leader());
+                found.await.map_or(Done::Nothing, |()| Done::Event(Event::Due(number)))
+            }),
             Action::Remove { volumes } => self.step(async move {
                 Done::Event(match steps::remove(&shared, &container, volumes).await {
                     Ok(()) => Event::Removed,
@@ -349,6 +349,18 @@ impl Driver {
 
     fn step(&self, step: impl Future<Output = Done> + Send + 'static) {
         self.steps.push(Box::pin(step));
+    }
+}
+
+/// Starts the container. Only a start that a client has requested waits for a manager, because other
+/// requests, such as `docker stop`, are queued behind it.
+async fn launch(shared: Arc<Shared>, container: Container, is_requested: bool) -> Done {
+    if !is_requested && let Some(error) = missing_manager(&shared, &container) {
+        return Done::Event(Event::ManagerMissing(error));
+    }
+    match steps::launch(&shared, &container).await {
+        Ok((networking, pid)) => Done::Launched(Box::new(networking), pid),
+        Err((code, error)) => Done::Event(Event::StartFailed { code, error }),
     }
 }
 

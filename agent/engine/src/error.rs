@@ -25,17 +25,49 @@ pub struct ContainerError {
     pub kind: ErrorKind,
     /// The message, worded as in Docker.
     pub message: String,
+    /// Whether the cause may go away without a change to the container, such as a port that is in
+    /// use. A restart policy retries a start that fails with such an error.
+    pub is_temporary: bool,
 }
 
 macro_rules! constructors {
     ($($name:ident $kind:ident),*) => {
         $(pub(crate) fn $name(message: impl Into<String>) -> Self {
-            Self { kind: ErrorKind::$kind, message: message.into() }
+            Self::new(ErrorKind::$kind, message)
         })*
     };
 }
 
 impl ContainerError {
+    pub(crate) fn new(kind: ErrorKind, message: impl Into<String>) -> Self {
+        Self {
+            kind,
+            message: message.into(),
+            is_temporary: kind == ErrorKind::Unavailable,
+        }
+    }
+
+    /// Marks the cause as temporary.
+    pub(crate) fn temporary(self) -> Self {
+        self.temporary_if(true)
+    }
+
+    /// Sets whether the cause is temporary.
+    pub(crate) fn temporary_if(self, is_temporary: bool) -> Self {
+        Self {
+            is_temporary,
+            ..self
+        }
+    }
+
+    /// Replaces the message with one that `reword` derives from it.
+    pub(crate) fn map_message(self, reword: impl FnOnce(&str) -> String) -> Self {
+        Self {
+            message: reword(&self.message),
+            ..self
+        }
+    }
+
     constructors!(
         invalid Invalid, forbidden Forbidden, not_found NotFound, conflict Conflict,
         unavailable Unavailable, failed Failed

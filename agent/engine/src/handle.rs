@@ -566,10 +566,8 @@ fn missing(reference: &str) -> ContainerError {
 }
 
 fn with_context(what: &str, subject: &str, between: &str, error: ContainerError) -> ContainerError {
-    let ContainerError { kind, message } = error;
     let space = if subject.is_empty() { "" } else { " " };
-    let message = format!("{what}{space}{subject}{between}{message}");
-    ContainerError { kind, message }
+    error.map_message(|message| format!("{what}{space}{subject}{between}{message}"))
 }
 
 fn number_of(signal: &str) -> Result<i32> {

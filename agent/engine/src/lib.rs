@@ -8,6 +8,7 @@
 mod adopt;
 pub mod attachments;
 mod change;
+mod connect;
 pub mod copies;
 mod create;
 mod driver;

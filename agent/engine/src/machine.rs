@@ -67,6 +67,8 @@ pub(crate) struct Machine {
     /// Requests that wait for the removal.
     removing: Vec<RequestId>,
     delay: Duration,
+    /// The delay after the latest failed attempt at the pending restart; zero if none has failed.
+    retry_delay: Duration,
     waits: u32,
     /// Whether the latest restart delay has elapsed.
     due: bool,
@@ -86,6 +88,7 @@ impl Machine {
             starting: Vec::new(),
             removing: Vec::new(),
             delay: Duration::ZERO,
+            retry_delay: Duration::ZERO,
             waits: 0,
             due: false,
             gone: false,
@@ -211,6 +214,11 @@ impl Machine {
         self.gone
     }
 
+    /// Whether a client waits for the start in flight, as opposed to only the restart policy.
+    pub fn is_start_requested(&self) -> bool {
+        !self.starting.is_empty()
+    }
+
     fn progress(&self) -> ContainerProgress {
         self.container.progress.clone().unwrap_or_default()
     }
@@ -243,6 +251,11 @@ impl Machine {
             Event::Request(request_id, request) => self.ask(request_id, request, &mut actions),
             Event::Started { pid, at } => self.started(pid, at, &mut actions),
             Event::StartFailed { code, error } => self.start_failed(code, error, &mut actions),
+            Event::ManagerMissing(error) => {
+                self.busy = None;
+                self.progress_mut().error = error.to_string();
+                actions.push(Action::AwaitManager(self.waits));
+            }
             Event::Exited { exit, at, ran } => self.ended = Some((exit, at, ran)),
             Event::StopFailed(error) => {
                 for (request_id, _) in self.ending.drain(..) {
@@ -270,10 +283,7 @@ impl Machine {
             Event::Changed(request_id, result) => {
                 self.busy = None;
                 let result = result.map(|changed| {
-                    self.container = Container {
-                        progress: self.container.progress.take(),
-                        ..*changed
-                    };
+                    self.changed(*changed, &mut actions);
                     true
                 });
                 actions.push(Action::Respond(request_id, result));
@@ -369,6 +379,11 @@ impl Machine {
                 let text = "cannot start a paused container, try unpause instead";
                 actions.push(refuse(text.to_owned()));
             }
+            // The restart is failing, so try now and tell the client the result.
+            (Request::Start, ContainerPhase::Restarting) if self.is_retrying() => {
+                self.starting.push((request_id, false));
+                self.start_manually(actions);
+            }
             (Request::Start, ContainerPhase::Running | ContainerPhase::Restarting) => {
                 actions.push(Action::Respond(request_id, Ok(false)));
             }
@@ -457,6 +472,33 @@ impl Machine {
         }
     }
 
+    /// Whether the pending restart has failed before, for a temporary cause.
+    fn is_retrying(&self) -> bool {
+        self.phase() == ContainerPhase::Restarting && !self.progress().error.is_empty()
+    }
+
+    /// Takes over a changed record, and reconsiders a pending restart.
+    fn changed(&mut self, changed: Container, actions: &mut Vec<Action>) {
+        let (old_rule, progress) = (self.rule(), self.progress());
+        self.container = Container {
+            progress: self.container.progress.take(),
+            ..changed
+        };
+        if self.phase() != ContainerPhase::Restarting {
+            return;
+        }
+        // The count includes the pending restart.
+        let earlier = progress.restarts.saturating_sub(1);
+        if self.rule() != old_rule && !restart::is_wanted(self.rule(), progress.exit_code, earlier)
+        {
+            self.cancel_delay();
+            self.progress_mut().set_phase(ContainerPhase::Exited);
+        } else if self.is_retrying() {
+            // The change may have removed the cause, for example by disconnecting a network.
+            self.wait_to_restart(Duration::ZERO, actions);
+        }
+    }
+
     fn start_manually(&mut self, actions: &mut Vec<Action>) {
         self.delay = Duration::ZERO;
         let progress = self.progress_mut();
@@ -511,6 +553,7 @@ impl Machine {
 
     fn started(&mut self, pid: i32, at: Timestamp, actions: &mut Vec<Action>) {
         self.busy = None;
+        self.retry_delay = Duration::ZERO;
         let spec = self.container.spec.as_ref();
         let checked = health_check(spec.and_then(|spec| spec.healthcheck.as_ref()), None).is_some();
         let progress = self.progress_mut();
@@ -542,17 +585,22 @@ impl Machine {
 
     fn start_failed(&mut self, code: i32, error: ContainerError, actions: &mut Vec<Action>) {
         self.busy = None;
+        self.progress_mut().error = error.to_string();
+        for (request_id, _) in self.starting.drain(..) {
+            actions.push(Action::Respond(request_id, Err(error.clone())));
+        }
+        if error.is_temporary && self.phase() == ContainerPhase::Restarting {
+            // The program has not run, so this attempt does not count toward `on-failure:N`.
+            self.retry_delay = restart::next_retry_delay(self.retry_delay);
+            return self.wait_to_restart(self.retry_delay, actions);
+        }
         let progress = self.progress_mut();
         progress.pid = 0;
         progress.exit_code = if code == 0 { NOT_STARTED } else { code };
-        progress.error = error.to_string();
         progress.set_phase(match progress.started_at {
             Some(_) => ContainerPhase::Exited,
             None => ContainerPhase::Created,
         });
-        for (request_id, _) in self.starting.drain(..) {
-            actions.push(Action::Respond(request_id, Err(error.clone())));
-        }
         self.auto_remove_if_set(actions);
     }
 

@@ -48,6 +48,13 @@ impl Networks {
         self.known.lock().get(id).cloned()
     }
 
+    /// Returns the ID of the bridge that has exactly this name.
+    pub fn id_of(&self, name: &str) -> Option<String> {
+        let known = self.known.lock();
+        let found = known.values().find(|one| one.name == name);
+        found.map(|one| one.id.clone())
+    }
+
     /// Creates the default bridge on first use.
     pub async fn ensure_default(&self) -> Result<(), ContainerError> {
         if self.get(bridges::DEFAULT).is_some() {
@@ -147,12 +154,12 @@ impl Networks {
 pub(crate) fn network_error(error: NetworkError) -> ContainerError {
     let text = error.to_string();
     match error {
-        NetworkError::InUse(_) | NetworkError::PoolOverlaps | NetworkError::AddressTaken => {
-            ContainerError::forbidden(text)
-        }
+        NetworkError::InUse(_) | NetworkError::PoolOverlaps => ContainerError::forbidden(text),
+        NetworkError::AddressTaken => ContainerError::forbidden(text).temporary(),
+        NetworkError::NoHostAddress(_) => ContainerError::invalid(text).temporary(),
         NetworkError::Invalid(_) => ContainerError::invalid(text),
         NetworkError::PortTaken { .. } | NetworkError::Kernel { .. } => {
-            ContainerError::failed(text)
+            ContainerError::failed(text).temporary()
         }
     }
 }

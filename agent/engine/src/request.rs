@@ -88,6 +88,11 @@ pub(crate) enum Change {
         lost: Vec<swarm_proto::TaskId>,
         may_move: bool,
     },
+    /// Refer to this bridge by its name, because it is about to be removed.
+    RememberBridge {
+        id: String,
+        name: String,
+    },
     /// Leave all cluster networks in one step, because the node has left the swarm.
     LeaveSwarm,
     /// Remove the link with this alias.

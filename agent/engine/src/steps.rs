@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use swarm_network::{NetworkError, Sandbox, bridges};
 use swarm_proto::ContainerId;
-use swarm_proto::id::{docker_id, random_id};
+use swarm_proto::id::docker_id;
 use swarm_proto::v1::{Container, ContainerNetworking, Mount, MountType};
 use swarm_runtime::RuntimeError;
 use swarm_runtime::timing::KILL_TIMEOUT;
@@ -12,14 +12,13 @@ use swarm_sys::owner::Owner;
 use swarm_sys::retry::pause;
 use tokio_util::sync::CancellationToken;
 
-use crate::endpoints::not_attached;
+use crate::connect::{attach, find_bridges};
 use crate::error::ContainerError;
 use crate::host_files::HostFiles;
 use crate::machine::StopParams;
 use crate::networks::network_error;
 use crate::sandbox::{
-    Mode, attach_request, container_config, link_names, mode, owner, record_sandbox, sandbox_spec,
-    stop_grace,
+    Mode, container_config, link_names, mode, owner, record_sandbox, sandbox_spec, stop_grace,
 };
 use crate::shared::Shared;
 use crate::tasks::volumes::make_source;
@@ -68,6 +67,7 @@ async fn try_launch(
     let config = match mode(Some(&networking)) {
         Mode::Own => {
             let mut placed = container.clone();
+            find_bridges(shared, &mut placed).map_err(own)?;
             attach(shared, &mut placed).await.map_err(own)?;
             let sandbox = sandbox_of(shared, &placed).await.map_err(own)?;
             networking = placed.networking.clone().unwrap_or_default();
@@ -85,11 +85,13 @@ async fn try_launch(
         }
     };
     let config = config.map_err(own)?;
+    let is_early = shares_namespace_of_stopped(shared, container);
     shared
         .runtime
         .prepare_start(&config)
         .await
-        .map_err(start_error)?;
+        .map_err(start_error)
+        .map_err(|(code, error)| (code, error.temporary_if(is_early)))?;
     let pid = shared
         .runtime
         .start(&config.owner)
@@ -100,26 +102,16 @@ async fn try_launch(
     Ok((networking, pid))
 }
 
-/// Requests an attachment for each of the container's cluster networks that has none.
-pub(crate) async fn attach(
-    shared: &Shared,
-    container: &mut Container,
-) -> Result<(), ContainerError> {
-    let (id, named) = (ContainerId::from(&container.id), container.clone());
-    let networking = container.networking.get_or_insert_default();
-    for endpoint in &mut networking.endpoints {
-        if endpoint.network_name.is_empty() || !endpoint.attachment.is_empty() {
-            continue;
-        }
-        endpoint.attachment = random_id();
-        let request = attach_request(&named, endpoint);
-        let attached = shared.attachments.attach(&id, request).await;
-        let attached =
-            attached.map_err(|status| not_attached(&endpoint.network_name, status.message()))?;
-        endpoint.address = attached.address;
-        endpoint.address6 = attached.address6;
-    }
-    Ok(())
+/// Whether the container joins the PID or IPC namespace of a container that is not running.
+fn shares_namespace_of_stopped(shared: &Shared, container: &Container) -> bool {
+    let modes = (container.host.iter()).flat_map(|host| [&host.pid_mode, &host.ipc_mode]);
+    let mut others = modes.filter_map(|mode| mode.strip_prefix("container:"));
+    others.any(|other| {
+        shared
+            .registry
+            .find(other)
+            .is_ok_and(|found| !found.is_running())
+    })
 }
 
 /// Returns the container's address on a network, without the prefix length.
@@ -155,13 +147,16 @@ pub(crate) fn linked(
                 if !all {
                     continue;
                 }
-                return Err(ContainerError::invalid(match found {
-                    Err(_) => format!("could not get container for {other}"),
-                    Ok(_) => format!(
+                return Err(match found {
+                    Err(_) => {
+                        ContainerError::invalid(format!("could not get container for {other}"))
+                    }
+                    Ok(found) => ContainerError::invalid(format!(
                         "Cannot link to a non running container: /{other} AS /{}/{alias}",
                         container.name
-                    ),
-                }));
+                    ))
+                    .temporary_if(!found.is_running()),
+                });
             };
             let spec = linked.spec.get_or_insert_default();
             spec.hosts.push(format!("{alias}:{address}"));
@@ -213,18 +208,6 @@ fn link_variables(container: &str, alias: &str, other: &Container, address: &str
 
 /// Returns the container's own sandbox, creating it if necessary.
 async fn sandbox_of(shared: &Shared, container: &Container) -> Result<Sandbox, ContainerError> {
-    let networking = container.networking.as_ref();
-    let endpoints = networking.map_or(&[][..], |networking| &networking.endpoints);
-    if let Some(lost) = endpoints
-        .iter()
-        .find(|one| one.attachment.is_empty() && shared.networks.get(&one.network_id).is_none())
-    {
-        let text = format!(
-            "failed to set up container networking: network {} not found",
-            lost.network_id
-        );
-        return Err(ContainerError::not_found(text));
-    }
     let spec = sandbox_spec(container)?.ok_or_else(|| {
         ContainerError::failed("the container has no network namespace of its own")
     })?;
@@ -236,9 +219,8 @@ async fn sandbox_of(shared: &Shared, container: &Container) -> Result<Sandbox, C
             if let NetworkError::PortTaken { port, program } = &error {
                 return port_taken(container, *port, program);
             }
-            let ContainerError { kind, message } = network_error(error);
-            let message = format!("failed to set up container networking: {message}");
-            ContainerError { kind, message }
+            network_error(error)
+                .map_message(|message| format!("failed to set up container networking: {message}"))
         })
 }
 
@@ -265,6 +247,7 @@ fn port_taken(container: &Container, port: u32, program: &str) -> ContainerError
         container.name,
         docker_id(&container.id),
     ))
+    .temporary()
 }
 
 /// Looks up the target of `--network container:NAME`. Returns that container and its sandbox, which
@@ -278,7 +261,8 @@ async fn sandbox_of_other(
         return Err(ContainerError::conflict(format!(
             "cannot join network of a non running container: {}",
             found.docker_id
-        )));
+        ))
+        .temporary());
     }
     let other = (*found.container).clone();
     let sandbox = match mode(other.networking.as_ref()) {
@@ -315,7 +299,7 @@ async fn ready_mounts(
 
 /// Maps a start failure to the exit code and message that Docker clients expect.
 fn start_error(error: RuntimeError) -> (i32, ContainerError) {
-    let ContainerError { kind, message } = runtime_error(error);
+    let ContainerError { kind, message, .. } = runtime_error(error);
     let lower = message.to_lowercase();
     let has = |text: &str| lower.contains(text);
     let code = if has("executable file not found") || has("no such file or directory") {
@@ -329,7 +313,7 @@ fn start_error(error: RuntimeError) -> (i32, ContainerError) {
     };
     let message = format!("failed to create task for container: {message}");
     let error = match code {
-        0 => ContainerError { kind, message },
+        0 => ContainerError::new(kind, message),
         _ => ContainerError::invalid(message),
     };
     (code, error)

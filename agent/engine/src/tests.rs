@@ -17,6 +17,8 @@ use tempfile::TempDir;
 
 use super::*;
 
+mod comeback;
+
 /// The host state that survives a swarmd restart.
 struct Host {
     dir: TempDir,
@@ -39,12 +41,17 @@ impl Host {
     }
 
     async fn open(&self) -> Containers {
-        let config = ContainersConfig::new(
+        self.open_with(Default::default()).await
+    }
+
+    async fn open_with(&self, attachments: attachments::Attachments) -> Containers {
+        let mut config = ContainersConfig::new(
             self.dir.path().to_owned(),
             self.dir.path().join("plugins"),
             self.runtime.clone(),
             self.dataplane.clone(),
         );
+        config.attachments = attachments;
         Containers::open(config).await.unwrap()
     }
 

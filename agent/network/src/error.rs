@@ -11,6 +11,9 @@ pub enum NetworkError {
         /// The process that uses the port; empty if unknown.
         program: String,
     },
+    /// A port is published on an address that this host does not have at the moment.
+    #[error("cannot publish a port on {0}: this host has no such address")]
+    NoHostAddress(std::net::IpAddr),
     /// A bridge's subnet is in use on this host already.
     #[error("Pool overlaps with other one on this address space")]
     PoolOverlaps,

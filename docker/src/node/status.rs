@@ -47,7 +47,10 @@ pub fn status(progress: &ContainerProgress, now: Timestamp) -> String {
             health => format!("Up {} ({health})", up()),
         },
         ContainerPhase::Paused => format!("Up {} (Paused)", up()),
-        ContainerPhase::Restarting => format!("Restarting ({code}) {} ago", ago()),
+        ContainerPhase::Restarting => match progress.error.as_str() {
+            "" => format!("Restarting ({code}) {} ago", ago()),
+            cause => format!("Restarting ({code}) {} ago: {cause}", ago()),
+        },
         ContainerPhase::Exited => format!("Exited ({code}) {} ago", ago()),
         ContainerPhase::Removing => "Removal In Progress".to_owned(),
         ContainerPhase::Dead => "Dead".to_owned(),

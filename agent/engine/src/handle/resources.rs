@@ -4,17 +4,17 @@ use std::collections::BTreeMap;
 
 use swarm_network::bridges;
 use swarm_proto::id::docker_id;
-use swarm_proto::v1::{BridgeNetwork, ContainerEndpoint, Network};
+use swarm_proto::v1::{BridgeNetwork, ContainerEndpoint, ContainerPhase, Network};
 use swarm_proto::{ContainerId, TaskId};
 use swarm_sys::retry::{RETRY, RETRY_MAX};
 use tonic::Status;
 
 use super::{Containers, Result, uncancellable};
+use crate::connect::{endpoints, uses_cluster_networks};
 use crate::endpoints::{check_endpoint, resolve_network};
 use crate::error::{ContainerError, ErrorKind};
 use crate::networks::PREDEFINED;
 use crate::request::Change;
-use crate::sandbox::attachments_of;
 use crate::view::{ContainerView, NetworkDriver, NetworkView};
 
 impl Containers {
@@ -113,9 +113,26 @@ impl Containers {
                 "error while removing network: network {name} has active endpoints ({users})"
             )));
         }
+        self.remember_bridge(&network).await;
         self.0.networks.remove(&network.id).await?;
         self.0.emit_network_event(&network, "destroy");
         Ok(())
+    }
+
+    /// Makes the stopped containers of a bridge refer to it by name, so that they find a later
+    /// bridge of that name. This is harmless if the bridge then stays.
+    async fn remember_bridge(&self, bridge: &BridgeNetwork) {
+        for view in self.list().iter().filter(|view| view.task.is_none()) {
+            if !endpoints(&view.container).any(|one| one.network_id == bridge.id) {
+                continue;
+            }
+            let (id, name) = (bridge.id.clone(), bridge.name.clone());
+            let change = Change::RememberBridge { id, name };
+            // A container that is being removed rejects changes, and needs no network.
+            if let Err(error) = self.change(&view.docker_id, view, change).await {
+                tracing::debug!(%error, "cannot record the name of a container's network");
+            }
+        }
     }
 
     /// Removes the bridges that have no running container and for which `chosen` returns true.
@@ -174,13 +191,21 @@ impl Containers {
         let view = self.standalone(reference, "disconnect")?;
         let networking = view.container.networking.clone().unwrap_or_default();
         let mut endpoints = networking.endpoints.into_iter();
-        let clusters = endpoints.find(|one| {
-            one.network_name == network
+        let recorded = endpoints.find(|one| {
+            one.network_id == network
+                || one.network_name == network
                 || (!one.network_name.is_empty() && one.network_id.starts_with(network))
         });
         let network = match self.0.networks.find(network) {
+            // An endpoint whose bridge was removed has the bridge's name in place of its ID.
+            _ if recorded
+                .as_ref()
+                .is_some_and(|one| one.network_id == network) =>
+            {
+                network.to_owned()
+            }
             Ok(network) => network.id,
-            Err(_) if let Some(endpoint) = clusters => endpoint.network_id,
+            Err(_) if let Some(endpoint) = recorded => endpoint.network_id,
             // The reference may name a network that no longer exists.
             Err(_) if force => network.to_owned(),
             Err(error) => return Err(error),
@@ -198,7 +223,8 @@ impl Containers {
     pub async fn leave_swarm(&self) -> Result<()> {
         let mut result = self.0.volumes.leave_swarm().await;
         for view in self.list().iter().filter(|view| view.task.is_none()) {
-            if !attachments_of(&view.container).is_empty() {
+            let is_up = view.is_running() || view.phase() == ContainerPhase::Restarting;
+            if is_up && uses_cluster_networks(&view.container) {
                 let left = self.change(&view.docker_id, view, Change::LeaveSwarm);
                 result = result.and(left.await);
             }

@@ -26,9 +26,7 @@ fn error_with_reference(
     reference: &str,
     error: RuntimeError,
 ) -> ContainerError {
-    let ContainerError { kind, message } = runtime_error(error);
-    let message = message.replace(&view.docker_id, reference);
-    ContainerError { kind, message }
+    runtime_error(error).map_message(|message| message.replace(&view.docker_id, reference))
 }
 
 impl Containers {

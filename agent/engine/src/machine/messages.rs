@@ -57,6 +57,8 @@ pub(crate) enum Event {
         code: i32,
         error: ContainerError,
     },
+    /// The start was not attempted, because it needs a manager and there is none.
+    ManagerMissing(ContainerError),
     Exited {
         exit: Exit,
         at: Timestamp,
@@ -105,6 +107,8 @@ pub(crate) enum Action {
     Change(RequestId),
     Release,
     Delay(Duration, u32),
+    /// Like [`Self::Delay`], but wait until a manager with a quorum is reachable.
+    AwaitManager(u32),
     Remove {
         volumes: bool,
     },

@@ -7,7 +7,7 @@ use proptest::prelude::*;
 use swarm_proto::v1::HealthConfig;
 
 use super::*;
-use crate::restart::{DELAY, DELAY_RESET_AFTER};
+use crate::restart::{DELAY, DELAY_RESET_AFTER, RETRY_DELAY_MAX};
 
 /// A model of the machine's environment: the process, steps in flight and waiting requests.
 struct World {
@@ -98,7 +98,7 @@ impl World {
             }
             Action::Launch => Event::StartFailed {
                 code: 127,
-                error: failed(),
+                error: failed().temporary_if(which % 2 == 1),
             },
             Action::Watch => {
                 let exit = Exit {
@@ -126,7 +126,7 @@ impl World {
                 assert!(!self.alive);
                 Event::Released
             }
-            Action::Delay(_, wait) => Event::Due(wait),
+            Action::Delay(_, wait) | Action::AwaitManager(wait) => Event::Due(wait),
             Action::Remove { .. } => {
                 assert!(!self.alive, "removed while it runs");
                 match succeeds {
@@ -177,6 +177,21 @@ impl World {
         self.on(Event::Released);
     }
 
+    /// Lets the pending delay elapse, and ends the start that follows with `result`.
+    fn attempt(&mut self, result: Event) {
+        assert!(self.step(0, true));
+        assert_eq!(std::mem::take(&mut self.steps), [Action::Launch]);
+        self.on(result);
+    }
+
+    /// Returns a container whose restart has failed once, for a temporary cause.
+    fn retrying(when: RestartWhen, max_retries: u32) -> Self {
+        let mut world = Self::started(container(when, max_retries));
+        world.exit(1, Duration::ZERO);
+        world.attempt(port_taken());
+        world
+    }
+
     /// Returns the pending restart delay.
     fn delay(&self) -> Option<Duration> {
         self.steps.iter().find_map(|step| match step {
@@ -195,6 +210,11 @@ fn container(when: RestartWhen, max_retries: u32) -> Container {
         }),
         ..Container::default()
     }
+}
+
+fn port_taken() -> Event {
+    let error = ContainerError::failed("port is already allocated").temporary();
+    Event::StartFailed { code: 0, error }
 }
 
 const OWN: StopParams = StopParams {
@@ -435,4 +455,85 @@ fn health_is_starting_then_healthy_then_unhealthy_and_back() {
         world.emitted[1..],
         ["healthy", "unhealthy", "healthy"].map(|one| LifecycleEvent::Health(one.to_owned()))
     );
+}
+
+#[test]
+fn a_temporary_cause_is_retried_with_backoff_and_uses_up_no_restart() {
+    let mut world = World::retrying(RestartWhen::OnFailure, 1);
+    let mut waits = Vec::new();
+    for _ in 0..10 {
+        waits.push(world.delay().unwrap());
+        world.attempt(port_taken());
+    }
+    assert_eq!(waits[..2], [DELAY, DELAY * 2]);
+    assert_eq!(waits[8..], [RETRY_DELAY_MAX; 2]);
+    let progress = world.machine.progress();
+    assert_eq!(progress.phase(), ContainerPhase::Restarting);
+    assert_eq!((progress.restarts, progress.exit_code), (1, 1));
+    assert_eq!(progress.error, "port is already allocated");
+    world.settle();
+    assert!(world.alive && world.machine.progress().error.is_empty());
+    world.exit(1, Duration::ZERO);
+    assert_eq!(world.phase(), ContainerPhase::Exited);
+}
+
+#[test]
+fn a_restart_that_needs_a_manager_waits_for_one_without_a_timer() {
+    let mut world = World::retrying(RestartWhen::Always, 0);
+    world.attempt(Event::ManagerMissing(ContainerError::unavailable(
+        "no manager",
+    )));
+    assert!(matches!(world.steps[..], [Action::AwaitManager(_)]));
+    assert_eq!(world.machine.progress().error, "no manager");
+    world.settle();
+    assert!(world.alive);
+}
+
+#[test]
+fn a_permanent_cause_a_stop_a_removal_or_a_new_policy_ends_the_retries() {
+    let ends: [fn(&mut World); 4] = [
+        |world| {
+            let error = ContainerError::invalid("no such file");
+            world.attempt(Event::StartFailed { code: 127, error });
+        },
+        |world| _ = world.ask(Request::Stop(OWN)),
+        |world| {
+            _ = world.ask(Request::Remove(Remove {
+                force: true,
+                volumes: false,
+            }))
+        },
+        |world| {
+            let request_id = world.ask(Request::Change);
+            world
+                .steps
+                .retain(|step| *step != Action::Change(request_id));
+            let changed = Box::new(container(RestartWhen::No, 0));
+            world.on(Event::Changed(request_id, Ok(changed)));
+        },
+    ];
+    for end in ends {
+        let mut world = World::retrying(RestartWhen::Always, 0);
+        end(&mut world);
+        world.settle();
+        assert!(!world.alive);
+        assert!(world.machine.is_gone() || world.phase() == ContainerPhase::Exited);
+    }
+}
+
+#[test]
+fn a_requested_start_fails_at_once_and_only_a_pending_restart_goes_on() {
+    let stopped = World::new(container(RestartWhen::Always, 0));
+    for (mut world, comes_back) in [
+        (stopped, false),
+        (World::retrying(RestartWhen::Always, 0), true),
+    ] {
+        let request_id = world.ask(Request::Start);
+        assert!(world.machine.is_start_requested());
+        world.steps.clear();
+        world.on(port_taken());
+        assert!(world.response(request_id).is_err());
+        world.settle();
+        assert_eq!(world.alive, comes_back);
+    }
 }

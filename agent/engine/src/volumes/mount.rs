@@ -104,6 +104,16 @@ impl Options {
     }
 }
 
+/// Whether a mount that failed with `error` may succeed later, as when its server is not up yet.
+/// Rejected credentials are not retried, because that could lock the account.
+pub(super) fn is_temporary(error: &io::Error) -> bool {
+    use io::ErrorKind::{InvalidInput, NotADirectory, NotFound, PermissionDenied};
+    !matches!(
+        error.kind(),
+        InvalidInput | NotADirectory | NotFound | PermissionDenied
+    )
+}
+
 /// Maps a mount option to its kernel flag, and whether it sets (true) or clears the flag.
 fn flag(word: &str) -> Option<(MsFlags, bool)> {
     Some(match word {

@@ -104,6 +104,7 @@ pub(super) fn moving(operation: &str, volume: &Volume) -> ContainerError {
         "{operation} {name}: the volume is being moved to {}: wait for the move, or run `swarm volume move --cancel {name}` on a manager",
         destination(volume)
     ))
+    .temporary()
 }
 
 fn destination(volume: &Volume) -> String {

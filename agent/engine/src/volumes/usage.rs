@@ -198,11 +198,12 @@ impl Volumes {
     async fn mount(&self, volume: &Volume, container: &ContainerId, is_new: bool) -> Result<()> {
         let dir = self.directory(&volume.name);
         let data = dir.data();
-        let failed = |error| {
+        let failed = |error: std::io::Error| {
             ContainerError::failed(format!(
                 "error while mounting volume '{}': {error}",
                 dir.data().display()
             ))
+            .temporary_if(mount::is_temporary(&error))
         };
         if is_built_in(&volume.driver) {
             let options = Options::parse(volume)?;

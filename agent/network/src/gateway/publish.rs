@@ -205,9 +205,7 @@ impl HostPorts {
                 bind(host, proxy, publisher(owner), port, target).map_err(|error| {
                     match (error.raw_os_error(), at) {
                         (Some(libc::EADDRINUSE), _) => taken(),
-                        (Some(libc::EADDRNOTAVAIL), Some(at)) => NetworkError::Invalid(format!(
-                            "cannot publish a port on {at}: this host has no such address"
-                        )),
+                        (Some(libc::EADDRNOTAVAIL), Some(at)) => NetworkError::NoHostAddress(at),
                         _ => failed_to("bind a published port")(error),
                     }
                 })?;

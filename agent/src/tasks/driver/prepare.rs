@@ -86,7 +86,9 @@ pub(super) async fn sandbox(
         let (code, error) = match deps.dataplane.ensure_sandbox(&spec).await {
             Ok(sandbox) => return Some(Ok(sandbox)),
             Err(error @ NetworkError::PortTaken { .. }) => ("port-taken", error),
-            Err(error @ NetworkError::Invalid(_)) => ("invalid-config", error),
+            Err(error @ (NetworkError::Invalid(_) | NetworkError::NoHostAddress(_))) => {
+                ("invalid-config", error)
+            }
             Err(error) => ("network-failed", error),
         };
         // A port conflict is retried too: the previous holder may be about to release the port.

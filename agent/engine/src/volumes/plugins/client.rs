@@ -68,7 +68,8 @@ impl PluginError {
             _ => ErrorKind::Failed,
         };
         let message = format!("{operation} {volume}: {self}");
-        ContainerError { kind, message }
+        // A plugin's own error is free text, and may mean that its storage server is not up yet.
+        ContainerError::new(kind, message).temporary_if(!matches!(self, Self::OtherKind(_)))
     }
 }
 
