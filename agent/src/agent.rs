@@ -62,6 +62,8 @@ pub struct AgentConfig {
     pub node_id: NodeId,
     /// Manager addresses (host:port) to try until a manager has sent the current list.
     pub remotes: Vec<String>,
+    /// The one of `remotes` that the operator has just given, if any. It is tried first.
+    pub given: Option<String>,
     /// Address that VXLAN packets leave from.
     pub data_path_addr: IpAddr,
     /// The node's description, from [`crate::description::HostDescription::watch`].
@@ -288,6 +290,7 @@ impl Agent {
         let session_loop = SessionLoop {
             connector: config.connector,
             remotes: config.remotes,
+            given: config.given,
             description: config.description,
             reporter,
             programmed: programmed_watch.clone(),

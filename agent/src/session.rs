@@ -37,14 +37,14 @@ use tokio_util::sync::CancellationToken;
 use tonic::Streaming;
 
 pub use self::connector::Connector;
-use self::leader_search::find_manager_with_leader;
-use self::manager_selector::ManagerSelector;
+use self::leader_search::{find_manager_with_leader, wait_until_ready};
+use self::manager_selector::{ManagerSelector, is_alias_of_only_manager};
 use self::reporter::Reporter;
 use self::request::{ApplyError, Request};
 use super::assignments::state::Assembler;
 use super::assignments::tables::Programmed;
 use crate::relay::{CONNECTIONS_MAX, Relay};
-use crate::timing::{GOODBYE_TIMEOUT, SESSION_RETRY_MAX};
+use crate::timing::{GOODBYE_TIMEOUT, PREEMPTION_DELAY, SESSION_RETRY_MAX};
 
 /// Capacity of the outgoing message queue.
 const OUTBOX: usize = 16;
@@ -67,6 +67,8 @@ pub struct SessionState {
     pub info: Option<SessionInfo>,
     /// Why the last connection attempt failed or the last session ended.
     pub last_error: Option<String>,
+    /// Whether a manager has reported, since the last session, that this node was removed.
+    pub is_removed: bool,
 }
 
 impl SessionState {
@@ -80,6 +82,9 @@ impl SessionState {
 pub(crate) struct SessionLoop {
     pub connector: Arc<dyn Connector>,
     pub remotes: Vec<String>,
+    /// The one of `remotes` that the operator has just given, until the first session begins. It is
+    /// tried first, and an attempt at another manager is abandoned as soon as it is ready.
+    pub given: Option<String>,
     pub description: watch::Receiver<NodeDescription>,
     pub reporter: Arc<Reporter>,
     pub programmed: watch::Receiver<Programmed>,
@@ -118,6 +123,8 @@ enum SessionError {
     Stuck(String),
     #[error("manager {addr} cannot reach a leader; switching to manager {other}")]
     Leaderless { addr: String, other: String },
+    #[error("manager {0} is ready; abandoning the attempt at another manager")]
+    GivenReady(String),
     #[error(transparent)]
     Set(#[from] super::assignments::state::SetError),
     #[error("cannot save the task assignments: {0}")]
@@ -157,6 +164,9 @@ impl SessionLoop {
 
     async fn keep_session(mut self) {
         let mut selector = ManagerSelector::default();
+        if let Some(given) = self.given.clone() {
+            selector.prefer(given);
+        }
         loop {
             let known = self.state.borrow().info.clone();
             selector.learn(&self.remotes, known.as_ref());
@@ -181,6 +191,10 @@ impl SessionLoop {
             };
             let error = match result {
                 Ok(_) => return,
+                Err(SessionError::GivenReady(given)) => {
+                    selector.prefer(given);
+                    continue;
+                }
                 Err(error) => error,
             };
             tracing::info!(%error, "no session with a manager");
@@ -188,10 +202,19 @@ impl SessionLoop {
             self.state.send_modify(|state| {
                 state.manager = None;
                 state.session_id = None;
-                state.last_error = Some(error.to_string());
+                state.is_removed |= matches!(error, SessionError::Removed { .. });
+                // The operator needs to know why the given manager failed, not the others.
+                if self.given.is_none() || self.given == addr {
+                    state.last_error = Some(error.to_string());
+                }
             });
             if let Some(addr) = &addr {
-                selector.failed(addr, registered && began.elapsed() > SESSION_RETRY_MAX);
+                let held_long = registered && began.elapsed() > SESSION_RETRY_MAX;
+                selector.failed(addr, held_long);
+                let info = self.state.borrow().info.clone();
+                if held_long && info.is_some_and(|info| is_alias_of_only_manager(addr, &info)) {
+                    selector.prefer(addr.clone());
+                }
             }
             match error {
                 SessionError::Leaderless { other, .. } => selector.prefer(other),
@@ -199,7 +222,11 @@ impl SessionLoop {
                 SessionError::Removed { .. } => self.end_tasks(),
                 _ => {}
             }
-            let wait = selector.wait(&mut rand::rng());
+            let mut wait = selector.wait(&mut rand::rng());
+            if self.given.is_some() && !self.state.borrow().is_removed {
+                // The given manager may begin to accept sessions at any moment, as after a recovery.
+                wait = wait.min(PREEMPTION_DELAY);
+            }
             tokio::select! {
                 () = self.cancel.cancelled() => return,
                 // Without a session, `Goodbye` cannot be sent.
@@ -251,9 +278,12 @@ impl SessionLoop {
             }
         };
         let leave = self.leave.clone();
+        let other_given = self.given.clone().filter(|given| given != addr);
+        let given_ready = wait_until_ready(self.connector.clone(), other_given);
         let (inbox, registered) = tokio::select! {
             // Without a session, `Goodbye` cannot be sent.
             () = leave.cancelled() => return Err(SessionError::Stopping),
+            given = given_ready => return Err(SessionError::GivenReady(given)),
             opened = tokio::time::timeout(register_timeout, open) => {
                 let addr = addr.to_owned();
                 opened.map_err(|_| SessionError::Slow { addr, waited: register_timeout })??
@@ -293,13 +323,15 @@ impl SessionLoop {
         live.run(self, period).await
     }
 
-    fn begin(&self, addr: &str, registered: Registered) {
+    fn begin(&mut self, addr: &str, registered: Registered) {
         tracing::info!(manager = addr, session = %registered.session_id, "registered with a manager");
         self.state.send_modify(|state| {
             state.manager = Some(addr.to_owned());
             state.session_id = Some(SessionId::from(registered.session_id));
             state.last_error = None;
+            state.is_removed = false;
         });
+        self.given = None;
         if let Some(info) = registered.info {
             self.learn(info);
         }

@@ -62,6 +62,7 @@ impl SimulatedAgent {
         let session_loop = SessionLoop {
             connector,
             remotes,
+            given: None,
             description,
             reporter: reporter.clone(),
             programmed: programmed_watch.clone(),

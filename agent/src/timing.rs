@@ -54,6 +54,9 @@ pub(crate) const REGISTER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Upper limit of the registration timeout, which doubles each round. Without the doubling, busy
 /// managers would spend all their time on nodes that time out and retry.
 pub(crate) const REGISTER_TIMEOUT_MAX: Duration = Duration::from_secs(40);
+/// How long an attempt at one manager may take before it is abandoned for the manager that the
+/// operator has just given. Also the interval of attempts while that manager rejects the session.
+pub(crate) const PREEMPTION_DELAY: Duration = Duration::from_secs(1);
 /// Maximum delay between rounds of probing whether other managers can reach the leader.
 pub(crate) const LEADER_PROBE_RETRY_MAX: Duration = Duration::from_secs(1);
 /// Timeout of one probe of whether another manager can reach the leader.

@@ -14,7 +14,7 @@ struct Addresses {
     #[arg(long)]
     advertise_addr: Option<String>,
     /// Listen address (format: "<ip|interface>[:port]")
-    #[arg(long, requires = "advertise_addr")]
+    #[arg(long)]
     listen_addr: Option<String>,
     /// Address or interface to use for data path traffic
     #[arg(long, requires = "advertise_addr")]

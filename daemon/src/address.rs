@@ -61,6 +61,25 @@ pub enum AddressError {
         /// The address as given.
         addr: IpAddr,
     },
+    /// Port 0 can be neither advertised nor found again after a restart.
+    #[error("invalid port 0 in the advertise or listen address: expected 1 to 65535")]
+    PortZero,
+    /// The given data path address is on no interface.
+    #[error(
+        "the data path address must be a local address, but this host does not have {addr} - specify one with --data-path-addr"
+    )]
+    NotLocal {
+        /// The address as given.
+        addr: IpAddr,
+    },
+    /// The advertise address is on no interface, and no local address stands out.
+    #[error(
+        "could not choose a local address for overlay traffic: this host does not have the advertised address {addr}, and has no route to it - specify one with --data-path-addr"
+    )]
+    NoDataPath {
+        /// The advertised address.
+        addr: IpAddr,
+    },
 }
 
 /// Lists the addresses of all interfaces that are up, except loopback and link-local addresses.
@@ -240,6 +259,12 @@ pub fn listen(text: &str, local: &[LocalAddress]) -> Result<SocketAddr, AddressE
         return Ok(SocketAddr::new(addr, API_PORT));
     }
     advertise(text, local)
+}
+
+/// Returns whether `text`, an address or an interface, ends with a port.
+#[must_use]
+pub fn has_port(text: &str) -> bool {
+    text.contains(':') && text.parse::<IpAddr>().is_err()
 }
 
 fn checked(addr: SocketAddr) -> Result<SocketAddr, AddressError> {

@@ -3,6 +3,7 @@
 //! [`Node`] owns all components; [`Environment`] supplies their external dependencies.
 
 pub mod address;
+mod address_flags;
 mod autolock;
 mod backups;
 pub mod config;
@@ -14,6 +15,7 @@ pub mod environment;
 pub mod fuzzing;
 pub mod host;
 mod init;
+mod local_connector;
 mod local_service;
 pub mod log_filter;
 pub mod manager;

@@ -10,6 +10,8 @@
 //! - start or stop the manager to match the certificate's role;
 //! - end the process if the agent's store fails.
 
+mod session_facts;
+
 use std::sync::Arc;
 
 use anyhow::Result;
@@ -17,12 +19,12 @@ use swarm_agent::agent::{Agent, AgentConfig};
 use swarm_agent::assignments::store::LocalError;
 use swarm_agent::description::{DescriptionConfig, HostDescription};
 use swarm_agent::relay::Relay;
-use swarm_agent::session::SessionState;
 use swarm_agent::volumes::MoveConfig;
 use swarm_disk::{Disk, Threads};
 use swarm_engine::attachments::Attachments;
 use swarm_engine::tasks::volumes::TaskVolumes;
-use swarm_identity::{Granted, Identity, RootDigest, keep_renewed};
+use swarm_identity::{Granted, Identity, keep_renewed};
+use swarm_manager::dispatcher::PUBLIC_ADDR_LABEL;
 use swarm_network::Dataplane;
 use swarm_proto::v1::{GenericResource, NodeDescription, NodeRole};
 use swarm_runtime::Runtime;
@@ -30,11 +32,13 @@ use tokio::sync::{Mutex, mpsc, watch};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
+use self::session_facts::publish_session;
 use crate::docker_tls::DockerTls;
 use crate::host::Host;
+use crate::local_connector::LocalConnector;
 use crate::manager::{ManagerContext, RunningManager, StartMode};
 use crate::router::{PREPARING, WORKER};
-use crate::settings::{Location, Settings};
+use crate::settings::{Location, Nat, Settings};
 use crate::timing::{LEAVE_TIMEOUT, START_RETRY, START_RETRY_MAX};
 
 /// The dependencies and configuration needed to start a [`Membership`].
@@ -45,6 +49,8 @@ pub struct MemberConfig {
     pub stored: Settings,
     /// The settings resolved against the host's current addresses.
     pub location: Location,
+    /// The manager address that the operator has just given, if any. The agent tries it first.
+    pub given: Option<String>,
     /// Directory for the agent's persistent state.
     pub data_dir: std::path::PathBuf,
     /// The node's hostname.
@@ -110,6 +116,8 @@ impl Membership {
             // Prefer the local manager, which is reachable without the network.
             remotes.insert(0, config.location.local_manager.to_string());
         }
+        let connector = LocalConnector::new(Arc::clone(&identity), &config.location);
+        let (data_path_addr, engine_labels) = reported_data_path(settings, config.engine_labels);
         let (host, hostname) = (Arc::clone(&config.host), config.hostname.clone());
         let cancel = CancellationToken::new();
         let mut loops = JoinSet::new();
@@ -119,9 +127,9 @@ impl Membership {
             AgentParts {
                 description: DescriptionConfig {
                     hostname: config.hostname,
-                    data_path_addr: settings.data_path_addr.to_string(),
+                    data_path_addr,
                     engine_version: env!("CARGO_PKG_VERSION").to_owned(),
-                    engine_labels: config.engine_labels,
+                    engine_labels,
                     generic_resources: config.generic_resources,
                     feature_level: None,
                     trouble: config.location.address_error.clone().unwrap_or_default(),
@@ -130,7 +138,9 @@ impl Membership {
                 disk: Arc::clone(&context.disk),
                 threads: context.threads,
                 identity: Arc::clone(&identity),
+                connector: connector.clone(),
                 remotes: remotes.clone(),
+                given: config.given,
                 data_dir: config.data_dir,
                 data_path_addr: settings.data_path_addr,
                 runtime: config.runtime,
@@ -165,6 +175,7 @@ impl Membership {
             agent.session(),
             role_sender,
             managers_sender,
+            connector,
             cancel.clone(),
         ));
         loops.spawn(keep_renewed(
@@ -203,10 +214,16 @@ impl Membership {
         })
     }
 
-    /// Returns the last known manager addresses (host:port).
+    /// Returns the last known manager addresses (host:port), as the managers advertise them.
     #[must_use]
     pub fn managers(&self) -> Vec<String> {
-        self.managers.borrow().clone()
+        let info = self.agent.session().borrow().info.clone();
+        let advertised = info.into_iter().flat_map(|info| info.managers);
+        let advertised: Vec<String> = advertised.map(|peer| peer.addr).collect();
+        match advertised.is_empty() {
+            true => self.managers.borrow().clone(),
+            false => advertised,
+        }
     }
 
     /// Calls `f` on the manager. Returns `None` if there is none, or it is starting or stopping.
@@ -251,13 +268,29 @@ impl Membership {
     }
 }
 
+/// Returns the data path address and the engine labels for the node's description.
+fn reported_data_path(
+    settings: &Settings,
+    mut labels: Vec<(String, String)>,
+) -> (String, Vec<(String, String)>) {
+    let public = settings.advertise_addr.ip().to_string();
+    match settings.nat {
+        Some(Nat::Always) => return (public, labels),
+        Some(Nat::OutsideSubnet) => labels.push((PUBLIC_ADDR_LABEL.to_owned(), public)),
+        None => {}
+    }
+    (settings.data_path_addr.to_string(), labels)
+}
+
 struct AgentParts {
     description: DescriptionConfig,
     host: Arc<dyn Host>,
     disk: Arc<dyn Disk>,
     threads: Threads,
     identity: Arc<Identity>,
+    connector: LocalConnector,
     remotes: Vec<String>,
+    given: Option<String>,
     data_dir: std::path::PathBuf,
     data_path_addr: std::net::IpAddr,
     runtime: Arc<dyn Runtime>,
@@ -287,10 +320,11 @@ async fn start_agent(
         data_dir: parts.data_dir,
         node_id: parts.identity.node_id(),
         remotes: parts.remotes,
+        given: parts.given,
         data_path_addr: parts.data_path_addr,
         description: described,
-        moves: Some((Arc::clone(&parts.identity), parts.moves)),
-        connector: Arc::new(parts.identity),
+        moves: Some((parts.identity, parts.moves)),
+        connector: Arc::new(parts.connector),
         runtime: parts.runtime,
         volumes: parts.volumes,
         dataplane: parts.dataplane,
@@ -358,53 +392,6 @@ async fn watch_store(
         failure = broken.wait_for(Option::is_some) => {
             if let Ok(Some(failure)) = failure.as_deref() {
                 let _ = fatal.try_send(failure.to_string());
-            }
-        }
-    }
-}
-
-/// Publishes this node's role and the manager addresses from each session update.
-async fn publish_session(
-    mut session: watch::Receiver<SessionState>,
-    role: watch::Sender<Granted>,
-    managers: watch::Sender<Vec<String>>,
-    cancel: CancellationToken,
-) {
-    loop {
-        let state = session.borrow_and_update().clone();
-        if let Some(info) = state.info {
-            if let Some(node) = &info.node {
-                // Use the root CAs from the session only while it is connected. Otherwise they may
-                // be older than the node's current certificate.
-                let trusted = RootDigest::of_pem(&info.root_ca_pem)
-                    .ok()
-                    .filter(|_| state.manager.is_some());
-                let granted = Granted {
-                    roots: trusted.map(|root| match info.next_root_digest.as_str() {
-                        "" => [root.to_string(), root.to_string()],
-                        next => [next.to_owned(), root.to_string()],
-                    }),
-                    role: node.role(),
-                    since: node.role_since,
-                };
-                role.send_if_modified(|role| std::mem::replace(role, granted.clone()) != granted);
-            }
-            let addrs: Vec<String> = info.managers.into_iter().map(|peer| peer.addr).collect();
-            if !addrs.is_empty() {
-                managers.send_if_modified(|known| {
-                    let changed = *known != addrs;
-                    *known = addrs;
-                    changed
-                });
-            }
-        }
-        tokio::select! {
-            () = cancel.cancelled() => return,
-            changed = session.changed() => if changed.is_err() {
-                // The agent has left the swarm. Certificate renewal keeps using the last published
-                // values until it is cancelled.
-                cancel.cancelled().await;
-                return;
             }
         }
     }

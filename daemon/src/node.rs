@@ -6,6 +6,7 @@
 
 mod addresses;
 mod adoption;
+mod connection;
 mod dashboard;
 mod join;
 mod kept_log;
@@ -94,8 +95,13 @@ impl Node {
     /// # Errors
     /// Fails if the stored state is unusable; the error names the file.
     pub async fn resume(&self, guard: NodeGuard) -> anyhow::Result<()> {
+        self.resume_at(guard, None).await
+    }
+
+    /// Like [`Self::resume`]. The agent tries the manager address `given` first.
+    async fn resume_at(&self, guard: NodeGuard, given: Option<String>) -> anyhow::Result<()> {
         let NodeGuard(mut member) = guard;
-        let resumed = self.resume_in(&mut member).await;
+        let resumed = self.resume_in(&mut member, given).await;
         if resumed.is_err() {
             // The process is about to exit. Leak the lock, so that until then no client sees the
             // node as outside a swarm or initializes a new one.
@@ -104,7 +110,11 @@ impl Node {
         resumed
     }
 
-    async fn resume_in(&self, member: &mut Option<Membership>) -> anyhow::Result<()> {
+    async fn resume_in(
+        &self,
+        member: &mut Option<Membership>,
+        given: Option<String>,
+    ) -> anyhow::Result<()> {
         self.raft_dir.remove_stray_keys()?;
         let stored = match self.keys.load() {
             Err(KeyStoreError::Locked) => {
@@ -147,18 +157,23 @@ impl Node {
         let resumes = identity.role() == NodeRole::Manager && self.raft_dir.has_log();
         let start_mode = resumes.then_some(StartMode::Resume);
         *member = Some(
-            self.start(identity, stored.data_key, settings, start_mode)
+            self.start(identity, stored.data_key, settings, start_mode, given)
                 .await?,
         );
         Ok(())
     }
 
     /// Stops all components and resumes from disk. A failure is fatal to the process.
-    async fn restart(&self, mut guard: NodeGuard) -> Result<(), Status> {
+    async fn restart(&self, guard: NodeGuard) -> Result<(), Status> {
+        self.restart_at(guard, None).await
+    }
+
+    /// Like [`Self::restart`]. The agent tries the manager address `given` first.
+    async fn restart_at(&self, mut guard: NodeGuard, given: Option<String>) -> Result<(), Status> {
         if let Some(member) = guard.0.take() {
             member.stop().await;
         }
-        self.resume(guard).await.map_err(|error| {
+        self.resume_at(guard, given).await.map_err(|error| {
             let _ = self.fatal.try_send(format!("{error:#}"));
             failed(error)
         })
@@ -191,6 +206,7 @@ impl Node {
         data_key: DataKey,
         settings: Settings,
         start_mode: Option<StartMode>,
+        given: Option<String>,
     ) -> anyhow::Result<Membership> {
         let local = self
             .env
@@ -228,6 +244,7 @@ impl Node {
             context,
             stored: settings,
             location,
+            given,
             data_dir: self.env.data_dir.clone(),
             hostname: self.env.hostname.clone(),
             engine_labels: self.env.engine_labels.clone(),

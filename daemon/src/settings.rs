@@ -33,6 +33,20 @@ pub struct Settings {
     /// running `swarm join` again; 0 if none.
     #[serde(default)]
     pub approved_epoch: u64,
+    /// Set if a NAT translates the advertised address to `data_path_addr`, and other nodes may send
+    /// overlay traffic through it.
+    #[serde(default)]
+    pub nat: Option<Nat>,
+}
+
+/// Which nodes send their overlay traffic to the advertised address of a node behind NAT.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Nat {
+    /// The nodes outside the subnet of its local address.
+    OutsideSubnet,
+    /// All nodes.
+    Always,
 }
 
 /// A node's settings, resolved against the host's current addresses.
@@ -105,7 +119,15 @@ impl Settings {
             advertise_from: None,
             data_path_from: None,
             approved_epoch: 0,
+            nat: None,
         }
+    }
+
+    /// Returns whether the API's socket accepts connections to `addr`, an address of this host.
+    #[must_use]
+    pub fn listens_at(&self, addr: SocketAddr) -> bool {
+        let listen = self.listen_addr;
+        listen == addr || (listen.ip().is_unspecified() && listen.port() == addr.port())
     }
 
     /// Resolves the settings against the host's current addresses.
@@ -130,9 +152,15 @@ impl Settings {
         }
         let on = |addr: IpAddr| local.iter().find(|address| address.addr == addr);
         let mut local_manager = settings.advertise_addr;
-        if on(advertise).is_none() {
+        // Never depend on an address that is not this host's own: a NAT may not forward packets back
+        // to their sender, and a floating address moves.
+        if on(advertise).is_none() || self.nat.is_some() {
             local_manager = settings.listen_addr;
+            let data_path = settings.data_path_addr;
+            let is_usable = self.nat.is_some() && on(data_path).is_some();
             match local_manager.ip() {
+                // The managers show the address that a node connects from, so avoid loopback.
+                ip if ip.is_unspecified() && is_usable => local_manager.set_ip(data_path),
                 IpAddr::V4(ip) if ip.is_unspecified() => {
                     local_manager.set_ip(Ipv4Addr::LOCALHOST.into());
                 }
@@ -322,6 +350,25 @@ mod tests {
         settings.listen_addr = settings.advertise_addr;
         let moved = settings.locate(&local(&[("eth0", "10.0.0.9")]));
         assert_eq!(moved.settings.listen_addr.to_string(), "10.0.0.9:2377");
+    }
+
+    #[test]
+    fn the_agent_reaches_its_own_manager_without_the_nat() {
+        let mut settings = settings();
+        settings.advertise_addr = "203.0.113.7:99".parse().unwrap();
+        settings.nat = Some(Nat::OutsideSubnet);
+        let eth0 = LocalAddress {
+            interface: "eth0".to_owned(),
+            addr: settings.data_path_addr,
+        };
+        assert_eq!(
+            settings.locate(&[eth0]).local_manager.to_string(),
+            "10.0.0.1:2377"
+        );
+        assert_eq!(
+            settings.locate(&[]).local_manager.to_string(),
+            "127.0.0.1:2377"
+        );
     }
 
     #[test]

@@ -7,6 +7,8 @@ pub(crate) const START_RETRY: Duration = Duration::from_millis(200);
 /// Maximum backoff between attempts to start the manager. A higher value delays the manager's
 /// return after a network outage.
 pub(crate) const START_RETRY_MAX: Duration = Duration::from_secs(10);
+/// How long `init`, `join` and recovery wait for the node's agent to connect, as in Docker.
+pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
 /// Idle time in seconds before TCP keepalives probe a Docker API client.
 pub(crate) const KEEP_ALIVE: u32 = 30;
 /// Grace period for in-flight requests when the manager stops. It can lengthen `systemctl restart`

@@ -149,3 +149,25 @@ async fn a_standalone_container_survives_init_and_leave() {
     assert!(dataplane.look(|state| state.sandboxes.contains_key(&before.id)));
     containers.close().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_init_whose_agent_cannot_connect_is_rolled_back() {
+    let _ = rustls::crypto::ring::default_provider().install_default();
+    let dir = tempfile::tempdir().unwrap();
+    let (node, _ended) = start(dir.path(), &FakeDataplane::new(Arc::default())).await;
+    let hung = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let mismatch = InitRequest {
+        advertise_addr: hung.local_addr().unwrap().to_string(),
+        ..request()
+    };
+    let error = node.init(mismatch).await.unwrap_err();
+    assert!(error.message().contains("but listens on"), "{error}");
+    assert_eq!(node.info().state(), LocalState::Inactive);
+    let only_listen = InitRequest {
+        advertise_addr: String::new(),
+        ..request()
+    };
+    let listen = only_listen.listen_addr.clone();
+    assert_eq!(node.init(only_listen).await.unwrap().advertise_addr, listen);
+    node.stop().await;
+}

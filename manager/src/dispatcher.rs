@@ -16,6 +16,13 @@ mod withdrawal;
 
 use std::sync::Arc;
 
+pub use assignments::{
+    Advance, CommonChanges, Delta, Journal, Missed, NodeAssignments, PUBLIC_ADDR_LABEL, Tables,
+    messages,
+};
+pub use liveness::{Connect, LeaderContact, Liveness, Tracker, Verdict, heartbeat_period};
+pub use relay::Relay;
+pub use session::Sessions;
 use swarm_proto::NodeId;
 use swarm_proto::defaults::MESSAGE_MAX;
 use swarm_proto::v1::dispatcher_server::DispatcherServer;
@@ -29,13 +36,6 @@ use tracing::Instrument;
 
 use crate::clock::Clock;
 use crate::leader::LeaderLoop;
-
-pub use assignments::{
-    Advance, CommonChanges, Delta, Journal, Missed, NodeAssignments, Tables, messages,
-};
-pub use liveness::{Connect, LeaderContact, Liveness, Tracker, Verdict, heartbeat_period};
-pub use relay::Relay;
-pub use session::Sessions;
 
 /// After a scan triggered by agents' reports, a leader loop pauses for this multiple of the scan's
 /// duration. This limits scans of all nodes, or of a network's tasks, to a tenth of the time.

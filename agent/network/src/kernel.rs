@@ -349,6 +349,7 @@ impl Dataplane for KernelDataplane {
     }
 
     async fn set_network(&self, view: NetworkView) -> Result<Duration, NetworkError> {
+        let view = self.data_path.through_nat(view);
         self.updater.set_network(view).await
     }
 

@@ -1,13 +1,17 @@
 //! The underlay: the host interface, address and port that carry traffic to other nodes.
 
+mod nat;
+
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
+use ipnet::IpNet;
 use parking_lot::Mutex;
 use swarm_proto::NodeId;
 use swarm_proto::network::mesh_addr;
 use swarm_proto::v1::{Network, NetworkSpec};
 
+use crate::NetworkView;
 use crate::error::{NetworkError, failed_to};
 use crate::host::Host;
 use crate::host::family::Family;
@@ -87,6 +91,8 @@ pub struct DataPath {
     host: Arc<Mutex<Host>>,
     settings: Mutex<Option<Settings>>,
     underlay: Mutex<Option<Underlay>>,
+    /// The underlay's address with the prefix length of its subnet.
+    subnet: Mutex<Option<IpNet>>,
 }
 
 impl DataPath {
@@ -95,6 +101,7 @@ impl DataPath {
             host,
             settings: Mutex::default(),
             underlay: Mutex::default(),
+            subnet: Mutex::default(),
         }
     }
 
@@ -110,6 +117,15 @@ impl DataPath {
     /// Returns the most recently detected underlay.
     pub fn underlay(&self) -> Option<Underlay> {
         *self.underlay.lock()
+    }
+
+    /// Returns `view` with the addresses at which this node reaches the nodes behind NAT.
+    pub fn through_nat(&self, mut view: NetworkView) -> NetworkView {
+        let subnet = *self.subnet.lock();
+        if let Some((node, subnet)) = self.node().zip(subnet) {
+            nat::choose_vteps(&mut view, node.as_str(), subnet);
+        }
+        view
     }
 
     /// Returns the underlay, or an error that explains why `step` cannot proceed without one.
@@ -140,6 +156,7 @@ impl DataPath {
         let Some(link) = link else {
             return Ok(Detection::Missing(addr));
         };
+        *self.subnet.lock() = holder.map(|(_, subnet)| *subnet);
         let found = Underlay {
             addr,
             port,

@@ -229,6 +229,7 @@ impl Rig {
             data_dir: self.dir.path().to_owned(),
             node_id: NodeId::from(NODE),
             remotes,
+            given: None,
             data_path_addr: IpAddr::from([127, 0, 0, 1]),
             description,
             connector: Arc::new(Plain),
@@ -889,4 +890,25 @@ async fn killed_at_any_point_every_task_starts_once_and_nothing_is_left_behind()
         }
         point += 1;
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_given_manager_is_tried_before_those_that_hang() {
+    let rig = Rig::new().await;
+    let given = rig.manager.addr.lock().clone();
+    let hung = [(); 9].map(|()| std::net::TcpListener::bind("127.0.0.1:0").unwrap());
+    let hung_addrs = hung.iter().map(|one| one.local_addr().unwrap().to_string());
+    let config = AgentConfig {
+        given: Some(given.clone()),
+        ..rig.config(hung_addrs.chain([given]).collect())
+    };
+    let agent = Agent::start(config).await.unwrap();
+    rig.manager
+        .received(|received| received.registered > 0)
+        .await;
+    for listener in hung {
+        listener.set_nonblocking(true).unwrap();
+        assert!(listener.accept().is_err());
+    }
+    agent.stop().await;
 }

@@ -10,7 +10,22 @@ use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_client::HealthClient;
 
 use super::connector::Connector;
-use crate::timing::{LEADER_PROBE_RETRY_MAX, LEADER_PROBE_TIMEOUT, SESSION_RETRY};
+use crate::timing::{
+    LEADER_PROBE_RETRY_MAX, LEADER_PROBE_TIMEOUT, PREEMPTION_DELAY, SESSION_RETRY,
+};
+
+/// Returns `addr` once that manager can reach the leader, but not before [`PREEMPTION_DELAY`]. Never
+/// returns without an address.
+pub(super) async fn wait_until_ready(
+    connector: Arc<dyn Connector>,
+    addr: Option<String>,
+) -> String {
+    let Some(addr) = addr else {
+        return std::future::pending().await;
+    };
+    tokio::time::sleep(PREEMPTION_DELAY).await;
+    find_manager_with_leader(connector, vec![addr]).await
+}
 
 /// Polls the managers' health service until one can reach the leader, and returns its address.
 pub(super) async fn find_manager_with_leader(

@@ -105,6 +105,12 @@ impl ManagerSelector {
     }
 }
 
+/// Whether `addr`, which held a session, is not the address that the cluster's only manager
+/// advertises. The advertised one then leads to no other manager, and may be unreachable from here.
+pub(crate) fn is_alias_of_only_manager(addr: &str, info: &SessionInfo) -> bool {
+    matches!(&info.managers[..], [only] if only.addr != addr)
+}
+
 #[cfg(test)]
 mod tests {
     use rand::SeedableRng as _;
@@ -194,6 +200,22 @@ mod tests {
         // An address that is no longer a manager is not preferred.
         selector.prefer("d:1".to_owned());
         assert_ne!(selector.next(&mut rng).as_deref(), Some("d:1"));
+    }
+
+    #[test]
+    fn the_given_address_stays_a_candidate_beside_the_advertised_one() {
+        let mut rng = rand::rngs::StdRng::seed_from_u64(1);
+        let mut info = SessionInfo::default();
+        info.managers.push(swarm_proto::v1::ManagerPeer {
+            addr: "public:1".to_owned(),
+            ..Default::default()
+        });
+        let mut selector = ManagerSelector::default();
+        selector.learn(&["private:1".to_owned()], Some(&info));
+        selector.failed("public:1", false);
+        assert_eq!(selector.next(&mut rng).as_deref(), Some("private:1"));
+        assert!(is_alias_of_only_manager("private:1", &info));
+        assert!(!is_alias_of_only_manager("public:1", &info));
     }
 
     #[test]

@@ -1,70 +1,35 @@
 //! Selects this node's addresses, and applies changes made by the operator or on the host.
 
+use std::net::IpAddr;
+
+use swarm_proto::defaults::API_PORT;
 use swarm_proto::v1::NodeAddresses;
 use tonic::Status;
 
 use super::{Node, NodeGuard, failed, not_in_swarm};
-use crate::address;
 use crate::member::Membership;
-use crate::settings::Settings;
+use crate::settings::{Nat, Settings};
+use crate::{address, address_flags};
 
 impl Node {
-    /// Resolves the user's address flags into settings. `source` is the local address of the route
-    /// to a manager, and serves as the default advertise address.
-    pub(super) fn settings(
+    /// Resolves the user's address flags into settings. `hint` is the local address to use where
+    /// the flags leave the choice open, such as that of the route to a manager.
+    pub(super) async fn settings_for(
         &self,
-        advertise: &str,
-        listen: &str,
-        data_path: &str,
-        remotes: Vec<String>,
-        source: Option<std::net::IpAddr>,
+        flags: &NodeAddresses,
+        hint: Option<IpAddr>,
     ) -> Result<Settings, Status> {
-        let local = self.env.host.addresses().map_err(|error| {
+        let host = &self.env.host;
+        let local = host.addresses().map_err(|error| {
             Status::internal(format!("cannot list this host's IP addresses: {error}"))
         })?;
-        let invalid = |error: address::AddressError| Status::invalid_argument(error.to_string());
-        let advertise_text = advertise;
-        let chosen = local.iter().find(|address| {
-            Some(address.addr) == source && !address::is_container_bridge(&address.interface)
-        });
-        let advertise =
-            address::advertise(advertise, chosen.map_or(&local[..], std::slice::from_ref))
-                .map_err(invalid)?;
-        let mut listen = address::listen(listen, &local).map_err(invalid)?;
-        // Docker clients send 0.0.0.0 to mean all addresses of both families.
-        if advertise.is_ipv6() && listen.ip().is_unspecified() {
-            listen.set_ip(std::net::Ipv6Addr::UNSPECIFIED.into());
+        let mut hints = Vec::from_iter(hint);
+        // The route to an address behind NAT is usually the default route.
+        if let Ok(literal) = address::advertise(&flags.advertise_addr, &[]) {
+            hints.extend(host.source_for(&literal.to_string()).await);
         }
-        let (data_path_text, data_path) = if data_path.is_empty() {
-            (advertise_text, advertise.ip())
-        } else {
-            let chosen = address::advertise(data_path, &local).map_err(invalid)?;
-            (data_path, chosen.ip())
-        };
-        if !local.iter().any(|address| address.addr == data_path) && !data_path.is_loopback() {
-            return Err(Status::invalid_argument(format!(
-                "the data path address must be a local address, but this host does not have {data_path} - specify \
-                 one with --data-path-addr"
-            )));
-        }
-        let mut settings = Settings::new(advertise, listen, data_path, remotes);
-        settings.advertise_from = address::origin(advertise_text, advertise.ip(), &local);
-        settings.data_path_from = address::origin(data_path_text, data_path, &local);
-        Ok(settings)
-    }
-
-    pub(super) fn settings_for(
-        &self,
-        at: &NodeAddresses,
-        remotes: Vec<String>,
-    ) -> Result<Settings, Status> {
-        self.settings(
-            &at.advertise_addr,
-            &at.listen_addr,
-            &at.data_path_addr,
-            remotes,
-            None,
-        )
+        address_flags::resolve(flags, &local, &hints)
+            .map_err(|error| Status::invalid_argument(error.to_string()))
     }
 
     /// Returns the stored settings updated with the addresses given in `at`. A listen IP or port
@@ -74,21 +39,49 @@ impl Node {
         stored: &Settings,
         mut at: NodeAddresses,
     ) -> Result<Settings, Status> {
-        if at.advertise_addr.is_empty() {
-            return Ok(stored.clone());
+        let keeps_advertised = at.advertise_addr.is_empty();
+        if keeps_advertised {
+            // Docker clients send the default if the user gives no listen address.
+            if at.listen_addr.is_empty() || at.listen_addr == format!("0.0.0.0:{API_PORT}") {
+                return Ok(stored.clone());
+            }
+            let host = self.env.host.addresses()?;
+            at.advertise_addr = stored
+                .locate(&host)
+                .settings
+                .advertise_addr
+                .ip()
+                .to_string();
         }
         let follows = at.listen_addr.is_empty();
         let follows_ip = follows && stored.listen_addr.ip() == stored.advertise_addr.ip();
-        if follows && !follows_ip {
+        if follows_ip {
+            at.listen_addr = format!("0.0.0.0:{}", stored.listen_addr.port());
+        } else if follows {
             at.listen_addr = stored.listen_addr.to_string();
         }
-        if at.data_path_addr.is_empty() && stored.data_path_addr != stored.advertise_addr.ip() {
-            at.data_path_addr = stored.data_path_addr.to_string();
+        if at.data_path_addr.is_empty() {
+            at.data_path_addr = match stored.nat {
+                Some(Nat::Always) => at.advertise_addr.clone(),
+                None if stored.data_path_addr != stored.advertise_addr.ip() => {
+                    stored.data_path_addr.to_string()
+                }
+                Some(Nat::OutsideSubnet) | None => String::new(),
+            };
         }
-        let mut settings = self.settings_for(&at, stored.remotes.clone())?;
+        let mut settings = self.settings_for(&at, Some(stored.data_path_addr)).await?;
+        settings.remotes.clone_from(&stored.remotes);
+        if keeps_advertised {
+            settings.advertise_from.clone_from(&stored.advertise_from);
+            settings.data_path_from.clone_from(&stored.data_path_from);
+        }
         if follows_ip {
-            settings.listen_addr = settings.advertise_addr;
-        } else if follows && stored.listen_addr.port() == stored.advertise_addr.port() {
+            let ip = settings
+                .nat
+                .map_or(settings.advertise_addr.ip(), |_| settings.data_path_addr);
+            settings.listen_addr.set_ip(ip);
+        }
+        if follows && stored.listen_addr.port() == stored.advertise_addr.port() {
             settings
                 .listen_addr
                 .set_port(settings.advertise_addr.port());

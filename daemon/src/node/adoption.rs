@@ -122,6 +122,7 @@ impl Node {
                     context.data_key(),
                     settings.clone(),
                     Some(start_mode),
+                    None,
                 )
                 .await?,
             );
@@ -187,7 +188,8 @@ impl Node {
         if is_gathering {
             member.context.inventories().remove();
         }
-        self.restart(guard).await?;
+        self.restart_at(guard, settings.remotes.first().cloned())
+            .await?;
         Ok(Adopted {
             objects: handed
                 .map(|(kind, count)| (kind.to_owned(), count as u64))

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use anyhow::Context as _;
-use futures::FutureExt as _;
 use futures::future::BoxFuture;
+use futures::{FutureExt as _, TryFutureExt as _};
 use swarm_agent::session::SessionState;
 use swarm_identity::{
     DataKey, Identity, JoinError, JoinToken, Stored, fetch_root, request_certificate,
@@ -13,7 +13,7 @@ use swarm_manager::ca::initial_transaction;
 use swarm_manager::clock::system_clock;
 use swarm_proto::errors::chain;
 use swarm_proto::v1::{
-    InitRequest, InitResponse, JoinClusterRequest, JoinClusterResponse, NodeRole,
+    InitRequest, InitResponse, JoinClusterRequest, JoinClusterResponse, NodeAddresses, NodeRole,
 };
 use tonic::Status;
 
@@ -29,7 +29,8 @@ impl Node {
     /// Creates a new swarm with this node as its manager.
     ///
     /// # Errors
-    /// Fails without changes if the node is already in a swarm or a value is invalid.
+    /// Fails without changes if the node is already in a swarm, a value is invalid, or the node's
+    /// agent cannot connect to the new manager.
     pub async fn init(&self, request: InitRequest) -> Result<InitResponse, Status> {
         self.make_cluster(request, false).await
     }
@@ -43,13 +44,12 @@ impl Node {
     ) -> Result<InitResponse, Status> {
         let mut member = self.member.write().await;
         self.check_not_in_swarm(member.as_ref())?;
-        let settings = self.settings(
-            &request.advertise_addr,
-            &request.listen_addr,
-            &request.data_path_addr,
-            Vec::new(),
-            None,
-        )?;
+        let flags = NodeAddresses {
+            advertise_addr: request.advertise_addr.clone(),
+            listen_addr: request.listen_addr.clone(),
+            data_path_addr: request.data_path_addr.clone(),
+        };
+        let settings = self.settings_for(&flags, None).await?;
         let mut params = init::params(
             &request,
             &self.env.hostname,
@@ -72,11 +72,13 @@ impl Node {
         };
         self.keys.seal_with(params.unlock_key).map_err(failed)?;
         let begin = StartMode::Bootstrap(Box::new(new.transaction));
-        *member = Some(
-            self.enter(identity, stored, settings, Some(begin))
-                .await
-                .map_err(failed)?,
-        );
+        let entered = self.enter(identity, stored, settings, Some(begin), None);
+        let entered = entered.await.map_err(failed)?;
+        match gathering {
+            // Such a manager accepts no session until the recovery is finished.
+            true => *member = Some(entered),
+            false => self.confirm_entry(&mut member, entered).await?,
+        }
         Ok(response)
     }
 
@@ -85,7 +87,8 @@ impl Node {
     ///
     /// # Errors
     /// Fails without changes if the node is already in a swarm, a value is invalid, or the
-    /// managers reject the request.
+    /// managers reject the request. Also fails if the node's agent does not connect; the error then
+    /// says whether the node is a member.
     pub async fn join(&self, request: JoinClusterRequest) -> Result<JoinClusterResponse, Status> {
         let NodeGuard(mut member) = self.lock().await;
         let token: JoinToken = request
@@ -110,11 +113,14 @@ impl Node {
             ));
         }
         let net = &self.env.net;
-        if member.is_some() {
-            first_response(&remotes, |remote| fetch_root(net, remote, &token).boxed()).await?;
-        }
         // An existing member keeps its identity and only learns the new manager addresses.
         if let Some(current) = &*member {
+            let check = |remote| {
+                fetch_root(net, remote, &token)
+                    .map_ok(move |_| remote)
+                    .boxed()
+            };
+            let given = first_response(&remotes, check).await?.to_owned();
             let mut response = JoinClusterResponse {
                 node_id: current.identity.node_id().to_string(),
                 role: current.identity.role().into(),
@@ -136,31 +142,29 @@ impl Node {
             }
             settings.remotes = remotes;
             settings.save(&self.env.data_dir).map_err(failed)?;
-            return self.restart(NodeGuard(member)).await.map(|()| response);
+            self.restart_at(NodeGuard(member), Some(given)).await?;
+            return self.confirm_connection().await.map(|()| response);
         }
-        // As Docker does, default to the source address of the route to the manager.
-        let source = match request.advertise_addr.is_empty() {
-            true => self.env.host.source_for(&remotes[0]).await,
-            false => None,
+        let flags = NodeAddresses {
+            advertise_addr: request.advertise_addr.clone(),
+            listen_addr: request.listen_addr.clone(),
+            data_path_addr: request.data_path_addr.clone(),
         };
-        let mut settings = self.settings(
-            &request.advertise_addr,
-            &request.listen_addr,
-            &request.data_path_addr,
-            remotes.clone(),
-            source,
-        )?;
+        // As Docker does, default to the source address of the route to the manager.
+        let source = self.env.host.source_for(&remotes[0]).await;
+        let mut settings = self.settings_for(&flags, source).await?;
         let hostname = &self.env.hostname;
         let availability = request.availability();
         let certificate = |remote| {
             let token = &token;
             async move {
                 let root = fetch_root(net, remote, token).await?;
-                request_certificate(net, remote, &root, token, availability, hostname).await
+                let issued = request_certificate(net, remote, &root, token, availability, hostname);
+                Ok((issued.await?, String::from(remote)))
             }
             .boxed()
         };
-        let material = first_response(&remotes, certificate).await?;
+        let (material, given) = first_response(&remotes, certificate).await?;
         let identity = Identity::on(material.clone(), Arc::clone(&self.env.net)).map_err(failed)?;
         settings.remotes = remotes.clone();
         let role = identity.role();
@@ -170,11 +174,9 @@ impl Node {
         };
         let begin = (role == NodeRole::Manager).then_some(StartMode::Join(remotes));
         let node_id = identity.node_id().to_string();
-        *member = Some(
-            self.enter(identity, stored, settings, begin)
-                .await
-                .map_err(failed)?,
-        );
+        let entered = self.enter(identity, stored, settings, begin, Some(given));
+        let entered = entered.await.map_err(failed)?;
+        self.confirm_entry(&mut member, entered).await?;
         Ok(JoinClusterResponse {
             node_id,
             role: role.into(),
@@ -188,6 +190,7 @@ impl Node {
         stored: Stored,
         settings: Settings,
         start_mode: Option<StartMode>,
+        given: Option<String>,
     ) -> anyhow::Result<Membership> {
         let made = async {
             std::fs::create_dir_all(&self.env.data_dir).with_context(|| {
@@ -195,8 +198,14 @@ impl Node {
             })?;
             self.keys.save(&stored)?;
             settings.save(&self.env.data_dir)?;
-            self.start(identity, stored.data_key.clone(), settings, start_mode)
-                .await
+            self.start(
+                identity,
+                stored.data_key.clone(),
+                settings,
+                start_mode,
+                given,
+            )
+            .await
         };
         match made.await {
             Ok(member) => Ok(member),

@@ -51,7 +51,7 @@ impl Node {
             ),
             member => {
                 self.check_not_in_swarm(member.as_ref())?;
-                (self.settings_for(&at, Vec::new())?, former.as_of)
+                (self.settings_for(&at, None).await?, former.as_of)
             }
         };
         settings.approved_epoch = 0;
@@ -101,6 +101,7 @@ impl Node {
         let switched = switch.await;
         self.restart(guard).await?;
         switched.map_err(failed)?;
+        self.confirm_connection().await?;
         Ok(Recovered {
             warnings: credential_warnings(cluster, "the retained log"),
             ..recovered(&before, &state)

@@ -7,6 +7,7 @@ use swarm_sys::owner::Owner;
 use tonic::Status;
 
 use super::{Node, failed, not_in_swarm};
+use crate::member::Membership;
 use crate::raft_dir::Reason;
 use crate::router::NOT_IN_A_SWARM;
 use crate::settings::Settings;
@@ -44,6 +45,14 @@ impl Node {
                 Some(false) | None => LEAVING_LAST,
             }));
         }
+        self.depart(&mut slot).await
+    }
+
+    /// Ends the membership in `slot`, whatever the node's role.
+    pub(super) async fn depart(
+        &self,
+        slot: &mut Option<Membership>,
+    ) -> Result<LeaveClusterResponse, Status> {
         // Record the departure on disk first, so that no later failure can restore the membership.
         Settings::leave(&self.env.data_dir).map_err(failed)?;
         if let Some(mut member) = slot.take() {

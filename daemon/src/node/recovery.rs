@@ -109,8 +109,14 @@ impl Node {
                 .await
                 .map_err(failed)
         };
-        self.restart_in_new_epoch(request.addresses.unwrap_or_default(), salvaged)
-            .await
+        let addresses = request.addresses.unwrap_or_default();
+        let recovered = self.restart_in_new_epoch(addresses, salvaged).await?;
+        // With an expired certificate, the agent connects only after `recover --certificates`.
+        let validity = self.context().await?.identity.validity();
+        if !validity.expired(SystemTime::now()) {
+            self.confirm_connection().await?;
+        }
+        Ok(recovered)
     }
 
     /// Stops this manager and restarts it as the only manager of a recovered cluster, whose state

@@ -24,7 +24,9 @@ impl Node {
     ) -> Result<Recovered, Status> {
         let mut member = self.member.write().await;
         self.check_not_in_swarm(member.as_ref())?;
-        let settings = self.settings_for(&request.addresses.unwrap_or_default(), Vec::new())?;
+        let settings = self
+            .settings_for(&request.addresses.unwrap_or_default(), None)
+            .await?;
         let params = self.founder_params(&settings)?;
         // This host replaces the node in the backup that has the same hostname, and inherits its
         // labels. If several match, it replaces all that are down, but at most one of the others,
@@ -85,10 +87,13 @@ impl Node {
                 stored,
                 settings,
                 Some(StartMode::Epoch(Box::new(state))),
+                None,
             )
             .await
             .map_err(failed)?,
         );
+        drop(member);
+        self.confirm_connection().await?;
         Ok(response)
     }
 }

@@ -204,8 +204,7 @@ impl Machine {
                     default_addr_pool_mask_length: 26,
                     ..Default::default()
                 };
-                let made = node.init(request).await;
-                made.map(|_| check::mark_initialized())
+                node.init(request).await.map(|_| ())
             } else {
                 let request = JoinClusterRequest {
                     token: check::token(begin != EntryMode::Worker).unwrap_or_default(),
@@ -219,6 +218,10 @@ impl Machine {
                 tracing::info!(%status, "init or join failed; retrying");
                 tokio::time::sleep(JOIN_RETRY).await;
             }
+        }
+        // Also reached if `init` created the cluster, but its process died before it returned.
+        if begin == EntryMode::Init {
+            check::mark_initialized();
         }
     }
 }

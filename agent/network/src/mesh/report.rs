@@ -74,8 +74,26 @@ pub fn plain(
                 "{hostname} ({vtep}) does not respond on UDP port {port}; the route to it goes via \
                  {gateway}"
             ),
-            format!("if that route is correct, {open}. Only encrypted networks work through NAT"),
+            format!(
+                "if that route is correct, {open}. A node behind one-to-one NAT needs its public \
+                 address as --advertise-addr and no private --data-path-addr; only encrypted \
+                 networks work through other kinds of NAT"
+            ),
         ),
+        Some((_, None))
+            if let Some(public) = peer.endpoints.first().map(SocketAddr::ip)
+                && public != *vtep =>
+        {
+            HopKind::Path.broken(
+                format!(
+                    "{hostname} ({vtep}) does not respond on UDP port {port} at its private address"
+                ),
+                format!(
+                    "{open}. If {hostname} is in another private network with the same subnet, run \
+                     `swarm node set-address {public} --data-path-addr {public}` on it"
+                ),
+            )
+        }
         Some((_, None)) => HopKind::Path.broken(
             format!("{hostname} ({vtep}) does not respond on UDP port {port}"),
             open,

@@ -17,6 +17,10 @@ use swarm_store::State;
 
 use super::{change, hostname, is_assigned};
 
+/// The engine label in which a node behind one-to-one NAT reports its public IP address. Nodes
+/// outside its subnet send overlay traffic to that address.
+pub const PUBLIC_ADDR_LABEL: &str = "swarm.public-addr";
+
 /// Returns the fields common to all endpoint table rows of a node: its VXLAN tunnel address and the
 /// data that its peers need. Returns `None` if the node has no data path address.
 pub(super) fn node_fields(node: &Node, encrypted: bool) -> Option<EndpointEntry> {
@@ -29,6 +33,9 @@ pub(super) fn node_fields(node: &Node, encrypted: bool) -> Option<EndpointEntry>
         hostname: known.hostname.clone(),
         ..Peer::default()
     };
+    let public = known.engine_labels.get(PUBLIC_ADDR_LABEL);
+    let public = public.filter(|addr| addr.parse::<IpAddr>().is_ok());
+    peer.tunnel_endpoints.extend(public.cloned());
     if encrypted {
         let labels = node
             .spec
@@ -39,7 +46,7 @@ pub(super) fn node_fields(node: &Node, encrypted: bool) -> Option<EndpointEntry>
         // differs from the node's own address.
         let seen = node.status.as_ref().map(|status| &status.addr);
         let seen = seen.filter(|addr| addr.parse::<IpAddr>().is_ok_and(|addr| !addr.is_loopback()));
-        peer.tunnel_endpoints = [configured, Some(&vtep), seen]
+        peer.tunnel_endpoints = [configured, Some(&vtep), public, seen]
             .into_iter()
             .flatten()
             .cloned()

@@ -291,7 +291,8 @@ fn old_majority_steps_down_even_if_removed_or_the_survivor_has_moved() -> Result
     cluster.start("h2")?;
     cluster.start("h3")?;
     cluster.wait_script("h2", "swarm network create -d overlay old")?;
-    cluster.wait_script("h3", &join)?;
+    // The removed node learns the new address, but its join fails.
+    cluster.wait_script("h3", &format!("{} 2>&1 | grep 'was removed'", join.trim()))?;
     cluster.wait_script("h3", "swarm node ls 2>&1 | grep 'not a swarm manager'")?;
     cluster.wait_script("h2", &join)?;
     cluster.wait_script("h3", "swarm info | grep removed")?;
