@@ -42,6 +42,7 @@ use crate::session::reporter::Reporter;
 use crate::session::request::Request;
 use crate::session::{Connector, SessionLoop, SessionState};
 use crate::tasks::driver::Deps;
+use crate::tasks::failures::report_failures;
 use crate::tasks::fair_lock::FairLock;
 use crate::tasks::lookup::find;
 use crate::tasks::spec::{ingress_sandbox_spec, sandbox_spec};
@@ -286,6 +287,7 @@ impl Agent {
             cancel.clone(),
         );
         let volumes = report_and_collect_volumes(deps.clone(), cancel.clone());
+        let failures = report_failures(deps.clone(), config.attachments.clone(), cancel.clone());
         let collector = collect_garbage(deps, collect, cancel.clone());
         let session_loop = SessionLoop {
             connector: config.connector,
@@ -326,6 +328,7 @@ impl Agent {
                 ("worker", tokio::spawn(worker)),
                 ("volume mover", tokio::spawn(mover)),
                 ("programmer", tokio::spawn(programmer)),
+                ("failed endpoints", tokio::spawn(failures)),
                 ("image collector", tokio::spawn(collector)),
                 ("volume records", tokio::spawn(volumes)),
                 ("attachments", tokio::spawn(releaser)),

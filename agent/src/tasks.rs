@@ -2,6 +2,7 @@
 
 pub(crate) mod binding;
 pub(crate) mod driver;
+pub(crate) mod failures;
 pub(crate) mod fair_lock;
 pub(crate) mod health;
 pub(crate) mod lookup;

@@ -289,6 +289,20 @@ impl Attachments {
         Ok(())
     }
 
+    /// Calls `report` with the assigned attachments that no container uses: at the start, and
+    /// whenever they may have changed. Returns when the agent stops.
+    pub async fn watch_unused(&self, managers: &dyn Managers, report: impl Fn(BTreeSet<TaskId>)) {
+        let mut held = self.0.held.subscribe();
+        let mut changes = managers.changes();
+        loop {
+            tokio::select! {
+                changed = changes.next() => if changed.is_none() { return },
+                changed = held.changed() => if changed.is_err() { return },
+            }
+            report(self.surplus(managers));
+        }
+    }
+
     /// Releases attachments that no container uses, until the agent stops.
     pub async fn release_unused(&self, managers: &dyn Managers) {
         let mut held = self.0.held.subscribe();

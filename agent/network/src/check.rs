@@ -95,9 +95,11 @@ impl Checker {
         *self.findings.lock() = Findings::default();
     }
 
-    /// Runs the checks until cancelled.
+    /// Runs the checks, and routes around the failures that they find, until cancelled.
     pub async fn run(self: Arc<Self>, cancel: CancellationToken) {
         tokio::join!(
+            cancel.run_until_cancelled(self.subjects.meshes.monitor()),
+            self.updater.follow_failures(&cancel),
             self.repeat(&cancel, || async {
                 self.updater.await_handshakes().await?;
                 Ok(PROBE_INTERVAL)
@@ -207,10 +209,20 @@ impl Checker {
         };
         let meshes = &self.subjects.meshes;
         let failed = || failed_to("probe the other nodes");
-        let begin =
-            move |meshes: &Meshes| meshes.begin_rounds(underlay, probe_now).map_err(failed());
-        let rounds = blocking(meshes, begin).await?.into_iter();
-        let running = rounds.map(|round| blocking(meshes, move |_| round.run().map_err(failed())));
+        let begin = move |this: &Self| {
+            let Subjects {
+                overlays, meshes, ..
+            } = &this.subjects;
+            overlays.report_traffic();
+            meshes.begin_rounds(underlay, probe_now).map_err(failed())
+        };
+        let rounds = blocking(self, begin).await?.into_iter();
+        let running = rounds.map(|round| async move {
+            match round.is_empty() {
+                true => Ok(round),
+                false => blocking(meshes, move |_| round.run().map_err(failed())).await,
+            }
+        });
         let rounds = try_join_all(running).await?;
         let results = blocking(
             meshes,

@@ -9,8 +9,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ipnet::Ipv4Net;
-use swarm_proto::NetworkId;
 use swarm_proto::v1::{BridgeNetwork, Denial, IpamPool, Network};
+use swarm_proto::{NetworkId, TaskId};
 use swarm_sys::fuse::Fuse;
 use swarm_sys::owner::Owner;
 use tokio::sync::watch;
@@ -24,6 +24,8 @@ pub struct FakeDataplaneState {
     pub calls: Vec<String>,
     /// The networks passed to `set_network` since the last `reconcile` call.
     pub networks: BTreeMap<NetworkId, NetworkView>,
+    /// The endpoints last passed to `set_failed_endpoints`.
+    pub failed_endpoints: BTreeSet<TaskId>,
     /// The existing sandboxes, by the ID of their task, container or node.
     pub sandboxes: BTreeMap<String, SandboxSpec>,
     /// The existing bridges, as returned by `ensure_bridge`.
@@ -244,6 +246,10 @@ impl Dataplane for FakeDataplane {
         });
         self.fuse.point().await;
         Ok(self.look(|state| state.cache_lifetime))
+    }
+
+    fn set_failed_endpoints(&self, failed: BTreeSet<TaskId>) {
+        self.change(|state| state.failed_endpoints = failed);
     }
 
     async fn forget_network(&self, network: &NetworkId) -> Result<(), NetworkError> {

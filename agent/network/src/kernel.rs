@@ -19,7 +19,7 @@
 //! Take a lock only while holding locks of a lower rank. All other locks, such as those of `Tables`
 //! and `DataPath`, are held briefly and may be taken under any of these.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::net::IpAddr;
 use std::os::unix::fs::DirBuilderExt as _;
@@ -32,7 +32,7 @@ use ipnet::IpNet;
 use parking_lot::Mutex;
 use swarm_proto::network::{Driver, GATEWAY_IPV6, INGRESS_IPV6};
 use swarm_proto::v1::{BridgeNetwork, CheckNodeResponse, Denial, Hop, Network, NetworkSpec, Trial};
-use swarm_proto::{NetworkId, NodeId};
+use swarm_proto::{NetworkId, NodeId, TaskId};
 use swarm_sys::owner::Owner;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
@@ -351,6 +351,10 @@ impl Dataplane for KernelDataplane {
     async fn set_network(&self, view: NetworkView) -> Result<Duration, NetworkError> {
         let view = self.data_path.through_nat(view);
         self.updater.set_network(view).await
+    }
+
+    fn set_failed_endpoints(&self, failed: BTreeSet<TaskId>) {
+        self.tables.set_local_failures(failed);
     }
 
     async fn forget_network(&self, network: &NetworkId) -> Result<(), NetworkError> {

@@ -23,6 +23,7 @@
 //! | `mesh` | `Meshes` | Paths to other nodes, and the WireGuard device (`tunnel`) |
 //! | [`dns`] | `DnsClient` | The embedded DNS server |
 //! | `tables` | `Tables` | The desired state of each network |
+//! | [`failover`] | `FailureDetector` | Which nodes are unreachable, and which backends to skip |
 //! | `underlay` | `DataPath` | The host interface that carries overlay traffic |
 //! | [`host`] | `Host` | Netlink, nftables, namespaces and sysctls |
 
@@ -31,6 +32,7 @@ mod check;
 pub mod config;
 pub mod dns;
 mod error;
+pub mod failover;
 #[cfg(any(test, feature = "testing"))]
 pub mod fake;
 #[cfg(feature = "fuzzing")]
@@ -57,7 +59,7 @@ mod timing;
 mod tunnel;
 mod underlay;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::process::ExitCode;
 use std::time::Duration;
@@ -65,7 +67,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use swarm_proto::defaults::GATEWAY_BRIDGE as BRIDGE;
 use swarm_proto::v1::{BridgeNetwork, CheckNodeResponse, Denial, Hop, Network, Trial};
-use swarm_proto::{NetworkId, NodeId};
+use swarm_proto::{NetworkId, NodeId, TaskId};
 use swarm_sys::owner::Owner;
 use tokio::sync::watch;
 
@@ -114,6 +116,10 @@ pub trait Dataplane: Send + Sync + 'static {
     /// Applies a network's latest endpoints and services to every affected namespace. Returns how
     /// long clients may still have removed addresses in their DNS caches.
     async fn set_network(&self, view: NetworkView) -> Result<Duration, NetworkError>;
+
+    /// Sets the endpoints on this node that have stopped serving and never will again. While a table
+    /// still lists one as ready, this node skips it and tells the other nodes to do so.
+    fn set_failed_endpoints(&self, failed: BTreeSet<TaskId>);
 
     /// Forgets a network that this node no longer needs. The network's last sandbox must be gone or
     /// being removed.

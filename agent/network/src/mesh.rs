@@ -5,7 +5,12 @@
 //! encrypted networks ([`super::tunnel`]). The plain mesh, for unencrypted networks, has a VXLAN
 //! device that carries only pings, which take the same path as container traffic but involve no
 //! container. A mesh exists only while a network needs it.
+//!
+//! Rounds of pings measure each [`path`] every few seconds. A [`monitor`] per mesh decides which
+//! nodes are unreachable, and exchanges the [`failures`] of endpoints with the other nodes.
 
+mod failures;
+mod monitor;
 mod path;
 mod peers;
 mod report;
@@ -22,6 +27,7 @@ use swarm_proto::network::tunnel_port;
 use swarm_proto::v1::Hop;
 use tokio::sync::watch;
 
+use self::monitor::Monitors;
 use self::state::{MeshState, Round};
 use crate::error::{NetworkError, failed_to};
 use crate::host::Host;
@@ -39,10 +45,11 @@ pub struct ProbeResults {
     pub undecided: bool,
 }
 
-/// Monitors the paths to other nodes, and records WireGuard handshakes and path MTUs in [`Tables`].
+/// Monitors the paths to other nodes, and records the results in [`Tables`].
 #[derive(Debug)]
 pub struct Meshes {
     state: Mutex<MeshState>,
+    monitors: Monitors,
     tables: Arc<Tables>,
 }
 
@@ -55,12 +62,32 @@ impl Meshes {
         exe: PathBuf,
         tables: Arc<Tables>,
     ) -> Result<Self, NetworkError> {
-        let state = MeshState::open(dir, host, exe)
+        let monitors = Monitors::new(&tables);
+        let state = MeshState::open(dir, host, exe, &monitors)
             .map_err(failed_to(format!("open {}", dir.display())))?;
         Ok(Self {
             state: Mutex::new(state),
+            monitors,
             tables,
         })
+    }
+
+    /// Detects unreachable nodes and exchanges failed endpoints with the others. Never returns.
+    pub async fn monitor(&self) {
+        tokio::join!(self.monitors.plain.run(), self.monitors.encrypted.run());
+    }
+
+    /// Records that `network` has sent traffic, so the nodes with its backends are probed often.
+    pub fn record_traffic(&self, network: &NetworkId) {
+        let Some(view) = self.tables.assigned(network) else {
+            return;
+        };
+        let monitor = match view.is_encrypted() {
+            true => &self.monitors.encrypted,
+            false => &self.monitors.plain,
+        };
+        let backends = view.endpoints.values().filter(|row| row.ready);
+        monitor.record_traffic(&backends.map(|row| row.node_id.as_str()).collect());
     }
 
     /// Returns the VXLAN port that a previous process used for unencrypted networks.

@@ -8,6 +8,7 @@ mod config;
 mod fast_path;
 mod forwarding;
 mod namespace;
+mod traffic;
 
 use std::collections::BTreeMap;
 use std::io;
@@ -159,6 +160,20 @@ impl Overlays {
                     &view,
                     changes.and_then(|changes| self.sync(overlay, &network).map(|()| changes)),
                 );
+            }
+        }
+    }
+
+    /// Tells the meshes which overlays have sent traffic to other nodes since the last call. Skips
+    /// overlays that another thread has locked.
+    pub fn report_traffic(&self) {
+        for (network, slot) in self.slots.all() {
+            let has_sent = slot
+                .try_lock()
+                .and_then(|mut slot| slot.as_mut().map(Overlay::has_sent));
+            // If the counters cannot be read, assume traffic: that only costs more probes.
+            if has_sent.is_some_and(|has_sent| has_sent.unwrap_or(true)) {
+                self.meshes.record_traffic(&network);
             }
         }
     }

@@ -16,6 +16,7 @@ mod plan;
 pub mod policy;
 mod routes;
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -270,6 +271,21 @@ impl Sandboxes {
     ) -> Result<(), NetworkError> {
         self.concurrently(network, move |this, live| {
             live.sync_load_balancer(&this.tables, &gone)
+        })
+        .await
+    }
+
+    /// Lets the sandboxes on a network retry their unanswered connections to `backends` elsewhere.
+    pub async fn delete_unanswered_flows(
+        self: &Arc<Self>,
+        network: &NetworkId,
+        backends: Arc<BTreeSet<IpAddr>>,
+    ) -> Result<(), NetworkError> {
+        self.concurrently(network, move |_, live| {
+            let deleted = live.netns.nft.delete_unanswered_flows(&backends);
+            deleted.map_err(failed_to(
+                "delete the conntrack entries of skipped backends",
+            ))
         })
         .await
     }

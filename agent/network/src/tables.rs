@@ -1,50 +1,106 @@
 //! The desired state of the cluster networks: each network's latest endpoint table, and what this
-//! node has measured about the paths to its peers. Performs no I/O.
+//! node knows about unreachable peers, failed endpoints and path MTUs. Performs no I/O.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use ipnet::IpNet;
 use parking_lot::Mutex;
-use swarm_proto::NetworkId;
+use swarm_proto::network::Driver;
+use swarm_proto::v1::EndpointEntry;
+use swarm_proto::{NetworkId, NodeId, TaskId};
+use tokio::sync::{Notify, watch};
 
 use crate::error::NetworkError;
+use crate::failover::skip_backends;
 use crate::model::NetworkView;
 
 /// A snapshot of the endpoint tables of some networks, by network ID.
 pub type Views = BTreeMap<NetworkId, Arc<NetworkView>>;
 
+/// The reasons to skip backends that the managers list as ready.
+#[derive(Clone, Debug, Default)]
+struct Failures {
+    /// The mesh (in-tunnel) addresses of the nodes with no WireGuard handshake yet.
+    without_handshake: BTreeSet<String>,
+    /// The nodes that are unreachable over plain VXLAN, and over WireGuard.
+    unreachable: [BTreeSet<NodeId>; 2],
+    /// The endpoints on this node that have stopped serving.
+    local: BTreeSet<TaskId>,
+    /// The endpoints that other nodes have announced as failed.
+    remote: BTreeSet<TaskId>,
+}
+
+impl Failures {
+    /// Returns `table` without the backends to skip.
+    fn apply(&self, table: Arc<NetworkView>) -> Arc<NetworkView> {
+        let (is_encrypted, none) = (table.is_encrypted(), BTreeSet::new());
+        // Other drivers do not use the paths that the probes test.
+        let unreachable = match table.network.kind() {
+            Driver::Overlay => &self.unreachable[usize::from(is_encrypted)],
+            _ => &none,
+        };
+        let awaits_handshake = is_encrypted && !self.without_handshake.is_empty();
+        let mut failed = self.local.iter().chain(&self.remote);
+        if unreachable.is_empty() && !awaits_handshake && !failed.any(|id| is_ready(&table, id)) {
+            return table;
+        }
+        let has_failed = |row: &EndpointEntry| {
+            self.local.contains(row.task_id.as_str())
+                || self.remote.contains(row.task_id.as_str())
+                || (is_encrypted && self.without_handshake.contains(&row.vtep))
+        };
+        Arc::new(skip_backends(&table, has_failed, unreachable))
+    }
+}
+
+fn is_ready(table: &NetworkView, id: &TaskId) -> bool {
+    table.endpoints.get(id).is_some_and(|row| row.ready)
+}
+
 /// Reachability and path MTU of other nodes, as they affect this node's networks.
 #[derive(Debug, Default)]
 struct Reachability {
-    /// The mesh (in-tunnel) addresses of the nodes with no WireGuard handshake yet.
-    without_handshake: BTreeSet<String>,
+    /// Copied on write, so that tables can be filtered without holding the lock.
+    failures: Arc<Failures>,
     /// The lowest path MTU of each network; `u32::MAX` if no path restricts it.
     mtus: HashMap<NetworkId, u32>,
-    /// Networks to reprogram, because reachability or a path MTU changed or an update failed.
+    /// Networks to reprogram, because a handshake or a path MTU changed or an update failed.
     stale: BTreeSet<NetworkId>,
+    /// Networks in which only the backends to skip have changed.
+    rerouted: BTreeSet<NetworkId>,
 }
 
 /// The endpoint tables of the networks that are assigned to this node.
 #[derive(Debug, Default)]
 pub struct Tables {
     views: Mutex<HashMap<NetworkId, Arc<NetworkView>>>,
+    /// Locked before `views`, if both are needed.
     reach: Mutex<Reachability>,
+    /// Notified when a network is added to `Reachability::rerouted`.
+    reroute: Notify,
+    /// The failed endpoints on this node that a table still lists as ready.
+    to_announce: watch::Sender<BTreeSet<TaskId>>,
 }
 
 impl Tables {
     /// Stores a network's table and returns the previous one.
     pub fn insert(&self, view: Arc<NetworkView>) -> Option<Arc<NetworkView>> {
-        self.views.lock().insert((&view.network.id).into(), view)
+        let old = self.views.lock().insert((&view.network.id).into(), view);
+        self.review_failures();
+        old
     }
 
     pub fn remove(&self, network: &NetworkId) {
         self.views.lock().remove(network);
         self.reach.lock().mtus.remove(network);
+        self.review_failures();
     }
 
     pub fn clear(&self) {
         self.views.lock().clear();
+        self.review_failures();
     }
 
     pub fn is_empty(&self) -> bool {
@@ -68,21 +124,27 @@ impl Tables {
         self.views.lock().values().cloned().collect()
     }
 
-    /// Returns a network's table for DNS and load balancing. On an encrypted network, a task counts
-    /// as ready only after a WireGuard handshake with its node.
+    /// Returns a network's table for DNS and load balancing; see [`skip_backends`]. On an encrypted
+    /// network, a task counts as ready only after a WireGuard handshake with its node.
     pub fn view(&self, network: &NetworkId) -> Option<Arc<NetworkView>> {
-        let table = self.assigned(network)?;
-        let without_handshake = self.reach.lock().without_handshake.clone();
-        if without_handshake.is_empty() || !table.is_encrypted() {
-            return Some(table);
-        }
-        let mut view = NetworkView::clone(&table);
-        for (task, row) in &table.endpoints {
-            if without_handshake.contains(&row.vtep) {
-                Arc::make_mut(&mut view.endpoints[task]).ready = false;
-            }
-        }
-        Some(Arc::new(view))
+        Some(self.failures().apply(self.assigned(network)?))
+    }
+
+    /// Returns the addresses of the endpoints that are ready for the managers, but not in
+    /// [`Self::view`].
+    pub fn skipped(&self, network: &NetworkId) -> BTreeSet<IpAddr> {
+        let Some(table) = self.assigned(network) else {
+            return BTreeSet::new();
+        };
+        let view = self.failures().apply(table.clone());
+        (table.endpoints.iter())
+            .filter(|(id, row)| row.ready && !is_ready(&view, id))
+            .flat_map(|(_, row)| row.addrs())
+            .collect()
+    }
+
+    fn failures(&self) -> Arc<Failures> {
+        self.reach.lock().failures.clone()
     }
 
     /// Like [`Self::view`], but fails for an unknown network.
@@ -117,7 +179,7 @@ impl Tables {
 
     /// Whether the node with the in-tunnel address `vtep` has not completed a WireGuard handshake.
     pub fn lacks_handshake(&self, vtep: &str) -> bool {
-        self.reach.lock().without_handshake.contains(vtep)
+        self.failures().without_handshake.contains(vtep)
     }
 
     /// Records which nodes lack a WireGuard handshake. If that has changed, schedules the networks
@@ -128,9 +190,98 @@ impl Tables {
         encrypted: impl Iterator<Item = &'a NetworkId>,
     ) {
         let mut reach = self.reach.lock();
-        if reach.without_handshake != peers {
-            reach.without_handshake = peers;
+        if reach.failures.without_handshake != peers {
+            Arc::make_mut(&mut reach.failures).without_handshake = peers;
             reach.stale.extend(encrypted.cloned());
+        }
+    }
+
+    /// Records which nodes are unreachable over WireGuard if `encrypted` is true, or else over plain
+    /// VXLAN.
+    pub fn set_unreachable(&self, encrypted: bool, nodes: BTreeSet<NodeId>) {
+        let mut reach = self.reach.lock();
+        let known = &mut Arc::make_mut(&mut reach.failures).unreachable[usize::from(encrypted)];
+        let changed = &*known ^ &nodes;
+        *known = nodes;
+        self.reroute_where(&mut reach, |table| {
+            let mut backends = table.endpoints.values().filter(|row| row.ready);
+            table.is_encrypted() == encrypted
+                && backends.any(|row| changed.contains(row.node_id.as_str()))
+        });
+    }
+
+    /// See [`Dataplane::set_failed_endpoints`](crate::Dataplane::set_failed_endpoints).
+    pub fn set_local_failures(&self, failed: BTreeSet<TaskId>) {
+        let mut reach = self.reach.lock();
+        let changed = &reach.failures.local ^ &failed;
+        if changed.is_empty() {
+            return;
+        }
+        Arc::make_mut(&mut reach.failures).local = failed;
+        self.reroute_where(&mut reach, |table| {
+            changed.iter().any(|id| is_ready(table, id))
+        });
+        drop(reach);
+        self.review_failures();
+    }
+
+    /// Records the failed endpoints that `node` has announced. Ignores those that no table places on
+    /// that node.
+    pub fn add_remote_failures(&self, node: &NodeId, failed: impl Iterator<Item = TaskId>) {
+        let mut reach = self.reach.lock();
+        let tables = self.all();
+        let is_on_node = |id: &TaskId| {
+            let mut rows = tables.iter().filter_map(|table| table.endpoints.get(id));
+            rows.any(|row| row.node_id == node.as_str())
+        };
+        let new: Vec<TaskId> = failed
+            .filter(|id| !reach.failures.remote.contains(id) && is_on_node(id))
+            .collect();
+        for id in &new {
+            tracing::info!(task = %id, %node, "task has stopped serving; skipping it");
+            Arc::make_mut(&mut reach.failures).remote.insert(id.clone());
+        }
+        self.reroute_where(&mut reach, |table| new.iter().any(|id| is_ready(table, id)));
+    }
+
+    /// Subscribes to the failed endpoints on this node that a table still lists as ready.
+    pub fn failures_to_announce(&self) -> watch::Receiver<BTreeSet<TaskId>> {
+        self.to_announce.subscribe()
+    }
+
+    /// Forgets the remote failures that no table lists, and updates the local ones to announce.
+    fn review_failures(&self) {
+        let mut reach = self.reach.lock();
+        let views = self.views.lock();
+        let is_listed = |id: &TaskId| views.values().any(|table| table.endpoints.contains_key(id));
+        if !reach.failures.remote.iter().all(is_listed) {
+            Arc::make_mut(&mut reach.failures).remote.retain(is_listed);
+        }
+        let ready: BTreeSet<TaskId> = (reach.failures.local.iter())
+            .filter(|id| views.values().any(|table| is_ready(table, id)))
+            .cloned()
+            .collect();
+        if *self.to_announce.borrow() != ready {
+            self.to_announce.send_replace(ready);
+        }
+    }
+
+    /// Schedules an update of the backends of each network that satisfies `is_affected`.
+    fn reroute_where(&self, reach: &mut Reachability, is_affected: impl Fn(&NetworkView) -> bool) {
+        for table in self.all().iter().filter(|table| is_affected(table)) {
+            reach.rerouted.insert((&table.network.id).into());
+            self.reroute.notify_one();
+        }
+    }
+
+    /// Waits until the backends to skip have changed in some networks, and returns those networks.
+    pub async fn rerouted(&self) -> BTreeSet<NetworkId> {
+        loop {
+            let networks = std::mem::take(&mut self.reach.lock().rerouted);
+            if !networks.is_empty() {
+                return networks;
+            }
+            self.reroute.notified().await;
         }
     }
 
@@ -151,6 +302,7 @@ impl Tables {
 
 #[cfg(test)]
 mod tests {
+    use futures::FutureExt as _;
     use swarm_proto::v1::NetworkSpec;
 
     use super::*;
@@ -175,6 +327,67 @@ mod tests {
 
         tables.set_without_handshake(BTreeSet::new(), [&secret].into_iter());
         assert!(is_ready("secret") && tables.has_stale());
+    }
+
+    /// Returns a network in which the task `tN` of one service is on node `nN`, for each number N.
+    fn service(id: &str, numbers: &[u8]) -> Arc<NetworkView> {
+        let mut table = view(id, NetworkSpec::default(), &[]);
+        for n in numbers {
+            let row = EndpointEntry {
+                task_id: format!("t{n}"),
+                service_id: "web".to_owned(),
+                node_id: format!("n{n}"),
+                addr: format!("10.0.1.{n}/24"),
+                ready: true,
+                ..EndpointEntry::default()
+            };
+            table
+                .endpoints
+                .insert(format!("t{n}").into(), Arc::new(row));
+        }
+        Arc::new(table)
+    }
+
+    fn skipped(tables: &Tables) -> Vec<String> {
+        let addrs = tables.skipped(&"a".into());
+        addrs.iter().map(ToString::to_string).collect()
+    }
+
+    #[test]
+    fn an_unreachable_node_affects_only_the_networks_that_use_that_path() {
+        let tables = Tables::default();
+        tables.insert(service("a", &[1, 2]));
+        tables.insert(service("b", &[1, 3]));
+        tables.set_unreachable(true, ["n2".into()].into());
+        assert_eq!(tables.rerouted().now_or_never(), None);
+        assert!(skipped(&tables).is_empty());
+
+        tables.set_unreachable(false, ["n2".into()].into());
+        assert_eq!(tables.rerouted().now_or_never(), Some(["a".into()].into()));
+        assert_eq!(skipped(&tables), ["10.0.1.2"]);
+    }
+
+    #[test]
+    fn only_its_own_node_can_announce_that_a_task_has_failed() {
+        let tables = Tables::default();
+        tables.insert(service("a", &[1, 2]));
+        tables.add_remote_failures(&"n2".into(), ["t1", "t2", "t9"].into_iter().map(Into::into));
+        assert_eq!(skipped(&tables), ["10.0.1.2"]);
+        tables.insert(service("a", &[1]));
+        assert!(tables.failures().remote.is_empty());
+    }
+
+    #[test]
+    fn a_local_failure_is_announced_only_while_a_table_lists_the_task_as_ready() {
+        let tables = Tables::default();
+        let announced = tables.failures_to_announce();
+        tables.set_local_failures(["t1".into()].into());
+        assert!(announced.borrow().is_empty());
+        tables.insert(service("a", &[1, 2]));
+        assert_eq!(*announced.borrow(), ["t1".into()].into());
+        assert_eq!(skipped(&tables), ["10.0.1.1"]);
+        tables.insert(service("a", &[2]));
+        assert!(announced.borrow().is_empty());
     }
 
     #[test]

@@ -54,6 +54,20 @@ pub(crate) const RECONCILE_INTERVAL: Duration = Duration::from_secs(60);
 pub(crate) const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// Timeout for a probe's reply: more than a round trip around the world.
 pub(crate) const PROBE_TIMEOUT: Duration = Duration::from_millis(800);
+/// Interval between the probes of a node that receives traffic. It adds to the fail-over time.
+pub(crate) const BUSY_PROBE_INTERVAL: Duration = Duration::from_millis(100);
+/// Minimum interval between probes after one got no reply. Ten of these make a node unreachable, so
+/// a shorter interval would let a brief stall of the path cause a fail-over.
+pub(crate) const PROBE_RETRY: Duration = Duration::from_millis(40);
+/// Like [`PROBE_RETRY`], for a node that has never replied. It may not know of this node yet.
+pub(crate) const FIRST_CONTACT_RETRY: Duration = Duration::from_millis(300);
+/// How long the frequent probes continue after the last traffic.
+pub(crate) const TRAFFIC_LINGER: Duration = Duration::from_secs(5);
+/// Initial delay before failed endpoints are announced to the other nodes again; doubles each time.
+pub(crate) const ANNOUNCE_RETRY: Duration = Duration::from_millis(50);
+/// Maximum delay between announcements of failed endpoints. A node that has restarted can send
+/// requests to them for this long.
+pub(crate) const ANNOUNCE_INTERVAL: Duration = Duration::from_secs(1);
 /// Connect timeout of `swarm net check`. Allows for one SYN retransmission, after a second.
 pub(crate) const TRIAL_TIMEOUT: Duration = Duration::from_millis(1500);
 /// Minimum interval between comparisons of the kernel state with the endpoint tables. With a longer

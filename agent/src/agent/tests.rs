@@ -627,8 +627,15 @@ async fn a_restart_adopts_running_tasks_without_a_manager() {
     // The list of managers was persisted.
     let info = agent.session().borrow().info.clone().unwrap();
     assert_eq!(info.managers.len(), 1);
+    // The data plane learns of both exits without a manager.
+    rig.dataplane
+        .wait_for(|s| s.failed_endpoints == ["b".into()].into())
+        .await;
     // The adopted container is still watched.
     rig.runtime.exit("a", 0);
+    rig.dataplane
+        .wait_for(|s| s.failed_endpoints.len() == 2)
+        .await;
     rig.dataplane.wait_for(|s| s.sandboxes.is_empty()).await;
     agent.stop().await;
 }

@@ -293,6 +293,9 @@ impl Driver {
             status,
             running: self.machine.is_running(),
         };
+        if self.machine.has_stopped_serving() {
+            self.deps.status_cache.mark_failed(&self.id);
+        }
         let before = self.deps.status_cache.set(&self.id, now.clone());
         self.deps.volumes.task_changed(before.as_ref(), Some(&now));
     }

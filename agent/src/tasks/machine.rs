@@ -223,6 +223,14 @@ impl Machine {
         )
     }
 
+    /// Whether the task can serve no new connection, now or later. A task that is waiting for its
+    /// withdrawal or draining its connections still serves.
+    #[must_use]
+    pub fn has_stopped_serving(&self) -> bool {
+        let is_ending = self.ending.is_some() || terminal(&self.status);
+        is_ending && (self.container != ContainerStep::Running || self.out_of_rotation.is_some())
+    }
+
     /// Handles an event and returns the resulting actions.
     pub fn on(&mut self, event: Event) -> Vec<Action> {
         match event {

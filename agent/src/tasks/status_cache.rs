@@ -1,32 +1,49 @@
-//! Cache of the current status of this node's tasks, for API requests.
+//! Cache of the current status of this node's tasks, for API requests and for fail-over.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use parking_lot::Mutex;
 use swarm_engine::tasks::view::TaskView;
 use swarm_proto::TaskId;
 use swarm_proto::v1::TaskStatus;
+use tokio::sync::watch;
 
 /// The latest snapshot of each task.
 #[derive(Debug, Default)]
-pub(crate) struct StatusCache(Mutex<BTreeMap<TaskId, TaskView>>);
+pub(crate) struct StatusCache {
+    views: Mutex<BTreeMap<TaskId, TaskView>>,
+    /// The tasks that have stopped serving.
+    failed: watch::Sender<BTreeSet<TaskId>>,
+}
 
 impl StatusCache {
     /// Stores a snapshot and returns the previous one.
     pub fn set(&self, id: &TaskId, view: TaskView) -> Option<TaskView> {
-        self.0.lock().insert(id.clone(), view)
+        self.views.lock().insert(id.clone(), view)
     }
 
     /// Removes a task and returns its last snapshot.
     pub fn remove(&self, id: &TaskId) -> Option<TaskView> {
-        self.0.lock().remove(id)
+        self.failed.send_if_modified(|failed| failed.remove(id));
+        self.views.lock().remove(id)
+    }
+
+    /// Records that a task has stopped serving and never will again.
+    pub fn mark_failed(&self, id: &TaskId) {
+        self.failed
+            .send_if_modified(|failed| failed.insert(id.clone()));
+    }
+
+    /// Subscribes to the tasks that have stopped serving.
+    pub fn failed(&self) -> watch::Receiver<BTreeSet<TaskId>> {
+        self.failed.subscribe()
     }
 
     pub fn status(&self, id: &TaskId) -> Option<TaskStatus> {
-        self.0.lock().get(id).map(|view| view.status.clone())
+        self.views.lock().get(id).map(|view| view.status.clone())
     }
 
     pub fn all(&self) -> Vec<TaskView> {
-        self.0.lock().values().cloned().collect()
+        self.views.lock().values().cloned().collect()
     }
 }

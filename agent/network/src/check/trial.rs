@@ -62,9 +62,11 @@ fn hops(tables: &Tables, sandboxes: &Sandboxes, trial: &Trial) -> io::Result<Vec
     let target = view.short_name(row);
     run_in(Some(netns.as_fd()), || {
         let mut hops = Vec::new();
-        // Until its node completes a WireGuard handshake, the target task is deliberately left out
-        // of DNS and load balancing. Skip both checks: the encryption check reports the cause.
-        if !tables.lacks_handshake(&row.vtep) {
+        // A task that has failed, or whose node is unreachable or has no WireGuard handshake, is
+        // deliberately left out of DNS and load balancing. Other checks report the cause.
+        let skipped = tables.skipped(&network);
+        if !tables.lacks_handshake(&row.vtep) && skipped.is_disjoint(&addrs) {
+            let answers = &answers - &skipped;
             hops.push(name(&trial.name, &answers));
             hops.extend(
                 answers

@@ -1,5 +1,7 @@
 //! The node's side of ingress: attaches the host to the ingress network while a port is published.
 
+use std::collections::BTreeSet;
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
@@ -81,6 +83,14 @@ impl Ingress {
                 .lock()
                 .attach(&host, &self.proxy, overlay, network, plan, path_mtu)
         })
+    }
+
+    /// Lets clients retry their unanswered connections to `backends` elsewhere.
+    pub fn delete_unanswered_flows(&self, backends: &BTreeSet<IpAddr>) -> Result<(), NetworkError> {
+        let deleted = self.host.lock().nft.delete_unanswered_flows(backends);
+        deleted.map_err(failed_to(
+            "delete the conntrack entries of skipped backends",
+        ))
     }
 
     /// After a restart, takes over the node's existing ingress interface. `wanted` is the ingress

@@ -1,4 +1,4 @@
-//! A pure state machine for reachability and path MTU discovery to one other node.
+//! A pure state machine for the path MTU to one other node, and for reporting the path as broken.
 //!
 //! A healthy path gets one full-size probe every third round. If that probe is lost, the next
 //! rounds try many sizes at once and converge on the largest that passes. A path with a reduced MTU
@@ -10,7 +10,8 @@ use crate::host::ping::SMALL;
 
 /// Rounds between two probes of a healthy path.
 const PROBE_EVERY_ROUNDS: u32 = 3;
-/// Consecutive rounds without a reply after which a path counts as broken.
+/// Consecutive rounds without a reply after which the path to an unreachable node is reported as
+/// broken. Load balancers skip the node sooner, but a brief outage should raise no alert.
 const BROKEN_AFTER_ROUNDS: u32 = 4;
 /// Packet sizes tried per round of the MTU search. [`ROUNDS`] rounds find any MTU up to 4096.
 const SIZES: u32 = 16;
@@ -33,15 +34,17 @@ pub struct Path {
     pub mtu: Option<u32>,
     /// The round-trip time of the last successful probe.
     pub round_trip: Duration,
+    /// The failure detector's verdict after the last probe.
+    pub is_unreachable: bool,
     failed_rounds: u32,
     idle_rounds: u32,
     search: Option<Search>,
 }
 
 impl Path {
-    /// Whether the last [`BROKEN_AFTER_ROUNDS`] rounds got no reply.
+    /// Whether the node is unreachable and the last [`BROKEN_AFTER_ROUNDS`] rounds got no reply.
     pub fn is_broken(&self) -> bool {
-        self.failed_rounds >= BROKEN_AFTER_ROUNDS
+        self.is_unreachable && self.failed_rounds >= BROKEN_AFTER_ROUNDS
     }
 
     /// Whether reachability or MTU is still unknown, so that more probe rounds are needed.
@@ -118,6 +121,7 @@ mod tests {
                 1450,
                 sent.iter().copied().filter(|size| *size <= passes).max(),
             );
+            path.is_unreachable = passes == 0;
             sent.len()
         };
         (0..count).map(round).sum()
@@ -135,6 +139,13 @@ mod tests {
                 prop_assert!(limit == 0 || path.mtu == Some(limit), "{:?}", path);
             }
         }
+    }
+
+    #[test]
+    fn a_path_is_not_broken_while_its_node_counts_as_reachable() {
+        let mut path = Path::default();
+        (0..10).for_each(|_| path.note(1450, None));
+        assert!(!path.is_broken());
     }
 
     #[test]

@@ -95,6 +95,12 @@ impl Peers {
             .retain(|addr, _| self.networks.values().any(|named| named.contains_key(addr)));
     }
 
+    /// Returns the mesh address and the VXLAN destination address of each peer.
+    pub fn vteps(&self) -> Vec<(Ipv4Addr, IpAddr)> {
+        let all = self.all.iter();
+        all.map(|(addr, (peer, _))| (*addr, peer.vtep)).collect()
+    }
+
     /// Returns the registered networks.
     pub fn networks(&self) -> impl Iterator<Item = &NetworkId> {
         self.networks.keys()

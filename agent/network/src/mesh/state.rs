@@ -4,8 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr};
-use std::os::fd::{AsFd as _, OwnedFd};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use swarm_proto::NetworkId;
@@ -13,13 +13,13 @@ use swarm_proto::defaults::VNI_MAX;
 use swarm_proto::network::tunnel_port;
 use swarm_proto::v1::{Hop, HopKind};
 
+use super::monitor::{Monitor, Monitors, Sockets};
 use super::peers::Peers;
 use super::report;
 use crate::NetworkView;
 use crate::host::Host;
 use crate::host::family::Family;
 use crate::host::netns::{self, Netns};
-use crate::host::ping::ping;
 use crate::host::route::{Route, Vxlan};
 use crate::naming::mac_of;
 use crate::timing::PROBE_TIMEOUT;
@@ -37,16 +37,18 @@ struct Mesh {
     file: PathBuf,
     netns: Option<Netns>,
     peers: Peers,
+    monitor: Arc<Monitor>,
     /// The error of the last attempt to set up the namespace.
     last_error: Option<String>,
 }
 
 impl Mesh {
-    fn open(file: PathBuf) -> io::Result<Self> {
+    fn open(file: PathBuf, monitor: Arc<Monitor>) -> io::Result<Self> {
         Ok(Self {
             netns: Netns::open(&file)?,
             file,
             peers: Peers::default(),
+            monitor,
             last_error: None,
         })
     }
@@ -63,14 +65,23 @@ impl Mesh {
         };
         let built = netns
             .restore_mount()
-            .and_then(|_| fill(&netns, &self.peers));
+            .and_then(|_| fill(&netns, &self.peers))
+            .and_then(|()| self.monitor.open(&netns));
         self.netns = Some(netns);
         self.last_error = built.as_ref().err().map(ToString::to_string);
+        self.update_monitor();
         built
+    }
+
+    /// Passes the current peers to the monitor.
+    fn update_monitor(&self) {
+        let can_probe = self.netns.is_some() && self.last_error.is_none();
+        self.monitor.set_peers(&self.peers, can_probe);
     }
 
     fn remove(&mut self) -> io::Result<()> {
         self.last_error = None;
+        self.monitor.close();
         self.netns.take().map_or(Ok(()), Netns::destroy)
     }
 }
@@ -95,16 +106,22 @@ pub struct MeshState {
 /// One round of pings to other nodes, over either plain VXLAN or WireGuard.
 pub struct Round {
     encrypted: bool,
-    netns: OwnedFd,
+    sockets: Arc<Sockets>,
     /// `full` is the largest container packet and `more` is the padding added to a probe, in bytes.
     full: u32,
     more: u32,
     /// The probe sizes for each node.
     sizes: Vec<(Ipv4Addr, Vec<u32>)>,
+    sent: Instant,
     answers: Vec<Option<Duration>>,
 }
 
 impl Round {
+    /// Whether no probe is due.
+    pub fn is_empty(&self) -> bool {
+        self.sizes.iter().all(|(_, sizes)| sizes.is_empty())
+    }
+
     /// Sends the probes and waits for the replies.
     pub fn run(mut self) -> io::Result<Self> {
         let probes = self.sizes.iter().flat_map(|(addr, sizes)| {
@@ -113,21 +130,19 @@ impl Round {
                 .map(|size| (IpAddr::V4(*addr), size + self.more))
         });
         let probes: Vec<_> = probes.collect();
-        if !probes.is_empty() {
-            self.answers =
-                netns::run_in(Some(self.netns.as_fd()), || ping(&probes, PROBE_TIMEOUT))?;
-        }
+        self.sent = Instant::now();
+        self.answers = self.sockets.rounds.ping(&probes, PROBE_TIMEOUT)?;
         Ok(self)
     }
 }
 
 impl MeshState {
     /// Opens the probe and WireGuard namespaces in `dir`, which must be accessible only to root.
-    pub fn open(dir: &Path, host: Host, exe: PathBuf) -> io::Result<Self> {
+    pub fn open(dir: &Path, host: Host, exe: PathBuf, monitors: &Monitors) -> io::Result<Self> {
         Ok(Self {
             host,
-            plain: Mesh::open(dir.join("plain"))?,
-            encrypted: Mesh::open(dir.join("encrypted"))?,
+            plain: Mesh::open(dir.join("plain"), monitors.plain.clone())?,
+            encrypted: Mesh::open(dir.join("encrypted"), monitors.encrypted.clone())?,
             tunnel: Tunnel::open(dir, exe)?,
             generation: 0,
             adopted: BTreeSet::new(),
@@ -154,7 +169,14 @@ impl MeshState {
     pub fn join(&mut self, view: &NetworkView, underlay: Underlay) -> io::Result<&Route> {
         self.adopted.remove(view.network.id.as_str());
         if !view.is_encrypted() {
+            let before = self.plain.peers.vteps();
             self.plain.peers.set(view, underlay);
+            // Answer the probes of a new peer at once, or it would skip this node's tasks. Ignore
+            // the error here: it is stored, and `Self::hops` reports it.
+            if self.plain.peers.vteps() != before {
+                let _ = self.sync_plain(underlay);
+            }
+            self.plain.update_monitor();
             return Ok(&self.host.route);
         }
         self.generation = self.generation.max(view.network.key_generation);
@@ -178,8 +200,10 @@ impl MeshState {
     /// Unregisters a network that was removed from this node.
     pub fn leave(&mut self, network: &NetworkId) -> io::Result<()> {
         self.adopted.remove(network);
-        self.plain.peers.remove(network);
-        self.encrypted.peers.remove(network);
+        for mesh in [&mut self.plain, &mut self.encrypted] {
+            mesh.peers.remove(network);
+            mesh.update_monitor();
+        }
         self.tidy()
     }
 
@@ -311,7 +335,7 @@ impl MeshState {
         let _ = self.sync_plain(underlay);
         let mut rounds = Vec::new();
         for (encrypted, mesh) in [(false, &mut self.plain), (true, &mut self.encrypted)] {
-            let (Some(netns), None) = (&mesh.netns, &mesh.last_error) else {
+            let (Some(sockets), None) = (mesh.monitor.sockets(), &mesh.last_error) else {
                 continue;
             };
             let inside = underlay.in_tunnel();
@@ -336,13 +360,13 @@ impl MeshState {
                     count += sizes.len();
                     count <= ROUND_MAX || sizes.len() <= 2
                 });
-            let netns = netns.fd().try_clone_to_owned()?;
             rounds.push(Round {
                 encrypted,
-                netns,
+                sockets,
                 full,
                 more,
                 sizes: sizes.collect(),
+                sent: Instant::now(),
                 answers: Vec::new(),
             });
         }
@@ -358,6 +382,7 @@ impl MeshState {
         };
         let mut answers = round.answers.into_iter();
         for (addr, sizes) in round.sizes {
+            let was_probed = !sizes.is_empty();
             let answered = sizes
                 .into_iter()
                 .zip(&mut answers)
@@ -365,7 +390,11 @@ impl MeshState {
                 .max();
             if let Some((_, path)) = mesh.peers.all.get_mut(&addr) {
                 path.note(round.full, answered.map(|(size, _)| size));
-                path.round_trip = answered.map_or(path.round_trip, |(_, took)| took);
+                let round_trip = answered.map(|(_, took)| took);
+                path.round_trip = round_trip.unwrap_or(path.round_trip);
+                if was_probed {
+                    path.is_unreachable = mesh.monitor.record_probe(addr, round.sent, round_trip);
+                }
             }
         }
     }

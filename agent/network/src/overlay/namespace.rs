@@ -12,6 +12,7 @@ use swarm_sys::owner::Owner;
 use super::config::OverlayConfig;
 use super::fast_path::FastPath;
 use super::forwarding::{Forwarding, Step};
+use super::traffic::TrafficMeter;
 use crate::host::netlink;
 use crate::host::netns::{self, Netns};
 use crate::host::route::{Link, Mac, Route, VethEnd, Vxlan};
@@ -20,12 +21,13 @@ use crate::naming::{mac_of, short};
 use crate::underlay::Underlay;
 
 const BRIDGE: &str = "br0";
+const VXLAN_PREFIX: &str = "vx";
 
 /// The sandboxes that are attached to an overlay, and their addresses.
 pub type Users = BTreeMap<Owner, Vec<IpAddr>>;
 
 fn vxlan_name(vni: u32) -> String {
-    format!("vx{vni:06x}")
+    format!("{VXLAN_PREFIX}{vni:06x}")
 }
 
 /// Returns the name of a sandbox's port on the overlay bridge.
@@ -49,6 +51,8 @@ pub struct Overlay {
     /// Whether container ports must drop frames with a spoofed source address.
     anti_spoofing: bool,
     users: Users,
+    /// `None` until the first call of [`Self::has_sent`].
+    traffic: Option<TrafficMeter>,
 }
 
 impl Overlay {
@@ -86,6 +90,7 @@ impl Overlay {
             programs: BTreeMap::new(),
             anti_spoofing: false,
             users: BTreeMap::new(),
+            traffic: None,
             netns,
         };
         overlay.read_back()?;
@@ -339,6 +344,15 @@ impl Overlay {
     /// Whether no sandbox is attached.
     pub fn is_unused(&self) -> bool {
         self.users.is_empty()
+    }
+
+    /// Whether the overlay has sent a packet to another node since the last call.
+    pub fn has_sent(&mut self) -> io::Result<bool> {
+        let meter = match self.traffic.take() {
+            Some(meter) => meter,
+            None => TrafficMeter::open(&self.netns)?,
+        };
+        self.traffic.insert(meter).has_sent(VXLAN_PREFIX)
     }
 
     /// Returns the MTU, in bytes.

@@ -5,10 +5,12 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::join_all;
 use swarm_proto::NetworkId;
 use swarm_proto::network::Driver;
 use tokio::sync::{Mutex, RwLock};
 use tokio::time::{Instant, sleep};
+use tokio_util::sync::CancellationToken;
 
 use super::repair::Repairer;
 use crate::dns::client::{DnsClient, network_records};
@@ -35,7 +37,8 @@ pub struct Targets {
 /// Applies network updates to the kernel and DNS. Different networks are updated concurrently.
 #[derive(Debug)]
 pub struct Updater {
-    /// Read-locked while one network is updated; write-locked by [`Self::apply_stale`].
+    /// Read-locked while one network is updated; write-locked while networks are reprogrammed from
+    /// their stored tables.
     applying: RwLock<()>,
     /// Serialises WireGuard handshake polling.
     handshakes: Mutex<()>,
@@ -114,7 +117,7 @@ impl Updater {
         }
     }
 
-    /// Reprograms the networks whose last update failed, or whose reachability or path MTU changed.
+    /// Reprograms the networks whose last update failed, or whose handshakes or path MTU changed.
     pub async fn apply_stale(&self) -> Result<(), NetworkError> {
         let shared = self.applying.read().await;
         if !self.tables.has_stale() {
@@ -134,13 +137,58 @@ impl Updater {
         result
     }
 
+    /// Updates load balancing and DNS whenever the backends to skip change, until cancelled.
+    pub async fn follow_failures(&self, cancel: &CancellationToken) {
+        while let Some(networks) = cancel.run_until_cancelled(self.tables.rerouted()).await {
+            let _exclusive = self.applying.write().await;
+            let each = networks.into_iter().map(|network| async move {
+                if let Err(error) = self.reroute(&network).await {
+                    tracing::warn!(%network, %error, "cannot update the network's backends; retrying");
+                    self.tables.mark_stale(network);
+                }
+            });
+            join_all(each).await;
+        }
+    }
+
+    /// Updates a network's backends, and then moves unanswered connections off the skipped ones.
+    async fn reroute(&self, network: &NetworkId) -> Result<(), NetworkError> {
+        let Targets {
+            ingress, sandboxes, ..
+        } = &self.targets;
+        let Some(table) = self.tables.assigned(network) else {
+            return Ok(());
+        };
+        let skipped = self.tables.skipped(network);
+        if table.is_ingress() {
+            let id = network.clone();
+            let reroute = move |ingress: &Ingress| {
+                ingress.sync(&id)?;
+                match skipped.is_empty() {
+                    true => Ok(()),
+                    false => ingress.delete_unanswered_flows(&skipped),
+                }
+            };
+            return blocking(ingress, reroute).await;
+        }
+        self.sync_backends(network, Vec::new()).await?;
+        match skipped.is_empty() {
+            true => Ok(()),
+            false => {
+                sandboxes
+                    .delete_unanswered_flows(network, skipped.into())
+                    .await
+            }
+        }
+    }
+
     /// Applies a network's current endpoint table.
     async fn apply(&self, network: &NetworkId, change: Change) -> Result<Duration, NetworkError> {
         let Targets {
             overlays,
             ingress,
             sandboxes,
-            dns,
+            ..
         } = &self.targets;
         let id = network.clone();
         if self
@@ -163,14 +211,25 @@ impl Updater {
             false => Ok(()),
         };
         let synced = blocking(overlays, move |overlays| overlays.update(&id)).await;
+        let balanced = self.sync_backends(network, change.gone).await;
+        followed.and(synced).and(balanced)
+    }
+
+    /// Syncs a network's load balancers and DNS records. `gone` lists the removed addresses.
+    async fn sync_backends(
+        &self,
+        network: &NetworkId,
+        gone: Vec<IpAddr>,
+    ) -> Result<Duration, NetworkError> {
         let Some(view) = self.tables.view(network) else {
             return Ok(Duration::ZERO);
         };
+        let Targets { sandboxes, dns, .. } = &self.targets;
         let (balanced, named) = tokio::join!(
-            sandboxes.sync_load_balancers(network, change.gone.into()),
+            sandboxes.sync_load_balancers(network, gone.into()),
             dns.set_network(network_records(&view)),
         );
-        followed.and(synced).and(balanced).and(named)
+        balanced.and(named)
     }
 }
 

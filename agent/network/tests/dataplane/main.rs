@@ -5,6 +5,7 @@
 mod bridges;
 mod dns;
 mod drain;
+mod failover;
 mod forwarding;
 mod ingress;
 mod ipv6;

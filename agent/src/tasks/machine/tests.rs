@@ -361,6 +361,24 @@ fn an_unhealthy_task_is_stopped_once_it_is_out_of_rotation() {
 }
 
 #[test]
+fn a_task_stops_serving_when_it_fails_but_not_while_it_drains() {
+    for failure in [Event::Unhealthy(Vec::new()), Event::Exited(ENDED)] {
+        let mut machine = healthy();
+        assert!(!machine.has_stopped_serving());
+        machine.on(failure);
+        assert!(machine.has_stopped_serving());
+    }
+    let mut machine = healthy();
+    let shutdown = Event::Desired(desired_state(TaskState::Shutdown as i32));
+    for event in [shutdown, Event::WithdrawalTimedOut] {
+        machine.on(event);
+        assert!(!machine.has_stopped_serving());
+    }
+    machine.on(Event::Drained);
+    assert!(machine.has_stopped_serving());
+}
+
+#[test]
 fn a_task_that_turns_unhealthy_during_withdrawal_is_not_drained() {
     let mut machine = healthy();
     let ending = desired_state(TaskState::Shutdown as i32);

@@ -13,6 +13,9 @@ use crate::host::netlink::{ACK, DUMP, Request, attribute, ignore_gone};
 const ORIGINAL: u16 = 1;
 /// `CTA_TUPLE_REPLY`: the conntrack tuple of the reply direction.
 const REPLY: u16 = 2;
+/// `CTA_STATUS`, and its bit `IPS_SEEN_REPLY`.
+const STATUS: u16 = 3;
+const SEEN_REPLY: u32 = 1 << 1;
 
 /// A conntrack entry.
 #[derive(Debug)]
@@ -25,6 +28,8 @@ pub(crate) struct Flow<'a> {
     pub port: u16,
     /// The source address of replies: the destination after DNAT.
     pub reply_source: IpAddr,
+    /// Whether a packet has been seen in the reply direction.
+    has_reply: bool,
     /// The reply tuple, which identifies the entry to delete. The original tuple could match the
     /// wrong entry, because a new connection to another backend may already have reused it.
     tuple: &'a [u8],
@@ -42,11 +47,13 @@ pub(crate) fn parse_connection(payload: &[u8]) -> Option<Flow<'_>> {
     };
     let above = attribute(original, 2)?;
     let port = attribute(above, 3).and_then(|port| port.try_into().ok());
+    let status = attribute(body, STATUS).and_then(|status| status.try_into().ok());
     Some(Flow {
         protocol: *attribute(above, 1)?.first()?,
         destination: addr(original, 2)?,
         port: port.map_or(0, u16::from_be_bytes),
         reply_source: addr(answer, 1)?,
+        has_reply: status.is_none_or(|status| u32::from_be_bytes(status) & SEEN_REPLY != 0),
         tuple: answer,
     })
 }
@@ -85,6 +92,16 @@ impl Nft {
     /// source)` is true.
     pub fn delete_connections(&self, stale: impl Fn(u8, IpAddr, IpAddr) -> bool) -> io::Result<()> {
         self.delete_flows(|flow| stale(flow.protocol, flow.destination, flow.reply_source))
+    }
+
+    /// Deletes the conntrack entries of flows that were balanced to `backends` and never got a
+    /// reply. A retransmitted SYN is then balanced again. Established connections are kept.
+    pub fn delete_unanswered_flows(&self, backends: &BTreeSet<IpAddr>) -> io::Result<()> {
+        self.delete_flows(|flow| {
+            !flow.has_reply
+                && flow.reply_source != flow.destination
+                && backends.contains(&flow.reply_source)
+        })
     }
 
     fn delete_flows(&self, stale: impl Fn(&Flow<'_>) -> bool) -> io::Result<()> {

@@ -1,0 +1,12 @@
+//! The decisions by which a node routes around failures without a manager. Performs no I/O and
+//! reads no clock, so that a simulation can drive it.
+//!
+//! [`FailureDetector`] decides when to probe other nodes, and which of them are unreachable.
+//! [`skip_backends`] applies that result, and the failures that other nodes report, to an endpoint
+//! table.
+
+mod detector;
+mod filter;
+
+pub use self::detector::FailureDetector;
+pub use self::filter::skip_backends;
