@@ -1,4 +1,5 @@
-//! Fuzzing entry points for DNS packets, netlink replies and the DNS helper's control protocol.
+//! Fuzzing entry points for DNS packets, netlink replies, tunnel frames and the DNS helper's control
+//! protocol.
 //!
 //! Each function takes untrusted input and panics if an invariant is violated; `seeds` provides
 //! valid inputs. Compiled only with the `fuzzing` feature.
@@ -20,6 +21,7 @@ use super::dns::{client, upstream};
 use super::host::netlink::{self, Request};
 use super::host::{firewall, nft, route};
 use super::sandbox::{self, lb};
+pub use super::tunnel::userspace::fuzzing::tunnel_frame;
 use super::underlay::Underlay;
 use super::{NetworkView, SandboxSpec, overlay};
 
@@ -239,6 +241,7 @@ pub mod seeds {
     use hickory_proto::rr::{RData, Record};
 
     use super::*;
+    pub use crate::tunnel::userspace::fuzzing::seeds as tunnel_frame;
 
     /// Returns seeds for [`super::dns_query`].
     #[must_use]

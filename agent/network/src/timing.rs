@@ -87,6 +87,9 @@ pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(4);
 pub(crate) const HANDSHAKE_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Keep-alive interval that preserves NAT mappings, as the WireGuard authors recommend.
 pub(crate) const TUNNEL_KEEPALIVE: Duration = Duration::from_secs(25);
+/// Interval at which the userspace WireGuard helper checks its timers. The shortest of them, the
+/// handshake retransmission, is 5 s.
+pub(crate) const TUNNEL_TIMER_INTERVAL: Duration = Duration::from_secs(1);
 /// Lifetime of a node's WireGuard key, as for Docker's keys. Session keys rotate every two minutes.
 pub(crate) const TUNNEL_KEY_LIFETIME: Duration = Duration::from_secs(12 * 3600);
 /// Timeout for a response from the userspace WireGuard helper, after which it is replaced.

@@ -17,7 +17,7 @@ use std::time::Instant;
 use swarm_proto::network::tunnel_port;
 
 pub(super) use self::device::Key;
-use self::device::{Change, LINK};
+use self::device::{Change, LINK, State};
 use self::dialer::Dialer;
 pub(super) use self::dialer::Wanted;
 use self::keys::Keys;
@@ -61,25 +61,8 @@ impl Tunnel {
         wanted: &[Wanted<'_>],
         complete: bool,
     ) -> io::Result<()> {
-        let (link, inside) = (self.link(host, netns)?, underlay.in_tunnel());
-        self.in_kernel = link.kind == "wireguard";
-        if link.mtu != inside.mtu {
-            netns.route.set_mtu(link.index, inside.mtu)?;
-        }
-        netns.route.add_address(link.index, inside.addr.into())?;
-        netns.route.set_up(link.index)?;
-        netns.route.set_route(link.index, Family::V4.all(), None)?;
-        let exchange = |change: &Change| match self.in_kernel {
-            true => run_in(Some(netns.fd()), || kernel::exchange(change)),
-            false => userspace::exchange(&self.socket, change),
-        };
-        let state = exchange(&Change::default()).inspect_err(|error| {
-            // If the helper's socket is gone, remove the TUN interface. The helper then exits, and
-            // the next sync starts a new one.
-            if !self.in_kernel && error.kind() == io::ErrorKind::NotFound {
-                let _ = netns.route.remove_link(LINK);
-            }
-        })?;
+        self.set_up_link(host, netns, underlay)?;
+        let mut state = self.exchange(netns, &Change::default())?;
         let mut change = self.dialer.plan(
             &state.remotes,
             wanted,
@@ -87,12 +70,66 @@ impl Tunnel {
             Instant::now(),
             rand::random(),
         );
+        if !self.in_kernel && state.helper_version != userspace::VERSION {
+            // Keep the peers' current endpoints: for a peer behind NAT, no other one works.
+            change.carry_over(&state.remotes);
+            state = self.replace_helper(host, netns, underlay)?;
+        }
         let ((private, public), port) = (self.keys.used(), tunnel_port(underlay.port));
         change.own = ((state.public, state.port) != (public, port)).then_some((private, port));
         if change.own.is_some() || !change.add.is_empty() || !change.remove.is_empty() {
-            exchange(&change)?;
+            self.exchange(netns, &change)?;
         }
         Ok(())
+    }
+
+    /// Applies a change to the device and returns its state.
+    fn exchange(&self, netns: &Netns, change: &Change) -> io::Result<State> {
+        if self.in_kernel {
+            return run_in(Some(netns.fd()), || kernel::exchange(change));
+        }
+        userspace::exchange(&self.socket, change).inspect_err(|error| {
+            // If the helper's socket is gone, remove the TUN interface. The helper then exits, and
+            // the next sync starts a new one.
+            if error.kind() == io::ErrorKind::NotFound {
+                let _ = netns.route.remove_link(LINK);
+            }
+        })
+    }
+
+    /// Replaces a helper of another release, and returns the state of the new device. Meanwhile the
+    /// namespace has no interface, so packets are dropped.
+    fn replace_helper(
+        &mut self,
+        host: &Host,
+        netns: &Netns,
+        underlay: Underlay,
+    ) -> io::Result<State> {
+        tracing::info!("replacing the WireGuard helper of another release");
+        userspace::stop(&self.socket, netns)?;
+        self.set_up_link(host, netns, underlay)?;
+        let state = self.exchange(netns, &Change::default())?;
+        if !self.in_kernel && state.helper_version != userspace::VERSION {
+            // That helper may not understand the frames of the interface that was created for it.
+            userspace::stop(&self.socket, netns)?;
+            return Err(io::Error::other(format!(
+                "{} is of another release than the running swarmd: restart swarmd",
+                self.exe.display()
+            )));
+        }
+        Ok(state)
+    }
+
+    /// Creates the interface if needed, and sets its MTU, address and route.
+    fn set_up_link(&mut self, host: &Host, netns: &Netns, underlay: Underlay) -> io::Result<()> {
+        let (link, inside) = (self.link(host, netns)?, underlay.in_tunnel());
+        self.in_kernel = link.kind == "wireguard";
+        if link.mtu != inside.mtu {
+            netns.route.set_mtu(link.index, inside.mtu)?;
+        }
+        netns.route.add_address(link.index, inside.addr.into())?;
+        netns.route.set_up(link.index)?;
+        netns.route.set_route(link.index, Family::V4.all(), None)
     }
 
     fn link(&self, host: &Host, netns: &Netns) -> io::Result<Link> {

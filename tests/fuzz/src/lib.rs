@@ -75,6 +75,7 @@ targets! {
     snapshot_state: store::snapshot_state, store::seeds::snapshot_state;
     template: cli::template, cli::seeds::template;
     transactions: store::transactions, store::seeds::transactions;
+    tunnel_frame: network::tunnel_frame, network::seeds::tunnel_frame;
     users: runtime::users, runtime::seeds::users;
 }
 

@@ -155,5 +155,6 @@ replay! {
     snapshot_state
     template
     transactions
+    tunnel_frame
     users
 }

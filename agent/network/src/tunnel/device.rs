@@ -35,6 +35,9 @@ pub struct State {
     pub public: Key,
     pub port: u16,
     pub remotes: Vec<Remote>,
+    /// The version of the userspace helper. It is 0 for the kernel, and for helpers that send none.
+    #[serde(default)]
+    pub helper_version: u32,
 }
 
 /// A configuration change, applied in field order.
@@ -45,4 +48,13 @@ pub struct Change {
     pub remove: Vec<Key>,
     /// Peers to add. A handshake with each starts immediately.
     pub add: Vec<Remote>,
+}
+
+impl Change {
+    /// Adapts a change for a device with the peers `old` to an empty device that replaces it.
+    pub fn carry_over(&mut self, old: &[Remote]) {
+        let removed = std::mem::take(&mut self.remove);
+        let kept = old.iter().filter(|remote| !removed.contains(&remote.key));
+        self.add.extend(kept);
+    }
 }

@@ -14,3 +14,4 @@ mod listeners;
 mod proxy;
 mod repair;
 mod traffic;
+mod tunnel;
