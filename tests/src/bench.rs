@@ -16,6 +16,7 @@ mod runc;
 mod services;
 mod streams;
 mod volumes;
+mod wireguard_go;
 mod writes;
 
 use std::fs;

@@ -9,7 +9,7 @@ use anyhow::{Context as _, Result, ensure};
 
 use super::machine::Conditions;
 use super::report::{Report, Samples, Section, number};
-use super::{Background, Bench};
+use super::{Background, Bench, wireguard_go};
 use crate::cluster::{Cluster, WAIT_TIMEOUT, busybox};
 use crate::lab::wait_until;
 
@@ -36,11 +36,12 @@ struct NetworkPath {
 /// Runs the benchmark.
 ///
 /// # Errors
-/// Fails if a cluster operation fails or iperf3 is not installed.
+/// Fails if a cluster operation fails or iperf3 or wireguard-go is not installed.
 pub fn run(bench: &Bench, report: &mut Report) -> Result<()> {
     let mut conditions = Conditions::default();
     conditions.sample()?;
     let cluster = Cluster::up(2, 1)?;
+    let _tunnel = wireguard_go::start(&cluster)?;
     let paths = paths(&cluster)?;
     let mut seen: Vec<[Samples; 4]> = paths.iter().map(|_| Default::default()).collect();
     let mut answers = Samples::default();
@@ -160,6 +161,15 @@ fn paths(cluster: &Cluster) -> Result<Vec<NetworkPath>> {
             });
         }
     }
+    paths.extend([
+        same(
+            "wireguard-go, VXLAN inside",
+            HOST,
+            wireguard_go::VXLAN_ADDR,
+            0,
+        ),
+        same("wireguard-go, no VXLAN", HOST, wireguard_go::ADDR, 0),
+    ]);
     let create = format!(
         "swarm service create -d -q --no-resolve-image --replicas 0 --network crowded --name idle{{}} {}",
         busybox()
