@@ -90,6 +90,7 @@ impl HostDescription {
         let socket = Arc::new(socket);
         let mut first = fixed(&config)?;
         first.routes = routes(&socket, dataplane.local_subnets()).await?;
+        first.gateway_subnet = dataplane.gateway_subnet().unwrap_or_default();
         let mut taken = scan_ports(Taken::default()).await;
         first.taken_ports = taken.ports().to_vec();
         let mut problems = dataplane.problems();
@@ -132,9 +133,12 @@ impl HostDescription {
                     }
                     match routes(&socket, dataplane.local_subnets()).await {
                         Ok(routes) => {
+                            let gateway = dataplane.gateway_subnet().unwrap_or_default();
                             sender.send_if_modified(|description| {
-                                let news = description.routes != routes;
+                                let news = description.routes != routes
+                                    || description.gateway_subnet != gateway;
                                 description.routes = routes;
+                                description.gateway_subnet = gateway;
                                 news
                             });
                         }
@@ -224,6 +228,7 @@ fn fixed(config: &DescriptionConfig) -> Result<NodeDescription, DescriptionError
         data_path_addr: config.data_path_addr.clone(),
         trust_root_digest: String::new(),
         issuer_digest: String::new(),
+        gateway_subnet: String::new(),
         problems: Vec::new(),
         tasks_max: TASKS_MAX,
         feature_level: config.feature_level.unwrap_or(LEVEL),

@@ -30,11 +30,15 @@ use crate::v1::{
 ///   rebalancing; `--on-silence`.
 /// - 8: volume claims and restricted volumes; agents report an image's unmounted `VOLUME`.
 /// - 9: volumes as cluster objects; moves and backups of volumes; volume plugins.
-/// - 10: published ports that are open to IPv6 clients of IPv4-only tasks.
+/// - 10: published ports that are open to IPv6 clients of IPv4-only tasks; nodes report their
+///   gateway subnet.
 pub const LEVEL: u32 = 10;
 
 /// First feature level that supports `PortConfig::dual_stack`.
 pub const DUAL_STACK: u32 = 10;
+
+/// First feature level that supports `NodeDescription::gateway_subnet`.
+pub const GATEWAY_SUBNET: u32 = 10;
 
 /// First feature level at which managers record volumes, and agents report and move them.
 pub const VOLUMES: u32 = 9;

@@ -4,7 +4,8 @@
 //! bridge, which provides egress for sandboxes that have only overlay networks or none. A bridge
 //! has one veth pair per sandbox. All bridges share one nftables table ([`rules`]) with the
 //! published ports ([`publish`]). Nothing is stored on disk: addresses and ports are read back from
-//! the kernel ([`adopt`]). Changes made by other programs are reverted ([`repair`]).
+//! the kernel ([`adopt`]). Replies leave as their requests came ([`replies`]). Changes made by
+//! other programs are reverted ([`repair`]).
 
 mod adopt;
 mod bridge;
@@ -13,6 +14,7 @@ mod ipv6;
 mod plan;
 mod publish;
 mod repair;
+mod replies;
 mod rules;
 mod state;
 
@@ -35,6 +37,7 @@ pub use self::plan::{BridgeAttachment, BridgePlan};
 use self::plan::{free_subnet, gateway_addr, gateway_id, overlap};
 pub use self::repair::RepairReport;
 use self::repair::open_firewall;
+use self::replies::ReplyPaths;
 pub use self::state::GatewayState;
 use crate::config::DataplaneConfig;
 use crate::dns::wire::{NetworkRecords, TaskRecord};
@@ -76,6 +79,7 @@ pub struct Granted {
 pub struct Gateway {
     state: Mutex<GatewayState>,
     ipv6: Mutex<Ipv6Gateway>,
+    replies: Mutex<ReplyPaths>,
     /// Candidate subnets for the gateway bridge.
     pools: Vec<Ipv4Net>,
     host: Arc<Mutex<Host>>,
@@ -98,6 +102,7 @@ impl Gateway {
         Self {
             state: Mutex::new(GatewayState::new(vxlan_port)),
             ipv6: Mutex::new(Ipv6Gateway::new(config.run_dir.join("ipv6-settings"))),
+            replies: Mutex::new(ReplyPaths::new(config.run_dir.join("reply-paths"))),
             pools: config.gateway_pools.clone(),
             host,
             tables,
@@ -240,6 +245,7 @@ impl Gateway {
             state.set_default_route(user.netns, &name, bridge)?;
         }
         granted.ports = publish_ports(&host, &self.proxy, &mut state, user, egress_bridge)?;
+        self.follow_sandbox(&host, &state, user);
         let ipv6 = egress.map(|request| request.ipv6).unwrap_or_default();
         self.set_ipv6_user(&host, &state, user.owner, ipv6)
     }
@@ -274,6 +280,7 @@ impl Gateway {
         let host = self.host.lock();
         let mut state = self.state.lock();
         let detached = state.detach(&host, &self.proxy, owner);
+        self.replies.lock().forget_sandbox(owner);
         detached.and(self.set_ipv6_user(&host, &state, owner, Ipv6Addrs::new()))
     }
 
@@ -298,6 +305,9 @@ impl Gateway {
         let mut state = self.state.lock();
         state.adopt_tasks(&host, &self.proxy, sandboxes)?;
         state.ports.release_unused(&self.proxy, Publisher::Task);
+        for user in sandboxes {
+            self.record_subnets(&state, *user);
+        }
         Ok(())
     }
 
@@ -314,6 +324,9 @@ impl Gateway {
         state
             .ports
             .release_unused(&self.proxy, Publisher::Standalone);
+        for user in sandboxes {
+            self.record_subnets(&state, *user);
+        }
         adopted
     }
 
@@ -352,12 +365,57 @@ impl Gateway {
         Ok(report)
     }
 
+    /// Updates the routing of replies after the host's routing or its published ports have changed.
+    /// Returns a message if that fails; the host's own rules then apply to replies.
+    pub fn follow_ports(&self, host: &Host) -> Option<String> {
+        let error = self.replies.lock().sync(host).err()?;
+        Some(format!(
+            "cannot route the replies of published ports back to their clients: {error}; check that the kernel has CONFIG_NF_CONNTRACK_LABELS and CONFIG_IP_MULTIPLE_TABLES"
+        ))
+    }
+
+    /// Updates the routing of replies after a sandbox's subnets have changed.
+    pub fn follow_subnets(&self, user: BridgeUser<'_>) {
+        if !user.ports.is_empty() {
+            let host = self.host.lock();
+            self.follow_sandbox(&host, &self.state.lock(), user);
+        }
+    }
+
+    fn follow_sandbox(&self, host: &Host, state: &GatewayState, user: BridgeUser<'_>) {
+        let changed = self.record_subnets(state, user);
+        if changed || !(user.ports.is_empty() || self.replies.lock().is_on()) {
+            // The repair loop retries and reports a failure.
+            self.follow_ports(host);
+        }
+    }
+
+    /// Records the subnets of a sandbox with host ports. Returns whether they have changed.
+    fn record_subnets(&self, state: &GatewayState, user: BridgeUser<'_>) -> bool {
+        let (owner, mut replies) = (user.owner, self.replies.lock());
+        let mut targets = state.ports.of(owner).iter().map(|binding| binding.target.0);
+        let Some(target) = targets.find(IpAddr::is_ipv4) else {
+            replies.forget_sandbox(owner);
+            return false;
+        };
+        let changed = replies.set_sandbox(owner, user.netns, target);
+        changed.unwrap_or_else(|error| {
+            tracing::warn!(%owner, %error, "cannot read the routes of a sandbox");
+            false
+        })
+    }
+
     /// Removes the gateway bridge and restores the host's IPv6 settings.
     pub fn teardown(&self) -> Result<(), NetworkError> {
         let host = self.host.lock();
         let restored = self.ipv6.lock().withdraw(&host);
         let removed = self.state.lock().teardown(&host);
-        removed.and(restored.map_err(failed_to("restore the host's IPv6 settings")))
+        let replies = self.replies.lock().sync(&host);
+        removed
+            .and(replies.map_err(failed_to(
+                "remove the routes for replies of published ports",
+            )))
+            .and(restored.map_err(failed_to("restore the host's IPv6 settings")))
     }
 
     fn ensure_gateway_bridge(

@@ -4,6 +4,7 @@ pub mod changes;
 pub(crate) mod family;
 pub(crate) mod firewall;
 pub(crate) mod iptables_legacy;
+pub(crate) mod marks;
 pub(crate) mod netlink;
 pub(crate) mod netns;
 pub(crate) mod nft;

@@ -8,6 +8,7 @@
 
 mod endpoint;
 mod node;
+mod overlaps;
 mod plan;
 mod ports;
 mod rules;

@@ -13,7 +13,7 @@
 //! | 4 | One slot of `Overlays` | no |
 //! | 5 | `Meshes::state`, or the shared `Host` | no |
 //! | 6 | `Gateway::state` | no |
-//! | 7 | `Gateway::ipv6` or `Ingress::endpoint` | no |
+//! | 7 | `Gateway::ipv6`, `Gateway::replies` or `Ingress::endpoint` | no |
 //! | 8 | `Proxy::listeners` | no |
 //!
 //! Take a lock only while holding locks of a lower rank. All other locks, such as those of `Tables`

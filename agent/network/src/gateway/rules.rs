@@ -13,6 +13,7 @@ use super::publish::HostPorts;
 use crate::host::family::Family;
 use crate::host::nft::{
     Batch, Hook, TYPE_LINK, TYPE_PROTO_PORT, address_and_port, address_protocol_and_port,
+    local_tests,
 };
 use crate::host::settings::{HostSettings, OPENED};
 use crate::proxy::RELAY_SUBNET;
@@ -82,18 +83,20 @@ pub fn table(family: Family) -> Batch {
     for (chain, number) in [("publish", 0), ("publish-local", 3)] {
         batch.add_chain(chain, hook("nat", number, -100));
         batch.exempt_ipv6_loopback(chain);
-        batch.add_rule(chain, |rule| {
-            rule.is_local(true)
-                .load_address_protocol_and_port()
-                .look_up((PORTS_AT, None))
-                .dnat(true);
-        });
-        batch.add_rule(chain, |rule| {
-            rule.is_local(true)
-                .load_protocol_and_port()
-                .look_up((PORTS, None))
-                .dnat(true);
-        });
+        for is_local in local_tests(number) {
+            batch.add_rule(chain, |rule| {
+                is_local(rule);
+                rule.load_address_protocol_and_port()
+                    .look_up((PORTS_AT, None))
+                    .dnat(true);
+            });
+            batch.add_rule(chain, |rule| {
+                is_local(rule);
+                rule.load_protocol_and_port()
+                    .look_up((PORTS, None))
+                    .dnat(true);
+            });
+        }
     }
     batch.add_chain("separate", hook("filter", 2, 0));
     batch.add_chain("leave", hook("nat", 4, 100));

@@ -52,6 +52,12 @@ impl Family {
         self.pick(20, 40)
     }
 
+    /// Returns the TCP maximum segment size that fits into `mtu`.
+    pub fn segment_size(self, mtu: u32) -> u16 {
+        const TCP_HEADER: u32 = 20;
+        u16::try_from(mtu.saturating_sub(self.header() + TCP_HEADER)).unwrap_or(u16::MAX)
+    }
+
     /// Returns the number of the first free 4-byte nftables register after an address has been
     /// loaded into register 1. The kernel numbers the 4-byte registers from 8.
     pub fn after_address(self) -> u32 {

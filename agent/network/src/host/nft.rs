@@ -20,5 +20,5 @@ pub use forwarded::count_forwarded;
 pub use protocol::{
     TYPE_LINK, TYPE_PORT, TYPE_PROTO_PORT, address_and_port, address_protocol_and_port, link_name,
 };
-pub use rule::Rule;
-pub use tables::{INGRESS_TABLE, POLICY_TABLE, TABLE};
+pub use rule::{Rule, local_tests};
+pub use tables::{INGRESS_TABLE, POLICY_TABLE, REPLIES_TABLE, TABLE};

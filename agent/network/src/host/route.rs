@@ -9,6 +9,7 @@ mod connection;
 mod devices;
 #[cfg(any(test, feature = "fuzzing"))]
 pub(crate) mod fuzzing;
+mod hops;
 mod links;
 mod monitor;
 mod neighbours;
@@ -19,10 +20,11 @@ mod trim;
 
 pub use connection::Route;
 pub use devices::VethEnd;
+pub use hops::NextHop;
 pub use links::{Link, Mac, Vxlan};
 pub use monitor::Monitor;
 pub use routes::NewRoute;
-pub use rules::RoutingRule;
+pub use rules::{ListedRule, Mark, RoutingRule};
 
 #[cfg(test)]
 mod tests;

@@ -13,13 +13,15 @@ use super::netlink::Socket;
 use super::netns;
 use super::route::Monitor;
 
-const ROUTING: [MulticastGroup; 7] = [
+const ROUTING: [MulticastGroup; 9] = [
     MulticastGroup::Link,
     MulticastGroup::Ipv4Ifaddr,
     MulticastGroup::Ipv4Route,
     MulticastGroup::Ipv4Rule,
     MulticastGroup::Ipv4Netconf,
     MulticastGroup::Ipv6Ifaddr,
+    MulticastGroup::Ipv6Route,
+    MulticastGroup::Ipv6Rule,
     MulticastGroup::Ipv6Netconf,
 ];
 /// The netlink multicast group for nftables changes (`NFNLGRP_NFTABLES`).

@@ -12,13 +12,13 @@ use swarm_sys::owner::Owner;
 
 use super::plan::{Plan, Port, StaleFlows};
 use super::ports::Reservations;
-use super::rules::{self, INGRESS_MARK};
+use super::rules;
 use crate::error::{NetworkError, failed_to};
 use crate::host::family::Family;
 use crate::host::firewall::{Chain, Rule};
 use crate::host::nft::{Batch, INGRESS_TABLE};
 use crate::host::route::RoutingRule;
-use crate::host::{Host, netns};
+use crate::host::{Host, marks, netns};
 use crate::naming::mac_of;
 use crate::overlay::Overlay;
 use crate::proxy::Proxy;
@@ -94,15 +94,11 @@ impl IngressEndpoint {
             remove_rules(host, family)
                 .map_err(failed_to("remove the nftables rules for published ports"))?;
         }
-        for policy in routing_rules(Family::V6) {
-            // The kernel may have no IPv6.
-            let _ = host.route.remove_routing_rule(policy);
-        }
-        let routing_rules = routing_rules(Family::V4).into_iter();
-        let removed = routing_rules.map(|policy| host.route.remove_routing_rule(policy));
-        removed
-            .chain([host.route.remove_link(LINK)])
-            .collect::<io::Result<()>>()
+        // The kernel may have no IPv6.
+        let _ = host.route.remove_routing_rule(routing_rule(Family::V6));
+        host.route
+            .remove_routing_rule(routing_rule(Family::V4))
+            .and(host.route.remove_link(LINK))
             .map_err(failed_to("detach this node from the ingress network"))
     }
 
@@ -263,31 +259,20 @@ fn configure_interface(host: &Host, link: u32, plan: &Plan) -> io::Result<()> {
         let own = plan.own_in(family);
         host.route.add_address(link, IpNet::from(own.addr()))?;
         host.route.set_route_in(TABLE, link, own.trunc())?;
-        routing_rules(family)
-            .into_iter()
-            .try_for_each(|policy| host.route.add_routing_rule(policy))?;
+        host.route.add_routing_rule(routing_rule(family))?;
     }
     Ok(())
 }
 
-/// Returns the policy routing rules: marked packets for tasks use [`TABLE`], and responses from the
-/// ingress interface always use the main table.
-fn routing_rules(family: Family) -> [RoutingRule<'static>; 2] {
-    let all = RoutingRule {
-        family,
-        priority: u32::from(TABLE) - 1,
-        table: libc::RT_TABLE_MAIN,
-        arrives_by: Some(LINK),
-        marked: None,
-    };
-    let marked = RoutingRule {
+/// Returns the policy routing rule that makes marked packets use [`TABLE`].
+fn routing_rule(family: Family) -> RoutingRule<'static> {
+    RoutingRule {
         family,
         priority: TABLE.into(),
-        table: TABLE,
+        table: TABLE.into(),
         arrives_by: None,
-        marked: Some(IpAddr::V4(INGRESS_MARK).into()),
-    };
-    [all, marked]
+        marked: Some(marks::INGRESS),
+    }
 }
 
 fn delete_stale_flows(host: &Host, stale: &StaleFlows) -> io::Result<()> {

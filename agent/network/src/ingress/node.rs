@@ -79,9 +79,14 @@ impl Ingress {
             let host = self.host.lock();
             self.gateway.enable_forwarding(&host, plan.has_ipv6())?;
             let path_mtu = self.tables.path_mtu(network);
+            let is_new = self.network().is_none();
             self.endpoint
                 .lock()
-                .attach(&host, &self.proxy, overlay, network, plan, path_mtu)
+                .attach(&host, &self.proxy, overlay, network, plan, path_mtu)?;
+            if is_new {
+                self.gateway.follow_ports(&host);
+            }
+            Ok(())
         })
     }
 
@@ -109,7 +114,7 @@ impl Ingress {
         }
         match (has_interface(&host)?, wanted) {
             (true, Some(network)) => self.endpoint.lock().adopt(network),
-            (true, None) => IngressEndpoint::remove(&host)?,
+            (true, None) => self.remove_endpoint(&host)?,
             (false, _) => {}
         }
         Ok(())
@@ -151,9 +156,17 @@ impl Ingress {
         }
         self.endpoint.lock().stop_repairing();
         self.proxy.retain(Publisher::Ingress, |_| false);
-        IngressEndpoint::remove(&self.host.lock())?;
+        self.remove_endpoint(&self.host.lock())?;
         self.overlays.detach(&Owner::Node, network)?;
         *self.endpoint.lock() = IngressEndpoint::default();
+        Ok(())
+    }
+
+    fn remove_endpoint(&self, host: &Host) -> Result<(), NetworkError> {
+        // A node that leaves right after an upgrade may still have rules that were never replaced.
+        self.gateway.follow_ports(host);
+        IngressEndpoint::remove(host)?;
+        self.gateway.follow_ports(host);
         Ok(())
     }
 }

@@ -9,6 +9,7 @@ use ipnet::IpNet;
 use swarm_proto::network::{INGRESS_IPV6, embed};
 use swarm_proto::v1::{EndpointEntry, PortConfig, PortProtocol};
 
+use super::overlaps::Overlaps;
 use crate::host::family::Family;
 use crate::model::NetworkView;
 use crate::proxy::ProxyPort;
@@ -37,6 +38,8 @@ pub struct Plan {
     pub names: BTreeMap<Port, String>,
     /// The addresses of all published tasks, ready or not.
     pub tasks: BTreeSet<IpAddr>,
+    /// The clients that must be masqueraded.
+    pub overlaps: Overlaps,
 }
 
 impl Plan {
@@ -131,10 +134,12 @@ pub fn plan(view: &NetworkView, here: IpAddr) -> Option<Plan> {
         proxied: BTreeMap::new(),
         names: BTreeMap::new(),
         tasks: BTreeSet::new(),
+        overlaps: Overlaps::default(),
     };
     let mut serving: BTreeMap<&str, Vec<&EndpointEntry>> = BTreeMap::new();
     for row in view.endpoints.values().filter(|row| !row.is_node()) {
         plan.tasks.extend(row.addrs());
+        plan.overlaps.add(row);
         if row.ready && !row.draining {
             serving.entry(&row.service_id).or_default().push(row);
         }

@@ -1,13 +1,14 @@
 //! Builds the node's nftables rules for ingress: DNAT from published ports to tasks.
 
-use std::net::Ipv4Addr;
-
+use ipnet::IpNet;
 use swarm_proto::defaults::INGRESS_LINK as LINK;
 
 use super::plan::{Plan, Port};
 use crate::host::family::{Family, octets};
+use crate::host::marks;
 use crate::host::nft::{
-    Batch, Hook, INGRESS_TABLE, TYPE_PROTO_PORT, Value, address_and_port, address_protocol_and_port,
+    Batch, Hook, INGRESS_TABLE, TYPE_PROTO_PORT, Value, address_and_port,
+    address_protocol_and_port, local_tests,
 };
 use crate::proxy::ipv4_side;
 
@@ -17,11 +18,9 @@ const PORTS_AT: &str = "ports-at";
 /// Sets of the ports that have no backend: on all host addresses, and on a specific one.
 const CLOSED: &str = "closed";
 const CLOSED_AT: &str = "closed-at";
-/// The packet mark that selects the ingress routing table. It avoids the bits that other programs
-/// commonly use.
-pub const INGRESS_MARK: Ipv4Addr = Ipv4Addr::new(1, 0, 87, 83);
-/// Length of a TCP header without options, in bytes.
-const TCP_HEADER: u32 = 20;
+/// The priority of the chains that set the packet mark: after all chains of the host, which could
+/// overwrite it, and just before the chain that adds the connection's reply path.
+const MARK_PRIORITY: i32 = i32::MAX - 1;
 
 const PREROUTING: u32 = libc::NF_INET_PRE_ROUTING as u32;
 const INPUT: u32 = libc::NF_INET_LOCAL_IN as u32;
@@ -35,6 +34,7 @@ pub fn table(family: Family, plan: &Plan, mtu: u32, open: impl Fn(&Port) -> bool
     batch.replace_table();
     add_ports(&mut batch, family, plan, open);
     add_forwarding(&mut batch, family, plan, mtu);
+    add_masquerading(&mut batch, family, plan);
     add_rejects(&mut batch);
     batch
 }
@@ -71,7 +71,7 @@ fn add_ports(batch: &mut Batch, family: Family, plan: &Plan, open: impl Fn(&Port
         batch.add_rule(&chain, |rule| {
             rule.round_robin(backends.len() as u32)
                 .look_up((&map, Some(id)))
-                .mark(INGRESS_MARK.into())
+                .mark(marks::INGRESS)
                 .dnat(true);
         });
         batch.add_elements(ports, &[(key(port), Value::Jump(chain))]);
@@ -94,29 +94,36 @@ fn add_forwarding(batch: &mut Batch, family: Family, plan: &Plan, mtu: u32) {
     for (chain, number) in [("publish", PREROUTING), ("publish-local", OUTPUT)] {
         batch.add_chain(chain, hook("nat", number, -100));
         batch.exempt_ipv6_loopback(chain);
-        batch.add_rule(chain, |rule| {
-            rule.is_local(true)
-                .load_address_protocol_and_port()
-                .jump_by(PORTS_AT);
-        });
-        batch.add_rule(chain, |rule| {
-            rule.is_local(true).load_protocol_and_port().jump_by(PORTS);
-        });
+        for is_local in local_tests(number) {
+            batch.add_rule(chain, |rule| {
+                is_local(rule);
+                rule.load_address_protocol_and_port().jump_by(PORTS_AT);
+            });
+            batch.add_rule(chain, |rule| {
+                is_local(rule);
+                rule.load_protocol_and_port().jump_by(PORTS);
+            });
+        }
     }
     // Mark the remaining packets of each DNATed connection, so that they use the ingress routing
     // table. Packets addressed directly to a task get no mark, so they cannot reach it.
-    for (chain, kind, number) in [
-        ("go-on", "filter", PREROUTING),
-        ("go-on-local", "route", OUTPUT),
+    for (chain, kind, number, priority) in [
+        ("go-on", "filter", PREROUTING, MARK_PRIORITY),
+        // DNAT reroutes a local packet at once, and drops it if there is no route.
+        ("before-dnat", "route", OUTPUT, -101),
+        ("go-on-local", "route", OUTPUT, MARK_PRIORITY),
     ] {
-        batch.add_chain(chain, hook(kind, number, -150));
+        batch.add_chain(chain, hook(kind, number, priority));
         batch.add_rule(chain, |rule| {
             rule.is_original_direction(true)
                 .is_dnat()
                 .reply_source_in(plan.own_in(family).trunc())
-                .mark(INGRESS_MARK.into());
+                .mark(marks::INGRESS);
         });
     }
+    batch.add_rule("go-on", |rule| {
+        rule.arrives_by(LINK, true).mark(marks::INGRESS);
+    });
     // Tasks may send responses over the ingress network, but must not start new connections.
     batch.add_chain("answers", hook("filter", PREROUTING, -150));
     batch.add_rule("answers", |rule| {
@@ -125,12 +132,12 @@ fn add_forwarding(batch: &mut Batch, family: Family, plan: &Plan, mtu: u32) {
     batch.add_rule("answers", |rule| {
         rule.arrives_by(LINK, true).is_invalid().drop();
     });
+    // Also mark responses early, for firewalls that have their own reverse path filter.
     batch.add_rule("answers", |rule| {
-        rule.arrives_by(LINK, true).mark(INGRESS_MARK.into());
+        rule.arrives_by(LINK, true).mark(marks::INGRESS);
     });
     // Clamp the MSS, because the ingress MTU is smaller than that of other interfaces.
-    let segment =
-        u16::try_from(mtu.saturating_sub(family.header() + TCP_HEADER)).unwrap_or(u16::MAX);
+    let segment = family.segment_size(mtu);
     batch.add_rule("answers", |rule| {
         rule.arrives_by(LINK, true).is_syn().clamp_mss(segment);
     });
@@ -138,11 +145,36 @@ fn add_forwarding(batch: &mut Batch, family: Family, plan: &Plan, mtu: u32) {
     batch.add_rule("fit", |rule| {
         rule.leaves_by(LINK, true).is_syn().clamp_mss(segment);
     });
-    // Masquerade loopback clients, because a task cannot respond to 127.0.0.1.
+}
+
+/// Adds the chain that hides the address of clients to which a task could not respond.
+fn add_masquerading(batch: &mut Batch, family: Family, plan: &Plan) {
     batch.add_chain("leave", hook("nat", POSTROUTING, 100));
     batch.add_rule("leave", |rule| {
         rule.source_in(family.loopback())
             .leaves_by(LINK, true)
+            .masquerade();
+    });
+    let is_own_family = |net: &IpNet| Family::of(net.addr()) == family;
+    for (clients, tasks) in plan
+        .overlaps
+        .subnets
+        .iter()
+        .filter(|it| is_own_family(&it.0.subnet))
+    {
+        let tasks = batch.add_addresses(tasks);
+        batch.add_rule("leave", |rule| {
+            rule.source_in(clients.subnet).leaves_by(LINK, true);
+            if clients.only_udp {
+                rule.protocol(libc::IPPROTO_UDP as u8);
+            }
+            rule.destination_among(tasks).masquerade();
+        });
+    }
+    let clients = batch.add_addresses(&plan.overlaps.addresses);
+    batch.add_rule("leave", |rule| {
+        rule.leaves_by(LINK, true)
+            .source_among(clients)
             .masquerade();
     });
 }

@@ -19,7 +19,7 @@ use crate::host::family::{Family, octets};
 use crate::host::netns;
 use crate::host::netns::Netns;
 use crate::host::nft::{Batch, Hook, INGRESS_TABLE, TYPE_PROTO_PORT, Value};
-use crate::host::route::{Link, RoutingRule};
+use crate::host::route::{Link, Mark, RoutingRule};
 use crate::naming::mac_of;
 
 /// Routing table for responses.
@@ -67,9 +67,9 @@ pub fn connect(
     route.add_routing_rule(RoutingRule {
         family: Family::of(addr),
         priority: TABLE.into(),
-        table: TABLE,
+        table: TABLE.into(),
         arrives_by: None,
-        marked: Some(subnet),
+        marked: Some(Mark::within(subnet)),
     })
 }
 

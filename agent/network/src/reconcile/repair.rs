@@ -128,6 +128,7 @@ impl Repairer {
                 .gateway
                 .repair(&host, self.ingress.network().is_some())?;
             self.ingress.repair_ports(&host, &mut report)?;
+            report.problems.extend(self.gateway.follow_ports(&host));
             report
         };
         // Run the remaining steps even if one fails.

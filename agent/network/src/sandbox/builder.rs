@@ -132,6 +132,8 @@ impl SandboxBuilder {
             let owner = &live.plan.spec.owner;
             tracing::warn!(%owner, %network, %error, "cannot write the routes of a sandbox");
         }
+        self.gateway
+            .follow_subnets(live.plan.bridge_user(&live.netns));
         live.sync_policy(&self.tables)?;
         let ipv6 = egress::ipv6_addrs(&live.plan, &self.tables.snapshot(live.plan.networks()));
         self.gateway.refresh_ipv6(&live.plan.spec.owner, ipv6)

@@ -159,6 +159,13 @@ pub fn install(family: Family, balance: &Balance) -> Batch {
         ("forward", libc::NF_INET_FORWARD),
     ] {
         batch.add_chain(chain, Some(Hook::filter(hook, 0)));
+        // An external client of a published port may have the same address as a VIP.
+        batch.add_rule(chain, |rule| {
+            rule.load_destination()
+                .is_in(SERVED)
+                .is_original_direction(false)
+                .accept();
+        });
         batch.add_rule(chain, |rule| {
             rule.load_destination()
                 .is_in(SERVED)
@@ -182,7 +189,11 @@ pub fn is_intact(nft: &Nft, family: Family, balance: &Balance) -> io::Result<boo
         .iter()
         .filter(|(vip, backends)| Family::of(**vip) == family && !backends.is_empty())
         .count();
-    let fixed = if family == Family::of(DNS_ADDR) { 9 } else { 7 };
+    let fixed = if family == Family::of(DNS_ADDR) {
+        11
+    } else {
+        9
+    };
     Ok(nft.elements(family, VIPS)?.len() == served
         && nft.rules(family.number(), TABLE)?.len() == served + fixed)
 }

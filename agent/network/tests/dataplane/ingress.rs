@@ -84,7 +84,7 @@ pub fn add_published(view: &mut NetworkView, n: u8, host: u8) -> SandboxSpec {
 }
 
 /// Starts TCP and UDP servers that reply with `name` and the client's address and port.
-fn answer(sandbox: &Sandbox, name: &'static str) {
+pub fn answer(sandbox: &Sandbox, name: &'static str) {
     let (tcp, udp) = within(&sandbox.netns, || {
         let any = (Ipv4Addr::UNSPECIFIED, 80);
         (

@@ -163,6 +163,10 @@ impl Lab {
             assert_eq!(links.len(), 2, "links left: {links:?}");
             let (_, rules) = command(&self.netns(n), "nft list ruleset");
             assert_eq!(rules.trim(), "", "rules left");
+            let routing =
+                "ip rule; ip -6 rule; ip route show table all; ip -6 route show table all";
+            let (_, routing) = command(&self.netns(n), routing);
+            assert!(!routing.contains(" 13982100"), "routing left: {routing}");
         }
     }
 }

@@ -13,5 +13,6 @@ mod lab;
 mod listeners;
 mod proxy;
 mod repair;
+mod replies;
 mod traffic;
 mod tunnel;

@@ -9,7 +9,7 @@ use swarm_proto::{NetworkId, NodeId, ServiceId, TaskId};
 use swarm_store::{Change, Event, State};
 
 use super::encode::CommonChanges;
-use super::rows::{endpoint_at, ingress_of_node, node_fields, service_at};
+use super::rows::{endpoint_at, gateway_subnet, ingress_of_node, node_fields, service_at};
 use super::{change, is_assigned, networks_of};
 
 /// A node's task before and after a change; `None` means not assigned.
@@ -103,6 +103,15 @@ impl Delta {
                     for network in old.iter().chain(new) {
                         touch((&network.id).into(), Row::Network);
                     }
+                    // The rows of published tasks list the subnets of their other networks.
+                    if let (Some(old), Some(new)) = (old, new)
+                        && old.subnets != new.subnets
+                    {
+                        for task in next.tasks_on_network(&new.id) {
+                            networks_of(task)
+                                .for_each(|n| touch(n, Row::Endpoint((&task.id).into())));
+                        }
+                    }
                 }
                 Event::Node { old, new } => {
                     nodes.insert(event.id());
@@ -113,8 +122,10 @@ impl Delta {
                     {
                         touch((&place.network_id).into(), Row::Endpoint(event.id().into()));
                     }
-                    let place =
-                        |node: &Node| [false, true].map(|encrypted| node_fields(node, encrypted));
+                    let place = |node: &Node| {
+                        let fields = [false, true].map(|encrypted| node_fields(node, encrypted));
+                        (fields, gateway_subnet(node))
+                    };
                     if old.as_deref().map(place) == new.as_deref().map(place) {
                         continue;
                     }

@@ -108,8 +108,39 @@ fn endpoint(state: &State, network: &Network, task: &Task) -> Option<EndpointEnt
             true => open_ports(task.endpoint.as_ref()),
             false => Vec::new(),
         },
+        subnets: match attachment.ingress {
+            true => other_subnets(state, task),
+            false => Vec::new(),
+        },
         ..place
     })
+}
+
+/// Returns the subnets that a published task reaches without the ingress network, each with the
+/// task's address in it as the host part if that is known.
+fn other_subnets(state: &State, task: &Task) -> Vec<String> {
+    let mut subnets = Vec::new();
+    for attachment in task.networks.iter().filter(|other| !other.ingress) {
+        let own: Vec<IpNet> = (attachment.addresses.iter())
+            .filter_map(|addr| addr.parse().ok())
+            .collect();
+        let network = state.network(&attachment.network_id);
+        let all = network.into_iter().flat_map(|network| network.cidrs());
+        let added = all.filter(|subnet| !own.iter().any(|own| subnet.contains(&own.addr())));
+        subnets.extend(own.iter().copied().chain(added));
+    }
+    subnets.extend(
+        state
+            .node(&task.node_id)
+            .and_then(|node| gateway_subnet(node)),
+    );
+    subnets.iter().map(IpNet::to_string).collect()
+}
+
+/// Returns the subnet of a node's gateway bridge. Ignores a report of an implausibly large one.
+pub(super) fn gateway_subnet(node: &Node) -> Option<IpNet> {
+    let subnet: IpNet = node.description.as_ref()?.gateway_subnet.parse().ok()?;
+    (subnet.prefix_len() >= 8).then(|| subnet.trunc())
 }
 
 /// Returns the ingress-mode ports, which every node publishes.
@@ -239,4 +270,41 @@ pub(super) fn nodes_on<'a>(
 ) -> impl Iterator<Item = &'a Arc<Node>> + use<'a> {
     let is_ingress = state.ingress_network() == Some(network);
     state.nodes().filter(move |_| is_ingress)
+}
+
+#[cfg(test)]
+mod tests {
+    use swarm_proto::v1::NetworkAttachment;
+    use swarm_store::Store;
+    use swarm_store::testing::{create, network, node, transaction};
+
+    use super::*;
+
+    #[test]
+    fn a_published_task_lists_its_addresses_and_the_gateway_subnet_of_its_node() {
+        let attachment = |network_id: &str, addr: &str| NetworkAttachment {
+            network_id: network_id.to_owned(),
+            addresses: vec![addr.to_owned()],
+            ingress: network_id == "ingress",
+            ..NetworkAttachment::default()
+        };
+        let task = Task {
+            node_id: "w".to_owned(),
+            networks: vec![
+                attachment("ingress", "10.255.0.9/16"),
+                attachment("n", "10.9.0.5/24"),
+            ],
+            ..Task::default()
+        };
+        let subnets = |reported: &str| {
+            let mut worker = node("w", "192.0.2.1");
+            worker.description.as_mut().unwrap().gateway_subnet = reported.to_owned();
+            let objects = [create(worker), create(network("n", "net", "10.9.0.0/24"))];
+            let store = Store::new(State::default());
+            let _ = store.commit(1, &transaction(objects));
+            other_subnets(&store.state(), &task)
+        };
+        assert_eq!(subnets("172.19.0.0/16"), ["10.9.0.5/24", "172.19.0.0/16"]);
+        assert_eq!(subnets("0.0.0.0/0"), ["10.9.0.5/24"]);
+    }
 }

@@ -49,7 +49,9 @@ impl Session {
         // While any manager is too old for the newer fields, postpone storing them: that manager
         // would drop them, and its replica would diverge.
         let level = state.feature_level();
-        *self.withheld.lock() = (level < level::NETWORKS).then(|| Box::new(described.clone()));
+        let is_partial = level < level::NETWORKS
+            || (level < level::GATEWAY_SUBNET && !described.gateway_subnet.is_empty());
+        *self.withheld.lock() = is_partial.then(|| Box::new(described.clone()));
         let recorded = state
             .node(&self.node_id)
             .and_then(|node| node.description.as_ref());
@@ -70,6 +72,9 @@ impl Session {
         }
         if level < level::NETWORKS || self.is_key_taken(state, &described.tunnel_key) {
             described.tunnel_key.clear();
+        }
+        if level < level::GATEWAY_SUBNET {
+            described.gateway_subnet.clear();
         }
         if level < 2 {
             described.taken_ports.clear();

@@ -1,6 +1,7 @@
 //! A builder for the match and action expressions of one nftables rule.
 
 mod forwarded;
+mod routing;
 mod socket;
 
 use std::net::IpAddr;
@@ -18,10 +19,21 @@ const REG: u32 = 1;
 const REG_SECOND: u32 = 9;
 /// The last 16-byte register. No lookup key is long enough to overwrite it.
 const REG_LAST: u32 = 4;
+/// Flags that select the address of a route lookup.
+const FIB_SOURCE: u32 = 1;
+const FIB_DESTINATION: u32 = 2;
 
 /// The expressions of one rule, in the order in which the kernel evaluates them.
 #[derive(Debug)]
 pub struct Rule<'a>(pub(super) &'a mut Request, pub(super) Family);
+
+/// Returns the matches of which one holds if a packet at this netfilter hook is addressed to the host.
+pub fn local_tests(hook: u32) -> impl Iterator<Item = fn(&mut Rule<'_>)> {
+    let anywhere: fn(&mut Rule<'_>) = |rule| _ = rule.is_local(true);
+    let in_vrf: fn(&mut Rule<'_>) = |rule| _ = rule.is_for_input_link();
+    let has_input = hook == libc::NF_INET_PRE_ROUTING as u32;
+    std::iter::once(anywhere).chain(has_input.then_some(in_vrf))
+}
 
 impl Rule<'_> {
     pub(super) fn expression(&mut self, name: &str, data: impl FnOnce(&mut Request)) -> &mut Self {
@@ -79,7 +91,10 @@ impl Rule<'_> {
     }
 
     fn mask(&mut self, mask: &[u8]) -> &mut Self {
-        let zero = vec![0; mask.len()];
+        self.mask_and_xor(mask, &vec![0; mask.len()])
+    }
+
+    fn mask_and_xor(&mut self, mask: &[u8], xor: &[u8]) -> &mut Self {
         self.expression("bitwise", |e| {
             e.be32(1, REG)
                 .be32(2, REG)
@@ -88,7 +103,7 @@ impl Rule<'_> {
                     data.attr(1, mask);
                 })
                 .nest(5, |data| {
-                    data.attr(1, &zero);
+                    data.attr(1, xor);
                 });
         })
     }
@@ -309,19 +324,6 @@ impl Rule<'_> {
         })
     }
 
-    /// Sets the packet mark to the bytes of `mark`. Leaves the register with the DNAT target as is.
-    pub fn mark(&mut self, mark: IpAddr) -> &mut Self {
-        const MARK: u32 = 3;
-        self.expression("immediate", |e| {
-            e.be32(1, REG_LAST).nest(2, |data| {
-                data.attr(1, &octets(mark));
-            });
-        })
-        .expression("meta", |e| {
-            e.be32(2, MARK).be32(3, REG_LAST);
-        })
-    }
-
     /// Matches connections whose reply source address is in `net`.
     pub fn reply_source_in(&mut self, net: IpNet) -> &mut Self {
         const SOURCE: u32 = 8;
@@ -356,13 +358,27 @@ impl Rule<'_> {
 
     /// Matches a local destination address, or a local source address if `destination` is false.
     pub fn is_local(&mut self, destination: bool) -> &mut Self {
-        const ADDRESS_TYPE: u32 = 3;
-        self.expression("fib", |e| {
-            e.be32(1, REG)
-                .be32(2, ADDRESS_TYPE)
-                .be32(3, if destination { 2 } else { 1 });
+        self.load_address_type(if destination {
+            FIB_DESTINATION
+        } else {
+            FIB_SOURCE
         })
         .compare(0, &u32::from(libc::RTN_LOCAL).to_ne_bytes())
+    }
+
+    /// Matches a destination address of the input interface. Unlike [`Self::is_local`], this finds
+    /// the addresses in a VRF on all kernels.
+    fn is_for_input_link(&mut self) -> &mut Self {
+        const FIB_INPUT_LINK: u32 = 1 << 3;
+        self.load_address_type(FIB_DESTINATION | FIB_INPUT_LINK)
+            .compare(0, &u32::from(libc::RTN_LOCAL).to_ne_bytes())
+    }
+
+    fn load_address_type(&mut self, flags: u32) -> &mut Self {
+        const ADDRESS_TYPE: u32 = 3;
+        self.expression("fib", |e| {
+            e.be32(1, REG).be32(2, ADDRESS_TYPE).be32(3, flags);
+        })
     }
 
     /// Matches DNATed connections.
@@ -487,17 +503,6 @@ impl Rule<'_> {
     /// Accepts the packet in this chain.
     pub fn accept(&mut self) -> &mut Self {
         self.verdict(libc::NF_ACCEPT)
-    }
-
-    /// Continues in `chain`.
-    pub fn jump(&mut self, chain: &str) -> &mut Self {
-        self.expression("immediate", |e| {
-            e.be32(1, 0).nest(2, |data| {
-                data.nest(2, |verdict| {
-                    verdict.be32(1, libc::NFT_JUMP as u32).text(2, chain);
-                });
-            });
-        })
     }
 
     fn verdict(&mut self, code: i32) -> &mut Self {

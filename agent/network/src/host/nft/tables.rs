@@ -4,5 +4,7 @@
 pub const TABLE: &str = "swarm";
 /// The table for ports that are published through the ingress network.
 pub const INGRESS_TABLE: &str = "swarm-ingress";
+/// The table that steers the replies of published ports on the host.
+pub const REPLIES_TABLE: &str = "swarm-replies";
 /// The table that enforces network policies inside a sandbox.
 pub const POLICY_TABLE: &str = "swarm-policy";

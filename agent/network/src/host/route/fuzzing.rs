@@ -7,7 +7,8 @@ use rtnetlink::packet_route::neighbour::{NeighbourAttribute, NeighbourMessage, N
 use rtnetlink::packet_route::{AddressFamily, RouteNetlinkMessage as Message};
 use rtnetlink::{AddressMessageBuilder, LinkVxlan, RouteMessageBuilder};
 
-use super::{addresses, links, neighbours, routes, trim};
+use super::{addresses, hops, links, neighbours, routes, trim};
+use crate::host::family::Family;
 
 /// Trims and parses a datagram as a connection does.
 pub(super) fn decode(datagram: &[u8]) -> Vec<Message> {
@@ -45,7 +46,10 @@ pub fn reply(datagram: &[u8]) {
     for message in decode(datagram) {
         let nets = match message {
             Message::NewAddress(it) => [addresses::local(&it), addresses::subnet(&it)],
-            Message::NewRoute(it) => [routes::destination(&it), routes::unicast_destination(&it)],
+            Message::NewRoute(it) => {
+                hops::parse(&it, Family::V4, &mut |_, _| {});
+                [routes::destination(&it), routes::unicast_destination(&it)]
+            }
             Message::NewLink(it) => {
                 links::parse(it);
                 continue;

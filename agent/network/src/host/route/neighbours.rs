@@ -47,6 +47,14 @@ impl Route {
         self.set_entry(|table| table.add(index, addr).link_layer_address(&mac))
     }
 
+    /// Makes the kernel look up a neighbour's MAC address, without waiting for the answer.
+    pub fn resolve_neighbour(&self, index: u32, addr: IpAddr) -> io::Result<()> {
+        self.set_entry(|table| {
+            let entry = table.add(index, addr).state(NeighbourState::None);
+            entry.flags(NeighbourFlags::Use)
+        })
+    }
+
     /// Removes a neighbour. Succeeds if it is already gone.
     pub fn remove_neighbour(&self, index: u32, addr: IpAddr) -> io::Result<()> {
         self.delete_entry(neighbour_key(index, addr, NeighbourFlags::empty()))

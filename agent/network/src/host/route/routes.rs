@@ -156,14 +156,14 @@ impl Route {
         self.delete_route(route.output_interface(link))
     }
 
-    fn add_route(&self, route: RouteMessageBuilder, replace: bool) -> io::Result<()> {
+    pub(super) fn add_route(&self, route: RouteMessageBuilder, replace: bool) -> io::Result<()> {
         ignore_exists(self.request(|handle| {
             let request = handle.route().add(route.build());
             if replace { request.replace() } else { request }.execute()
         }))
     }
 
-    fn delete_route(&self, route: RouteMessageBuilder) -> io::Result<()> {
+    pub(super) fn delete_route(&self, route: RouteMessageBuilder) -> io::Result<()> {
         ignore_gone(self.request(|handle| handle.route().del(route.build()).execute()))
     }
 
@@ -177,7 +177,7 @@ impl Route {
 }
 
 /// Returns a message builder for a static unicast route in the main table.
-fn route_to(destination: IpNet) -> io::Result<RouteMessageBuilder> {
+pub(super) fn route_to(destination: IpNet) -> io::Result<RouteMessageBuilder> {
     RouteMessageBuilder::<IpAddr>::new()
         .destination_prefix(destination.network(), destination.prefix_len())
         .map_err(invalid)
@@ -217,7 +217,7 @@ fn gateway(route: &RouteMessage) -> Option<IpAddr> {
     })
 }
 
-fn ip(addr: &RouteAddress) -> Option<IpAddr> {
+pub(super) fn ip(addr: &RouteAddress) -> Option<IpAddr> {
     match *addr {
         RouteAddress::Inet(addr) => Some(addr.into()),
         RouteAddress::Inet6(addr) => Some(addr.into()),

@@ -10,13 +10,22 @@
 use libc::{
     IFA_ADDRESS, IFA_LOCAL, IFLA_ADDRESS, IFLA_GROUP, IFLA_IFNAME, IFLA_INFO_DATA, IFLA_INFO_KIND,
     IFLA_INFO_SLAVE_DATA, IFLA_INFO_SLAVE_KIND, IFLA_LINKINFO, IFLA_MASTER, IFLA_MTU, NDA_DST,
-    NDA_LLADDR, RTA_DST, RTA_GATEWAY, RTA_OIF,
+    NDA_LLADDR, RTA_DST, RTA_GATEWAY, RTA_METRICS, RTA_MULTIPATH, RTA_OIF, RTA_PRIORITY, RTA_TABLE,
 };
 use rtnetlink::packet_core::{NLA_ALIGNTO, NLA_HEADER_SIZE, NetlinkBuffer, NlaBuffer};
 
 use crate::host::netlink::{HEADER, as_text, attribute, attributes};
 
 const NDA_MASTER: u16 = 9;
+const RTA_VIA: u16 = 18;
+const RTA_ENCAP_TYPE: u16 = 21;
+const RTAX_MTU: u16 = 2;
+const FRA_SRC: u16 = 2;
+const FRA_IIFNAME: u16 = 3;
+const FRA_PRIORITY: u16 = 6;
+const FRA_FWMARK: u16 = 10;
+const FRA_TABLE: u16 = 15;
+const FRA_FWMASK: u16 = 16;
 const IFLA_BRPORT_MODE: u16 = 4;
 const IFLA_BRPORT_ISOLATED: u16 = 33;
 const IFLA_VXLAN_ID: u16 = 1;
@@ -25,7 +34,9 @@ const IFLA_VXLAN_PORT: u16 = 15;
 const IFLA_VXLAN_LOCAL6: u16 = 17;
 
 const ADDRESS: &[u16] = &[IFA_ADDRESS, IFA_LOCAL];
-const ROUTE: &[u16] = &[RTA_DST, RTA_OIF, RTA_GATEWAY];
+const ROUTE: &[u16] = &[RTA_DST, RTA_OIF, RTA_PRIORITY, RTA_TABLE];
+const NEXT_HOP: &[u16] = &[RTA_GATEWAY, RTA_VIA, RTA_ENCAP_TYPE];
+const RULE: &[u16] = &[FRA_SRC, FRA_PRIORITY, FRA_FWMARK, FRA_FWMASK, FRA_TABLE];
 const NEIGHBOUR: &[u16] = &[NDA_DST, NDA_LLADDR, NDA_MASTER];
 const BRIDGE_PORT: &[u16] = &[IFLA_BRPORT_MODE, IFLA_BRPORT_ISOLATED];
 const VXLAN: &[u16] = &[
@@ -56,10 +67,11 @@ pub(super) fn append(out: &mut Vec<u8>, message: NetlinkBuffer<&[u8]>) {
     let is_ip = matches!(family, Some(libc::AF_INET | libc::AF_INET6));
     // The size of the fixed header that precedes the attributes, and how to trim the attributes.
     let (fixed, trim): (usize, Trim) = match message.message_type() {
-        libc::RTM_NEWADDR | libc::RTM_NEWROUTE if !is_ip => return,
+        libc::RTM_NEWADDR | libc::RTM_NEWROUTE | libc::RTM_NEWRULE if !is_ip => return,
         libc::RTM_NEWLINK => (16, link),
         libc::RTM_NEWADDR => (8, |out, body| keep(out, body, ADDRESS)),
-        libc::RTM_NEWROUTE => (12, |out, body| keep(out, body, ROUTE)),
+        libc::RTM_NEWROUTE => (12, route),
+        libc::RTM_NEWRULE => (12, rule),
         libc::RTM_NEWNEIGH => (12, |out, body| keep(out, body, NEIGHBOUR)),
         _ => (0, Vec::extend_from_slice),
     };
@@ -105,6 +117,40 @@ fn link_info(out: &mut Vec<u8>, info: &[u8]) {
         {
             nest(out, data, |out| keep(out, settings, wanted));
         }
+    }
+}
+
+fn route(out: &mut Vec<u8>, body: &[u8]) {
+    for (kind, value) in attributes(body) {
+        match kind {
+            RTA_METRICS => nest(out, kind, |out| keep(out, value, &[RTAX_MTU])),
+            RTA_MULTIPATH => nest(out, kind, |out| next_hops(out, value)),
+            _ if ROUTE.contains(&kind) || NEXT_HOP.contains(&kind) => put(out, kind, value),
+            _ => {}
+        }
+    }
+}
+
+/// Trims a list of `struct rtnexthop`, each of which starts with its length and has attributes.
+fn next_hops(out: &mut Vec<u8>, mut list: &[u8]) {
+    const FIXED: usize = 8;
+    while let Some(length) = list.first_chunk().copied().map(u16::from_ne_bytes)
+        && let Some((hop, rest)) = list.split_at_checked(length.into())
+        && let Some((fixed, body)) = hop.split_at_checked(FIXED)
+    {
+        let start = out.len();
+        out.extend_from_slice(fixed);
+        keep(out, body, NEXT_HOP);
+        let length = (out.len() - start) as u16;
+        out[start..start + 2].copy_from_slice(&length.to_ne_bytes());
+        list = rest;
+    }
+}
+
+fn rule(out: &mut Vec<u8>, body: &[u8]) {
+    keep(out, body, RULE);
+    if let Some(name) = attribute(body, FRA_IIFNAME) {
+        put(out, FRA_IIFNAME, as_text(name).as_bytes());
     }
 }
 

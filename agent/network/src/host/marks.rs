@@ -1,0 +1,29 @@
+//! The packet marks that select our routing tables on the host.
+
+use super::route::Mark;
+
+/// Marks the packets of the routing mesh. It avoids the values that other programs commonly use.
+pub const INGRESS: Mark = Mark::exactly(0x5357_0001);
+
+/// Matches every mark that [`reply_path`] returns.
+pub const ANY_REPLY_PATH: Mark = Mark {
+    value: 0x8000_0000,
+    mask: 0xc000_0000,
+};
+
+/// Marks a reply of the routing mesh whose connection has no recorded path.
+pub const UNRECORDED: Mark = reply_path(62);
+
+/// Clears the bits that [`reply_path`] sets.
+pub const NO_REPLY_PATH: Mark = Mark {
+    value: 0,
+    mask: 0xff00_0000,
+};
+
+/// Returns the mark of the reply path in `slot`. It leaves the host's lower 24 bits as they are.
+pub const fn reply_path(slot: u8) -> Mark {
+    Mark {
+        value: ANY_REPLY_PATH.value | ((slot as u32 + 1) << 24),
+        mask: NO_REPLY_PATH.mask,
+    }
+}
