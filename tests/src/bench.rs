@@ -5,6 +5,7 @@
 
 pub mod api;
 mod docker;
+mod failover;
 mod leaders;
 pub mod load;
 pub mod machine;
@@ -21,6 +22,7 @@ mod writes;
 
 use std::fs;
 use std::process::Child;
+use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use report::Report;
@@ -36,6 +38,8 @@ pub struct Bench {
     pub kills: Option<usize>,
     /// Duration of one write load, in seconds.
     pub seconds: f64,
+    /// Duration of the phase with busy cores and packet loss.
+    pub stress: Duration,
     /// Whether to also measure Docker Swarm, if it is installed.
     pub with_docker: bool,
 }
@@ -72,6 +76,11 @@ pub const PARTS: &[Part] = &[
         name: "overlay",
         about: "the overlay, in each of its kinds, against VXLAN between the bare hosts",
         run: overlay::run,
+    },
+    Part {
+        name: "failover",
+        about: "requests that fail when a node or a path is lost, with and without a quorum",
+        run: failover::run,
     },
     Part {
         name: "streams",

@@ -4,12 +4,9 @@
 //! states come from a watch and elections from the managers' logs, so no transition is missed.
 
 use std::collections::BTreeMap;
-use std::fmt;
-use std::fs;
-use std::os::unix::process::CommandExt as _;
-use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
+use std::{fmt, fs};
 
 use anyhow::{Context as _, Result, ensure};
 use parking_lot::Mutex;
@@ -20,6 +17,7 @@ use swarm_proto::v1::{
 };
 
 use crate::cluster::{WAIT_TIMEOUT, busybox};
+use crate::cpu_load::CpuLoad;
 use crate::lab::{Lab, host_dir, wait_until};
 use crate::linearizability::history::ClientId;
 use crate::linearizability::nemesis::leader;
@@ -120,42 +118,6 @@ impl Report {
             "nothing was written while a disk stalled:\n{self}"
         );
         Ok(self)
-    }
-}
-
-/// Loops that keep all cores busy until this is dropped.
-struct CpuLoad(Vec<Child>);
-
-impl CpuLoad {
-    fn start() -> Result<Self> {
-        let cores = std::thread::available_parallelism()?.get();
-        let mut cpu_load = Self(Vec::new());
-        for _ in 0..cores {
-            let mut command = Command::new("sh");
-            command
-                .args(["-c", "while :; do :; done"])
-                .stdin(Stdio::null());
-            // SAFETY: prctl is a system call with numbers only.
-            unsafe {
-                command.pre_exec(|| {
-                    // Kill the loop if this process dies.
-                    nix::sys::prctl::set_pdeathsig(nix::sys::signal::Signal::SIGKILL)
-                        .map_err(Into::into)
-                });
-            }
-            cpu_load.0.push(command.spawn().context("starting a loop")?);
-        }
-        Ok(cpu_load)
-    }
-}
-
-impl Drop for CpuLoad {
-    fn drop(&mut self) {
-        for child in &mut self.0 {
-            // Errors mean that it has ended.
-            let _ = child.kill();
-            let _ = child.wait();
-        }
     }
 }
 

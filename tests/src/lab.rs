@@ -429,6 +429,15 @@ impl Lab {
         Ok(())
     }
 
+    /// Opens a file as a host sees it, such as one of its network namespaces.
+    ///
+    /// # Errors
+    /// Fails if there is no such host or file.
+    pub fn open_file(&self, host: &str, path: &str) -> Result<fs::File> {
+        let outside = format!("/proc/{}/root{path}", self.holder(host)?);
+        fs::File::open(outside).with_context(|| format!("opening {path} on {host}"))
+    }
+
     /// The switch's network namespace.
     ///
     /// # Errors

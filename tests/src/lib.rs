@@ -9,6 +9,8 @@ pub mod bench;
 pub mod bug_injection;
 pub mod cluster;
 pub mod compare;
+#[cfg(feature = "measure")]
+mod cpu_load;
 pub mod engine;
 #[cfg(feature = "measure")]
 pub mod false_alarms;
@@ -19,3 +21,5 @@ pub mod linearizability;
 pub mod load;
 #[cfg(feature = "measure")]
 pub mod operator;
+#[cfg(feature = "measure")]
+pub mod steady_load;

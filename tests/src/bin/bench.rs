@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use anyhow::{Result, bail, ensure};
 use clap::{Parser, Subcommand};
@@ -27,6 +28,9 @@ struct Args {
     /// Duration of one write load in seconds, at least 2.5
     #[arg(long, default_value_t = 3.0)]
     seconds: f64,
+    /// Duration of the failover benchmark's phase with busy cores and packet loss, in seconds
+    #[arg(long, default_value_t = 60)]
+    stress_seconds: u64,
     /// Also measure Docker Swarm, if dockerd is installed
     #[arg(long)]
     with_docker: bool,
@@ -112,6 +116,7 @@ fn measure(args: Args) -> Result<()> {
         rounds: args.rounds,
         kills: args.kills,
         seconds: args.seconds,
+        stress: Duration::from_secs(args.stress_seconds),
         with_docker: args.with_docker,
     };
     let mut report = Report::new(format!(

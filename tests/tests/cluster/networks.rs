@@ -4,6 +4,8 @@ mod addresses;
 mod check;
 mod dual_stack;
 mod encrypted;
+mod failover;
+mod host_routing;
 mod inside_task;
 mod ipv6;
 mod policy;
