@@ -36,7 +36,7 @@ fn new_ports_are_open_to_ipv6_clients_and_others_opt_in() -> Result<()> {
     let ports = "-p 8083:80 -p 0.0.0.0:8084:80";
     cluster.cli(
         "h1",
-        &format!("run -d --name c {ports} {} httpd -f", busybox()),
+        &format!("run -d --name plain {ports} {} httpd -f", busybox()),
     )?;
     let open = [
         "[fd99::1]:8080",
@@ -46,7 +46,7 @@ fn new_ports_are_open_to_ipv6_clients_and_others_opt_in() -> Result<()> {
     ];
     expect(&cluster, true, &open)?;
     expect(&cluster, false, &["[fd99::1]:8082", "[fd99::1]:8084"])?;
-    let shown = cluster.cli("h1", "port c 80")?;
+    let shown = cluster.cli("h1", "port plain 80")?;
     ensure!(
         shown.contains("[::]:8083") && !shown.contains("[::]:8084"),
         "{shown}"
