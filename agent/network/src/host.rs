@@ -14,6 +14,7 @@ pub(crate) mod route;
 pub(crate) mod settings;
 pub(crate) mod sockets;
 pub mod subnets;
+pub(crate) mod version;
 pub(crate) mod watcher;
 
 use std::fs::File;

@@ -11,26 +11,22 @@ use std::collections::HashMap;
 use std::io;
 use std::net::IpAddr;
 use std::os::fd::AsFd as _;
-use std::sync::LazyLock;
 
 use swarm_sys::bpf;
 use swarm_sys::bpf::{CLASSIFIER, Map, Register, instruction};
 
 use crate::host::family::octets;
 use crate::host::route::{Mac, Route};
+use crate::host::version::kernel_version;
 
 /// Capacity of the eBPF map from MAC address to port. The kernel preallocates 16 bytes per entry.
 const ENTRIES_MAX: u32 = 8192;
 
 /// Whether to use `bpf_redirect_peer`. Before Linux 6.7 it bypasses the container's interface
 /// counters, so `stats` would show no traffic.
-static USE_REDIRECT_PEER: LazyLock<bool> = LazyLock::new(|| {
-    let release = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
-    release
-        .split(['.', '-'])
-        .map_while(|part| part.parse::<u32>().ok())
-        .ge([6, 7])
-});
+fn use_redirect_peer() -> bool {
+    kernel_version() >= [6, 7, 0]
+}
 
 /// The eBPF forwarding state of one overlay network, which lets frames bypass its bridge.
 #[derive(Debug)]
@@ -198,7 +194,7 @@ fn redirect(map: &Map, is_local: bool) -> Vec<u64> {
             instruction(SET, 2, 0, 0, libc::PACKET_HOST.into()),
             instruction(CALL, 0, 0, 0, CHANGE_TYPE),
         ],
-        &send(if *USE_REDIRECT_PEER {
+        &send(if use_redirect_peer() {
             REDIRECT_PEER
         } else {
             REDIRECT

@@ -9,13 +9,13 @@
 //! tun ← coalesce ← peers (decrypt) ←───────── udp
 //! ```
 //!
-//! Only `helper` (the event loop), `control`, `tun` and `udp` do I/O.
+//! Only `event_loop`, `control`, `tun` and `udp` do I/O.
 
 mod coalesce;
 mod control;
+mod event_loop;
 #[cfg(any(test, feature = "fuzzing"))]
 pub mod fuzzing;
-mod helper;
 mod offload;
 mod outbox;
 mod packet;
@@ -35,11 +35,10 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
-use nix::sys::socket::{getsockopt, sockopt};
-use swarm_sys::process::Handle;
 
-pub use self::helper::{VERSION, main};
+pub use self::event_loop::{VERSION, main};
 use super::device::{Change, LINK, State};
+use crate::helper;
 use crate::host::Host;
 use crate::host::netns::{Netns, run_in};
 use crate::timing::TUNNEL_HELPER_TIMEOUT;
@@ -55,19 +54,15 @@ pub fn start(exe: &Path, socket: &Path, host: &Host, netns: &Netns) -> io::Resul
     command
         .arg("tunnel")
         .arg(socket)
-        .current_dir("/")
         .stdin(link)
         .stdout(listener)
         .stderr(Stdio::null());
-    let mut child = host.run(move || command.spawn())?;
-    std::thread::Builder::new()
-        .spawn(move || child.wait())
-        .map(drop)
+    helper::spawn(command, host.fd(), Vec::new()).map(drop)
 }
 
 /// Removes the TUN interface, and waits until the helper has exited and so released its UDP port.
 pub fn stop(socket: &Path, netns: &Netns) -> io::Result<()> {
-    let process = listening_process(&UnixStream::connect(socket)?)?;
+    let process = helper::peer(&UnixStream::connect(socket)?);
     netns.route.remove_link(LINK)?;
     if let Some(process) = process {
         process.signal(libc::SIGKILL)?;
@@ -81,7 +76,7 @@ pub fn stop(socket: &Path, netns: &Netns) -> io::Result<()> {
 /// Applies a change to the helper's device and returns the new state. Kills an unresponsive helper.
 pub fn exchange(socket: &Path, change: &Change) -> io::Result<State> {
     let mut stream = UnixStream::connect(socket)?;
-    let process = listening_process(&stream)?;
+    let process = helper::peer(&stream);
     let mut request_state = || -> io::Result<Result<State, String>> {
         stream.set_write_timeout(Some(TUNNEL_HELPER_TIMEOUT))?;
         stream.set_read_timeout(Some(TUNNEL_HELPER_TIMEOUT))?;
@@ -91,18 +86,6 @@ pub fn exchange(socket: &Path, change: &Change) -> io::Result<State> {
         stream.read_to_end(&mut response)?;
         Ok(serde_json::from_slice(&response)?)
     };
-    let response = request_state();
-    if let (Err(_), Some(process)) = (&response, process) {
-        process.signal(libc::SIGKILL)?;
-    }
+    let response = request_state().inspect_err(|_| helper::kill(process.as_ref()));
     response?.map_err(io::Error::other)
-}
-
-/// Returns the helper at the other end of `stream`. Returns `None` if it has exited, or if it has
-/// not called `listen` yet, because until then the socket's peer PID is that of this process.
-fn listening_process(stream: &UnixStream) -> io::Result<Option<Handle>> {
-    match getsockopt(stream, sockopt::PeerCredentials)?.pid() {
-        pid if pid == std::process::id() as i32 => Ok(None),
-        pid => Handle::open(pid),
-    }
 }

@@ -12,6 +12,7 @@ use super::offload::{HEADER, Offload};
 use super::packet::{IPV4_PROTOCOL, PACKET_MAX};
 use super::segment;
 use crate::host::netns::run_in;
+use crate::host::version::{Version, kernel_version};
 use crate::tunnel::device::LINK;
 
 /// Buffer size in bytes for [`read`].
@@ -74,7 +75,8 @@ impl Tun {
         set(&data, libc::TUNSETVNETHDRSZ, HEADER as i32)?;
         set(&data, libc::TUNSETVNETLE, 1)?;
         // Only ask for UDP offload to learn whether the kernel has it.
-        let has_udp_offload = set_offloads(&data, UDP_OFFLOADS).is_ok();
+        let has_udp_offload =
+            set_offloads(&data, UDP_OFFLOADS).is_ok() && vxlan_splits_udp_gso(kernel_version());
         set_offloads(&data, 0)?;
         let has_tunnel_offload = set_offloads(&data, TUNNEL_OFFLOADS).is_ok();
         Ok(Self {
@@ -104,6 +106,12 @@ impl Tun {
         }
         segment::split(frame, offload, |packet| _ = accepts(Offload::None, packet));
     }
+}
+
+/// Whether the kernel splits a UDP GSO frame before a VXLAN device decapsulates it. Older kernels
+/// accept such a frame and then lose its packets (CVE-2024-35884).
+fn vxlan_splits_udp_gso(kernel: Version) -> bool {
+    kernel >= [6, 8, 5] || ([6, 6, 26]..[6, 7, 0]).contains(&kernel)
 }
 
 /// Reads a frame into `buffer`, which has [`BUFFER`] bytes. Returns `None` if none is waiting.
@@ -172,4 +180,17 @@ fn set_offloads(queue: &File, offloads: u32) -> io::Result<()> {
     // SAFETY: the argument is a number, not a pointer.
     Errno::result(unsafe { libc::ioctl(queue.as_raw_fd(), libc::TUNSETOFFLOAD, offloads) })?;
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn udp_gso_frames_are_written_only_to_kernels_that_deliver_them() {
+        let kernels = [[6, 2, 0], [6, 6, 25], [6, 7, 12], [6, 8, 4]];
+        assert!(!kernels.into_iter().any(vxlan_splits_udp_gso));
+        let kernels = [[6, 6, 26], [6, 8, 5], [6, 12, 0], [7, 0, 0]];
+        assert!(kernels.into_iter().all(vxlan_splits_udp_gso));
+    }
 }

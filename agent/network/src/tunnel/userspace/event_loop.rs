@@ -30,7 +30,6 @@ const BURST: usize = 256;
 
 /// Runs the helper until its interface is removed.
 pub fn main() -> io::Result<()> {
-    let _ = nix::unistd::setsid();
     let _ = rustix::process::setpriority_process(None, NICE);
     let mut control = Control::new(io::stdout().as_fd().try_clone_to_owned()?.into())?;
     let mut device = Device {
