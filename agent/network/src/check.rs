@@ -213,7 +213,7 @@ impl Checker {
             let Subjects {
                 overlays, meshes, ..
             } = &this.subjects;
-            overlays.report_traffic();
+            overlays.watch_traffic();
             meshes.begin_rounds(underlay, probe_now).map_err(failed())
         };
         let rounds = blocking(self, begin).await?.into_iter();

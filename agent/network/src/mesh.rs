@@ -77,7 +77,7 @@ impl Meshes {
         tokio::join!(self.monitors.plain.run(), self.monitors.encrypted.run());
     }
 
-    /// Records that `network` has sent traffic, so the nodes with its backends are probed often.
+    /// Records that `network` carries traffic, so the nodes with its backends are probed often.
     pub fn record_traffic(&self, network: &NetworkId) {
         let Some(view) = self.tables.assigned(network) else {
             return;

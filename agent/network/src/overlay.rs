@@ -164,15 +164,16 @@ impl Overlays {
         }
     }
 
-    /// Tells the meshes which overlays have sent traffic to other nodes since the last call. Skips
+    /// Makes each overlay report its next packet to or from another node to the meshes. Skips
     /// overlays that another thread has locked.
-    pub fn report_traffic(&self) {
+    pub fn watch_traffic(&self) {
         for (network, slot) in self.slots.all() {
-            let has_sent = slot
-                .try_lock()
-                .and_then(|mut slot| slot.as_mut().map(Overlay::has_sent));
-            // If the counters cannot be read, assume traffic: that only costs more probes.
-            if has_sent.is_some_and(|has_sent| has_sent.unwrap_or(true)) {
+            let (meshes, id) = (Arc::clone(&self.meshes), network.clone());
+            if let Some(mut slot) = slot.try_lock()
+                && let Some(overlay) = slot.as_mut()
+                && let Err(error) = overlay.watch_traffic(move || meshes.record_traffic(&id))
+            {
+                tracing::debug!(%network, %error, "cannot detect traffic; assuming that there is some");
                 self.meshes.record_traffic(&network);
             }
         }

@@ -16,7 +16,6 @@ mod plan;
 pub mod policy;
 mod routes;
 
-use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -269,25 +268,12 @@ impl Sandboxes {
         network: &NetworkId,
         gone: Arc<[IpAddr]>,
     ) -> Result<(), NetworkError> {
-        self.concurrently(network, move |this, live| {
-            live.sync_load_balancer(&this.tables, &gone)
-        })
-        .await
-    }
-
-    /// Lets the sandboxes on a network retry their unanswered connections to `backends` elsewhere.
-    pub async fn delete_unanswered_flows(
-        self: &Arc<Self>,
-        network: &NetworkId,
-        backends: Arc<BTreeSet<IpAddr>>,
-    ) -> Result<(), NetworkError> {
-        self.concurrently(network, move |_, live| {
-            let deleted = live.netns.nft.delete_unanswered_flows(&backends);
-            deleted.map_err(failed_to(
-                "delete the conntrack entries of skipped backends",
-            ))
-        })
-        .await
+        // Switch all balancers first: each conntrack dump scans the entries of the whole host.
+        let switch =
+            move |this: &Self, live: &mut LiveSandbox| live.switch_backends(&this.tables, &gone);
+        let switched = self.concurrently(network, switch).await;
+        let delete = |this: &Self, live: &mut LiveSandbox| live.delete_stale_flows(&this.tables);
+        switched.and(self.concurrently(network, delete).await)
     }
 
     /// Syncs the ports that each task opens to ingress traffic.

@@ -22,6 +22,9 @@ const ROUTINE_SPACING: Duration = Duration::from_millis(1);
 /// many peers fail at once.
 const BATCH_MAX: usize = 32;
 const BATCH_SPACING: Duration = Duration::from_millis(10);
+/// The round-trip time to assume until it is measured. It gives a peer 0.6 s to reply, so that the
+/// verdict comes before the first retransmission of a SYN.
+const ASSUMED_ROUND_TRIP: Duration = Duration::from_millis(50);
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum Status {
@@ -119,6 +122,14 @@ impl<K: Clone + Ord> FailureDetector<K> {
             self.peers.entry(key).or_default();
         }
         true
+    }
+
+    /// Records that the current peers already know this node, as they do after a restart of this
+    /// process. They get no extra time for their first reply.
+    pub fn assume_contact(&mut self) {
+        for peer in self.peers.values_mut() {
+            peer.round_trip.get_or_insert(ASSUMED_ROUND_TRIP);
+        }
     }
 
     /// Records that traffic may be flowing to a peer, which starts or prolongs its routine probes.

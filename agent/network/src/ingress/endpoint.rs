@@ -278,8 +278,11 @@ fn routing_rule(family: Family) -> RoutingRule<'static> {
 fn delete_stale_flows(host: &Host, stale: &StaleFlows) -> io::Result<()> {
     host.nft.delete_udp_flows(&stale.opened)?;
     if stale.has_tasks() {
-        host.nft
-            .delete_connections(|protocol, _, task| stale.contains(protocol, task))?;
+        host.nft.delete_flows(|flow| {
+            let task = flow.reply_source;
+            stale.contains(flow.protocol, task)
+                || (flow.is_unanswered() && stale.skipped.contains(&task))
+        })?;
     }
     Ok(())
 }

@@ -1,7 +1,5 @@
 //! The node's side of ingress: attaches the host to the ingress network while a port is published.
 
-use std::collections::BTreeSet;
-use std::net::IpAddr;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
@@ -69,9 +67,10 @@ impl Ingress {
         let Some(underlay) = self.data_path.underlay() else {
             return Ok(());
         };
-        let Some(plan) = plan(&view, underlay.of(&view.network).addr) else {
+        let Some(mut plan) = plan(&view, underlay.of(&view.network).addr) else {
             return self.leave(network);
         };
+        plan.skipped = self.tables.skipped(network);
         if let Some(earlier) = self.network().filter(|earlier| earlier != network) {
             self.leave(&earlier)?;
         }
@@ -88,14 +87,6 @@ impl Ingress {
             }
             Ok(())
         })
-    }
-
-    /// Lets clients retry their unanswered connections to `backends` elsewhere.
-    pub fn delete_unanswered_flows(&self, backends: &BTreeSet<IpAddr>) -> Result<(), NetworkError> {
-        let deleted = self.host.lock().nft.delete_unanswered_flows(backends);
-        deleted.map_err(failed_to(
-            "delete the conntrack entries of skipped backends",
-        ))
     }
 
     /// After a restart, takes over the node's existing ingress interface. `wanted` is the ingress

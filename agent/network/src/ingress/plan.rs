@@ -32,6 +32,8 @@ pub struct Plan {
     pub own: IpNet,
     /// The backends (task address and target port) of each port, in round-robin order.
     pub ports: BTreeMap<Port, Vec<(IpAddr, u16)>>,
+    /// The addresses of the tasks that have failed or are unreachable.
+    pub skipped: BTreeSet<IpAddr>,
     /// The IPv6 side of each port that has one.
     pub proxied: BTreeMap<Port, ProxyPort>,
     /// The service name of each port, for messages.
@@ -81,6 +83,8 @@ impl Plan {
 pub struct StaleFlows {
     /// The ports that got their first backend.
     pub opened: BTreeSet<u16>,
+    /// The tasks that have failed or are unreachable. Only their unanswered TCP flows are stale.
+    pub skipped: BTreeSet<IpAddr>,
     /// The tasks that no longer receive new connections.
     withdrawn: BTreeSet<IpAddr>,
     /// The tasks that were removed.
@@ -91,6 +95,7 @@ impl StaleFlows {
     pub fn between(old: Option<&Plan>, new: &Plan) -> Self {
         Self {
             opened: &new.served() - &old.map(Plan::served).unwrap_or_default(),
+            skipped: new.skipped.clone(),
             withdrawn: &old.map(Plan::backends).unwrap_or_default() - &new.backends(),
             gone: old.map(|old| &old.tasks - &new.tasks).unwrap_or_default(),
         }
@@ -131,6 +136,7 @@ pub fn plan(view: &NetworkView, here: IpAddr) -> Option<Plan> {
     let mut plan = Plan {
         own: own.addr.parse().ok()?,
         ports: BTreeMap::new(),
+        skipped: BTreeSet::new(),
         proxied: BTreeMap::new(),
         names: BTreeMap::new(),
         tasks: BTreeSet::new(),

@@ -135,6 +135,12 @@ impl Monitor {
         }
     }
 
+    /// See [`FailureDetector::assume_contact`].
+    pub fn assume_contact(&self) {
+        self.state.lock().detector.assume_contact();
+        self.rescheduled.notify_one();
+    }
+
     /// Records that traffic may be flowing to the nodes with these IDs.
     pub fn record_traffic(&self, nodes: &BTreeSet<&str>) {
         let now = self.epoch.elapsed();

@@ -167,7 +167,7 @@ impl MeshState {
     /// Registers the peers of a network on this node. For an encrypted network, also updates the
     /// tunnel's keys. Returns an rtnetlink socket in the namespace that sends its VXLAN packets.
     pub fn join(&mut self, view: &NetworkView, underlay: Underlay) -> io::Result<&Route> {
-        self.adopted.remove(view.network.id.as_str());
+        let was_adopted = self.adopted.remove(view.network.id.as_str());
         if !view.is_encrypted() {
             let before = self.plain.peers.vteps();
             self.plain.peers.set(view, underlay);
@@ -177,6 +177,9 @@ impl MeshState {
                 let _ = self.sync_plain(underlay);
             }
             self.plain.update_monitor();
+            if was_adopted {
+                self.plain.monitor.assume_contact();
+            }
             return Ok(&self.host.route);
         }
         self.generation = self.generation.max(view.network.key_generation);
@@ -189,6 +192,9 @@ impl MeshState {
             self.tunnel.keys.confirm(&key)?;
         }
         self.sync_tunnel(underlay)?;
+        if was_adopted {
+            self.encrypted.monitor.assume_contact();
+        }
         Ok(&self
             .encrypted
             .netns

@@ -12,7 +12,7 @@ use swarm_sys::owner::Owner;
 use super::config::OverlayConfig;
 use super::fast_path::FastPath;
 use super::forwarding::{Forwarding, Step};
-use super::traffic::TrafficMeter;
+use super::traffic::TrafficWatch;
 use crate::host::netlink;
 use crate::host::netns::{self, Netns};
 use crate::host::route::{Link, Mac, Route, VethEnd, Vxlan};
@@ -21,13 +21,12 @@ use crate::naming::{mac_of, short};
 use crate::underlay::Underlay;
 
 const BRIDGE: &str = "br0";
-const VXLAN_PREFIX: &str = "vx";
 
 /// The sandboxes that are attached to an overlay, and their addresses.
 pub type Users = BTreeMap<Owner, Vec<IpAddr>>;
 
 fn vxlan_name(vni: u32) -> String {
-    format!("{VXLAN_PREFIX}{vni:06x}")
+    format!("vx{vni:06x}")
 }
 
 /// Returns the name of a sandbox's port on the overlay bridge.
@@ -51,8 +50,7 @@ pub struct Overlay {
     /// Whether container ports must drop frames with a spoofed source address.
     anti_spoofing: bool,
     users: Users,
-    /// `None` until the first call of [`Self::has_sent`].
-    traffic: Option<TrafficMeter>,
+    traffic: Option<TrafficWatch>,
 }
 
 impl Overlay {
@@ -346,13 +344,15 @@ impl Overlay {
         self.users.is_empty()
     }
 
-    /// Whether the overlay has sent a packet to another node since the last call.
-    pub fn has_sent(&mut self) -> io::Result<bool> {
-        let meter = match self.traffic.take() {
-            Some(meter) => meter,
-            None => TrafficMeter::open(&self.netns)?,
-        };
-        self.traffic.insert(meter).has_sent(VXLAN_PREFIX)
+    /// Calls `on_traffic` at the next packet to or from another node. Does nothing if an earlier
+    /// call is still waiting for that packet.
+    pub fn watch_traffic(&mut self, on_traffic: impl FnOnce() + Send + 'static) -> io::Result<()> {
+        let links: Vec<u32> = self.devices.values().map(|(link, _)| *link).collect();
+        let is_watched = (self.traffic.as_ref()).is_some_and(|watch| watch.is_watching(&links));
+        if !is_watched && !links.is_empty() {
+            self.traffic = Some(TrafficWatch::start(&self.netns, links, on_traffic)?);
+        }
+        Ok(())
     }
 
     /// Returns the MTU, in bytes.

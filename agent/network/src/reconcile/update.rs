@@ -37,8 +37,8 @@ pub struct Targets {
 /// Applies network updates to the kernel and DNS. Different networks are updated concurrently.
 #[derive(Debug)]
 pub struct Updater {
-    /// Read-locked while one network is updated; write-locked while networks are reprogrammed from
-    /// their stored tables.
+    /// Read-locked while one network is updated; write-locked while networks or their DNS records
+    /// are reprogrammed from the stored tables.
     applying: RwLock<()>,
     /// Serialises WireGuard handshake polling.
     handshakes: Mutex<()>,
@@ -140,7 +140,6 @@ impl Updater {
     /// Updates load balancing and DNS whenever the backends to skip change, until cancelled.
     pub async fn follow_failures(&self, cancel: &CancellationToken) {
         while let Some(networks) = cancel.run_until_cancelled(self.tables.rerouted()).await {
-            let _exclusive = self.applying.write().await;
             let each = networks.into_iter().map(|network| async move {
                 if let Err(error) = self.reroute(&network).await {
                     tracing::warn!(%network, %error, "cannot update the network's backends; retrying");
@@ -151,35 +150,33 @@ impl Updater {
         }
     }
 
-    /// Updates a network's backends, and then moves unanswered connections off the skipped ones.
+    /// Updates a network's backends.
     async fn reroute(&self, network: &NetworkId) -> Result<(), NetworkError> {
         let Targets {
-            ingress, sandboxes, ..
+            ingress,
+            sandboxes,
+            dns,
+            ..
         } = &self.targets;
         let Some(table) = self.tables.assigned(network) else {
             return Ok(());
         };
-        let skipped = self.tables.skipped(network);
+        // A balancer reads the table under its own lock, so it need not wait for other updates.
         if table.is_ingress() {
             let id = network.clone();
-            let reroute = move |ingress: &Ingress| {
-                ingress.sync(&id)?;
-                match skipped.is_empty() {
-                    true => Ok(()),
-                    false => ingress.delete_unanswered_flows(&skipped),
-                }
-            };
-            return blocking(ingress, reroute).await;
+            return blocking(ingress, move |ingress| ingress.sync(&id)).await;
         }
-        self.sync_backends(network, Vec::new()).await?;
-        match skipped.is_empty() {
-            true => Ok(()),
-            false => {
-                sandboxes
-                    .delete_unanswered_flows(network, skipped.into())
-                    .await
+        let name = async {
+            // A concurrent update could overwrite these records with older ones.
+            let _exclusive = self.applying.write().await;
+            match self.tables.view(network) {
+                Some(view) => dns.set_network(network_records(&view)).await.map(drop),
+                None => Ok(()),
             }
-        }
+        };
+        let (balanced, named) =
+            tokio::join!(sandboxes.sync_load_balancers(network, Arc::default()), name);
+        balanced.and(named)
     }
 
     /// Applies a network's current endpoint table.

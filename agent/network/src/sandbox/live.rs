@@ -30,6 +30,15 @@ use crate::underlay::Underlay;
 /// The published ports of a task (protocol and number), and its address on the gateway bridge.
 type Opened = (BTreeSet<(u8, u16)>, Option<IpAddr>);
 
+/// Selects the conntrack entries to delete after the backends have changed.
+#[derive(Debug, Default)]
+struct StaleFlows {
+    /// The (virtual IP, backend) pairs that no longer receive new connections.
+    withdrawn: BTreeSet<(IpAddr, IpAddr)>,
+    /// The addresses of removed tasks.
+    gone: BTreeSet<IpAddr>,
+}
+
 /// A sandbox in the kernel.
 #[derive(Debug)]
 pub struct LiveSandbox {
@@ -43,6 +52,8 @@ pub struct LiveSandbox {
     pub granted: Granted,
     /// The installed backends of each virtual IP; `None` until this process has written them.
     pub balance: Option<Balance>,
+    /// The conntrack entries that are yet to be deleted.
+    stale: Option<StaleFlows>,
     /// The ports and address in the installed ingress rules; `None` until this process writes them.
     open: Option<Opened>,
     /// The installed listener lookup; `None` until this process has written it.
@@ -73,6 +84,7 @@ impl LiveSandbox {
             links: InterfaceNames::default(),
             granted: Granted::default(),
             balance: None,
+            stale: None,
             open: None,
             listeners: None,
             routed: BTreeMap::new(),
@@ -261,6 +273,16 @@ impl LiveSandbox {
         tables: &Tables,
         gone: &[IpAddr],
     ) -> Result<(), NetworkError> {
+        self.switch_backends(tables, gone)?;
+        self.delete_stale_flows(tables)
+    }
+
+    /// The first step of [`Self::sync_load_balancer`]: writes the rules for new connections.
+    pub fn switch_backends(
+        &mut self,
+        tables: &Tables,
+        gone: &[IpAddr],
+    ) -> Result<(), NetworkError> {
         let Some(views) = self.views(tables) else {
             return Ok(());
         };
@@ -305,21 +327,45 @@ impl LiveSandbox {
             }
         }
         if is_first || !withdrawn.is_empty() || !gone.is_empty() {
-            let is_withdrawn = |vip, backend| {
-                withdrawn.contains(&(vip, backend))
-                    || wanted
-                        .get(&vip)
-                        .is_some_and(|backends| !backends.contains(&backend))
-            };
-            // Keep TCP connections to a draining task. Delete other flows, which would otherwise
-            // never switch to another backend.
-            nft.delete_connections(|protocol, to, reply_source| {
-                gone.contains(&reply_source)
-                    || (i32::from(protocol) != libc::IPPROTO_TCP && is_withdrawn(to, reply_source))
-            })?;
+            let stale = self.stale.get_or_insert_default();
+            stale.withdrawn.extend(withdrawn);
+            stale.gone.extend(gone);
         }
         self.balance = Some(wanted);
         Ok(())
+    }
+
+    /// The second step of [`Self::sync_load_balancer`]: deletes the conntrack entries of the flows
+    /// that must move to another backend.
+    pub fn delete_stale_flows(&mut self, tables: &Tables) -> Result<(), NetworkError> {
+        let (Some(StaleFlows { withdrawn, gone }), Some(balance)) =
+            (self.stale.take(), &self.balance)
+        else {
+            return Ok(());
+        };
+        let networks = self.plan.networks();
+        let skipped: BTreeSet<_> = networks.flat_map(|id| tables.skipped(id)).collect();
+        let is_withdrawn = |vip, backend| {
+            withdrawn.contains(&(vip, backend))
+                || (balance.get(&vip)).is_some_and(|backends| !backends.contains(&backend))
+        };
+        // Keep TCP connections to a draining task, and established ones to a skipped task. Delete
+        // other flows, which would otherwise never switch to another backend.
+        let deleted = self.netns.nft.delete_flows(|flow| {
+            let backend = flow.reply_source;
+            gone.contains(&backend)
+                || (flow.is_unanswered() && skipped.contains(&backend))
+                || (i32::from(flow.protocol) != libc::IPPROTO_TCP
+                    && is_withdrawn(flow.destination, backend))
+        });
+        if deleted.is_err() {
+            // Make the next sync start over.
+            self.balance = None;
+        }
+        deleted.map_err(failed_to(format!(
+            "delete the stale conntrack entries of {}",
+            self.plan.spec.owner.describe()
+        )))
     }
 }
 

@@ -121,7 +121,7 @@ impl Cluster {
         });
     }
 
-    /// Sends traffic until host 1 has noticed it, which takes one round of probes.
+    /// Sends traffic until host 1 has measured its paths and probes them often.
     fn warm_up(&self) {
         let begin = Instant::now();
         while begin.elapsed() < Duration::from_millis(2500) {
@@ -183,6 +183,24 @@ async fn break_a_path(cluster: Cluster) {
     cluster.await_backends(&NAMES);
     established.write_all(b"!").unwrap();
     listener.accept().unwrap().0.read_exact(&mut [0]).unwrap();
+    cluster.lab.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_first_connections_of_an_idle_network_move_with_their_first_retransmission() {
+    let cluster = Cluster::new(false).await;
+    // After this round of probes, the next one to a healthy node is seconds away.
+    cluster.lab.hosts[0].check(Vec::new()).await.unwrap();
+    cluster.drop_packets("");
+    let begin = Instant::now();
+    std::thread::scope(|scope| {
+        for (client, addr) in (0..3).flat_map(|_| cluster.entrances()) {
+            scope.spawn(move || assert_ne!(fetch(&client, addr).expect(addr), "three"));
+        }
+    });
+    // The second retransmission of a SYN comes after 2 s at the earliest.
+    assert!(begin.elapsed() < Duration::from_secs(2));
+    cluster.heal();
     cluster.lab.end().await;
 }
 

@@ -140,6 +140,15 @@ fn a_peer_that_has_never_replied_gets_three_seconds() {
 }
 
 #[test]
+fn after_a_restart_a_dead_peer_is_found_before_a_syn_is_retransmitted() {
+    for (passes, verdict) in [(false, Some(ms(590))), (true, None)] {
+        let mut network = Network::new(1, ms(400), false);
+        network.detector.assume_contact();
+        assert_eq!(network.run(ms(5000), || passes), verdict);
+    }
+}
+
+#[test]
 fn a_reply_from_before_the_failure_does_not_revive_a_peer() {
     let mut network = Network::new(1, ms(1), true);
     network.run(ms(1000), || true);

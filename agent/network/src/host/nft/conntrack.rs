@@ -35,6 +35,14 @@ pub(crate) struct Flow<'a> {
     tuple: &'a [u8],
 }
 
+impl Flow<'_> {
+    /// Whether the flow was balanced to a backend that has not replied. Without its entry, a
+    /// retransmitted SYN is balanced again.
+    pub fn is_unanswered(&self) -> bool {
+        !self.has_reply && self.reply_source != self.destination
+    }
+}
+
 /// Parses a conntrack entry from a dump.
 pub(crate) fn parse_connection(payload: &[u8]) -> Option<Flow<'_>> {
     let body = payload.get(4..)?;
@@ -94,17 +102,8 @@ impl Nft {
         self.delete_flows(|flow| stale(flow.protocol, flow.destination, flow.reply_source))
     }
 
-    /// Deletes the conntrack entries of flows that were balanced to `backends` and never got a
-    /// reply. A retransmitted SYN is then balanced again. Established connections are kept.
-    pub fn delete_unanswered_flows(&self, backends: &BTreeSet<IpAddr>) -> io::Result<()> {
-        self.delete_flows(|flow| {
-            !flow.has_reply
-                && flow.reply_source != flow.destination
-                && backends.contains(&flow.reply_source)
-        })
-    }
-
-    fn delete_flows(&self, stale: impl Fn(&Flow<'_>) -> bool) -> io::Result<()> {
+    /// Deletes the conntrack entries for which `stale` is true.
+    pub(crate) fn delete_flows(&self, stale: impl Fn(&Flow<'_>) -> bool) -> io::Result<()> {
         const GET: u16 = (1 << 8) | 1;
         const DELETE: u16 = (1 << 8) | 2;
         // Skip the dump if there are no entries: it scans the conntrack table that all namespaces
