@@ -13,7 +13,7 @@ use std::task::{Context, Poll};
 use tokio::runtime::Builder;
 
 use crate::rng::Rng;
-use crate::sim::{Host, Sim};
+use crate::sim::{Host, STEP_COST_MAX, Sim};
 use crate::units::{HostId, MICRO, MILLI};
 use crate::world::{self, Event, HostState};
 use crate::{libc_seam, nodes};
@@ -144,6 +144,11 @@ impl Sim {
         let until = world::now() + nanos;
         let busy = &mut self.hosts[host].busy_until;
         *busy = (*busy).max(until);
+    }
+
+    /// Returns whether the host is suspended for longer than a step can take.
+    pub fn is_paused(&self, host: HostId) -> bool {
+        self.hosts[host].busy_until > world::now() + STEP_COST_MAX
     }
 
     /// Ends a pause.

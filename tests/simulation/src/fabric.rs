@@ -12,6 +12,9 @@ use crate::units::{HostId, MICRO, MILLI, SECOND};
 /// Initial retransmission timeout for data, in nanoseconds.
 const RETRANSMIT: u64 = 200 * MILLI;
 
+/// Mean latency of a datagram on a link that no connection has used yet, in nanoseconds.
+const UNUSED_LINK_DELAY: u64 = 400 * MICRO;
+
 /// A scheduled network event.
 pub enum NetEvent {
     /// The next segment of a pipe arrives.
@@ -164,6 +167,20 @@ impl Fabric {
             again *= 2;
         }
         delay
+    }
+
+    /// Returns the loss of a link in parts per million, or `None` if it is cut.
+    pub fn datagram_loss(&self, from: HostId, to: HostId) -> Option<u64> {
+        let link = self.links.get(&(from, to));
+        link.map_or(Some(0), |link| (!link.cut).then_some(link.loss))
+    }
+
+    /// Draws the transit time of a datagram from `rng`, in nanoseconds; `None` if it is lost.
+    pub fn datagram_delay(&self, from: HostId, to: HostId, rng: &mut Rng) -> Option<u64> {
+        let is_lost = rng.ppm(self.datagram_loss(from, to)?);
+        let link = self.links.get(&(from, to));
+        let mean = link.map_or(UNUSED_LINK_DELAY, |link| link.delay);
+        (!is_lost).then(|| mean / 2 + rng.around(mean / 2))
     }
 
     /// Returns the connections that are open on both sides.

@@ -12,6 +12,7 @@ use swarm_runtime::{
 };
 use swarm_sys::owner::Owner;
 
+use crate::failover::host::record_stop;
 use crate::rng::Rng;
 use crate::units::{HostId, MILLI};
 use crate::volumes::ledger;
@@ -109,6 +110,9 @@ impl Runtime for SimRuntime {
     }
 
     async fn stop(&self, owner: &Owner, grace: Duration) -> Result<Exit, RuntimeError> {
+        if let Owner::Task(task) = owner {
+            record_stop(task);
+        }
         self.takes(60).await;
         self.write(owner);
         self.inner.stop(owner, grace).await

@@ -4,6 +4,7 @@ mod bug_injection;
 mod check;
 mod engine;
 mod fabric;
+mod failover;
 mod fakes;
 mod goal;
 mod libc_seam;
@@ -209,15 +210,17 @@ fn simulate(args: &Args, seed: u64) -> bool {
         scenario::faults(),
     );
     eprintln!(
-        "  {network:?}\n  {:?}\n  {:?}\n  {:?}",
+        "  {network:?}\n  {:?}\n  {:?}\n  {:?}\n  {:?}",
         workload::counts(),
         check::with(|c| c.counts),
         volumes::ledger::counts(),
+        failover::counts(),
     );
+    let failovers = failover::counts().without_quorum;
     let failure = sim.failure();
     match failure {
-        None => println!("verdict ok {hash:016x} {simulated}"),
-        Some(reason) => println!("verdict failed {hash:016x} {simulated} {reason}"),
+        None => println!("verdict ok {hash:016x} {simulated} {failovers}"),
+        Some(reason) => println!("verdict failed {hash:016x} {simulated} {failovers} {reason}"),
     }
     failure.is_some()
 }

@@ -12,12 +12,12 @@ use crate::rng::Rng;
 use crate::scenario::{
     self, Fault, FinalCheck, Scenario, healing, machine_of, managers, stale, with,
 };
-use crate::sim::Sim;
+use crate::sim::{STEP_COST_MAX, Sim};
 use crate::units::{HostId, MICRO, MILLI, SECOND};
 use crate::volumes::ledger;
 use crate::workload::{self, Client};
 use crate::world::{self, after};
-use crate::{check, nodes};
+use crate::{check, failover, nodes};
 
 /// The size of a scenario.
 #[derive(Clone, Copy, Debug)]
@@ -144,6 +144,7 @@ fn form(sim: &mut Sim) {
         });
     }
     write_records(sim);
+    failover::start(sim);
     after(6 * SECOND, inject_faults);
     let end = with(|scenario| scenario.fault_duration);
     after(6 * SECOND + end, heal);
@@ -384,7 +385,7 @@ fn inject_fault(sim: &mut Sim, victim: Option<HostId>) {
         }
         Fault::Pause => sim.pause(host, length),
         Fault::SlowNode => {
-            let cost = sim.rng.between(200 * MICRO, 3 * MILLI);
+            let cost = sim.rng.between(200 * MICRO, STEP_COST_MAX);
             sim.set_step_cost(host, cost);
             after(length, move |sim| sim.set_step_cost(host, 20 * MICRO));
         }
@@ -461,7 +462,7 @@ fn check_convergence(sim: &mut Sim) {
             FinalCheck::Hang => hang(sim),
             FinalCheck::PowerLoss => check_power_loss(sim),
             FinalCheck::Removal => check_removal(sim),
-            FinalCheck::End => sim.done(),
+            FinalCheck::Outage => failover::outage::begin(sim),
         },
         Some(reason) if world::now() > with(|scenario| scenario.heal_until) => {
             sim.fail(format!(
@@ -528,7 +529,7 @@ fn check_power_loss(sim: &mut Sim) {
         }
     }
     let Some((host, id)) = some_worker(sim) else {
-        return and_then(FinalCheck::End);
+        return and_then(FinalCheck::Outage);
     };
     after(2 * SECOND, move |sim| {
         tracing::info!(host, "cutting a worker's power, with no other faults");
@@ -556,7 +557,7 @@ fn check_power_loss(sim: &mut Sim) {
 /// Removes a running worker, which must lose its session. It then rejoins under a new ID.
 fn check_removal(sim: &mut Sim) {
     let Some((host, id)) = some_worker(sim) else {
-        return and_then(FinalCheck::End);
+        return and_then(FinalCheck::Outage);
     };
     check::may_be_down(&id);
     with(|scenario| scenario.node_to_remove = Some(id.clone()));
@@ -584,7 +585,7 @@ fn await_removal(host: HostId, id: String, until: u64) {
                     "node {id} was removed, and h{host} still has a session with {manager}"
                 ));
             }
-            and_then(FinalCheck::End);
+            and_then(FinalCheck::Outage);
         });
     });
 }

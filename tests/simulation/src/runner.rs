@@ -4,11 +4,15 @@
 use std::collections::BTreeMap;
 use std::io::Write as _;
 use std::process::{Command, ExitCode, Stdio};
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use crate::Args;
+
+/// Number of seeds among which at least one must check a fail-over without a quorum.
+const FAILOVER_SEEDS: u64 = 5;
 
 /// The result of one seed.
 pub struct Verdict {
@@ -16,6 +20,8 @@ pub struct Verdict {
     pub trace: String,
     /// Simulated time.
     pub simulated: Duration,
+    /// Number of checks in which a backend had to be skipped without a quorum.
+    pub failovers: u64,
     /// The reason for the failure, if the seed failed.
     pub failure: Option<String>,
 }
@@ -25,6 +31,7 @@ pub fn child(args: &Args, seed: u64) -> Verdict {
     let failed = |reason: String| Verdict {
         trace: String::new(),
         simulated: Duration::ZERO,
+        failovers: 0,
         failure: Some(reason),
     };
     let mut command = Command::new("/proc/self/exe");
@@ -46,13 +53,14 @@ pub fn child(args: &Args, seed: u64) -> Verdict {
         let last: Vec<&str> = last.into_iter().rev().collect();
         return failed(format!("{}: {}", output.status, last.join("\n")));
     };
-    let mut words = stdout[at..].splitn(5, ' ').skip(1);
+    let mut words = stdout[at..].splitn(6, ' ').skip(1);
     let mut word = || words.next().unwrap_or_default().trim().to_owned();
     let (outcome, trace, simulated) = (word(), word(), word());
-    let rest = word();
+    let (failovers, rest) = (word(), word());
     Verdict {
         trace,
         simulated: Duration::from_nanos(simulated.parse().unwrap_or(0)),
+        failovers: failovers.parse().unwrap_or(0),
         failure: (outcome != "ok").then_some(rest),
     }
 }
@@ -73,10 +81,11 @@ pub fn replay(args: &Args, seed: u64) -> String {
     line
 }
 
-/// Runs `count` seeds in parallel, and succeeds if all pass.
+/// Runs `count` seeds in parallel, and succeeds if all pass and some have checked a fail-over.
 pub fn many(args: &Args, first: u64, count: u64) -> ExitCode {
     let began = Instant::now();
     let next = AtomicU64::new(0);
+    let failovers = AtomicU64::new(0);
     let all = Mutex::new((0u64, Duration::ZERO, Vec::new()));
     std::thread::scope(|scope| {
         for _ in 0..args.jobs.max(1) {
@@ -91,6 +100,7 @@ pub fn many(args: &Args, first: u64, count: u64) -> ExitCode {
                     }
                     let seed = first + at;
                     let verdict = child(args, seed);
+                    failovers.fetch_add(verdict.failovers, Relaxed);
                     let mut all = all.lock().unwrap_or_else(PoisonError::into_inner);
                     all.0 += 1;
                     all.1 += verdict.simulated;
@@ -120,7 +130,13 @@ pub fn many(args: &Args, first: u64, count: u64) -> ExitCode {
         ran - failed.len() as u64,
         failed.len()
     );
-    if failed.is_empty() {
+    let is_vacuous = ran >= FAILOVER_SEEDS && failovers.into_inner() == 0;
+    if is_vacuous {
+        println!(
+            "FAILED: no seed had a backend to skip without a quorum, so fail-over is untested"
+        );
+    }
+    if failed.is_empty() && !is_vacuous {
         ExitCode::SUCCESS
     } else {
         ExitCode::FAILURE

@@ -23,8 +23,8 @@ pub(crate) enum FinalCheck {
     PowerLoss,
     /// A running worker is removed from the cluster.
     Removal,
-    /// The seed is complete.
-    End,
+    /// A worker and a task die while there is no quorum. This completes the seed.
+    Outage,
 }
 
 /// The kinds of injected faults.

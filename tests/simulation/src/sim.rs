@@ -3,7 +3,10 @@
 use tokio::runtime::Runtime;
 
 use crate::rng::Rng;
-use crate::units::HostId;
+use crate::units::{HostId, MILLI};
+
+/// Highest simulated CPU time of one step, in nanoseconds.
+pub const STEP_COST_MAX: u64 = 3 * MILLI;
 
 /// The engine's state for one host.
 pub(crate) struct Host {
