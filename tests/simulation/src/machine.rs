@@ -82,6 +82,7 @@ impl Machine {
         for copy in volumes.copies.values().chain(volumes.staged.values()) {
             ledger::destroyed(self.host, &copy.volume);
         }
+        ledger::replaced(self.host);
         let _ = std::fs::remove_dir_all(self.dir());
         std::fs::create_dir_all(self.dir()).expect("a directory in memory can be made");
         self.runtime.change(|state| *state = Default::default());

@@ -157,6 +157,11 @@ pub fn destroyed(host: HostId, copy: &Volume) {
     });
 }
 
+/// Records that a host was replaced. It joins as a new node, so its global tasks have new slots.
+pub fn replaced(host: HostId) {
+    LEDGER.with_borrow_mut(|ledger| ledger.claims.retain(|claim, _| claim.host != Some(host)));
+}
+
 /// Records that a user asks the managers to forget a volume.
 pub fn forgetting(id: &str) {
     LEDGER.with_borrow_mut(|ledger| {
