@@ -2,7 +2,6 @@
 
 use std::net::IpAddr;
 
-use swarm_proto::defaults::API_PORT;
 use swarm_proto::v1::NodeAddresses;
 use tonic::Status;
 
@@ -41,8 +40,7 @@ impl Node {
     ) -> Result<Settings, Status> {
         let keeps_advertised = at.advertise_addr.is_empty();
         if keeps_advertised {
-            // Docker clients send the default if the user gives no listen address.
-            if at.listen_addr.is_empty() || at.listen_addr == format!("0.0.0.0:{API_PORT}") {
+            if at.listen_addr.is_empty() {
                 return Ok(stored.clone());
             }
             let host = self.env.host.addresses()?;

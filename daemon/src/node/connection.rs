@@ -1,8 +1,11 @@
 //! Waits for the agent's session with a manager, so that `init`, `join` and recovery report success
 //! only for a node that can run tasks.
 
+use std::sync::Arc;
+
 use swarm_agent::session::SessionState;
-use swarm_proto::v1::NodeRole;
+use swarm_proto::v1::{Network, NodeRole, ObjectKind};
+use swarm_store::{Consensus as _, State};
 use tokio::sync::watch;
 use tonic::Status;
 
@@ -68,9 +71,9 @@ impl Attempts {
 }
 
 impl Node {
-    /// Stores the membership of a node that has just entered a swarm, and waits for its agent. If
-    /// that does not connect, leaves the swarm again, so that the command can be repeated.
-    pub(super) async fn confirm_entry(
+    /// Stores the membership of a node that has just created a swarm, and waits for its agent. If
+    /// that does not connect, leaves an unused swarm again, so that the command can be repeated.
+    pub(super) async fn confirm_init(
         &self,
         slot: &mut Option<Membership>,
         member: Membership,
@@ -79,8 +82,9 @@ impl Node {
         let Err(failure) = Attempts::of(member).outcome().await else {
             return Ok(());
         };
-        // Other nodes depend on this manager already, perhaps for their quorum.
-        if member.query_manager(|manager| manager.counts().0 > 1).await == Some(true) {
+        // The manager has served requests meanwhile, and leaving would erase what they created.
+        let is_unused = member.query_manager(|manager| is_unused(&manager.raft().store().state()));
+        if is_unused.await != Some(true) {
             return Err(still_trying(&failure));
         }
         self.depart(slot).await?;
@@ -89,8 +93,8 @@ impl Node {
         )))
     }
 
-    /// Waits for the agent of a node that stays a member in any case, because it has tasks or the
-    /// cluster's state. The caller must not hold the membership lock.
+    /// Waits for the agent of a node that stays a member in any case, because the cluster has
+    /// recorded it or may need it for a quorum. The caller must not hold the membership lock.
     pub(super) async fn confirm_connection(&self) -> Result<(), Status> {
         loop {
             let attempts = self.member.read().await.as_ref().map(Attempts::of);
@@ -109,6 +113,16 @@ impl Node {
         (member.as_ref())
             .is_some_and(|member| !member.agent.session().same_channel(&attempts.session))
     }
+}
+
+/// Whether the state has no other node, and no service, network, secret or config of a user.
+fn is_unused(state: &State) -> bool {
+    use ObjectKind::{Config, Secret, Service};
+    let is_empty = |kind| state.objects_of(kind).next().is_none();
+    let is_ingress = |network: &Arc<Network>| network.is(|spec| spec.ingress);
+    state.nodes().count() == 1
+        && state.networks().all(is_ingress)
+        && [Service, Secret, Config].into_iter().all(is_empty)
 }
 
 fn still_trying(failure: &str) -> Status {

@@ -29,8 +29,8 @@ impl Node {
     /// Creates a new swarm with this node as its manager.
     ///
     /// # Errors
-    /// Fails without changes if the node is already in a swarm, a value is invalid, or the node's
-    /// agent cannot connect to the new manager.
+    /// Fails without changes if the node is already in a swarm or a value is invalid. Also fails if
+    /// the node's agent does not connect; the error then says whether the swarm exists.
     pub async fn init(&self, request: InitRequest) -> Result<InitResponse, Status> {
         self.make_cluster(request, false).await
     }
@@ -77,7 +77,7 @@ impl Node {
         match gathering {
             // Such a manager accepts no session until the recovery is finished.
             true => *member = Some(entered),
-            false => self.confirm_entry(&mut member, entered).await?,
+            false => self.confirm_init(&mut member, entered).await?,
         }
         Ok(response)
     }
@@ -87,8 +87,8 @@ impl Node {
     ///
     /// # Errors
     /// Fails without changes if the node is already in a swarm, a value is invalid, or the
-    /// managers reject the request. Also fails if the node's agent does not connect; the error then
-    /// says whether the node is a member.
+    /// managers reject the request. Also fails if the node's agent does not connect in time; the
+    /// node is then a member, and its agent keeps trying.
     pub async fn join(&self, request: JoinClusterRequest) -> Result<JoinClusterResponse, Status> {
         let NodeGuard(mut member) = self.lock().await;
         let token: JoinToken = request
@@ -175,8 +175,9 @@ impl Node {
         let begin = (role == NodeRole::Manager).then_some(StartMode::Join(remotes));
         let node_id = identity.node_id().to_string();
         let entered = self.enter(identity, stored, settings, begin, Some(given));
-        let entered = entered.await.map_err(failed)?;
-        self.confirm_entry(&mut member, entered).await?;
+        *member = Some(entered.await.map_err(failed)?);
+        drop(member);
+        self.confirm_connection().await?;
         Ok(JoinClusterResponse {
             node_id,
             role: role.into(),

@@ -9,6 +9,7 @@ use swarm_docker_api::swarm::cluster::{
 };
 use swarm_docker_api::swarm::info::SwarmInfo;
 use swarm_docker_api::swarm::node::initial_availability;
+use swarm_proto::defaults::API_PORT;
 use swarm_proto::v1::{
     ClusterSpec, GetClusterRequest, GetJoinTokensRequest, GetNodeRequest, GetUnlockKeyRequest,
     InfoRequest, InfoResponse, InitRequest, JoinClusterRequest, LeaveClusterRequest,
@@ -62,7 +63,7 @@ pub async fn init(mut req: ApiRequest) -> ApiResult {
     spec.autolock |= given.auto_lock_managers;
     let request = InitRequest {
         advertise_addr: given.advertise_addr,
-        listen_addr: given.listen_addr,
+        listen_addr: explicit_listen_addr(given.listen_addr),
         data_path_addr: given.data_path_addr,
         default_addr_pool: given.default_addr_pool,
         default_addr_pool_mask_length: given.subnet_size,
@@ -99,7 +100,7 @@ async fn force_new_cluster(api: &Api, given: Init, node_id: String) -> ApiResult
     }
     let addresses = Some(NodeAddresses {
         advertise_addr: given.advertise_addr,
-        listen_addr: given.listen_addr,
+        listen_addr: explicit_listen_addr(given.listen_addr),
         data_path_addr: given.data_path_addr,
     });
     api.recovery()
@@ -158,7 +159,7 @@ pub async fn join(mut req: ApiRequest) -> ApiResult {
         token: given.join_token,
         remotes: given.remote_addrs,
         advertise_addr: given.advertise_addr,
-        listen_addr: given.listen_addr,
+        listen_addr: explicit_listen_addr(given.listen_addr),
         data_path_addr: given.data_path_addr,
         availability: initial_availability(&given.availability)?.into(),
     };
@@ -311,5 +312,14 @@ pub async fn unlock(mut req: ApiRequest) -> ApiResult {
         }
         Err(status) => Err(status.into()),
         Ok(_) => Ok(empty(StatusCode::OK)),
+    }
+}
+
+/// Returns an empty string for the listen address that Docker clients send if the user gives none.
+/// The node then listens on the port of its advertised address.
+fn explicit_listen_addr(addr: String) -> String {
+    match addr == format!("0.0.0.0:{API_PORT}") {
+        true => String::new(),
+        false => addr,
     }
 }

@@ -81,3 +81,27 @@ fn nodes_behind_different_nats_use_their_public_addresses() -> Result<()> {
     )?;
     talk(&cluster)
 }
+
+#[test]
+fn the_default_listen_address_of_docker_clients_follows_the_advertised_port() -> Result<()> {
+    let cluster = Cluster::unformed(2)?;
+    cluster.script("h1", "docker swarm init --advertise-addr eth0:2400")?;
+    let join = cluster.script("h1", "swarm join-token worker | grep SWMTKN")?;
+    ensure!(join.trim().ends_with(":2400"), "{join}");
+    cluster.script("h2", join.trim()).map(drop)
+}
+
+#[test]
+fn a_failed_init_keeps_a_swarm_that_is_in_use() -> Result<()> {
+    let cluster = Cluster::unformed(1)?;
+    cluster.script(
+        "h1",
+        "nft 'table ip block { chain in { type filter hook input priority 0; tcp dport 2377 drop; }; }'
+        swarm init >/tmp/init.log 2>&1 &
+        timeout 15 sh -c 'until echo text | swarm secret create kept -; do sleep 0.2; done'
+        wait
+        grep 'keeps trying' /tmp/init.log && nft delete table ip block",
+    )?;
+    cluster.wait_output("h1", "node ls", "Ready")?;
+    cluster.cli("h1", "secret inspect kept").map(drop)
+}
