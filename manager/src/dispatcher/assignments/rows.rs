@@ -34,7 +34,7 @@ pub(super) fn node_fields(node: &Node, encrypted: bool) -> Option<EndpointEntry>
         ..Peer::default()
     };
     let public = known.engine_labels.get(PUBLIC_ADDR_LABEL);
-    let public = public.filter(|addr| addr.parse::<IpAddr>().is_ok());
+    let public = public.filter(|addr| can_translate(addr, &vtep));
     peer.tunnel_endpoints.extend(public.cloned());
     if encrypted {
         let labels = node
@@ -61,6 +61,15 @@ pub(super) fn node_fields(node: &Node, encrypted: bool) -> Option<EndpointEntry>
         peer: (!known.tunnel_key.is_empty()).then_some(peer),
         ..EndpointEntry::default()
     })
+}
+
+/// Whether a NAT can translate `public` to `private`. A node reports both, so neither is trusted.
+fn can_translate(public: &str, private: &str) -> bool {
+    let (Ok(public), Ok(private)) = (public.parse::<IpAddr>(), private.parse::<IpAddr>()) else {
+        return false;
+    };
+    let is_remote = !(public.is_unspecified() || public.is_loopback() || public.is_multicast());
+    is_remote && public.is_ipv4() == private.is_ipv4()
 }
 
 /// Returns the task's row in the network's table, if it has one.
@@ -306,5 +315,22 @@ mod tests {
         };
         assert_eq!(subnets("172.19.0.0/16"), ["10.9.0.5/24", "172.19.0.0/16"]);
         assert_eq!(subnets("0.0.0.0/0"), ["10.9.0.5/24"]);
+    }
+
+    #[test]
+    fn an_unusable_public_address_is_not_passed_to_other_nodes() {
+        let endpoints = |public: &str| {
+            let mut node = Node::default();
+            let known = node.description.get_or_insert_default();
+            known.data_path_addr = "10.0.0.1".to_owned();
+            known.tunnel_key = vec![1; 32].into();
+            known.engine_labels = [(PUBLIC_ADDR_LABEL.to_owned(), public.to_owned())].into();
+            let peer = node_fields(&node, false).unwrap().peer;
+            peer.unwrap().tunnel_endpoints
+        };
+        assert_eq!(endpoints("192.0.2.1"), ["192.0.2.1"]);
+        for public in ["0.0.0.0", "127.0.0.1", "224.0.0.1", "2001:db8::1", "h1"] {
+            assert!(endpoints(public).is_empty(), "{public}");
+        }
     }
 }
