@@ -313,7 +313,9 @@ pub fn runtime_status(error: &RuntimeError) -> Status {
         | RuntimeError::NotFound(_)
         | RuntimeError::NoSuchPath(_) => Status::not_found(text),
         RuntimeError::Conflict(_) => Status::failed_precondition(text),
-        RuntimeError::InvalidConfig(_) => Status::invalid_argument(text),
+        RuntimeError::InvalidConfig(_) | RuntimeError::ServiceDown(_) => {
+            Status::invalid_argument(text)
+        }
         RuntimeError::Pull { .. } => Status::unavailable(text),
         RuntimeError::Failed { .. } => Status::internal(text),
     }

@@ -42,7 +42,9 @@ impl From<RuntimeError> for ApiError {
             RuntimeError::NoSuchImage { .. }
             | RuntimeError::NotFound(_)
             | RuntimeError::NoSuchPath(_) => StatusCode::NOT_FOUND,
-            RuntimeError::InvalidConfig(_) => StatusCode::BAD_REQUEST,
+            RuntimeError::InvalidConfig(_) | RuntimeError::ServiceDown(_) => {
+                StatusCode::BAD_REQUEST
+            }
             RuntimeError::Conflict(_) => StatusCode::CONFLICT,
             _ => StatusCode::INTERNAL_SERVER_ERROR,
         };

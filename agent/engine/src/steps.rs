@@ -35,6 +35,7 @@ pub(crate) fn runtime_error(error: RuntimeError) -> ContainerError {
             ContainerError::not_found(format!("No such image: {image}"))
         }
         RuntimeError::InvalidConfig(_) => ContainerError::invalid(text),
+        RuntimeError::ServiceDown(_) => ContainerError::invalid(text).temporary(),
         RuntimeError::NotFound(_) | RuntimeError::NoSuchPath(_) => ContainerError::not_found(text),
         RuntimeError::Conflict(_) => ContainerError::conflict(text),
         RuntimeError::Pull { .. } | RuntimeError::Failed { .. } => ContainerError::failed(text),
@@ -91,7 +92,10 @@ async fn try_launch(
         .prepare_start(&config)
         .await
         .map_err(start_error)
-        .map_err(|(code, error)| (code, error.temporary_if(is_early)))?;
+        .map_err(|(code, error)| match is_early {
+            true => (code, error.temporary()),
+            false => (code, error),
+        })?;
     let pid = shared
         .runtime
         .start(&config.owner)
@@ -299,8 +303,8 @@ async fn ready_mounts(
 
 /// Maps a start failure to the exit code and message that Docker clients expect.
 fn start_error(error: RuntimeError) -> (i32, ContainerError) {
-    let ContainerError { kind, message, .. } = runtime_error(error);
-    let lower = message.to_lowercase();
+    let error = runtime_error(error);
+    let lower = error.message.to_lowercase();
     let has = |text: &str| lower.contains(text);
     let code = if has("executable file not found") || has("no such file or directory") {
         127
@@ -311,10 +315,10 @@ fn start_error(error: RuntimeError) -> (i32, ContainerError) {
     } else {
         0
     };
-    let message = format!("failed to create task for container: {message}");
+    let error = error.map_message(|cause| format!("failed to create task for container: {cause}"));
     let error = match code {
-        0 => ContainerError::new(kind, message),
-        _ => ContainerError::invalid(message),
+        0 => error,
+        _ => ContainerError::invalid(error.message),
     };
     (code, error)
 }
@@ -413,4 +417,16 @@ pub(crate) async fn remove(
         volume_removal::remove_anonymous(shared, &unnamed, &id).await;
     }
     shared.store.remove(&id).await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_stopped_host_service_is_a_temporary_cause() {
+        let is_temporary = |error| start_error(error).1.is_temporary;
+        assert!(is_temporary(RuntimeError::ServiceDown("journald".into())));
+        assert!(!is_temporary(RuntimeError::InvalidConfig("option".into())));
+    }
 }

@@ -25,6 +25,9 @@ pub enum RuntimeError {
     /// The container's configuration cannot work on this node.
     #[error("{0}")]
     InvalidConfig(String),
+    /// The container needs a service of the host that is not running.
+    #[error("{0}")]
+    ServiceDown(String),
     /// The container does not exist on this node.
     #[error("no container for {}", .0.describe())]
     NotFound(Owner),
@@ -46,10 +49,13 @@ pub enum RuntimeError {
 }
 
 impl RuntimeError {
-    /// Returns whether the error is permanent on this node, so that the task must be rejected.
+    /// Returns whether this node cannot run the task, so that the task must be rejected.
     #[must_use]
     pub fn is_fatal(&self) -> bool {
-        matches!(self, Self::NoSuchImage { .. } | Self::InvalidConfig(_))
+        matches!(
+            self,
+            Self::NoSuchImage { .. } | Self::InvalidConfig(_) | Self::ServiceDown(_)
+        )
     }
 }
 

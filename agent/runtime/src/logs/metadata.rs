@@ -61,7 +61,7 @@ impl LogMetadata {
         }
         if to == Destination::Journald && !Path::new(JOURNAL).exists() {
             let text = "log driver journald: systemd-journald is not running on this node";
-            return Err(invalid(text.to_owned()));
+            return Err(RuntimeError::ServiceDown(text.to_owned()));
         }
         let mut metadata = Self {
             driver: driver.name.clone(),
