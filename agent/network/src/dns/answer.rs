@@ -10,7 +10,7 @@ use hickory_proto::rr::rdata::PTR;
 use hickory_proto::rr::{DNSClass, Name, RData, Record, RecordType};
 
 use super::table::{Entry, Rank, Table};
-use super::wire::SandboxDns;
+use super::wire::{DNS_ADDR, SandboxDns};
 
 /// The TTL of our records, in seconds. It is short because tasks change often.
 pub const TTL: u32 = 1;
@@ -181,10 +181,9 @@ fn reverse(addr: IpAddr, query: Message, sandbox: &SandboxDns, tables: &[&Table]
         return Outcome::Answer(answer);
     }
     let of_networks = tables.iter().flat_map(|table| table.subnets());
-    match of_networks
-        .chain(&sandbox.subnets)
-        .any(|subnet| subnet.contains(addr))
-    {
+    let mut subnets = of_networks.chain(&sandbox.subnets);
+    // BusyBox's `nslookup` looks up the name of the DNS server before each query.
+    match addr == DNS_ADDR || subnets.any(|subnet| subnet.contains(addr)) {
         true => Outcome::Answer(respond(&query, ResponseCode::NXDomain)),
         false => Outcome::Forward {
             query,

@@ -183,6 +183,12 @@ fn reverse_lookups_return_ptr_records() {
 }
 
 #[test]
+fn a_reverse_lookup_of_the_server_is_not_forwarded() {
+    let name = "11.0.0.127.in-addr.arpa.";
+    assert_eq!(ask_for(RecordType::PTR, &network(None), name), Some(vec![]));
+}
+
+#[test]
 fn a_standalone_container_has_forward_and_reverse_records() {
     let table = Table::build(&NetworkRecords {
         id: "n1".into(),
