@@ -15,6 +15,7 @@ mod macvlan;
 mod plan;
 pub mod policy;
 mod routes;
+mod snapshot;
 
 use std::net::IpAddr;
 use std::path::PathBuf;

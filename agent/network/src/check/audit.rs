@@ -101,6 +101,9 @@ fn sandbox(
         live.sync_policy(tables)?;
         report_repair(HopKind::Policy, "the network policy");
     }
+    if live.restore_port_rules(tables)? {
+        report_repair(HopKind::Balancer, "published ports");
+    }
     for (id, _) in live.plan.attachments.clone() {
         // Retry routes that could not be written. If this fails, `first_fault` reports the cause.
         let _ = live.sync_routes(&id, tables, data_path.underlay());

@@ -185,13 +185,12 @@ impl SandboxBuilder {
         if live.listeners.as_ref() == Some(&wanted) {
             return;
         }
-        match wanted.install(&live.netns.nft) {
-            Ok(()) => live.listeners = Some(wanted),
-            Err(error) => tracing::warn!(
-                %owner, %error,
+        if let Err(error) = live.set_listeners(wanted) {
+            tracing::warn!(
+                owner = %live.plan.spec.owner, %error,
                 "cannot install the listener lookup, which needs the nft_socket module; \
                  published ports reach only programs that listen on all addresses"
-            ),
+            );
         }
     }
 

@@ -18,7 +18,8 @@ use crate::host::family::Family;
 use crate::host::nft::{Batch, Hook, Nft, TYPE_PROTO_PORT, Value};
 use crate::ingress;
 
-const TABLE: &str = "swarm-listeners";
+/// The nftables table of the listener lookup.
+pub const TABLE: &str = "swarm-listeners";
 const ARRIVE: &str = "arrive";
 const REFUSE: &str = "refuse";
 /// The nftables set of the target ports of host-mode ports.

@@ -11,16 +11,16 @@ use swarm_proto::NetworkId;
 use swarm_proto::network::{Driver, GATEWAY_IPV6, INGRESS_IPV6, embed};
 
 use super::lb::{self, Balance};
-use super::listeners::Listeners;
+use super::listeners::{self, Listeners};
 use super::plan::SandboxPlan;
 use super::policy::{self, Filters};
 use super::routes::Routed;
+use super::snapshot::Snapshot;
 use crate::error::{NetworkError, failed_to};
 use crate::gateway::Granted;
 use crate::host::family::Family;
-use crate::host::firewall;
 use crate::host::netns::{self, Netns};
-use crate::host::nft::{Batch, POLICY_TABLE};
+use crate::host::nft::{Batch, INGRESS_TABLE, POLICY_TABLE};
 use crate::ingress;
 use crate::interfaces::InterfaceNames;
 use crate::model::NetworkView;
@@ -62,8 +62,9 @@ pub struct LiveSandbox {
     pub routed: BTreeMap<NetworkId, Routed>,
     /// The installed policy filters; `None` until this process has written them.
     pub filters: Option<Filters>,
-    /// A snapshot of the policy rules in the kernel, for detecting changes.
-    filter_rules: Vec<firewall::Rule>,
+    filter_rules: Snapshot,
+    ingress_rules: Snapshot,
+    listener_rules: Snapshot,
 }
 
 impl LiveSandbox {
@@ -89,7 +90,9 @@ impl LiveSandbox {
             listeners: None,
             routed: BTreeMap::new(),
             filters: None,
-            filter_rules: Vec::new(),
+            filter_rules: Snapshot::default(),
+            ingress_rules: Snapshot::default(),
+            listener_rules: Snapshot::default(),
         }
     }
 
@@ -190,8 +193,33 @@ impl LiveSandbox {
                 owner.describe()
             )))?;
         }
+        self.ingress_rules = Snapshot::take(&self.netns.nft, INGRESS_TABLE)
+            .map_err(failed_to("read the nftables rules for published ports"))?;
         self.open = Some(wanted);
         Ok(())
+    }
+
+    /// Installs the listener lookup. Fails if the kernel lacks the `nft_socket` module.
+    pub fn set_listeners(&mut self, wanted: Listeners) -> io::Result<()> {
+        wanted.install(&self.netns.nft)?;
+        self.listener_rules = Snapshot::take(&self.netns.nft, listeners::TABLE)?;
+        self.listeners = Some(wanted);
+        Ok(())
+    }
+
+    /// Writes the rules for published ports again if they were changed. Returns whether they were.
+    pub fn restore_port_rules(&mut self, tables: &Tables) -> Result<bool, NetworkError> {
+        let failed = || failed_to("restore the nftables rules for published ports");
+        let is_intact = |rules: &Snapshot| rules.is_intact(&self.netns.nft).map_err(failed());
+        if is_intact(&self.ingress_rules)? && is_intact(&self.listener_rules)? {
+            return Ok(false);
+        }
+        self.open = None;
+        self.sync_ingress_rules(tables)?;
+        if let Some(listeners) = self.listeners.clone() {
+            self.set_listeners(listeners).map_err(failed())?;
+        }
+        Ok(true)
     }
 
     /// Returns a task's (ingress address, gateway bridge address) for each family that it serves.
@@ -242,12 +270,13 @@ impl LiveSandbox {
             }
         }
         if self.filters.as_ref() != Some(&wanted) {
-            if !wanted.is_empty() || !self.read_filters()?.is_empty() {
+            let read = || Snapshot::take(&self.netns.nft, POLICY_TABLE);
+            if !wanted.is_empty() || !read()?.is_empty() {
                 for family in self.plan.families() {
                     self.netns.nft.commit(policy::rules(*family, &wanted))?;
                 }
             }
-            self.filter_rules = self.read_filters()?;
+            self.filter_rules = read()?;
         }
         self.filters = Some(wanted);
         Ok(())
@@ -255,15 +284,7 @@ impl LiveSandbox {
 
     /// Whether the policy rules in the kernel are unchanged since they were written.
     pub fn filters_are_intact(&self) -> io::Result<bool> {
-        Ok(self.filter_rules.is_empty() || self.read_filters()? == self.filter_rules)
-    }
-
-    fn read_filters(&self) -> io::Result<Vec<firewall::Rule>> {
-        let mut rules = Vec::new();
-        for family in self.plan.families() {
-            rules.extend(self.netns.nft.rules(family.number(), POLICY_TABLE)?);
-        }
-        Ok(rules)
+        self.filter_rules.is_intact(&self.netns.nft)
     }
 
     /// Syncs the load balancer with the endpoint tables. `gone` lists addresses of removed tasks;

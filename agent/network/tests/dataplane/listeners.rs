@@ -146,3 +146,14 @@ async fn a_udp_flow_that_began_before_the_program_listened_reaches_it() {
         lab.end().await;
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_rules_for_published_ports_are_restored() {
+    let (lab, task) = published_task(false).await;
+    for table in ["swarm-listeners", "swarm-ingress"] {
+        assert!(command(&task.netns, &format!("nft delete table ip {table}")).0);
+        lab.hosts[1].check(Vec::new()).await.unwrap();
+        assert_reached(&lab, &task.netns, "10.77.0.11:80", "192.0.2.1:8080");
+    }
+    lab.end().await;
+}
