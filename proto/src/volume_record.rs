@@ -126,7 +126,7 @@ impl Volume {
             identity: self.identity.clone(),
             generation: self.generation,
             superseded: self.role() == VolumeRole::Superseded,
-            frozen: self.role() == VolumeRole::Frozen,
+            frozen: self.role() == VolumeRole::Frozen || self.thawed,
             details: Some(VolumeDetails {
                 name: self.name.clone(),
                 scope: self.scope().into(),

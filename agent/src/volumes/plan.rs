@@ -34,7 +34,7 @@ pub(super) fn reassignments(
     let reassign = |copy: &Volume| {
         let record = records.get(copy.id().as_str())?;
         let wanted = assignment(node_id, copy, record, &assignments.moves)?;
-        (wanted != present(copy)).then(|| (copy.name.clone(), wanted))
+        (wanted != present(copy) || copy.thawed).then(|| (copy.name.clone(), wanted))
     };
     copies.iter().filter_map(reassign).collect()
 }
@@ -230,6 +230,21 @@ mod tests {
             volumes: vec![moved()],
             phase: phase.into(),
             ..VolumeMove::default()
+        }
+    }
+
+    #[test]
+    fn a_thawed_copy_is_assigned_its_role_once_the_record_names_it() {
+        let copies = [Volume {
+            thawed: true,
+            ..copy(VolumeRole::Active)
+        }];
+        for (holder, steps) in [("former", 0), ("me", 1)] {
+            let assignments = VolumeAssignments {
+                volumes: vec![record(holder, 1)],
+                ..VolumeAssignments::default()
+            };
+            assert_eq!(reassignments("me", &copies, &assignments).len(), steps);
         }
     }
 

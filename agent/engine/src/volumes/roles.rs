@@ -74,16 +74,17 @@ impl Volumes {
                     )));
                 }
             }
-            volumes.apply(&volume, assignment)
+            volumes.apply(&volume, assignment, false)
         })
         .await
     }
 
-    fn apply(&self, volume: &Volume, assignment: Assignment) -> Result<()> {
+    fn apply(&self, volume: &Volume, assignment: Assignment, thawed: bool) -> Result<()> {
         let assigned = Volume {
             role: assignment.role.into(),
             reserved_for: assignment.reserved_for,
             moved_to: assignment.moved_to,
+            thawed,
             ..volume.clone()
         };
         match assigned == *volume {
@@ -94,9 +95,9 @@ impl Volumes {
 
     /// Ends the reservations and moves of a swarm that the node has left. Deletes nothing.
     ///
-    /// A frozen copy becomes usable, because it may be the only complete one. If its move did
-    /// complete, its older generation gets it superseded when the node joins again. A staged copy
-    /// may be incomplete or authoritative, so it is kept until a user removes it.
+    /// A frozen copy becomes usable, because it may be the only complete one. It is marked as thawed,
+    /// so that it cannot replace a newer copy when the node joins again. A staged copy may be
+    /// incomplete or authoritative, so it is kept until a user removes it.
     pub async fn leave_swarm(self: &Arc<Self>) -> Result<()> {
         self.change(|volumes| {
             for volume in volumes.present() {
@@ -105,7 +106,8 @@ impl Volumes {
                     assignment.role = VolumeRole::Superseded;
                     assignment.moved_to.clone_from(&volume.moved_to);
                 }
-                volumes.apply(&volume, assignment)?;
+                let thawed = volume.thawed || volume.role() == VolumeRole::Frozen;
+                volumes.apply(&volume, assignment, thawed)?;
             }
             volumes.receiving.lock().clear();
             Ok(())

@@ -58,6 +58,7 @@ pub(super) fn renewed(volume: Volume) -> Volume {
         role: VolumeRole::Active.into(),
         reserved_for: String::new(),
         moved_to: String::new(),
+        thawed: false,
         ..volume
     }
 }

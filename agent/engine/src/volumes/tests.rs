@@ -264,6 +264,10 @@ async fn leaving_the_swarm_thaws_copies_and_keeps_staged_ones() {
     volumes.stage(named("other")).await.unwrap();
     assert!(!volumes.is_abandoned("other"));
     volumes.leave_swarm().await.unwrap();
+    let thawed = volumes.get("db").unwrap();
+    assert_eq!(thawed.role(), VolumeRole::Active);
+    assert!(thawed.to_copy(false, None).frozen);
+    assign(&volumes, VolumeRole::Active).await.unwrap();
     assert_eq!(volumes.get("db"), Ok(db));
     let error = volumes.ensure(named("other")).await.unwrap_err();
     assert!(error.message.contains("swarm volume rm --force other"));
