@@ -99,8 +99,15 @@ impl ReplyPaths {
         netns: &Netns,
         target: IpAddr,
     ) -> io::Result<bool> {
-        let mut overlaps = Overlaps::new();
+        let (mut overlaps, addresses) = (Overlaps::new(), netns.route.addresses()?);
         for target in [target, embed(GATEWAY_IPV6, target).addr()] {
+            // An address without a subnet, such as that on the ingress network, has no route.
+            let single = addresses.iter().map(|(_, own)| *own).filter(|own| {
+                Family::of(own.addr()) == Family::of(target)
+                    && own.prefix_len() == own.max_prefix_len()
+                    && !own.addr().is_loopback()
+            });
+            overlaps.extend(single.map(|own| (target, own)));
             netns.route.visit_hops(Family::of(target), |hop, _| {
                 if hop.router.is_none() && !routing::is_link_local(hop.destination) {
                     overlaps.insert((target, hop.destination));

@@ -77,6 +77,7 @@ impl SandboxBuilder {
         self.attach_bridges(live)?;
         if let Some((network, addr)) = &plan.ingress {
             self.attach_ingress(live, network, *addr)?;
+            self.gateway.follow_subnets(plan.bridge_user(&live.netns));
         }
         live.sync_load_balancer(&self.tables, &[])
     }
