@@ -1,5 +1,7 @@
 //! Upgrades a cluster to another build, node by node, under load. See `tests/upgrade`.
 
+mod traffic;
+
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
@@ -9,6 +11,8 @@ use swarm_proto::level::LEVEL;
 use swarm_tests::cluster::{Cluster, TaskLine, WAIT_TIMEOUT, busybox, nginx};
 use swarm_tests::lab::{Lab, LabConfig, wait_until};
 use swarm_tests::load::{Fetcher, Writer, container_pid};
+
+use self::traffic::Traffic;
 
 /// Upgrades a cluster of three managers and a worker under load; fails if a client notices.
 #[derive(Parser)]
@@ -57,6 +61,7 @@ fn main() -> Result<()> {
     let confined = confinement(&cluster, &before)?;
 
     let fetcher = Fetcher::start(&cluster, WORKER, "client.1", "http://web")?;
+    let traffic = Traffic::start(&cluster, "h2", WORKER)?;
     let writer = Writer::start(&cluster, &MANAGERS);
     writer.wait_for(10)?;
     // The worker in the middle: for a while its manager is older, then newer than it is.
@@ -84,6 +89,10 @@ fn main() -> Result<()> {
 
     check_old_containers(&cluster, &before, &confined)?;
     check_new_features(&cluster)?;
+    match traffic {
+        Some(traffic) => traffic.finish(&cluster)?,
+        None => println!("the old build has no encrypted networks"),
+    }
     match has_volume {
         true => check_adopted_volume(&cluster)?,
         false => println!("the old build has no volumes to adopt"),
