@@ -173,22 +173,28 @@ pub async fn update(mut req: ApiRequest) -> ApiResult {
 
 /// Copies the bind address of each unchanged published port from `old` to `new`. Docker's API has
 /// no field for that address, so an update would otherwise erase it.
+///
+/// A port on several addresses looks like a duplicate to Docker's clients, which may send it only
+/// once. It keeps all its addresses.
 fn keep_addresses(old: &Service, new: &mut ServiceSpec) {
     let old = old.spec.as_ref().and_then(|spec| spec.endpoint.as_ref());
     let (Some(old), Some(new)) = (old, new.endpoint.as_mut()) else {
         return;
     };
+    let as_sent = |port: &PortConfig| PortConfig {
+        address: String::new(),
+        ..port.as_requested()
+    };
+    let sent = new.ports.clone();
+    let mut unused: Vec<&PortConfig> = old.ports.iter().collect();
     for port in &mut new.ports {
-        let same = |old: &&PortConfig| {
-            PortConfig {
-                address: String::new(),
-                ..old.as_requested()
-            } == *port
-        };
-        if let Some(old) = old.ports.iter().find(same) {
-            port.address.clone_from(&old.address);
+        if let Some(index) = unused.iter().position(|old| as_sent(old) == *port) {
+            port.address.clone_from(&unused.remove(index).address);
         }
     }
+    unused.retain(|old| !old.address.is_empty() && sent.contains(&as_sent(old)));
+    new.ports
+        .extend(unused.into_iter().map(PortConfig::as_requested));
 }
 
 /// Copies the autoscaling range and the `--on-silence` (unreachable node) policy from `old` to
@@ -244,5 +250,16 @@ mod tests {
         let mut new = spec(vec![port(2, ""), port(3, "")]);
         keep_addresses(&old, &mut new);
         assert_eq!(new, spec(vec![port(2, "10.0.0.2"), port(3, "")]));
+
+        let both = spec(vec![port(1, "0.0.0.0"), port(1, "::")]);
+        let old = Service {
+            spec: Some(both.clone()),
+            ..Service::default()
+        };
+        for copies in [1, 2] {
+            let mut new = spec(vec![port(1, ""); copies]);
+            keep_addresses(&old, &mut new);
+            assert_eq!(new, both);
+        }
     }
 }
