@@ -18,6 +18,7 @@ mod replies;
 mod rules;
 mod state;
 
+use std::io;
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -368,10 +369,15 @@ impl Gateway {
     /// Updates the routing of replies after the host's routing or its published ports have changed.
     /// Returns a message if that fails; the host's own rules then apply to replies.
     pub fn follow_ports(&self, host: &Host) -> Option<String> {
-        let error = self.replies.lock().sync(host).err()?;
+        let error = self.sync_replies(host).err()?;
         Some(format!(
             "cannot route the replies of published ports back to their clients: {error}; check that the kernel has CONFIG_NF_CONNTRACK_LABELS and CONFIG_IP_MULTIPLE_TABLES"
         ))
+    }
+
+    fn sync_replies(&self, host: &Host) -> io::Result<()> {
+        let has_proxy = self.proxy.has_ports();
+        self.replies.lock().sync(host, has_proxy)
     }
 
     /// Updates the routing of replies after a sandbox's subnets have changed.
@@ -410,7 +416,7 @@ impl Gateway {
         let host = self.host.lock();
         let restored = self.ipv6.lock().withdraw(&host);
         let removed = self.state.lock().teardown(&host);
-        let replies = self.replies.lock().sync(&host);
+        let replies = self.sync_replies(&host);
         removed
             .and(replies.map_err(failed_to(
                 "remove the routes for replies of published ports",

@@ -5,6 +5,10 @@
 //! path, and each packet is marked with that path while it is routed ([`rules`]). The mark selects
 //! a table with copies of the host's routes along the path ([`plan`]).
 //!
+//! The replies of the IPv6 proxy are routed twice. The mark of its sockets selects any path that
+//! leads to the client, because the kernel needs a route before it runs nftables chains. The last
+//! output chain then replaces that mark with the connection's path.
+//!
 //! All inputs are read from the kernel, so nothing has to be adopted after a restart except the
 //! numbering of the paths, which is in a file.
 
@@ -69,6 +73,8 @@ pub struct ReplyPaths {
     throttled: Option<(Instant, Vec<(u32, IpNet)>)>,
     /// The inputs of each nftables table, and its rules as listed after writing them.
     written: BTreeMap<Family, (Plan, Overlaps, Vec<Rule>)>,
+    /// Whether the kernel has refused the rules for the IPv6 proxy, which need `nft_socket`.
+    skips_proxy: bool,
 }
 
 impl ReplyPaths {
@@ -83,6 +89,7 @@ impl ReplyPaths {
             routers: BTreeMap::new(),
             throttled: None,
             written: BTreeMap::new(),
+            skips_proxy: false,
         }
     }
 
@@ -125,7 +132,8 @@ impl ReplyPaths {
     }
 
     /// Brings our objects in line with the host's routing. Removes them if no port is published.
-    pub fn sync(&mut self, host: &Host) -> io::Result<()> {
+    /// `has_proxy` tells whether the IPv6 proxy has a port.
+    pub fn sync(&mut self, host: &Host, has_proxy: bool) -> io::Result<()> {
         if !publishes(host)? {
             return self.withdraw(host);
         }
@@ -141,11 +149,14 @@ impl ReplyPaths {
         self.plans.clear();
         for (family, slots) in Family::BOTH.into_iter().zip(&mut saved.slots) {
             let mut routing = Routing::new(family, links.clone(), is_own_link, &addresses);
-            if routing.own_addresses.is_empty() && !slots.is_used() {
+            let has_proxy = has_proxy && family == Family::V6 && !self.skips_proxy;
+            if routing.own_addresses.is_empty() && !has_proxy && !slots.is_used() {
                 continue;
             }
             let installed = self.read(host, &mut routing)?;
-            self.plans.insert(family, plan(&routing, slots));
+            let mut plan = plan(&routing, slots);
+            plan.has_proxy = has_proxy;
+            self.plans.insert(family, plan);
             found.push((routing, installed));
         }
         let routes: usize = found.iter().map(|(routing, _)| routing.routes_seen).sum();
@@ -158,7 +169,10 @@ impl ReplyPaths {
         self.filter_by_mark(host)?;
         self.write_tables(host)?;
         for (routing, installed) in &found {
-            remove_routing(host, &self.plans[&routing.family], routing, installed)?;
+            let plan = &self.plans[&routing.family];
+            // These come last: without the nftables rules, they would select an arbitrary path.
+            add_rules(host, routing, plan.proxy_rules())?;
+            remove_routing(host, plan, routing, installed)?;
         }
         self.throttled = (routes > WATCHED_ROUTES_MAX).then(|| (Instant::now(), addresses));
         Ok(())
@@ -195,13 +209,24 @@ impl ReplyPaths {
     }
 
     fn write_tables(&mut self, host: &Host) -> io::Result<()> {
-        for (&family, plan) in &self.plans {
+        for (&family, plan) in &mut self.plans {
             let overlaps = self.overlaps.values().flatten().copied();
             let overlaps: Overlaps = overlaps.filter(|it| Family::of(it.0) == family).collect();
             let list = || host.nft.rules(family.number(), REPLIES_TABLE);
             let (found, written) = (list()?, self.written.get(&family));
-            if written.is_none_or(|it| (&it.0, &it.1, &it.2) != (plan, &overlaps, &found)) {
-                host.nft.commit(rules::table(family, plan, &overlaps))?;
+            if written.is_none_or(|it| (&it.0, &it.1, &it.2) != (&*plan, &overlaps, &found)) {
+                let write = |plan: &Plan| host.nft.commit(rules::table(family, plan, &overlaps));
+                match write(plan) {
+                    Err(error) if plan.has_proxy && error.kind() == io::ErrorKind::NotFound => {
+                        plan.has_proxy = false;
+                        write(plan)?;
+                        self.skips_proxy = true;
+                        tracing::warn!(
+                            "the host's own routing rules apply to replies of the IPv6 proxy, because the kernel lacks the nft_socket module"
+                        );
+                    }
+                    written => written?,
+                }
                 self.written
                     .insert(family, (plan.clone(), overlaps, list()?));
             }
@@ -224,7 +249,7 @@ impl ReplyPaths {
             };
             let filtered = plan.into_iter().flat_map(|plan| {
                 let links = plan.inputs();
-                links.filter(|link| plan.needs_mark_in_filter(&read(link, "rp_filter")))
+                links.filter(|link| plan.needs_mark_in_filter(link, &read(link, "rp_filter")))
             });
             let filtered: BTreeSet<&str> = filtered.collect();
             for link in before
@@ -314,12 +339,14 @@ fn add_routing(
             tracing::debug!(?hop, %error, "cannot copy a route for the replies of published ports");
         }
     }
+    add_rules(host, routing, plan.rules(routing.family))
+}
+
+/// Adds those of the `wanted` routing rules that are missing.
+fn add_rules(host: &Host, routing: &Routing, wanted: Vec<RoutingRule<'_>>) -> io::Result<()> {
     let existing: Vec<RoutingRule<'_>> = routing.own_rules().collect();
-    let mut missing = plan.rules(routing.family);
-    missing.retain(|rule| !existing.contains(rule));
-    missing
-        .into_iter()
-        .try_for_each(|rule| host.route.add_routing_rule(rule))
+    let mut missing = wanted.into_iter().filter(|rule| !existing.contains(rule));
+    missing.try_for_each(|rule| host.route.add_routing_rule(rule))
 }
 
 /// Removes our routes and routing rules that `plan` does not have.
@@ -329,7 +356,7 @@ fn remove_routing(
     routing: &Routing,
     installed: &BTreeSet<NextHop>,
 ) -> io::Result<()> {
-    let wanted = plan.rules(routing.family);
+    let wanted = [plan.rules(routing.family), plan.proxy_rules()].concat();
     for rule in routing.own_rules().filter(|rule| !wanted.contains(rule)) {
         host.route.remove_routing_rule(rule)?;
     }

@@ -11,12 +11,13 @@ use super::host_port::{PORTS, PORTS_AT};
 use super::plan::{BridgePlan, FAMILY};
 use super::publish::HostPorts;
 use crate::host::family::Family;
+use crate::host::marks;
 use crate::host::nft::{
-    Batch, Hook, TYPE_LINK, TYPE_PROTO_PORT, address_and_port, address_protocol_and_port,
+    Batch, Hook, Rule, TYPE_LINK, TYPE_PROTO_PORT, address_and_port, address_protocol_and_port,
     local_tests,
 };
 use crate::host::settings::{HostSettings, OPENED};
-use crate::proxy::RELAY_SUBNET;
+use crate::proxy::{RELAY_SUBNET, exempt_relay_subnet};
 
 /// Returns a batch that replaces our IPv4 table on the host.
 pub fn ipv4(
@@ -83,18 +84,24 @@ pub fn table(family: Family) -> Batch {
     for (chain, number) in [("publish", 0), ("publish-local", 3)] {
         batch.add_chain(chain, hook("nat", number, -100));
         batch.exempt_ipv6_loopback(chain);
+        let translate = |rule: &mut Rule<'_>, map| {
+            rule.look_up((map, None));
+            if number == libc::NF_INET_LOCAL_OUT as u32 {
+                rule.mark(marks::LOCAL_REQUEST);
+            }
+            rule.dnat(true);
+        };
         for is_local in local_tests(number) {
             batch.add_rule(chain, |rule| {
                 is_local(rule);
-                rule.load_address_protocol_and_port()
-                    .look_up((PORTS_AT, None))
-                    .dnat(true);
+                translate(rule.load_address_protocol_and_port(), PORTS_AT);
             });
+        }
+        exempt_relay_subnet(&mut batch, chain);
+        for is_local in local_tests(number) {
             batch.add_rule(chain, |rule| {
                 is_local(rule);
-                rule.load_protocol_and_port()
-                    .look_up((PORTS, None))
-                    .dnat(true);
+                translate(rule.load_protocol_and_port(), PORTS);
             });
         }
     }

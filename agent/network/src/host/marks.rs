@@ -11,8 +11,14 @@ pub const ANY_REPLY_PATH: Mark = Mark {
     mask: 0xc000_0000,
 };
 
-/// Marks a reply of the routing mesh whose connection has no recorded path.
+/// Marks a packet of a published port whose connection has no recorded path.
 pub const UNRECORDED: Mark = reply_path(62);
+
+/// Marks a request from the host itself to a host port. [`UNRECORDED`] matches it.
+pub const LOCAL_REQUEST: Mark = Mark::exactly(UNRECORDED.value);
+
+/// Marks the sockets of the IPv6 proxy. Their packets are routed again by their connection's path.
+pub const PROXY: Mark = reply_path(61);
 
 /// Clears the bits that [`reply_path`] sets.
 pub const NO_REPLY_PATH: Mark = Mark {

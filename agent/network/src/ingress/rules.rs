@@ -10,7 +10,7 @@ use crate::host::nft::{
     Batch, Hook, INGRESS_TABLE, TYPE_PROTO_PORT, Value, address_and_port,
     address_protocol_and_port, local_tests,
 };
-use crate::proxy::ipv4_side;
+use crate::proxy::{exempt_relay_subnet, ipv4_side};
 
 /// Verdict maps of the ports that have backends: on all host addresses, and on a specific one.
 const PORTS: &str = "ports";
@@ -99,6 +99,9 @@ fn add_forwarding(batch: &mut Batch, family: Family, plan: &Plan, mtu: u32) {
                 is_local(rule);
                 rule.load_address_protocol_and_port().jump_by(PORTS_AT);
             });
+        }
+        exempt_relay_subnet(batch, chain);
+        for is_local in local_tests(number) {
             batch.add_rule(chain, |rule| {
                 is_local(rule);
                 rule.load_protocol_and_port().jump_by(PORTS);
@@ -170,6 +173,15 @@ fn add_masquerading(batch: &mut Batch, family: Family, plan: &Plan) {
             }
             rule.destination_among(tasks).masquerade();
         });
+    }
+    // `nft` lists an empty set in a form that it cannot load again.
+    if !plan
+        .overlaps
+        .addresses
+        .iter()
+        .any(|addr| Family::of(*addr) == family)
+    {
+        return;
     }
     let clients = batch.add_addresses(&plan.overlaps.addresses);
     batch.add_rule("leave", |rule| {

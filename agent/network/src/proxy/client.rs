@@ -124,6 +124,11 @@ impl Proxy {
         Ok(number)
     }
 
+    /// Whether any port is open.
+    pub fn has_ports(&self) -> bool {
+        !self.listeners.lock().is_empty()
+    }
+
     /// Closes each port of `publisher` for which `keep` returns false.
     pub fn retain(&self, publisher: Publisher, keep: impl Fn(&ProxyPort) -> bool) {
         let mut listeners = self.listeners.lock();

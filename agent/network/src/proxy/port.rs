@@ -10,10 +10,12 @@ use rustix::net::{AddressFamily, SocketFlags, SocketType, bind, listen, socket_w
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
-use crate::host::Host;
+use crate::host::family::Family;
+use crate::host::nft::Batch;
 use crate::host::ports::program_at;
+use crate::host::{Host, marks};
 
-/// The loopback addresses that the proxy connects to.
+/// The loopback addresses that stand for IPv6 host addresses. Ports on all addresses exclude them.
 pub const RELAY_SUBNET: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(127, 192, 0, 0), 10);
 /// Receive buffer of a UDP port in bytes, which all its clients share.
 const UDP_BUFFER: usize = 1 << 20;
@@ -27,21 +29,24 @@ pub struct ProxyPort {
     pub number: u16,
     /// The host address; `::` = all IPv6 addresses.
     pub at: Ipv6Addr,
+    /// Whether this is the IPv6 side of a port on all addresses, rather than an IPv6-only port.
+    pub(super) is_dual_stack: bool,
 }
 
 impl ProxyPort {
     /// Returns the IPv6 side of a port that is published on the host address `at` (`None` = all
     /// addresses), if it has one.
     pub fn of(protocol: u8, number: u16, at: Option<IpAddr>, dual_stack: bool) -> Option<Self> {
-        let at = match at {
-            Some(IpAddr::V6(at)) => at,
-            None if dual_stack => Ipv6Addr::UNSPECIFIED,
+        let (at, is_dual_stack) = match at {
+            Some(IpAddr::V6(at)) => (at, false),
+            None if dual_stack => (Ipv6Addr::UNSPECIFIED, true),
             _ => return None,
         };
         Some(Self {
             protocol,
             number,
             at,
+            is_dual_stack,
         })
     }
 
@@ -51,7 +56,11 @@ impl ProxyPort {
 
     /// Returns the address that the port's traffic is relayed to.
     pub(super) fn upstream(self) -> SocketAddrV4 {
-        SocketAddrV4::new(relay_address(self.at), self.number)
+        let address = match self.is_dual_stack {
+            true => Ipv4Addr::LOCALHOST,
+            false => relay_address(self.at),
+        };
+        SocketAddrV4::new(address, self.number)
     }
 
     /// Opens the listening socket in the calling thread's namespace. Returns it with its port
@@ -69,6 +78,7 @@ impl ProxyPort {
         let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
         let socket = socket_with(AddressFamily::INET6, kind, flags, None)?;
         setsockopt(&socket, sockopt::Ipv6V6Only, &true)?;
+        setsockopt(&socket, sockopt::Mark, &marks::PROXY.value)?;
         if self.is_tcp() {
             setsockopt(&socket, sockopt::ReuseAddr, &true)?;
         } else {
@@ -109,7 +119,7 @@ impl ProxyPort {
 
 /// Returns the loopback address that stands for an IPv6 host address in IPv4 rules. It is a digest,
 /// so that it needs no state. Running helpers and existing rules rely on it, so it must not change.
-pub(super) fn relay_address(at: Ipv6Addr) -> Ipv4Addr {
+fn relay_address(at: Ipv6Addr) -> Ipv4Addr {
     let digest = Sha256::digest(at.octets());
     let bits = Ipv4Addr::new(0, digest[0], digest[1], digest[2] & !1);
     // The lowest bit is clear, which rules out the broadcast address 127.255.255.255.
@@ -122,6 +132,16 @@ pub fn ipv4_side(at: Option<IpAddr>) -> Option<IpAddr> {
     match at? {
         IpAddr::V4(at) => (!at.is_unspecified()).then_some(at.into()),
         IpAddr::V6(at) => Some(relay_address(at).into()),
+    }
+}
+
+/// Ends `chain` for the clients of IPv6-only ports. They must not reach a port with the same number
+/// on all IPv4 addresses, so this rule has to precede the rules of such ports.
+pub fn exempt_relay_subnet(batch: &mut Batch, chain: &str) {
+    if batch.family == Family::V4 {
+        batch.add_rule(chain, |rule| {
+            rule.destination_in(RELAY_SUBNET.into()).accept();
+        });
     }
 }
 

@@ -397,3 +397,51 @@ async fn a_host_without_ipv6_publishes_on_ipv4_only() {
     assert!(lab.hosts[0].problems().borrow().is_empty());
     lab.end().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn ipv6_clients_never_reach_an_ipv4_only_port_with_the_same_number() {
+    let lab = dual_stack_lab(1).await;
+    let outside = lab.switch();
+    let mut view = ingress(1);
+    let behind_mesh = add_published(&mut view, 12, 1);
+    publish(&mut view, &[("0.0.0.0", 8081), ("::", 8082)]);
+    lab.set_network(&view).await;
+    let on_host = with_host_ports(&[("::", 8081, false), ("0.0.0.0", 8082, false)]);
+    for (task, name) in [(&behind_mesh, "mesh"), (&on_host, "host")] {
+        let sandbox = lab.hosts[0].ensure_sandbox(task).await.unwrap();
+        serve_at(&sandbox.netns, "0.0.0.0:80".parse().unwrap(), name);
+    }
+    for (to, expected) in [
+        ("192.0.2.1:8081", "mesh"),
+        ("[fd99::1]:8081", "host"),
+        ("192.0.2.1:8082", "host"),
+        ("[fd99::1]:8082", "mesh"),
+    ] {
+        let mut name = [0; 4];
+        connect(&outside, to)
+            .unwrap()
+            .read_exact(&mut name)
+            .unwrap();
+        assert_eq!(name, expected.as_bytes(), "{to}");
+    }
+    lab.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_ipv6_only_port_is_closed_to_ipv4_neighbours_at_its_relay_address() {
+    let mut lab = dual_stack_lab(1).await;
+    let outside = lab.switch();
+    let task = with_host_ports(&[("::", 8080, false)]);
+    echo(&lab.hosts[0].ensure_sandbox(&task).await.unwrap());
+    let route = "sysctl -w net.ipv4.conf.all.route_localnet=1
+        ip route add 127.247.71.8 via 192.0.2.1 table local";
+    assert!(command(&outside, route).0);
+    assert!(connect(&outside, "127.247.71.8:8080").is_err());
+    // Only the guard keeps the port closed.
+    lab.hosts.remove(0).close().await;
+    assert!(command(&lab.netns(1), "nft flush chain ip swarm guard").0);
+    assert_open(&outside, "127.247.71.8:8080");
+    lab.hosts.push(lab.start(1).await);
+    lab.hosts[0].reconcile(Vec::new()).await.unwrap();
+    lab.end().await;
+}

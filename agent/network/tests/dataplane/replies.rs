@@ -185,6 +185,14 @@ const HOSTS: &[(&str, &[&str])] = &[
         ],
     ),
     (
+        "a VPN that takes all traffic except for the LAN",
+        &[
+            FIRST_DEFAULT,
+            SECOND_TABLE,
+            "ip route add throw 192.0.2.0/24 table 7; ip rule add pref 5270 lookup 7",
+        ],
+    ),
+    (
         "wg-quick",
         &[
             FIRST_DEFAULT,
@@ -198,6 +206,16 @@ const HOSTS: &[(&str, &[&str])] = &[
             FIRST_DEFAULT,
             SECOND_TABLE,
             "sysctl -w net.ipv4.conf.all.src_valid_mark=1; ip rule add pref 50 fwmark 7 lookup 7",
+            "nft 'table ip host { chain c { type filter hook prerouting priority 1000;
+             iifname up1 ct mark set 7; meta mark set ct mark; }; }'",
+        ],
+    ),
+    (
+        "connection marks, without src_valid_mark",
+        &[
+            FIRST_DEFAULT,
+            SECOND_TABLE,
+            "ip rule add pref 50 fwmark 7 lookup 7",
             "nft 'table ip host { chain c { type filter hook prerouting priority 1000;
              iifname up1 ct mark set 7; meta mark set ct mark; }; }'",
         ],
@@ -406,5 +424,52 @@ async fn ipv6_replies_take_the_path_of_their_request() {
         });
     }
     site.host("ip link del up1");
+    site.lab.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn replies_of_the_proxy_take_the_path_of_their_request() {
+    const CLIENT: &str = "2001:db8:9::9";
+    let mut site = Site::new().await;
+    for port in &mut site.local.host_ports {
+        port.dual_stack = true;
+    }
+    site.lab.hosts[0].ensure_sandbox(&site.local).await.unwrap();
+    site.add_second_uplink();
+    site.host(
+        "ip addr add 2001:db8:1::1/64 dev up1 nodad; ip addr add 2001:db8::1/64 dev up0 nodad",
+    );
+    let (switch, host) = (site.lab.switch(), site.lab.netns(1));
+    for (netns, router) in [
+        (&site.router, "2001:db8:1::fe/64 dev lan0"),
+        (&switch, "2001:db8::fe/64 dev sw"),
+    ] {
+        let script = format!("ip addr add {router} nodad; ip addr add {CLIENT} dev lo nodad");
+        sh(netns, &script);
+    }
+    // Each step adds to the previous ones.
+    for step in [
+        "ip route add default via 2001:db8::fe table 6; ip route add default via 2001:db8:1::fe table 7",
+        "ip route add default via 2001:db8::fe; ip route add default via 2001:db8:1::fe metric 2000",
+        "ip -6 rule add not fwmark 7 lookup 7",
+        "ip route add unreachable default table 8; ip route add throw 192.0.2.0/24 table 8; ip rule add lookup 8",
+        "ip -6 rule add pref 9 to 2001:db8:9::/64 prohibit",
+    ] {
+        site.host(step);
+        for (netns, from, to) in [
+            (&site.router, CLIENT, "2001:db8:1::1"),
+            (&switch, CLIENT, "2001:db8::1"),
+            (&host, "::1", "::1"),
+        ] {
+            for udp in [false, true] {
+                eventually(&format!("{step}: to {to}, UDP: {udp}"), || {
+                    call(netns, from, (to, HOST_MODE), udp).is_ok()
+                });
+            }
+        }
+    }
+    site.host("nft list table ip6 swarm-replies | nft --check -f -; ip link del up1");
+    site.lab.hosts[0].teardown().await.unwrap();
+    assert!(!command(&host, "ip -6 rule").1.contains("0xff000000"));
     site.lab.end().await;
 }

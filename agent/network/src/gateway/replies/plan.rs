@@ -96,16 +96,19 @@ pub struct Plan {
     pub own_subnets: Vec<IpNet>,
     /// The addresses on our own interfaces that the kernel does not forward from or to.
     pub own_addresses: BTreeSet<IpAddr>,
+    /// Whether the replies of the IPv6 proxy are steered too.
+    pub has_proxy: bool,
     /// The priority of our last routing rules; `None` = no rules.
     priority: Option<u32>,
-    /// Whether a rule of the host selects one of its extra tables by a packet mark.
-    host_routes_by_mark: bool,
+    /// For each extra table that the host selects by a packet mark, the interface to which it sends
+    /// all packets; `None` if there is no such interface.
+    marked_uplinks: BTreeSet<Option<String>>,
     /// Whether the main table has a default route.
     has_default_route: bool,
 }
 
 impl Plan {
-    /// Returns the routing rules, in the order of their evaluation.
+    /// Returns the routing rules.
     ///
     /// Both directions of a connection have the same mark, because the reverse path filter looks up
     /// the opposite direction with it. The input interface tells the two lookups apart.
@@ -126,26 +129,44 @@ impl Plan {
             rules.extend(path.inputs().map(|link| rule(mark, Some(link), CONTAINERS)));
             rules.push(rule(mark, None, table_of(path.slot)));
         }
+        rules.push(rule(marks::UNRECORDED, None, CONTAINERS));
         if self.own_links.iter().any(|link| link == INGRESS) {
             rules.extend([
                 rule(marks::UNRECORDED, Some(INGRESS), MAIN),
-                rule(marks::UNRECORDED, None, CONTAINERS),
                 rule(marks::INGRESS, None, CONTAINERS),
             ]);
         }
         rules
     }
 
-    /// Returns the interfaces on which the kernel filters requests by their reverse path.
-    pub fn inputs(&self) -> impl Iterator<Item = &str> {
-        self.paths.iter().flat_map(Path::inputs)
+    /// Returns the routing rules that give the proxy's sockets a route along any path.
+    pub fn proxy_rules(&self) -> Vec<RoutingRule<'_>> {
+        let Some(priority) = self.priority.filter(|_| self.has_proxy) else {
+            return Vec::new();
+        };
+        let rule = |path: &Path| RoutingRule {
+            family: Family::V6,
+            priority,
+            table: table_of(path.slot),
+            arrives_by: None,
+            marked: Some(marks::PROXY),
+        };
+        self.paths.iter().map(rule).collect()
     }
 
-    /// Whether to enable `src_valid_mark` on an interface with this value of `rp_filter`.
+    /// Returns the interfaces on which the kernel filters marked packets by their reverse path.
+    pub fn inputs(&self) -> impl Iterator<Item = &str> {
+        let own = self.own_links.iter().map(String::as_str);
+        self.paths.iter().flat_map(Path::inputs).chain(own)
+    }
+
+    /// Whether to enable `src_valid_mark` on `link`, which has this value of `rp_filter`.
     ///
-    /// It stays off on a host that routes by its own marks, whose packets the filter would drop.
-    pub fn needs_mark_in_filter(&self, rp_filter: &str) -> bool {
-        !self.host_routes_by_mark
+    /// It stays off if a mark of the host can select a route through another interface, because the
+    /// filter would then drop the host's own marked packets.
+    pub fn needs_mark_in_filter(&self, link: &str, rp_filter: &str) -> bool {
+        let mut uplinks = self.marked_uplinks.iter();
+        uplinks.all(|uplink| uplink.as_deref() == Some(link))
             && (rp_filter == "1" || (rp_filter == "2" && !self.has_default_route))
     }
 }
@@ -227,9 +248,11 @@ fn without_paths(routing: &Routing) -> Plan {
         own_subnets: routing.own_subnets.keys().copied().collect(),
         own_addresses: routing.own_addresses.clone(),
         priority: ahead.chain([PRIORITY]).min(),
-        host_routes_by_mark: routing
+        marked_uplinks: routing
             .foreign_rules()
-            .any(|rule| rule.marked.is_some() && !rule.inverted && !is_standard(rule.table)),
+            .filter(|rule| rule.marked.is_some() && !rule.inverted && !is_standard(rule.table))
+            .map(|rule| Some(routing.only_uplink(rule.table)?.name.clone()))
+            .collect(),
         ..Plan::default()
     }
 }

@@ -102,6 +102,15 @@ impl Routing {
         sorted.into_iter().map(|(_, hop)| *hop).collect()
     }
 
+    /// Returns the interface of a table's default route, if all its other routes use it too.
+    pub fn only_uplink(&self, table: u32) -> Option<&Link> {
+        let hops = self.routes.values().flatten().map(|(_, hop)| hop);
+        let mut hops = hops.filter(|hop| hop.table == table);
+        let default = hops.clone().find(|hop| hop.destination.prefix_len() == 0)?;
+        let is_only = hops.all(|hop| hop.link == default.link);
+        self.links.get(&default.link).filter(|_| is_only)
+    }
+
     /// Returns the routers on the interfaces that have more than one, with the interface's index.
     pub fn routers_sharing_a_link(&self) -> BTreeSet<(u32, IpAddr)> {
         let by_link = self.routes.values().map(|routes| {

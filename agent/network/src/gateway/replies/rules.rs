@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use ipnet::IpNet;
+use ipnet::{IpNet, Ipv6Net};
 use swarm_proto::defaults::INGRESS_LINK as INGRESS;
 
 use super::plan::{Evidence, PATHS_MAX, Path, Plan};
@@ -21,6 +21,8 @@ const EXTERNAL: u8 = 127;
 const FIRST_PATH: u8 = EXTERNAL - PATHS_MAX as u8;
 /// The MTU from which a client's own maximum segment size is trusted.
 const ETHERNET_MTU: u32 = 1500;
+/// The IPv6 addresses that are valid on one link only.
+const LINK_LOCAL: Ipv6Net = Ipv6Net::new_assert(Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 0), 10);
 
 /// Returns a batch that replaces the table. Clients in the subnet of an entry in `overlaps` are
 /// masqueraded when they connect to the container with that entry's address.
@@ -33,7 +35,11 @@ pub fn table(family: Family, plan: &Plan, overlaps: &BTreeSet<(IpAddr, IpNet)>) 
     }
     add_choice(&mut batch, plan);
     add_marking(&mut batch, plan);
+    add_local_clients(&mut batch, plan);
     add_restoring(&mut batch);
+    if plan.has_proxy {
+        add_proxy(&mut batch);
+    }
     if !overlaps.is_empty() {
         batch.add_chain("leave", Some(Hook::nat(libc::NF_INET_POST_ROUTING, 100)));
     }
@@ -50,13 +56,17 @@ pub fn table(family: Family, plan: &Plan, overlaps: &BTreeSet<(IpAddr, IpNet)>) 
 
 /// Adds the base chain that marks the packets of published ports.
 fn add_marking(batch: &mut Batch, plan: &Plan) {
-    batch.add_chain("published", None);
+    batch.add_chain("follow", None);
     for path in &plan.paths {
-        batch.add_rule("published", |rule| {
+        batch.add_rule("follow", |rule| {
             rule.has_label(FIRST_PATH + path.slot, true)
                 .goto(&chain_of(path));
         });
     }
+    batch.add_chain("published", None);
+    batch.add_rule("published", |rule| {
+        rule.has_label(EXTERNAL, true).jump("follow");
+    });
     // The destination tells our connections from those that other programs have translated.
     for subnet in &plan.own_subnets {
         batch.add_rule("published", |rule| {
@@ -78,6 +88,65 @@ fn add_marking(batch: &mut Batch, plan: &Plan) {
     );
     batch.add_rule("before-routing", |rule| {
         rule.is_dnat().goto("published");
+    });
+}
+
+/// Adds the rules that keep the host's own connections to published ports, such as those of the
+/// IPv6 proxy, out of a VPN that takes all its traffic. The DNAT rule marks the first packet.
+fn add_local_clients(batch: &mut Batch, plan: &Plan) {
+    // DNAT routes a local packet again, so the mark must be set before it.
+    batch.add_chain(
+        "before-dnat",
+        Some(Hook::filter(libc::NF_INET_LOCAL_OUT, -102)),
+    );
+    for subnet in &plan.own_subnets {
+        batch.add_rule("before-dnat", |rule| {
+            rule.is_dnat()
+                .is_original_direction(true)
+                .reply_source_in(*subnet)
+                .mark(marks::LOCAL_REQUEST);
+        });
+        // The reverse path filter needs the mark on replies.
+        batch.add_rule("published", |rule| {
+            rule.source_in(*subnet)
+                .arrives_by(INGRESS, false)
+                .is_local(true)
+                .mark(marks::UNRECORDED);
+        });
+    }
+}
+
+/// Adds the rules that label the connections of the IPv6 proxy and mark its replies.
+fn add_proxy(batch: &mut Batch) {
+    // A link-local client can only be reached on its own link, and never through a router.
+    batch.add_rule("before-routing", |rule| {
+        rule.source_in(LINK_LOCAL.into()).accept();
+    });
+    batch.add_rule("before-routing", |rule| {
+        rule.is_new().has_socket_marked(marks::PROXY).goto("choose");
+    });
+    // A chain of type "route" routes a packet again if it has changed its mark.
+    let output = Hook {
+        kind: "route",
+        ..Hook::filter(libc::NF_INET_LOCAL_OUT, i32::MAX)
+    };
+    batch.add_chain("reroute", Some(output));
+    batch.add_rule("reroute", |rule| {
+        rule.has_label(EXTERNAL, true)
+            .is_original_direction(false)
+            .jump("follow");
+    });
+    batch.add_rule("reroute", |rule| {
+        rule.is_marked(marks::PROXY).mark(marks::NO_REPLY_PATH);
+    });
+    batch.add_chain(
+        "after-rerouting",
+        Some(Hook::filter(libc::NF_INET_POST_ROUTING, i32::MIN + 1)),
+    );
+    batch.add_rule("after-rerouting", |rule| {
+        rule.is_marked(marks::ANY_REPLY_PATH)
+            .has_label(EXTERNAL, true)
+            .mark(marks::NO_REPLY_PATH);
     });
 }
 
@@ -122,8 +191,16 @@ fn add_path(batch: &mut Batch, path: &Path) {
             rule.is_syn().clamp_mss(segment);
         });
     }
+    let mark = marks::reply_path(path.slot);
     batch.add_rule(&chain, |rule| {
-        rule.mark(marks::reply_path(path.slot)).goto("disguise");
+        rule.is_dnat().mark(mark).goto("disguise");
+    });
+    // Requests to the proxy stay unmarked, or they could be forwarded instead of delivered.
+    batch.add_rule(&chain, |rule| {
+        rule.is_original_direction(false).mark(mark);
+    });
+    batch.add_rule(&chain, |rule| {
+        rule.accept();
     });
     batch.add_chain(&clients, None);
     for subnet in &path.clients {
@@ -141,7 +218,11 @@ fn add_path(batch: &mut Batch, path: &Path) {
 fn add_disguise(batch: &mut Batch, plan: &Plan) {
     let placeholder = placeholder(batch.family);
     batch.add_chain("disguise", None);
-    for is_reply in [false, true] {
+    // `nft` lists an empty set in a form that it cannot load again.
+    for is_reply in [false, true]
+        .into_iter()
+        .filter(|_| !plan.own_addresses.is_empty())
+    {
         let own = batch.add_addresses(&plan.own_addresses);
         batch.add_rule("disguise", |rule| {
             let rule = rule.is_original_direction(!is_reply);
@@ -175,11 +256,17 @@ fn add_restoring(batch: &mut Batch) {
         "after-routing",
         Some(Hook::filter(libc::NF_INET_FORWARD, i32::MIN + 1)),
     );
+    // Other programs may use the same bits of the mark on their own connections.
     batch.add_rule("after-routing", |rule| {
         rule.is_marked(marks::ANY_REPLY_PATH)
-            .is_dnat()
+            .has_label(EXTERNAL, true)
             .mark(marks::NO_REPLY_PATH)
             .goto("restore");
+    });
+    batch.add_rule("after-routing", |rule| {
+        rule.is_marked(marks::UNRECORDED)
+            .arrives_by(INGRESS, true)
+            .mark(marks::NO_REPLY_PATH);
     });
 }
 

@@ -52,9 +52,11 @@ impl Shape {
         format!(
             "{}
              ip link del way
+             ip link del other 2>/dev/null || true
              ip netns del outside
              nft delete table inet shape
              ip route flush table 52 2>/dev/null || true
+             ip -6 route flush table 52 2>/dev/null || true
              ip route add default via 172.30.99.254 2>/dev/null || true",
             self.edit_rules("del")
         )
@@ -120,6 +122,13 @@ pub(super) const ROUTING: &[Shape] = &[
         ..ONE_UPLINK
     },
     Shape {
+        name: "a table chosen by mark, and strict reverse path filtering",
+        rules: &["pref 2000 fwmark 2 lookup 52"],
+        script: "ip route add default via 198.51.100.1 table 52
+                 sysctl -qw net.ipv4.conf.way.rp_filter=1",
+        ..ONE_UPLINK
+    },
+    Shape {
         name: "two gateways on one link",
         called: "192.0.2.2",
         rules: &["pref 2000 from 192.0.2.2 lookup 52"],
@@ -163,6 +172,34 @@ pub(super) const ROUTING: &[Shape] = &[
         name: "two IPv6 uplinks, chosen by source address",
         rules: &["pref 2000 from 2001:db8:1::2 lookup 52"],
         script: "ip route add default via 2001:db8:1::1 table 52",
+        ..IPV6_UPLINK
+    },
+    Shape {
+        name: "two IPv6 default routes with different metrics",
+        script: "ip link add other up type veth peer name other netns outside
+                 ip -n outside link set other up
+                 ip route add default via fe80::77 dev other metric 100
+                 ip route add default via 2001:db8:1::1 metric 200",
+        ..IPV6_UPLINK
+    },
+    Shape {
+        name: "an IPv6 uplink that only a mark selects",
+        rules: &["pref 2000 fwmark 2 lookup 52"],
+        script: "ip route add default via 2001:db8:1::1 table 52",
+        ..IPV6_UPLINK
+    },
+    Shape {
+        name: "an IPv6 mesh VPN with its own table and a small MTU",
+        rules: &["pref 5270 lookup 52"],
+        script: "ip link set way mtu 1280
+                 ip route add 2001:db8:2::9 via 2001:db8:1::1 table 52",
+        ..IPV6_UPLINK
+    },
+    Shape {
+        name: "a VPN that blocks IPv6, and a client on the uplink",
+        rules: &["pref 99 not fwmark 51820 lookup 52"],
+        script: "ip route add default via 2001:db8:1::1
+                 ip route add unreachable 2001:db8:2::/64 table 52",
         ..IPV6_UPLINK
     },
 ];

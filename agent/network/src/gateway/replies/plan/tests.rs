@@ -160,8 +160,9 @@ fn a_path_keeps_its_slot_and_an_uplink_always_gets_one() {
 
 #[test]
 fn the_reverse_path_filter_uses_marks_only_where_that_is_needed_and_harmless() {
-    let needs =
-        |routing: &Routing| ["0", "1", "2"].map(|mode| planned(routing).needs_mark_in_filter(mode));
+    let needs = |routing: &Routing| {
+        ["0", "1", "2"].map(|mode| planned(routing).needs_mark_in_filter("eth1", mode))
+    };
     assert_eq!(needs(&host(&[(7, DEFAULT, 1, "")])), [false, true, true]);
     let mut routing = host(&[(MAIN, DEFAULT, 1, "")]);
     assert_eq!(needs(&routing), [false, true, false]);
@@ -170,4 +171,14 @@ fn the_reverse_path_filter_uses_marks_only_where_that_is_needed_and_harmless() {
         ..rule(200, 7)
     });
     assert_eq!(needs(&routing), [false; 3]);
+    let rules = routing.rules;
+    for (routes, is_harmless) in [
+        (&[(7, DEFAULT, 1, "")][..], true),
+        (&[(7, DEFAULT, 2, "")], false),
+        (&[(7, DEFAULT, 1, ""), (7, "10.0.0.0/8", 2, "")], false),
+    ] {
+        let mut routing = host(routes);
+        routing.rules.clone_from(&rules);
+        assert_eq!(needs(&routing)[1], is_harmless, "{routes:?}");
+    }
 }

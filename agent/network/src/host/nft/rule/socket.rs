@@ -3,6 +3,7 @@
 use std::net::IpAddr;
 
 use super::{REG, Rule};
+use crate::host::route::Mark;
 
 impl Rule<'_> {
     /// Matches if a local socket would receive the packet. Needs the `nft_socket` module.
@@ -15,6 +16,17 @@ impl Rule<'_> {
             e.be32(1, TRANSPARENT).be32(2, REG);
         })
         .compare(AT_MOST, &[1])
+    }
+
+    /// Matches if a local socket with this mark would receive the packet. Needs the `nft_socket`
+    /// module.
+    pub fn has_socket_marked(&mut self, mark: Mark) -> &mut Self {
+        const MARK: u32 = 1;
+        self.expression("socket", |e| {
+            e.be32(1, MARK).be32(2, REG);
+        })
+        .mask(&mark.mask.to_ne_bytes())
+        .compare(0, &mark.value.to_ne_bytes())
     }
 
     /// Overwrites the destination address, bypassing conntrack and leaving the checksums as they
