@@ -55,6 +55,12 @@ pub enum AddressError {
         /// The candidate addresses.
         list: String,
     },
+    /// A multicast or broadcast address cannot be advertised.
+    #[error("invalid advertise address {addr}: expected the address of one host, not of a group")]
+    NotUnicast {
+        /// The address as given.
+        addr: IpAddr,
+    },
     /// The unspecified address (0.0.0.0 or ::) cannot be advertised.
     #[error("invalid advertise address {addr}: expected a specific IP address, not a wildcard")]
     Unspecified {
@@ -271,6 +277,9 @@ fn checked(addr: SocketAddr) -> Result<SocketAddr, AddressError> {
     if addr.ip().is_unspecified() {
         return Err(AddressError::Unspecified { addr: addr.ip() });
     }
+    if addr.ip().is_multicast() || addr.ip() == std::net::Ipv4Addr::BROADCAST {
+        return Err(AddressError::NotUnicast { addr: addr.ip() });
+    }
     Ok(addr)
 }
 
@@ -291,6 +300,14 @@ mod tests {
                 addr: addr.parse().unwrap(),
             })
             .collect()
+    }
+
+    #[test]
+    fn a_group_address_cannot_be_advertised() {
+        for text in ["224.0.0.1", "255.255.255.255:2400", "ff02::1"] {
+            let error = advertise(text, &[]).unwrap_err();
+            assert!(matches!(error, AddressError::NotUnicast { .. }), "{text}");
+        }
     }
 
     #[test]

@@ -137,6 +137,10 @@ fn show_ports(ports: &[PortConfig]) -> String {
     let shown: Vec<_> = runs
         .into_iter()
         .map(|(published, target, length, (address, protocol))| {
+            let address = match address.contains(':') {
+                true => format!("[{address}]"),
+                false => address.to_owned(),
+            };
             format!(
                 "{address}:{}->{}/{protocol}",
                 range(published, length),
@@ -166,5 +170,10 @@ mod tests {
             show_ports(&[port(81, 81), port(80, 80), host, port(9000, 90)]),
             "*:80-81->80-81/tcp, *:9000->90/tcp"
         );
+        let ipv6 = PortConfig {
+            address: "fd99::1".to_owned(),
+            ..port(80, 80)
+        };
+        assert_eq!(show_ports(&[ipv6]), "[fd99::1]:80->80/tcp");
     }
 }
