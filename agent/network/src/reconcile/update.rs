@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::join_all;
+use futures::stream::{FuturesUnordered, StreamExt as _};
 use swarm_proto::NetworkId;
 use swarm_proto::network::Driver;
 use tokio::sync::{Mutex, RwLock};
@@ -139,15 +139,22 @@ impl Updater {
 
     /// Updates load balancing and DNS whenever the backends to skip change, until cancelled.
     pub async fn follow_failures(&self, cancel: &CancellationToken) {
-        while let Some(networks) = cancel.run_until_cancelled(self.tables.rerouted()).await {
-            let each = networks.into_iter().map(|network| async move {
-                if let Err(error) = self.reroute(&network).await {
-                    tracing::warn!(%network, %error, "cannot update the network's backends; retrying");
-                    self.tables.mark_stale(network);
-                }
-            });
-            join_all(each).await;
+        let reroute = |network: NetworkId| async move {
+            if let Err(error) = self.reroute(&network).await {
+                tracing::warn!(%network, %error, "cannot update the network's backends; retrying");
+                self.tables.mark_stale(network);
+            }
+        };
+        // Do not wait for earlier changes: their DNS updates may be queued behind other work.
+        let mut running = FuturesUnordered::new();
+        loop {
+            tokio::select! {
+                () = cancel.cancelled() => break,
+                networks = self.tables.rerouted() => running.extend(networks.into_iter().map(reroute)),
+                Some(()) = running.next() => {}
+            }
         }
+        running.collect::<()>().await;
     }
 
     /// Updates a network's backends.
