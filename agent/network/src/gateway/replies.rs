@@ -138,7 +138,9 @@ impl ReplyPaths {
             return self.withdraw(host);
         }
         let addresses = host.route.addresses()?;
-        let throttled = self.throttled.as_ref();
+        let had_proxy = self.plans.values().any(|plan| plan.has_proxy);
+        let same_proxy = had_proxy == (has_proxy && !self.skips_proxy);
+        let throttled = self.throttled.as_ref().filter(|_| same_proxy);
         if throttled.is_some_and(|(at, old)| at.elapsed() < RECONCILE_INTERVAL && *old == addresses)
         {
             return self.write_tables(host);

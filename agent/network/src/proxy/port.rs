@@ -17,6 +17,9 @@ use crate::host::{Host, marks};
 
 /// The loopback addresses that stand for IPv6 host addresses. Ports on all addresses exclude them.
 pub const RELAY_SUBNET: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(127, 192, 0, 0), 10);
+/// The loopback address to which dual-stack ports are relayed. With 127.0.0.1, clients could reach a
+/// private program of the host while the port's DNAT rule is missing.
+const DUAL_STACK_RELAY: Ipv4Addr = Ipv4Addr::new(127, 191, 255, 254);
 /// Receive buffer of a UDP port in bytes, which all its clients share.
 const UDP_BUFFER: usize = 1 << 20;
 
@@ -57,7 +60,7 @@ impl ProxyPort {
     /// Returns the address that the port's traffic is relayed to.
     pub(super) fn upstream(self) -> SocketAddrV4 {
         let address = match self.is_dual_stack {
-            true => Ipv4Addr::LOCALHOST,
+            true => DUAL_STACK_RELAY,
             false => relay_address(self.at),
         };
         SocketAddrV4::new(address, self.number)
@@ -157,6 +160,13 @@ mod tests {
         assert_eq!(side("192.0.2.1").unwrap(), "192.0.2.1");
         assert_eq!(side("::").unwrap(), "127.247.71.8");
         assert_eq!(side("::1").unwrap(), "127.252.60.204");
+    }
+
+    #[test]
+    fn a_dual_stack_port_is_not_relayed_to_localhost() {
+        let upstream = ProxyPort::of(6, 80, None, true).unwrap().upstream();
+        assert!(upstream.ip().is_loopback() && !RELAY_SUBNET.contains(upstream.ip()));
+        assert_ne!(*upstream.ip(), Ipv4Addr::LOCALHOST);
     }
 
     #[test]

@@ -108,7 +108,8 @@ fn add_local_clients(batch: &mut Batch, plan: &Plan) {
         });
         // The reverse path filter needs the mark on replies.
         batch.add_rule("published", |rule| {
-            rule.source_in(*subnet)
+            rule.is_original_direction(false)
+                .source_in(*subnet)
                 .arrives_by(INGRESS, false)
                 .is_local(true)
                 .mark(marks::UNRECORDED);
@@ -123,7 +124,10 @@ fn add_proxy(batch: &mut Batch) {
         rule.source_in(LINK_LOCAL.into()).accept();
     });
     batch.add_rule("before-routing", |rule| {
-        rule.is_new().has_socket_marked(marks::PROXY).goto("choose");
+        rule.is_new()
+            .is_local(true)
+            .has_socket_marked(marks::PROXY)
+            .goto("choose");
     });
     // A chain of type "route" routes a packet again if it has changed its mark.
     let output = Hook {
