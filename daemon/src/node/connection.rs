@@ -115,14 +115,17 @@ impl Node {
     }
 }
 
-/// Whether the state has no other node, and no service, network, secret or config of a user.
+/// Whether the state has no other node, and no service, network, container, secret or config of a
+/// user.
 fn is_unused(state: &State) -> bool {
-    use ObjectKind::{Config, Secret, Service};
+    use ObjectKind::{ClusterContainer, Config, Secret, Service};
     let is_empty = |kind| state.objects_of(kind).next().is_none();
     let is_ingress = |network: &Arc<Network>| network.is(|spec| spec.ingress);
     state.nodes().count() == 1
         && state.networks().all(is_ingress)
-        && [Service, Secret, Config].into_iter().all(is_empty)
+        && [Service, ClusterContainer, Secret, Config]
+            .into_iter()
+            .all(is_empty)
 }
 
 fn still_trying(failure: &str) -> Status {
