@@ -54,10 +54,10 @@ pub(crate) const RECONCILE_INTERVAL: Duration = Duration::from_secs(60);
 pub(crate) const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// Timeout for a probe's reply: more than a round trip around the world.
 pub(crate) const PROBE_TIMEOUT: Duration = Duration::from_millis(800);
-/// Interval between the probes of a node that receives traffic. It adds to the fail-over time.
+/// Interval between the probes of a node that receives traffic. It adds to the failover time.
 pub(crate) const BUSY_PROBE_INTERVAL: Duration = Duration::from_millis(100);
 /// Minimum interval between probes after one got no reply. Ten of these make a node unreachable, so
-/// a shorter interval would let a brief stall of the path cause a fail-over.
+/// a shorter interval would let a brief stall of the path cause a failover.
 pub(crate) const PROBE_RETRY: Duration = Duration::from_millis(40);
 /// Like [`PROBE_RETRY`], for a node that has never replied. It may not know of this node yet.
 pub(crate) const FIRST_CONTACT_RETRY: Duration = Duration::from_millis(300);

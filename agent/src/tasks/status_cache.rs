@@ -1,4 +1,4 @@
-//! Cache of the current status of this node's tasks, for API requests and for fail-over.
+//! Cache of the current status of this node's tasks, for API requests and for failover.
 
 use std::collections::{BTreeMap, BTreeSet};
 

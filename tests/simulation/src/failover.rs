@@ -1,4 +1,4 @@
-//! Simulated fail-over: the real failure detector and table filter, on the simulated links.
+//! Simulated failover: the real failure detector and table filter, on the simulated links.
 //!
 //! The model runs in the engine and only reads the hosts and links. It has its own random numbers,
 //! so it does not change the course of a seed.

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use crate::Args;
 
-/// Number of seeds among which at least one must check a fail-over without a quorum.
+/// Number of seeds among which at least one must check a failover without a quorum.
 const FAILOVER_SEEDS: u64 = 5;
 
 /// The result of one seed.
@@ -81,7 +81,7 @@ pub fn replay(args: &Args, seed: u64) -> String {
     line
 }
 
-/// Runs `count` seeds in parallel, and succeeds if all pass and some have checked a fail-over.
+/// Runs `count` seeds in parallel, and succeeds if all pass and some have checked a failover.
 pub fn many(args: &Args, first: u64, count: u64) -> ExitCode {
     let began = Instant::now();
     let next = AtomicU64::new(0);
@@ -132,9 +132,7 @@ pub fn many(args: &Args, first: u64, count: u64) -> ExitCode {
     );
     let is_vacuous = ran >= FAILOVER_SEEDS && failovers.into_inner() == 0;
     if is_vacuous {
-        println!(
-            "FAILED: no seed had a backend to skip without a quorum, so fail-over is untested"
-        );
+        println!("FAILED: no seed had a backend to skip without a quorum, so failover is untested");
     }
     if failed.is_empty() && !is_vacuous {
         ExitCode::SUCCESS

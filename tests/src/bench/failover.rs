@@ -25,6 +25,8 @@ const STRICT_TIMEOUT: Duration = Duration::from_millis(900);
 const PATIENT_TIMEOUT: Duration = Duration::from_secs(60);
 /// 5 %, in ten-thousandths.
 const LOSS: u32 = 500;
+/// The requests that are sent in one probe interval of 100 ms.
+const REQUESTS_PER_PROBE: f64 = 20.0;
 const BACKENDS: usize = 3;
 
 /// How the clients on h1 reach the service.
@@ -102,26 +104,31 @@ fn false_alarms(duration: Duration) -> Result<Section> {
     cluster.lose("h3", LOSS)?;
     let clients = start_clients(&cluster, PATIENT_TIMEOUT)?;
     sleep(duration);
-    let mut section = Section::new(
-        &format!("Busy cores and 5 % packet loss for {duration:?}"),
-        &[
-            "",
-            "requests",
-            "failed",
-            "most in a row that skip a backend",
-        ],
-    );
+    let title = format!("Busy cores and 5 % packet loss for {duration:?}");
+    let mut section = Section::with_percentiles(&title);
     for (way, client) in WAYS.iter().zip(clients) {
         let requests = client.stop()?;
         let failed = requests.iter().filter(|request| request.backend.is_none());
-        let skipped = longest_skip(&requests)?;
-        let counts = [requests.len(), failed.count(), skipped].map(|count| count.to_string());
-        section.row([(*way).to_owned()].into_iter().chain(counts).collect());
+        let total = requests.len();
+        for (name, count, goal) in [
+            (format!("failed requests of {total}"), failed.count(), 0.0),
+            (
+                "requests in a row that skip a backend".to_owned(),
+                longest_skip(&requests)?,
+                REQUESTS_PER_PROBE,
+            ),
+        ] {
+            let mut samples = Samples::default();
+            samples.push(count as f64);
+            section.add_samples(
+                &format!("{name}, {way}"),
+                &samples,
+                Some(Goal::AtMost(goal)),
+            );
+        }
     }
     drop(busy);
-    section.note(
-        "Round-robin alone skips a backend twice in a row. One probe interval is 20 requests.",
-    );
+    section.note("Round-robin alone skips a backend twice in a row.");
     Ok(section)
 }
 

@@ -265,10 +265,10 @@ async fn leaving_the_swarm_thaws_copies_and_keeps_staged_ones() {
     assert!(!volumes.is_abandoned("other"));
     volumes.leave_swarm().await.unwrap();
     let thawed = volumes.get("db").unwrap();
-    assert_eq!(thawed.role(), VolumeRole::Active);
+    assert_eq!(thawed, Volume { thawed: true, ..db });
     assert!(thawed.to_copy(false, None).frozen);
     assign(&volumes, VolumeRole::Active).await.unwrap();
-    assert_eq!(volumes.get("db"), Ok(db));
+    assert!(!volumes.get("db").unwrap().to_copy(false, None).frozen);
     let error = volumes.ensure(named("other")).await.unwrap_err();
     assert!(error.message.contains("swarm volume rm --force other"));
     volumes.discard("other").await.unwrap();

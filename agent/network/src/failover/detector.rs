@@ -147,7 +147,7 @@ impl<K: Clone + Ord> FailureDetector<K> {
         };
         let sample = round_trip.min(PROBE_TIMEOUT);
         // Rise slowly and fall at once: a long sample may only mean that the caller read it late,
-        // and must not slow down the next fail-over.
+        // and must not slow down the next failover.
         let smoothed = peer.round_trip.map_or(sample, |old| (7 * old + sample) / 8);
         peer.round_trip = Some(smoothed.min(sample));
         match peer.status {

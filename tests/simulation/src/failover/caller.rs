@@ -22,7 +22,7 @@ enum Message {
     Failed(BTreeSet<TaskId>),
 }
 
-/// The fail-over state of one agent, which is lost with its process.
+/// The failover state of one agent, which is lost with its process.
 pub struct Caller {
     pub host: HostId,
     /// See [`Host::agent`].

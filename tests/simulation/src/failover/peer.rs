@@ -8,7 +8,7 @@ use crate::world;
 
 /// Interval at which a caller reads its replies and sends its probes. It exceeds any round trip.
 pub const TICK: u64 = 20 * MILLI;
-/// Highest packet loss, in parts per million and each direction, that must not cause a fail-over.
+/// Highest packet loss, in parts per million and each direction, that must not cause a failover.
 const TOLERATED_LOSS: u64 = 50_000;
 
 /// Whether packets can travel to a node and back.
