@@ -33,11 +33,13 @@ struct Span {
     start: usize,
     length: usize,
     size: usize,
+    is_closed: bool,
 }
 
 impl Span {
     fn accepts(&self, to: SocketAddr, length: usize) -> bool {
-        self.to == to
+        !self.is_closed
+            && self.to == to
             && length <= self.size
             && self.length.is_multiple_of(self.size)
             && self.length + length <= BATCH_BYTES_MAX
@@ -68,6 +70,7 @@ impl Outbox {
                 start,
                 length,
                 size: length,
+                is_closed: false,
             }),
         }
     }
@@ -78,6 +81,13 @@ impl Outbox {
             space.copy_from_slice(datagram);
             space.len()
         });
+    }
+
+    /// Makes the next datagram start a new batch.
+    pub fn close_batch(&mut self) {
+        if let Some(last) = self.batches.last_mut() {
+            last.is_closed = true;
+        }
     }
 
     /// Whether the outbox should be sent before more is added.
@@ -119,6 +129,15 @@ mod tests {
         outbox.push(peer(1), &[0; 100]);
         let lengths: Vec<_> = outbox.batches().map(|batch| batch.bytes.len()).collect();
         assert_eq!(lengths, [45 * 1452, 4 * 1452 + 100, 100]);
+    }
+
+    #[test]
+    fn a_closed_batch_takes_no_further_datagram() {
+        let mut outbox = Outbox::default();
+        outbox.push(peer(1), &[0; 100]);
+        outbox.close_batch();
+        outbox.push(peer(1), &[0; 100]);
+        assert_eq!(outbox.batches().count(), 2);
     }
 
     proptest! {

@@ -47,6 +47,19 @@ pub const DATAGRAMS_MAX: usize = 64;
 /// and TCP options they take 170.
 const HEADERS_MAX: usize = 512;
 
+/// Whether an IPv4 packet is a TCP segment, or has one inside VXLAN.
+pub fn carries_tcp(packet: &[u8]) -> bool {
+    const INNER_IP: usize = VXLAN + 8 + 14;
+    const IPV6_NEXT_HEADER: usize = 6;
+    let byte = |at: usize| packet.get(at).map(|byte| i32::from(*byte));
+    let protocol = match (byte(IPV4_PROTOCOL), byte(INNER_IP).map(|first| first >> 4)) {
+        (Some(libc::IPPROTO_UDP), Some(4)) => byte(INNER_IP + IPV4_PROTOCOL),
+        (Some(libc::IPPROTO_UDP), Some(6)) => byte(INNER_IP + IPV6_NEXT_HEADER),
+        (outer, _) => outer,
+    };
+    protocol == Some(libc::IPPROTO_TCP)
+}
+
 /// The offsets of a TCP segment's headers, checked against the packet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Layout {

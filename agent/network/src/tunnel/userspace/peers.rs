@@ -10,7 +10,7 @@ use boringtun::noise::{Packet, Tunn, TunnResult};
 
 use super::offload::Offload;
 use super::outbox::Outbox;
-use super::packet::PACKET_MAX;
+use super::packet::{PACKET_MAX, carries_tcp};
 use super::segment;
 use crate::timing::TUNNEL_KEEPALIVE;
 use crate::tunnel::device::{Change, Key, Remote, public};
@@ -110,13 +110,22 @@ impl Peers {
     ) -> Option<()> {
         let number = self.numbers.get(&Tunn::dst_address(frame)?)?;
         let (remote, session) = self.peers.get_mut(number)?;
+        // A virtual link carries a batch as one packet, which would hide the path's MTU from probes
+        // and fragments. TCP copes with that, as it does with its own segmentation offload.
+        let is_batched = carries_tcp(frame);
         segment::split(frame, offload, |packet| {
+            if !is_batched {
+                outbox.close_batch();
+            }
             let mut encrypt =
                 |space: &mut [u8]| datagram_length(session.encapsulate(packet, space));
             match remote.endpoint {
                 Some(to) => outbox.write(to, INITIATION.max(packet.len() + OVERHEAD), encrypt),
                 // The session queues the packet until the peer starts a handshake.
                 None => _ = encrypt(&mut self.scratch),
+            }
+            if !is_batched {
+                outbox.close_batch();
             }
         })
     }
