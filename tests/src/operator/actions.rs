@@ -131,7 +131,12 @@ fn move_volume(world: &mut World, which: Move, fault: Option<(Fault, Duration)>)
     let flags = if fault.is_some() { " --detach" } else { "" };
     match world.sh(CONSOLE, &format!("{command}{flags}")) {
         Err(error) if slot.service == Service::Plain && error.to_string().contains(NAME_TAKEN) => {
-            return Ok(false);
+            // A templated name is on no other node.
+            let mut movable = (world.slots.iter()).filter(|slot| slot.service != Service::Shared);
+            return match movable.position(|slot| slot.service == Service::Templated) {
+                Some(slot) => move_volume(world, Move { slot, ..which }, fault),
+                None => Ok(false),
+            };
         }
         started => started?,
     };

@@ -288,24 +288,28 @@ fn a_lost_node_fails_no_request_once_it_is_down() -> Result<()> {
     // Only addresses on the cluster's networks are unique across hosts.
     let addresses = "ip -4 -o addr | awk '{print $4}' | cut -d/ -f1 | grep ^10[.]";
     let addresses = cluster.sh("h3", lost, addresses)?;
+    let wait_for_balancers = |leads_there: bool| {
+        let balancers = "{ nft list ruleset; for ns in /run/swarm/netns/*; do nsenter --net=$ns nft list ruleset; done; } \
+                         | sed -n '/chain \\(port\\|svc\\)-/,/^\\t}/p'";
+        ["h1", "h2"].into_iter().try_for_each(|host| {
+            let what = format!("a balancer on {host} leads to the task: {leads_there}");
+            wait_until(WAIT_TIMEOUT, &what, || {
+                let rules = cluster.host_sh(host, balancers)?;
+                let words: Vec<_> = rules.split([' ', ',', '\n']).collect();
+                let named = addresses
+                    .split_whitespace()
+                    .any(|addr| words.contains(&addr));
+                Ok((named == leads_there).then_some(()))
+            })
+        })
+    };
+    wait_for_balancers(true)?;
     // The host stops sending, as in a power failure.
     cluster.host_sh("h3", "ip link set eth0 down")?;
     wait_until(WAIT_TIMEOUT, "h3 is Down", || {
         Ok((cluster.status_of("h1", "h3")? == "Down").then_some(()))
     })?;
-    // The other nodes learn of it a moment later.
-    let rules = "nft list ruleset; \
-                 for ns in /run/swarm/netns/*; do nsenter --net=$ns nft list ruleset; done";
-    for host in ["h1", "h2"] {
-        wait_until(WAIT_TIMEOUT, "no rule leads to the lost task", || {
-            let rules = cluster.host_sh(host, rules)?;
-            let words: Vec<_> = rules.split([' ', ',', '\n']).collect();
-            let named = addresses
-                .split_whitespace()
-                .any(|addr| words.contains(&addr));
-            Ok((!named).then_some(()))
-        })?;
-    }
+    wait_for_balancers(false)?;
     let endpoints = [
         format!("{}:8080", cluster.addr("h1")?),
         format!("{}:8080", cluster.addr("h2")?),

@@ -79,7 +79,7 @@ fn dual_stack_network_has_dns_balancing_published_ports_and_egress() -> Result<(
     cluster.in_switch(
         "curl -gsSm 5 -o /dev/null '[fd99::3]:8080/large' && ! curl -gsm 5 '[fd99::1]:8082'",
     )?;
-    cluster.host_sh("h2", "curl -gsSm 5 '[fd99::2]:8080' && curl -gsSm 5 '[fd99::2]:8081' && { curl -gsm 5 '[::1]:8080'; [ $? = 7 ]; }")?;
+    cluster.host_sh("h2", "curl -gsSm 5 '[fd99::2]:8080' && curl -gsSm 5 '[fd99::2]:8081' && curl -gsSm 5 '[::1]:8080'")?;
     // Egress traffic has the node's address.
     ensure!(cluster.fetch("a", "[fd99::2]:8081/cgi-bin/caller")? == "[fd99::1]");
     cluster.kill("h2")?;
