@@ -355,7 +355,8 @@ async fn clients_with_addresses_that_the_cluster_also_uses_are_answered() {
 async fn a_restart_keeps_the_paths_and_replaces_the_rule_of_an_earlier_release() {
     let mut site = Site::new().await;
     site.add_second_uplink();
-    site.host(&format!("{SECOND_TABLE}; {FIRST_DEFAULT}"));
+    // The route that `reach` needs comes last, so its success shows that the node has seen both.
+    site.host(&format!("{FIRST_DEFAULT}; {SECOND_TABLE}"));
     reach("before", &site.router, CLIENT, SECOND);
     let host = site.lab.netns(1);
     let rules = || command(&host, "ip rule | sort; nft list table ip swarm-replies").1;
