@@ -14,7 +14,7 @@ use crate::host::route::{Link, ListedRule, Mac, NextHop, RoutingRule};
 /// The number of direct routes, and of routes through routers, that are kept for each interface.
 /// The shortest prefixes are kept.
 pub const ROUTES_MAX: usize = 128;
-/// The numbers of our routing tables, far above those that people and programs choose.
+/// The numbers of our routing tables, chosen to be far from those in common use.
 pub const TABLES: Range<u32> = 1_398_210_000..1_398_210_100;
 /// The number of the main routing table.
 pub const MAIN: u32 = libc::RT_TABLE_MAIN as u32;
