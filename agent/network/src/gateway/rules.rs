@@ -149,6 +149,14 @@ fn guard(batch: &mut Batch, bridge: &BridgePlan, net: IpNet) {
             .destination_in(loopback)
             .drop();
     });
+    // A packet from a VRF passes this chain a second time, after NAT. The first time, it has no
+    // conntrack entry yet.
+    batch.add_rule("guard", |rule| {
+        rule.is_nat()
+            .arrives_by(&bridge.link, false)
+            .destination_in(net)
+            .accept();
+    });
     // External hosts must not address the bridge's subnet directly, including the bridge itself.
     batch.add_rule("guard", |rule| {
         rule.arrives_by(&bridge.link, false)

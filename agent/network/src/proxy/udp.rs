@@ -35,6 +35,8 @@ thread_local! {
 struct Flow {
     client: SocketAddrV6,
     local: Ipv6Addr,
+    /// The index of the interface on which the client's datagrams arrive.
+    link: u32,
 }
 
 /// The IPv4 side of a flow. Its source port identifies the flow to conntrack and to the backend.
@@ -177,32 +179,39 @@ fn receive(listener: &UdpSocket, buffer: &mut [u8]) -> io::Result<Option<(usize,
         Some(&mut space),
         MsgFlags::empty(),
     )?;
-    let local = received.cmsgs()?.find_map(|message| match message {
-        ControlMessageOwned::Ipv6PacketInfo(info) => Some(Ipv6Addr::from(info.ipi6_addr.s6_addr)),
+    let info = received.cmsgs()?.find_map(|message| match message {
+        ControlMessageOwned::Ipv6PacketInfo(info) => Some(info),
         _ => None,
     });
-    let addresses = received
-        .address
-        .zip(local.filter(|local| !local.is_multicast()));
-    Ok(addresses.map(|(client, local)| {
-        let client = client.into();
-        (received.bytes, Flow { client, local })
-    }))
+    let flow = received.address.zip(info).map(|(client, info)| Flow {
+        client: client.into(),
+        local: info.ipi6_addr.s6_addr.into(),
+        link: info.ipi6_ifindex,
+    });
+    let flow = flow.filter(|flow| !flow.local.is_multicast());
+    Ok(flow.map(|flow| (received.bytes, flow)))
 }
 
 /// Sends a datagram to a flow's client, from the address that the client sends to.
 fn reply(listener: &UdpSocket, flow: Flow, datagram: &[u8]) -> nix::Result<usize> {
-    let source = libc::in6_pktinfo {
-        ipi6_addr: libc::in6_addr {
-            s6_addr: flow.local.octets(),
-        },
-        ipi6_ifindex: flow.client.scope_id(),
+    let send = |link| {
+        let source = libc::in6_pktinfo {
+            ipi6_addr: libc::in6_addr {
+                s6_addr: flow.local.octets(),
+            },
+            ipi6_ifindex: link,
+        };
+        sendmsg(
+            listener.as_raw_fd(),
+            &[IoSlice::new(datagram)],
+            &[ControlMessage::Ipv6PacketInfo(&source)],
+            MsgFlags::empty(),
+            Some(&SockaddrIn6::from(flow.client)),
+        )
     };
-    sendmsg(
-        listener.as_raw_fd(),
-        &[IoSlice::new(datagram)],
-        &[ControlMessage::Ipv6PacketInfo(&source)],
-        MsgFlags::empty(),
-        Some(&SockaddrIn6::from(flow.client)),
-    )
+    match send(flow.client.scope_id()) {
+        // An address in a VRF is a valid source only together with an interface of that VRF.
+        Err(nix::Error::EINVAL) => send(flow.link),
+        sent => sent,
+    }
 }

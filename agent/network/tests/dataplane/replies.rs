@@ -474,3 +474,43 @@ async fn replies_of_the_proxy_take_the_path_of_their_request() {
     assert!(!command(&host, "ip -6 rule").1.contains("0xff000000"));
     site.lab.end().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs a kernel with VRFs: tests/vm/vrf runs it"]
+async fn replies_stay_in_the_vrf_of_their_request() {
+    const CLIENT_V6: &str = "2001:db8:9::9";
+    let mut site = Site::new().await;
+    for port in &mut site.local.host_ports {
+        port.dual_stack = true;
+    }
+    site.lab.hosts[0].ensure_sandbox(&site.local).await.unwrap();
+    site.add_second_uplink();
+    site.host(&format!(
+        "ip link add blue up type vrf table 7; ip link set up1 master blue
+         ip addr add 2001:db8:1::1/64 dev up1 nodad; ip route add default via 2001:db8:1::fe table 7
+         sysctl -w net.ipv4.tcp_l3mdev_accept=1 net.ipv4.udp_l3mdev_accept=1
+         {FIRST_DEFAULT}; {SECOND_TABLE}"
+    ));
+    sh(
+        &site.router,
+        &format!("ip addr add 2001:db8:1::fe/64 dev lan0 nodad; ip addr add {CLIENT_V6} dev lo"),
+    );
+    for rp_filter in [0, 1, 2] {
+        let what = format!("rp_filter={rp_filter}");
+        site.host(&format!("sysctl -w net.ipv4.conf.all.{what}"));
+        assert_eq!(reach(&what, &site.router, CLIENT, SECOND), [CLIENT; 4]);
+        assert_eq!(reach(&what, &site.lab.switch(), CLIENT, FIRST), [CLIENT; 4]);
+    }
+    for udp in [false, true] {
+        eventually(&format!("through the proxy, UDP: {udp}"), || {
+            call(&site.router, CLIENT_V6, ("2001:db8:1::1", HOST_MODE), udp).is_ok()
+        });
+    }
+    sh(
+        &site.router,
+        &format!("ip route add 172.18.0.2 via {SECOND}"),
+    );
+    assert!(call(&site.router, CLIENT, ("172.18.0.2", 80), true).is_err());
+    site.host("ip link del up1; ip link del blue");
+    site.lab.end().await;
+}

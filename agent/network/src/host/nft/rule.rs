@@ -22,6 +22,9 @@ const REG_LAST: u32 = 4;
 /// Flags that select the address of a route lookup.
 const FIB_SOURCE: u32 = 1;
 const FIB_DESTINATION: u32 = 2;
+/// Bits of a connection's conntrack status.
+const SRC_NAT: u32 = 1 << 4;
+const DST_NAT: u32 = 1 << 5;
 
 /// The expressions of one rule, in the order in which the kernel evaluates them.
 #[derive(Debug)]
@@ -383,12 +386,21 @@ impl Rule<'_> {
 
     /// Matches DNATed connections.
     pub fn is_dnat(&mut self) -> &mut Self {
+        self.has_status(DST_NAT)
+    }
+
+    /// Matches SNATed and DNATed connections.
+    pub fn is_nat(&mut self) -> &mut Self {
+        self.has_status(SRC_NAT | DST_NAT)
+    }
+
+    /// Matches connections that have any of these status bits.
+    fn has_status(&mut self, bits: u32) -> &mut Self {
         const STATUS: u32 = 2;
-        const DST_NAT: u32 = 1 << 5;
         self.expression("ct", |e| {
             e.be32(1, REG).be32(2, STATUS);
         })
-        .mask(&DST_NAT.to_ne_bytes())
+        .mask(&bits.to_ne_bytes())
         .compare(1, &0u32.to_ne_bytes())
     }
 
@@ -397,7 +409,6 @@ impl Rule<'_> {
         const STATE: u32 = 0;
         const STATUS: u32 = 2;
         const ESTABLISHED_RELATED: u32 = (1 << 1) | (1 << 2);
-        const DST_NAT: u32 = 1 << 5;
         for (key, mask) in [(STATE, ESTABLISHED_RELATED), (STATUS, DST_NAT)] {
             self.expression("ct", |e| {
                 e.be32(1, REG).be32(2, key);
@@ -418,7 +429,6 @@ impl Rule<'_> {
         const STATE: u32 = 0;
         const STATUS: u32 = 2;
         const NEW: u32 = 1 << 3;
-        const DST_NAT: u32 = 1 << 5;
         for (key, mask, operator) in [(STATE, NEW, 1), (STATUS, DST_NAT, 0)] {
             self.expression("ct", |e| {
                 e.be32(1, REG).be32(2, key);
