@@ -5,6 +5,7 @@
 //! is used only for configured insecure registries and for loopback addresses. Concurrent pulls
 //! download a shared layer only once. This module accesses the network and the image store.
 
+mod download;
 mod layers;
 pub(crate) mod manifest;
 mod remote;
