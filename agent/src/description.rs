@@ -235,6 +235,7 @@ fn fixed(config: &DescriptionConfig) -> Result<NodeDescription, DescriptionError
         taken_ports: Vec::new(),
         generic_resources: config.generic_resources.clone(),
         tunnel_key: Default::default(),
+        foreign_docker_socket: false,
     })
 }
 

@@ -32,7 +32,13 @@ use crate::v1::{
 /// - 9: volumes as cluster objects; moves and backups of volumes; volume plugins.
 /// - 10: published ports that are open to IPv6 clients of IPv4-only tasks; nodes report their
 ///   gateway subnet.
-pub const LEVEL: u32 = 10;
+/// - 11: pull policies; images that a user with limits chose; tmpfs options; revisions that did not
+///   converge.
+pub const LEVEL: u32 = 11;
+
+/// First feature level that supports `ContainerSpec::pull_policy`, `ContainerSpec::image_restricted`,
+/// `Mount::tmpfs_options` and `ServiceRevision::unconverged`.
+pub const PULL_POLICY: u32 = 11;
 
 /// First feature level that supports `PortConfig::dual_stack`.
 pub const DUAL_STACK: u32 = 10;

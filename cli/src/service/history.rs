@@ -132,6 +132,7 @@ mod tests {
                 ..ServiceSpec::default()
             }),
             since: None,
+            unconverged: false,
         };
         let rows = rows(&[
             revision(3, "web:1"),

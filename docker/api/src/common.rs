@@ -265,6 +265,7 @@ impl TryFrom<Mount> for v1::Mount {
             sub_path: volume.subpath,
             tmpfs_size_bytes: tmpfs.size_bytes,
             tmpfs_mode: tmpfs.mode,
+            tmpfs_options: Vec::new(),
         })
     }
 }

@@ -61,6 +61,7 @@ impl Control {
             number: service.revision.max(1),
             spec: service.spec,
             since: service.revised_at,
+            unconverged: false,
         });
         for revision in &mut revisions {
             revision.spec.iter_mut().for_each(redact::service_spec);

@@ -109,6 +109,7 @@ pub(crate) fn view_of_task(view: &TaskView) -> Option<ContainerView> {
         bound_port: port.published_port,
         dual_stack: port.dual_stack,
         bound_dual_stack: port.dual_stack,
+        host_port_end: 0,
     });
     let container = Container {
         id: task.id.clone(),

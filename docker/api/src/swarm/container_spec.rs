@@ -227,6 +227,8 @@ impl TryFrom<ContainerSpec> for v1::ContainerSpec {
             secrets: files(spec.secrets)?,
             configs: files(spec.configs)?,
             pull_auth: None,
+            image_restricted: false,
+            pull_policy: 0,
         })
     }
 }

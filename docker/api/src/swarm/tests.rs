@@ -59,6 +59,7 @@ prop_compose! {
                 _ => String::new(),
             },
             no_copy: false, volume_labels: BTreeMap::new(), volume_driver: String::new(), volume_options: BTreeMap::new(),
+            tmpfs_options: Vec::new(),
         }
     }
 }
@@ -93,6 +94,8 @@ prop_compose! {
             image, labels, command, args, hostname, env, dir, user, groups, tty, read_only, init, mounts,
             stop_signal, stop_grace_period, healthcheck, capability_add, capability_drop, hosts,
             dns_nameservers, dns_search, dns_options, secrets, configs, pull_auth: None,
+            image_restricted: false,
+            pull_policy: 0,
         }
     }
 }

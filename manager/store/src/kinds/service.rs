@@ -233,6 +233,7 @@ fn update_revision(new: &mut Service, old: &Service, at: Option<Timestamp>) {
         number,
         spec: old.spec.clone(),
         since: old.revised_at.or(old.meta.and_then(|meta| meta.updated_at)),
+        unconverged: false,
     });
     let mut bytes: usize = new.history.iter().map(Message::encoded_len).sum();
     let mut surplus = new.history.len().saturating_sub(REVISIONS);
