@@ -2,8 +2,8 @@
 
 use crate::v1::{
     DependencyCondition, EndpointMode, FailureAction, LocalState, MountType, NodeAvailability,
-    NodeRole, NodeState, Overlap, PortProtocol, PublishMode, Reachability, RestartCondition,
-    RestartWhen, UpdateOrder, UpdateState,
+    NodeRole, NodeState, Overlap, PortProtocol, PublishMode, PullPolicy, Reachability,
+    RestartCondition, RestartWhen, UpdateOrder, UpdateState,
 };
 
 /// An enum whose values are written as keywords.
@@ -56,6 +56,7 @@ keywords! {
     Overlap { Skip = "skip", Replace = "replace", Allow = "allow" }
     PortProtocol { Tcp = "tcp", Udp = "udp", Sctp = "sctp" }
     PublishMode { Ingress = "ingress", Host = "host" }
+    PullPolicy { Unspecified = "", Always = "always", Missing = "missing", Never = "never" }
     Reachability { Unknown = "unknown", Unreachable = "unreachable", Reachable = "reachable" }
     RestartCondition { None = "none", OnFailure = "on-failure", Any = "any" }
     RestartWhen {

@@ -8,6 +8,7 @@
 use crate::names::is_attachment;
 use crate::network::{Driver, SLOT_ADDRESSES};
 use crate::v1::service_mode::Mode;
+use crate::v1::stack_change::Before;
 use crate::v1::{
     ContainerSpec, MountType, Network, Object, PortConfig, PublishMode, ServiceSpec, StoreAction,
     Task, TaskSpec, Transaction, object, store_action,
@@ -65,6 +66,12 @@ pub const RELAY: u32 = 3;
 /// Returns the feature level that a node must have to run this task.
 #[must_use]
 pub fn to_run(task: &Task) -> u32 {
+    // An older agent ignores `pull_policy` and `image_restricted` and pulls as it always did, so they
+    // need no level here.
+    let mut containers = task.spec.iter().flat_map(|spec| &spec.container);
+    if containers.any(has_tmpfs_options) {
+        return PULL_POLICY;
+    }
     // `dual_stack` needs no level here: an older agent ignores it and publishes the port on IPv4.
     let mut ports = task.endpoint.iter().flat_map(|endpoint| &endpoint.ports);
     if ports.any(needs_proxy) {
@@ -251,8 +258,46 @@ fn has_address_families(spec: &ServiceSpec) -> bool {
     ports.any(|port| port.dual_stack || needs_proxy(port))
 }
 
+/// Whether a tmpfs mount has an option that differs from what older agents always set.
+fn has_tmpfs_options(container: &ContainerSpec) -> bool {
+    let mut options = (container.mounts.iter()).flat_map(|mount| &mount.tmpfs_options);
+    options.any(|option| !matches!(option.as_str(), "noexec" | "nosuid" | "nodev"))
+}
+
+/// Whether the spec has a field that managers below [`PULL_POLICY`] would drop.
+fn needs_level_11(spec: &TaskSpec) -> bool {
+    spec.container.as_ref().is_some_and(|container| {
+        container.pull_policy != 0
+            || container.image_restricted
+            || (container.mounts.iter()).any(|mount| !mount.tmpfs_options.is_empty())
+    })
+}
+
+/// Whether the object uses a field that was introduced at feature level [`PULL_POLICY`].
+fn uses_level_11(object: &object::Object) -> bool {
+    let of_spec = |spec: &ServiceSpec| spec.task.as_deref().is_some_and(needs_level_11);
+    match object {
+        object::Object::Service(service) => {
+            let earlier = service.history.iter().flat_map(|earlier| &earlier.spec);
+            let mut specs = service
+                .spec
+                .iter()
+                .chain(&service.previous_spec)
+                .chain(earlier);
+            specs.any(of_spec) || service.history.iter().any(|earlier| earlier.unconverged)
+        }
+        object::Object::Task(task) => task.spec.as_deref().is_some_and(needs_level_11),
+        object::Object::StackRevision(revision) => (revision.changes.iter())
+            .any(|change| matches!(&change.before, Some(Before::Service(spec)) if of_spec(spec))),
+        _ => false,
+    }
+}
+
 /// Returns the feature level that a manager needs to store this object.
 fn of_object(object: &Object) -> u32 {
+    if object.object.iter().any(uses_level_11) {
+        return PULL_POLICY;
+    }
     if let Some(object::Object::Service(service)) = &object.object
         && service.spec.iter().any(has_address_families)
     {
@@ -357,6 +402,9 @@ fn of_action(action: &StoreAction) -> u32 {
     match &action.action {
         Some(Action::Create(object) | Action::Update(object)) => of_object(object),
         Some(Action::CreateTasks(wanted)) => (wanted.template.as_ref()).map_or(1, |task| {
+            if task.spec.as_deref().is_some_and(needs_level_11) {
+                return PULL_POLICY;
+            }
             if !task.volume_claims.is_empty() {
                 return OWNERSHIP;
             }
@@ -383,7 +431,70 @@ fn of_action(action: &StoreAction) -> u32 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::v1::{CreateTasks, VolumeClaim};
+    use crate::v1::{CreateTasks, Mount, PullPolicy, Service, ServiceRevision, VolumeClaim};
+
+    #[test]
+    fn pull_rules_need_new_managers_and_only_tmpfs_options_need_a_new_agent() {
+        let tmpfs = |option: &str| ContainerSpec {
+            mounts: vec![Mount {
+                tmpfs_options: vec![option.to_owned()],
+                ..Mount::default()
+            }],
+            ..ContainerSpec::default()
+        };
+        let never = ContainerSpec {
+            pull_policy: PullPolicy::Never.into(),
+            ..ContainerSpec::default()
+        };
+        let restricted = ContainerSpec {
+            image_restricted: true,
+            ..ContainerSpec::default()
+        };
+        for (container, agent) in [
+            (never, 1),
+            (restricted, 1),
+            (tmpfs("noexec"), 1),
+            (tmpfs("exec"), PULL_POLICY),
+        ] {
+            let spec = TaskSpec {
+                container: Some(container),
+                ..TaskSpec::default()
+            };
+            let task = Task {
+                service_id: "web".to_owned(),
+                spec: Some(spec.into()),
+                ..Task::default()
+            };
+            assert_eq!(to_run(&task), agent);
+            let service = Service {
+                spec: Some(ServiceSpec {
+                    task: task.spec.clone(),
+                    ..ServiceSpec::default()
+                }),
+                ..Service::default()
+            };
+            let object = Some(object::Object::Service(service));
+            assert_eq!(of_object(&Object { object }), PULL_POLICY);
+            let action = Some(store_action::Action::CreateTasks(CreateTasks {
+                template: Some(task),
+                tasks: Vec::new(),
+            }));
+            assert_eq!(of_action(&StoreAction { action }), PULL_POLICY);
+        }
+    }
+
+    #[test]
+    fn marking_a_revision_as_unconverged_needs_new_managers() {
+        let service = Service {
+            history: vec![ServiceRevision {
+                unconverged: true,
+                ..ServiceRevision::default()
+            }],
+            ..Service::default()
+        };
+        let object = Some(object::Object::Service(service));
+        assert_eq!(of_object(&Object { object }), PULL_POLICY);
+    }
 
     #[test]
     fn every_claim_needs_new_managers_and_only_a_new_volume_needs_a_new_agent() {

@@ -20,6 +20,8 @@ pub mod option {
     /// Comma-separated policy rules, for Compose files and Docker clients. Managers convert them to
     /// the network's policy.
     pub const ALLOW: &str = "swarm.allow";
+    /// For an overlay network: the VNIs in Docker's notation. A requested value is only stored.
+    pub const VXLAN_IDS: &str = "com.docker.network.driver.overlay.vxlanid_list";
     /// For a macvlan network: the parent link on each node.
     pub const PARENT: &str = "parent";
     /// For a macvlan network: the mode. Only "bridge" is supported.

@@ -1,8 +1,8 @@
 //! Decides which changes to a service's spec require new containers.
 //!
-//! Containers are kept across changes to the restart policy, registry credentials, names, labels,
-//! ingress ports and constraints (the constraint enforcer moves a task that violates them). The
-//! Raft state machine also uses these functions, so changing them needs a new feature level.
+//! Containers are kept across changes to the restart policy, registry credentials, pull rules,
+//! names, labels, ingress ports and constraints (the constraint enforcer moves a task that violates
+//! them). The Raft state machine also uses these functions, so changing them needs a new feature level.
 
 use crate::v1::{ContainerSpec, PortConfig, PublishMode, TaskSpec};
 
@@ -12,6 +12,8 @@ pub fn same_container(old: &TaskSpec, new: &TaskSpec) -> bool {
     let container = |spec: &TaskSpec| {
         spec.container.as_ref().map(|container| ContainerSpec {
             pull_auth: None,
+            pull_policy: 0,
+            image_restricted: false,
             ..container.clone()
         })
     };
@@ -30,6 +32,17 @@ pub fn same_container(old: &TaskSpec, new: &TaskSpec) -> bool {
         && old.generic_resources == new.generic_resources
         && placement(old) == placement(new)
         && container(old) == container(new)
+}
+
+/// Whether the specs are equal apart from `pull_policy` and `image_restricted`.
+#[must_use]
+pub fn same_except_pull_rules(old: &TaskSpec, new: &TaskSpec) -> bool {
+    let mut old = old.clone();
+    if let (Some(old), Some(new)) = (&mut old.container, &new.container) {
+        old.pull_policy = new.pull_policy;
+        old.image_restricted = new.image_restricted;
+    }
+    old == *new
 }
 
 /// Whether the host-mode ports are equal. They cannot change once a container has started.

@@ -12,7 +12,7 @@ use std::str::Chars;
 
 use crate::defaults::MESSAGE_MAX;
 use crate::names::task_name;
-use crate::v1::{Annotations, ContainerSpec, NodeDescription, Task};
+use crate::v1::{Annotations, ContainerSpec, NodeDescription, Platform, Task};
 
 /// Maximum total size in bytes of a spec's expanded templates. Equals Linux's default limit on the
 /// size of a process's environment.
@@ -50,7 +50,8 @@ pub struct Placeholders<'a> {
     pub node: &'a NodeDescription,
 }
 
-/// A stand-in for a task and its node, to check a service that has no tasks yet.
+/// A stand-in for a task and its node, to check a service that has no tasks yet. No value is
+/// empty, since none is in a real task.
 #[derive(Debug)]
 pub struct Sample {
     task: Task,
@@ -63,6 +64,7 @@ impl Sample {
     pub fn of(service: &Annotations) -> Self {
         Self {
             task: Task {
+                id: "task".to_owned(),
                 slot: 1,
                 service_id: "service".to_owned(),
                 service_annotations: Some(service.clone().into()),
@@ -70,6 +72,10 @@ impl Sample {
             },
             node: NodeDescription {
                 hostname: "host".to_owned(),
+                platform: Some(Platform {
+                    architecture: "arch".to_owned(),
+                    os: "os".to_owned(),
+                }),
                 ..NodeDescription::default()
             },
         }

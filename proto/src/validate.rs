@@ -19,6 +19,31 @@ pub enum Invalid {
     /// A well-formed value that this version does not support.
     #[error("{0}")]
     Unsupported(String),
+    /// An error in a field, with the field's dotted path in the validated message.
+    #[error("{1}")]
+    InField(String, Box<Invalid>),
+}
+
+/// Records in which field of a message a validation failed.
+pub trait InField {
+    /// Prepends `field` to the path of the error's field.
+    #[must_use]
+    fn in_field(self, field: &str) -> Self;
+}
+
+impl<T> InField for Result<T, Invalid> {
+    fn in_field(self, field: &str) -> Self {
+        self.map_err(|error| error.in_field(field))
+    }
+}
+
+impl InField for Invalid {
+    fn in_field(self, field: &str) -> Self {
+        match self {
+            Self::InField(inner, error) => Self::InField(format!("{field}.{inner}"), error),
+            error => Self::InField(field.to_owned(), Box::new(error)),
+        }
+    }
 }
 
 impl Invalid {
@@ -39,6 +64,24 @@ pub const VALUES_MAX: usize = 4096;
 pub const PARTS_MAX: usize = 256;
 /// Maximum duration in a spec: ten years.
 const DURATION_MAX: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
+
+/// The keys of placement constraints, for error messages.
+pub const CONSTRAINT_KEYS: &str = "node.id, node.hostname, node.ip, node.role, node.platform.os, \
+                                   node.platform.arch, node.labels.NAME or engine.labels.NAME";
+
+/// Whether `key` is one of [`CONSTRAINT_KEYS`], ignoring case.
+#[must_use]
+pub fn is_constraint_key(key: &str) -> bool {
+    let key = key.to_ascii_lowercase();
+    let mut known = CONSTRAINT_KEYS
+        .split([',', ' '])
+        .filter(|word| word.contains('.'));
+    known.any(|known| {
+        known
+            .strip_suffix("NAME")
+            .map_or(key == known, |prefix| key.starts_with(prefix))
+    })
+}
 
 /// Parses an optional duration; `what` names it in errors.
 pub fn duration(

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::path::{Component, Path};
 use std::time::Duration;
 
-use super::{Invalid, PARTS_MAX, VALUES_MAX, duration, text};
+use super::{InField as _, Invalid, PARTS_MAX, VALUES_MAX, duration, text};
 use crate::image::ImageRef;
 use crate::mount::{PROPAGATIONS, RECURSIVE_MODES, absolute};
 use crate::names::{file_path, is_container_name};
@@ -42,60 +42,68 @@ fn file(kind: ObjectKind, file: &FileReference) -> Result<(), Invalid> {
 
 /// Validates the container spec of a service. Its templates must be expanded already.
 pub fn container_spec(container: &ContainerSpec) -> Result<(), Invalid> {
-    ImageRef::parse(&container.image).map_err(|error| Invalid::argument(error.to_string()))?;
-    text::labels("container label", &container.labels)?;
-    for (what, values) in [
-        ("entrypoint", &container.command),
-        ("argument", &container.args),
-    ] {
-        text::count(what, values.len(), VALUES_MAX)?;
-        for value in values {
-            text::short(what, value)?;
-        }
-    }
-    if !container.hostname.is_empty() {
-        text::domain("hostname", &container.hostname)?;
-        if container.hostname.len() > 64 {
-            return Err(Invalid::argument("hostname is longer than 64 characters"));
-        }
-    }
-    text::count("environment variable", container.env.len(), VALUES_MAX)?;
+    let image = ImageRef::parse(&container.image);
+    (image.map_err(|error| Invalid::argument(error.to_string()))).in_field("image")?;
+    text::labels("container label", &container.labels).in_field("labels")?;
+    arguments("entrypoint", &container.command).in_field("command")?;
+    arguments("argument", &container.args).in_field("args")?;
+    hostname(&container.hostname).in_field("hostname")?;
+    text::count("environment variable", container.env.len(), VALUES_MAX).in_field("env")?;
     for variable in &container.env {
-        text::variable(variable)?;
+        text::variable(variable).in_field("env")?;
     }
-    working_dir(&container.dir)?;
-    text::line("user", &container.user)?;
-    text::count("group", container.groups.len(), PARTS_MAX)?;
-    for group in &container.groups {
-        text::line("group", group)?;
-    }
-    for (kind, files) in [
-        (ObjectKind::Secret, &container.secrets),
-        (ObjectKind::Config, &container.configs),
+    working_dir(&container.dir).in_field("dir")?;
+    text::line("user", &container.user).in_field("user")?;
+    each("group", &container.groups, |group| {
+        text::line("group", group)
+    })
+    .in_field("groups")?;
+    for (kind, field, files) in [
+        (ObjectKind::Secret, "secrets", &container.secrets),
+        (ObjectKind::Config, "configs", &container.configs),
     ] {
-        text::count(kind.word(), files.len(), PARTS_MAX)?;
-        files
-            .iter()
-            .try_for_each(|reference| file(kind, reference))?;
+        text::count(kind.word(), files.len(), PARTS_MAX).in_field(field)?;
+        for reference in files {
+            file(kind, reference).in_field(field)?;
+        }
     }
-    mounts(&container.mounts)?;
-    stop_signal(&container.stop_signal)?;
-    duration("stop grace period", container.stop_grace_period.as_ref())?;
+    mounts(&container.mounts).in_field("mounts")?;
+    stop_signal(&container.stop_signal).in_field("stop_signal")?;
+    duration("stop grace period", container.stop_grace_period.as_ref())
+        .in_field("stop_grace_period")?;
     if let Some(check) = &container.healthcheck {
-        health(check)?;
+        health(check).in_field("healthcheck")?;
     }
-    each("capability", &container.capability_add, capability)?;
-    each("capability", &container.capability_drop, capability)?;
+    each("capability", &container.capability_add, capability).in_field("capability_add")?;
+    each("capability", &container.capability_drop, capability).in_field("capability_drop")?;
     if let Some(auth) = &container.pull_auth {
         for secret in [&auth.username, &auth.password, &auth.identity_token] {
             if secret.len() > 64 << 10 {
-                return Err(Invalid::argument(
-                    "registry credentials are longer than 64 KiB",
-                ));
+                let error = Invalid::argument("registry credentials are longer than 64 KiB");
+                return Err(error.in_field("pull_auth"));
             }
         }
     }
+    if crate::v1::PullPolicy::try_from(container.pull_policy).is_err() {
+        let error = Invalid::argument(format!("unknown pull policy {}", container.pull_policy));
+        return Err(error.in_field("pull_policy"));
+    }
     resolver(container)
+}
+
+fn arguments(what: &str, values: &[String]) -> Result<(), Invalid> {
+    text::count(what, values.len(), VALUES_MAX)?;
+    values.iter().try_for_each(|value| text::short(what, value))
+}
+
+fn hostname(name: &str) -> Result<(), Invalid> {
+    if !name.is_empty() {
+        text::domain("hostname", name)?;
+    }
+    match name.len() {
+        0..=64 => Ok(()),
+        _ => Err(Invalid::argument("hostname is longer than 64 characters")),
+    }
 }
 
 /// Validates a working directory: empty or absolute.
@@ -134,10 +142,10 @@ pub fn capability(name: &str) -> Result<(), Invalid> {
 
 /// Validates the settings for `/etc/hosts` and `/etc/resolv.conf`.
 pub fn resolver(container: &ContainerSpec) -> Result<(), Invalid> {
-    each("host", &container.hosts, extra_host)?;
-    each("name server", &container.dns_nameservers, name_server)?;
-    each("search domain", &container.dns_search, search_domain)?;
-    each("resolver option", &container.dns_options, resolver_option)
+    each("host", &container.hosts, extra_host).in_field("hosts")?;
+    each("name server", &container.dns_nameservers, name_server).in_field("dns_nameservers")?;
+    each("search domain", &container.dns_search, search_domain).in_field("dns_search")?;
+    each("resolver option", &container.dns_options, resolver_option).in_field("dns_options")
 }
 
 /// Validates the length of a list, then each of its values.

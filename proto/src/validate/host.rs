@@ -1,7 +1,7 @@
 //! Validates a task's host options and log driver. Options that require permission in the cluster
 //! settings are checked by [`crate::privileges`].
 
-use super::{Invalid, PARTS_MAX, text};
+use super::{InField as _, Invalid, PARTS_MAX, text};
 use crate::host::{SysctlNamespace, ULIMITS, is_device_access};
 use crate::log_driver::LogError;
 use crate::v1::{HostOptions, LogDriver, Ulimit};
@@ -23,7 +23,7 @@ pub fn host_options(options: &HostOptions) -> Result<(), Invalid> {
         }
     }
     if !options.domainname.is_empty() {
-        text::domain("domain name", &options.domainname)?;
+        text::domain("domain name", &options.domainname).in_field("domainname")?;
     }
     text::count("device", options.devices.len(), PARTS_MAX)?;
     for device in &options.devices {
@@ -42,13 +42,17 @@ pub fn host_options(options: &HostOptions) -> Result<(), Invalid> {
         text::line("security option", option)?;
     }
     text::count("ulimit", options.ulimits.len(), PARTS_MAX)?;
-    options.ulimits.iter().try_for_each(ulimit)?;
+    options
+        .ulimits
+        .iter()
+        .try_for_each(ulimit)
+        .in_field("ulimits")?;
     text::count("sysctl", options.sysctls.len(), PARTS_MAX)?;
     for (name, value) in &options.sysctls {
-        sysctl(name, value)?;
+        sysctl(name, value).in_field("sysctls")?;
     }
-    oom_score_adj(options.oom_score_adj)?;
-    shm_size(options.shm_size)?;
+    oom_score_adj(options.oom_score_adj).in_field("oom_score_adj")?;
+    shm_size(options.shm_size).in_field("shm_size")?;
     if let Some(limits) = &options.limits
         && limits
             .memory_swappiness
