@@ -18,12 +18,14 @@ mod files;
 mod filter;
 mod grpc;
 mod history;
+mod ignored;
 mod network;
 mod node;
 mod node_volumes;
 mod page;
 mod ports;
 pub(crate) mod privileges;
+mod pull_rules;
 mod redact;
 mod references;
 mod revisions;
@@ -184,6 +186,11 @@ impl Control {
             node.hostname().clone_into(&mut author.from);
         }
         Some(author)
+    }
+
+    /// Whether the caller's access is limited to objects with certain labels.
+    fn is_limited(&self) -> bool {
+        (self.principal.iter()).any(|principal| principal.rights.are_limited())
     }
 
     fn check_rights(&self, state: &State, actions: &[StoreAction]) -> Result<(), Status> {

@@ -56,7 +56,7 @@ pub(crate) fn of(code: &str, service: &str, text: &str) -> String {
         "image-not-found" => format!(
             "check the image name and tag, then run `swarm service update --image IMAGE {service}`"
         ),
-        "image-pull-failed" if has("401") || has("403") || has("authori") || has("denied") => {
+        "image-pull-failed" if ["401", "403", "authori", "denied", "refuses access"].into_iter().any(has) => {
             format!(
                 "the registry denied access: run `docker login`, then `swarm service update --with-registry-auth {service}`"
             )
@@ -88,5 +88,18 @@ pub(crate) fn of(code: &str, service: &str, text: &str) -> String {
             "start swarmd on the unreachable managers and unlock any that are locked. Until then containers keep running, but no changes are possible. If the managers are permanently lost, run `swarm recover`".to_owned()
         }
         _ => String::new(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn a_refused_pull_leads_to_the_command_that_renews_the_credentials() {
+        let advice = super::of(
+            "image-pull-failed",
+            "web",
+            "registry r refuses access: log in",
+        );
+        assert!(advice.contains("`swarm service update --with-registry-auth web`"));
     }
 }

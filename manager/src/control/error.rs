@@ -1,8 +1,8 @@
 //! Maps internal errors to the gRPC status codes that control.proto specifies.
 
+use swarm_proto::metadata::with_field;
 use swarm_proto::v1::rejection::Code;
-use swarm_store::ResolveError;
-use swarm_store::{ProposeError, ReadError};
+use swarm_store::{ProposeError, ReadError, ResolveError};
 use tonic::Status;
 
 use super::validate::Invalid;
@@ -27,9 +27,12 @@ pub(super) fn propose(error: ProposeError) -> Status {
     match code {
         Code::OutOfSequence => out_of_sequence(),
         Code::NotFound => Status::not_found(message),
-        Code::AlreadyExists | Code::NameTaken => Status::already_exists(message),
+        Code::AlreadyExists => Status::already_exists(message),
+        Code::NameTaken => with_field(Status::already_exists(message), "annotations.name"),
         Code::PoolExhausted => Status::resource_exhausted(message),
-        Code::SubnetOverlap | Code::InUse | Code::PortTaken => Status::failed_precondition(message),
+        Code::InUse => Status::failed_precondition(message),
+        Code::SubnetOverlap => with_field(Status::failed_precondition(message), "ipam.configs"),
+        Code::PortTaken => with_field(Status::failed_precondition(message), "endpoint.ports"),
         Code::Invalid => Status::invalid_argument(message),
         Code::StaleTerm => Status::unavailable(message),
         Code::Unspecified => Status::internal(message),
@@ -65,7 +68,13 @@ pub(super) fn invalid(error: Invalid) -> Status {
     match error {
         Invalid::Argument(message) => Status::invalid_argument(message),
         Invalid::Unsupported(message) => Status::unimplemented(message),
+        Invalid::InField(path, error) => with_field(invalid(*error), &path),
     }
+}
+
+/// Returns a function that records `path` as the field of the spec that an error concerns.
+pub(super) fn in_field(path: &'static str) -> impl Fn(Status) -> Status {
+    move |status| with_field(status, path)
 }
 
 #[cfg(test)]

@@ -4,6 +4,7 @@
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 
 use swarm_identity::{Caller, principal_of};
+use swarm_proto::metadata::with_warnings;
 use swarm_proto::v1::control_server::Control as ControlApi;
 use swarm_proto::v1::{
     Cluster, ClusterContainer, Config, CreateClientCertificateRequest,
@@ -26,7 +27,7 @@ use swarm_proto::v1::{
 };
 use tonic::{Request, Response, Status, Streaming};
 
-use super::{Control, rights, watch};
+use super::{Control, ignored, rights, watch};
 
 #[tonic::async_trait]
 impl ControlApi for Control {
@@ -218,7 +219,6 @@ impl ControlApi for Control {
         self.changed_by(&request)
             .update_service(request.into_inner())
             .await
-            .map(Response::new)
     }
 
     async fn rollback_service(
@@ -228,7 +228,6 @@ impl ControlApi for Control {
         self.changed_by(&request)
             .rollback_service(request.into_inner())
             .await
-            .map(Response::new)
     }
 
     async fn get_service_history(
@@ -292,10 +291,11 @@ impl ControlApi for Control {
         &self,
         request: Request<CreateNetworkRequest>,
     ) -> Result<Response<Network>, Status> {
+        let warnings = request.get_ref().spec.as_ref().map(ignored::of_network);
         self.changed_by(&request)
             .create_network(request.into_inner())
             .await
-            .map(Response::new)
+            .map(|network| with_warnings(network, &warnings.unwrap_or_default()))
     }
 
     async fn update_network(

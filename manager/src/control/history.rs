@@ -1,19 +1,25 @@
 //! Requests for a service's revision history, and rollbacks to an earlier revision.
 
+use swarm_proto::metadata::with_warnings;
 use swarm_proto::v1::{
-    GetServiceRequest, RollbackServiceRequest, Service, ServiceHistory, ServiceRevision, object,
+    GetServiceRequest, ObjectKind, RollbackServiceRequest, Service, ServiceHistory,
+    ServiceRevision, ServiceSpec, object,
 };
-use tonic::Status;
+use swarm_store::{State, files_of};
+use tonic::{Response, Status};
 
 use super::revisions::SINCE;
 use super::service::{keep_credentials, service_id, shown};
 use super::{Control, bounded, error, expecting, found, privileges, redact, update, written};
+use crate::clock::since_epoch;
+use crate::orchestrator::convergence::history_mark;
+use crate::orchestrator::view::is_live;
 
 impl Control {
     pub(super) async fn rollback_service(
         &self,
         request: RollbackServiceRequest,
-    ) -> Result<Service, Status> {
+    ) -> Result<Response<Service>, Status> {
         let state = self.state().await?;
         let id = service_id(&state, &request.r#ref)?;
         let old = found(state.service(&id), "service", &id)?;
@@ -25,8 +31,12 @@ impl Control {
             0 => old.history.last(),
             number => old.history.iter().find(|kept| kept.number == number),
         };
-        let earlier = earlier.and_then(|kept| kept.spec.clone());
-        let mut spec = earlier.ok_or_else(|| no_such_revision(&old, request.to))?;
+        let earlier = earlier.ok_or_else(|| no_such_revision(&old, request.to))?;
+        let mut spec = earlier.spec.clone().unwrap_or_default();
+        let warnings = changed_files(&state, &old, earlier);
+        if !warnings.is_empty() {
+            keep_force_update(&state, &old, &mut spec);
+        }
         // A rollback keeps the current replica count.
         spec.mode = old.spec.as_ref().and_then(|spec| spec.mode);
         keep_credentials(old.spec.as_ref(), &mut spec);
@@ -37,7 +47,7 @@ impl Control {
             rolled_back: true,
             // Omit the spec history from the transaction: the state machine maintains it.
             previous_spec: None,
-            history: Vec::new(),
+            history: history_mark(&state, &old),
             meta: expecting(old.version()),
             // The rollback starts with a fresh update status.
             update_status: None,
@@ -46,7 +56,8 @@ impl Control {
         let state = self
             .write(vec![update(object::Object::Service(new))])
             .await?;
-        written(state.service(&id), "service", &id).map(shown)
+        let service = written(state.service(&id), "service", &id)?;
+        Ok(with_warnings(shown(service), &warnings))
     }
 
     pub(super) async fn get_service_history(
@@ -67,6 +78,55 @@ impl Control {
             revision.spec.iter_mut().for_each(redact::service_spec);
         }
         bounded(ServiceHistory { revisions })
+    }
+}
+
+fn force_update(spec: Option<&ServiceSpec>) -> u64 {
+    (spec.and_then(|spec| spec.task.as_ref())).map_or(0, |task| task.force_update)
+}
+
+/// Returns a warning for each secret or config that has changed while or after `earlier` used it. A
+/// revision refers to them but does not contain their data.
+fn changed_files(state: &State, service: &Service, earlier: &ServiceRevision) -> Vec<String> {
+    // New data raises the `force_update` counter of every service that uses it.
+    if force_update(service.spec.as_ref()) == force_update(earlier.spec.as_ref()) {
+        return Vec::new();
+    }
+    let tasks = earlier.spec.iter().flat_map(|spec| &spec.task);
+    let since = earlier.since.as_ref().map(since_epoch);
+    let mut warnings = Vec::new();
+    for container in tasks.flat_map(|task| &task.container) {
+        for kind in [ObjectKind::Secret, ObjectKind::Config] {
+            for file in files_of(container, kind) {
+                let meta = match kind {
+                    ObjectKind::Secret => state.secret(&file.id).and_then(|secret| secret.meta),
+                    _ => state.config(&file.id).and_then(|config| config.meta),
+                };
+                let updated_at =
+                    meta.and_then(|meta| meta.updated_at.filter(|at| Some(*at) != meta.created_at));
+                if updated_at.as_ref().map(since_epoch) > since {
+                    let (kind, name) = (kind.word(), &file.name);
+                    warnings.push(format!(
+                        "{kind} {name} keeps its current data: a rollback does not restore it; use `swarm {kind} update`, or deploy the earlier file"
+                    ));
+                }
+            }
+        }
+    }
+    warnings
+}
+
+/// Gives `spec` the service's current `force_update` counter, so that no task is replaced only to
+/// get the same data again. Does nothing while tasks with the earlier counter still run.
+fn keep_force_update(state: &State, service: &Service, spec: &mut ServiceSpec) {
+    let Some(earlier) = &mut spec.task else {
+        return;
+    };
+    let live = state
+        .tasks_of_service(&service.id)
+        .filter(|task| is_live(task));
+    if (live.flat_map(|task| &task.spec)).all(|spec| spec.force_update != earlier.force_update) {
+        earlier.force_update = force_update(service.spec.as_ref());
     }
 }
 
@@ -112,7 +172,12 @@ mod tests {
             version: service.version(),
             spec: Some(spec),
         };
-        fixture.control.update_service(request).await.unwrap()
+        fixture
+            .control
+            .update_service(request)
+            .await
+            .unwrap()
+            .into_inner()
     }
 
     async fn rollback(fixture: &Fixture, to: u64) -> Result<Service, Status> {
@@ -121,7 +186,11 @@ mod tests {
             version: 0,
             to,
         };
-        fixture.control.rollback_service(request).await
+        Ok(fixture
+            .control
+            .rollback_service(request)
+            .await?
+            .into_inner())
     }
 
     #[tokio::test]
@@ -154,6 +223,60 @@ mod tests {
             missing.message(),
             "service web has no version 9 to roll back to; available versions: 1, 2, 3, 4"
         );
+    }
+
+    #[tokio::test]
+    async fn a_rollback_says_that_a_secret_keeps_its_data_and_replaces_no_task_for_it() {
+        use std::sync::Arc;
+        use std::time::Duration;
+
+        use swarm_proto::v1::{
+            Annotations, CreateFileRequest, FileReference, FileSpec, UpdateFileRequest,
+        };
+        let mut fixture = Fixture::new();
+        let file = |data: &'static str| {
+            Some(FileSpec {
+                annotations: Some(Annotations {
+                    name: "key".to_owned(),
+                    ..Annotations::default()
+                }),
+                data: data.into(),
+                ..FileSpec::default()
+            })
+        };
+        let request = CreateFileRequest { spec: file("old") };
+        fixture.control.create_secret(request).await.unwrap();
+        let mut first = spec("nginx", 1);
+        let container = first.task.as_mut().unwrap().container.as_mut().unwrap();
+        container.secrets.push(FileReference {
+            name: "key".to_owned(),
+            ..FileReference::default()
+        });
+        let web = fixture.create_service(first).await.unwrap();
+        let mut second = web.spec.clone().unwrap();
+        second
+            .annotations
+            .as_mut()
+            .unwrap()
+            .labels
+            .insert("a".to_owned(), "b".to_owned());
+        update(&fixture, &web, second).await;
+        fixture.control.clock = Arc::new(|| Duration::from_secs(2_000_000));
+        let request = UpdateFileRequest {
+            r#ref: "key".to_owned(),
+            spec: file("new"),
+            ..UpdateFileRequest::default()
+        };
+        fixture.control.update_secret(request).await.unwrap();
+
+        let request = RollbackServiceRequest {
+            r#ref: "web".to_owned(),
+            ..RollbackServiceRequest::default()
+        };
+        let response = fixture.control.rollback_service(request).await.unwrap();
+        let warnings = swarm_proto::metadata::warnings(&response);
+        assert!(warnings[0].starts_with("secret key keeps its current data"));
+        assert_eq!(force_update(response.get_ref().spec.as_ref()), 1);
     }
 
     #[tokio::test]

@@ -4,6 +4,7 @@
 //! with access to a manager's socket can do that anyway, so this check guards against accidents,
 //! such as a carelessly copied Compose file. By default no privilege is allowed.
 
+use swarm_proto::metadata::with_field;
 pub(crate) use swarm_proto::privileges::NAMES;
 use swarm_proto::privileges::check_allowed;
 use swarm_proto::v1::ServiceSpec;
@@ -17,5 +18,17 @@ pub(crate) fn check(
     new: &ServiceSpec,
 ) -> Result<(), Status> {
     let cluster = state.cluster().map(|cluster| &**cluster);
-    check_allowed(cluster, old, new).map_err(Status::failed_precondition)
+    check_allowed(cluster, old, new).map_err(|message| {
+        let fields = [
+            ("--allow privileged", "task.host.privileged"),
+            ("--allow device", "task.host.devices"),
+            ("--allow gpus", "task.host.devices"),
+            ("--allow security-opt", "task.host.security_options"),
+        ];
+        let named = fields.into_iter().find(|(flag, _)| message.contains(flag));
+        with_field(
+            Status::failed_precondition(message),
+            named.map_or("task.host", |(_, field)| field),
+        )
+    })
 }

@@ -71,24 +71,31 @@ pub(super) fn resolve(
         .iter_mut()
         .map(|file| (ObjectKind::Config, file));
     for (kind, file) in secrets.chain(configs) {
+        let in_field = error::in_field(match kind {
+            ObjectKind::Secret => "task.container.secrets",
+            _ => "task.container.configs",
+        });
         let wanted = if file.id.is_empty() {
             &file.name
         } else {
             &file.id
         };
-        file.id = state.resolve(kind, wanted).map_err(error::resolve)?;
+        file.id = state
+            .resolve(kind, wanted)
+            .map_err(error::resolve)
+            .map_err(&in_field)?;
         file.name =
             (state.file(kind, &file.id)).map_or_else(String::new, |spec| spec.name().to_owned());
         if file.target.is_empty() {
             file.target.clone_from(&file.name);
         }
         if let Some(other) = taken.insert(file_path(kind, file), file.name.clone()) {
-            return Err(Status::invalid_argument(format!(
+            return Err(in_field(Status::invalid_argument(format!(
                 "{} references '{other}' and '{}' have a conflicting target: '{}'",
                 kind.word(),
                 file.name,
                 file.target
-            )));
+            ))));
         }
     }
     // Skip the size check for an unchanged task spec, so that a service accepted by an earlier

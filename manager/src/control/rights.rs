@@ -18,6 +18,7 @@ use futures::TryStreamExt as _;
 use swarm_identity::Principal;
 use swarm_identity::principal::Permission;
 use swarm_proto::defaults::STACK_LABEL;
+use swarm_proto::metadata::with_object;
 use swarm_proto::v1::object::Object as Kind;
 use swarm_proto::v1::store_action::Action;
 use swarm_proto::v1::{Annotations, Object, ObjectKind, Rights, Service, ServiceSpec, StoreAction};
@@ -105,18 +106,25 @@ pub(super) fn check(
         names: Names::new(state, &principal.rights),
         volumes: Volumes::new(state, &principal.rights),
     };
-    actions
-        .iter()
-        .try_for_each(|action| deployer.may(action))
-        .map_err(|why| {
-            tracing::warn!(
-                who = principal.author.name,
-                from = principal.author.from,
-                why,
-                "change refused"
-            );
-            Status::permission_denied(principal.denial_message(&why))
-        })
+    for action in actions {
+        let Err(why) = deployer.may(action) else {
+            continue;
+        };
+        tracing::warn!(
+            who = principal.author.name,
+            from = principal.author.from,
+            why,
+            "change refused"
+        );
+        let denied = Status::permission_denied(principal.denial_message(&why));
+        return Err(match &action.action {
+            Some(Action::Create(new) | Action::Update(new)) => {
+                with_object(denied, new.kind(), name_of(new))
+            }
+            _ => denied,
+        });
+    }
+    Ok(())
 }
 
 /// Rejects a stack that has any object outside the user's access scope. Even a dry run would reveal
@@ -247,11 +255,10 @@ impl Deployer<'_> {
                 self.may_get(&user.id, spec, true)?;
                 self.may_roll_back_to(&user.id, rollback_target(Some(&**user), user))?;
             }
-            let previous = user
-                .history
-                .last()
-                .and_then(|earlier| earlier.spec.as_ref());
-            self.may_roll_back_to(&user.id, previous.filter(uses_it))?;
+            for earlier in [user.history.last(), user.rollback_revision()] {
+                let earlier = earlier.and_then(|earlier| earlier.spec.as_ref());
+                self.may_roll_back_to(&user.id, earlier.filter(uses_it))?;
+            }
         }
         Ok(())
     }

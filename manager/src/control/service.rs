@@ -6,6 +6,7 @@ use std::sync::Arc;
 use swarm_proto::defaults::FILE_MODE;
 use swarm_proto::id::random_id;
 use swarm_proto::image::ImageRef;
+use swarm_proto::metadata::{with_field, with_warnings};
 use swarm_proto::names::file_path;
 use swarm_proto::v1::{
     CreateServiceRequest, CreateServiceResponse, FileReference, GetServiceRequest,
@@ -14,18 +15,18 @@ use swarm_proto::v1::{
     TaskSpec, TaskState, TaskStatus, UpdateServiceRequest, UpdateState, object, service_mode,
 };
 use swarm_store::State;
-use tonic::{Code, Status};
+use tonic::{Code, Response, Status};
 
 use super::filter::{NameMatch, any_of, check, passes};
+use super::ignored::{self, HOST_NETWORK};
 use super::page::Page;
 use super::references::Budget;
 use super::{
-    Control, bounded, create, dual_stack, error, expecting, found, ports, privileges, redact,
-    references, remove, revisions, update, validate, written,
+    Control, bounded, create, dual_stack, error, expecting, found, ports, privileges, pull_rules,
+    redact, references, remove, revisions, update, validate, written,
 };
+use crate::orchestrator::convergence::history_mark;
 
-/// The network name that selects host networking.
-const HOST_NETWORK: &str = "host";
 /// The valid values of the `mode` filter.
 const MODES: [&str; 4] = ["replicated", "global", "replicated-job", "global-job"];
 
@@ -82,25 +83,21 @@ impl Control {
         if annotations.name.is_empty() {
             // For a user limited to one team's objects, generate a name without an underscore.
             // "a_b" would look like a service of another team's stack "a".
-            let is_limited = self
-                .principal
-                .iter()
-                .any(|principal| principal.rights.are_limited());
-            let separator = if is_limited { "-" } else { "_" };
+            let separator = if self.is_limited() { "-" } else { "_" };
             annotations.name = unused_name(&*self.state().await?, separator);
         }
+        let mut warnings = ignored::strip(&mut spec);
         // Run the stateless checks before the linearizable read.
         validate::service_spec(&spec).map_err(error::invalid)?;
         let state = self.state().await?;
+        warnings.extend(pull_rules::warnings(&state, &spec));
+        pull_rules::assign(&state, self.is_limited(), None, &mut spec);
         dual_stack::assign(&state, None, &mut spec);
         let (new, network) = creation(&state, spec, &mut Budget::default())?;
         let id = new.id.clone();
-        let warnings = new.spec.as_ref().map(|spec| {
-            let mut warnings = ports::unreachable_port_warnings(&state, spec);
-            warnings.extend(validate::ignored_options(spec));
-            warnings
-        });
-        let warnings = warnings.unwrap_or_default();
+        if let Some(spec) = &new.spec {
+            warnings.extend(ports::unreachable_port_warnings(&state, spec));
+        }
         let action = create(object::Object::Service(new));
         self.check_volume_options(&state, std::slice::from_ref(&action))?;
         let state = self.write_published(network, action).await?;
@@ -113,10 +110,11 @@ impl Control {
     pub(super) async fn update_service(
         &self,
         request: UpdateServiceRequest,
-    ) -> Result<Service, Status> {
+    ) -> Result<Response<Service>, Status> {
         let mut spec = request
             .spec
             .ok_or_else(|| Status::invalid_argument("the service's spec is missing"))?;
+        let mut warnings = ignored::strip(&mut spec);
         validate::service_spec(&spec).map_err(error::invalid)?;
         let known = |state: &State| {
             state.service(&request.service_id).is_some_and(|old| {
@@ -129,12 +127,15 @@ impl Control {
         if old.version() != request.version {
             return Err(error::out_of_sequence());
         }
+        warnings.extend(pull_rules::warnings(&state, &spec));
+        pull_rules::assign(&state, self.is_limited(), Some(&old), &mut spec);
         dual_stack::assign(&state, Some(&old), &mut spec);
         let (new, network) = change(&state, old, spec, &mut Budget::default())?;
         let action = update(object::Object::Service(new));
         self.check_volume_options(&state, std::slice::from_ref(&action))?;
         let state = self.write_published(network, action).await?;
-        written(state.service(&id), "service", &id).map(shown)
+        let service = written(state.service(&id), "service", &id)?;
+        Ok(with_warnings(shown(service), &warnings))
     }
 
     /// Writes a service, and creates the ingress network in the same transaction if its ports need
@@ -176,11 +177,11 @@ pub(super) fn creation(
     mut spec: ServiceSpec,
     budget: &mut Budget,
 ) -> Result<(Service, Option<StoreAction>), Status> {
-    resolve_networks(state, &mut spec)?;
+    resolve_networks(state, &mut spec).map_err(error::in_field("task.networks"))?;
     references::resolve(state, &mut spec, budget)?;
     privileges::check(state, None, &spec)?;
     let id = random_id();
-    ports::check(state, &id, None, &spec)?;
+    ports::check(state, &id, None, &spec).map_err(error::in_field("endpoint.ports"))?;
     let network = ports::ingress_network(state, &spec);
     let new = Service {
         id,
@@ -203,14 +204,18 @@ pub(super) fn change(
         return Err(Status::unimplemented("renaming services is not supported"));
     }
     if mode(Some(&spec)) != mode(old.spec.as_ref()) {
-        return Err(Status::unimplemented("service mode change is not allowed"));
+        return Err(with_field(
+            Status::unimplemented("service mode change is not allowed"),
+            "mode",
+        ));
     }
     keep_credentials(old.spec.as_ref(), &mut spec);
-    resolve_networks(state, &mut spec)?;
+    resolve_networks(state, &mut spec).map_err(error::in_field("task.networks"))?;
     references::resolve(state, &mut spec, budget)?;
     keep_equivalent_fields(old.spec.as_ref(), &mut spec);
     privileges::check(state, old.spec.as_ref(), &spec)?;
-    ports::check(state, &old.id, old.spec.as_ref(), &spec)?;
+    ports::check(state, &old.id, old.spec.as_ref(), &spec)
+        .map_err(error::in_field("endpoint.ports"))?;
     let network = ports::ingress_network(state, &spec);
     let revision = revisions::next(state, &old, &spec);
     let only_scaled = revisions::is_scaled(&old, &spec);
@@ -220,7 +225,10 @@ pub(super) fn change(
         rolled_back: old.rolled_back && revision == old.revision,
         // Omit the spec history from the transaction: the state machine maintains it.
         previous_spec: None,
-        history: Vec::new(),
+        history: match revision == old.revision {
+            true => Vec::new(),
+            false => history_mark(state, &old),
+        },
         meta: expecting(old.version()),
         // Any change except scaling clears the status of a paused rolling update, so that the
         // update continues.
@@ -395,23 +403,15 @@ fn resolve_networks(state: &State, spec: &mut ServiceSpec) -> Result<(), Status>
             .retain(|network| network.target != HOST_NETWORK);
         HOST_NETWORK.clone_into(&mut task.host.get_or_insert_default().network_mode);
     }
-    let host = task.host.as_ref();
-    if host.is_some_and(|host| host.network_mode == HOST_NETWORK) {
-        if let Some(other) = task.networks.first() {
-            return Err(Status::invalid_argument(format!(
-                "host networking cannot be combined with other networks: remove network {}",
-                other.target
-            )));
-        }
-        if spec
-            .endpoint
-            .as_ref()
-            .is_some_and(|endpoint| !endpoint.ports.is_empty())
-        {
-            return Err(Status::invalid_argument(
-                "a service with host networking listens directly on its nodes' ports: remove --publish",
-            ));
-        }
+    let uses_host = task
+        .host
+        .iter()
+        .any(|host| host.network_mode == HOST_NETWORK);
+    if uses_host && let Some(other) = task.networks.first() {
+        return Err(Status::invalid_argument(format!(
+            "host networking cannot be combined with other networks: remove network {}",
+            other.target
+        )));
     }
     // Drop "bridge" from the list: every task is implicitly attached to its node's bridge.
     task.networks.retain(|network| network.target != "bridge");

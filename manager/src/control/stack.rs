@@ -47,6 +47,7 @@ impl Control {
         mut parts: Streaming<StackPart>,
     ) -> Result<StackPlan, Status> {
         let mut wanted = DesiredStack::default();
+        wanted.is_limited = self.is_limited();
         let (mut bytes, mut count) = (0, 0);
         while let Some(StackPart { part }) = parts.message().await? {
             let part = part.ok_or_else(|| {
@@ -458,6 +459,49 @@ mod tests {
                     .len(),
                 1
             );
+        }
+    }
+
+    #[tokio::test]
+    async fn a_refusal_names_its_object_and_field() {
+        use swarm_proto::metadata::{FIELD, OBJECT, OBJECT_KIND, values};
+        use swarm_proto::v1::{Placement, TaskSpec};
+        let fixture = Fixture::new();
+        let web = |change: fn(&mut TaskSpec)| {
+            let mut spec = service_spec("shop_web");
+            change(spec.task.as_mut().unwrap());
+            Part::Service(spec)
+        };
+        let hostname = web(|task| task.container.as_mut().unwrap().hostname = "a b".to_owned());
+        let template =
+            web(|task| task.container.as_mut().unwrap().env = vec!["A={{.No}}".to_owned()]);
+        let constraint = web(|task| {
+            task.placement = Some(Placement {
+                constraints: vec!["node.role=manager".to_owned()],
+                ..Placement::default()
+            });
+        });
+        let privileged = web(|task| task.host.get_or_insert_default().privileged = true);
+        let weave = Part::Network(NetworkSpec {
+            annotations: named("shop_n"),
+            driver: "weave".to_owned(),
+            ..NetworkSpec::default()
+        });
+        for (part, expected) in [
+            (hostname, "service shop_web task.container.hostname"),
+            (template, "service shop_web task.container.env"),
+            (constraint, "service shop_web task.placement.constraints"),
+            (privileged, "service shop_web task.host.privileged"),
+            (
+                Part::Service(service("shop_web", "nginx")),
+                "service shop_web task.networks",
+            ),
+            (weave, "network shop_n driver"),
+            (secret("shop_key", ""), "secret shop_key"),
+        ] {
+            let refused = deploy(&fixture, vec![head(false), part]).await.unwrap_err();
+            let named = [OBJECT_KIND, OBJECT, FIELD].map(|key| values(refused.metadata(), key));
+            assert_eq!(named.concat().join(" "), expected, "{refused}");
         }
     }
 

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use swarm_proto::metadata::{with_field, with_object};
 use swarm_proto::v1::store_action::Action;
 use swarm_proto::v1::volume_control_server::{VolumeControl, VolumeControlServer};
 use swarm_proto::v1::{
@@ -82,7 +83,11 @@ impl Control {
             if let Err(conflict) = warnings::check_options(seen, old, new) {
                 // A user who may not make the change at all gets that error instead.
                 self.check_rights(state, actions)?;
-                return Err(Status::failed_precondition(conflict));
+                let refused = with_field(
+                    Status::failed_precondition(conflict),
+                    "task.container.mounts",
+                );
+                return Err(with_object(refused, ObjectKind::Service, new.name()));
             }
         }
         Ok(())

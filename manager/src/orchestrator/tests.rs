@@ -2,4 +2,5 @@
 
 mod job;
 mod moves;
+mod rollback;
 mod rules;

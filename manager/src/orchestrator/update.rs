@@ -15,6 +15,7 @@ use swarm_proto::v1::{
     Transaction, UpdateConfig, UpdateState, UpdateStatus, object,
 };
 
+use super::convergence::history_mark;
 use super::dirty::config;
 use super::restart;
 use super::slot::{Pass, Slot};
@@ -84,7 +85,7 @@ pub(crate) fn decide<'a>(pass: &mut Pass<'a>, slots: &[Slot<'a>]) {
                 let why = format!("due to failure or early termination of task {}", first.id);
                 if config.failure_action() == FailureAction::Rollback
                     && !service.rolled_back
-                    && let Some(earlier) = service.history.last()
+                    && let Some(earlier) = service.rollback_revision()
                 {
                     let Err(reason) = roll_back(pass, earlier, format!("update rolled back {why}"))
                     else {
@@ -165,7 +166,7 @@ fn is_rolling_back(service: &Service) -> bool {
     service.rolled_back && status.map(UpdateStatus::state) == Some(UpdateState::RollbackStarted)
 }
 
-/// Restores the spec from before the update, keeping the number of replicas.
+/// Restores an earlier spec, keeping the number of replicas.
 ///
 /// # Errors
 /// Fails with the reason if that spec is no longer allowed or possible.
@@ -188,7 +189,7 @@ fn roll_back(
         revision: service.revision + 1,
         rolled_back: true,
         previous_spec: None,
-        history: Vec::new(),
+        history: history_mark(pass.state, service),
         update_status: Some(UpdateStatus {
             state: UpdateState::RollbackStarted.into(),
             message,

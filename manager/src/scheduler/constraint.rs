@@ -9,6 +9,7 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 use swarm_proto::v1::{Node, NodeRole};
+use swarm_proto::validate::CONSTRAINT_KEYS;
 
 /// Longest constraint that is accepted, in bytes.
 pub const CONSTRAINT_MAX: usize = 512;
@@ -40,10 +41,7 @@ pub enum ConstraintError {
     #[error("constraint {0:?} has no operator: expected KEY==VALUE or KEY!=VALUE")]
     Operator(String),
     /// The key is unknown.
-    #[error(
-        "constraint {text:?} has an unknown key {key:?}: expected node.id, node.hostname, node.ip, node.role, \
-         node.platform.os, node.platform.arch, node.labels.NAME or engine.labels.NAME"
-    )]
+    #[error("constraint {text:?} has an unknown key {key:?}: expected {CONSTRAINT_KEYS}")]
     Key {
         /// The constraint.
         text: String,
@@ -63,6 +61,22 @@ pub enum ConstraintError {
     /// The text is longer than [`CONSTRAINT_MAX`].
     #[error("constraint has {0} bytes, more than the limit of {CONSTRAINT_MAX}")]
     TooLong(usize),
+}
+
+impl ConstraintError {
+    /// Whether the constraint has a valid syntax, so that Docker stores it, although its key or
+    /// value means nothing.
+    #[must_use]
+    pub fn is_well_formed(&self) -> bool {
+        match self {
+            Self::Key { key, .. } => {
+                let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
+                !key.is_empty() && key.chars().all(is_plain)
+            }
+            Self::Value { value, .. } => !value.is_empty() && !value.chars().any(char::is_control),
+            Self::Operator(_) | Self::TooLong(_) => false,
+        }
+    }
 }
 
 impl Constraint {

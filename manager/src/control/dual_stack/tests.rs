@@ -37,7 +37,12 @@ async fn update(fixture: &Fixture, old: &Service, spec: ServiceSpec) -> Service 
         version: old.version(),
         spec: Some(spec),
     };
-    fixture.control.update_service(request).await.unwrap()
+    fixture
+        .control
+        .update_service(request)
+        .await
+        .unwrap()
+        .into_inner()
 }
 
 /// Creates a service as an earlier release stored it: IPv4-only, and without the label.
@@ -69,7 +74,12 @@ async fn an_existing_port_stays_ipv4_only_through_updates_and_rollbacks() {
         r#ref: web.id,
         ..RollbackServiceRequest::default()
     };
-    let web = fixture.control.rollback_service(request).await.unwrap();
+    let web = fixture
+        .control
+        .rollback_service(request)
+        .await
+        .unwrap()
+        .into_inner();
     assert_eq!(flags(&web), [false, false, true]);
 }
 

@@ -86,9 +86,10 @@ pub(super) fn rollback_target<'a>(
     if new.rolled_back || update.failure_action() != FailureAction::Rollback {
         return None;
     }
-    match new.revision > old.revision {
-        true => old.spec.as_ref(),
-        false => old.history.last()?.spec.as_ref(),
+    match old.last_converged() {
+        _ if new.revision <= old.revision => old.rollback_revision()?.spec.as_ref(),
+        Some(converged) if new.marks_unconverged(old) => converged.spec.as_ref(),
+        _ => old.spec.as_ref(),
     }
 }
 

@@ -82,7 +82,7 @@ async fn change(
         version: old.version(),
         spec: Some(spec),
     };
-    user.update_service(request).await
+    Ok(user.update_service(request).await?.into_inner())
 }
 
 fn new_image(spec: &mut ServiceSpec) {
@@ -94,7 +94,7 @@ async fn roll_back(user: &Control, name: &str) -> Result<Service, Status> {
         r#ref: name.to_owned(),
         ..RollbackServiceRequest::default()
     };
-    user.rollback_service(request).await
+    Ok(user.rollback_service(request).await?.into_inner())
 }
 
 fn program(data: &'static str) -> Option<FileSpec> {
@@ -434,4 +434,44 @@ async fn a_new_volume_is_refused_on_a_worker_of_level(level: u32) {
     change(&shop, "db", new_image).await.unwrap();
     let more = |own: &mut ServiceSpec| *own = spec("shop", "db", &["shop_data", "shop_logs"]);
     denied(change(&shop, "db", more).await, "upgrade its swarmd");
+}
+
+#[tokio::test]
+async fn an_image_is_restricted_if_a_user_with_limits_chose_it() {
+    let fixture = Fixture::new();
+    let (root, dan) = (admin(&fixture), deployer(&fixture, "shop"));
+    let is_restricted = |service: Result<Service, Status>| {
+        container(service.unwrap().spec.as_mut().unwrap()).image_restricted
+    };
+    let claim = |value| move |spec: &mut ServiceSpec| container(spec).image_restricted = value;
+    assert!(is_restricted(
+        make(&dan, spec("shop", "shop_web", &[])).await
+    ));
+    assert!(is_restricted(change(&dan, "shop_web", claim(false)).await));
+    assert!(is_restricted(change(&root, "shop_web", claim(false)).await));
+    assert!(!is_restricted(change(&root, "shop_web", new_image).await));
+    assert!(!is_restricted(change(&dan, "shop_web", claim(true)).await));
+    assert!(is_restricted(change(&dan, "shop_web", new_image).await));
+    assert!(!is_restricted(roll_back(&dan, "shop_web").await));
+    assert!(is_restricted(roll_back(&root, "shop_web").await));
+}
+
+#[tokio::test]
+async fn a_service_with_pull_rules_is_created_while_a_manager_is_older() {
+    let fixture = Fixture::new();
+    let mut older = node("m", "192.0.2.1");
+    older.set_role(NodeRole::Manager);
+    older.description.get_or_insert_default().feature_level = swarm_proto::level::PULL_POLICY - 1;
+    fixture.write([create(older)]);
+    let mut web = spec("shop", "shop_web", &[]);
+    container(&mut web).set_pull_policy(swarm_proto::v1::PullPolicy::Never);
+    let request = CreateServiceRequest { spec: Some(web) };
+    let response = deployer(&fixture, "shop")
+        .create_service(request)
+        .await
+        .unwrap();
+    assert!(response.warnings[0].starts_with("the pull policy is ignored"));
+    let mut stored = response.service.unwrap().spec.unwrap();
+    let stored = container(&mut stored);
+    assert_eq!((stored.pull_policy, stored.image_restricted), (0, false));
 }

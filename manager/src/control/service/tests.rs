@@ -191,7 +191,7 @@ async fn an_update_needs_the_version_and_keeps_name_and_mode() {
             autoscale: None,
         })),
     });
-    let updated = update(version, more.clone()).await.unwrap();
+    let updated = update(version, more.clone()).await.unwrap().into_inner();
     assert_eq!(updated.spec, Some(more));
     assert_eq!(updated.previous_spec, Some(service_spec("web")));
 }
@@ -215,7 +215,12 @@ async fn a_new_update_clears_a_paused_one() {
             version: stored.version(),
             spec: stored.spec.clone(),
         };
-        service = fixture.control.update_service(request).await.unwrap();
+        service = fixture
+            .control
+            .update_service(request)
+            .await
+            .unwrap()
+            .into_inner();
         assert_eq!(service.update_status.is_some(), kept, "{state:?}");
     }
 }
@@ -253,7 +258,8 @@ async fn credentials_are_kept_for_their_registry_and_never_shown() {
                 spec: Some(spec),
             })
             .await
-            .unwrap();
+            .unwrap()
+            .into_inner();
         assert_eq!(stored(&shown.id), kept);
     }
     let listed = fixture

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use prost_types::Timestamp;
 use swarm_proto::id::random_id;
+use swarm_proto::metadata::{with_field, with_object};
 use swarm_proto::v1::stack_change::Before;
 use swarm_proto::v1::stack_part::Part;
 use swarm_proto::v1::{
@@ -23,7 +24,8 @@ pub use self::differences::differences;
 use super::super::files::{content_differs, is_replaced};
 use super::super::references::Budget;
 use super::super::{
-    create, dual_stack, error, expecting, network, remove, service, update, validate,
+    create, dual_stack, error, expecting, ignored, network, pull_rules, remove, service, update,
+    validate,
 };
 use crate::clock::timestamp;
 
@@ -37,6 +39,10 @@ pub(super) struct DesiredStack {
     /// Whether to remove the stack's objects that are not listed here.
     prune: bool,
     pub(super) dry_run: bool,
+    /// Whether a user with limits deploys the stack.
+    pub(super) is_limited: bool,
+    /// The warnings about options without effect.
+    warnings: Vec<String>,
     networks: Vec<NetworkSpec>,
     files: Vec<(ObjectKind, FileSpec)>,
     services: Vec<ServiceSpec>,
@@ -66,10 +72,17 @@ impl DesiredStack {
                 self.prune = head.prune;
                 self.dry_run = head.dry_run;
             }
-            Part::Network(spec) => self.networks.push(spec),
+            Part::Network(spec) => {
+                self.warnings.extend(ignored::of_network(&spec));
+                self.networks.push(spec);
+            }
             Part::Secret(spec) => self.files.push((ObjectKind::Secret, spec)),
             Part::Config(spec) => self.files.push((ObjectKind::Config, spec)),
-            Part::Service(spec) => self.services.push(spec),
+            Part::Service(mut spec) => {
+                let warnings = ignored::strip(&mut spec);
+                self.warnings.extend(about_service(spec.name(), warnings));
+                self.services.push(spec);
+            }
         }
     }
 
@@ -84,17 +97,13 @@ impl DesiredStack {
             )));
         }
         for spec in &self.services {
-            let named = |status: Status| {
-                let message = format!("service {}: {}", spec.name(), status.message());
-                Status::new(status.code(), message)
-            };
-            validate::service_spec(spec)
-                .map_err(error::invalid)
-                .map_err(named)?;
+            let checked = validate::service_spec(spec).map_err(error::invalid);
+            checked.map_err(|status| of_service(spec.name(), status))?;
         }
         find_cycle(&self.services).map_or(Ok(()), |name| {
             let message = format!("service {name} is part of a dependency cycle");
-            Err(Status::invalid_argument(message))
+            let refused = with_field(Status::invalid_argument(message), "depends_on");
+            Err(with_object(refused, ObjectKind::Service, name))
         })
     }
 
@@ -111,24 +120,27 @@ impl DesiredStack {
             at: timestamp(now),
             planned: Plan {
                 stack: self.stack.clone(),
+                warnings: self.warnings.clone(),
                 ..Plan::default()
             },
             renewed: HashSet::new(),
             is_undo: self.is_undo,
+            is_limited: self.is_limited,
             budget,
         };
         planner.remove_services(self)?;
         for spec in &self.networks {
-            planner.network(spec)?;
+            let planned = planner.network(spec);
+            planned.map_err(|status| with_object(status, ObjectKind::Network, spec.name()))?;
         }
         for (kind, spec) in &self.files {
-            planner.file(*kind, spec)?;
+            let planned = planner.file(*kind, spec);
+            planned.map_err(|status| with_object(status, *kind, spec.name()))?;
         }
         for spec in &self.services {
-            planner.service(
-                spec,
-                self.claims.get(spec.name()).map_or(&[], Vec::as_slice),
-            )?;
+            let claims = self.claims.get(spec.name()).map_or(&[][..], Vec::as_slice);
+            let planned = planner.service(spec, claims);
+            planned.map_err(|status| with_object(status, ObjectKind::Service, spec.name()))?;
         }
         planner.renew_others()?;
         planner.remove_others(self)?;
@@ -147,6 +159,17 @@ impl DesiredStack {
         let asked = (kind.word().to_owned(), name.to_owned());
         !is_wanted && (self.prune || self.gone.contains(&asked))
     }
+}
+
+/// Names the service in an error's message and metadata.
+fn of_service(name: &str, status: Status) -> Status {
+    let message = format!("service {name}: {}", status.message());
+    let status = Status::with_metadata(status.code(), message, status.metadata().clone());
+    with_object(status, ObjectKind::Service, name)
+}
+
+fn about_service(name: &str, warnings: Vec<String>) -> impl Iterator<Item = String> {
+    (warnings.into_iter()).map(move |text| format!("service {name}: {text}"))
 }
 
 /// Finds a service that is part of a dependency cycle.
@@ -185,6 +208,7 @@ struct Planner<'a> {
     renewed: HashSet<String>,
     /// Whether this plan undoes a deployment.
     is_undo: bool,
+    is_limited: bool,
     budget: &'a mut Budget,
 }
 
@@ -287,18 +311,31 @@ impl Planner<'_> {
         // Ignore labels, which other clients may have written. Treat an unset value as equal to its
         // default.
         let settings = [
-            ("driver", old.kind() != spec.kind()),
-            ("enable_ipv4", old.no_ipv4 != spec.no_ipv4),
-            ("enable_ipv6", old.ipv6 != spec.ipv6),
-            ("driver_opts", old.driver_opts != spec.driver_opts),
-            ("internal", old.internal != spec.internal),
-            ("attachable", old.attachable != spec.attachable),
-            ("ipam", !first.iter().all(|pool| wanted.contains(pool))),
+            ("driver", "driver", old.kind() != spec.kind()),
+            ("enable_ipv4", "no_ipv4", old.no_ipv4 != spec.no_ipv4),
+            ("enable_ipv6", "ipv6", old.ipv6 != spec.ipv6),
+            (
+                "driver_opts",
+                "driver_opts",
+                old.driver_opts != spec.driver_opts,
+            ),
+            ("internal", "internal", old.internal != spec.internal),
+            (
+                "attachable",
+                "attachable",
+                old.attachable != spec.attachable,
+            ),
+            (
+                "ipam",
+                "ipam",
+                !first.iter().all(|pool| wanted.contains(pool)),
+            ),
         ];
-        if let Some((setting, _)) = settings.iter().find(|(_, differs)| *differs) {
-            return Err(Status::failed_precondition(format!(
+        if let Some((setting, field, _)) = settings.iter().find(|(.., differs)| *differs) {
+            let message = format!(
                 "network {name} already exists with a different {setting}, which cannot be changed: give the new one another name, or remove the stack first"
-            )));
+            );
+            return Err(with_field(Status::failed_precondition(message), field));
         }
         // Refuse to add a subnet: a deployment must be undoable, and subnets cannot be removed.
         if let Some(new) = wanted.iter().find(|pool| {
@@ -307,10 +344,14 @@ impl Planner<'_> {
                 .parse()
                 .is_ok_and(|subnet| has.contains(&subnet))
         }) {
-            return Err(Status::failed_precondition(format!(
+            let message = format!(
                 "network {name} already exists with a different ipam: first run `swarm network update --subnet-add {} {name}`",
                 new.subnet
-            )));
+            );
+            return Err(with_field(
+                Status::failed_precondition(message),
+                "ipam.configs",
+            ));
         }
         // If the Compose file sets no network policy, keep the current one.
         if spec.policy == old.policy || (spec.policy.is_none() && !self.is_undo) {
@@ -394,19 +435,17 @@ impl Planner<'_> {
     /// records to restore.
     fn service(&mut self, spec: &ServiceSpec, claims: &[VolumeClaim]) -> Result<(), Status> {
         let (kind, name) = (ObjectKind::Service, spec.name());
-        let named = |status: Status| {
-            Status::new(
-                status.code(),
-                format!("service {name}: {}", status.message()),
-            )
-        };
+        let named = |status| of_service(name, status);
         let mut spec = ServiceSpec {
             annotations: self.labelled(spec.annotations.clone()),
             ..spec.clone()
         };
         let old = self.state.service_by_name(name).cloned();
-        // An undo restores the ports as they were stored.
+        // An undo restores the ports and pull rules as they were stored.
         if !self.is_undo {
+            let warnings = pull_rules::warnings(&self.state, &spec);
+            self.planned.warnings.extend(about_service(name, warnings));
+            pull_rules::assign(&self.state, self.is_limited, old.as_deref(), &mut spec);
             dual_stack::assign(&self.state, old.as_deref(), &mut spec);
         }
         let Some(old) = old else {
@@ -476,7 +515,7 @@ impl Planner<'_> {
                         .budget
                         .check_sizes(spec, |kind, id| state.file(kind, id));
                     checked.map_err(|reason| {
-                        Status::invalid_argument(format!("service {}: {reason}", spec.name()))
+                        of_service(spec.name(), Status::invalid_argument(reason))
                     })?;
                 }
                 self.act(vec![update(object::Object::Service(new))])?;
@@ -492,7 +531,8 @@ impl Planner<'_> {
         name: &str,
         before: Before,
     ) -> Result<(), Status> {
-        self.act(vec![remove(kind, id, 0)])?;
+        let removed = self.act(vec![remove(kind, id, 0)]);
+        removed.map_err(|status| with_object(status, kind, name))?;
         self.step(StackAction::Remove, kind, name, String::new());
         self.record_undo(kind, name, Some(before));
         Ok(())

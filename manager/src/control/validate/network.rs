@@ -7,7 +7,7 @@ use swarm_proto::defaults::{GATEWAY_BRIDGE, SUBNETS_MAX};
 use swarm_proto::network::{Driver, IPV6_MTU_MIN, is_ipv6, option};
 use swarm_proto::policy::Rule;
 use swarm_proto::v1::{IpamPool, NetworkSpec};
-use swarm_proto::validate::{Invalid, text};
+use swarm_proto::validate::{InField as _, Invalid, text};
 
 use super::bounded;
 
@@ -38,26 +38,27 @@ pub fn network_spec(spec: &NetworkSpec) -> Result<u32, Invalid> {
         .annotations
         .as_ref()
         .ok_or_else(|| Invalid::argument("name must be provided"))?;
-    text::name(&annotations.name)?;
+    text::name(&annotations.name).in_field("annotations.name")?;
     if PREDEFINED.contains(&annotations.name.as_str()) {
         return Err(Invalid::argument(format!(
             "{} is a pre-defined network and cannot be created",
             annotations.name
-        )));
+        ))
+        .in_field("annotations.name"));
     }
-    text::labels("label", &annotations.labels)?;
+    text::labels("label", &annotations.labels).in_field("annotations.labels")?;
     if Driver::named(&spec.driver).is_none() {
         return Err(Invalid::unsupported(format!(
             "network driver {} is not available: the supported drivers are overlay, macvlan and bridge",
             text::quoted(&spec.driver)
-        )));
+        )).in_field("driver"));
     }
-    let mtu = driver_options(spec)?;
+    let mtu = driver_options(spec).in_field("driver_opts")?;
     check_combinations(spec)?;
     if let Some(policy) = &spec.policy {
-        text::count("rule", policy.allow.len(), RULES_MAX)?;
+        text::count("rule", policy.allow.len(), RULES_MAX).in_field("policy")?;
         for text in &policy.allow {
-            rule(text)?;
+            rule(text).in_field("policy")?;
         }
     }
     if let Some(ipam) = &spec.ipam {
@@ -65,9 +66,10 @@ pub fn network_spec(spec: &NetworkSpec) -> Result<u32, Invalid> {
             return Err(Invalid::unsupported(format!(
                 "unsupported IPAM driver {}: use \"default\"",
                 text::quoted(&ipam.driver)
-            )));
+            ))
+            .in_field("ipam.driver"));
         }
-        pools(spec, &ipam.configs)?;
+        pools(spec, &ipam.configs).in_field("ipam.configs")?;
     }
     Ok(mtu)
 }
@@ -110,7 +112,15 @@ fn check_combinations(spec: &NetworkSpec) -> Result<(), Invalid> {
     }
 }
 
+/// Whether a driver option has a meaning for any driver. Like Docker, the API stores other options.
+pub(in crate::control) fn is_known_option(name: &str) -> bool {
+    use option::{ENCRYPTED, GATEWAY_MODE, MACVLAN_MODE, MTU, PARENT};
+    [MTU, ENCRYPTED, GATEWAY_MODE, PARENT, MACVLAN_MODE].contains(&name)
+        || name.starts_with("swarm.")
+}
+
 fn driver_options(spec: &NetworkSpec) -> Result<u32, Invalid> {
+    text::labels("driver option", &spec.driver_opts)?;
     let known: &[&str] = match spec.kind() {
         Driver::Overlay => &[
             option::MTU,
@@ -126,6 +136,7 @@ fn driver_options(spec: &NetworkSpec) -> Result<u32, Invalid> {
         let one_of = |words: &[&str]| words.contains(&value.as_str());
         let least = if spec.ipv6 { IPV6_MTU_MIN } else { MTU_MIN };
         let (good, expected) = match option.as_str() {
+            name if !is_known_option(name) => continue,
             name if !known.contains(&name) => {
                 let (option, known) = (text::quoted(option), known.join(", "));
                 return Err(Invalid::argument(format!(
@@ -360,7 +371,7 @@ mod tests {
     }
 
     #[test]
-    fn options_are_known_or_refused() {
+    fn options_are_validated_unless_they_have_no_meaning() {
         for bad in ["67", "65536", "-1", "x", ""] {
             let error = network_spec(&spec(Vec::new(), &[(option::MTU, bad)])).unwrap_err();
             assert!(error.to_string().contains("68 to 65535"), "{bad}");
@@ -374,11 +385,17 @@ mod tests {
             assert!(network_spec(&spec(Vec::new(), &[bad])).is_err(), "{bad:?}");
         }
         assert!(
-            network_spec(&spec(Vec::new(), &[("colour", "red")]))
+            network_spec(&spec(Vec::new(), &[("swarm.colour", "red")]))
                 .unwrap_err()
                 .to_string()
-                .contains("unknown driver option \"colour\"")
+                .contains("unknown driver option \"swarm.colour\"")
         );
+        for ignored in [
+            ("com.docker.network.bridge.name", "br-x"),
+            (option::VXLAN_IDS, "4200"),
+        ] {
+            assert_eq!(network_spec(&spec(Vec::new(), &[ignored])), Ok(0));
+        }
         let other = NetworkSpec {
             driver: "weave".to_owned(),
             ..spec(Vec::new(), &[])

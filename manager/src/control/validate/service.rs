@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use swarm_proto::cron::CronSchedule;
-use swarm_proto::network::{SLOT_ADDRESSES, is_ipv6};
+use swarm_proto::network::is_ipv6;
 use swarm_proto::ports::{IPV6_LABEL, overlap};
 use swarm_proto::template;
 use swarm_proto::v1::{
@@ -18,10 +18,9 @@ use swarm_proto::v1::{
 };
 use swarm_proto::validate::container::container_spec;
 use swarm_proto::validate::host::{host_options, log_driver};
-use swarm_proto::validate::{Invalid, PARTS_MAX, duration, text};
+use swarm_proto::validate::{InField as _, Invalid, PARTS_MAX, duration, text};
 
 use super::{bounded, load};
-use crate::scheduler::Spread;
 use crate::scheduler::constraint::Constraint;
 
 /// Maximum number of replicas per service.
@@ -48,37 +47,37 @@ pub fn service_spec(spec: &ServiceSpec) -> Result<(), Invalid> {
         .annotations
         .as_ref()
         .ok_or_else(|| Invalid::argument("name must be provided"))?;
-    text::name(&annotations.name)?;
-    text::labels("label", &annotations.labels)?;
-    mode(spec.mode.as_ref())?;
+    text::name(&annotations.name).in_field("annotations.name")?;
+    text::labels("label", &annotations.labels).in_field("annotations.labels")?;
+    mode(spec.mode.as_ref()).in_field("mode")?;
     if let Some(when) = &spec.schedule {
-        schedule(spec, when)?;
+        schedule(spec, when).in_field("schedule")?;
     }
-    dependencies(&annotations.name, &spec.depends_on)?;
+    dependencies(&annotations.name, &spec.depends_on).in_field("depends_on")?;
     let task = spec
         .task
         .as_ref()
         .ok_or_else(|| Invalid::argument("TaskSpec: missing"))?;
-    task_spec(task, annotations)?;
-    slot_addresses(spec, task)?;
-    spec.replicated()
-        .iter()
-        .try_for_each(|mode| load::autoscale(mode, REPLICAS_MAX))?;
-    task.silence
-        .iter()
-        .try_for_each(|policy| load::silence(policy, spec))?;
-    if spec.is_job() && (spec.update.is_some() || spec.rollback.is_some()) {
-        // The message is identical to Docker's.
-        return Err(Invalid::argument(
-            "UpdateConfig and RollbackConfig may not be specified for jobs",
-        ));
+    task_spec(task, annotations).in_field("task")?;
+    slot_addresses(spec, task).in_field("task.networks")?;
+    if let Some(mode) = spec.replicated() {
+        load::autoscale(&mode, REPLICAS_MAX).in_field("mode.replicated.autoscale")?;
     }
-    update_config("update", spec.update.as_ref())?;
-    update_config("rollback", spec.rollback.as_ref())?;
+    if let Some(policy) = &task.silence {
+        load::silence(policy, spec).in_field("task.silence")?;
+    }
+    for (field, config) in [("update", &spec.update), ("rollback", &spec.rollback)] {
+        if spec.is_job() && config.is_some() {
+            // The message is identical to Docker's.
+            let message = "UpdateConfig and RollbackConfig may not be specified for jobs";
+            return Err(Invalid::argument(message).in_field(field));
+        }
+        update_config(field, config.as_ref()).in_field(field)?;
+    }
     if let Some(endpoint) = &spec.endpoint {
-        endpoint_spec(endpoint)?;
+        endpoint_spec(endpoint).in_field("endpoint")?;
     }
-    ipv6_label(spec)
+    ipv6_label(spec).in_field("annotations.labels")
 }
 
 fn mode(mode: Option<&ServiceMode>) -> Result<(), Invalid> {
@@ -139,23 +138,28 @@ fn task_spec(task: &TaskSpec, service: &Annotations) -> Result<(), Invalid> {
         .container
         .as_ref()
         .ok_or_else(|| Invalid::argument("ContainerSpec: missing"))?;
-    let filled = filled_in(container, service)?;
-    container_spec(&filled)?;
+    let filled = filled_in(container, service).in_field("container")?;
+    container_spec(&filled).in_field("container")?;
     if let Some(requirements) = &task.resources {
-        resource_requirements(requirements)?;
+        resource_requirements(requirements).in_field("resources")?;
     }
     if let Some(policy) = &task.restart {
-        restart_policy(policy)?;
+        restart_policy(policy).in_field("restart")?;
     }
     if let Some(rules) = &task.placement {
-        placement(rules)?;
+        placement(rules).in_field("placement")?;
     }
     if let Some(options) = &task.host {
-        host_options(options)?;
+        host_options(options).in_field("host")?;
     }
     if let Some(driver) = &task.log_driver {
-        log_driver(driver)?;
+        log_driver(driver).in_field("log_driver")?;
     }
+    generic_resources(task).in_field("generic_resources")?;
+    attachments(&task.networks).in_field("networks")
+}
+
+fn generic_resources(task: &TaskSpec) -> Result<(), Invalid> {
     text::count("generic resource", task.generic_resources.len(), PARTS_MAX)?;
     for (kind, count) in &task.generic_resources {
         text::line("generic resource", kind)?;
@@ -166,7 +170,7 @@ fn task_spec(task: &TaskSpec, service: &Annotations) -> Result<(), Invalid> {
             return Err(Invalid::argument(message));
         }
     }
-    attachments(&task.networks)
+    Ok(())
 }
 
 /// Expands the container's templates with sample values, as nodes will with real ones.
@@ -188,7 +192,15 @@ fn filled_in<'a>(
     }
     let sample = template::Sample::of(service);
     let mut filled = container.clone();
-    template::expand(&mut filled, sample.placeholders()).map_err(Invalid::argument)?;
+    template::expand(&mut filled, sample.placeholders()).map_err(|message| {
+        // The message starts with the kind of text that is invalid.
+        let field = match message.split(' ').next() {
+            Some("hostname") => "hostname",
+            Some("environment") => "env",
+            _ => "mounts",
+        };
+        Invalid::argument(message).in_field(field)
+    })?;
     Ok(Cow::Owned(filled))
 }
 
@@ -241,7 +253,13 @@ fn restart_policy(policy: &RestartPolicy) -> Result<(), Invalid> {
 fn placement(placement: &Placement) -> Result<(), Invalid> {
     text::count("constraint", placement.constraints.len(), PARTS_MAX)?;
     for constraint in &placement.constraints {
-        Constraint::parse(constraint).map_err(|error| Invalid::argument(error.to_string()))?;
+        // As in Docker, a constraint that means nothing is stored, and the tasks wait.
+        if let Some(error) = Constraint::parse(constraint)
+            .err()
+            .filter(|error| !error.is_well_formed())
+        {
+            return Err(Invalid::argument(error.to_string()).in_field("constraints"));
+        }
     }
     text::count("placement preference", placement.preferences.len(), 16)?;
     for preference in &placement.preferences {
@@ -332,53 +350,16 @@ pub fn attachment(network: &NetworkAttachmentConfig) -> Result<(), Invalid> {
     text::labels("driver option", &network.driver_opts)
 }
 
-/// Returns a warning for each option that has no effect. Like Docker, the API accepts them.
-pub fn ignored_options(spec: &ServiceSpec) -> Vec<String> {
-    let Some(task) = &spec.task else {
-        return Vec::new();
-    };
-    let options = task.networks.iter().flat_map(|network| {
-        let options = network
-            .driver_opts
-            .keys()
-            .filter(|option| *option != SLOT_ADDRESSES);
-        options.map(|option| {
-            let option = text::quoted(option);
-            format!(
-                "driver option {option} of network {} has no effect",
-                network.target
-            )
-        })
-    });
-    let preferences = task
-        .placement
-        .iter()
-        .flat_map(|placement| &placement.preferences);
-    let preferences = preferences.filter_map(|preference| match &preference.preference {
-        Some(placement_preference::Preference::Spread(spread)) => {
-            let error = Spread::parse(&spread.spread_descriptor).err()?;
-            Some(format!("a placement preference has no effect: {error}"))
-        }
-        None => None,
-    });
-    options.chain(preferences).collect()
-}
-
 fn update_config(what: &str, config: Option<&UpdateConfig>) -> Result<(), Invalid> {
     let Some(config) = config else { return Ok(()) };
     duration(&format!("{what} delay"), config.delay.as_ref())?;
     duration(&format!("{what} monitor"), config.monitor.as_ref())?;
-    let action = FailureAction::try_from(config.failure_action).map_err(|_| {
+    FailureAction::try_from(config.failure_action).map_err(|_| {
         Invalid::argument(format!(
             "unknown {what} failure action {}",
             config.failure_action
         ))
     })?;
-    if action == FailureAction::Rollback && what == "rollback" {
-        return Err(Invalid::argument(
-            "rollback failure action must be pause or continue: a rollback is not rolled back",
-        ));
-    }
     UpdateOrder::try_from(config.order)
         .map_err(|_| Invalid::argument(format!("unknown {what} order {}", config.order)))?;
     if !(0.0..=1.0).contains(&config.max_failure_ratio) {
@@ -403,6 +384,10 @@ fn ipv6_label(spec: &ServiceSpec) -> Result<(), Invalid> {
 fn endpoint_spec(endpoint: &EndpointSpec) -> Result<(), Invalid> {
     let mode = EndpointMode::try_from(endpoint.mode)
         .map_err(|_| Invalid::argument(format!("unknown endpoint mode {}", endpoint.mode)))?;
+    ports(endpoint, mode).in_field("ports")
+}
+
+fn ports(endpoint: &EndpointSpec, mode: EndpointMode) -> Result<(), Invalid> {
     text::count("published port", endpoint.ports.len(), PORTS_MAX)?;
     let mut published: HashMap<(u32, i32), Vec<&str>> = HashMap::new();
     for port in &endpoint.ports {

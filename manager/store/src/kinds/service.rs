@@ -6,6 +6,7 @@ use prost::Message;
 use prost_types::Timestamp;
 use swarm_proto::bug_injection::Bug;
 use swarm_proto::defaults::{REVISIONS, REVISIONS_BYTES};
+use swarm_proto::replace::same_except_pull_rules;
 use swarm_proto::v1::rejection::Code;
 use swarm_proto::v1::{
     Endpoint, ObjectKind, Rejection, Service, ServiceRevision, ServiceSpec, service_mode,
@@ -65,6 +66,7 @@ impl Kind for Service {
             changed = makes_tasks_dirty(&old.spec, &self.spec);
             if changed {
                 self.spec_version = draft.version();
+                changed = !differ_only_in_pull_rules(&old, &self);
             }
         }
         update_revision(&mut self, &old, draft.at());
@@ -219,6 +221,7 @@ fn begin_run(new: &mut Service, old: Option<&Service>, changed: bool, at: Option
 /// Updates the service's revision number and spec history. A proposer requests a new revision by
 /// raising the revision number; the previous spec is then appended to the history.
 fn update_revision(new: &mut Service, old: &Service, at: Option<Timestamp>) {
+    let unconverged = new.marks_unconverged(old);
     new.history.clone_from(&old.history);
     if new.revision <= old.revision {
         new.revision = old.revision;
@@ -233,20 +236,39 @@ fn update_revision(new: &mut Service, old: &Service, at: Option<Timestamp>) {
         number,
         spec: old.spec.clone(),
         since: old.revised_at.or(old.meta.and_then(|meta| meta.updated_at)),
-        unconverged: false,
+        unconverged,
     });
-    let mut bytes: usize = new.history.iter().map(Message::encoded_len).sum();
-    let mut surplus = new.history.len().saturating_sub(REVISIONS);
-    bytes -= new.history[..surplus]
-        .iter()
-        .map(Message::encoded_len)
-        .sum::<usize>();
-    // Always keep the latest revision, whatever its size.
-    while bytes > REVISIONS_BYTES && surplus + 1 < new.history.len() {
-        bytes -= new.history[surplus].encoded_len();
-        surplus += 1;
-    }
-    new.history.drain(..surplus);
+    trim_history(new);
+}
+
+/// Drops the oldest revisions that exceed the limits. Keeps the latest one and the last that
+/// converged, whatever their size.
+fn trim_history(service: &mut Service) {
+    let kept = [service.history.last(), service.last_converged()];
+    let kept = kept.map(|revision| revision.map(|revision| revision.number));
+    let mut count = service.history.len();
+    let mut bytes: usize = service.history.iter().map(Message::encoded_len).sum();
+    service.history.retain(|revision| {
+        let is_surplus = count > REVISIONS || bytes > REVISIONS_BYTES;
+        if !is_surplus || kept.contains(&Some(revision.number)) {
+            return true;
+        }
+        count -= 1;
+        bytes -= revision.encoded_len();
+        false
+    });
+}
+
+/// Whether the tasks of both services differ only in how their image is obtained. Such a change
+/// does not run a job again.
+fn differ_only_in_pull_rules(old: &Service, new: &Service) -> bool {
+    let (Some(old), Some(new)) = (&old.spec, &new.spec) else {
+        return false;
+    };
+    let mut tasks = old.task.iter().zip(&new.task);
+    old.task != new.task
+        && old.endpoint == new.endpoint
+        && tasks.any(|(old, new)| same_except_pull_rules(old, new))
 }
 
 /// Builds the endpoint from the service's spec, without virtual IPs.

@@ -15,6 +15,7 @@ pub fn differences(old: &ServiceSpec, new: &ServiceSpec) -> String {
     );
     let parts = [
         ("image", a.image != b.image),
+        ("pull policy", a.pull_policy != b.pull_policy),
         ("command", (&a.command, &a.args) != (&b.command, &b.args)),
         ("env", a.env != b.env),
         ("mounts", a.mounts != b.mounts),

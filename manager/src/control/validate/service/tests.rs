@@ -279,7 +279,7 @@ fn placement_is_parsed_during_validation() {
         }),
         ..Default::default()
     };
-    let warnings = ignored_options(&ServiceSpec {
+    let warnings = crate::control::ignored::of_service(&ServiceSpec {
         task: Some(task.into()),
         ..Default::default()
     });
@@ -342,7 +342,19 @@ fn everything_is_bounded() {
     many.update = back;
     assert_eq!(service_spec(&many), Ok(()));
     many.rollback = back;
-    assert!(text(service_spec(&many)).contains("a rollback is not rolled back"));
+    assert_eq!(service_spec(&many), Ok(()));
+}
+
+#[test]
+fn a_placeholder_may_stand_anywhere_in_a_hostname() {
+    for hostname in [
+        "db-{{.Task.ID}}",
+        "a.{{.Task.ID}}.b",
+        "{{.Task.Name}}",
+        "{{.Node.Platform.OS}}-{{.Node.Platform.Architecture}}",
+    ] {
+        assert_eq!(with_container(|c| c.hostname = hostname.to_owned()), Ok(()));
+    }
 }
 
 proptest! {
