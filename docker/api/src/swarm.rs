@@ -26,6 +26,7 @@ pub mod node;
 pub mod resources;
 pub mod service;
 pub mod service_spec;
+pub mod shown;
 pub mod task;
 pub mod task_spec;
 pub mod tls;

@@ -8,11 +8,27 @@ use swarm_proto::v1::{
     RemoveFileRequest, UpdateFileRequest,
 };
 
+use crate::filters::Filters;
 use crate::request::ApiRequest;
 use crate::response::{ApiError, ApiResult, empty, json, ok};
 
 async fn spec(req: &mut ApiRequest) -> Result<FileSpec, ApiError> {
     Ok(req.json::<file::FileSpec>().await?.try_into()?)
+}
+
+/// Whether an object matches any of the filters `id`, `name` (prefixes) and `names` (whole names),
+/// or none of them is given.
+fn is_selected(filters: &Filters, id: &str, name: &str) -> bool {
+    let [ids, prefixes, names] = ["id", "name", "names"].map(|key| filters.of(key));
+    let name = name.to_lowercase();
+    [ids, prefixes, names]
+        .iter()
+        .all(|values| values.is_empty())
+        || ids.iter().any(|prefix| id.starts_with(prefix))
+        || prefixes
+            .iter()
+            .any(|prefix| name.starts_with(&prefix.to_lowercase()))
+        || names.iter().any(|whole| name == whole.to_lowercase())
 }
 
 macro_rules! nouns {
@@ -25,20 +41,18 @@ macro_rules! nouns {
             pub async fn list(req: ApiRequest) -> ApiResult {
                 let filters = req.filters()?;
                 filters.only(&["id", "label", "name", "names"])?;
-                let mut names = filters.owned("name");
-                names.extend(filters.owned("names"));
                 let mut request = ListFilesRequest {
                     filters: Some(Common {
-                        ids: filters.owned("id"),
-                        names,
                         labels: filters.owned("label"),
+                        ..Common::default()
                     }),
                     ..ListFilesRequest::default()
                 };
                 let mut all = Vec::new();
                 loop {
                     let page = req.api.control().$list(request.clone()).await?.into_inner();
-                    all.extend(page.$many.iter().map(File::from));
+                    let selected = page.$many.iter().filter(|one| is_selected(&filters, &one.id, one.name()));
+                    all.extend(selected.map(File::from));
                     if page.next_page_token.is_empty() {
                         return ok(&all);
                     }
@@ -66,7 +80,7 @@ macro_rules! nouns {
             /// `update`. As in Docker, only labels can change; the `swarm` CLI can also update the
             /// data.
             pub async fn update(mut req: ApiRequest) -> ApiResult {
-                let version = req.query.number("version")?.unwrap_or_default();
+                let version = req.query.object_version(stringify!($noun).trim_end_matches('s'))?;
                 let spec = spec(&mut req).await?;
                 let reference = req.variable("id").to_owned();
                 let request = GetFileRequest {

@@ -5,7 +5,8 @@ pub mod remove;
 
 use std::time::Duration;
 
-use swarm_docker_api::swarm::network::Network;
+use swarm_docker_api::swarm::network::{Network, NetworkContainer};
+use swarm_proto::id::docker_id;
 use swarm_proto::v1::{GetNetworkRequest, ListLocalNetworksRequest, ListNetworksRequest};
 use tokio::time::timeout;
 use tonic::Code;
@@ -160,7 +161,37 @@ pub async fn inspect(req: ApiRequest) -> ApiResult {
     {
         found.containers = node::networks::members(&handle.list(), &[&found.id]);
     }
+    if found.driver == "overlay" && found.containers.iter().next().is_some() {
+        add_load_balancer(&mut found);
+        let request = GetNetworkRequest {
+            r#ref: found.id.clone(),
+            verbose: true,
+        };
+        // Only managers know the peers.
+        if found.peers.is_empty()
+            && let Ok(detail) = req.api.control().get_network(request).await
+        {
+            found.peers = Network::verbose(detail.get_ref()).peers;
+        }
+    }
     ok(&found)
+}
+
+/// Adds the entry that Docker has for a node's load balancer, which clients count on. It has no
+/// address, because each container balances its own connections here.
+fn add_load_balancer(network: &mut Network) {
+    let endpoint = NetworkContainer {
+        name: format!("{}-endpoint", network.name),
+        endpoint_id: docker_id(&network.id),
+        ..NetworkContainer::default()
+    };
+    let containers = network
+        .containers
+        .iter()
+        .map(|(id, container)| (id.to_owned(), container.clone()));
+    network.containers = containers
+        .chain([(format!("lb-{}", network.name), endpoint)])
+        .collect();
 }
 
 fn is_host(network: &Network) -> bool {

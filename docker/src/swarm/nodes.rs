@@ -16,13 +16,19 @@ pub async fn list(req: ApiRequest) -> ApiResult {
     let filters = req.filters()?;
     filters.only(&["name", "id", "label", "node.label", "role", "membership"])?;
     let role = |text: &String| {
-        let role = NodeRole::from_word(text).map(i32::from);
+        let role = NodeRole::from_word(&text.to_ascii_lowercase()).map(i32::from);
         role.ok_or_else(|| ApiError::bad_request(format!("Invalid role filter: '{text}'")))
     };
-    let roles: Result<_, _> = filters.of("role").iter().map(role).collect();
-    if let Some(text) = (filters.of("membership").iter())
-        .find(|text| !matches!(text.as_str(), "accepted" | "pending"))
-    {
+    let roles: Result<_, _> = (filters.of("role").iter())
+        .filter(|text| !text.is_empty())
+        .map(role)
+        .collect();
+    if let Some(text) = (filters.of("membership").iter()).find(|text| {
+        !matches!(
+            text.to_ascii_lowercase().as_str(),
+            "" | "accepted" | "pending"
+        )
+    }) {
         return Err(ApiError::bad_request(format!(
             "Invalid membership filter: '{text}'"
         )));
@@ -39,7 +45,7 @@ pub async fn list(req: ApiRequest) -> ApiResult {
     };
     let mut nodes = req.api.nodes(request).await?;
     // No node matches `membership=pending`: a node gets its certificate only once it is accepted.
-    if !filters.any("membership", |text| text == "accepted") {
+    if !filters.any("membership", |text| !text.eq_ignore_ascii_case("pending")) {
         nodes.clear();
     }
     let cluster = req.api.control().get_cluster(GetClusterRequest {}).await?;

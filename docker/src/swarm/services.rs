@@ -4,7 +4,8 @@ mod warnings;
 
 use http::StatusCode;
 use swarm_docker_api::swarm::service::{self, ServiceCreated, ServiceUpdated};
-use swarm_docker_api::swarm::service_spec;
+use swarm_docker_api::swarm::{service_spec, shown};
+use swarm_proto::metadata;
 use swarm_proto::v1::{
     CreateServiceRequest, Filters as Common, GetServiceRequest, InfoRequest, ListServicesRequest,
     PortConfig, RemoveServiceRequest, RollbackServiceRequest, Service, ServiceSpec,
@@ -19,6 +20,9 @@ use crate::response::{ApiError, ApiResult, empty, json, ok};
 /// Lowest cluster feature level (protocol version) at which managers store a service spec's
 /// `docker_extra` field, which holds Docker settings that have no protobuf field.
 const DOCKER_EXTRA_LEVEL: u32 = 3;
+
+/// Maximum attempts of an update that conflicts with the progress of a job or a rolling update.
+const ATTEMPTS: u32 = 5;
 
 /// `service ls`
 pub async fn list(req: ApiRequest) -> ApiResult {
@@ -78,11 +82,10 @@ async fn spec(req: &mut ApiRequest) -> Result<ServiceSpec, ApiError> {
     if let Some(container) = spec.task.as_mut().and_then(|task| task.container.as_mut()) {
         container.pull_auth = auth;
     }
-    if !spec.docker_extra.is_empty() {
-        let info = req.api.local().info(InfoRequest {}).await?.into_inner();
-        if info.feature_level < DOCKER_EXTRA_LEVEL {
-            spec.docker_extra.clear();
-        }
+    shown::mark_as_sent(&mut spec);
+    let info = req.api.local().info(InfoRequest {}).await?.into_inner();
+    if info.feature_level < DOCKER_EXTRA_LEVEL {
+        spec.docker_extra.clear();
     }
     Ok(spec)
 }
@@ -130,45 +133,75 @@ pub async fn create(mut req: ApiRequest) -> ApiResult {
 
 /// `service update`, `scale` and `rollback`
 pub async fn update(mut req: ApiRequest) -> ApiResult {
-    let mut spec = spec(&mut req).await?;
-    let version = req.query.object_version("service")?;
-    let r#ref = req.variable("id").to_owned();
-    let mut control = req.api.control();
-    let service = control.get_service(GetServiceRequest { r#ref }).await?;
-    let service = service.into_inner();
-    let networks = networks_of(&spec);
-    let written = match req.query.get("rollback") {
-        "" | "none" => {
-            keep_addresses(&service, &mut spec);
-            keep_policies(&service, &mut spec);
-            let request = UpdateServiceRequest {
-                service_id: service.id,
-                version,
-                spec: Some(spec),
-            };
-            control.update_service(request).await
-        }
-        "previous" => {
-            let request = RollbackServiceRequest {
-                r#ref: service.id,
-                version,
-                to: 0,
-            };
-            control.rollback_service(request).await
-        }
+    let spec = spec(&mut req).await?;
+    let seen = req.query.object_version("service")?;
+    let is_rollback = match req.query.get("rollback") {
+        "" | "none" => false,
+        "previous" => true,
         other => {
             return Err(ApiError::bad_request(format!(
                 "unrecognized rollback option {other}"
             )));
         }
     };
+    let mut control = req.api.control();
+    let mut attempt = 1;
+    let written = loop {
+        let r#ref = req.variable("id").to_owned();
+        let service = control.get_service(GetServiceRequest { r#ref }).await?;
+        let service = service.into_inner();
+        let version = expected_version(&service, seen);
+        let is_current = version == service.version();
+        let written = if is_rollback {
+            let request = RollbackServiceRequest {
+                r#ref: service.id,
+                version,
+                to: 0,
+            };
+            control.rollback_service(request).await
+        } else {
+            let spec = Some(merged(&service, spec.clone()));
+            let request = UpdateServiceRequest {
+                service_id: service.id,
+                version,
+                spec,
+            };
+            control.update_service(request).await
+        };
+        match written {
+            Err(status) if status.code() == Code::Aborted && is_current && attempt < ATTEMPTS => {
+                attempt += 1
+            }
+            written => break written,
+        }
+    };
     match written {
-        Ok(service) => {
-            let warnings = warnings::collect(&req.api, service.get_ref(), Vec::new()).await;
+        Ok(response) => {
+            let warnings = metadata::warnings(&response);
+            let warnings = warnings::collect(&req.api, response.get_ref(), warnings).await;
             ok(&ServiceUpdated { warnings })
         }
-        Err(status) => Err(write_error(&req, &networks, status).await),
+        Err(status) => Err(write_error(&req, &networks_of(&spec), status).await),
     }
+}
+
+/// Returns the version on which to make an update conditional. That is the current version if the
+/// spec has not changed since the client read `seen`, whatever progress a job or update has made.
+fn expected_version(service: &Service, seen: u64) -> u64 {
+    match service.version_of_spec() {
+        Some(changed) if (changed..service.version()).contains(&seen) => service.version(),
+        _ => seen,
+    }
+}
+
+/// Returns the spec that a client has sent, with the settings of `old` that Docker's API lacks.
+fn merged(old: &Service, mut new: ServiceSpec) -> ServiceSpec {
+    keep_addresses(old, &mut new);
+    keep_policies(old, &mut new);
+    if let Some(old) = &old.spec {
+        shown::keep_unchanged(old, &mut new);
+    }
+    new
 }
 
 /// Copies the bind address of each unchanged published port from `old` to `new`. Docker's API has
@@ -197,8 +230,9 @@ fn keep_addresses(old: &Service, new: &mut ServiceSpec) {
         .extend(unused.into_iter().map(PortConfig::as_requested));
 }
 
-/// Copies the autoscaling range and the `--on-silence` (unreachable node) policy from `old` to
-/// `new`. Docker's API has no fields for them, so an update would otherwise erase them.
+/// Copies the autoscaling range, schedule, dependencies, pull policy and `--on-silence` (unreachable
+/// node) policy from `old` to `new`. Docker's API has no fields for them, so an update would
+/// otherwise erase them.
 fn keep_policies(old: &Service, new: &mut ServiceSpec) {
     let Some(old) = &old.spec else { return };
     if let (Some(range), Some(mode)) = (old.autoscale(), new.replicated()) {
@@ -209,8 +243,13 @@ fn keep_policies(old: &Service, new: &mut ServiceSpec) {
             (range.min..=range.max).contains(&replicas).then_some(range),
         );
     }
+    new.schedule.clone_from(&old.schedule);
+    new.depends_on.clone_from(&old.depends_on);
     if let (Some(old), Some(new)) = (&old.task, &mut new.task) {
         new.silence = old.silence;
+        if let (Some(old), Some(new)) = (&old.container, &mut new.container) {
+            new.pull_policy = old.pull_policy;
+        }
     }
 }
 
@@ -227,9 +266,44 @@ pub async fn remove(req: ApiRequest) -> ApiResult {
 
 #[cfg(test)]
 mod tests {
-    use swarm_proto::v1::EndpointSpec;
+    use swarm_proto::v1::{EndpointSpec, Meta, PullPolicy, Version};
 
     use super::*;
+
+    #[test]
+    fn a_version_is_valid_until_the_spec_changes() {
+        let version = |index| Some(Version { index });
+        let mut service = Service {
+            meta: Some(Meta {
+                version: version(9),
+                ..Meta::default()
+            }),
+            spec_version: version(5),
+            previous_spec_version: version(2),
+            ..Service::default()
+        };
+        assert_eq!(
+            [4, 5, 7, 9, 10].map(|seen| expected_version(&service, seen)),
+            [4, 9, 9, 9, 10]
+        );
+        // The service was scaled at an unknown version.
+        service.previous_spec_version = version(5);
+        assert_eq!(expected_version(&service, 7), 7);
+    }
+
+    #[test]
+    fn an_update_keeps_the_pull_policy() {
+        let body = serde_json::json!({"TaskTemplate": {"ContainerSpec": {"Image": "nginx"}}});
+        let sent = service_spec::from_request(body).unwrap();
+        let mut stored = sent.clone();
+        let container = stored.task.as_mut().unwrap().container.as_mut().unwrap();
+        container.set_pull_policy(PullPolicy::Never);
+        let old = Service {
+            spec: Some(stored.clone()),
+            ..Service::default()
+        };
+        assert_eq!(merged(&old, sent), stored);
+    }
 
     #[test]
     fn a_port_keeps_the_address_that_dockers_clients_do_not_know() {

@@ -49,23 +49,23 @@ fn is_up_to_date(task: &Task, service: &Service) -> bool {
         )
 }
 
-fn desired_state(text: &String) -> Result<i32, ApiError> {
-    let state = match text.as_str() {
-        "new" => TaskState::New,
-        // Docker's desired state "accepted" means that the task must not start yet, like `Pending`.
-        "pending" | "accepted" => TaskState::Pending,
-        "ready" => TaskState::Ready,
-        "running" => TaskState::Running,
-        "complete" => TaskState::Complete,
-        "shutdown" => TaskState::Shutdown,
-        "remove" => TaskState::Remove,
-        _ => {
-            return Err(ApiError::bad_request(format!(
-                "Invalid desired-state filter: '{text}'"
-            )));
+/// Returns the stored desired states that the values of the `desired-state` filter select.
+fn desired_states(texts: &[String]) -> Result<Vec<i32>, ApiError> {
+    let mut states = Vec::new();
+    for text in texts.iter().filter(|text| !text.is_empty()) {
+        match TaskState::from_str_name(&format!("TASK_STATE_{}", text.to_ascii_uppercase())) {
+            // `Pending` is shown as "ready", so "pending" selects a state that no task is to reach.
+            Some(TaskState::Ready) => states.extend([TaskState::Ready, TaskState::Pending]),
+            Some(TaskState::Pending) => states.push(TaskState::Accepted),
+            Some(state) => states.push(state),
+            None => {
+                return Err(ApiError::bad_request(format!(
+                    "Invalid desired-state filter: '{text}'"
+                )));
+            }
         }
-    };
-    Ok(state.into())
+    }
+    Ok(states.into_iter().map(Into::into).collect())
 }
 
 /// Lists the tasks that match the filters.
@@ -81,9 +81,6 @@ pub async fn list(req: ApiRequest) -> ApiResult {
         "_up-to-date",
         "runtime",
     ])?;
-    let states: Result<_, _> = (filters.of("desired-state").iter())
-        .map(desired_state)
-        .collect();
     let request = ListTasksRequest {
         filters: Some(Common {
             ids: filters.owned("id"),
@@ -92,14 +89,14 @@ pub async fn list(req: ApiRequest) -> ApiResult {
         }),
         services: filters.owned("service"),
         nodes: filters.owned("node"),
-        desired_states: states?,
+        desired_states: desired_states(filters.of("desired-state"))?,
         ..ListTasksRequest::default()
     };
     let mut tasks = req.api.tasks(request).await?;
     if !filters.any("runtime", |runtime| runtime == "container") {
         tasks.clear();
     }
-    if filters.flag("_up-to-date")? == Some(true) && !tasks.is_empty() {
+    if !filters.of("_up-to-date").is_empty() && !tasks.is_empty() {
         let mut ids: Vec<String> = tasks.iter().map(|task| task.service_id.clone()).collect();
         ids.sort();
         ids.dedup();
@@ -136,4 +133,20 @@ pub async fn inspect(req: ApiRequest) -> ApiResult {
     let task = [task.into_inner()];
     let networks = networks_of(&req.api, &task).await?;
     ok(&task::Task::new(&task[0], &networks))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_desired_state_filter_takes_every_state_in_any_case() {
+        let states = |text: &str| desired_states(&[text.to_owned()]);
+        assert_eq!(
+            states("Ready").unwrap(),
+            [TaskState::Ready, TaskState::Pending].map(i32::from)
+        );
+        assert_eq!(states("failed").unwrap(), [i32::from(TaskState::Failed)]);
+        assert!(states("").unwrap().is_empty() && states("nonsense").is_err());
+    }
 }

@@ -39,6 +39,7 @@ mod resource_limits;
 mod restart_policy;
 mod scheduling;
 mod secrets;
+mod service_parity;
 mod stacks;
 mod standalone_containers;
 mod stress;

@@ -242,7 +242,7 @@ fn hosts_line(entry: &str) -> String {
 }
 
 /// Converts the hosts line "1.2.3.4 a b" to "a:1.2.3.4" and "b:1.2.3.4".
-fn host_entries(line: &str) -> Vec<String> {
+pub(super) fn host_entries(line: &str) -> Vec<String> {
     let mut words = line.split_whitespace();
     let address = words.next().unwrap_or_default();
     let entries: Vec<String> = words.map(|name| format!("{name}:{address}")).collect();

@@ -84,7 +84,7 @@ pub(super) fn parse(docker_extra: &str) -> Value {
 }
 
 /// Adds the fields of `extra` to the JSON in `written`, without overwriting existing values.
-fn merge(written: &mut Value, extra: Value) {
+pub(super) fn merge(written: &mut Value, extra: Value) {
     let (Value::Object(written), Value::Object(extra)) = (written, extra) else {
         return;
     };

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
+use swarm_proto::network::option;
 use swarm_proto::v1;
 
 use super::endpoint::PortConfig;
@@ -316,7 +317,7 @@ pub(super) fn subnets(network: &v1::Network) -> Vec<IpamConfig> {
     pools.map(Into::into).collect()
 }
 
-/// Returns a network's driver options, with the list of its VNIs.
+/// Returns a network's driver options, with the list of its VNIs unless the options include one.
 pub(super) fn driver_options(network: &v1::Network) -> BTreeMap<String, String> {
     let vnis: Vec<_> = network
         .subnets
@@ -324,10 +325,8 @@ pub(super) fn driver_options(network: &v1::Network) -> BTreeMap<String, String> 
         .map(|subnet| subnet.vni.to_string())
         .collect();
     let mut options = network.spec.clone().unwrap_or_default().driver_opts;
-    options.insert(
-        "com.docker.network.driver.overlay.vxlanid_list".to_owned(),
-        vnis.join(","),
-    );
+    let requested = options.entry(option::VXLAN_IDS.to_owned());
+    requested.or_insert_with(|| vnis.join(","));
     options
 }
 

@@ -8,6 +8,7 @@ use super::endpoint::Endpoint;
 use super::extra::WithExtra;
 use super::meta::{Meta, Version};
 use super::service_spec::{ServiceSpec, insert_defaults};
+use super::shown;
 use crate::time::time;
 
 /// A service.
@@ -87,20 +88,33 @@ pub struct ServiceUpdated {
     pub warnings: Option<Vec<String>>,
 }
 
+/// Returns a service's ID, version and times. The progress of a job is stored in the service, but
+/// in Docker it changes neither the version nor the time of the last update.
+fn meta(service: &v1::Service) -> Meta {
+    let mut meta = service.meta.unwrap_or_default();
+    if service.spec.iter().any(v1::ServiceSpec::is_job)
+        && let Some(index) = service.version_of_spec()
+    {
+        meta.version = Some(v1::Version { index });
+        meta.updated_at = service.revised_at.or(meta.updated_at);
+    }
+    Meta::new(&service.id, Some(&meta))
+}
+
 impl From<&v1::Service> for Service {
     fn from(service: &v1::Service) -> Self {
-        let spec = |spec: &v1::ServiceSpec| WithExtra::new(spec.into(), &spec.docker_extra);
+        let spec = |spec: &v1::ServiceSpec| shown::spec(spec.into(), spec);
         let update = service.update_status.as_ref();
         let update = update.filter(|update| update.state() != UpdateState::Unspecified);
+        let mut endpoint = service.endpoint.clone().unwrap_or_default();
+        if service.spec.iter().any(shown::is_native) {
+            endpoint.spec.get_or_insert_default();
+        }
         Self {
-            meta: Meta::new(&service.id, service.meta.as_ref()),
+            meta: meta(service),
             spec: service.spec.as_ref().map(spec),
             previous_spec: service.previous_spec.as_ref().map(spec),
-            endpoint: service
-                .endpoint
-                .as_ref()
-                .map(Into::into)
-                .unwrap_or_default(),
+            endpoint: (&endpoint).into(),
             update_status: update.map(|update| UpdateStatus {
                 state: update.state().word(),
                 started_at: update.started_at.map(|at| time(Some(&at))),
@@ -134,9 +148,7 @@ impl Service {
     /// Converts a service, with [extensions](super#extensions).
     #[must_use]
     pub fn extended(service: &v1::Service) -> Self {
-        let spec = |spec: &v1::ServiceSpec| {
-            WithExtra::new(ServiceSpec::extended(spec), &spec.docker_extra)
-        };
+        let spec = |spec: &v1::ServiceSpec| shown::spec(ServiceSpec::extended(spec), spec);
         let mut extended = Self {
             spec: service.spec.as_ref().map(spec),
             previous_spec: service.previous_spec.as_ref().map(spec),

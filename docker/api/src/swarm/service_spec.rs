@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
+use serde_json::{Value, json};
 use swarm_proto::defaults;
 use swarm_proto::v1::service_mode::Mode;
 use swarm_proto::v1::{self, FailureAction, UpdateOrder};
@@ -67,12 +67,30 @@ pub struct Dependency {
 /// # Errors
 /// Fails if a field has the wrong type or requests an unsupported feature.
 pub fn from_request(mut body: Value) -> Result<v1::ServiceSpec, ConvertError> {
-    let mut spec = v1::ServiceSpec::try_from(read::<ServiceSpec>(body.clone())?)?;
+    let given = read::<ServiceSpec>(body.clone())?;
+    let container = given.task_template.container_spec.as_ref();
+    let hosts = container.map(|container| container.hosts.clone());
+    let mut spec = v1::ServiceSpec::try_from(given)?;
     // The deprecated top-level `Networks` is stored in the task template instead.
     if let Some(body) = body.as_object_mut() {
         body.retain(|key, _| !key.eq_ignore_ascii_case("Networks"));
     }
-    spec.docker_extra = extra::extract(&body, &ServiceSpec::from(&spec));
+    let written = ServiceSpec::from(&spec);
+    spec.docker_extra = extra::extract(&body, &written);
+    // Protobuf has one entry per host name, which loses the layout of the lines.
+    if hosts
+        != written
+            .task_template
+            .container_spec
+            .map(|container| container.hosts)
+    {
+        let mut extra = extra::parse(&spec.docker_extra);
+        extra::merge(
+            &mut extra,
+            json!({"TaskTemplate": {"ContainerSpec": {"Hosts": hosts}}}),
+        );
+        spec.docker_extra = extra.to_string();
+    }
     Ok(spec)
 }
 

@@ -11,6 +11,8 @@ use swarm_text::escape;
 use super::endpoint::PortConfig;
 use super::meta::{DriverName, Meta, Version};
 use super::network::{IpamConfig, driver_options, subnets};
+use super::resources::{DiscreteResource, GenericResource, NamedResource};
+use super::shown;
 use super::task_spec::TaskSpec;
 use crate::serialize::is_default;
 use crate::time::time;
@@ -35,6 +37,8 @@ pub struct Task {
     pub job_iteration: Option<Version>,
     #[serde(skip_serializing_if = "is_default")]
     pub networks_attachments: Vec<NetworkAttachment>,
+    #[serde(skip_serializing_if = "is_default")]
+    pub generic_resources: Vec<GenericResource>,
 }
 
 impl Task {
@@ -53,21 +57,44 @@ impl Task {
         Self {
             meta: Meta::new(&task.id, task.meta.as_ref()),
             labels: BTreeMap::new(),
-            spec: task
-                .spec
-                .as_deref()
-                .unwrap_or(&v1::TaskSpec::default())
-                .into(),
+            spec: shown::task_spec(task),
             service_id: task.service_id.clone(),
             // Docker clients number a job's slots from 0, whereas the store numbers them from 1.
             slot: task.slot.saturating_sub(u64::from(task.run > 0)),
             node_id: task.node_id.clone(),
             status: TaskStatus::new(&task.id, &task.status.clone().unwrap_or_default()),
-            desired_state: task_state::name(task.shown_desired_state()),
+            desired_state: task_state::name(match task.shown_desired_state() {
+                // Docker has one desired state for all tasks that wait to start.
+                TaskState::Pending => TaskState::Ready,
+                other => other,
+            }),
             job_iteration: (task.run > 0).then_some(Version { index: task.run }),
             networks_attachments: attachments.collect(),
+            generic_resources: generic_resources(task),
         }
     }
+}
+
+/// Returns the generic resources that are reserved for a task.
+fn generic_resources(task: &v1::Task) -> Vec<GenericResource> {
+    let units = task.generic_resources.iter().flat_map(|(kind, reserved)| {
+        let units = reserved.split(',').filter(|unit| !unit.is_empty());
+        units.map(move |unit| (kind.clone(), unit))
+    });
+    let resources = units.map(|(kind, unit)| match unit.parse() {
+        Ok(value) => GenericResource {
+            discrete_resource_spec: Some(DiscreteResource { kind, value }),
+            ..GenericResource::default()
+        },
+        Err(_) => GenericResource {
+            named_resource_spec: Some(NamedResource {
+                kind,
+                value: unit.to_owned(),
+            }),
+            ..GenericResource::default()
+        },
+    });
+    resources.collect()
 }
 
 /// A task's observed state.
@@ -178,6 +205,8 @@ pub struct TaskNetworkSpec {
     pub name: String,
     pub labels: BTreeMap<String, String>,
     pub driver_configuration: DriverName,
+    #[serde(rename = "IPv6Enabled", skip_serializing_if = "is_default")]
+    pub ipv6_enabled: bool,
     #[serde(skip_serializing_if = "is_default")]
     pub internal: bool,
     #[serde(skip_serializing_if = "is_default")]
@@ -215,6 +244,7 @@ impl From<&v1::Network> for TaskNetwork {
                 driver_configuration: DriverName {
                     name: spec.driver.clone(),
                 },
+                ipv6_enabled: spec.ipv6,
                 internal: spec.internal,
                 attachable: spec.attachable,
                 ingress: spec.ingress,

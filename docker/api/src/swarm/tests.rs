@@ -407,3 +407,38 @@ fn a_request_cannot_set_an_extension() {
     assert_eq!(spec.schedule, None);
     assert_eq!(spec.task.unwrap().host, None);
 }
+
+#[test]
+fn the_progress_of_a_job_changes_neither_its_version_nor_its_update_time() {
+    let at = |seconds| Some(prost_types::Timestamp { seconds, nanos: 0 });
+    let job = |index: u64| Service {
+        meta: Some(Meta {
+            version: Some(Version { index }),
+            created_at: at(7),
+            updated_at: at(index.cast_signed()),
+        }),
+        spec: Some(ServiceSpec {
+            mode: Some(ServiceMode {
+                mode: Some(service_mode::Mode::GlobalJob(GlobalJob {})),
+            }),
+            ..ServiceSpec::default()
+        }),
+        spec_version: Some(Version { index: 7 }),
+        revised_at: at(7),
+        ..Service::default()
+    };
+    assert_eq!(service(&job(7)), service(&job(9)));
+}
+
+#[test]
+fn a_task_that_waits_has_the_desired_state_ready() {
+    use swarm_proto::v1::{Task, TaskState};
+    let task = Task {
+        desired_state: TaskState::Pending.into(),
+        ..Task::default()
+    };
+    assert_eq!(
+        super::task::Task::new(&task, &Default::default()).desired_state,
+        "ready"
+    );
+}

@@ -7,8 +7,8 @@ use swarm_docker_api::swarm::event::{Actor, Event};
 use swarm_docker_api::time::unix_nanos;
 use swarm_proto::v1::{Meta, Node, Service, ServiceSpec, WatchAction, object, service_mode};
 
-/// Converts a store change to a Docker event. Returns `None` for the watch's initial snapshot, and
-/// for node updates that change no field visible in Docker's API.
+/// Converts a store change to a Docker event. Returns `None` for the watch's initial snapshot, for
+/// the progress of a job, and for node updates that change no field visible in Docker's API.
 pub(super) fn docker_event(
     action: WatchAction,
     new: &object::Object,
@@ -39,6 +39,9 @@ pub(super) fn docker_event(
             if let Some(object::Object::Service(old)) = old
                 && action == WatchAction::Update
             {
+                if old.spec == service.spec && old.runs != service.runs {
+                    return None;
+                }
                 changes.of_service(old, service);
             }
             ("service", &service.id, &service.meta, service.name())

@@ -3,6 +3,7 @@
 use http::StatusCode;
 use serde_json::{Value, json};
 use swarm_docker_api::swarm::network::{CreateNetwork, NetworkCreated};
+use swarm_proto::metadata;
 use swarm_proto::v1::{BridgeNetwork, CreateNetworkRequest};
 
 use super::{PREDEFINED, list_all};
@@ -10,8 +11,8 @@ use crate::node;
 use crate::request::{ApiRequest, read};
 use crate::response::{ApiError, ApiResult, json};
 
-fn created(id: String) -> ApiResult {
-    let warning = String::new();
+fn created(id: String, warnings: &[String]) -> ApiResult {
+    let warning = warnings.join("; ");
     Ok(json(StatusCode::CREATED, &NetworkCreated { id, warning }))
 }
 
@@ -35,7 +36,7 @@ async fn create_bridge(req: &ApiRequest, given: CreateNetwork) -> ApiResult {
         docker_config,
         ..bridge
     };
-    created(handle.create_network(bridge).await?.docker_id)
+    created(handle.create_network(bridge).await?.docker_id, &[])
 }
 
 /// `network create`
@@ -85,5 +86,6 @@ pub async fn create_from(req: &ApiRequest, given: Value) -> ApiResult {
     let made = (req.api.control())
         .create_network(CreateNetworkRequest { spec })
         .await?;
-    created(made.into_inner().id)
+    let warnings = metadata::warnings(&made);
+    created(made.into_inner().id, &warnings)
 }

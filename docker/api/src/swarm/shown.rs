@@ -1,0 +1,158 @@
+//! A service's spec as clients get it: with the fields that protobuf cannot represent, and with the
+//! empty fields that the `docker` command sends and its users rely on. Pure.
+
+use swarm_proto::defaults::STACK_LABEL;
+use swarm_proto::v1;
+
+use super::container_spec::host_entries;
+use super::extra::{self, WithExtra};
+use super::service_spec::{ServiceSpec, from_request};
+use super::task_spec::TaskSpec;
+use crate::serialize::to_json;
+
+/// What `docker service create` sends for the flags that were not given.
+const OF_SERVICE_CREATE: &str = r#"{"TaskTemplate": {
+    "ContainerSpec": {"Init": false, "DNSConfig": {}},
+    "Resources": {"Limits": {}, "Reservations": {}}, "Placement": {}
+}, "EndpointSpec": {"Mode": "vip"}}"#;
+
+/// What `docker stack deploy` sends for the keys that the file lacks.
+const OF_STACK_DEPLOY: &str = r#"{"TaskTemplate": {
+    "ContainerSpec": {"Privileges": {"NoNewPrivileges": false}},
+    "Resources": {}, "Placement": {}
+}, "EndpointSpec": {"Mode": "vip"}}"#;
+
+/// Whether the spec was written through gRPC. One from the Docker API is returned as it was sent.
+pub(super) fn is_native(spec: &v1::ServiceSpec) -> bool {
+    spec.docker_extra.is_empty()
+}
+
+fn is_of_stack(annotations: Option<&v1::Annotations>) -> bool {
+    annotations.is_some_and(|named| named.labels.contains_key(STACK_LABEL))
+}
+
+/// Completes `converted`, which was converted from `spec`.
+pub(super) fn spec(mut converted: ServiceSpec, spec: &v1::ServiceSpec) -> WithExtra<ServiceSpec> {
+    if is_native(spec) {
+        let defaults = match is_of_stack(spec.annotations.as_ref()) {
+            true => OF_STACK_DEPLOY,
+            false => OF_SERVICE_CREATE,
+        };
+        return WithExtra::new(converted, defaults);
+    }
+    let mut extra = extra::parse(&spec.docker_extra);
+    let sent = (extra.pointer_mut("/TaskTemplate/ContainerSpec"))
+        .and_then(|container| container.as_object_mut()?.shift_remove("Hosts"));
+    let sent = sent.and_then(|lines| serde_json::from_value::<Vec<String>>(lines).ok());
+    let entries = |lines: &[String]| -> Vec<String> {
+        lines.iter().flat_map(|line| host_entries(line)).collect()
+    };
+    // The hosts may have been changed through gRPC since.
+    if let (Some(sent), Some(container)) = (sent, &mut converted.task_template.container_spec)
+        && entries(&sent) == entries(&container.hosts)
+    {
+        container.hosts = sent;
+    }
+    WithExtra::new(converted, &extra.to_string())
+}
+
+/// Converts a task's spec, with the empty fields that its service has.
+pub(super) fn task_spec(task: &v1::Task) -> TaskSpec {
+    let mut spec = TaskSpec::from(task.spec.as_deref().unwrap_or(&v1::TaskSpec::default()));
+    spec.placement.get_or_insert_default();
+    let resources = spec.resources.get_or_insert_default();
+    if !is_of_stack(task.service_annotations.as_deref()) {
+        resources.limits.get_or_insert_default();
+        resources.reservations.get_or_insert_default();
+    }
+    spec
+}
+
+/// Marks a spec as sent through the Docker API, so that it is returned without added fields.
+pub fn mark_as_sent(spec: &mut v1::ServiceSpec) {
+    if is_native(spec) {
+        "{}".clone_into(&mut spec.docker_extra);
+    }
+}
+
+/// Restores the parts of `old` that a client has sent back in `new` as it got them. An update then
+/// neither stores the added fields nor erases the host options that Docker's API lacks.
+pub fn keep_unchanged(old: &v1::ServiceSpec, new: &mut v1::ServiceSpec) {
+    let Ok(mut unchanged) = from_request(to_json(&spec(old.into(), old))) else {
+        return;
+    };
+    mark_as_sent(&mut unchanged);
+    keep(
+        &old.docker_extra,
+        &unchanged.docker_extra,
+        &mut new.docker_extra,
+    );
+    keep(&old.endpoint, &unchanged.endpoint, &mut new.endpoint);
+    if let (Some(old), Some(unchanged), Some(new)) = (&old.task, &unchanged.task, &mut new.task) {
+        keep(&old.resources, &unchanged.resources, &mut new.resources);
+        keep(&old.placement, &unchanged.placement, &mut new.placement);
+        keep(&old.host, &unchanged.host, &mut new.host);
+    }
+}
+
+fn keep<T: Clone + PartialEq>(old: &T, unchanged: &T, new: &mut T) {
+    if new == unchanged {
+        new.clone_from(old);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    const HOSTS: &str = "/TaskTemplate/ContainerSpec/Hosts";
+
+    fn shown(stored: &v1::ServiceSpec) -> Value {
+        to_json(&spec(stored.into(), stored))
+    }
+
+    fn sent(container: Value) -> v1::ServiceSpec {
+        let body = json!({"Name": "web", "TaskTemplate": {"ContainerSpec": container}});
+        let mut spec = from_request(body).unwrap();
+        mark_as_sent(&mut spec);
+        spec
+    }
+
+    #[test]
+    fn only_a_spec_from_grpc_gets_empty_fields_and_an_update_does_not_store_them() {
+        let mut stored = sent(json!({"Image": "nginx"}));
+        assert_eq!(shown(&stored).get("EndpointSpec"), None);
+        stored.docker_extra.clear();
+        stored
+            .task
+            .as_mut()
+            .unwrap()
+            .host
+            .get_or_insert_default()
+            .shm_size = 1 << 20;
+        assert_eq!(shown(&stored)["EndpointSpec"], json!({"Mode": "vip"}));
+        let mut updated = from_request(shown(&stored)).unwrap();
+        keep_unchanged(&stored, &mut updated);
+        assert_eq!(updated, stored);
+    }
+
+    #[test]
+    fn hosts_lines_are_returned_as_sent_until_they_change() {
+        let lines = json!(["10.0.0.1  a", "10.0.0.2 b c"]);
+        let mut stored = sent(json!({"Image": "nginx", "Hosts": lines}));
+        assert_eq!(shown(&stored).pointer(HOSTS), Some(&lines));
+        assert_eq!(from_request(shown(&stored)).unwrap(), stored);
+        stored
+            .task
+            .as_mut()
+            .unwrap()
+            .container
+            .as_mut()
+            .unwrap()
+            .hosts
+            .clear();
+        assert_eq!(shown(&stored).pointer(HOSTS), None);
+    }
+}
