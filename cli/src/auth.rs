@@ -1,45 +1,104 @@
-//! Registry credentials from the user's `~/.docker/config.json`.
+//! Registry credentials as the `docker` command finds them: through the credential helpers that the
+//! user's `config.json` names, or in that file.
 
+use std::io::{self, Write as _};
 use std::path::PathBuf;
+use std::process::{Command, Output, Stdio};
 
 use base64::Engine as _;
 use serde_json::Value;
+use swarm_proto::credential_helper;
 use swarm_proto::image::ImageRef;
 use swarm_proto::v1::RegistryAuth;
 
-/// The key under which Docker clients store the credentials for Docker Hub.
-const HUB: &str = "https://index.docker.io/v1/";
+use crate::output;
 
 /// Returns the credentials for an image's registry, if the user has logged in to it.
 pub fn for_image(image: &str) -> Option<RegistryAuth> {
-    let directory = match std::env::var_os("DOCKER_CONFIG") {
+    let config = config()?;
+    let server = registry(image);
+    let from_helper = helper(&config, &server).and_then(|name| {
+        let program = format!("docker-credential-{name}");
+        let output = run(&program, &server).map_err(|error| error.to_string());
+        output
+            .and_then(|output| credential_helper::parse(&output))
+            .unwrap_or_else(|reason| {
+                output::warn_once(&format!(
+                    "cannot get the credentials for {server} from {program}: {reason}"
+                ));
+                None
+            })
+    });
+    from_helper.or_else(|| find(&config, image))
+}
+
+fn config() -> Option<Value> {
+    let directory = match std::env::var_os("DOCKER_CONFIG").filter(|path| !path.is_empty()) {
         Some(directory) => PathBuf::from(directory),
-        None => PathBuf::from(std::env::var_os("HOME")?).join(".docker"),
+        None => std::env::home_dir()?.join(".docker"),
     };
-    let text = std::fs::read_to_string(directory.join("config.json")).ok()?;
-    find(&serde_json::from_str(&text).ok()?, image)
+    let path = directory.join("config.json");
+    let text = match std::fs::read_to_string(&path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return None,
+        Ok(text) if text.trim().is_empty() => return None,
+        text => text.map_err(|error| error.to_string()),
+    };
+    let parse = |text: String| {
+        serde_json::from_str(text.trim_start_matches('\u{feff}')).map_err(|error| error.to_string())
+    };
+    let warn =
+        |reason: &String| output::warn_once(&format!("cannot read {}: {reason}", path.display()));
+    text.and_then(parse).inspect_err(warn).ok()
 }
 
-pub(crate) fn registry(image: &str) -> String {
-    match ImageRef::parse(image) {
-        Ok(image) if image.registry() != "docker.io" => image.registry().to_owned(),
-        _ => HUB.to_owned(),
+/// Returns the name of the credential helper for a server: its own, or else the default one. An
+/// empty name in `credHelpers` selects the file.
+fn helper<'a>(config: &'a Value, server: &str) -> Option<&'a str> {
+    let own = config
+        .get("credHelpers")
+        .and_then(|helpers| entry_of(helpers, server));
+    let name = own.or_else(|| config.get("credsStore"))?.as_str()?;
+    (!name.is_empty()).then_some(name)
+}
+
+/// Runs a credential helper. There is no timeout, because it may prompt the user for a passphrase.
+fn run(program: &str, server: &str) -> io::Result<Output> {
+    let mut child = Command::new(program)
+        .arg("get")
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .spawn()?;
+    if let Some(mut stdin) = child.stdin.take() {
+        // Ignore a write error, because the helper may exit without reading its input.
+        let _ = stdin.write_all(server.as_bytes());
     }
+    child.wait_with_output()
 }
 
+/// Returns the name under which the credentials for an image's registry are stored.
+pub(crate) fn registry(image: &str) -> String {
+    let image = ImageRef::parse(image);
+    let registry = image.as_ref().map_or("docker.io", |image| image.registry());
+    credential_helper::server(registry).to_owned()
+}
+
+/// Returns the value for a server in a JSON object whose keys are host names or URLs.
+fn entry_of<'a>(entries: &'a Value, server: &str) -> Option<&'a Value> {
+    fn host(name: &str) -> &str {
+        let name = name.split_once("://").map_or(name, |(_, rest)| rest);
+        match name.split('/').next().unwrap_or(name) {
+            "index.docker.io" | "registry-1.docker.io" => "docker.io",
+            host => host,
+        }
+    }
+    let entries = entries.as_object()?;
+    let similar = || entries.iter().find(|(name, _)| host(name) == host(server));
+    entries.get(server).or_else(|| Some(similar()?.1))
+}
+
+/// Returns the credentials for an image's registry that are stored in `config` itself.
 pub(crate) fn find(config: &Value, image: &str) -> Option<RegistryAuth> {
-    let wanted = registry(image);
-    let auths = config.get("auths")?.as_object()?;
-    let plain = |name: &str| {
-        let name = name
-            .trim_start_matches("https://")
-            .trim_start_matches("http://");
-        name.split('/').next().unwrap_or(name).to_owned()
-    };
-    let (_, entry) = auths
-        .iter()
-        .find(|(name, _)| **name == wanted)
-        .or_else(|| auths.iter().find(|(name, _)| plain(name) == plain(&wanted)))?;
+    let entry = entry_of(config.get("auths")?, &registry(image))?;
     let text = |key: &str| {
         entry
             .get(key)
@@ -71,6 +130,19 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn the_helper_of_a_registry_precedes_the_default_one() {
+        let config = json!({
+            "credsStore": "pass",
+            "credHelpers": {"ecr.example": "ecr-login", "docker.io": "hub", "file.example": ""},
+        });
+        let of = |image: &str| helper(&config, &registry(image));
+        assert_eq!(of("ecr.example/a"), Some("ecr-login"));
+        assert_eq!(of("nginx"), Some("hub"));
+        assert_eq!(of("other.example/a"), Some("pass"));
+        assert_eq!(of("file.example/a"), None);
+    }
 
     #[test]
     fn credentials_are_found_by_the_image_s_registry() {

@@ -152,6 +152,13 @@ impl Engine {
         }
     }
 
+    /// Returns a client for all nodes as one engine. Returns `None` for a remote node, which serves
+    /// that API on another port.
+    pub fn whole_cluster(mut self) -> Option<Self> {
+        self.target.whole_cluster = true;
+        self.target.remote().is_none().then_some(self)
+    }
+
     /// Resolves the argument of `exec` or `logs`.
     pub async fn resolve(&self, reference: &str) -> Result<Resolved> {
         let as_given = Resolved::Task(reference.to_owned());

@@ -69,6 +69,14 @@ pub fn warn(text: &str) {
     eprint(&Text::from_iter([text]));
 }
 
+/// Prints the warnings in a response's metadata, and returns its message.
+pub fn warned<T>(response: tonic::Response<T>) -> T {
+    for text in swarm_proto::metadata::warnings(&response) {
+        warn(&text);
+    }
+    response.into_inner()
+}
+
 /// Like [`warn`], but skips a warning that this function has already printed.
 pub fn warn_once(text: &str) {
     static PRINTED: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());

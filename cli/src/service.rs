@@ -26,6 +26,7 @@ use tonic::Code;
 
 use crate::daemon::Daemon;
 use crate::failure::Result;
+use crate::output;
 
 /// Manage services
 #[derive(clap::Subcommand, Debug)]
@@ -87,7 +88,7 @@ async fn change(
             spec: Some(new(&service)?),
         };
         match daemon.control().update_service(request).await {
-            Ok(updated) => return Ok(updated.into_inner()),
+            Ok(updated) => return Ok(output::warned(updated)),
             Err(status) if status.code() == Code::Aborted && attempt < ATTEMPTS => attempt += 1,
             Err(status) => return Err(status.into()),
         }

@@ -37,6 +37,9 @@ pub struct Target {
     /// (default $DOCKER_CERT_PATH)
     #[arg(long, env = "SWARM_CERT_PATH")]
     pub cert_path: Option<PathBuf>,
+    /// Whether to use the socket that serves the cluster as one engine.
+    #[arg(skip)]
+    pub whole_cluster: bool,
 }
 
 impl Target {
@@ -47,7 +50,12 @@ impl Target {
 
     /// Returns the path of the local Docker API socket.
     pub(super) fn docker_socket(&self) -> PathBuf {
-        self.socket.with_file_name("docker.sock")
+        let name = if self.whole_cluster {
+            "cluster.sock"
+        } else {
+            "docker.sock"
+        };
+        self.socket.with_file_name(name)
     }
 
     /// Opens a connection to the Docker API.

@@ -1,7 +1,8 @@
 //! `swarm network create`
 
-use ipnet::IpNet;
 use std::net::IpAddr;
+
+use ipnet::IpNet;
 use swarm_proto::v1::{
     Annotations, CreateNetworkRequest, IpamOptions, IpamPool, NetworkPolicy, NetworkSpec,
 };
@@ -66,7 +67,7 @@ pub async fn run(flags: Create, daemon: &Daemon) -> Result {
     let request = CreateNetworkRequest {
         spec: Some(spec(&flags)?),
     };
-    let network = daemon.control().create_network(request).await?.into_inner();
+    let network = output::warned(daemon.control().create_network(request).await?);
     output::line(&network.id)
 }
 

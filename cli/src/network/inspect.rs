@@ -71,7 +71,7 @@ pub async fn run(flags: Inspect, daemon: &Daemon) -> Result {
     list::inspected(flags.format.as_deref(), &found, &missing)
 }
 
-/// Adds the containers attached on this node to a swarm network's `inspect` output. The list comes
+/// Adds the peers, and the containers attached on this node, to a swarm network's `inspect` output. The list comes
 /// from the Docker API, and is left out if that API is unavailable.
 async fn with_containers(mut network: Network, daemon: &Daemon) -> Network {
     let request = ApiRequest::get(&["networks", &network.id]);
@@ -79,6 +79,9 @@ async fn with_containers(mut network: Network, daemon: &Daemon) -> Network {
         && let Ok(here) = read::<Network>(response)
     {
         network.containers = here.containers;
+        if network.peers.is_empty() {
+            network.peers = here.peers;
+        }
     }
     network
 }

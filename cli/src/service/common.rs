@@ -5,8 +5,8 @@ use std::time::Duration;
 use swarm_proto::defaults::UPDATE_PARALLELISM;
 use swarm_proto::keyword::Keyword as _;
 use swarm_proto::v1::{
-    ContainerSpec, EndpointMode, FailureAction, RestartCondition, ServiceSpec, TaskSpec,
-    UpdateConfig, UpdateOrder, service_mode,
+    ContainerSpec, EndpointMode, FailureAction, PullPolicy, RestartCondition, ServiceSpec,
+    TaskSpec, UpdateConfig, UpdateOrder, service_mode,
 };
 
 use super::flags::{Common, RollbackConfigFlags, UpdateConfigFlags};
@@ -52,6 +52,11 @@ fn container(container: &mut ContainerSpec, flags: &Common) -> Result<(), String
         if let Some(given) = given {
             field.clone_from(given);
         }
+    }
+    if let Some(policy) = &flags.pull {
+        // Skip the empty keyword of the default policy.
+        let words = &PullPolicy::WORDS[1..];
+        container.set_pull_policy(flag_values::one_of("pull policy", policy, words)?);
     }
     if let Some(entrypoint) = &flags.entrypoint {
         container.command = flag_values::words(entrypoint)?;

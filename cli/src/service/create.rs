@@ -11,7 +11,7 @@ use crate::{output, volume_warnings};
 /// Creates the service and, unless detached, waits until it has converged.
 pub async fn run(flags: Create, daemon: &Daemon) -> Result {
     let mut spec = spec::create(&flags)?;
-    let findings = image::pin(daemon, &mut spec, &flags.common).await?;
+    let findings = image::pin(daemon, &mut spec, (&flags.common).into()).await?;
     let response = daemon
         .control()
         .create_service(CreateServiceRequest { spec: Some(spec) })

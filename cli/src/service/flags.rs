@@ -89,6 +89,9 @@ pub struct Common {
     pub rollback: RollbackConfigFlags,
     #[command(flatten)]
     pub host_options: Host,
+    /// When nodes pull the image ("always", "missing", "never")
+    #[arg(long)]
+    pub pull: Option<String>,
     /// Send registry authentication details to the nodes
     #[arg(long)]
     pub with_registry_auth: bool,

@@ -2,14 +2,19 @@
 
 use std::time::Duration;
 
+use http::StatusCode;
 use swarm_proto::image::ImageRef;
 use swarm_proto::image_volumes;
-use swarm_proto::v1::{ResolveImageRequest, ServiceSpec};
-use tonic::Code;
+use swarm_proto::v1::{
+    ContainerSpec, PullPolicy, RegistryAuth, ResolveImageRequest, ResolveImageResponse, ServiceSpec,
+};
+use tokio::time::timeout;
+use tonic::{Code, Status};
 
 use super::flags::Common;
 use crate::daemon::Daemon;
-use crate::failure::Result;
+use crate::engine::ApiRequest;
+use crate::failure::{Failure, Result};
 use crate::{auth, output};
 
 /// Timeout for resolving a tag to a digest. If it expires, each node resolves the tag on its own.
@@ -18,11 +23,32 @@ const REGISTRY_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout for looking up the volumes of an image that is not being pinned.
 const VOLUMES_TIMEOUT: Duration = Duration::from_secs(3);
 
+/// How a command treats the image of a service.
+#[derive(Clone, Copy)]
+pub struct Options {
+    /// Whether to store the user's registry credentials with the service.
+    pub with_registry_auth: bool,
+    /// Whether to query the registry.
+    pub resolve: bool,
+    /// The command's flag that turns `resolve` off, for messages.
+    pub skip_flag: &'static str,
+}
+
+impl From<&Common> for Options {
+    fn from(flags: &Common) -> Self {
+        Self {
+            with_registry_auth: flags.with_registry_auth,
+            resolve: !flags.no_resolve_image,
+            skip_flag: "--no-resolve-image",
+        }
+    }
+}
+
 /// What was learned about an image that the user may need to know.
 #[derive(Default)]
 pub struct Findings {
-    /// The warning that the image could not be pinned.
-    unpinned: Option<String>,
+    /// The warning that nodes may get different images, or none.
+    warning: Option<String>,
     /// The paths that the image declares with `VOLUME`, if they are known.
     volumes: Vec<String>,
 }
@@ -31,86 +57,171 @@ impl Findings {
     /// Looks up the volumes of an image on this node or, if `registry` is set and the node does not
     /// have the image, in its registry.
     pub async fn look_up(daemon: &Daemon, image: &str, registry: bool) -> Self {
-        let volumes_of = async |local: bool| {
-            let request = ResolveImageRequest {
-                image: image.to_owned(),
-                auth: if local { None } else { auth::for_image(image) },
-                local,
-            };
-            let mut node = daemon.local();
-            let found = tokio::time::timeout(VOLUMES_TIMEOUT, node.resolve_image(request)).await;
-            Some(found.ok()?.ok()?.into_inner().volumes)
-        };
-        let volumes = match volumes_of(true).await {
-            None if registry => volumes_of(false).await,
+        let volumes = match local_volumes(daemon, image).await {
+            None if registry => {
+                let found = resolve(daemon, image, auth::for_image(image), VOLUMES_TIMEOUT).await;
+                found.ok().map(|found| found.volumes)
+            }
             found => found,
         };
         Self {
-            unpinned: None,
+            warning: None,
             volumes: volumes.unwrap_or_default(),
         }
     }
 
     /// Prints the warnings for the service that uses the image.
     pub fn warn(&self, spec: &ServiceSpec) {
-        if let Some(text) = &self.unpinned {
+        if let Some(text) = &self.warning {
             output::warn(text);
         }
-        let container = spec.task.as_ref().and_then(|task| task.container.as_ref());
-        let mounts = container.map_or(&[][..], |container| &container.mounts);
+        let mounts = container(spec).map_or(&[][..], |container| &container.mounts);
         if let Some(text) = image_volumes::warning(&self.volumes, mounts) {
             output::warn_once(&format!("service {}: {text}", spec.name()));
         }
     }
 }
 
-/// Queries the registry for the image's digest and platforms, and writes them into the spec.
-///
-/// # Errors
-/// Fails if the registry reports that the image does not exist, since no node could pull it.
-pub async fn pin(daemon: &Daemon, spec: &mut ServiceSpec, flags: &Common) -> Result<Findings> {
-    let task = spec.task.get_or_insert_default();
-    let container = task.container.get_or_insert_default();
-    let credentials = auth::for_image(&container.image);
-    if flags.with_registry_auth {
-        container.pull_auth.clone_from(&credentials);
-    }
-    container.image = with_tag(&container.image);
-    if flags.no_resolve_image || container.image.contains('@') {
-        return Ok(Findings::look_up(daemon, &container.image, !flags.no_resolve_image).await);
-    }
+/// Returns the container settings of a service.
+pub fn container(spec: &ServiceSpec) -> Option<&ContainerSpec> {
+    spec.task.as_ref()?.container.as_ref()
+}
+
+/// Returns the `VOLUME` paths of an image, or `None` if this node does not have it.
+async fn local_volumes(daemon: &Daemon, image: &str) -> Option<Vec<String>> {
     let request = ResolveImageRequest {
-        image: container.image.clone(),
-        auth: credentials,
+        image: image.to_owned(),
+        auth: None,
+        local: true,
+    };
+    let found = timeout(VOLUMES_TIMEOUT, daemon.local().resolve_image(request)).await;
+    Some(found.ok()?.ok()?.into_inner().volumes)
+}
+
+/// Queries the image's registry through this node.
+async fn resolve(
+    daemon: &Daemon,
+    image: &str,
+    auth: Option<RegistryAuth>,
+    limit: Duration,
+) -> std::result::Result<ResolveImageResponse, Status> {
+    let request = ResolveImageRequest {
+        image: image.to_owned(),
+        auth,
         local: false,
     };
-    let mut local = daemon.local();
-    let resolved = tokio::time::timeout(REGISTRY_TIMEOUT, local.resolve_image(request)).await;
-    match resolved {
-        Ok(Ok(response)) => {
-            let response = response.into_inner();
-            container.image = response.image;
-            if !response.platforms.is_empty() {
-                task.placement.get_or_insert_default().platforms = response.platforms;
+    let found = timeout(limit, daemon.local().resolve_image(request)).await;
+    let found = found.map_err(|_| Status::deadline_exceeded("the registry did not respond"))?;
+    Ok(found?.into_inner())
+}
+
+/// Resolves an image as the nodes will. If that fails and the service has no credentials, tries the
+/// user's own; the warning is set if the registry required them.
+async fn resolve_for_nodes(
+    daemon: &Daemon,
+    container: &ContainerSpec,
+) -> std::result::Result<(ResolveImageResponse, Option<String>), Status> {
+    let image = &container.image;
+    let error = match resolve(daemon, image, container.pull_auth.clone(), REGISTRY_TIMEOUT).await {
+        Ok(found) => return Ok((found, None)),
+        Err(error) if container.pull_auth.is_some() || error.code() == Code::DeadlineExceeded => {
+            return Err(error);
+        }
+        Err(error) => error,
+    };
+    let Some(own) = auth::for_image(image) else {
+        return Err(error);
+    };
+    let found = resolve(daemon, image, Some(own), REGISTRY_TIMEOUT).await?;
+    let is_private = error.code() == Code::NotFound || error.message().contains("refuses access");
+    let warning = is_private.then(|| {
+        format!("image {image} is private, and your credentials are not sent to the nodes: add --with-registry-auth, unless the service or the nodes already have credentials")
+    });
+    Ok((found, warning))
+}
+
+/// Whether it is certain that no reachable node has the image.
+async fn is_on_no_node(daemon: &Daemon, image: &str) -> bool {
+    let Some(cluster) = daemon.engine().whole_cluster() else {
+        return false;
+    };
+    let found = timeout(
+        VOLUMES_TIMEOUT,
+        cluster.call(ApiRequest::get(&["images", image, "json"])),
+    )
+    .await;
+    matches!(
+        found,
+        Ok(Err(Failure::Engine {
+            status: StatusCode::NOT_FOUND,
+            ..
+        }))
+    )
+}
+
+/// Stores the user's credentials for the image's registry in the spec, or warns if there are none.
+pub fn attach_credentials(spec: &mut ServiceSpec) {
+    let container = spec
+        .task
+        .get_or_insert_default()
+        .container
+        .get_or_insert_default();
+    container.pull_auth = auth::for_image(&container.image);
+    if container.pull_auth.is_none() {
+        output::warn_once(&format!(
+            "--with-registry-auth found no credentials for {}: run `docker login` as this user",
+            auth::registry(&container.image)
+        ));
+    }
+}
+
+/// Queries the registry for the image's digest and platforms, and writes them into the spec. Leaves
+/// the tag if the pull policy selects the nodes' own image.
+///
+/// # Errors
+/// Fails if the registry reports that the image does not exist, and no node could use its own.
+pub async fn pin(daemon: &Daemon, spec: &mut ServiceSpec, options: Options) -> Result<Findings> {
+    if options.with_registry_auth {
+        attach_credentials(spec);
+    }
+    let task = spec.task.get_or_insert_default();
+    let container = task.container.get_or_insert_default();
+    container.image = with_tag(&container.image);
+    let (image, policy) = (container.image.clone(), container.pull_policy());
+    let queries = options.resolve
+        && policy != PullPolicy::Never
+        && (policy != PullPolicy::Missing || local_volumes(daemon, &image).await.is_none());
+    if !queries || image.contains('@') {
+        return Ok(Findings::look_up(daemon, &image, queries).await);
+    }
+    match resolve_for_nodes(daemon, container).await {
+        Ok((found, warning)) => {
+            container.image = found.image;
+            if !found.platforms.is_empty() {
+                task.placement.get_or_insert_default().platforms = found.platforms;
             }
             Ok(Findings {
-                unpinned: None,
-                volumes: response.volumes,
+                warning,
+                volumes: found.volumes,
             })
         }
-        Ok(Err(status)) if status.code() == Code::NotFound => Err(format!(
-            "{} in its registry (use --no-resolve-image to skip this check)",
-            status.message()
-        )
-        .into()),
-        _ => Ok(Findings {
-            unpinned: Some(format!(
-                "image {} could not be accessed on a registry to record its digest. Each node will access {} independently, \
-             possibly leading to different nodes running different versions of the image.",
-                container.image, container.image
-            )),
-            ..Findings::look_up(daemon, &container.image, false).await
-        }),
+        Err(error) => {
+            if error.code() == Code::NotFound
+                && (policy == PullPolicy::Always || is_on_no_node(daemon, &image).await)
+            {
+                let (message, flag) = (error.message(), options.skip_flag);
+                return Err(
+                    format!("{message} in its registry (use {flag} to skip this check)").into(),
+                );
+            }
+            Ok(Findings {
+                warning: Some(format!(
+                    "image {image} could not be accessed on a registry to record its digest. Each node will access {image} independently, \
+                     possibly leading to different nodes running different versions of the image."
+                )),
+                ..Findings::look_up(daemon, &image, false).await
+            })
+        }
     }
 }
 

@@ -33,11 +33,7 @@ pub async fn run(flags: Rollback, daemon: &Daemon) -> Result {
         version: 0,
         to: flags.to.unwrap_or(0),
     };
-    let service = daemon
-        .control()
-        .rollback_service(request)
-        .await?
-        .into_inner();
+    let service = output::warned(daemon.control().rollback_service(request).await?);
     volume_warnings::print(daemon, vec![service.id.clone()]).await;
     output::line(&flags.service)?;
     if flags.detach {

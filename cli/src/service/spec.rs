@@ -6,6 +6,7 @@ use swarm_proto::v1::{
     Annotations, ContainerSpec, EndpointSpec, GlobalJob, GlobalMode, PortConfig, PortProtocol,
     ReplicatedJob, ReplicatedMode, ServiceMode, ServiceSpec, TaskSpec, service_mode,
 };
+use swarm_proto::validate::{CONSTRAINT_KEYS, is_constraint_key};
 
 use super::common::common;
 use super::flags::{Create, Update};
@@ -85,7 +86,36 @@ pub fn create(flags: &Create) -> Result<ServiceSpec, String> {
         placement.preferences = each(&flags.placement_pref, flag_values::preference)?;
     }
     common(&mut spec, &flags.common)?;
+    check_effective(&spec, &flags.constraint, &flags.publish)?;
     Ok(spec)
+}
+
+/// Refuses flags that cannot have the intended effect. Managers only warn of them, so that they
+/// accept the stack files and requests that Docker accepts.
+fn check_effective(
+    spec: &ServiceSpec,
+    constraints: &[String],
+    publish: &[String],
+) -> Result<(), String> {
+    for text in constraints {
+        let key = text.split(['=', '!']).next().unwrap_or_default().trim();
+        if text.contains('=') && !is_constraint_key(key) {
+            return Err(format!(
+                "constraint {text:?} has an unknown key {key:?}: expected {CONSTRAINT_KEYS}"
+            ));
+        }
+    }
+    let uses_host = spec.task.iter().any(|task| {
+        task.networks.iter().any(|network| network.target == "host")
+            || task.host.iter().any(|host| host.network_mode == "host")
+    });
+    if uses_host && !publish.is_empty() {
+        return Err(
+            "a service with host networking listens directly on its nodes' ports: remove --publish"
+                .to_owned(),
+        );
+    }
+    Ok(())
 }
 
 /// Applies the update flags to a spec. The flags must refer to networks by ID, not by name.
@@ -188,6 +218,7 @@ pub fn update(old: &ServiceSpec, flags: &Update) -> Result<ServiceSpec, String> 
     host_options::update(task, flags)?;
     change_ports(&mut spec, flags)?;
     common(&mut spec, &flags.common)?;
+    check_effective(&spec, &flags.constraint_add, &flags.publish_add)?;
     Ok(spec)
 }
 

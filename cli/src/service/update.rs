@@ -4,7 +4,7 @@ use swarm_proto::v1::{GetNetworkRequest, Service, ServiceSpec};
 
 use super::flags::Common;
 pub use super::flags::Update;
-use super::{change, image, progress, rollback, spec};
+use super::{change, get, image, progress, rollback, spec};
 use crate::daemon::Daemon;
 use crate::failure::Result;
 use crate::{output, volume_warnings};
@@ -38,24 +38,30 @@ pub async fn run(mut flags: Update, daemon: &Daemon) -> Result {
             id
         };
     }
-    // Resolve the image once, outside the retry loop, since the registry may be slow.
-    let mut pinned: Option<ServiceSpec> = None;
+    // Prepare the image once, outside the retry loop, since the registry may be slow.
+    let mut prepared: Option<ServiceSpec> = None;
     let mut findings = image::Findings::default();
-    if let Some(image) = &flags.image {
-        let mut wanted = ServiceSpec::default();
-        let task = wanted.task.get_or_insert_default();
-        task.container
-            .get_or_insert_default()
-            .image
-            .clone_from(image);
-        findings = image::pin(daemon, &mut wanted, &flags.common).await?;
-        pinned = Some(wanted);
+    if flags.image.is_some() || flags.common.with_registry_auth {
+        let old = get(daemon, &flags.service).await?.spec.unwrap_or_default();
+        let wanted = prepared.insert(spec::update(&old, &flags)?);
+        if flags.image.is_some() {
+            // The new image may support other platforms.
+            wanted.task.get_or_insert_default().placement = None;
+            findings = image::pin(daemon, wanted, (&flags.common).into()).await?;
+        } else {
+            image::attach_credentials(wanted);
+        }
     }
     let service = change(daemon, &flags.service, |service: &Service| {
         let old = service.spec.clone().unwrap_or_default();
         let mut new = spec::update(&old, &flags)?;
-        if let Some(pinned) = &pinned {
-            image::take(&mut new, pinned);
+        let image_of = |spec| image::container(spec).map(|container| &container.image);
+        // Credentials alone must not undo a concurrent change of the image.
+        let applies = |prepared| flags.image.is_some() || image_of(prepared) == image_of(&old);
+        match &prepared {
+            Some(prepared) if applies(prepared) => image::take(&mut new, prepared),
+            Some(_) => image::attach_credentials(&mut new),
+            None => {}
         }
         Ok(new)
     })

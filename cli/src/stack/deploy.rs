@@ -6,15 +6,14 @@ use std::path::{Path, PathBuf};
 
 use swarm_proto::v1::stack_part::Part;
 use swarm_proto::v1::{
-    GetNetworkRequest, ObjectKind, Service, ServiceSpec, StackAction, StackHead, StackPart,
-    StackPlan, StackStep, UndoStackRequest, WatchAction, WatchRequest,
+    GetNetworkRequest, ObjectKind, PullPolicy, Service, ServiceSpec, StackAction, StackHead,
+    StackPart, StackPlan, StackStep, UndoStackRequest, WatchAction, WatchRequest,
 };
 use tonic::Code;
 
 use super::{IMAGE, nothing_in, services_of};
 use crate::daemon::Daemon;
 use crate::failure::{Failure, Result};
-use crate::service::flags::Common;
 use crate::service::{self, image, progress};
 use crate::volume::inventory;
 use crate::{compose, output, volume_warnings};
@@ -209,7 +208,8 @@ fn read(path: &Path) -> io::Result<Vec<u8>> {
 }
 
 /// Pins the image to a digest. Keeps the deployed digest if the image reference is unchanged,
-/// unless `--resolve-image` is "always".
+/// and
+/// `--resolve-image` is not "always" or the pull policy is "missing".
 async fn pin(
     daemon: &Daemon,
     flags: &Deploy,
@@ -223,20 +223,28 @@ async fn pin(
     };
     let old = old.and_then(|old| old.spec.as_ref());
     let old = old.filter(|old| written(old).is_some() && written(old) == written(spec));
-    if let Some(old) = old.filter(|_| flags.resolve_image != "always") {
+    let keeps_digest = match image::container(spec).map(|container| container.pull_policy()) {
+        Some(PullPolicy::Never) => false,
+        Some(PullPolicy::Missing) => true,
+        _ => flags.resolve_image != "always",
+    };
+    if let Some(old) = old.filter(|_| keeps_digest) {
         image::take(spec, old);
+        if flags.with_registry_auth {
+            image::attach_credentials(spec);
+        }
         let container = spec.task.as_ref().and_then(|task| task.container.as_ref());
         let pinned = container.map_or("", |container| &container.image);
         let findings = image::Findings::look_up(daemon, pinned, false).await;
         findings.warn(spec);
         return Ok(());
     }
-    let common = Common {
+    let options = image::Options {
         with_registry_auth: flags.with_registry_auth,
-        no_resolve_image: flags.resolve_image == "never",
-        ..Common::default()
+        resolve: flags.resolve_image != "never",
+        skip_flag: "--resolve-image never",
     };
-    image::pin(daemon, spec, &common).await?.warn(spec);
+    image::pin(daemon, spec, options).await?.warn(spec);
     Ok(())
 }
 
