@@ -1,7 +1,7 @@
 //! The lab: hosts as namespaces, joined by a switch that also carries an image registry.
 //!
 //! Each host has its own network, mount and UTS namespaces, kept alive by a sleeping holder
-//! process, and its own `/run/swarm`, `/var/lib/swarm`, `/etc/swarm` and `/etc/resolv.conf`. The
+//! process, and its own `/run`, `/var/lib/swarm`, `/etc/swarm` and `/etc/resolv.conf`. The
 //! machine's mounts stay visible, including cgroups (`ip netns exec` would hide them). Nothing is
 //! added to the root network namespace. [`Lab::down`] kills only processes in the lab's namespaces
 //! and their descendants.

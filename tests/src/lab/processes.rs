@@ -16,6 +16,7 @@ use nix::mount::{MsFlags, mount};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sched::{CloneFlags, setns, unshare};
 use nix::sys::signal::{Signal, kill};
+use nix::sys::stat::{Mode, SFlag, mknod};
 use nix::unistd::Pid;
 use rustix::process::{PidfdFlags, pidfd_open};
 
@@ -35,6 +36,7 @@ pub(super) fn is_holder(pid: i32) -> bool {
 
 /// Starts a process that sleeps in namespaces of its own, with `binds` (source, target) mounted.
 pub(super) fn hold(hostname: &str, binds: &[(PathBuf, PathBuf)]) -> Result<i32> {
+    let in_run = mount_points_in_run(binds)?;
     let binds: Vec<(CString, CString)> = binds
         .iter()
         .map(|(source, target)| Ok((c_path(source)?, c_path(target)?)))
@@ -57,6 +59,15 @@ pub(super) fn hold(hostname: &str, binds: &[(PathBuf, PathBuf)]) -> Result<i32> 
             mount(none, "/", none, MsFlags::MS_REC | MsFlags::MS_PRIVATE, none)?;
             // Match systemd's default, so that containers can share mounts with their host.
             mount(none, "/", none, MsFlags::MS_REC | MsFlags::MS_SHARED, none)?;
+            let (tmpfs, mode) = (Some("tmpfs"), Some("mode=755"));
+            mount(tmpfs, "/run", tmpfs, MsFlags::empty(), mode)?;
+            for (path, is_dir) in &in_run {
+                let mode = Mode::from_bits_truncate(0o755);
+                match is_dir {
+                    true => nix::unistd::mkdir(path.as_c_str(), mode)?,
+                    false => mknod(path.as_c_str(), SFlag::S_IFREG, mode, 0)?,
+                }
+            }
             for (source, target) in &binds {
                 mount(
                     Some(source.as_c_str()),
@@ -76,6 +87,20 @@ pub(super) fn hold(hostname: &str, binds: &[(PathBuf, PathBuf)]) -> Result<i32> 
     let pid = i32::try_from(child.id())?;
     reap_later(child);
     Ok(pid)
+}
+
+/// Returns the paths that the targets of `binds` need in an empty `/run`, parents first, and whether
+/// each is a directory. `/etc/resolv.conf` may be a link into `/run`.
+fn mount_points_in_run(binds: &[(PathBuf, PathBuf)]) -> Result<Vec<(CString, bool)>> {
+    let mut paths = std::collections::BTreeMap::new();
+    for (source, target) in binds {
+        let target = target.canonicalize().unwrap_or_else(|_| target.clone());
+        let is_in_run = |path: &&Path| path.parent().is_some_and(|dir| dir.starts_with("/run"));
+        for path in target.ancestors().filter(is_in_run) {
+            paths.insert(c_path(path)?, path != target || source.is_dir());
+        }
+    }
+    Ok(paths.into_iter().collect())
 }
 
 /// Makes `command` start in the namespaces of process `holder`.

@@ -103,8 +103,10 @@ impl Lab {
             ("netns", "/run/netns"),
         ] {
             fs::create_dir_all(dir.join(own))?;
-            // Mount points; empty directories of the machine itself.
-            fs::create_dir_all(place)?;
+            // Mount points outside /run are empty directories of the machine itself.
+            if !place.starts_with("/run") {
+                fs::create_dir_all(place)?;
+            }
             binds.push((dir.join(own), PathBuf::from(place)));
         }
         binds.push((dir.join("resolv.conf"), PathBuf::from("/etc/resolv.conf")));
