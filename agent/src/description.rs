@@ -64,6 +64,8 @@ pub struct DescriptionConfig {
     pub generic_resources: Vec<GenericResource>,
     /// Feature level (the protocol version) to report; `None` = the level of this swarmd binary.
     pub feature_level: Option<u32>,
+    /// Whether containers that bind Docker's socket do not get swarmd's.
+    pub foreign_docker_socket: bool,
     /// The reason why the node cannot join overlay networks; empty if it can.
     pub trouble: String,
 }
@@ -235,7 +237,7 @@ fn fixed(config: &DescriptionConfig) -> Result<NodeDescription, DescriptionError
         taken_ports: Vec::new(),
         generic_resources: config.generic_resources.clone(),
         tunnel_key: Default::default(),
-        foreign_docker_socket: false,
+        foreign_docker_socket: config.foreign_docker_socket,
     })
 }
 

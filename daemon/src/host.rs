@@ -1,14 +1,14 @@
 //! The [`Host`] trait, through which a node reads its host's addresses, disk usage and description.
 
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, TcpListener, UdpSocket};
 use std::path::Path;
 use std::sync::Arc;
 
 use nix::sys::statvfs::statvfs;
 use swarm_agent::description::{DescriptionConfig, DescriptionError, HostDescription};
 use swarm_network::Dataplane;
-use swarm_proto::v1::DiskUse;
+use swarm_proto::v1::{DiskUse, PortProtocol};
 
 use crate::address::{self, LocalAddress};
 
@@ -24,6 +24,11 @@ pub trait Host: Send + Sync + 'static {
     /// Returns the source address of the route to `remote` (host:port), if known.
     async fn source_for(&self, _remote: &str) -> Option<IpAddr> {
         None
+    }
+
+    /// Returns whether a program listens on this port.
+    fn is_port_taken(&self, _protocol: PortProtocol, _port: u16) -> bool {
+        false
     }
 
     /// Returns the size and free space of the file system that holds a directory, if known.
@@ -47,6 +52,8 @@ pub trait Host: Send + Sync + 'static {
 pub struct SystemHost {
     /// The feature level that the node reports to the managers.
     pub feature_level: u32,
+    /// Whether containers that bind Docker's socket do not get swarmd's.
+    pub foreign_docker_socket: bool,
 }
 
 #[async_trait::async_trait]
@@ -72,6 +79,15 @@ impl Host for SystemHost {
             })
     }
 
+    fn is_port_taken(&self, protocol: PortProtocol, port: u16) -> bool {
+        let any = (Ipv4Addr::UNSPECIFIED, port);
+        let bound = match protocol {
+            PortProtocol::Udp => UdpSocket::bind(any).map(drop),
+            _ => TcpListener::bind(any).map(drop),
+        };
+        bound.is_err_and(|error| error.kind() == io::ErrorKind::AddrInUse)
+    }
+
     fn disk_use(&self, dir: &Path) -> Option<DiskUse> {
         let found = statvfs(dir).ok()?;
         let unit = found.fragment_size();
@@ -91,6 +107,7 @@ impl Host for SystemHost {
         HostDescription::start(
             DescriptionConfig {
                 feature_level: Some(self.feature_level),
+                foreign_docker_socket: self.foreign_docker_socket,
                 ..config
             },
             dataplane,

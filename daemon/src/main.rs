@@ -27,8 +27,8 @@ use swarm_daemon::upgrade::process::{Handover, ProcessRole, Trial, reap_inherite
 use swarm_daemon::upgrade::service::Service as Upgrade;
 use swarm_daemon::volume_backup::{self, Interrupted, LocalVolumes};
 use swarm_daemon::{
-    Environment, LocalRouter, ManagerSlot, Node, SystemHost, docker, local_services, log_filter,
-    usage,
+    Environment, LocalRouter, ManagerSlot, Node, SystemHost, docker, docker_socket, local_services,
+    log_filter, usage,
 };
 use swarm_dashboard::{Dashboard, DashboardConfig};
 use swarm_disk::{SystemDisk, Threads};
@@ -58,6 +58,10 @@ const LOCAL_FRAME_MAX: u32 = 256 << 10;
 const DEFAULT_LOG_FILTER: &str = "info,openraft=warn";
 /// Default directory of the sockets of volume plugins; the same as Docker's.
 const PLUGIN_DIR: &str = "/run/docker/plugins";
+/// Name of the gRPC socket, in the run directory.
+const GRPC_SOCKET: &str = "swarm.sock";
+/// How long the start waits for containers to get the new sockets. A container's mount may hang.
+const REBIND_WAIT: std::time::Duration = std::time::Duration::from_secs(2);
 /// How long the exit waits for blocking calls. One on an unresponsive volume may never return.
 const EXIT_WAIT: std::time::Duration = std::time::Duration::from_secs(10);
 
@@ -203,6 +207,7 @@ async fn serve(args: Args, file: File, mut process: Handover) -> Result<()> {
         made.with_context(|| format!("cannot create directory {}", dir.display()))?;
     }
     if args.down {
+        docker_link(&args).apply(docker_socket::Mode::Off);
         let runtime = OciRuntime::new(runtime_config(&args, &file))?;
         let config = DataplaneConfig::new(args.run_dir, current_binary());
         return take_down(&runtime, &KernelDataplane::new(config)?, &args.data_dir).await;
@@ -282,7 +287,7 @@ struct Listeners {
 impl Listeners {
     async fn bind(run_dir: &Path, file: &File) -> Result<Self> {
         Ok(Self {
-            grpc: LocalListener::bind(&run_dir.join("swarm.sock")).await?,
+            grpc: LocalListener::bind(&run_dir.join(GRPC_SOCKET)).await?,
             docker: docker::listen(&run_dir.join(docker::NODE_SOCKET)).await?,
             cluster: docker::listen(&run_dir.join(docker::CLUSTER_SOCKET)).await?,
             remote_docker: listen("docker-listen", file.docker_listen).await?,
@@ -317,6 +322,8 @@ impl Components {
             .into_owned();
         let runtime = Arc::new(OciRuntime::new(runtime_config(args, file))?);
         runtime.send_logs();
+        let has_docker_socket = docker_link(args).apply(file.docker_socket);
+        rebind_sockets(runtime.clone(), &args.run_dir).await;
         let dataplane = Arc::new(KernelDataplane::new(DataplaneConfig::new(
             args.run_dir.clone(),
             current_binary(),
@@ -353,6 +360,7 @@ impl Components {
             generic_resources: generic_resources(&file.generic_resources),
             host: Arc::new(SystemHost {
                 feature_level: process.feature_level(),
+                foreign_docker_socket: !has_docker_socket,
             }),
             net: Tcp::shared(),
             disk: SystemDisk::shared(),
@@ -511,6 +519,24 @@ async fn listen(setting: &str, addr: Option<std::net::SocketAddr>) -> Result<Opt
     Ok(Some(listener))
 }
 
+fn docker_link(args: &Args) -> docker_socket::Link {
+    let socket = args.run_dir.join(docker::NODE_SOCKET);
+    docker_socket::Link::new(Path::new(swarm_proto::docker_paths::SOCKET), &socket)
+}
+
+/// Gives the new sockets to the containers that have those of an earlier swarmd process mounted.
+async fn rebind_sockets(runtime: Arc<OciRuntime>, run_dir: &Path) {
+    let names = [GRPC_SOCKET, docker::NODE_SOCKET, docker::CLUSTER_SOCKET];
+    let sockets = names.map(|name| run_dir.join(name));
+    let rebinding = tokio::task::spawn_blocking(move || {
+        if let Err(error) = runtime.rebind_sockets(&sockets) {
+            tracing::warn!(%error, "cannot mount the new sockets in the containers that bind them");
+        }
+    });
+    // After a timeout, it continues in the background.
+    let _ = tokio::time::timeout(REBIND_WAIT, rebinding).await;
+}
+
 fn runtime_config(args: &Args, file: &File) -> RuntimeConfig {
     let mut config =
         RuntimeConfig::new(args.data_dir.join("runtime"), args.run_dir.join("runtime"));
@@ -521,6 +547,9 @@ fn runtime_config(args: &Args, file: &File) -> RuntimeConfig {
     (config.credential_helpers).clone_from(&file.credential_helpers);
     if let Some(dirs) = &file.cdi_spec_dirs {
         config.device_descriptions.clone_from(dirs);
+    }
+    if file.docker_socket == docker_socket::Mode::Tasks {
+        config.docker_socket = Some(args.run_dir.join(docker::NODE_SOCKET));
     }
     config.shim_exe = current_binary();
     if let Some(path) = file

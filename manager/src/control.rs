@@ -9,6 +9,7 @@
 
 mod agent_api;
 mod attachment;
+mod binds;
 mod client_certificate;
 mod cluster;
 mod container;

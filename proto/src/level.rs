@@ -47,6 +47,9 @@ pub const DUAL_STACK: u32 = 10;
 /// First feature level that supports `NodeDescription::gateway_subnet`.
 pub const GATEWAY_SUBNET: u32 = 10;
 
+/// First feature level that supports `NodeDescription::foreign_docker_socket`.
+pub const DOCKER_SOCKET: u32 = 11;
+
 /// First feature level at which managers record volumes, and agents report and move them.
 pub const VOLUMES: u32 = 9;
 

@@ -10,6 +10,7 @@ pub mod codec;
 pub mod credential_helper;
 pub mod cron;
 pub mod defaults;
+pub mod docker_paths;
 pub mod errors;
 mod explanation;
 pub mod extra_host;

@@ -11,6 +11,7 @@ mod fill;
 mod hold;
 mod images;
 mod in_use;
+mod rebind;
 mod remove;
 mod shims;
 mod spawn;
@@ -95,6 +96,8 @@ pub struct RuntimeConfig {
     pub create_timeout: Duration,
     /// The parent cgroup of all containers, relative to the hierarchy's root, such as "swarm".
     pub cgroup_parent: String,
+    /// The socket that containers get when they bind Docker's; `None` = whatever is at that path.
+    pub docker_socket: Option<PathBuf>,
 }
 
 impl RuntimeConfig {
@@ -117,6 +120,7 @@ impl RuntimeConfig {
             images: ImageLimits::default(),
             create_timeout: CREATE_TIMEOUT,
             cgroup_parent: "swarm".to_owned(),
+            docker_socket: None,
         }
     }
 }

@@ -8,6 +8,7 @@ pub mod deletion;
 pub mod fuse;
 #[cfg(feature = "http")]
 pub mod http;
+pub mod mount_table;
 pub mod owner;
 pub mod pack;
 pub mod panics;

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use swarm_proto::defaults::DATA_PATH_PORT;
 use swarm_proto::v1::{InitRequest, NodeAddresses};
 
 use crate::daemon::Daemon;
@@ -91,6 +92,17 @@ pub async fn run(flags: Init, daemon: &Daemon) -> Result {
         "To add a manager to this swarm, run 'swarm join-token manager' and follow the instructions.",
         "",
     ])?;
+    if flags.data_path_port == 0
+        && let Ok(cluster) = daemon.cluster().await
+        && cluster.data_path_port != u32::from(DATA_PATH_PORT)
+    {
+        let port = cluster.data_path_port;
+        output::warn(&format!(
+            "this host is in a Docker Swarm, so this cluster uses other ports: open TCP {} to the managers, and UDP {port} and {} between all nodes",
+            addr.rsplit(':').next().unwrap_or_default(),
+            port + 1
+        ));
+    }
     if flags.autolock {
         super::lock::key(Default::default(), daemon).await?;
     }

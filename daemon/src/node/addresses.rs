@@ -31,6 +31,25 @@ impl Node {
             .map_err(|error| Status::invalid_argument(error.to_string()))
     }
 
+    /// Like [`Self::settings_for`], for a node that enters a swarm. Unless a flag gives a port, it
+    /// avoids the port of a Docker Swarm manager on the same host.
+    pub(super) async fn first_settings(
+        &self,
+        flags: &NodeAddresses,
+        hint: Option<IpAddr>,
+    ) -> Result<Settings, Status> {
+        let mut settings = self.settings_for(flags, hint).await?;
+        let is_taken = |protocol, port| self.env.host.is_port_taken(protocol, port);
+        if !address::has_port(&flags.advertise_addr)
+            && !address::has_port(&flags.listen_addr)
+            && let Some(port) = crate::beside_docker::api_port(is_taken)
+        {
+            settings.advertise_addr.set_port(port);
+            settings.listen_addr.set_port(port);
+        }
+        Ok(settings)
+    }
+
     /// Returns the stored settings updated with the addresses given in `at`. A listen IP or port
     /// that equalled that of the old advertise address follows the new advertise address.
     pub(super) async fn with_addresses(

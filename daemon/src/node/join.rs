@@ -23,7 +23,7 @@ use crate::member::Membership;
 use crate::raft_dir::Reason;
 use crate::router::NOT_IN_A_SWARM;
 use crate::settings::Settings;
-use crate::{init, quorum_recovery};
+use crate::{beside_docker, init, quorum_recovery};
 
 impl Node {
     /// Creates a new swarm with this node as its manager.
@@ -49,7 +49,7 @@ impl Node {
             listen_addr: request.listen_addr.clone(),
             data_path_addr: request.data_path_addr.clone(),
         };
-        let settings = self.settings_for(&flags, None).await?;
+        let settings = self.first_settings(&flags, None).await?;
         let mut params = init::params(
             &request,
             &self.env.hostname,
@@ -57,6 +57,13 @@ impl Node {
         )
         .map_err(Status::invalid_argument)?;
         params.gathering = gathering;
+        let is_taken = |protocol, port| self.env.host.is_port_taken(protocol, port);
+        if request.data_path_port == 0
+            && !gathering
+            && let Some(port) = beside_docker::data_path_port(is_taken)
+        {
+            params.data_path_port = port.into();
+        }
         let new = initial_transaction(&params, system_clock()()).map_err(failed)?;
         let data_key = DataKey::random();
         let identity =
@@ -152,7 +159,7 @@ impl Node {
         };
         // As Docker does, default to the source address of the route to the manager.
         let source = self.env.host.source_for(&remotes[0]).await;
-        let mut settings = self.settings_for(&flags, source).await?;
+        let mut settings = self.first_settings(&flags, source).await?;
         let hostname = &self.env.hostname;
         let availability = request.availability();
         let certificate = |remote| {

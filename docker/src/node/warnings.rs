@@ -34,6 +34,21 @@ pub fn of(host: &HostConfig) -> Vec<String> {
     if host.network_mode() == "host" && !host.port_bindings.is_empty() {
         all.push("Published ports are discarded when using host network mode".to_owned());
     }
+    let binds = host
+        .binds
+        .iter()
+        .flatten()
+        .filter_map(|bind| bind.split(':').next());
+    let mounts = host
+        .mounts
+        .iter()
+        .flatten()
+        .map(|mount| mount.source.as_str());
+    all.extend(
+        binds
+            .chain(mounts)
+            .find_map(swarm_proto::docker_paths::data_dir_warning),
+    );
     let log = LogDriver {
         name: host.log_config.r#type.clone(),
         ..LogDriver::default()

@@ -92,7 +92,12 @@ pub(super) fn check(
             PortProtocol::Udp => {
                 [data_path, tunnel_port(data_path as u16).into()].contains(&port.published_port)
             }
-            _ => port.published_port == u32::from(API_PORT),
+            _ => {
+                let suffix = format!(":{}", port.published_port);
+                let mut managers = state.nodes().flat_map(|node| &node.manager_status);
+                port.published_port == u32::from(API_PORT)
+                    || managers.any(|manager| manager.addr.ends_with(&suffix))
+            }
         };
         if own {
             return Err(Status::failed_precondition(format!(

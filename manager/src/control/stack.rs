@@ -70,7 +70,12 @@ impl Control {
         }
         wanted.check()?;
         self.execute(&wanted.stack, wanted.dry_run, 0, |state, now, budget| {
-            wanted.plan(state, now, budget)
+            let mut plan = wanted.plan(state, now, budget)?;
+            // After a real deployment, clients ask for these with the warnings about volumes.
+            for spec in wanted.services.iter().filter(|_| wanted.dry_run) {
+                plan.warnings.extend(super::binds::warnings(state, spec));
+            }
+            Ok(plan)
         })
         .await
     }

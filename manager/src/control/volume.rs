@@ -143,6 +143,8 @@ impl VolumeControl for Control {
             let id = (state.resolve(ObjectKind::Service, reference)).map_err(error::resolve)?;
             if let Some(service) = state.service(&id).filter(|_| ids.insert(id)) {
                 warnings.extend(warnings::of_service(&state, service));
+                let spec = service.spec.iter();
+                warnings.extend(spec.flat_map(|spec| super::binds::warnings(&state, spec)));
             }
         }
         bounded(GetVolumeWarningsResponse { warnings }).map(Response::new)

@@ -89,7 +89,9 @@ impl TaskVolumes for NoVolumes {
 /// Creates a missing bind mount source as a directory, if the mount has `create_source` set.
 pub async fn make_source(mount: &Mount) -> Result<(), String> {
     let path = Path::new(&mount.source);
-    if !mount.create_source || tokio::fs::symlink_metadata(path).await.is_ok() {
+    // A directory at the socket's path would keep Docker and swarmd from listening there.
+    let may_create = mount.create_source && !swarm_proto::docker_paths::is_socket(&mount.source);
+    if !may_create || tokio::fs::symlink_metadata(path).await.is_ok() {
         return Ok(());
     }
     let made = tokio::fs::create_dir_all(path).await;

@@ -205,11 +205,7 @@ pub(super) fn mount_points(path: &Path) -> io::Result<Vec<PathBuf>> {
         return Ok(Vec::new());
     };
     let table = std::fs::read("/proc/self/mountinfo")?;
-    let table = String::from_utf8_lossy(&table);
-    let points = table.lines().filter_map(|line| line.split(' ').nth(4));
-    // The kernel escapes a space as \040. Volume names have none, but parent directories may.
-    let points =
-        points.map(|point| PathBuf::from(point.replace("\\040", " ").replace("\\134", "\\")));
+    let points = swarm_sys::mount_table::parse(&table).map(|mount| mount.point);
     Ok(points.filter(|point| point.starts_with(&path)).collect())
 }
 

@@ -9,7 +9,7 @@ use swarm_proto::v1::{HostOptions, LogDriver};
 use swarm_sys::owner::Owner;
 
 use super::directory::Contents;
-use super::staging::{Staged, binds, staged};
+use super::staging::{Staged, binds, staged, with_docker_socket};
 use super::{OciEngine, OciRuntime};
 use crate::error::failed_to_create;
 use crate::logs::file::LogLimits;
@@ -74,6 +74,7 @@ impl OciRuntime {
         image: &ImageProcess,
     ) -> Result<Contents, RuntimeError> {
         let owner = &config.owner;
+        let config = &*with_docker_socket(config, self.config.docker_socket.as_deref());
         let mut binds = binds(&config.spec);
         let (config, Staged { parts, shared }) = staged(config, &self.dir(owner));
         let config = &*config;

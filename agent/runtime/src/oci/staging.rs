@@ -4,6 +4,7 @@
 use std::borrow::Cow;
 use std::path::{Path, PathBuf};
 
+use swarm_proto::docker_paths;
 use swarm_proto::v1::{ContainerSpec, Mount, MountType};
 
 use crate::ContainerConfig;
@@ -48,6 +49,23 @@ pub(super) fn staged<'a>(
         }
     }
     (config, Staged { parts, shared })
+}
+
+/// Redirects the bind mounts of Docker's socket to `socket`, if that is set.
+pub(super) fn with_docker_socket<'a>(
+    config: &'a ContainerConfig,
+    socket: Option<&Path>,
+) -> Cow<'a, ContainerConfig> {
+    let mut redirected = Cow::Borrowed(config);
+    for (index, mount) in config.spec.mounts.iter().enumerate() {
+        if let Some(socket) = socket
+            && mount.r#type() == MountType::Bind
+            && docker_paths::is_socket(&mount.source)
+        {
+            redirected.to_mut().spec.mounts[index].source = socket.to_string_lossy().into_owned();
+        }
+    }
+    redirected
 }
 
 /// Returns the host paths of the container's bind mounts.

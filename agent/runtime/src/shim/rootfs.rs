@@ -235,7 +235,7 @@ fn make_dir(path: &Path) -> io::Result<()> {
 }
 
 /// Clones the mount at `path` as a detached mount, using `open_tree`.
-fn copy_of(dir: libc::c_int, path: &CStr, flags: libc::c_int) -> io::Result<OwnedFd> {
+pub(crate) fn copy_of(dir: libc::c_int, path: &CStr, flags: libc::c_int) -> io::Result<OwnedFd> {
     const OPEN_TREE_CLONE: libc::c_int = 1;
     let flags = libc::c_long::from(OPEN_TREE_CLONE | libc::O_CLOEXEC | flags);
     // SAFETY: the path is NUL-terminated and lives through the call.

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
+use swarm_proto::image_volumes;
 use swarm_proto::v1::{GetVolumeWarningsRequest, ResolveImageRequest, Service};
-use swarm_proto::{image_volumes, volumes};
 
 use crate::api::Api;
 
@@ -17,7 +17,7 @@ pub(super) async fn collect(
     service: &Service,
     mut warnings: Vec<String>,
 ) -> Option<Vec<String>> {
-    let (image, named) = tokio::join!(of_image(api, service), of_named_volumes(api, service));
+    let (image, named) = tokio::join!(of_image(api, service), of_mounts(api, service));
     warnings.extend(image.into_iter().chain(named));
     let escaped = (warnings.iter()).map(|text| swarm_text::escape(text).into_owned());
     (!warnings.is_empty()).then(|| escaped.collect())
@@ -47,9 +47,10 @@ async fn declared_in_store(api: &Api, image: &str) -> Option<Vec<String>> {
     Some(found.ok()?.ok()?.into_inner().volumes)
 }
 
-/// Returns the managers' warnings about further empty copies and conflicting options.
-async fn of_named_volumes(api: &Api, service: &Service) -> Vec<String> {
-    if service.spec.iter().flat_map(volumes::sources).count() == 0 {
+/// Returns the managers' warnings about further empty copies, conflicting options and bind mounts.
+async fn of_mounts(api: &Api, service: &Service) -> Vec<String> {
+    let tasks = service.spec.iter().flat_map(|spec| &spec.task);
+    if (tasks.flat_map(|task| &task.container)).all(|container| container.mounts.is_empty()) {
         return Vec::new();
     }
     let services = vec![service.id.clone()];

@@ -61,7 +61,7 @@ pub(super) struct Plan {
     pub(super) actions: Vec<StoreAction>,
     pub(super) changes: Vec<StackChange>,
     steps: Vec<StackStep>,
-    warnings: Vec<String>,
+    pub warnings: Vec<String>,
 }
 
 impl DesiredStack {

@@ -50,7 +50,8 @@ impl Session {
         // would drop them, and its replica would diverge.
         let level = state.feature_level();
         let is_partial = level < level::NETWORKS
-            || (level < level::GATEWAY_SUBNET && !described.gateway_subnet.is_empty());
+            || (level < level::GATEWAY_SUBNET && !described.gateway_subnet.is_empty())
+            || (level < level::DOCKER_SOCKET && described.foreign_docker_socket);
         *self.withheld.lock() = is_partial.then(|| Box::new(described.clone()));
         let recorded = state
             .node(&self.node_id)
@@ -76,6 +77,7 @@ impl Session {
         if level < level::GATEWAY_SUBNET {
             described.gateway_subnet.clear();
         }
+        described.foreign_docker_socket &= level >= level::DOCKER_SOCKET;
         if level < 2 {
             described.taken_ports.clear();
         }
