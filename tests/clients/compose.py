@@ -1,6 +1,6 @@
-"""docker-compose 1.29 with a project of two services.
+"""docker-compose with a project of two services.
 
-usage: compose.py IMAGE
+usage: compose.py IMAGE [COMPOSE]
 """
 
 import os
@@ -10,7 +10,7 @@ import tempfile
 
 from terminal import PATIENCE, Terminal, wait_until
 
-(IMAGE,) = sys.argv[1:]
+IMAGE, COMPOSE = (sys.argv[1:] + ["docker-compose"])[:2]
 PROJECT = f"""
 version: "3.7"
 services:
@@ -42,7 +42,7 @@ def run(*argv):
 
 
 def compose(*args):
-    return run("docker-compose", "--no-ansi", *args)
+    return run(COMPOSE, "--ansi", "never", *args)
 
 
 def life():
@@ -55,7 +55,7 @@ def life():
     # By name on their network, and from outside at the published port.
     assert compose("exec", "-T", "client", "wget", "-qO-", "http://web/") == "page\n"
     assert run("curl", "-sf", "http://127.0.0.1:8080/") == "page\n"
-    shell = Terminal(["docker-compose", "exec", "client", "sh"], rows=33, columns=101)
+    shell = Terminal([COMPOSE, "exec", "client", "sh"], rows=33, columns=101)
     shell.expect_size(33, 101)
     shell.type("exit 0\n")
     assert shell.end() == 0

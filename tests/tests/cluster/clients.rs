@@ -1,6 +1,7 @@
 //! Unmodified third-party clients of Docker's API, each driven by a script in `tests/clients`.
 
 mod archives;
+mod traefik;
 
 use std::collections::BTreeSet;
 use std::process::Stdio;
@@ -12,6 +13,8 @@ use swarm_tests::lab::{host_dir, wait_until};
 
 /// Where `tests/run` installs what these tests need.
 const INSTALLED: &str = "/var/cache/swarm-lab";
+/// Where `tests/run` installs the programs from conda-forge.
+const CONDA: &str = "/var/cache/swarm-lab/conda/bin";
 /// Timeout of a whole script, on a busy machine.
 const LIMIT: Duration = Duration::from_secs(400);
 
@@ -48,14 +51,23 @@ fn drive_at(socket: &str, program: &str, script: &str, arguments: &[&str]) -> Re
 fn docker(version: &str) -> Result<String> {
     let places = ["/usr/local/bin/docker", "/usr/bin/docker"].map(str::to_owned);
     let cached = format!("{INSTALLED}/docker-{version}/docker");
-    let found = places.into_iter().chain([cached]).find(|place| {
-        let printed = std::process::Command::new(place).arg("--version").output();
-        printed.is_ok_and(|printed| {
-            String::from_utf8_lossy(&printed.stdout)
-                .starts_with(&format!("Docker version {version}."))
-        })
-    });
+    let found = places
+        .into_iter()
+        .chain([cached, format!("{CONDA}/docker")])
+        .find(|place| {
+            let printed = std::process::Command::new(place).arg("--version").output();
+            printed.is_ok_and(|printed| {
+                String::from_utf8_lossy(&printed.stdout)
+                    .starts_with(&format!("Docker version {version}."))
+            })
+        });
     found.with_context(|| format!("no docker {version} is installed; tests/run installs it"))
+}
+
+#[test]
+fn docker_29_cli_works() -> Result<()> {
+    let docker = docker("29")?;
+    drive("/usr/bin/python3", "docker_cli.py", &[&docker, &busybox()])
 }
 
 #[test]
@@ -210,6 +222,20 @@ fn dockerode_works() -> Result<()> {
 #[test]
 fn docker_compose_brings_a_project_up_and_down() -> Result<()> {
     drive("/usr/bin/python3", "compose.py", &[&busybox()])
+}
+
+#[test]
+fn docker_compose_2_brings_a_project_up_and_down() -> Result<()> {
+    let compose = format!("{CONDA}/docker-compose");
+    for socket in ["docker.sock", "cluster.sock"] {
+        drive_at(
+            socket,
+            "/usr/bin/python3",
+            "compose.py",
+            &[&busybox(), &compose],
+        )?;
+    }
+    Ok(())
 }
 
 #[test]
