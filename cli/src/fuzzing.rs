@@ -136,7 +136,7 @@ fn mounts(text: &str) {
 
 fn ports(text: &str) {
     if let Ok(ports) = flag_values::publish(text) {
-        assert!(!ports.is_empty() && ports.len() <= 1000);
+        assert!(!ports.is_empty() && ports.len() <= 1024);
         for port in ports {
             assert!((1..=65535).contains(&port.target_port), "{text}: {port:?}");
             assert!(port.published_port <= 65535);

@@ -8,8 +8,8 @@ use swarm_proto::v1::{PortConfig, PortProtocol, PublishMode};
 use super::csv;
 use super::keyword::choices;
 
-/// Maximum number of ports in one `--publish` range.
-const RANGE_MAX: u32 = 1000;
+/// Maximum number of ports in one range, which is also the most that a service can publish.
+const RANGE_MAX: u32 = 1024;
 
 /// Parses "published=8080,target=80,protocol=tcp,mode=host" or the short form "8080:80/tcp".
 pub fn publish(text: &str) -> Result<Vec<PortConfig>, String> {
@@ -93,13 +93,13 @@ fn publish_long(text: &str) -> Result<PortConfig, String> {
 
 fn publish_short(text: &str) -> Result<Vec<PortConfig>, String> {
     let (ports, kind) = text.split_once('/').unwrap_or((text, "tcp"));
-    let kind = protocol(kind)?;
+    let kind = protocol(if kind.is_empty() { "tcp" } else { kind })?;
     let (address, published, target) = match ports.rsplit_once(':') {
         Some((published, target)) => {
             let (address, published) = at_address(published);
-            // An empty published port, as in "127.0.0.1::80", is assigned automatically.
+            // An empty published port, as in "127.0.0.1::80" or ":80", is assigned automatically.
             let published = match published {
-                "" if !address.is_empty() => None,
+                "" => None,
                 published => Some(range(published, text)?),
             };
             (address, published, range(target, text)?)
@@ -145,9 +145,15 @@ fn range(text: &str, whole: &str) -> Result<std::vec::IntoIter<u32>, String> {
     let (first, last) = text.split_once('-').unwrap_or((text, text));
     let (first, last) = (port(first, whole)?, port(last, whole)?);
     // Port 0 means "any port", so it is valid alone but cannot start a range.
-    if first > last || last - first >= RANGE_MAX || (first == 0 && last > 0) {
+    if first > last || (first == 0 && last > 0) {
         return Err(format!(
-            "invalid range {text} in {whole:?}: expected an ascending range of at most 1000 ports, starting at 1 or above"
+            "invalid range {text} in {whole:?}: expected an ascending range, starting at 1 or above"
+        ));
+    }
+    if last - first >= RANGE_MAX {
+        return Err(format!(
+            "the range {text} has {} ports, more than the limit of {RANGE_MAX} published ports: use the network host for more",
+            last - first + 1
         ));
     }
     Ok((first..=last).collect::<Vec<_>>().into_iter())

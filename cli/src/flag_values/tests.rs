@@ -44,6 +44,8 @@ fn ports_parse_in_all_docker_forms_and_with_addresses() {
             (none(), 8081, 80, Tcp, Ingress)
         ]
     );
+    assert_eq!(read(":80/"), [(none(), 0, 80, Tcp, Ingress)]);
+    assert_eq!(read("10000-11000:10000-11000/udp").len(), 1001);
     let local = || "127.0.0.1".to_owned();
     assert_eq!(
         read("127.0.0.1:5432:5432"),
@@ -68,6 +70,10 @@ fn bad_ports_are_named() {
         ("x:80", "x:80"),
         ("00-90/tcp", "00-90"),
         ("8080:0", "port 0"),
+        (
+            "10000-20000:10000-20000/udp",
+            "10001 ports, more than the limit of 1024",
+        ),
     ] {
         let error = publish(invalid).unwrap_err();
         assert!(error.contains(what), "{error}");
