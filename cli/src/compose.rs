@@ -2,9 +2,11 @@
 //! Does no I/O: the caller supplies the functions that read files and environment variables.
 //!
 //! `project` reads, interpolates and merges the files; `service` and its sibling modules convert
-//! each key. An unsupported key is never ignored: it is reported with its file and line.
+//! each key. A key that is rejected or has no effect is reported with its file and line.
 //! `docs/reference/compose.md` lists every key.
 
+mod attachments;
+mod command;
 mod context;
 mod depends;
 mod deploy;
@@ -14,10 +16,15 @@ mod host;
 mod interpolate;
 mod keys;
 mod merge;
+mod mode;
 mod mounts;
+mod network_options;
 mod objects;
+mod places;
 mod ports;
+mod privileges;
 mod project;
+mod references;
 mod service;
 mod write;
 mod yaml;
@@ -33,7 +40,9 @@ use context::Context;
 pub use context::{FILE_MAX, Problem};
 use fields::{Field, Fields};
 use objects::{File, Objects};
-use swarm_proto::v1::{FileSpec, NetworkSpec, ServiceSpec};
+pub use places::Places;
+pub use privileges::restrict;
+use swarm_proto::v1::{FileSpec, NetworkSpec, ObjectKind, ServiceSpec};
 
 /// The files, variables and options from which a stack is loaded.
 pub struct Input<'a> {
@@ -64,6 +73,8 @@ pub struct Stack {
     pub external: Vec<(String, Problem)>,
     /// Names of the external volumes that the services mount, except templates.
     pub external_volumes: BTreeSet<String>,
+    /// Where the objects and their keys are written, for errors that are found after loading.
+    pub places: Places,
     /// One line for each setting that is ignored or applied differently than written.
     pub warnings: Vec<String>,
 }
@@ -116,6 +127,7 @@ fn stack(model: &Field<'_>) -> Stack {
         version.warn("has no effect: the `version` key is obsolete and can be removed");
     }
     let objects = Objects::read(&model);
+    let mut places = objects.places(&model);
     let mut services = BTreeMap::new();
     let mut inactive = BTreeMap::new();
     let mut networks = BTreeSet::new();
@@ -129,6 +141,7 @@ fn stack(model: &Field<'_>) -> Stack {
         }
         let (pending, on) = service::service(name, &fields, &objects);
         networks.extend(on);
+        places.add(ObjectKind::Service, pending.spec.name(), &field);
         services.insert(name.to_owned(), pending);
     }
     let names = inactive.keys().cloned().collect();
@@ -138,7 +151,7 @@ fn stack(model: &Field<'_>) -> Stack {
     let files = |key: &str, files: &BTreeMap<String, File<'_>>| -> Vec<FileSpec> {
         let inactive: BTreeSet<&str> = inactive
             .values()
-            .flat_map(|one| files_named(one, key))
+            .flat_map(|one| objects::named_in(one.field.node, key))
             .collect();
         // Skip secrets and configs that are used only by services whose profile is not enabled.
         let files = files.iter();
@@ -162,8 +175,7 @@ fn stack(model: &Field<'_>) -> Stack {
     let used = used.filter(|(short, _)| networks.contains(short));
     let networks = used.filter_map(|(_, network)| match network.spec {
         Ok(spec) => Some(spec),
-        // The host network exists on every node, so it needs no existence check.
-        Err(_) if network.name == objects::HOST => None,
+        Err(_) if objects::PREDEFINED.contains(&network.name.as_str()) => None,
         Err(missing) => {
             external.push((network.name, missing));
             None
@@ -176,6 +188,7 @@ fn stack(model: &Field<'_>) -> Stack {
         secrets,
         configs,
         services,
+        places,
         warnings: Vec::new(),
     }
 }
@@ -206,17 +219,5 @@ fn mount_sources(service: &ServiceSpec) -> impl Iterator<Item = &str> {
     mounts.map(|mount| mount.source.as_str())
 }
 
-/// Returns the secrets or configs that a service refers to, by their names in the Compose file.
-fn files_named<'a>(service: &Fields<'a>, key: &str) -> Vec<&'a str> {
-    let Some(yaml::Value::List(items)) = service.get(key).map(|list| &list.node.value) else {
-        return Vec::new();
-    };
-    let name = |item: &'a yaml::Node| {
-        let source = item.map().and_then(|map| map.get("source")?.text());
-        item.text().or(source)
-    };
-    items.iter().filter_map(name).collect()
-}
-
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;

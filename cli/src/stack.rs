@@ -1,6 +1,7 @@
 //! `swarm stack …`
 
 mod deploy;
+mod errors;
 mod history;
 mod ls;
 

@@ -2,9 +2,8 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
-use std::fmt;
-use std::io;
 use std::path::{Component, Path, PathBuf};
+use std::{fmt, io};
 
 use super::Input;
 
@@ -255,6 +254,19 @@ impl<'a> Context<'a> {
                 message: message.into(),
             });
         }
+    }
+
+    /// Runs `read` and turns the problems that it reports into warnings that their values are
+    /// ignored. Returns `None` if it reported any.
+    pub fn tolerate<T>(&self, read: impl FnOnce() -> T) -> Option<T> {
+        let before = self.problems.borrow().len();
+        let value = read();
+        let found = self.problems.borrow_mut().split_off(before);
+        for problem in &found {
+            let message = format!("is ignored: {}", problem.message);
+            self.warn(problem.location, &problem.key, message);
+        }
+        found.is_empty().then_some(value)
     }
 
     pub fn has_problems(&self) -> bool {

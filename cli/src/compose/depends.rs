@@ -2,8 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use swarm_proto::v1::service_mode::Mode;
 use swarm_proto::v1::{
-    Dependency, DependencyCondition, RestartCondition, ServiceMode, ServiceSpec, service_mode::Mode,
+    Dependency, DependencyCondition, RestartCondition, ServiceMode, ServiceSpec,
 };
 
 use super::deploy::job;
@@ -24,6 +25,9 @@ pub struct DependsOn<'a> {
     service: String,
     condition: DependencyCondition,
     is_required: bool,
+    /// Whether it is written in the list form. `docker stack deploy` ignores those, so one that
+    /// cannot be met is dropped with a warning.
+    is_advisory: bool,
     field: Field<'a>,
 }
 
@@ -34,6 +38,7 @@ pub fn dependencies<'a>(service: &Fields<'a>) -> Vec<DependsOn<'a>> {
         service: name.to_owned(),
         condition: DependencyCondition::Started,
         is_required: true,
+        is_advisory: true,
         field,
     };
     if let Some(given) = service.get("depends_on") {
@@ -59,8 +64,8 @@ pub fn dependencies<'a>(service: &Fields<'a>) -> Vec<DependsOn<'a>> {
         let Some(text) = link.text() else { continue };
         let (name, alias) = text.split_once(':').unwrap_or((text, text));
         if name != alias {
-            link.problem(format!(
-                "a link cannot rename a service: give {name} the alias {alias} in its `networks`"
+            link.warn(format!(
+                "the alias is ignored: give {name} the alias {alias} in its `networks`"
             ));
         }
         if !known.contains(name) {
@@ -95,6 +100,7 @@ fn long<'a>(name: &str, field: Field<'a>) -> DependsOn<'a> {
         service: name.to_owned(),
         condition: condition.unwrap_or_default(),
         is_required: required.unwrap_or(true),
+        is_advisory: false,
         field,
     }
 }
@@ -114,6 +120,9 @@ pub fn resolve(services: &mut BTreeMap<String, PendingService<'_>>, inactive: &B
         pending
             .dependencies
             .retain(|dependency| exists(dependency, &names, inactive));
+    }
+    break_cycles(services);
+    for pending in services.values_mut() {
         for dependency in &pending.dependencies {
             pending.spec.depends_on.push(Dependency {
                 service: names[&dependency.service].clone(),
@@ -139,7 +148,10 @@ fn exists(
 ) -> bool {
     let name = &dependency.service;
     let exists = names.contains_key(name);
-    if !exists && dependency.is_required {
+    if !exists && dependency.is_advisory && !inactive.contains(name) {
+        let reason = format!("there is no service {name:?} in this stack");
+        dependency.field.ignore(&reason);
+    } else if !exists && dependency.is_required {
         dependency.field.problem(match inactive.contains(name) {
             true => format!("the service {name:?} is in an inactive profile: enable it with --profile, or set required: false"),
             false => format!("there is no service {name:?} in this stack"),
@@ -173,6 +185,40 @@ fn as_job(name: &str, pending: &mut PendingService<'_>, waiting: &Field<'_>) {
     pending
         .field
         .warn("runs as a job, because another service waits for it to complete");
+}
+
+/// Drops each advisory dependency that closes a cycle, as found by a depth-first search.
+fn break_cycles(services: &mut BTreeMap<String, PendingService<'_>>) {
+    let mut closing = BTreeSet::new();
+    let (mut seen, mut on_path) = (BTreeSet::new(), BTreeSet::new());
+    for (root, pending) in services.iter() {
+        if !seen.insert(root) {
+            continue;
+        }
+        on_path.insert(root);
+        let mut path = vec![(root, pending.dependencies.iter())];
+        while let Some((name, dependencies)) = path.last_mut() {
+            let name = *name;
+            let Some(dependency) = dependencies.next() else {
+                on_path.remove(name);
+                path.pop();
+                continue;
+            };
+            let next = &dependency.service;
+            if seen.insert(next) {
+                on_path.insert(next);
+                path.push((next, services[next].dependencies.iter()));
+            } else if on_path.contains(next) && dependency.is_advisory {
+                let reason = format!("waiting for {next} would be a dependency cycle");
+                dependency.field.ignore(&reason);
+                closing.insert((name.clone(), next.clone()));
+            }
+        }
+    }
+    for (name, pending) in services {
+        let closes = |on: &DependsOn<'_>| closing.contains(&(name.clone(), on.service.clone()));
+        pending.dependencies.retain(|on| !closes(on));
+    }
 }
 
 /// Reports a dependency cycle, if there is one.

@@ -9,8 +9,8 @@ use swarm_proto::v1::service_mode::Mode;
 use swarm_proto::v1::{
     Autoscale, EndpointMode, FailureAction, GlobalJob, GlobalMode, HostDevice, JobSchedule,
     Overlap, Placement, PlacementPreference, ReplicatedJob, ReplicatedMode, ResourceRequirements,
-    Resources, RestartCondition, RestartPolicy, RestartRule, RestartWhen, ServiceMode,
-    SilencePolicy, SpreadOver, UpdateConfig, UpdateOrder, Usage, placement_preference,
+    Resources, RestartCondition, RestartPolicy, RestartWhen, ServiceMode, SilencePolicy,
+    SpreadOver, UpdateConfig, UpdateOrder, Usage, placement_preference,
 };
 
 use super::fields::{Field, Fields};
@@ -92,6 +92,16 @@ impl<'a> Deploy<'a> {
         mode.is_some_and(|mode| matches!(mode.node.text(), Some("replicated-job" | "global-job")))
     }
 
+    /// Returns whether the service has replica slots that never run two tasks at once.
+    pub fn has_one_task_per_slot(&self) -> bool {
+        let text = |fields: &Fields<'a>, key| fields.non_empty(key)?.node.text();
+        let order = |key| text(&self.deploy.get(key)?.unchecked(), "order");
+        matches!(text(&self.deploy, "mode"), None | Some("replicated"))
+            && !["update_config", "rollback_config"]
+                .map(order)
+                .contains(&Some("start-first"))
+    }
+
     pub fn mode(&self) -> ServiceMode {
         let replicas = self.deploy.get("replicas");
         let given = replicas.clone().or_else(|| self.service.get("scale"));
@@ -103,7 +113,7 @@ impl<'a> Deploy<'a> {
             replicas: replicas.or(autoscale.map(|range| range.min)),
             autoscale,
         });
-        let mode = self.deploy.get("mode").and_then(|mode| {
+        let mode = self.deploy.non_empty("mode").and_then(|mode| {
             mode.keyword(&[
                 ("replicated", replicated),
                 ("global", Mode::Global(GlobalMode {})),
@@ -162,8 +172,8 @@ impl<'a> Deploy<'a> {
     }
 
     pub fn endpoint_mode(&self) -> EndpointMode {
-        let mode = self.deploy.get("endpoint_mode");
-        let mode = mode.and_then(|mode| mode.keyword(EndpointMode::WORDS));
+        let mode = self.deploy.non_empty("endpoint_mode");
+        let mode = mode.and_then(|mode| mode.keyword_in_any_case(EndpointMode::WORDS));
         mode.unwrap_or_default()
     }
 
@@ -189,11 +199,11 @@ impl<'a> Deploy<'a> {
         });
         let requirements = ResourceRequirements {
             limits: part(
-                either(limits.get("cpus"), old("cpus"), |field| field.cpus()),
+                either(limits.non_empty("cpus"), old("cpus"), |field| field.cpus()),
                 either(limits.get("memory"), old("mem_limit"), |field| field.size()),
             ),
             reservations: part(
-                reserved.get("cpus").and_then(|field| field.cpus()),
+                reserved.non_empty("cpus").and_then(|field| field.cpus()),
                 either(reserved.get("memory"), old("mem_reservation"), |field| {
                     field.size()
                 }),
@@ -248,40 +258,47 @@ impl<'a> Deploy<'a> {
         if let Some(policy) = self.deploy.get("restart_policy") {
             return Some(self.policy(&policy));
         }
-        let field = self.service.get("restart")?;
-        let text = field.text()?;
-        let parsed = restart_policy(text)
+        let field = self.service.non_empty("restart")?;
+        let parsed = restart_policy(field.text()?)
             .ok()
-            .filter(|(name, _)| !name.is_empty());
-        let Some(rule) = parsed.and_then(|(name, count)| RestartRule::new(name, count).ok()) else {
+            .and_then(|(name, count)| {
+                Some((RestartWhen::from_word(name)?, u64::try_from(count).ok()?))
+            });
+        let Some((when, max_attempts)) = parsed else {
             field.invalid("must be no, always, unless-stopped or on-failure:3");
             return None;
         };
-        let condition = match rule.when() {
+        let condition = match when {
             RestartWhen::No => RestartCondition::None,
             RestartWhen::Always | RestartWhen::UnlessStopped => RestartCondition::Any,
             RestartWhen::OnFailure => RestartCondition::OnFailure,
         };
-        self.check_condition(&field, condition);
+        if when == RestartWhen::No {
+            field.warn(
+                "tasks are not restarted, as in Compose; `docker stack deploy` would restart them",
+            );
+        }
         Some(RestartPolicy {
-            condition: condition.into(),
-            max_attempts: rule.max_retries.into(),
+            condition: self.effective(&field, condition).into(),
+            max_attempts,
             ..RestartPolicy::default()
         })
     }
 
-    fn check_condition(&self, field: &Field<'_>, condition: RestartCondition) {
+    /// Replaces the condition "any" of a job, which could never complete, with "on-failure".
+    fn effective(&self, field: &Field<'_>, condition: RestartCondition) -> RestartCondition {
         if self.is_job() && condition == RestartCondition::Any {
-            field.invalid("the restart policy must allow a job to complete, e.g. on-failure");
+            field.warn("a task of a job is restarted only if it fails");
+            return RestartCondition::OnFailure;
         }
+        condition
     }
 
     fn policy(&self, field: &Field<'_>) -> RestartPolicy {
         let fields = field.map(&["condition", "delay", "max_attempts", "window"]);
-        let condition = fields.get("condition").and_then(|field| {
+        let condition = fields.non_empty("condition").and_then(|field| {
             let condition = field.keyword(RestartCondition::WORDS)?;
-            self.check_condition(&field, condition);
-            Some(condition)
+            Some(self.effective(&field, condition))
         });
         let default = match self.is_job() {
             true => RestartCondition::OnFailure,
@@ -308,15 +325,16 @@ impl<'a> Deploy<'a> {
         let preference = |item: Field<'_>| {
             let spread = item.map(&["spread"]).text("spread");
             if spread.is_empty() {
-                item.invalid(
-                    "must name the label to spread tasks over, e.g. spread: node.labels.zone",
+                item.ignore(
+                    "it names no label to spread tasks over, e.g. spread: node.labels.zone",
                 );
+                return None;
             }
-            PlacementPreference {
+            Some(PlacementPreference {
                 preference: Some(placement_preference::Preference::Spread(SpreadOver {
                     spread_descriptor: spread,
                 })),
-            }
+            })
         };
         let most = fields
             .get("max_replicas_per_node")
@@ -326,7 +344,7 @@ impl<'a> Deploy<'a> {
             preferences: fields
                 .items("preferences")
                 .into_iter()
-                .map(preference)
+                .filter_map(preference)
                 .collect(),
             max_replicas: most.unwrap_or_default(),
             ..Placement::default()
@@ -344,13 +362,19 @@ impl<'a> Deploy<'a> {
             "order",
             "parallelism",
         ]);
-        let actions = match key {
-            "update_config" => FailureAction::WORDS,
-            _ => FailureAction::ROLLBACK_WORDS,
-        };
-        let action = fields
-            .get("failure_action")
-            .and_then(|field| field.keyword(actions));
+        let is_rollback = key == "rollback_config";
+        if is_rollback && self.is_job() {
+            fields.field.ignore("a job is never rolled back");
+            return None;
+        }
+        let action = fields.non_empty("failure_action").and_then(|field| {
+            let action = field.keyword(FailureAction::WORDS)?;
+            if is_rollback && action == FailureAction::Rollback {
+                field.warn("a rollback cannot be rolled back, so a failed one pauses");
+                return Some(FailureAction::Pause);
+            }
+            Some(action)
+        });
         let order = fields
             .get("order")
             .and_then(|field| field.keyword(UpdateOrder::WORDS));

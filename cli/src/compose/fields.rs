@@ -4,9 +4,10 @@
 use std::collections::BTreeMap;
 use std::str::FromStr;
 
-use swarm_proto::validate::Invalid;
+use swarm_proto::validate::{self, Invalid};
 
-use super::context::Context;
+use super::context::{Context, Problem};
+use super::mode;
 use super::yaml::{Map, Node, Value};
 use crate::output::human;
 
@@ -55,6 +56,22 @@ impl<'a> Field<'a> {
         self.context.warn(self.node.location, &self.key, message);
     }
 
+    /// Warns that the value has no effect, and why.
+    pub fn ignore(&self, reason: &str) {
+        self.warn(format!("is ignored: {reason}"));
+    }
+
+    /// Reads a value that `docker stack deploy` does not check. If `read` reports a problem, the
+    /// value is ignored with a warning.
+    pub fn or_ignore<T>(&self, read: impl FnOnce(&Self) -> Option<T>) -> Option<T> {
+        self.context.tolerate(|| read(self)).flatten()
+    }
+
+    /// Builds a message about this value without reporting it.
+    pub fn place(&self, message: impl Into<String>) -> Problem {
+        (self.context).deferred_problem(self.node.location, &self.key, message.into())
+    }
+
     /// Reports the error of a validator, if any, at this value's location.
     pub fn check(&self, result: Result<(), Invalid>) {
         if let Err(error) = result {
@@ -63,7 +80,7 @@ impl<'a> Field<'a> {
     }
 
     /// Returns the value as a string, and reports it if `validate` rejects it.
-    fn validated(&self, validate: Validator) -> Option<String> {
+    pub fn validated(&self, validate: Validator) -> Option<String> {
         let text = self.text()?;
         self.check(validate(text));
         Some(text.to_owned())
@@ -150,28 +167,31 @@ impl<'a> Field<'a> {
         self.read("must be a number of CPUs, e.g. 0.5", human::parse_cpus)
     }
 
-    /// Parses an octal file mode. An unquoted mode needs a leading zero, because YAML reads other
-    /// numbers as decimal.
+    /// Parses a file mode, and warns about a decimal one that was probably meant to be octal.
     pub fn mode(&self) -> Option<u32> {
-        let is_quoted = matches!(
-            &self.node.value,
-            Value::Text {
-                is_quoted: true,
-                ..
-            }
-        );
-        self.read("must be octal with a leading zero, e.g. 0440", |text| {
-            let digits = text.strip_prefix("0o").unwrap_or(text);
-            let mode = u32::from_str_radix(digits, 8).map_err(drop)?;
-            match (text.starts_with('0') || is_quoted) && mode <= 0o7777 {
-                true => Ok(mode),
-                false => Err(()),
-            }
-        })
+        let is_quoted = matches!(self.node.value, Value::Text { is_quoted, .. } if is_quoted);
+        let parse = |text: &str| mode::parse(text, is_quoted).ok_or(());
+        let mode = self.read("must be a file mode up to 07777, e.g. 0440", parse)?;
+        let text = self.node.text()?.trim();
+        if !is_quoted && mode::looks_octal(text) {
+            self.warn(format!(
+                "{text} is decimal and means the mode 0{mode:o}: write 0{text} for an octal mode"
+            ));
+        }
+        Some(mode)
     }
 
     /// Parses one of the given keywords into its associated value.
     pub fn keyword<T: Copy>(&self, words: &[(&str, T)]) -> Option<T> {
+        self.keyword_by(words, str::eq)
+    }
+
+    /// Like [`Self::keyword`], but ignores case.
+    pub fn keyword_in_any_case<T: Copy>(&self, words: &[(&str, T)]) -> Option<T> {
+        self.keyword_by(words, str::eq_ignore_ascii_case)
+    }
+
+    fn keyword_by<T: Copy>(&self, words: &[(&str, T)], eq: fn(&str, &str) -> bool) -> Option<T> {
         let names: Vec<&str> = words.iter().map(|(name, _)| *name).collect();
         let rule = match names.split_last() {
             Some((last, rest)) if !rest.is_empty() => {
@@ -180,7 +200,7 @@ impl<'a> Field<'a> {
             _ => format!("must be {}", names.concat()),
         };
         self.read(&rule, |text| {
-            let found = words.iter().find(|(name, _)| *name == text);
+            let found = words.iter().find(|(name, _)| eq(name, text));
             found.map(|(_, value)| *value).ok_or(())
         })
     }
@@ -255,6 +275,16 @@ impl<'a> Field<'a> {
         fields
     }
 
+    /// Like [`Self::map`], for a map in which Docker allows any key: unknown keys are only warned
+    /// about.
+    pub fn open_map(&self, known: &[&str]) -> Fields<'a> {
+        if !self.is_map() {
+            return self.map(known);
+        }
+        self.context.tolerate(|| self.map(known));
+        self.unchecked()
+    }
+
     /// Reads a map without checking its keys, for a map that was already checked.
     pub fn unchecked(&self) -> Fields<'a> {
         Fields {
@@ -277,7 +307,11 @@ impl<'a> Field<'a> {
     /// Reads pairs written either as a list of "KEY=value" or as a map.
     pub fn pairs(&self) -> Vec<Pair<'a>> {
         if !self.is_map() {
-            return self.items().into_iter().filter_map(Pair::of_line).collect();
+            let pair = |item: Self| match item.node.text() {
+                Some(_) => item.or_ignore(|line| Pair::of_line(line.clone())),
+                None => Pair::of_line(item),
+            };
+            return self.items().into_iter().filter_map(pair).collect();
         }
         let pair = |(name, field): (&str, Field<'a>)| Pair {
             name: name.to_owned(),
@@ -290,12 +324,16 @@ impl<'a> Field<'a> {
         self.entries().into_iter().map(pair).collect()
     }
 
-    /// Reads pairs as labels, where a missing value is the empty string.
+    /// Reads pairs as labels, where a missing value is the empty string. Ignores a label whose key
+    /// the managers would reject.
     pub fn labels(&self) -> BTreeMap<String, String> {
-        let pairs = self.pairs().into_iter();
-        pairs
-            .map(|pair| (pair.name, pair.value.unwrap_or_default()))
-            .collect()
+        let label = |pair: Pair<'_>| {
+            let key = BTreeMap::from([(pair.name.clone(), String::new())]);
+            let check = || pair.field.check(validate::text::labels("the", &key));
+            self.context.tolerate(check)?;
+            Some((pair.name, pair.value.unwrap_or_default()))
+        };
+        self.pairs().into_iter().filter_map(label).collect()
     }
 }
 
@@ -320,6 +358,16 @@ impl<'a> Fields<'a> {
     pub fn get(&self, name: &str) -> Option<Field<'a>> {
         let node = self.map?.get(name).filter(|node| !node.is_null())?;
         Some(self.field.below(node, name))
+    }
+
+    /// Like [`Self::get`], but an empty string, as an unset variable leaves, counts as missing.
+    pub fn non_empty(&self, name: &str) -> Option<Field<'a>> {
+        self.get(name).filter(|field| field.node.text() != Some(""))
+    }
+
+    /// Parses the keyword under a key; `None` if it is missing or empty.
+    pub fn keyword<T: Copy>(&self, name: &str, words: &[(&str, T)]) -> Option<T> {
+        self.non_empty(name)?.keyword(words)
     }
 
     /// Returns the non-null entries, except for "x-" extension keys.
@@ -356,6 +404,13 @@ impl<'a> Fields<'a> {
         let items = self.get(name).map(|field| field.one_or_more());
         let items = items.iter().flatten();
         items.filter_map(|item| item.validated(validate)).collect()
+    }
+
+    /// Like [`Self::texts`], but ignores each string that `validate` rejects, with a warning.
+    pub fn valid_texts(&self, name: &str, validate: Validator) -> Vec<String> {
+        let items = self.get(name).map(|field| field.one_or_more());
+        let valid = |item: &Field<'a>| item.or_ignore(|item| item.validated(validate));
+        items.iter().flatten().filter_map(valid).collect()
     }
 
     pub fn boolean(&self, name: &str) -> bool {

@@ -5,11 +5,15 @@ use std::collections::BTreeMap;
 use swarm_proto::host::{SecurityOption, is_device_access};
 use swarm_proto::log_driver::{self, LogError};
 use swarm_proto::v1::{CpuMemoryOptions, HostDevice, HostOptions, LogDriver, Ulimit};
-use swarm_proto::validate::host as validate;
+use swarm_proto::validate::{host as validate, text};
 
 use super::fields::{Field, Fields};
 use crate::flag_values;
 use crate::output::human;
+
+/// The keyword for a namespace of the host, and its value in the spec.
+const HOST: (&str, &str) = ("host", "host");
+const HOST_OR_PRIVATE: [(&str, &str); 2] = [HOST, ("private", "")];
 
 pub fn host(service: &Fields<'_>) -> HostOptions {
     let oom_score = service.get("oom_score_adj");
@@ -18,16 +22,29 @@ pub fn host(service: &Fields<'_>) -> HostOptions {
         field.check(validate::oom_score_adj(score));
         Some(score)
     });
-    let size = service.get("shm_size").and_then(|field| field.size());
+    let size = service.non_empty("shm_size");
+    let size = size.and_then(|field| field.or_ignore(Field::size));
+    let devices = service.items("devices");
+    let domain = service.non_empty("domainname").and_then(|field| {
+        field.or_ignore(|field| field.validated(|name| text::domain("domain name", name)))
+    });
+    let cgroup = service
+        .keyword("cgroup", &HOST_OR_PRIVATE)
+        .map(str::to_owned);
+    let uts = service.keyword("uts", &[HOST]);
+    // The values of these keys that exist here all select the default.
+    namespace(service, "userns_mode", &[HOST]);
+    namespace(service, "isolation", &[("default", "")]);
     let limits = limits(service);
     HostOptions {
         privileged: service.boolean("privileged"),
-        devices: service.items("devices").iter().filter_map(device).collect(),
+        devices: (devices.iter().filter_map(|field| field.or_ignore(device))).collect(),
         device_cgroup_rules: service.texts("device_cgroup_rules"),
-        pid_mode: namespace(service, "pid", &[("host", "host")]),
-        ipc_mode: namespace(service, "ipc", &[("host", "host"), ("private", "")]),
-        uts_mode: namespace(service, "uts", &[("host", "host")]),
-        cgroupns_mode: namespace(service, "cgroup", &[("host", "host"), ("private", "")]),
+        pid_mode: namespace(service, "pid", &[HOST]),
+        ipc_mode: namespace(service, "ipc", &HOST_OR_PRIVATE),
+        uts_mode: uts.unwrap_or_default().to_owned(),
+        cgroupns_mode: cgroup
+            .unwrap_or_else(|| namespace(service, "cgroupns_mode", &HOST_OR_PRIVATE)),
         shm_size: size.unwrap_or_default(),
         security_options: security(service),
         ulimits: ulimits(service),
@@ -35,13 +52,15 @@ pub fn host(service: &Fields<'_>) -> HostOptions {
         oom_score_adj: oom_score.unwrap_or_default(),
         limits: (limits != CpuMemoryOptions::default()).then_some(limits),
         open_stdin: service.boolean("stdin_open"),
-        domainname: service.text("domainname"),
+        domainname: domain.unwrap_or_default(),
         ..HostOptions::default()
     }
 }
 
+/// Reads a namespace mode. A value other than `words` is ignored, as by `docker stack deploy`.
 fn namespace(service: &Fields<'_>, key: &str, words: &[(&str, &str)]) -> String {
-    let mode = service.get(key).and_then(|field| field.keyword(words));
+    let mode = service.non_empty(key);
+    let mode = mode.and_then(|field| field.or_ignore(|field| field.keyword(words)));
     mode.unwrap_or_default().to_owned()
 }
 
@@ -98,7 +117,7 @@ fn microseconds(service: &Fields<'_>, key: &str) -> i64 {
     value.unwrap_or_default()
 }
 
-/// Reads a device mapping, e.g. "/dev/ttyUSB0:/dev/serial:rw".
+/// Reads a device mapping, e.g. "/dev/ttyUSB0:/dev/serial:rw", or a CDI device name.
 fn device(field: &Field<'_>) -> Option<HostDevice> {
     let device = match field.is_map() {
         true => {
@@ -115,7 +134,8 @@ fn device(field: &Field<'_>) -> Option<HostDevice> {
     };
     let device = device.filter(|device| {
         let paths = [&device.path_on_host, &device.path_in_container];
-        paths.iter().all(|path| path.starts_with('/')) && is_device_access(&device.access)
+        let has_paths = paths.iter().all(|path| path.starts_with('/'));
+        (has_paths || device.has_name()) && is_device_access(&device.access)
     });
     if device.is_none() {
         field.invalid("must be the path of a device, e.g. /dev/ttyUSB0:/dev/ttyUSB0:rw");
@@ -135,19 +155,21 @@ fn sysctls(service: &Fields<'_>) -> BTreeMap<String, String> {
 }
 
 fn security(service: &Fields<'_>) -> Vec<String> {
-    let fields = service.items("security_opt");
-    let option = |field: Field<'_>| {
-        let text = field.text()?;
-        // Reject custom seccomp profiles too: Compose gives them as file paths, and this loader
-        // does not read those files.
-        if let None | Some(SecurityOption::SeccompProfile(_)) = SecurityOption::parse(text) {
-            field.invalid(
+    let option = |field: &Field<'_>| {
+        let text = field.validated(|text| text::line("security option", text))?;
+        match SecurityOption::parse(&text) {
+            Some(SecurityOption::SeccompProfile(_)) => field.problem(
+                "services cannot have a custom seccomp profile, so the default profile applies",
+            ),
+            Some(_) => {}
+            None => field.invalid(
                 "must be a supported security option, e.g. no-new-privileges:true or seccomp=unconfined",
-            );
+            ),
         }
-        Some(text.to_owned())
+        Some(text)
     };
-    fields.into_iter().filter_map(option).collect()
+    let fields = service.items("security_opt");
+    (fields.iter().filter_map(|field| field.or_ignore(option))).collect()
 }
 
 fn ulimits(service: &Fields<'_>) -> Vec<Ulimit> {
@@ -185,10 +207,7 @@ pub fn log_driver(service: &Fields<'_>) -> Option<LogDriver> {
         .get("logging")
         .filter(|field| !field.is_empty_or_false())?;
     let fields = logging.map(&["driver", "options"]);
-    let name = fields.get("driver").map(|field| {
-        let words = log_driver::DRIVERS.map(|word| (word, word));
-        field.keyword(&words).unwrap_or_default()
-    });
+    let name = fields.keyword("driver", &log_driver::DRIVERS.map(|word| (word, word)));
     let mut driver = LogDriver {
         name: name.unwrap_or(log_driver::DRIVERS[0]).to_owned(),
         options: BTreeMap::new(),
@@ -196,12 +215,20 @@ pub fn log_driver(service: &Fields<'_>) -> Option<LogDriver> {
     let options = fields.get("options");
     let pairs = options.as_ref().map(Field::entries).unwrap_or_default();
     for (name, field) in &pairs {
-        if driver.has_effect(name) {
+        if driver.name == "none" {
+            field.ignore("the driver none keeps no logs");
+        } else if *name == "syslog-tls-skip-verify" {
+            field.ignore("the server's certificate is always verified: set syslog-tls-ca-cert");
+        } else if driver.has_effect(name) {
             let value = field.node.text().unwrap_or_default();
             driver.options.insert((*name).to_owned(), value.to_owned());
         } else {
             field.warn("has no effect: each log line already identifies its task");
         }
+    }
+    // The options of an unknown driver are not checked: the driver has been reported.
+    if name.is_none() && fields.non_empty("driver").is_some() {
+        return None;
     }
     let mut given = driver.clone();
     while let Err(error) = given.destination() {

@@ -3,12 +3,13 @@
 use super::fields::Fields;
 
 /// Keys that follow the Compose specification, except as noted in `docs/reference/compose.md`.
-pub const SUPPORTED: [&str; 72] = [
+pub const SUPPORTED: [&str; 74] = [
     "blkio_config",
     "build",
     "cap_add",
     "cap_drop",
     "cgroup",
+    "cgroupns_mode",
     "command",
     "configs",
     "container_name",
@@ -71,6 +72,7 @@ pub const SUPPORTED: [&str; 72] = [
     "tmpfs",
     "tty",
     "ulimits",
+    "use_api_socket",
     "user",
     "userns_mode",
     "uts",
@@ -78,18 +80,30 @@ pub const SUPPORTED: [&str; 72] = [
     "working_dir",
 ];
 
-/// Keys that are ignored because they do not affect running containers.
-pub const IGNORED: [&str; 3] = ["attach", "develop", "expose"];
+/// Keys that concern only Compose's own commands, and are ignored without a warning.
+const CLIENT_ONLY: [&str; 2] = ["attach", "develop"];
+
+/// Keys that are ignored with a warning, each with the reason.
+const IGNORED: [(&str, &str); 6] = [
+    ("cgroup_parent", "containers use a fixed cgroup parent"),
+    ("credential_spec", "credential specs apply only to Windows"),
+    ("expose", "all ports are reachable within a network"),
+    (
+        "external_links",
+        "attach both services to the same external network, where DNS resolves their names",
+    ),
+    ("mac_address", "each task gets its own MAC address"),
+    (
+        "pull_refresh_after",
+        "the image is resolved at each deployment",
+    ),
+];
 
 /// Keys that are rejected with an error, each with a hint on what to use instead.
-pub const UNSUPPORTED: [(&str, &str); 17] = [
+const UNSUPPORTED: [(&str, &str); 11] = [
     (
         "annotations",
         "containers cannot have annotations: use `labels`",
-    ),
-    (
-        "cgroup_parent",
-        "containers use a fixed cgroup parent: remove this key",
     ),
     ("cpu_count", "this key applies only to Windows: use `cpus`"),
     (
@@ -105,18 +119,6 @@ pub const UNSUPPORTED: [(&str, &str); 17] = [
         "containers cannot use real-time scheduling: remove this key",
     ),
     (
-        "credential_spec",
-        "credential specs apply only to Windows: remove this key",
-    ),
-    (
-        "external_links",
-        "attach both services to the same external network, where DNS resolves their names",
-    ),
-    (
-        "mac_address",
-        "each task gets its own MAC address: remove this key",
-    ),
-    (
         "models",
         "run the model as a separate service, and set its address in `environment`",
     ),
@@ -129,15 +131,7 @@ pub const UNSUPPORTED: [(&str, &str); 17] = [
         "provider",
         "services run only as containers: give the service an `image`",
     ),
-    (
-        "pull_refresh_after",
-        "the image is resolved at each deployment: remove this key",
-    ),
     ("storage_opt", "use a volume, or `tmpfs` with a size"),
-    (
-        "use_api_socket",
-        "mount the socket instead: /run/swarm/docker.sock:/var/run/docker.sock",
-    ),
     (
         "volumes_from",
         "list the same volumes under `volumes` in both services",
@@ -146,18 +140,24 @@ pub const UNSUPPORTED: [(&str, &str); 17] = [
 
 /// Returns all keys that a service may have.
 pub fn service_keys() -> Vec<&'static str> {
-    let refused = UNSUPPORTED.iter().map(|(key, _)| *key);
+    let others = IGNORED.iter().chain(&UNSUPPORTED).map(|(key, _)| *key);
     SUPPORTED
         .into_iter()
-        .chain(IGNORED)
-        .chain(refused)
+        .chain(CLIENT_ONLY)
+        .chain(others)
         .collect()
 }
 
-/// Reports each unsupported key, unless its value is empty or false.
-pub fn report_unsupported(fields: &Fields<'_>) {
+/// Reports each ignored or unsupported key, unless its value is empty or false.
+pub fn report(fields: &Fields<'_>) {
+    let given = |key| fields.get(key).filter(|field| !field.is_empty_or_false());
+    for (key, reason) in IGNORED {
+        if let Some(field) = given(key) {
+            field.ignore(reason);
+        }
+    }
     for (key, instead) in UNSUPPORTED {
-        if let Some(field) = fields.get(key).filter(|field| !field.is_empty_or_false()) {
+        if let Some(field) = given(key) {
             field.problem(format!("is not supported: {instead}"));
         }
     }

@@ -1,30 +1,57 @@
 //! Converts a service's `volumes` and `tmpfs` into mounts.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
 
 use swarm_proto::keyword::Keyword as _;
 use swarm_proto::mount::{self, PROPAGATIONS, RECURSIVE_MODES};
 use swarm_proto::v1::{Mount, MountType};
 use swarm_proto::validate;
 
+use super::context::clean;
 use super::fields::{Field, Fields};
 use super::objects::Volume;
 
 type Volumes = BTreeMap<String, Volume>;
 
+/// The path of the Docker API's socket, on the node and in a container.
+const API_SOCKET: &str = "/var/run/docker.sock";
+
 /// Returns all mounts of a service.
 pub fn mounts(service: &Fields<'_>, volumes: &Volumes) -> Vec<Mount> {
+    let mut targets = BTreeSet::new();
+    let mut checked = |field: &Field<'_>, mut mount: Mount| {
+        let target = clean(Path::new(&mount.target));
+        // Managers reject ".." in a target, while Docker resolves it.
+        if mount.target.starts_with('/') && mount::absolute(&mount.target).is_none() {
+            mount.target = target.display().to_string();
+        }
+        check(field, &mount);
+        if !targets.insert(target) {
+            field.problem(format!("duplicate mount point: {}", mount.target));
+        }
+        mount
+    };
     let mut all = Vec::new();
     for field in service.items("volumes") {
         let mount = match field.is_map() {
             true => long(&field, volumes),
             false => short(&field, volumes),
         };
-        all.extend(mount.inspect(|mount| check(&field, mount)));
+        all.extend(mount.map(|mount| checked(&field, mount)));
     }
     let tmpfs_fields = service.get("tmpfs").map(|field| field.one_or_more());
     for field in tmpfs_fields.unwrap_or_default() {
-        all.extend(tmpfs(&field).inspect(|mount| check(&field, mount)));
+        let mount = tmpfs(&field);
+        all.extend(field.or_ignore(|field| Some(checked(field, mount?))));
+    }
+    if service.boolean("use_api_socket") && !targets.contains(Path::new(API_SOCKET)) {
+        all.push(Mount {
+            r#type: MountType::Bind.into(),
+            source: API_SOCKET.to_owned(),
+            target: API_SOCKET.to_owned(),
+            ..Mount::default()
+        });
     }
     all
 }
@@ -50,20 +77,30 @@ fn short(field: &Field<'_>, volumes: &Volumes) -> Option<Mount> {
         false => volume(field, source, volumes)?,
     };
     target.clone_into(&mut mount.target);
-    if mount.apply_options(options).is_err() {
-        field.invalid(
-            "the mount has an unknown option: valid options include ro, rw, nocopy and rslave",
-        );
+    for option in options.split(',') {
+        // Of "ro" and "rw", the last one applies.
+        mount.read_only &= option != "rw";
+        if mount.apply_options(option).is_err() {
+            field.warn(format!(
+                "the unknown option {option:?} is ignored: valid options include ro, rw, nocopy and rslave"
+            ));
+        }
     }
     Some(mount)
 }
 
 fn bind(field: &Field<'_>, source: &str) -> Option<Mount> {
-    let path = field.context.path(field.node.location, source);
-    let path = path.map_err(|message| field.problem(message)).ok()?;
+    let source = match mount::absolute(source) {
+        Some(_) => source.to_owned(),
+        None => {
+            let path = field.context.path(field.node.location, source);
+            let path = path.map_err(|message| field.problem(message)).ok()?;
+            path.display().to_string()
+        }
+    };
     Some(Mount {
         r#type: MountType::Bind.into(),
-        source: path.display().to_string(),
+        source,
         ..Mount::default()
     })
 }
@@ -106,7 +143,10 @@ fn long(field: &Field<'_>, volumes: &Volumes) -> Option<Mount> {
         field.problem("a mount must have a type, e.g. type: volume");
         return None;
     };
-    let kind = kind.keyword(MountType::WORDS)?;
+    let kind = match kind.node.text() {
+        Some("") => MountType::Volume,
+        _ => kind.keyword(MountType::WORDS)?,
+    };
     let source = fields.text("source");
     let mut mount = match kind {
         MountType::Bind if source.is_empty() => {
@@ -143,9 +183,10 @@ fn long(field: &Field<'_>, volumes: &Volumes) -> Option<Mount> {
 fn options(field: &Field<'_>, kind: MountType, mount: &mut Mount) {
     match kind {
         MountType::Bind => {
-            let fields = field.map(&["create_host_path", "propagation", "recursive", "selinux"]);
+            let fields =
+                field.open_map(&["create_host_path", "propagation", "recursive", "selinux"]);
             mount.create_source = fields.boolean("create_host_path");
-            if let Some(given) = fields.get("propagation") {
+            if let Some(given) = fields.non_empty("propagation") {
                 let words = PROPAGATIONS.map(|word| (word, word));
                 mount.bind_propagation = given.keyword(&words).unwrap_or_default().to_owned();
             }
@@ -155,13 +196,13 @@ fn options(field: &Field<'_>, kind: MountType, mount: &mut Mount) {
             }
         }
         MountType::Volume => {
-            let fields = field.map(&["labels", "nocopy", "subpath"]);
+            let fields = field.open_map(&["labels", "nocopy", "subpath"]);
             mount.volume_labels.extend(fields.labels("labels"));
             mount.no_copy = fields.boolean("nocopy");
             mount.sub_path = fields.text("subpath");
         }
         MountType::Tmpfs => {
-            let fields = field.map(&["mode", "size"]);
+            let fields = field.open_map(&["mode", "size"]);
             let size = fields.get("size").and_then(|size| size.size());
             mount.tmpfs_size_bytes = size.unwrap_or_default();
             let mode = fields.get("mode").and_then(|mode| mode.mode());
@@ -170,16 +211,20 @@ fn options(field: &Field<'_>, kind: MountType, mount: &mut Mount) {
     }
 }
 
-/// Reads a `tmpfs` entry: "/run" or "/run:size=64m,mode=1777".
+/// Reads a `tmpfs` entry: "/run" or "/run:size=64m,mode=1777". Ignores invalid options.
 fn tmpfs(field: &Field<'_>) -> Option<Mount> {
     let text = field.text()?;
     let (target, options) = text.split_once(':').unwrap_or((text, ""));
-    let report = |option: &str| {
-        field.invalid(match option.split('=').next() {
-            Some("size") => "the tmpfs mount must have a valid size, e.g. size=64m",
-            Some("mode") => "the tmpfs mount must have an octal mode, e.g. mode=1777",
-            _ => "the tmpfs mount has an unknown option: valid options are size, mode and ro, e.g. /run:size=64m",
-        });
+    let is_valid = |option: &&str| {
+        let alone = Mount::tmpfs("/tmp", option);
+        let is_valid = alone.is_ok_and(|mount| validate::container::mount(&mount).is_ok());
+        if !is_valid {
+            field.warn(format!(
+                "the invalid option {option:?} is ignored: valid options include size=64m, mode=1777, uid=1000 and exec"
+            ));
+        }
+        is_valid
     };
-    Mount::tmpfs(target, options).map_err(report).ok()
+    let options: Vec<&str> = options.split(',').filter(is_valid).collect();
+    Mount::tmpfs(target, &options.join(",")).ok()
 }

@@ -1,19 +1,37 @@
 //! Converts the top-level `networks`, `volumes`, `secrets` and `configs` into names and specs.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use swarm_proto::defaults::STACK_LABEL;
 use swarm_proto::names::is_container_name;
-use swarm_proto::v1::{Annotations, FileSpec, IpamOptions, IpamPool, NetworkSpec, ObjectKind};
+use swarm_proto::v1::{Annotations, FileSpec, NetworkSpec, ObjectKind};
 
 use super::context::{Context, Problem};
 use super::fields::{Field, Fields};
+use super::network_options;
+use super::places::Places;
+use super::yaml::{Node, Value};
 
-/// The predefined networks of every node.
-const PREDEFINED: [&str; 3] = ["bridge", HOST, "none"];
-/// The only predefined network that services can use.
+/// The predefined network that shares the node's network namespace.
 pub const HOST: &str = "host";
+/// The predefined networks that services can use. They exist on every node.
+pub const PREDEFINED: [&str; 2] = ["bridge", HOST];
+/// The network of the services that name none.
+pub const DEFAULT: &str = "default";
+const NETWORK_KEYS: [&str; 10] = [
+    "attachable",
+    "driver",
+    "driver_opts",
+    "enable_ipv4",
+    "enable_ipv6",
+    "external",
+    "internal",
+    "ipam",
+    "labels",
+    "name",
+];
+const VOLUME_KEYS: [&str; 5] = ["driver", "driver_opts", "external", "labels", "name"];
 /// Exclusive upper limit on the size of a secret, in bytes.
 const SECRET_MAX: usize = 500 << 10;
 /// Exclusive upper limit on the size of a config, in bytes.
@@ -59,10 +77,10 @@ impl<'a> Objects<'a> {
             move |(short, field): (&str, Field<'a>)| (short.to_owned(), file(short, &field, kind))
         };
         let context = model.field.context;
-        let mut networks: BTreeMap<_, _> = section("networks")
-            .map(|(short, field)| (short.to_owned(), network(short, &field)))
+        let mut networks: BTreeMap<_, _> = used(model, "networks", &NETWORK_KEYS)
+            .map(|(short, fields)| (short.to_owned(), network(short, &fields)))
             .collect();
-        networks.entry("default".to_owned()).or_insert_with(|| {
+        networks.entry(DEFAULT.to_owned()).or_insert_with(|| {
             let name = format!("{}_default", context.stack);
             Network {
                 spec: Ok(overlay(context, &name)),
@@ -71,12 +89,63 @@ impl<'a> Objects<'a> {
         });
         Self {
             networks,
-            volumes: section("volumes")
-                .map(|(short, field)| (short.to_owned(), volume(short, &field)))
+            volumes: used(model, "volumes", &VOLUME_KEYS)
+                .map(|(short, fields)| (short.to_owned(), volume(short, &fields)))
                 .collect(),
             secrets: section("secrets").map(file(ObjectKind::Secret)).collect(),
             configs: section("configs").map(file(ObjectKind::Config)).collect(),
         }
+    }
+
+    /// Returns where the networks, secrets and configs are declared.
+    pub fn places(&self, model: &Fields<'_>) -> Places {
+        let mut places = Places::default();
+        let declared = model.get("networks").map(|field| field.entries());
+        for (short, field) in declared.unwrap_or_default() {
+            if let Some(network) = self.networks.get(short) {
+                places.add(ObjectKind::Network, &network.name, &field);
+            }
+        }
+        for file in self.secrets.values().chain(self.configs.values()) {
+            places.add(file.kind, &file.name, &file.fields.field);
+        }
+        places
+    }
+}
+
+/// Returns the top-level networks or volumes that any service uses, and warns about the others.
+fn used<'a>(
+    model: &Fields<'a>,
+    key: &str,
+    known: &[&str],
+) -> impl Iterator<Item = (&'a str, Fields<'a>)> {
+    let services = model.get("services").and_then(|all| all.node.map());
+    let services = services.into_iter().flat_map(BTreeMap::values);
+    let names: BTreeSet<&str> = services
+        .flat_map(|service| named_in(service, key))
+        .collect();
+    let section = model.get(key).map(|field| field.entries());
+    let entries = section.unwrap_or_default().into_iter();
+    entries.filter_map(move |(short, field)| {
+        let fields = field.map(known);
+        let is_used = names.contains(short) || (key, short) == ("networks", DEFAULT);
+        if !is_used {
+            field.ignore("no service uses it");
+        }
+        is_used.then_some((short, fields))
+    })
+}
+
+/// Returns the names of the top-level objects that a service refers to under `key`.
+pub fn named_in<'a>(service: &'a Node, key: &str) -> Vec<&'a str> {
+    let name = |item: &'a Node| match item.text() {
+        Some(text) => text.split(':').next(),
+        None => item.map()?.get("source")?.text(),
+    };
+    match service.map().and_then(|map| Some(&map.get(key)?.value)) {
+        Some(Value::List(items)) => items.iter().filter_map(name).collect(),
+        Some(Value::Map(map)) => map.keys().map(String::as_str).collect(),
+        _ => Vec::new(),
     }
 }
 
@@ -93,7 +162,7 @@ pub fn with_stack(
 fn naming(short: &str, fields: &Fields<'_>) -> (String, bool) {
     let external = fields.get("external");
     let old_form = external.as_ref().filter(|field| field.is_map());
-    let old_name = old_form.map(|field| field.map(&["name"]).text("name"));
+    let old_name = old_form.map(|field| field.open_map(&["name"]).text("name"));
     let is_external =
         old_form.is_some() || external.is_some_and(|field| field.boolean().unwrap_or_default());
     let name = Some(fields.text("name")).filter(|name| !name.is_empty());
@@ -101,7 +170,7 @@ fn naming(short: &str, fields: &Fields<'_>) -> (String, bool) {
     if is_external {
         for (key, field) in fields.given() {
             if !matches!(key, "external" | "name") {
-                field.problem("cannot be combined with `external`: remove this key");
+                field.ignore("an external object is used as it exists");
             }
         }
     }
@@ -146,101 +215,51 @@ fn overlay(context: &Context<'_>, name: &str) -> NetworkSpec {
     }
 }
 
-fn network(short: &str, field: &Field<'_>) -> Network {
-    let fields = field.map(&[
-        "attachable",
-        "driver",
-        "driver_opts",
-        "enable_ipv4",
-        "enable_ipv6",
-        "external",
-        "internal",
-        "ipam",
-        "labels",
-        "name",
-    ]);
-    let (name, is_external) = naming(short, &fields);
-    if name == HOST && is_external {
-    } else if PREDEFINED.contains(&name.as_str()) {
+fn network(short: &str, fields: &Fields<'_>) -> Network {
+    let field = &fields.field;
+    let (name, is_external) = naming(short, fields);
+    if name == "none" || (!is_external && PREDEFINED.contains(&name.as_str())) {
         field.problem(format!(
             "services cannot use the predefined network {name}: use an overlay network, or the external network host"
         ));
-    } else {
-        check_name(field, &name, is_name(&name), NAME_RULE);
     }
     if is_external {
-        let message = format!(
+        let missing = field.place(format!(
             "the external network {name} does not exist: create it first with `swarm network create {name}`"
-        );
-        let missing = field
-            .context
-            .deferred_problem(field.node.location, &field.key, message);
+        ));
         return Network {
             name,
             spec: Err(missing),
         };
     }
-    let mut spec = overlay(field.context, &name);
-    if let Some(driver) = fields.get("driver") {
-        match driver.text() {
-            Some("overlay") | None => {}
-            Some(macvlan @ "macvlan") => macvlan.clone_into(&mut spec.driver),
-            Some("bridge" | "default") => {
-                driver.warn("a bridge network does not span nodes: using overlay instead");
-            }
-            Some(_) => driver.invalid("must be overlay or macvlan"),
-        }
-    }
-    spec.no_ipv4 = fields.get("enable_ipv4").and_then(|field| field.boolean()) == Some(false);
-    spec.ipv6 = fields.boolean("enable_ipv6");
-    let labels = with_stack(field.context, fields.labels("labels"));
-    spec.annotations = Some(Annotations {
-        name: name.clone(),
-        labels,
-    });
-    spec.driver_opts = fields.labels("driver_opts");
-    spec.internal = fields.boolean("internal");
-    spec.attachable = fields.boolean("attachable");
-    spec.ipam = fields.get("ipam").map(|field| ipam(&field));
+    check_name(field, &name, is_name(&name), NAME_RULE);
+    let spec = NetworkSpec {
+        annotations: Some(Annotations {
+            name: name.clone(),
+            labels: with_stack(field.context, fields.labels("labels")),
+        }),
+        ..network_options::spec(fields)
+    };
     Network {
         name,
         spec: Ok(spec),
     }
 }
 
-fn ipam(field: &Field<'_>) -> IpamOptions {
-    let fields = field.map(&["config", "driver", "options"]);
-    if let Some(field) = fields
-        .get("options")
-        .filter(|field| !field.is_empty_or_false())
-    {
-        field.problem("IPAM options are not supported: remove this key");
-    }
-    let pool = |field: Field<'_>| {
-        let fields = field.map(&["aux_addresses", "gateway", "ip_range", "subnet"]);
-        IpamPool {
-            subnet: fields.text("subnet"),
-            ip_range: fields.text("ip_range"),
-            gateway: fields.text("gateway"),
-            auxiliary_addresses: fields.labels("aux_addresses"),
-        }
-    };
-    let driver = fields.get("driver");
-    let driver = driver.and_then(|driver| driver.keyword(&[("default", "")]));
-    IpamOptions {
-        driver: driver.unwrap_or_default().to_owned(),
-        configs: fields.items("config").into_iter().map(pool).collect(),
-    }
-}
-
-fn volume(short: &str, field: &Field<'_>) -> Volume {
-    let fields = field.map(&["driver", "driver_opts", "external", "labels", "name"]);
-    let (name, is_external) = naming(short, &fields);
+fn volume(short: &str, fields: &Fields<'_>) -> Volume {
+    let field = &fields.field;
+    let (name, is_external) = naming(short, fields);
     // A name that contains a Go template is expanded per task, so it cannot be validated here.
     let plain = name.contains("{{") || is_container_name(&name);
     check_name(field, &name, plain, "letters, digits, -, _ and . only");
+    if is_external {
+        return Volume {
+            name,
+            ..Volume::default()
+        };
+    }
     let options = fields.labels("driver_opts");
-    let given = fields.get("driver");
+    let given = fields.non_empty("driver");
     let driver = match given.as_ref().and_then(|driver| driver.text()) {
         None | Some("local" | "default") if options.is_empty() => "",
         None | Some("local" | "default") => "local",
@@ -255,7 +274,7 @@ fn volume(short: &str, field: &Field<'_>) -> Volume {
         name,
         driver: driver.to_owned(),
         options,
-        labels: (!is_external).then(|| with_stack(field.context, fields.labels("labels"))),
+        labels: Some(with_stack(field.context, fields.labels("labels"))),
     }
 }
 
@@ -275,33 +294,40 @@ fn file<'a>(short: &str, field: &Field<'a>, kind: ObjectKind) -> File<'a> {
     }
     let fields = field.map(&known);
     let (name, is_external) = naming(short, &fields);
-    let is_good = is_plain(&name, b"-_.") && name.len() <= 64;
-    check_name(
-        field,
-        &name,
-        is_good,
-        "letters, digits, -, _ and . only, at most 64 characters",
-    );
-    if let Some(driver) = fields.get("driver") {
-        driver.problem("secret and config drivers are not supported: use `file` or `environment`");
-    }
-    let sources = ["content", "environment", "file"];
-    let mut sources = sources.iter().filter_map(|source| fields.get(source));
-    match (sources.next(), sources.next()) {
-        (None, _) if !is_external && !field.node.is_null() && !field.is_map() => {}
-        (None, _) if !is_external => {
-            field.problem("must have a source, e.g. file: ./password.txt, or external: true");
-        }
-        (Some(_), Some(second)) => {
-            second.problem("only one of file, environment and content can be given")
-        }
-        _ => {}
+    if !is_external {
+        check_file(&name, &fields);
     }
     File {
         name,
         kind,
         is_external,
         fields,
+    }
+}
+
+/// Checks the name and the source of a secret or config that the stack creates.
+fn check_file(name: &str, fields: &Fields<'_>) {
+    let field = &fields.field;
+    let is_good = is_plain(name, b"-_.") && name.len() <= 64;
+    let rule = "letters, digits, -, _ and . only, at most 64 characters";
+    check_name(field, name, is_good, rule);
+    if let Some(driver) = fields.non_empty("driver") {
+        driver.problem("secret and config drivers are not supported: use `file` or `environment`");
+        return;
+    }
+    if let Some(options) = fields.get("driver_opts") {
+        options.ignore("there is no `driver`");
+    }
+    let sources = ["content", "environment", "file"];
+    let mut sources = sources.iter().filter_map(|source| fields.get(source));
+    match (sources.next(), sources.next()) {
+        (None, _) if field.node.is_null() || field.is_map() => {
+            field.problem("must have a source, e.g. file: ./password.txt, or external: true");
+        }
+        (Some(_), Some(second)) => {
+            second.problem("only one of file, environment and content can be given");
+        }
+        _ => {}
     }
 }
 
@@ -324,8 +350,9 @@ impl File<'_> {
                 data.len()
             ));
         }
-        let template = self.fields.get("template_driver");
-        let template = template.and_then(|driver| driver.keyword(&[("golang", "golang")]));
+        let template = self
+            .fields
+            .keyword("template_driver", &[("golang", "golang")]);
         Some(FileSpec {
             annotations: Some(Annotations {
                 name: self.name.clone(),

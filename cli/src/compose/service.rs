@@ -4,16 +4,16 @@ use std::collections::BTreeMap;
 
 use swarm_proto::image::ImageRef;
 use swarm_proto::v1::{
-    Annotations, ContainerSpec, EndpointMode, EndpointSpec, FileReference, HealthConfig,
-    HostOptions, ObjectKind, ServiceSpec, TaskSpec,
+    Annotations, ContainerSpec, EndpointMode, EndpointSpec, HostOptions, PullPolicy, ServiceSpec,
+    TaskSpec,
 };
-use swarm_proto::validate::container as validate;
+use swarm_proto::validate::{container as validate, text};
 
 use super::depends::{self, PendingService};
 use super::deploy::Deploy;
 use super::fields::{Field, Fields};
-use super::objects::{File, HOST, Objects, is_name, with_stack};
-use super::{dotenv, host, keys, mounts, ports};
+use super::objects::{HOST, Objects, is_name, with_stack};
+use super::{attachments, command, dotenv, host, keys, mounts, ports, references};
 use crate::flag_values;
 
 /// The label that records the image reference as written in the file, without a resolved digest.
@@ -26,7 +26,7 @@ pub fn service<'a>(
     objects: &Objects<'_>,
 ) -> (PendingService<'a>, Vec<String>) {
     let field = &fields.field;
-    keys::report_unsupported(fields);
+    keys::report(fields);
     let full_name = format!("{}_{name}", field.context.stack);
     if !is_name(&full_name) {
         field.problem(format!(
@@ -38,14 +38,23 @@ pub fn service<'a>(
     let mut labels = with_stack(field.context, deploy.deploy.labels("labels"));
     labels.insert(IMAGE_LABEL.to_owned(), image.clone());
     let (short, mut networks): (Vec<_>, Vec<_>) =
-        (ports::attachments(name, fields, &objects.networks).into_iter()).unzip();
+        (attachments::attachments(name, &deploy, &objects.networks).into_iter()).unzip();
     let mut host = host::host(fields);
     host.devices.extend(deploy.devices());
     if networks.iter().any(|network| network.target == HOST) {
         networks.retain(|network| network.target != HOST);
         HOST.clone_into(&mut host.network_mode);
     }
-    let ports = ports::ports(fields);
+    let ports = match fields
+        .get("ports")
+        .filter(|ports| !ports.is_empty_or_false())
+    {
+        Some(ports) if host.network_mode == HOST => {
+            ports.ignore("a service with host networking listens directly on its nodes' ports");
+            Vec::new()
+        }
+        _ => ports::ports(fields),
+    };
     let mode = deploy.endpoint_mode();
     let task = TaskSpec {
         container: Some(container(fields, image, objects)),
@@ -108,27 +117,33 @@ fn image(fields: &Fields<'_>) -> String {
             "is ignored: images are not built, so {text} must already be in its registry"
         ));
     }
-    let policy = fields.get("pull_policy");
-    // `pull_policy` is validated but not used: each deployment resolves the image, and a node pulls
-    // it if it is missing.
-    policy.and_then(|policy| {
-        policy.keyword(&[("always", ()), ("missing", ()), ("if_not_present", ())])
-    });
     text
 }
 
-fn container(fields: &Fields<'_>, image: String, objects: &Objects<'_>) -> ContainerSpec {
-    for (key, value) in [
-        ("isolation", "default"),
-        ("runtime", "runc"),
-        ("userns_mode", "host"),
-    ] {
-        fields
-            .get(key)
-            .and_then(|field| field.keyword(&[(value, ())]));
+fn pull_policy(field: &Field<'_>) -> Option<PullPolicy> {
+    let text = field.text()?;
+    if matches!(text, "daily" | "weekly" | "refresh") || text.starts_with("every_") {
+        field.warn("images are not refreshed periodically: the tag is resolved at each deployment");
+        return None;
     }
+    if text == "build" {
+        field.warn("images are not built: a node uses its own image, or else pulls it");
+        return Some(PullPolicy::Missing);
+    }
+    field.keyword(&[
+        ("always", PullPolicy::Always),
+        ("missing", PullPolicy::Missing),
+        ("if_not_present", PullPolicy::Missing),
+        ("never", PullPolicy::Never),
+    ])
+}
+
+fn container(fields: &Fields<'_>, image: String, objects: &Objects<'_>) -> ContainerSpec {
+    fields.keyword("runtime", &[("runc", ())]);
+    let policy = fields.non_empty("pull_policy");
+    let policy = policy.and_then(|field| pull_policy(&field));
     let context = fields.field.context;
-    let (command, args) = program(fields);
+    let (command, args) = command::program(fields);
     let (add, drop) = flag_values::capabilities(
         &fields.validated_texts("cap_add", validate::capability),
         &fields.validated_texts("cap_drop", validate::capability),
@@ -143,6 +158,7 @@ fn container(fields: &Fields<'_>, image: String, objects: &Objects<'_>) -> Conta
         .and_then(|field| field.duration());
     ContainerSpec {
         image,
+        pull_policy: policy.unwrap_or_default().into(),
         labels: with_stack(context, labels),
         command,
         args,
@@ -156,52 +172,20 @@ fn container(fields: &Fields<'_>, image: String, objects: &Objects<'_>) -> Conta
         mounts: mounts::mounts(fields, &objects.volumes),
         stop_signal: fields.validated_text("stop_signal", validate::stop_signal),
         stop_grace_period: grace,
-        healthcheck: fields.get("healthcheck").and_then(|field| health(&field)),
+        healthcheck: fields
+            .get("healthcheck")
+            .and_then(|field| command::health(&field)),
         init: fields.boolean("init"),
         capability_add: add,
         capability_drop: drop,
         hosts: hosts(fields),
-        dns_nameservers: fields.validated_texts("dns", validate::name_server),
-        dns_search: fields.validated_texts("dns_search", validate::search_domain),
+        dns_nameservers: fields.valid_texts("dns", validate::name_server),
+        dns_search: fields.valid_texts("dns_search", validate::search_domain),
         dns_options: fields.validated_texts("dns_opt", validate::resolver_option),
-        secrets: references(fields, "secrets", &objects.secrets),
-        configs: references(fields, "configs", &objects.configs),
+        secrets: references::files(fields, "secrets", &objects.secrets),
+        configs: references::files(fields, "configs", &objects.configs),
         ..ContainerSpec::default()
     }
-}
-
-/// Returns the entrypoint and the arguments.
-fn program(fields: &Fields<'_>) -> (Vec<String>, Vec<String>) {
-    let words = |key: &str| Some(words(&fields.get(key)?));
-    match (words("entrypoint"), words("command")) {
-        // An empty entrypoint clears the image's entrypoint, so `command` is the full command line.
-        (Some(entrypoint), Some(command)) if entrypoint.is_empty() => (command, Vec::new()),
-        (entrypoint, command) => {
-            let empty = [("entrypoint", &entrypoint), ("command", &command)];
-            for (key, words) in empty {
-                let is_empty = words.as_ref().is_some_and(Vec::is_empty);
-                if let Some(field) = fields
-                    .get(key)
-                    .filter(|_| is_empty && entrypoint.as_ref().is_none_or(Vec::is_empty))
-                {
-                    field.problem("cannot be empty: put the whole command in `entrypoint`, e.g. [sh, -c, ./run]");
-                }
-            }
-            (entrypoint.unwrap_or_default(), command.unwrap_or_default())
-        }
-    }
-}
-
-/// Reads a command, given either as a list or as a string that is split by shell rules.
-fn words(field: &Field<'_>) -> Vec<String> {
-    let Some(line) = field.node.text() else {
-        return field.texts();
-    };
-    let words = flag_values::words(&line.replace("\\\n", ""));
-    words.unwrap_or_else(|_| {
-        field.invalid("the command has an unclosed quote");
-        vec![String::new()]
-    })
 }
 
 /// Reads the variables of all files under `key` (`env_file` or `label_file`), in file order.
@@ -280,113 +264,33 @@ fn environment(fields: &Fields<'_>) -> Vec<String> {
     all.into_iter().map(line).collect()
 }
 
-fn health(field: &Field<'_>) -> Option<HealthConfig> {
-    let fields = field.map(&[
-        "disable",
-        "interval",
-        "retries",
-        "start_interval",
-        "start_period",
-        "test",
-        "timeout",
-    ]);
-    if fields.boolean("disable") {
-        return Some(HealthConfig {
-            test: vec!["NONE".to_owned()],
-            ..HealthConfig::default()
-        });
-    }
-    let test = fields.get("test").map(|test| match test.node.text() {
-        Some(line) => vec!["CMD-SHELL".to_owned(), line.to_owned()],
-        None => {
-            let words = test.texts();
-            if words.is_empty() || validate::health_test(&words).is_err() {
-                test.problem("the health check test must begin with CMD, CMD-SHELL or NONE, e.g. [CMD, curl, -f, http://localhost]");
-            }
-            words
-        }
-    });
-    let span = |key: &str| {
-        let span = fields.get(key).and_then(|field| field.duration());
-        span.filter(|span| span.seconds != 0 || span.nanos != 0)
-    };
-    let retries = fields.get("retries").and_then(|field| field.integer());
-    Some(HealthConfig {
-        test: test.unwrap_or_default(),
-        interval: span("interval"),
-        timeout: span("timeout"),
-        retries: retries.unwrap_or_default(),
-        start_period: span("start_period"),
-        start_interval: span("start_interval"),
-    })
-}
-
-/// Converts `extra_hosts` into "name:address" entries.
+/// Converts `extra_hosts` into "name:address" entries. Ignores invalid ones.
 fn hosts(fields: &Fields<'_>) -> Vec<String> {
     let Some(given) = fields.get("extra_hosts") else {
         return Vec::new();
     };
-    let rule = "must be NAME:ADDRESS, e.g. db:10.0.0.5";
+    let entry = |field: &Field<'_>, prefix: &str| {
+        field.or_ignore(|field| {
+            field.read("must be NAME:ADDRESS, e.g. db:10.0.0.5", |text| {
+                let text = format!("{prefix}{text}");
+                let (name, address) = text.split_once(['=', ':']).ok_or(())?;
+                text::domain("host", name.trim()).map_err(drop)?;
+                flag_values::extra_host(&format!("{}={}", name.trim(), address.trim()))
+                    .map_err(drop)
+            })
+        })
+    };
     if !given.is_map() {
-        let lines = given.items().into_iter();
-        return lines
-            .filter_map(|line| line.read(rule, flag_values::extra_host))
+        return given
+            .items()
+            .iter()
+            .filter_map(|line| entry(line, ""))
             .collect();
     }
     let mut all = Vec::new();
     for (name, field) in given.entries() {
-        for address in field.one_or_more() {
-            all.extend(address.read(rule, |address| {
-                flag_values::extra_host(&format!("{name}={address}"))
-            }));
-        }
+        let addresses = field.one_or_more();
+        all.extend((addresses.iter()).filter_map(|address| entry(address, &format!("{name}="))));
     }
     all
-}
-
-/// Converts a service's `secrets` or `configs`.
-fn references(
-    fields: &Fields<'_>,
-    key: &str,
-    files: &BTreeMap<String, File<'_>>,
-) -> Vec<FileReference> {
-    let reference = |field: Field<'_>| {
-        let long = field
-            .is_map()
-            .then(|| field.map(&["gid", "mode", "source", "target", "uid"]));
-        let short = match &long {
-            Some(long) => long.text("source"),
-            None => field.text()?.to_owned(),
-        };
-        let Some(file) = files.get(&short) else {
-            field.problem(format!(
-                "{short:?} is not declared in the top-level `{key}:`: add it there"
-            ));
-            return None;
-        };
-        let number = |key: &str| {
-            let number = long.as_ref().and_then(|long| long.get(key)?.integer());
-            number.unwrap_or_default()
-        };
-        let target = long.as_ref().map(|long| long.text("target"));
-        let default = match file.kind {
-            ObjectKind::Config => format!("/{short}"),
-            _ => short,
-        };
-        Some(FileReference {
-            id: file.name.clone(),
-            target: target
-                .filter(|target| !target.is_empty())
-                .unwrap_or(default),
-            uid: number("uid"),
-            gid: number("gid"),
-            mode: long.as_ref().and_then(|long| long.get("mode")?.mode()),
-            ..FileReference::default()
-        })
-    };
-    fields
-        .items(key)
-        .into_iter()
-        .filter_map(reference)
-        .collect()
 }

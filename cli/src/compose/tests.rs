@@ -1,4 +1,5 @@
 //! Tests of the Compose loader as a whole.
 
 mod errors;
-mod load;
+pub(crate) mod load;
+mod stack_keys;

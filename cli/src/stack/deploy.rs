@@ -1,17 +1,17 @@
 //! `swarm stack deploy`, `config`, `rm` and `undo`.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
 use swarm_proto::v1::stack_part::Part;
 use swarm_proto::v1::{
-    GetNetworkRequest, ObjectKind, PullPolicy, Service, ServiceSpec, StackAction, StackHead,
-    StackPart, StackPlan, StackStep, UndoStackRequest, WatchAction, WatchRequest,
+    GetNetworkRequest, ObjectKind, PullPolicy, ServiceSpec, StackAction, StackHead, StackPart,
+    StackPlan, StackStep, UndoStackRequest, WatchAction, WatchRequest,
 };
 use tonic::Code;
 
-use super::{IMAGE, nothing_in, services_of};
+use super::{IMAGE, errors, nothing_in, services_of};
 use crate::daemon::Daemon;
 use crate::failure::{Failure, Result};
 use crate::service::{self, image, progress};
@@ -145,8 +145,15 @@ pub async fn run(flags: Deploy, daemon: &Daemon) -> Result {
     stack.warnings.iter().for_each(|text| output::warn(text));
     warn_about_external_volumes(daemon, &stack.external_volumes).await;
     let known = services_of(daemon, &flags.stack).await?;
+    let cluster = daemon.cluster().await?.spec.unwrap_or_default();
     for spec in &mut stack.services {
-        pin(daemon, &flags, spec, &known).await?;
+        let old = known.values().find(|old| old.name() == spec.name());
+        let old = old.and_then(|old| old.spec.as_ref());
+        for warning in compose::restrict(spec, old, &cluster.allowed, &stack.places) {
+            output::warn(&warning.to_string());
+        }
+        let pinned = pin(daemon, &flags, spec, old).await;
+        pinned.map_err(|failure| errors::of_image(failure, spec.name(), &stack.places))?;
     }
     let head = StackHead {
         name: flags.stack,
@@ -159,7 +166,8 @@ pub async fn run(flags: Deploy, daemon: &Daemon) -> Result {
         .chain(stack.secrets.into_iter().map(Part::Secret))
         .chain(stack.configs.into_iter().map(Part::Config))
         .chain(stack.services.into_iter().map(Part::Service));
-    let plan = send(daemon, parts.collect()).await?;
+    let plan = send(daemon, parts.collect()).await;
+    let plan = plan.map_err(|failure| errors::located(failure, &stack.places))?;
     show(&plan, flags.dry_run)?;
     warn_about_volumes(daemon, &plan, flags.dry_run).await;
     if flags.detach || flags.dry_run {
@@ -214,14 +222,12 @@ async fn pin(
     daemon: &Daemon,
     flags: &Deploy,
     spec: &mut ServiceSpec,
-    known: &BTreeMap<String, Service>,
+    old: Option<&ServiceSpec>,
 ) -> Result {
-    let old = known.values().find(|old| old.name() == spec.name());
     let written = |spec: &ServiceSpec| {
         let annotations = spec.annotations.as_ref();
         annotations.and_then(|known| known.labels.get(IMAGE).cloned())
     };
-    let old = old.and_then(|old| old.spec.as_ref());
     let old = old.filter(|old| written(old).is_some() && written(old) == written(spec));
     let keeps_digest = match image::container(spec).map(|container| container.pull_policy()) {
         Some(PullPolicy::Never) => false,

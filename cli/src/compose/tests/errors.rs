@@ -5,10 +5,7 @@ use super::load::loaded;
 #[test]
 fn invalid_service_keys_give_exact_messages() {
     for (keys, problem) in [
-        (
-            "pid: service:db",
-            "pid: must be host (given: \"service:db\")",
-        ),
+        ("uts: other", "uts: must be host (given: \"other\")"),
         (
             "deploy: {resources: {reservations: {devices: [{capabilities: [tpu]}]}}}",
             "deploy.resources.reservations.devices.capabilities: must be [gpu], unless `driver: cdi` is set (given: a list)",
@@ -18,8 +15,8 @@ fn invalid_service_keys_give_exact_messages() {
             "configs: \"a\" is not declared in the top-level `configs:`: add it there",
         ),
         (
-            "volumes: [{type: tmpfs, target: /t, tmpfs: {mode: 700}}]",
-            "volumes.tmpfs.mode: must be octal with a leading zero, e.g. 0440 (given: \"700\")",
+            "volumes: [{type: tmpfs, target: /t, tmpfs: {mode: 7777}}]",
+            "volumes.tmpfs.mode: must be a file mode up to 07777, e.g. 0440 (given: \"7777\")",
         ),
         (
             "deploy: {replicas: x}",
@@ -28,8 +25,8 @@ fn invalid_service_keys_give_exact_messages() {
         ("imagge: x", "imagge: unknown key: did you mean `image`?"),
         ("xyzzy: x", "xyzzy: unknown key"),
         (
-            "network_mode: service:db",
-            "network_mode: must be host; use `networks` to attach any other network (given: \"service:db\")",
+            "volumes: [/a:/d, /b:/d/]",
+            "volumes: duplicate mount point: /d/",
         ),
         (
             "volumes: [data:/d]",
@@ -72,12 +69,12 @@ fn invalid_service_keys_give_exact_messages() {
             "environment.A: must be a string (given: a list)",
         ),
         (
-            "depends_on: [db]",
-            "depends_on: there is no service \"db\" in this stack",
+            "depends_on: {db: {}}",
+            "depends_on.db: there is no service \"db\" in this stack",
         ),
         (
-            "depends_on: [web]",
-            "depends_on: dependency cycle: web → web",
+            "depends_on: {web: {}}",
+            "depends_on.web: dependency cycle: web → web",
         ),
         (
             "logging: {driver: fluentd}",
@@ -104,8 +101,8 @@ fn invalid_service_keys_give_exact_messages() {
             "scale: conflicts with services.web.deploy.replicas: remove one of them",
         ),
         (
-            "command: ''",
-            "command: cannot be empty: put the whole command in `entrypoint`, e.g. [sh, -c, ./run]",
+            "healthcheck: {test: [CMD]}",
+            "healthcheck.test: a command must follow CMD",
         ),
         (
             "image: ''",
@@ -121,7 +118,6 @@ fn invalid_service_keys_give_exact_messages() {
             "stop_signal: NOPE",
             "stop_signal: unknown stop signal \"NOPE\"",
         ),
-        ("dns: [db]", "dns: name server \"db\" is not an IP address"),
         (
             "working_dir: app",
             "working_dir: working directory \"app\" must be an absolute path",
@@ -137,18 +133,6 @@ fn invalid_service_keys_give_exact_messages() {
         (
             "sysctls: [vm.swappiness=1]",
             "sysctls: sysctl \"vm.swappiness\" is not namespaced: a container can set only net.*, fs.mqueue.*, kernel.msg*, kernel.shm* and kernel.sem",
-        ),
-        (
-            "tmpfs: '/t:mode=17777'",
-            "tmpfs: tmpfs mode 17777 exceeds the maximum of 7777",
-        ),
-        (
-            "tmpfs: '/t:size=big'",
-            "tmpfs: the tmpfs mount must have a valid size, e.g. size=64m (given: \"/t:size=big\")",
-        ),
-        (
-            "devices: ['/dev/a:x']",
-            "devices: must be the path of a device, e.g. /dev/ttyUSB0:/dev/ttyUSB0:rw (given: \"/dev/a:x\")",
         ),
         ("build: .", ""),
     ] {
@@ -240,11 +224,11 @@ fn files_that_cannot_be_read_are_named() {
             "compose.yaml:1: secrets.a: must have a source, e.g. file: ./password.txt, or external: true",
         ),
         (
-            "networks: {a: {driver: weave}}",
+            "networks: {a: {driver: weave}}\nservices: {b: {image: c, networks: [a]}}",
             "compose.yaml:1: networks.a.driver: must be overlay or macvlan (given: \"weave\")",
         ),
         (
-            "volumes: {a: {driver: rexray/ebs}}",
+            "volumes: {a: {driver: rexray/ebs}}\nservices: {b: {image: c, volumes: [a:/a]}}",
             "compose.yaml:1: volumes.a.driver: must be local or the name of a volume plugin's socket, without `.sock` (given: \"rexray/ebs\")",
         ),
     ] {

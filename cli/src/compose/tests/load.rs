@@ -140,7 +140,8 @@ fn objects_are_named_as_docker_names_them() {
     assert_eq!(
         stack.warnings,
         [
-            "compose.yaml:2: version: has no effect: the `version` key is obsolete and can be removed"
+            "compose.yaml:2: version: has no effect: the `version` key is obsolete and can be removed",
+            "compose.yaml:16: services.db.expose: is ignored: all ports are reachable within a network"
         ]
     );
 }

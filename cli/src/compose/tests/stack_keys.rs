@@ -1,0 +1,378 @@
+//! Tests of the keys and value forms that `docker stack deploy` accepts.
+
+use swarm_proto::v1::{
+    ContainerSpec, EndpointMode, FailureAction, HostOptions, PublishMode, PullPolicy,
+    RestartCondition, ServiceSpec, TaskSpec,
+};
+
+use super::load::loaded;
+use crate::compose::{Stack, restrict};
+
+/// Loads a service `web` with `keys` in flow style, followed by the top-level lines `rest`.
+fn stack(keys: &str, rest: &str) -> Stack {
+    let text = format!("services: {{web: {{image: nginx, {keys}}}}}\n{rest}");
+    loaded(&text, &[], &[]).unwrap_or_else(|problems| panic!("{keys}: {problems:#?}"))
+}
+
+fn task(stack: &Stack) -> &TaskSpec {
+    stack.services[0].task.as_ref().unwrap()
+}
+
+fn container(stack: &Stack) -> &ContainerSpec {
+    task(stack).container.as_ref().unwrap()
+}
+
+#[track_caller]
+fn assert_warns(stack: &Stack, parts: &[&str]) {
+    let warnings = &stack.warnings;
+    assert_eq!(warnings.len(), parts.len(), "{warnings:#?}");
+    for part in parts {
+        assert!(
+            warnings.iter().any(|one| one.contains(part)),
+            "{part}: {warnings:#?}"
+        );
+    }
+}
+
+#[test]
+fn what_docker_ignores_is_left_out_with_a_warning() {
+    let plain = stack("", "").services;
+    for keys in [
+        "cgroup_parent: a",
+        "cgroupns_mode: other",
+        "command: ''",
+        "command: []",
+        "credential_spec: {file: a.json}",
+        "depends_on: [db]",
+        "depends_on: [web]",
+        "devices: ['/dev/a:x']",
+        "dns: [db]",
+        "dns_search: ['']",
+        "domainname: 'a b'",
+        "entrypoint: []",
+        "environment: ['']",
+        "expose: [80]",
+        "external_links: ['a:b']",
+        "extra_hosts: [a]",
+        "extra_hosts: {a: ''}",
+        "ipc: shareable",
+        "isolation: process",
+        "labels: ['a b=c']",
+        "links: [db]",
+        "mac_address: '02:42:ac:11:65:43'",
+        "network_mode: 'service:db'",
+        "network_mode: bridge",
+        "network_mode: none",
+        "pid: 'service:db'",
+        "security_opt: ['seccomp:./profile.json']",
+        "security_opt: [other]",
+        "shm_size: much",
+        "tmpfs: relative",
+        "userns_mode: keep-id",
+    ] {
+        let stack = stack(keys, "");
+        let (key, _) = keys.split_once(':').unwrap();
+        assert_warns(&stack, &[&format!("compose.yaml:1: services.web.{key}")]);
+        assert!(stack.warnings[0].contains(": is ignored: "), "{keys}");
+        assert_eq!(stack.services, plain, "{keys}");
+    }
+}
+
+#[test]
+fn an_empty_string_selects_the_default() {
+    let empty = stack(
+        "pid: '', ipc: '', isolation: '', restart: '', userns_mode: '', network_mode: '', \
+         deploy: {mode: '', endpoint_mode: '', resources: {limits: {cpus: ''}}}",
+        "networks: {default: {driver: ''}}",
+    );
+    let plain = stack("", "");
+    assert_warns(&empty, &[]);
+    assert_eq!(
+        (empty.services, empty.networks),
+        (plain.services, plain.networks)
+    );
+}
+
+#[test]
+fn a_rollback_that_would_roll_back_pauses() {
+    let stack = stack("deploy: {rollback_config: {failure_action: rollback}}", "");
+    let rollback = stack.services[0].rollback.unwrap();
+    assert_eq!(rollback.failure_action(), FailureAction::Pause);
+    assert_warns(&stack, &["a failed one pauses"]);
+}
+
+#[test]
+fn a_job_restarts_only_on_failure_and_has_no_rollback() {
+    let keys = "restart: always, deploy: {mode: global-job, rollback_config: {delay: 1s}}";
+    let stack = stack(keys, "");
+    assert_eq!(
+        task(&stack).restart.unwrap().condition(),
+        RestartCondition::OnFailure
+    );
+    assert_eq!(stack.services[0].rollback, None);
+    assert_warns(&stack, &["only if it fails", "never rolled back"]);
+}
+
+#[test]
+fn references_take_decimal_modes_and_any_other_key() {
+    let stack = stack(
+        "secrets: [{source: a, mode: 256, uid: ''}, {source: a, target: ./b, mode: 440, note: x}]",
+        "secrets: {a: {external: {name: key}, labels: [a=b]}}",
+    );
+    let files = container(&stack).secrets.iter();
+    let files: Vec<_> = files
+        .map(|one| (&*one.id, &*one.target, one.mode))
+        .collect();
+    assert_eq!(
+        files,
+        [
+            ("key", "a", Some(0o400)),
+            ("key", "/run/secrets/b", Some(440))
+        ]
+    );
+    assert_warns(
+        &stack,
+        &["write 0440", "note: is ignored", "labels: is ignored"],
+    );
+}
+
+#[test]
+fn ports_are_ignored_on_the_host_network() {
+    for keys in ["network_mode: host", "networks: [outside]"] {
+        let stack = stack(
+            &format!("{keys}, ports: ['10000-20000:10000-20000']"),
+            "networks: {outside: {external: {name: host}}}",
+        );
+        assert_eq!(stack.services[0].endpoint, None);
+        assert_eq!(task(&stack).host.as_ref().unwrap().network_mode, "host");
+        assert!(stack.warnings[0].contains("ports: is ignored"));
+    }
+}
+
+#[test]
+fn ports_take_ranges_and_keep_their_modes_apart() {
+    let stack = stack(
+        "ports: [{target: 80, mode: HOST, protocol: TCP}, {target: 80, published: ''}, ':81', \
+         {target: 82, published: 90-91}, '20000-21000:20000-21000/udp'], deploy: {endpoint_mode: VIP}",
+        "",
+    );
+    let endpoint = stack.services[0].endpoint.as_ref().unwrap();
+    assert_eq!(
+        (endpoint.mode(), endpoint.ports.len()),
+        (EndpointMode::Vip, 1006)
+    );
+    let modes = [0, 1].map(|index| endpoint.ports[index].publish_mode());
+    assert_eq!(modes, [PublishMode::Host, PublishMode::Ingress]);
+    assert_warns(&stack, &[]);
+}
+
+#[test]
+fn networks_lose_what_an_overlay_cannot_have() {
+    let stack = stack(
+        "networks: {mail: {aliases: ['*.a', b], ipv4_address: 10.9.0.5}, old: , outer: }",
+        "networks:
+  mail:
+    driver: bridge
+    driver_opts: {com.docker.network.bridge.name: br-x, com.docker.network.driver.mtu: 1400}
+    ipam: {driver: default, config: [{subnet: 10.5.0.1/24}, {subnet: 'fd00::/64'}, {}]}
+  old: {external: true, name: bridge}
+  outer: {external: true, driver: overlay}
+  unused: {driver: weave}
+volumes: {unused: {driver: rexray/ebs}}",
+    );
+    let [mail] = &stack.networks[..] else {
+        panic!("{:?}", stack.networks);
+    };
+    assert_eq!(Vec::from_iter(mail.driver_opts.values()), ["1400"]);
+    let pools = mail.ipam.iter().flat_map(|ipam| &ipam.configs);
+    assert_eq!(
+        Vec::from_iter(pools.map(|pool| &pool.subnet)),
+        ["10.5.0.0/24"]
+    );
+    assert_eq!(
+        Vec::from_iter(stack.external.iter().map(|(name, _)| name)),
+        ["outer"]
+    );
+    let attachment = &task(&stack).networks[0];
+    assert_eq!(attachment.aliases, ["web", "b"]);
+    assert!(attachment.driver_opts.is_empty());
+    assert_warns(
+        &stack,
+        &[
+            "aliases: is ignored",
+            "ipv4_address: is ignored",
+            "using overlay",
+            "bridge.name: is ignored",
+            "host bits",
+            "enable_ipv6",
+            "outer.driver: is ignored",
+            "networks.unused: is ignored",
+            "volumes.unused: is ignored",
+        ],
+    );
+}
+
+#[test]
+fn an_overlay_stores_unknown_options_as_docker_does() {
+    let stack = stack("", "networks: {default: {driver_opts: {secure: 1}}}");
+    assert_eq!(stack.networks[0].driver_opts["secure"], "1");
+    assert_warns(&stack, &["secure: is ignored"]);
+}
+
+#[test]
+fn a_static_address_needs_one_task_per_slot() {
+    for (deploy, is_kept) in [
+        ("replicas: 2", true),
+        ("mode: global", false),
+        ("update_config: {order: start-first}", false),
+    ] {
+        let keys = format!("networks: {{a: {{ipv4_address: 10.5.0.5}}}}, deploy: {{{deploy}}}");
+        let stack = stack(&keys, "networks: {a: {external: true}}");
+        assert_eq!(task(&stack).networks[0].driver_opts.is_empty(), !is_kept);
+        assert_eq!(stack.warnings.is_empty(), is_kept);
+    }
+}
+
+#[test]
+fn mounts_keep_their_paths_and_skip_unknown_options() {
+    let stack = stack(
+        "volumes: ['/srv/a/:/a:ro,rw,U', '/b:/x/../b'], tmpfs: [/a, '/t:size=big,mode=700'], \
+         use_api_socket: true",
+        "",
+    );
+    let mounts = &container(&stack).mounts;
+    let paths = Vec::from_iter(mounts.iter().map(|one| (&*one.source, &*one.target)));
+    let socket = "/var/run/docker.sock";
+    assert_eq!(
+        paths,
+        [
+            ("/srv/a/", "/a"),
+            ("/b", "/b"),
+            ("", "/t"),
+            (socket, socket)
+        ]
+    );
+    assert_eq!((mounts[0].read_only, mounts[2].tmpfs_mode), (false, 0o700));
+    assert_warns(
+        &stack,
+        &["\"U\"", "duplicate mount point: /a", "\"size=big\""],
+    );
+}
+
+#[test]
+fn irregular_health_checks_behave_as_in_docker() {
+    for (test, expected, warnings) in [
+        (
+            "[CMD-SHELL, curl, -f]",
+            &["CMD", "/bin/sh", "-c", "curl", "-f"][..],
+            1,
+        ),
+        ("[curl, -f]", &["NONE"], 1),
+        ("[NONE, a]", &["NONE"], 0),
+        ("[]", &[], 0),
+    ] {
+        let stack = stack(&format!("healthcheck: {{test: {test}}}"), "");
+        assert_eq!(
+            container(&stack).healthcheck.as_ref().unwrap().test,
+            expected
+        );
+        assert_eq!(stack.warnings.len(), warnings, "{test}");
+    }
+}
+
+#[test]
+fn an_entrypoint_of_one_empty_word_is_cleared() {
+    let stack = stack("entrypoint: [''], command: [a, b]", "");
+    assert_eq!(container(&stack).command, ["a", "b"]);
+    assert_warns(&stack, &[]);
+}
+
+#[test]
+fn differences_from_docker_stack_are_warned_about() {
+    for keys in [
+        "restart: 'no'",
+        "ports: ['127.0.0.1:80:80']",
+        "entrypoint: '', command: a",
+        "command: 'a # b'",
+    ] {
+        assert_warns(
+            &stack(keys, ""),
+            &["as in Compose; `docker stack deploy` would"],
+        );
+    }
+}
+
+#[test]
+fn pull_policies_are_mapped() {
+    for (word, policy, warnings) in [
+        ("always", PullPolicy::Always, 0),
+        ("missing", PullPolicy::Missing, 0),
+        ("if_not_present", PullPolicy::Missing, 0),
+        ("never", PullPolicy::Never, 0),
+        ("build", PullPolicy::Missing, 1),
+        ("daily", PullPolicy::Unspecified, 1),
+        ("every_12h", PullPolicy::Unspecified, 1),
+    ] {
+        let stack = stack(&format!("pull_policy: {word}"), "");
+        assert_eq!(
+            (container(&stack).pull_policy(), stack.warnings.len()),
+            (policy, warnings)
+        );
+    }
+}
+
+#[test]
+fn a_cycle_of_links_loses_one_of_them() {
+    let text = "services: {a: {image: a, links: ['b:db']}, b: {image: b, depends_on: [a]}}";
+    let stack = loaded(text, &[], &[]).unwrap();
+    let counts = stack.services.iter().map(|spec| spec.depends_on.len());
+    assert_eq!(Vec::from_iter(counts), [1, 0]);
+    assert_warns(&stack, &["the alias is ignored", "dependency cycle"]);
+}
+
+/// Returns the host options that remain of the stack's service, and the warnings about dropped keys.
+fn restricted(
+    stack: &Stack,
+    deployed: Option<&ServiceSpec>,
+    allowed: &[&str],
+) -> (Option<HostOptions>, Vec<String>) {
+    let mut spec = stack.services[0].clone();
+    let allowed = Vec::from_iter(allowed.iter().map(ToString::to_string));
+    let warnings = restrict(&mut spec, deployed, &allowed, &stack.places);
+    let warnings = warnings.iter().map(ToString::to_string);
+    let dropped = warnings.filter(|text| text.contains("is ignored"));
+    (spec.task.unwrap().host.clone(), dropped.collect())
+}
+
+#[test]
+fn privileges_that_the_cluster_denies_are_dropped() {
+    let stack = stack(
+        "privileged: true, pid: host, ipc: host, cgroupns_mode: host, devices: [/dev/fuse], \
+         security_opt: [no-new-privileges, 'label:disable']",
+        "",
+    );
+    let (host, warnings) = restricted(&stack, None, &[]);
+    let harmless = HostOptions {
+        security_options: vec!["no-new-privileges".to_owned()],
+        ..HostOptions::default()
+    };
+    assert_eq!((host, warnings.len()), (Some(harmless), 6));
+    assert_eq!(
+        warnings[0],
+        "compose.yaml:1: services.web.privileged: is ignored, because this cluster does not allow it: \
+         `swarm cluster update --allow privileged` allows it for all services"
+    );
+    let (host, warnings) = restricted(&stack, None, &["host-namespaces"]);
+    assert_eq!((&*host.unwrap().pid_mode, warnings.len()), ("host", 3));
+    // A service keeps the privileges that it was granted earlier.
+    let kept = restricted(&stack, stack.services.first(), &[]);
+    assert_eq!(kept, (task(&stack).host.clone(), Vec::new()));
+}
+
+#[test]
+fn privileges_that_docker_rejects_are_left_to_the_manager() {
+    let stack = stack("gpus: all, uts: host, devices: [/dev/fuse]", "");
+    let host = restricted(&stack, None, &[]).0.unwrap();
+    assert_eq!((host.devices.len(), &*host.uts_mode), (1, "host"));
+    assert!(host.devices[0].has_name());
+}
