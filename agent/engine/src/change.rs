@@ -1,18 +1,20 @@
 //! Changes to a container's configuration: name, limits and networks.
 
 use swarm_proto::ContainerId;
-use swarm_proto::v1::{Container, ContainerPhase, ContainerProgress};
+use swarm_proto::v1::{Container, ContainerEndpoint, ContainerPhase, ContainerProgress};
 
 use crate::connect::{attach, is_on_cluster_network, replace_network};
+use crate::endpoints::set_endpoint;
 use crate::error::ContainerError;
-use crate::networks::network_error;
+use crate::link::Link;
+use crate::links::linked;
 use crate::reattach::reattach;
 use crate::request::{Change, UpdateContainer};
 use crate::sandbox::{
-    Mode, attachments_of, container_config, link_names, mode, owner, record_sandbox, sandbox_spec,
+    Mode, attachments_of, container_config, mode, owner, record_sandbox, resources,
 };
 use crate::shared::Shared;
-use crate::steps::{linked, runtime_error};
+use crate::steps::{runtime_error, sandbox_of};
 
 /// Applies a change to the container's record, and to the container itself if it is running.
 /// Returns the new record.
@@ -34,41 +36,17 @@ pub(crate) async fn change(
         }
         Change::Update(update) => {
             apply(&mut container, update)?;
-            if runs {
-                let limits = container
-                    .host
-                    .clone()
-                    .unwrap_or_default()
-                    .limits
-                    .unwrap_or_default();
-                let resources = container.resources.unwrap_or_default();
-                let updated = shared
-                    .runtime
-                    .update(&owner(&container), &resources, &limits)
-                    .await;
-                updated.map_err(runtime_error)?;
-            }
+            // The runtime also validates the limits of a container that is not running.
+            let host = container.host.clone().unwrap_or_default();
+            let limits = host.limits.unwrap_or_default();
+            let resources = resources(&container);
+            let owner = owner(&container);
+            let updated = shared.runtime.update(&owner, &resources, &limits).await;
+            updated.map_err(runtime_error)?;
             shared.emit(&container, "update", &[]);
         }
         Change::Connect(endpoint) => {
-            require_own_sandbox(&container)?;
-            let name = container.name.clone();
-            let networking = container.networking.get_or_insert_default();
-            if networking
-                .endpoints
-                .iter()
-                .any(|one| one.network_id == endpoint.network_id)
-            {
-                let network = shared
-                    .networks
-                    .get(&endpoint.network_id)
-                    .unwrap_or_default()
-                    .name;
-                return Err(ContainerError::forbidden(format!(
-                    "endpoint with name {name} already exists in network {network}"
-                )));
-            }
-            networking.endpoints.push(endpoint);
+            connect(shared, &mut container, endpoint, runs)?;
             if runs {
                 renew_sandbox(shared, &mut container).await?;
             }
@@ -97,7 +75,7 @@ pub(crate) async fn change(
             let networking = container.networking.get_or_insert_default();
             let all = networking.endpoints.iter_mut().map(|one| &mut one.links);
             let gone =
-                all.flat_map(|links| links.extract_if(.., |link| link_names(link).0 == alias));
+                all.flat_map(|links| links.extract_if(.., |link| Link::parse(link).alias == alias));
             if gone.count() == 0 {
                 return Err(ContainerError::not_found(format!(
                     "No such link: /{}/{alias}",
@@ -138,6 +116,36 @@ pub(crate) async fn change(
     Ok(container)
 }
 
+/// Adds an endpoint to the record. Only a container that is not running can replace one.
+fn connect(
+    shared: &Shared,
+    container: &mut Container,
+    endpoint: ContainerEndpoint,
+    runs: bool,
+) -> Result<(), ContainerError> {
+    require_own_sandbox(container)?;
+    let name = &container.name;
+    let networking = container.networking.get_or_insert_default();
+    let network = &shared.networks.name_of(&endpoint);
+    let mut endpoints = networking.endpoints.iter();
+    if runs && endpoints.any(|one| one.network_id == endpoint.network_id) {
+        return Err(match is_on_cluster_network(&endpoint) {
+            false => ContainerError::forbidden(format!(
+                "endpoint with name {name} already exists in network {network}"
+            )),
+            true => {
+                ContainerError::conflict(format!("{name} is already attached to network {network}"))
+            }
+        });
+    }
+    if !runs && !network.is_empty() {
+        // An endpoint from before the network existed refers to it by name.
+        replace_network(networking, network, &endpoint.network_id);
+    }
+    set_endpoint(networking, endpoint);
+    Ok(())
+}
+
 /// Fails unless the container has its own network namespace, as `docker network connect` and
 /// `disconnect` require.
 fn require_own_sandbox(container: &Container) -> Result<(), ContainerError> {
@@ -154,16 +162,12 @@ fn require_own_sandbox(container: &Container) -> Result<(), ContainerError> {
 }
 
 async fn renew_sandbox(shared: &Shared, container: &mut Container) -> Result<(), ContainerError> {
-    let known = linked(shared, container, false)?.spec;
+    let known = linked(&shared.registry, container, false)?.spec;
     attach(shared, container).await?;
-    let Some(spec) = sandbox_spec(container)? else {
+    if mode(container.networking.as_ref()) != Mode::Own {
         return Ok(());
-    };
-    let sandbox = shared
-        .dataplane
-        .ensure_sandbox(&spec)
-        .await
-        .map_err(network_error)?;
+    }
+    let sandbox = sandbox_of(shared, container).await?;
     let networking = container.networking.get_or_insert_default();
     record_sandbox(networking, &sandbox);
     let id = ContainerId::from(&container.id);
@@ -184,6 +188,39 @@ async fn renew_sandbox(shared: &Shared, container: &mut Container) -> Result<(),
     renewed.await.map_err(runtime_error)
 }
 
+/// Rejects new limits that contradict those that the container has already.
+fn check_conflicts(container: &Container, update: &UpdateContainer) -> Result<(), ContainerError> {
+    let old = container.resources.and_then(|old| old.limits);
+    let new = update.resources.and_then(|new| new.limits);
+    let (old, new) = (old.unwrap_or_default(), new.unwrap_or_default());
+    let old_more = container.host.as_ref().and_then(|host| host.limits.clone());
+    let old_more = old_more.unwrap_or_default();
+    let new_more = update.limits.clone().unwrap_or_default();
+    for (new, name, old, other) in [
+        (
+            new.nano_cpus,
+            "Nano CPUs",
+            old_more.cpu_period,
+            "CPU Period",
+        ),
+        (new.nano_cpus, "Nano CPUs", old_more.cpu_quota, "CPU Quota"),
+        (new_more.cpu_period, "CPU Period", old.nano_cpus, "NanoCPUs"),
+        (new_more.cpu_quota, "CPU Quota", old.nano_cpus, "NanoCPUs"),
+    ] {
+        if new > 0 && old > 0 {
+            return Err(ContainerError::conflict(format!(
+                "Conflicting options: {name} cannot be updated as {other} has already been set"
+            )));
+        }
+    }
+    if new_more.memory_swap == 0 && (1..new.memory_bytes).contains(&old_more.memory_swap) {
+        return Err(ContainerError::conflict(
+            "Memory limit should be smaller than already set memoryswap limit, update the memoryswap at the same time",
+        ));
+    }
+    Ok(())
+}
+
 /// Copies the non-zero fields of `update` into the record.
 fn apply(container: &mut Container, update: UpdateContainer) -> Result<(), ContainerError> {
     fn set(old: &mut i64, new: i64) {
@@ -195,10 +232,11 @@ fn apply(container: &mut Container, update: UpdateContainer) -> Result<(), Conta
         if container.auto_remove && rule.when != 0 {
             let text =
                 "Restart policy cannot be updated because AutoRemove is enabled for the container";
-            return Err(ContainerError::invalid(text));
+            return Err(ContainerError::conflict(text));
         }
         container.restart = Some(rule);
     }
+    check_conflicts(container, &update)?;
     if let Some(new) = update.resources {
         let resources = container.resources.get_or_insert_default();
         set(&mut resources.pids_limit, new.pids_limit);

@@ -2,15 +2,16 @@
 //! removed and created again while the container was stopped.
 //!
 //! An endpoint on a cluster network records the network's name beside its ID. An endpoint on a
-//! bridge has only the ID, so removing the bridge replaces that ID with the name.
+//! bridge has only the ID, so removing the bridge replaces that ID with the name. An endpoint on a
+//! network that does not exist yet also has the name in place of the ID.
 
 use swarm_proto::ContainerId;
 use swarm_proto::id::random_id;
 use swarm_proto::v1::{Container, ContainerEndpoint, ContainerNetworking};
 use tonic::{Code, Status};
 
-use crate::endpoints::not_attached;
-use crate::error::ContainerError;
+use crate::endpoints::{not_attached, resolve_network};
+use crate::error::{ContainerError, ErrorKind};
 use crate::sandbox::attach_request;
 use crate::shared::Shared;
 
@@ -35,22 +36,34 @@ pub(crate) fn endpoints(container: &Container) -> impl Iterator<Item = &Containe
     container.networking.iter().flat_map(|one| &one.endpoints)
 }
 
-/// Moves each endpoint whose bridge was removed to the bridge that has its name now.
-pub(crate) fn find_bridges(
+/// Resolves each endpoint that refers to its network by name, because the network did not exist yet
+/// or was a bridge that has been removed.
+pub(crate) async fn find_networks(
     shared: &Shared,
     container: &mut Container,
 ) -> Result<(), ContainerError> {
     let local = endpoints(container).filter(|one| !is_on_cluster_network(one));
-    let mut removed: Vec<String> = local.map(|one| one.network_id.clone()).collect();
-    removed.retain(|id| shared.networks.get(id).is_none());
-    for name in removed {
-        let Some(id) = shared.networks.id_of(&name) else {
-            return Err(ContainerError::not_found(format!(
-                "failed to set up container networking: network {name} not found: {}",
-                missing_network_advice(&name, container)
-            )));
-        };
-        replace_network(container.networking.get_or_insert_default(), &name, &id);
+    let mut pending: Vec<ContainerEndpoint> = local.cloned().collect();
+    pending.retain(|one| shared.networks.get(&one.network_id).is_none());
+    for mut found in pending {
+        let name = found.network_id.clone();
+        match resolve_network(shared, &mut found).await {
+            // The name must not match as the prefix of another network's ID.
+            Ok(()) if shared.networks.name_of(&found) == name => {}
+            Err(error) if error.kind != ErrorKind::NotFound => return Err(error),
+            _ => {
+                return Err(ContainerError::not_found(format!(
+                    "failed to set up container networking: network {name} not found: {}",
+                    missing_network_advice(&name, container)
+                )));
+            }
+        }
+        let networking = container.networking.get_or_insert_default();
+        replace_network(networking, &name, &found.network_id);
+        let mut all = networking.endpoints.iter_mut();
+        if let Some(endpoint) = all.find(|one| one.network_id == found.network_id) {
+            endpoint.network_name = found.network_name;
+        }
     }
     Ok(())
 }

@@ -21,8 +21,8 @@ use crate::sandbox::{config_without_network, owner};
 use crate::shared::Shared;
 use crate::steps::runtime_error;
 use crate::view::ContainerView;
-use crate::volume_removal;
 use crate::volumes::usage::Wanted;
+use crate::{namespaces, volume_removal};
 
 /// Creates the container. Undoes the completed steps if a later one fails.
 pub(crate) async fn create(
@@ -53,11 +53,7 @@ pub(crate) async fn create(
     let networking = container.networking.take().unwrap_or_default();
     container.networking = Some(resolve_networking(shared, networking).await?);
     if let Some(host) = &mut container.host {
-        for mode in [&mut host.pid_mode, &mut host.ipc_mode] {
-            if let Some(other) = mode.strip_prefix("container:") {
-                *mode = format!("container:{}", shared.registry.find(other)?.container.id);
-            }
-        }
+        namespaces::resolve(&shared.registry, host)?;
     }
     let mut mounts = spec_mut(&mut container).mounts.clone();
     container.named_volumes =
@@ -140,7 +136,8 @@ async fn make(
             mount.set_type(MountType::Bind);
         }
     }
-    let config = config_without_network(container, spec);
+    let mut config = config_without_network(container, spec);
+    namespaces::unshare(&mut config.host);
     shared
         .runtime
         .create_rootfs(&config)
@@ -222,7 +219,9 @@ fn add_mounts(
             }
             None => (from.as_str(), false),
         };
-        let other = shared.registry.find(reference)?;
+        // Not `NotFound`, which would make clients pull the image.
+        let other = shared.registry.find(reference);
+        let other = other.map_err(|error| ContainerError::invalid(error.message))?;
         inherited_unnamed.extend(volume_removal::unnamed_volumes(&other.container));
         let theirs = other.container.spec.iter().flat_map(|spec| &spec.mounts);
         for mount in theirs.filter(|mount| mount.r#type() != MountType::Tmpfs) {

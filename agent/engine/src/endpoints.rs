@@ -3,7 +3,9 @@
 use swarm_network::bridges;
 use swarm_proto::v1::{ContainerEndpoint, ContainerNetworking, Network};
 
-use crate::error::ContainerError;
+use crate::error::{ContainerError, ErrorKind};
+use crate::links;
+use crate::networks::PREDEFINED;
 use crate::shared::Shared;
 
 /// Replaces network and container names with IDs, and puts the endpoint of the primary network
@@ -13,13 +15,15 @@ pub(crate) async fn resolve_networking(
     mut networking: ContainerNetworking,
 ) -> Result<ContainerNetworking, ContainerError> {
     if let Some(other) = networking.mode.strip_prefix("container:") {
-        let other = shared.registry.find(other)?;
+        // A container that does not exist yet is looked up again at the start.
+        let found = shared.registry.find(other);
+        let other = found.as_ref().map_or(other, |found| &found.container.id);
         if !networking.ports.is_empty() {
             let text = "conflicting options: port publishing and the container type network mode";
             return Err(ContainerError::invalid(text));
         }
         return Ok(ContainerNetworking {
-            mode: format!("container:{}", other.container.id),
+            mode: format!("container:{other}"),
             ..ContainerNetworking::default()
         });
     }
@@ -42,12 +46,15 @@ pub(crate) async fn resolve_networking(
         network_id: networking.mode.clone(),
         ..ContainerEndpoint::default()
     };
-    resolve_network(shared, &mut first).await?;
+    resolve_or_defer(shared, &mut first).await?;
     networking.mode.clone_from(&first.network_id);
-    for endpoint in &mut networking.endpoints {
-        resolve_network(shared, endpoint).await?;
-        check_endpoint(endpoint)?;
+    for mut endpoint in std::mem::take(&mut networking.endpoints) {
+        resolve_or_defer(shared, &mut endpoint).await?;
+        check_endpoint(&endpoint)?;
+        // A request may refer to one network both by name and by ID.
+        set_endpoint(&mut networking, endpoint);
     }
+    links::resolve(&shared.registry, &mut networking)?;
     let endpoints = &mut networking.endpoints;
     match endpoints
         .iter()
@@ -57,6 +64,41 @@ pub(crate) async fn resolve_networking(
         None => endpoints.insert(0, first),
     }
     Ok(networking)
+}
+
+/// Adds an endpoint, or replaces the one on the same network. The links and the MAC address of a
+/// replaced endpoint stay unless the new one has its own, because they may be container-wide
+/// settings.
+pub(crate) fn set_endpoint(networking: &mut ContainerNetworking, mut new: ContainerEndpoint) {
+    let mut endpoints = networking.endpoints.iter_mut();
+    let Some(old) = endpoints.find(|old| old.network_id == new.network_id) else {
+        networking.endpoints.push(new);
+        return;
+    };
+    if new.links.is_empty() {
+        new.links = std::mem::take(&mut old.links);
+    }
+    if new.wanted_mac.is_empty() {
+        new.wanted_mac = std::mem::take(&mut old.wanted_mac);
+    }
+    *old = new;
+}
+
+/// Like [`resolve_network`], but keeps the reference to a network that does not exist yet. It is
+/// looked up again when the container starts.
+pub(crate) async fn resolve_or_defer(
+    shared: &Shared,
+    endpoint: &mut ContainerEndpoint,
+) -> Result<(), ContainerError> {
+    let name = endpoint.network_id.as_str();
+    let may_appear = !name.is_empty() && !PREDEFINED.contains(&name);
+    match resolve_network(shared, endpoint).await {
+        Err(error) if error.kind == ErrorKind::NotFound => match may_appear {
+            true => Ok(()),
+            false => Err(ContainerError::invalid(error.message)),
+        },
+        resolved => resolved,
+    }
 }
 
 /// Resolves the endpoint's network reference to a local bridge or, failing that, a cluster network.

@@ -20,10 +20,14 @@ mod execs;
 mod handle;
 mod health;
 pub mod host_files;
+mod link;
+mod links;
 mod machine;
+mod namespaces;
 mod networks;
 mod ownership;
 mod pending_request;
+mod port_ranges;
 mod reattach;
 mod registry;
 mod request;
@@ -43,5 +47,7 @@ pub use error::{ContainerError, ErrorKind};
 pub use events::{Event, EventKind, Events};
 pub use handle::{Containers, ContainersConfig};
 pub use request::{NewContainer, NewExec, Remove, StopOptions, UpdateContainer, WaitUntil};
-pub use view::{ContainerView, Ended, ExecView, NetworkDriver, NetworkView, Pruned, VolumeView};
+pub use view::{
+    ContainerView, Ended, ExecView, LinkView, NetworkDriver, NetworkView, Pruned, VolumeView,
+};
 pub use volumes::unmount_all;

@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use swarm_network::{Dataplane, NetworkError, bridges};
 use swarm_proto::NetworkId;
 use swarm_proto::id::{docker_id, random_id};
-use swarm_proto::v1::BridgeNetwork;
+use swarm_proto::v1::{BridgeNetwork, ContainerEndpoint};
 
 use crate::error::ContainerError;
 use crate::store::RecordStore;
@@ -48,11 +48,10 @@ impl Networks {
         self.known.lock().get(id).cloned()
     }
 
-    /// Returns the ID of the bridge that has exactly this name.
-    pub fn id_of(&self, name: &str) -> Option<String> {
-        let known = self.known.lock();
-        let found = known.values().find(|one| one.name == name);
-        found.map(|one| one.id.clone())
+    /// Returns the name of an endpoint's bridge or cluster network; empty if it does not exist.
+    pub fn name_of(&self, endpoint: &ContainerEndpoint) -> String {
+        let bridge = self.get(&endpoint.network_id);
+        bridge.map_or_else(|| endpoint.network_name.clone(), |bridge| bridge.name)
     }
 
     /// Creates the default bridge on first use.

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
+use swarm_network::bridges;
 use swarm_proto::ContainerId;
 use swarm_proto::id::docker_id;
 use swarm_proto::names::is_container_name;
@@ -12,6 +13,7 @@ use swarm_sys::owner::Owner;
 use tokio::sync::{mpsc, watch};
 
 use crate::error::ContainerError;
+use crate::link::Link;
 use crate::pending_request::PendingRequest;
 use crate::tasks::view::{TaskView, view_of_task};
 use crate::view::ContainerView;
@@ -128,7 +130,8 @@ impl Registry {
             .collect()
     }
 
-    /// Finds a container by name, ID or a unique prefix of its `docker_id`.
+    /// Finds a container by name, ID, a unique prefix of its `docker_id`, or the name of a link to
+    /// it, such as "web/db".
     pub fn find(&self, reference: &str) -> Result<ContainerView, ContainerError> {
         let missing = || ContainerError::not_found(format!("No such container: {reference}"));
         let wanted = reference.strip_prefix('/').unwrap_or(reference);
@@ -136,6 +139,14 @@ impl Registry {
             return Err(missing());
         }
         let all = self.all();
+        if let Some((parent, alias)) = wanted.split_once('/') {
+            let parent = all.iter().find(|view| view.container.name == parent);
+            let mut links =
+                (parent.into_iter()).flat_map(|one| default_bridge_links(&one.container));
+            let link = links.find(|link| link.alias == alias);
+            let child = link.and_then(|link| link_target(&all, link));
+            return child.cloned().ok_or_else(missing);
+        }
         let exactly = |view: &&ContainerView| {
             view.docker_id == wanted || view.container.name == wanted || view.container.id == wanted
         };
@@ -165,7 +176,31 @@ pub(crate) fn view(container: Arc<Container>) -> ContainerView {
         container,
         task: None,
         env_template: None,
+        is_task_healthy: false,
     }
+}
+
+/// Returns the container's links on the default bridge.
+pub(crate) fn default_bridge_links(container: &Container) -> impl Iterator<Item = Link<'_>> {
+    let endpoints = container.networking.iter().flat_map(|one| &one.endpoints);
+    let endpoints = endpoints.filter(|endpoint| endpoint.network_id == bridges::DEFAULT);
+    let links = endpoints.flat_map(|endpoint| &endpoint.links);
+    links.map(|text| Link::parse(text))
+}
+
+/// Finds the container that a link refers to. If it was removed, finds the one that has its name.
+pub(crate) fn link_target<'a>(
+    all: &'a [ContainerView],
+    link: Link<'_>,
+) -> Option<&'a ContainerView> {
+    let by_id = all.iter().find(|view| view.container.id == link.id);
+    let by_name = || all.iter().find(|view| view.container.name == link.name);
+    // Older records may have a Docker ID or its prefix in place of the name.
+    let by_prefix = || {
+        let is_short_id = link.id.is_empty() && !link.name.is_empty();
+        (all.iter()).find(|view| is_short_id && view.docker_id.starts_with(link.name))
+    };
+    by_id.or_else(by_name).or_else(by_prefix)
 }
 
 #[cfg(test)]

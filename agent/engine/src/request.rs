@@ -37,7 +37,8 @@ pub struct Remove {
     pub volumes: bool,
 }
 
-/// Changes to a container. A field that is `None` or zero keeps its current value.
+/// Changes to a container. A field that is `None` or zero keeps its current value. A PID limit or
+/// CPU quota of -1 removes that limit.
 #[derive(Clone, Debug, Default)]
 pub struct UpdateContainer {
     /// Memory, CPU and PID limits.

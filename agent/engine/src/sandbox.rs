@@ -11,7 +11,7 @@ use swarm_proto::defaults::STOP_GRACE;
 use swarm_proto::id::docker_id;
 use swarm_proto::v1::{
     AttachRequest, Container, ContainerEndpoint, ContainerNetworking, ContainerSpec, PortConfig,
-    PublishMode,
+    PublishMode, ResourceRequirements,
 };
 use swarm_proto::validate::text;
 use swarm_proto::{ContainerId, NetworkId, TaskId};
@@ -21,6 +21,7 @@ use swarm_sys::owner::Owner;
 use crate::error::ContainerError;
 use crate::etc_files::{etc_hosts, resolv_conf};
 use crate::host_files::HostFiles;
+use crate::link::Link;
 
 /// Length of the `docker_id` prefix that is a container's default hostname.
 const SHORT_ID: usize = 12;
@@ -54,6 +55,13 @@ pub(crate) fn owner(container: &Container) -> Owner {
 /// Returns the record's `ContainerSpec`, the configuration that it has in common with tasks.
 pub(crate) fn spec(container: &Container) -> ContainerSpec {
     container.spec.clone().unwrap_or_default()
+}
+
+/// Returns the limits for the runtime. The record has -1 for a PID limit that an update removed.
+pub(crate) fn resources(container: &Container) -> ResourceRequirements {
+    let mut resources = container.resources.unwrap_or_default();
+    resources.pids_limit = resources.pids_limit.max(0);
+    resources
 }
 
 /// Returns the container's default time between the stop signal and SIGKILL.
@@ -92,8 +100,8 @@ pub(crate) fn sandbox_spec(container: &Container) -> Result<Option<SandboxSpec>,
         let links = match endpoint.network_id == bridges::DEFAULT {
             true => Vec::new(),
             false => (endpoint.links.iter())
-                .map(|link| link_names(link))
-                .map(|(alias, other)| (alias.to_owned(), other.to_owned()))
+                .map(|text| Link::parse(text))
+                .map(|link| (link.alias.to_owned(), link.name.to_owned()))
                 .collect(),
         };
         SandboxAttachment {
@@ -128,13 +136,6 @@ pub(crate) fn sandbox_spec(container: &Container) -> Result<Option<SandboxSpec>,
         nameservers,
         search: spec.dns_search,
     }))
-}
-
-/// Splits a link into (alias, container name): "db:database" yields ("database", "db").
-pub(crate) fn link_names(link: &str) -> (&str, &str) {
-    let (other, alias) = link.split_once(':').unwrap_or((link, link));
-    let plain = |name: &'_ str| name.rfind('/').map_or(0, |slash| slash + 1);
-    (&alias[plain(alias)..], &other[plain(other)..])
 }
 
 /// Returns the container's DNS names on a network, in addition to its name: its aliases, its short
@@ -184,9 +185,11 @@ pub(crate) fn record_sandbox(networking: &mut ContainerNetworking, sandbox: &San
         let place = places.find(|place| place.network_id.as_str() == endpoint.network_id);
         endpoint.address = place.map_or_else(String::new, |place| place.addr.clone());
     }
-    for (port, bound) in networking.ports.iter_mut().zip(&sandbox.host_ports) {
-        port.bound_port = bound.published_port;
-        port.bound_dual_stack = bound.dual_stack;
+    // A sandbox without an external network has no bound ports.
+    for (at, port) in networking.ports.iter_mut().enumerate() {
+        let bound = sandbox.host_ports.get(at);
+        port.bound_port = bound.map_or(0, |bound| bound.published_port);
+        port.bound_dual_stack = bound.is_some_and(|bound| bound.dual_stack);
     }
 }
 
@@ -275,7 +278,7 @@ pub(crate) fn config_without_network(
         owner: owner(container),
         name: container.name.clone(),
         spec,
-        resources: container.resources.unwrap_or_default(),
+        resources: resources(container),
         host: container.host.clone().unwrap_or_default(),
         log: container.log_driver.clone(),
         hostname: String::new(),
@@ -398,6 +401,18 @@ mod tests {
         };
         let names = names_of(&container, &endpoint);
         assert_eq!(names, ["store", short, "db", "db.example.com"]);
+    }
+
+    #[test]
+    fn a_port_is_unbound_once_the_sandbox_has_no_external_network() {
+        let mut networking = on("bridge").networking.unwrap();
+        networking.ports.push(swarm_proto::v1::PublishedBinding {
+            host_port: 8080,
+            bound_port: 8080,
+            ..Default::default()
+        });
+        record_sandbox(&mut networking, &Sandbox::default());
+        assert_eq!(networking.ports[0].bound_port, 0);
     }
 
     #[test]

@@ -65,21 +65,17 @@ impl Shared {
         action: &str,
         endpoint: &ContainerEndpoint,
     ) {
-        let network = self.networks.get(&endpoint.network_id);
+        let id = &endpoint.network_id;
+        let (id, name, driver) = match self.networks.get(id) {
+            Some(bridge) => (docker_id(id), bridge.name, "bridge"),
+            None => (id.clone(), endpoint.network_name.clone(), "overlay"),
+        };
         let attributes = BTreeMap::from([
             ("container".to_owned(), docker_id(&container.id)),
-            (
-                "name".to_owned(),
-                network.map_or_else(String::new, |network| network.name),
-            ),
-            ("type".to_owned(), "bridge".to_owned()),
+            ("name".to_owned(), name),
+            ("type".to_owned(), driver.to_owned()),
         ]);
-        self.events.emit(
-            EventKind::Network,
-            action,
-            docker_id(&endpoint.network_id),
-            attributes,
-        );
+        self.events.emit(EventKind::Network, action, id, attributes);
     }
 
     /// Emits a volume's "create" or "destroy" event.

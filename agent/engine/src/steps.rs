@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use swarm_network::{NetworkError, Sandbox, bridges};
+use swarm_network::{NetworkError, Sandbox};
 use swarm_proto::ContainerId;
 use swarm_proto::id::docker_id;
 use swarm_proto::v1::{Container, ContainerNetworking, Mount, MountType};
@@ -12,17 +12,18 @@ use swarm_sys::owner::Owner;
 use swarm_sys::retry::pause;
 use tokio_util::sync::CancellationToken;
 
-use crate::connect::{attach, find_bridges};
+use crate::connect::{attach, find_networks};
 use crate::error::ContainerError;
 use crate::host_files::HostFiles;
+use crate::links::linked;
 use crate::machine::StopParams;
 use crate::networks::network_error;
 use crate::sandbox::{
-    Mode, container_config, link_names, mode, owner, record_sandbox, sandbox_spec, stop_grace,
+    Mode, container_config, mode, owner, record_sandbox, sandbox_spec, stop_grace,
 };
 use crate::shared::Shared;
 use crate::tasks::volumes::make_source;
-use crate::volume_removal;
+use crate::{namespaces, port_ranges, volume_removal};
 
 /// Number of attempts to remove a sandbox or container.
 const ATTEMPTS: u32 = 4;
@@ -63,17 +64,18 @@ async fn try_launch(
     container: &Container,
 ) -> Result<(ContainerNetworking, i32), (i32, ContainerError)> {
     let own = |error| (0, error);
+    namespaces::check(&shared.registry, container).map_err(own)?;
     let mounts = ready_mounts(shared, container).await.map_err(own)?;
     let mut networking = container.networking.clone().unwrap_or_default();
     let config = match mode(Some(&networking)) {
         Mode::Own => {
             let mut placed = container.clone();
-            find_bridges(shared, &mut placed).map_err(own)?;
+            find_networks(shared, &mut placed).await.map_err(own)?;
             attach(shared, &mut placed).await.map_err(own)?;
             let sandbox = sandbox_of(shared, &placed).await.map_err(own)?;
             networking = placed.networking.clone().unwrap_or_default();
             record_sandbox(&mut networking, &sandbox);
-            let linked = linked(shared, &placed, true).map_err(own)?;
+            let linked = linked(&shared.registry, &placed, true).map_err(own)?;
             container_config(&linked, mounts, Ok((&linked, &sandbox)))
         }
         Mode::Host => container_config(container, mounts, Err(&HostFiles::read().await)),
@@ -86,16 +88,11 @@ async fn try_launch(
         }
     };
     let config = config.map_err(own)?;
-    let is_early = shares_namespace_of_stopped(shared, container);
     shared
         .runtime
         .prepare_start(&config)
         .await
-        .map_err(start_error)
-        .map_err(|(code, error)| match is_early {
-            true => (code, error.temporary()),
-            false => (code, error),
-        })?;
+        .map_err(start_error)?;
     let pid = shared
         .runtime
         .start(&config.owner)
@@ -106,126 +103,54 @@ async fn try_launch(
     Ok((networking, pid))
 }
 
-/// Whether the container joins the PID or IPC namespace of a container that is not running.
-fn shares_namespace_of_stopped(shared: &Shared, container: &Container) -> bool {
-    let modes = (container.host.iter()).flat_map(|host| [&host.pid_mode, &host.ipc_mode]);
-    let mut others = modes.filter_map(|mode| mode.strip_prefix("container:"));
-    others.any(|other| {
-        shared
-            .registry
-            .find(other)
-            .is_ok_and(|found| !found.is_running())
-    })
-}
-
-/// Returns the container's address on a network, without the prefix length.
-fn address_on<'a>(container: &'a Container, network: &str) -> Option<&'a str> {
-    let mut places = container.networking.iter().flat_map(|one| &one.endpoints);
-    let place = places.find(|place| place.network_id == network)?;
-    let address = place.address.split('/').next()?;
-    Some(address).filter(|address| !address.is_empty())
-}
-
-/// Returns a copy of the record with `/etc/hosts` entries and environment variables for each
-/// `--link` on the default bridge. On other networks, DNS resolves links.
-///
-/// # Errors
-/// Fails if `all` is set and a linked container is missing or not running. Without `all`, such
-/// links are skipped.
-pub(crate) fn linked(
+/// Returns the container's own sandbox, creating or updating it if necessary. For a binding with a
+/// range of host ports, tries one port after another.
+pub(crate) async fn sandbox_of(
     shared: &Shared,
     container: &Container,
-    all: bool,
-) -> Result<Container, ContainerError> {
-    let mut linked = container.clone();
-    let mut variables = Vec::new();
-    let endpoints = container.networking.iter().flat_map(|one| &one.endpoints);
-    for endpoint in endpoints.filter(|endpoint| endpoint.network_id == bridges::DEFAULT) {
-        for (alias, other) in endpoint.links.iter().map(|link| link_names(link)) {
-            let found = shared.registry.find(other);
-            let address = found
-                .as_ref()
-                .ok()
-                .and_then(|found| address_on(&found.container, &endpoint.network_id));
-            let Some(address) = address else {
-                if !all {
-                    continue;
-                }
-                return Err(match found {
-                    Err(_) => {
-                        ContainerError::invalid(format!("could not get container for {other}"))
-                    }
-                    Ok(found) => ContainerError::invalid(format!(
-                        "Cannot link to a non running container: /{other} AS /{}/{alias}",
-                        container.name
-                    ))
-                    .temporary_if(!found.is_running()),
-                });
-            };
-            let spec = linked.spec.get_or_insert_default();
-            spec.hosts.push(format!("{alias}:{address}"));
-            if let Ok(found) = &found {
-                let of_link = link_variables(&container.name, alias, &found.container, address);
-                variables.extend(of_link);
-            }
+) -> Result<Sandbox, ContainerError> {
+    let failed = |message: &str| format!("failed to set up container networking: {message}");
+    let wanted = container
+        .networking
+        .as_ref()
+        .map_or(&[][..], |one| &one.ports);
+    let mut others = Vec::new();
+    if wanted.iter().any(port_ranges::needs_choice) {
+        for view in shared
+            .registry
+            .all()
+            .iter()
+            .filter(|view| view.is_running())
+        {
+            others.extend((view.container.networking.iter()).flat_map(|one| one.ports.clone()));
         }
     }
-    let env = &mut linked.spec.get_or_insert_default().env;
-    // Prepended, so that the container's own variables take precedence.
-    env.splice(..0, variables);
-    Ok(linked)
-}
-
-/// Returns Docker's legacy link variables: the linked container's ports, name and environment.
-fn link_variables(container: &str, alias: &str, other: &Container, address: &str) -> Vec<String> {
-    let prefix = alias.to_uppercase().replace('-', "_");
-    let config: serde_json::Value = serde_json::from_str(&other.docker_config).unwrap_or_default();
-    let exposed = config["Config"]["ExposedPorts"].as_object();
-    let ports = exposed.into_iter().flat_map(|ports| ports.keys());
-    let mut ports: Vec<(u16, &str)> = (ports.filter_map(|port| port.split_once('/')))
-        .filter_map(|(port, protocol)| Some((port.parse().ok()?, protocol)))
-        .collect();
-    // The first TCP port also provides the plain `_PORT` variable.
-    ports.sort_by_key(|(port, protocol)| (*protocol != "tcp", *port));
-    let mut variables = Vec::new();
-    if let Some((port, protocol)) = ports.first() {
-        variables.push(format!("{prefix}_PORT={protocol}://{address}:{port}"));
-    }
-    for (port, protocol) in ports {
-        let one = format!("{prefix}_PORT_{port}_{}", protocol.to_uppercase());
-        variables.extend([
-            format!("{one}={protocol}://{address}:{port}"),
-            format!("{one}_ADDR={address}"),
-            format!("{one}_PORT={port}"),
-            format!("{one}_PROTO={protocol}"),
-        ]);
-    }
-    variables.push(format!("{prefix}_NAME=/{container}/{alias}"));
-    let env = other.spec.iter().flat_map(|spec| &spec.env);
-    let env = env.filter(|variable| {
-        let name = variable.split('=').next();
-        variable.contains('=') && !matches!(name, Some("HOME" | "PATH"))
-    });
-    variables.extend(env.map(|variable| format!("{prefix}_ENV_{variable}")));
-    variables
-}
-
-/// Returns the container's own sandbox, creating it if necessary.
-async fn sandbox_of(shared: &Shared, container: &Container) -> Result<Sandbox, ContainerError> {
-    let spec = sandbox_spec(container)?.ok_or_else(|| {
-        ContainerError::failed("the container has no network namespace of its own")
-    })?;
-    shared
-        .dataplane
-        .ensure_sandbox(&spec)
-        .await
-        .map_err(|error| {
-            if let NetworkError::PortTaken { port, program } = &error {
-                return port_taken(container, *port, program);
+    let mut refused = BTreeSet::new();
+    loop {
+        let mut attempt = container.clone();
+        let ports = &mut attempt.networking.get_or_insert_default().ports;
+        port_ranges::choose(ports, &others, &refused).map_err(|port| {
+            let (first, last) = (port.host_port, port.host_port_end);
+            let text = format!("all ports are allocated in the range {first}-{last}");
+            ContainerError::failed(failed(&text)).temporary()
+        })?;
+        let pairs = wanted.iter().zip(&*ports);
+        let chosen = pairs.filter(|(wanted, _)| port_ranges::needs_choice(wanted));
+        let chosen: Vec<u32> = chosen.map(|(_, port)| port.bound_port).collect();
+        let spec = sandbox_spec(&attempt)?.ok_or_else(|| {
+            ContainerError::failed("the container has no network namespace of its own")
+        })?;
+        match shared.dataplane.ensure_sandbox(&spec).await {
+            Ok(sandbox) => return Ok(sandbox),
+            Err(NetworkError::PortTaken { port, .. }) if chosen.contains(&port) => {
+                refused.insert(port);
             }
-            network_error(error)
-                .map_message(|message| format!("failed to set up container networking: {message}"))
-        })
+            Err(NetworkError::PortTaken { port, program }) => {
+                return Err(port_taken(container, port, &program));
+            }
+            Err(error) => return Err(network_error(error).map_message(failed)),
+        }
+    }
 }
 
 /// Returns the port conflict error in Docker's wording, because clients look for "port is already
@@ -260,7 +185,9 @@ async fn sandbox_of_other(
     shared: &Shared,
     other: &ContainerId,
 ) -> Result<(Container, Option<Sandbox>), ContainerError> {
-    let found = shared.registry.find(other)?;
+    let found = shared.registry.find(other).map_err(|error| {
+        ContainerError::failed(format!("joining network namespace of container: {error}"))
+    })?;
     if !found.is_running() {
         return Err(ContainerError::conflict(format!(
             "cannot join network of a non running container: {}",

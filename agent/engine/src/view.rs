@@ -25,6 +25,8 @@ pub struct ContainerView {
     pub task: Option<Arc<Task>>,
     /// The task's environment template, if its variables have placeholders: see [`Self::env`].
     pub env_template: Option<Arc<EnvTemplate>>,
+    /// Whether the container's task has passed its health check, or has none.
+    pub is_task_healthy: bool,
 }
 
 impl ContainerView {
@@ -53,6 +55,17 @@ impl ContainerView {
             ContainerPhase::Running | ContainerPhase::Paused
         )
     }
+}
+
+/// A link (`--link`) on the default bridge, between two containers that exist.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LinkView {
+    /// The name of the container that has the link.
+    pub parent: String,
+    /// The name of the linked container.
+    pub child: String,
+    /// The name by which the parent knows the child.
+    pub alias: String,
 }
 
 /// How a container ended.

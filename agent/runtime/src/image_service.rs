@@ -34,6 +34,11 @@ pub trait Images: Send + Sync + 'static {
         Ok(Vec::new())
     }
 
+    /// Returns the ID of the image that a container was created from; `None` if it is unknown.
+    async fn id_of(&self, _container: &Owner) -> Option<String> {
+        None
+    }
+
     /// Returns the image's build history, newest step first.
     async fn history(&self, image: &str) -> Result<Vec<HistoryEntry>, RuntimeError>;
 

@@ -128,6 +128,7 @@ mod tests {
             }),
             task: Some(Arc::new(Task::default())),
             env_template: None,
+            is_task_healthy: false,
         };
         Step::new(request, &view.owner, Some(&view))
     }

@@ -11,11 +11,12 @@ use tonic::Status;
 
 use super::{Containers, Result, uncancellable};
 use crate::connect::{endpoints, uses_cluster_networks};
-use crate::endpoints::{check_endpoint, resolve_network};
+use crate::endpoints::{check_endpoint, resolve_network, resolve_or_defer};
 use crate::error::{ContainerError, ErrorKind};
+use crate::links;
 use crate::networks::PREDEFINED;
 use crate::request::Change;
-use crate::view::{ContainerView, NetworkDriver, NetworkView};
+use crate::view::{ContainerView, LinkView, NetworkDriver, NetworkView};
 
 impl Containers {
     /// Lists the local networks: "bridge", "host", "none" and the user-defined bridges.
@@ -161,16 +162,25 @@ impl Containers {
     }
 
     /// Connects a container to another network, even while it is running. `endpoint.network_id`
-    /// may be a name or an ID.
+    /// may be a name or an ID. If a stopped container is already connected, replaces its settings.
     ///
     /// # Errors
-    /// Fails if the container is already connected or has no network namespace of its own.
+    /// Fails if the container is running and already connected, or has no network namespace of its own.
     pub async fn connect(&self, reference: &str, mut endpoint: ContainerEndpoint) -> Result<()> {
         let view = self.standalone(reference, "connect")?;
-        resolve_network(&self.0, &mut endpoint).await?;
+        match view.is_running() {
+            true => resolve_network(&self.0, &mut endpoint).await?,
+            false => resolve_or_defer(&self.0, &mut endpoint).await?,
+        }
         check_endpoint(&endpoint)?;
         self.change(reference, &view, Change::Connect(endpoint))
             .await
+    }
+
+    /// Lists the links (`--link`) on the default bridge.
+    #[must_use]
+    pub fn links(&self) -> Vec<LinkView> {
+        links::list(&self.0.registry)
     }
 
     /// Removes a container's link (`--link`) with this alias.

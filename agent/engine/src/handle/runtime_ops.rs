@@ -84,6 +84,14 @@ impl Containers {
         }))
     }
 
+    /// Checks that the container of an exec instance can run it now.
+    ///
+    /// # Errors
+    /// Fails if the container is not running or is paused.
+    pub fn check_exec(&self, exec: &ExecView) -> Result<()> {
+        self.running(&exec.container, "exec").map(drop)
+    }
+
     /// Resizes the terminal of an exec instance.
     ///
     /// # Errors
@@ -242,6 +250,9 @@ impl Containers {
         let view = self.find(reference)?;
         let lease = self.lease_volumes(&view, false).await?;
         let archive = self.0.runtime.read_archive(&view.owner, path).await;
+        if matches!(archive, Err(RuntimeError::NoSuchPath(_))) {
+            self.reject_file_as_directory(&view, path).await?;
+        }
         let (stat, archive) =
             archive.map_err(|error| error_with_reference(&view, reference, error))?;
         self.0.emit(&view.container, "archive-path", &[]);
@@ -270,9 +281,28 @@ impl Containers {
             .runtime
             .write_archive(&view.owner, path, options, archive)
             .await;
+        if matches!(written, Err(RuntimeError::NoSuchPath(_))) {
+            self.reject_file_as_directory(&view, path).await?;
+        }
         written.map_err(|error| error_with_reference(&view, reference, error))?;
         self.0.emit(&view.container, "extract-to-dir", &[]);
         Ok(())
+    }
+
+    /// Fails if `path` ends in a slash but names a file. The runtime reports such a path as missing.
+    async fn reject_file_as_directory(&self, view: &ContainerView, path: &str) -> Result<()> {
+        let Some(file) = path.strip_suffix("/.").or(path.strip_suffix('/')) else {
+            return Ok(());
+        };
+        let found = self
+            .0
+            .runtime
+            .stat(&view.owner, file.trim_end_matches('/'))
+            .await;
+        match found.is_ok_and(|stat| stat.link_target.is_empty()) {
+            true => Err(ContainerError::invalid(format!("{path}: not a directory"))),
+            false => Ok(()),
+        }
     }
 
     /// Mounts the volumes of a stopped container for `docker cp`. For `writing`, also checks that

@@ -111,16 +111,21 @@ pub(crate) fn view_of_task(view: &TaskView) -> Option<ContainerView> {
         bound_dual_stack: port.dual_stack,
         host_port_end: 0,
     });
+    let host = task_spec.and_then(|spec| spec.host.clone());
+    let mode = match (task.networks.first(), &host) {
+        (Some(first), _) => first.network_id.clone(),
+        (None, Some(host)) => host.network_mode.clone(),
+        (None, None) => String::new(),
+    };
     let container = Container {
         id: task.id.clone(),
         name: task_name(task),
         created_at: meta.and_then(|meta| meta.created_at),
         resources: task_spec.and_then(|spec| spec.resources),
+        log_driver: task_spec.and_then(|spec| spec.log_driver.clone()),
+        host,
         networking: Some(ContainerNetworking {
-            mode: task
-                .networks
-                .first()
-                .map_or_else(String::new, |place| place.network_id.clone()),
+            mode,
             endpoints: endpoints.collect(),
             ports: ports.collect(),
         }),
@@ -134,6 +139,7 @@ pub(crate) fn view_of_task(view: &TaskView) -> Option<ContainerView> {
         container: Arc::new(container),
         task: Some(task.clone()),
         env_template: view.env_template.clone(),
+        is_task_healthy: view.status.healthy,
     })
 }
 

@@ -72,6 +72,13 @@ impl Images for OciRuntime {
         Ok(self.images.save(images).await?)
     }
 
+    async fn id_of(&self, container: &Owner) -> Option<String> {
+        let dir = self.existing(container).ok()?;
+        let load = move || record::load(&dir).map_err(io::Error::other);
+        let shim = blocking("read container record", load).await.ok()?;
+        Some(shim.image_config)
+    }
+
     async fn volumes_of(&self, container: &Owner) -> Result<Vec<String>, RuntimeError> {
         let dir = self.existing(container)?;
         let load = move || record::load(&dir).map_err(io::Error::other);

@@ -166,7 +166,7 @@ pub(crate) fn mount_subpaths(parts: &[(String, String)], at: &Path) -> Result<()
                 &place,
             )
         };
-        mount().map_err(|err| format!("cannot access subpath {path:?} of the volume: {err}"))?;
+        mount().map_err(|err| format!("cannot access path {path:?} in the volume: {err}"))?;
     }
     Ok(())
 }
