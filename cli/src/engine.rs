@@ -181,9 +181,10 @@ impl Engine {
         })
     }
 
-    /// Inspects a container.
+    /// Inspects a container, which may be given by the ID of its task.
     pub async fn container(&self, reference: &str) -> Result<ContainerInspect> {
-        self.fetch(ApiRequest::get(&["containers", reference, "json"]))
+        let request = ApiRequest::get(&["containers", reference, "json"]);
+        self.fetch(request.flag("task", swarm_proto::id::is_id(reference)))
             .await
     }
 

@@ -54,6 +54,7 @@ pub fn about(data_dir: &Path) -> EngineInfo {
     EngineInfo {
         version: env!("CARGO_PKG_VERSION").to_owned(),
         data_dir: data_dir.to_owned(),
+        ..EngineInfo::default()
     }
 }
 

@@ -421,6 +421,7 @@ impl Servers {
         process: &Handover,
         restart: mpsc::Sender<Option<Trial>>,
     ) -> Result<Self> {
+        let about = engine_info(&args, &file);
         let Components {
             node,
             slot,
@@ -456,7 +457,7 @@ impl Servers {
         let api = Api::new(
             docker::services(services.clone()),
             Some(containers.clone()),
-            docker::about(&args.data_dir),
+            about,
         );
         let api = Arc::new(api.with_nodes(nodes));
         let docker_clients = select(
@@ -535,6 +536,23 @@ async fn rebind_sockets(runtime: Arc<OciRuntime>, run_dir: &Path) {
     });
     // After a timeout, it continues in the background.
     let _ = tokio::time::timeout(REBIND_WAIT, rebinding).await;
+}
+
+/// Returns the settings that `docker info` reports.
+fn engine_info(args: &Args, file: &File) -> swarm_docker::EngineInfo {
+    let runtime = runtime_config(args, file);
+    let labels = file.engine_labels.iter();
+    let mut labels: Vec<String> = labels
+        .map(|(key, value)| format!("{key}={value}"))
+        .collect();
+    labels.sort();
+    swarm_docker::EngineInfo {
+        registry_mirrors: file.registry_mirrors.clone(),
+        insecure_registries: file.insecure_registries.clone(),
+        cdi_spec_dirs: runtime.device_descriptions,
+        labels,
+        ..docker::about(&args.data_dir)
+    }
 }
 
 fn runtime_config(args: &Args, file: &File) -> RuntimeConfig {

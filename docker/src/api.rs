@@ -40,6 +40,14 @@ pub struct EngineInfo {
     pub version: String,
     /// The directory that holds images and containers.
     pub data_dir: PathBuf,
+    /// The URLs of Docker Hub's mirrors.
+    pub registry_mirrors: Vec<String>,
+    /// The registries that may be used without verified TLS, as "host" or "host:port".
+    pub insecure_registries: Vec<String>,
+    /// The directories with CDI device specifications.
+    pub cdi_spec_dirs: Vec<PathBuf>,
+    /// The engine's labels, as "key=value".
+    pub labels: Vec<String>,
 }
 
 impl Api {
@@ -109,6 +117,10 @@ impl Api {
 
     pub(crate) fn declared_volumes(&self) -> &DeclaredVolumes {
         &self.declared_volumes
+    }
+
+    pub(crate) fn info(&self) -> &EngineInfo {
+        &self.info
     }
 
     /// Returns swarmd's version.

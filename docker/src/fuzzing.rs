@@ -4,7 +4,6 @@
 //! valid inputs. Only built with the `fuzzing` feature.
 
 use std::collections::BTreeMap;
-use std::path::Path;
 use std::sync::Arc;
 
 pub use attach::fuzzing::docker_stream;
@@ -79,8 +78,9 @@ fn request_from_inspect(container: Container) -> Value {
         container: Arc::new(container),
         task: None,
         env_template: None,
+        is_task_healthy: false,
     };
-    let shown = show::inspect(&view, &BTreeMap::new(), &[], None, Path::new("/data"));
+    let shown = show::inspect(&view, &show::Context::default(), &[], None);
     let mut body = shown.config.json().clone();
     body["HostConfig"] = shown.host_config.json().clone();
     body["NetworkingConfig"] = json!({"EndpointsConfig": shown.network_settings.networks});

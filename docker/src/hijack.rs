@@ -12,11 +12,14 @@ use tokio_util::io::ReaderStream;
 
 use crate::request::ApiRequest;
 use crate::response::{self, ApiResponse};
+use crate::version::ApiVersion;
 
 /// Content type of unframed terminal output.
 pub const RAW: &str = "application/vnd.docker.raw-stream";
 /// Content type of stdout and stderr multiplexed in frames.
 pub const MULTIPLEXED: &str = "application/vnd.docker.multiplexed-stream";
+/// First API version in which the content type shows whether the stream is multiplexed.
+pub const MULTIPLEXED_SINCE: ApiVersion = ApiVersion(1, 42);
 
 /// Bytes buffered for a client that did not upgrade the connection.
 const BUFFER: usize = 64 << 10;

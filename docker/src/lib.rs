@@ -9,11 +9,13 @@ mod api;
 mod cache;
 pub mod cluster;
 mod declared_volumes;
+mod disk_usage;
 mod event_log;
 pub mod filters;
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;
 pub mod hijack;
+mod json_error;
 pub mod node;
 mod nodes;
 mod paging;
@@ -25,6 +27,7 @@ mod server;
 pub mod swarm;
 mod system;
 pub mod version;
+mod websocket;
 
 pub use crate::api::{Api, EngineInfo};
 pub use crate::server::{Client, serve, serve_cluster};

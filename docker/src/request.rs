@@ -22,6 +22,7 @@ use tokio::runtime::Handle;
 
 use crate::api::Api;
 use crate::filters::Filters;
+use crate::json_error;
 use crate::response::ApiError;
 use crate::version::ApiVersion;
 
@@ -145,7 +146,7 @@ impl ApiRequest {
             )));
         }
         serde_json::from_slice(&bytes)
-            .map_err(|error| ApiError::bad_request(format!("invalid JSON: {error}")))
+            .map_err(|error| ApiError::bad_request(json_error::message(&bytes, &error)))
     }
 
     /// Reads the body as a `T`. An empty body gives the default value.

@@ -59,7 +59,7 @@ macro_rules! methods {
     };
 }
 
-methods! { get GET head HEAD post POST put PUT delete DELETE }
+methods! { get GET head HEAD post POST put PUT delete DELETE options OPTIONS }
 
 /// The names and values of a path's variables.
 pub type Variables = Vec<(&'static str, String)>;

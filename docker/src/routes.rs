@@ -2,18 +2,18 @@
 
 use crate::cluster::containers::{forward_container, forward_exec};
 use crate::node::{
-    self, attach, containers, files as archive, images, stats, volume_owners, volumes,
+    self, containers, files as archive, images, sessions, stats, volume_owners, volumes,
 };
-use crate::router::{Route, delete, get, head, post, put};
+use crate::router::{Route, delete, get, head, options, post, put};
 use crate::swarm::{self, events, files, logs, networks, nodes, services, tasks, unsupported};
-use crate::{cluster, system};
+use crate::{cluster, disk_usage, system};
 
 /// Returns the routes of `docker.sock`.
 pub fn of_node() -> Vec<Route> {
     let routes = vec![
         get("/info", system::info).authorized_by_grpc(),
         get("/events", events::stream),
-        get("/system/df", system::disk_usage),
+        get("/system/df", disk_usage::disk_usage),
         get("/networks", networks::list).authorized_by_grpc(),
         post("/networks/create", networks::create::create).authorized_by_grpc(),
         post("/networks/prune", networks::remove::prune),
@@ -21,36 +21,36 @@ pub fn of_node() -> Vec<Route> {
         delete("/networks/{id}", networks::remove::remove).authorized_by_grpc(),
         post("/networks/{id}/connect", node::networks::connect),
         post("/networks/{id}/disconnect", node::networks::disconnect),
-        // This node's containers
+        // This node's containers. The ID may contain a slash: "box/database" names a link.
         get("/containers/json", containers::list),
         post("/containers/create", containers::create),
         post("/containers/prune", containers::prune),
-        get("/containers/{id}/json", containers::inspect),
-        post("/containers/{id}/start", containers::start),
-        post("/containers/{id}/stop", containers::stop),
-        post("/containers/{id}/restart", containers::restart),
-        post("/containers/{id}/kill", containers::kill),
-        post("/containers/{id}/pause", containers::pause),
-        post("/containers/{id}/unpause", containers::unpause),
-        post("/containers/{id}/rename", containers::rename),
-        post("/containers/{id}/update", containers::update),
-        post("/containers/{id}/wait", containers::wait),
-        post("/containers/{id}/attach", attach::attach),
-        post("/containers/{id}/resize", attach::resize),
-        get("/containers/{id}/logs", containers::logs),
-        get("/containers/{id}/top", containers::top).for_admins(),
-        get("/containers/{id}/stats", stats::stats),
-        get("/containers/{id}/changes", containers::changes),
-        get("/containers/{id}/export", archive::export).for_admins(),
-        head("/containers/{id}/archive", archive::stat).for_admins(),
-        get("/containers/{id}/archive", archive::read).for_admins(),
-        put("/containers/{id}/archive", archive::write),
-        // The ID may contain a slash: "box/database" names a link, for `docker rm --link`.
+        get("/containers/{id*}/json", containers::inspect),
+        post("/containers/{id*}/start", containers::start),
+        post("/containers/{id*}/stop", containers::stop),
+        post("/containers/{id*}/restart", containers::restart),
+        post("/containers/{id*}/kill", containers::kill),
+        post("/containers/{id*}/pause", containers::pause),
+        post("/containers/{id*}/unpause", containers::unpause),
+        post("/containers/{id*}/rename", containers::rename),
+        post("/containers/{id*}/update", containers::update),
+        post("/containers/{id*}/wait", containers::wait),
+        post("/containers/{id*}/attach", sessions::attach),
+        get("/containers/{id*}/attach/ws", sessions::attach_websocket).for_admins(),
+        post("/containers/{id*}/resize", sessions::resize),
+        get("/containers/{id*}/logs", containers::logs),
+        get("/containers/{id*}/top", containers::top).for_admins(),
+        get("/containers/{id*}/stats", stats::stats),
+        get("/containers/{id*}/changes", containers::changes),
+        get("/containers/{id*}/export", archive::export).for_admins(),
+        head("/containers/{id*}/archive", archive::stat).for_admins(),
+        get("/containers/{id*}/archive", archive::read).for_admins(),
+        put("/containers/{id*}/archive", archive::write),
         delete("/containers/{id*}", containers::remove),
-        post("/containers/{id}/exec", attach::exec_create),
-        post("/exec/{id}/start", attach::exec_start),
-        post("/exec/{id}/resize", attach::exec_resize),
-        get("/exec/{id}/json", attach::exec_inspect),
+        post("/containers/{id*}/exec", sessions::exec_create),
+        post("/exec/{id}/start", sessions::exec_start),
+        post("/exec/{id}/resize", sessions::exec_resize),
+        get("/exec/{id}/json", sessions::exec_inspect),
         // This node's images
         get("/images/json", images::list),
         post("/images/create", images::create),
@@ -106,6 +106,7 @@ pub fn of_cluster() -> Vec<Route> {
         post("/containers/{id*}/update", forward_container),
         post("/containers/{id*}/wait", forward_container),
         post("/containers/{id*}/attach", forward_container),
+        get("/containers/{id*}/attach/ws", forward_container).for_admins(),
         post("/containers/{id*}/resize", forward_container),
         post("/containers/{id*}/exec", forward_container),
         get("/containers/{id*}/logs", forward_container),
@@ -145,6 +146,7 @@ fn common() -> impl Iterator<Item = Route> {
     let routes = vec![
         head("/_ping", system::ping),
         get("/_ping", system::ping),
+        options("/{path*}", system::options),
         get("/version", system::version),
         post("/auth", system::auth),
         get("/distribution/{name*}/json", system::distribution),
@@ -180,7 +182,17 @@ fn common() -> impl Iterator<Item = Route> {
         post("/secrets/{id}/update", files::secrets::update),
         get("/plugins", unsupported::none),
         get("/plugins/{name*}/json", unsupported::no_plugin),
-        post("/plugins/pull", unsupported::plugin),
+        get("/plugins/privileges", unsupported::plugin),
+        post("/plugins/{action*}", unsupported::plugin),
+        delete("/plugins/{name*}", unsupported::plugin),
+        put("/volumes/{name*}", unsupported::cluster_volume),
+        get("/containers/{id*}/checkpoints", unsupported::checkpoint),
+        post("/containers/{id*}/checkpoints", unsupported::checkpoint),
+        delete(
+            "/containers/{id}/checkpoints/{name}",
+            unsupported::checkpoint,
+        ),
+        post("/build/cancel", unsupported::build),
         post("/build", unsupported::build),
         post("/build/prune", unsupported::no_build_cache),
         post("/session", unsupported::build),

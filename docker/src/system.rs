@@ -1,4 +1,4 @@
-//! System endpoints: ping, version, info, disk usage, registry login and image distribution.
+//! System endpoints: ping, version, info, registry login and image distribution.
 
 use std::collections::BTreeMap;
 
@@ -10,9 +10,8 @@ use swarm_docker_api::common::log_drivers;
 use swarm_docker_api::engine::container::STORAGE_DRIVER;
 use swarm_docker_api::engine::image::{Descriptor, DistributionInspect, OciPlatform};
 use swarm_docker_api::engine::system::{
-    AuthConfig, AuthResponse, Component, DiskUsage, Info, Plugins, Product, Runtime, Version,
+    AuthConfig, AuthResponse, Component, Info, Plugins, Product, RegistryConfig, Runtime, Version,
 };
-use swarm_docker_api::engine::volume::VolumeUsage;
 use swarm_docker_api::serialize::to_json;
 use swarm_engine::Containers;
 use swarm_proto::id::docker_id;
@@ -21,12 +20,10 @@ use swarm_proto::v1::{
 };
 
 use crate::api::Api;
-use crate::node::network_names::network_names;
-use crate::node::{self, images, show};
 use crate::request::ApiRequest;
-use crate::response::{ApiError, ApiResult, full, ok};
+use crate::response::{ApiError, ApiResult, empty, full, ok};
 use crate::swarm::{cluster, registry_auth};
-use crate::version::{NEWEST, OLDEST};
+use crate::version::{ApiVersion, NEWEST, OLDEST};
 
 /// `/_ping`. Describes the engine mostly in response headers.
 pub async fn ping(req: ApiRequest) -> ApiResult {
@@ -57,6 +54,11 @@ pub async fn ping(req: ApiRequest) -> ApiResult {
         HeaderValue::from_static("1"),
     );
     Ok(response)
+}
+
+/// `OPTIONS`, which succeeds for every path.
+pub async fn options(_: ApiRequest) -> ApiResult {
+    Ok(empty(StatusCode::OK))
 }
 
 async fn info_of(api: &Api) -> Result<InfoResponse, ApiError> {
@@ -128,14 +130,14 @@ fn engine_id() -> String {
 
 /// `docker info`
 pub async fn info(req: ApiRequest) -> ApiResult {
-    ok(&described(&req.api).await?)
+    ok(&described(&req.api, req.version).await?)
 }
 
 /// Builds the `docker info` response: the engine, its host and its swarm membership.
 ///
 /// # Errors
 /// Fails if the node's info or images cannot be read.
-pub async fn described(api: &Api) -> Result<Info, ApiError> {
+pub async fn described(api: &Api, version: ApiVersion) -> Result<Info, ApiError> {
     let info = info_of(api).await?;
     let memory = sysinfo().map_or(0, |system| system.ram_total());
     let cpus = std::thread::available_parallelism().map_or(1, usize::from);
@@ -159,8 +161,18 @@ pub async fn described(api: &Api) -> Result<Info, ApiError> {
     if let Some(handle) = handle {
         fixed.plugins.volume.extend(handle.volume_plugins().await);
     }
-    Ok(Info {
+    let settings = api.info();
+    let cdi_spec_dirs = settings.cdi_spec_dirs.iter();
+    let described = Info {
         id: engine_id(),
+        registry_config: RegistryConfig::new(
+            &settings.registry_mirrors,
+            &settings.insecure_registries,
+        ),
+        cdi_spec_dirs: cdi_spec_dirs
+            .map(|dir| dir.to_string_lossy().into_owned())
+            .collect(),
+        labels: settings.labels.clone(),
         containers: containers.len(),
         containers_running: running,
         containers_paused: paused,
@@ -178,7 +190,29 @@ pub async fn described(api: &Api) -> Result<Info, ApiError> {
         server_version: api.version().to_owned(),
         swarm,
         ..fixed
-    })
+    };
+    Ok(for_version(described, version))
+}
+
+/// Adds the fields that only older API versions have.
+fn for_version(mut info: Info, version: ApiVersion) -> Info {
+    if version < ApiVersion(1, 50) {
+        // Docker 28 also reports constants here.
+        (info.bridge_nf_iptables, info.bridge_nf_ip6tables) = (Some(false), Some(false));
+    }
+    if version < ApiVersion(1, 49) {
+        for commit in [
+            &mut info.containerd_commit,
+            &mut info.runc_commit,
+            &mut info.init_commit,
+        ] {
+            commit.expected = Some(commit.id.clone());
+        }
+    }
+    if version < ApiVersion(1, 25) {
+        info.security_options = vec!["seccomp".to_owned()];
+    }
+    info
 }
 
 /// Returns the part of `docker info` that is the same on every host.
@@ -214,47 +248,6 @@ fn capabilities() -> Info {
         security_options: strings(&["name=seccomp,profile=builtin"]),
         ..Info::default()
     }
-}
-
-/// `docker system df`
-pub async fn disk_usage(req: ApiRequest) -> ApiResult {
-    let mut usage = DiskUsage::default();
-    let Some(handle) = req.api.containers() else {
-        return ok(&usage);
-    };
-    let wanted: Vec<&str> = req.query.all("type").collect();
-    let wanted = |kind| wanted.is_empty() || wanted.contains(&kind);
-    let names = network_names(&req.api).await?;
-    let views = handle.list();
-    if wanted("image") {
-        for image in handle.images().list().await? {
-            let users = views
-                .iter()
-                .filter(|view| view.container.image_id == image.id)
-                .count();
-            usage.layers_size += image.size;
-            usage.images.push(images::summary(image, users).into());
-        }
-    }
-    if wanted("container") {
-        for view in &views {
-            let sizes = handle.sizes(&view.docker_id).await.unwrap_or_default();
-            let summary = show::summary(view, &names, Some(sizes), req.api.data_dir());
-            usage.containers.push(summary.into());
-        }
-    }
-    if wanted("volume") {
-        for view in handle.volumes() {
-            let size = handle.volume_size(&view.volume.name).await.ok();
-            let mut volume = node::volumes::convert(&view);
-            volume.usage_data = Some(VolumeUsage {
-                size: size.and_then(|bytes| bytes.try_into().ok()).unwrap_or(-1),
-                ref_count: view.used_by.len(),
-            });
-            usage.volumes.push(volume.into());
-        }
-    }
-    ok(&usage)
 }
 
 /// `docker login`. Verifies the credentials with the registry; the client stores them.

@@ -62,6 +62,10 @@ impl Inspect {
                 .call(
                     ApiRequest::get(path)
                         .flag("size", self.size)
+                        .flag(
+                            "task",
+                            self.r#type == "container" && swarm_proto::id::is_id(name),
+                        )
                         .flag("insertDefaults", *collection == "services"),
                 )
                 .await

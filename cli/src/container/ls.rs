@@ -102,7 +102,7 @@ impl Ps {
         let since = human::now().saturating_sub(Duration::from_secs(
             one.created.try_into().unwrap_or_default(),
         ));
-        let names = one.bare_names().collect::<Vec<_>>().join(",");
+        let names = one.bare_names().next().unwrap_or_default().to_owned();
         let networks = one.network_settings.networks.iter().map(|(name, _)| name);
         let mounts = one.mounts.iter();
         let mounts = mounts.map(|mount| mount.name.as_deref().unwrap_or(&mount.source));

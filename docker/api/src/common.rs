@@ -353,7 +353,7 @@ impl TryFrom<HealthConfig> for v1::HealthConfig {
             start_period: duration("StartPeriod", check.start_period)?,
             start_interval: duration("StartInterval", check.start_interval)?,
             retries: u32::try_from(check.retries)
-                .map_err(|_| ConvertError::invalid("Healthcheck.Retries cannot be negative"))?,
+                .map_err(|_| ConvertError::invalid("Retries in Healthcheck cannot be negative"))?,
         })
     }
 }

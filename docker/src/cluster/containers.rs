@@ -15,6 +15,7 @@ use super::members::{
 use super::{entries, find, names};
 use crate::api::Api;
 use crate::filters::Filters;
+use crate::node::tasks::TASK_ID_PARAMETER;
 use crate::request::ApiRequest;
 use crate::response::{ApiError, ApiResult, empty, json as json_response, ok};
 
@@ -161,6 +162,14 @@ pub async fn inspect(req: ApiRequest) -> ApiResult {
     let member = &found.member;
     let mut reply: Lossless<ContainerInspect> =
         fetch_json(&req.api, member, request, ACTION_TIMEOUT).await?;
+    // As on a node, `docker inspect TASK` must go on to the task.
+    let reference = req.variable("id");
+    let is_task_id = reply.config.label(names::TASK_LABEL) == Some(reference);
+    if is_task_id && !req.query.flag(TASK_ID_PARAMETER) {
+        return Err(ApiError::not_found(format!(
+            "No such container: {reference}"
+        )));
+    }
     reply.edit(|container| {
         let labels = container.config.labels.clone().unwrap_or_default();
         container.name = names::shown(found.entry.as_ref(), member, &container.name, &labels);

@@ -228,7 +228,8 @@ pub async fn stream(req: ApiRequest) -> ApiResult {
         local_node_id: api.local().info(InfoRequest {}).await?.into_inner().node_id,
     };
     let now = Timestamp::now().as_nanosecond();
-    let history = match since {
+    // Past events are left out only if the request has neither time.
+    let history = match since.or(until.map(|_| 0)) {
         Some(since) => {
             let until = until.map_or(now, |until| until.min(now));
             past(&api, &wanted, &members, since, until).await?

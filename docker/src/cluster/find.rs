@@ -11,6 +11,8 @@ use super::entries;
 use super::members::{LIST_TIMEOUT, Member, Members, NodeRequest, fetch_all, fetch_json};
 use super::names::{best_match, known};
 use crate::api::Api;
+use crate::node::tasks::TASK_ID_PARAMETER;
+use crate::request::Query;
 use crate::response::ApiError;
 
 /// Length of a full container ID.
@@ -63,7 +65,8 @@ pub async fn container(api: &Api, reference: &str) -> Result<Found, ApiError> {
     if wanted.is_empty() {
         return Err(missing(reference, &[]));
     }
-    let request = NodeRequest::get(format!("/containers/{wanted}/json"));
+    let query = Query::default().with(TASK_ID_PARAMETER, "1");
+    let request = NodeRequest::get(format!("/containers/{wanted}/json")).with(query);
     if is_whole_id(wanted) {
         let member = first(api, &members, &request).await;
         let member = member.ok_or_else(|| missing(reference, &[]))?;

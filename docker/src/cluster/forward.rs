@@ -32,14 +32,15 @@ pub async fn forward(mut req: ApiRequest, member: &Member, path: &str) -> ApiRes
     let path = format!("/v{}/{}", req.version, path.trim_start_matches('/'));
     let uri = target(&path, &req.query)?;
     let upgrade = req.upgrade.take();
+    let protocol = req.headers.get(UPGRADE).cloned();
     let mut request = Request::new(req.body);
     *request.method_mut() = req.method;
     *request.uri_mut() = uri;
     *request.headers_mut() = without_hop_by_hop(req.headers);
-    if upgrade.is_some() {
+    if let (Some(_), Some(protocol)) = (&upgrade, protocol) {
         let headers = request.headers_mut();
         headers.insert(CONNECTION, HeaderValue::from_static("Upgrade"));
-        headers.insert(UPGRADE, HeaderValue::from_static("tcp"));
+        headers.insert(UPGRADE, protocol);
     }
     let response = send_request(req.api.connections()?, &member.node.id, request).await;
     let response = response.map_err(|status| unreachable(member, status.into()))?;
@@ -78,6 +79,9 @@ fn splice(mut response: Response<Incoming>, client: OnUpgrade) -> ApiResponse {
         }
     });
     let mut ours = hijack::upgraded();
+    if let Some(protocol) = response.headers().get(UPGRADE) {
+        ours.headers_mut().insert(UPGRADE, protocol.clone());
+    }
     for (name, value) in &without_hop_by_hop(response.headers().clone()) {
         ours.headers_mut().insert(name, value.clone());
     }

@@ -14,6 +14,7 @@ use super::rules::{part, put};
 use super::{entries, find, names};
 use crate::api::Api;
 use crate::filters::Filters;
+use crate::node::networks::BALANCER_PREFIX;
 use crate::request::{ApiRequest, Query};
 use crate::response::{ApiError, ApiResult, empty, json as json_response, ok};
 use crate::swarm::networks as overlays;
@@ -96,9 +97,10 @@ pub async fn inspect(req: ApiRequest) -> ApiResult {
         for (member, reply) in replies {
             // Ignore errors: an overlay may not exist on a node that has no container attached.
             let here: Network = reply.unwrap_or_default();
-            network
-                .containers
-                .append(names::on_network(here.containers, &entries, member));
+            let attached = (here.containers.iter())
+                .filter(|(id, _)| !id.starts_with(BALANCER_PREFIX))
+                .map(|(id, container)| (id.to_owned(), container.clone()));
+            (network.containers).append(names::on_network(attached.collect(), &entries, member));
         }
     }
     ok(&network)

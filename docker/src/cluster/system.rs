@@ -5,6 +5,7 @@ use swarm_docker_api::engine::system::{DiskUsage, Info};
 use super::images::merged;
 use super::members::{ACTION_TIMEOUT, LIST_TIMEOUT, Member, Members, NodeRequest, fetch_all};
 use super::{entries, names, volumes};
+use crate::disk_usage::{TYPE_SINCE, requested};
 use crate::request::ApiRequest;
 use crate::response::{ApiResult, ok};
 use crate::system::described;
@@ -12,7 +13,7 @@ use crate::system::described;
 /// `docker info`
 pub async fn info(req: ApiRequest) -> ApiResult {
     let api = &req.api;
-    let (about, members) = tokio::try_join!(described(api), Members::of(api))?;
+    let (about, members) = tokio::try_join!(described(api, req.version), Members::of(api))?;
     let (engine, image) = (NodeRequest::get("/info"), NodeRequest::get("/images/json"));
     let (engines, images) = tokio::join!(
         fetch_all(api, members.ready(), &engine, LIST_TIMEOUT),
@@ -77,22 +78,26 @@ fn node_status(engine: &Info) -> String {
 /// `docker system df`
 pub async fn disk_usage(req: ApiRequest) -> ApiResult {
     let (members, entries) = tokio::try_join!(Members::of(&req.api), entries::all(&req.api))?;
-    let request = NodeRequest::get("/system/df").with(req.query.clone());
+    let mut total = requested(&req)?;
+    let query = match req.version < TYPE_SINCE {
+        true => req.query.clone().with("type", ""),
+        false => req.query.clone(),
+    };
+    let request = NodeRequest::get("/system/df").with(query);
     let replies = fetch_all(&req.api, members.ready(), &request, ACTION_TIMEOUT).await;
-    let mut total = DiskUsage::default();
     let (mut images, mut volumes) = (Vec::new(), Vec::new());
     for (member, reply) in replies {
         let usage: DiskUsage = reply.unwrap_or_default();
-        let lines = usage.containers.into_iter();
-        total
-            .containers
-            .extend(lines.map(|line| names::line(line, &entries, member)));
+        if let Some(all) = &mut total.containers {
+            let lines = usage.containers.into_iter().flatten();
+            all.extend(lines.map(|line| names::line(line, &entries, member)));
+        }
         total.layers_size += usage.layers_size;
-        images.push(usage.images);
-        volumes.push((member, usage.volumes));
+        images.push(usage.images.unwrap_or_default());
+        volumes.push((member, usage.volumes.unwrap_or_default()));
     }
-    total.images = merged(images);
-    total.volumes = volumes::named(volumes);
+    total.images = total.images.map(|_| merged(images));
+    total.volumes = total.volumes.map(|_| volumes::named(volumes));
     ok(&total)
 }
 

@@ -3,6 +3,7 @@
 mod create;
 mod list;
 mod logs;
+mod processors;
 mod range;
 
 use std::time::Duration;
@@ -10,22 +11,37 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::FutureExt as _;
 use http::StatusCode;
+use hyper::body::Body as _;
 use swarm_docker_api::engine::container::{
     FilesystemChange, ProcessList, UpdateResponse, WaitError, WaitResponse,
 };
 use swarm_docker_api::engine::host_config::HostConfig;
 use swarm_docker_api::engine::prune::{ContainerPruneReport, PruneReport as _};
 use swarm_docker_api::serialize::{non_default, to_json};
-use swarm_engine::{ContainerView, Containers, Remove, StopOptions, UpdateContainer, WaitUntil};
+use swarm_engine::{
+    ContainerView, Containers, EventKind, Remove, StopOptions, UpdateContainer, WaitUntil,
+};
 use swarm_runtime::standalone::ChangeKind;
 
 pub use self::create::create;
 pub use self::list::list;
 pub use self::logs::logs;
-use super::network_names::network_names;
+use self::processors::check_processors;
+use super::prune_event::emit_prune;
 use super::show;
+use super::tasks::{self, TASK_ID_PARAMETER};
 use crate::request::ApiRequest;
 use crate::response::{self, ApiError, ApiResult, empty, ok};
+use crate::version::ApiVersion;
+
+/// First API version in which an update can change the PID limit.
+const PIDS_UPDATE_SINCE: ApiVersion = ApiVersion(1, 40);
+/// First API version in which `stop` and `restart` take a signal.
+const STOP_SIGNAL_SINCE: ApiVersion = ApiVersion(1, 42);
+/// First API version in which `wait` takes a condition.
+const WAIT_CONDITION_SINCE: ApiVersion = ApiVersion(1, 30);
+/// Maximum length of a start request's body in bytes. Some clients send "{}" or "null".
+const START_BODY_MAX: u64 = 7;
 
 fn handle(req: &ApiRequest) -> Result<&Containers, ApiError> {
     req.api.require_containers()
@@ -37,16 +53,27 @@ fn done() -> ApiResult {
 
 /// `docker inspect`
 pub async fn inspect(req: ApiRequest) -> ApiResult {
-    let handle = handle(&req)?;
-    let view = handle.find(req.variable("id"))?;
-    let names = network_names(&req.api).await?;
+    let (handle, reference) = (handle(&req)?, req.variable("id"));
+    let mut view = handle.find(reference)?;
+    // `docker inspect TASK` tries containers first, and goes on to tasks only after a 404.
+    let is_task_id = view.task.as_ref().is_some_and(|task| task.id == reference);
+    if is_task_id && !req.query.flag(TASK_ID_PARAMETER) {
+        return Err(ApiError::not_found(format!(
+            "No such container: {reference}"
+        )));
+    }
+    tasks::inspect(&req.api, handle, &mut view).await;
+    let context = show::Context::of(&req).await?;
     let sizes = match req.query.flag("size") {
         true => Some(handle.sizes(&view.docker_id).await?),
         false => None,
     };
-    let exec_ids = handle.exec_ids(&view);
-    let data_dir = req.api.data_dir();
-    ok(&show::inspect(&view, &names, &exec_ids, sizes, data_dir))
+    ok(&show::inspect(
+        &view,
+        &context,
+        &handle.exec_ids(&view),
+        sizes,
+    ))
 }
 
 /// Responds with 204, or with 304 if nothing changed.
@@ -59,6 +86,16 @@ fn changed(changed: bool) -> ApiResult {
 
 /// `docker start`, and the second half of `docker run`
 pub async fn start(req: ApiRequest) -> ApiResult {
+    if req.body.size_hint().lower() > START_BODY_MAX {
+        return Err(ApiError::bad_request(
+            "starting container with non-empty request body was deprecated since API v1.22 and removed in v1.24",
+        ));
+    }
+    if !req.query.get("checkpoint").is_empty() {
+        return Err(ApiError::unsupported(
+            "checkpoints are not supported by this engine",
+        ));
+    }
     changed(handle(&req)?.start(req.variable("id")).await?)
 }
 
@@ -66,7 +103,7 @@ fn stop_options(req: &ApiRequest) -> Result<StopOptions, ApiError> {
     let signal = req.query.get("signal");
     let seconds = req.query.number::<i64>("t")?;
     Ok(StopOptions {
-        signal: (!signal.is_empty()).then(|| signal.to_owned()),
+        signal: (!signal.is_empty() && req.version >= STOP_SIGNAL_SINCE).then(|| signal.to_owned()),
         grace: seconds
             .map(|seconds| u64::try_from(seconds).map_or(Duration::MAX, Duration::from_secs)),
     })
@@ -115,6 +152,10 @@ pub async fn rename(req: ApiRequest) -> ApiResult {
 /// `docker update`
 pub async fn update(mut req: ApiRequest) -> ApiResult {
     let mut host: HostConfig = req.json().await?;
+    check_processors(&host)?;
+    // Only an absent PID limit keeps the current one. Zero or less removes it.
+    let pids_limit = host.pids_limit.filter(|_| req.version >= PIDS_UPDATE_SINCE);
+    host.pids_limit = pids_limit.map(|limit| if limit > 0 { limit } else { -1 });
     let restart = host.restart_policy.take();
     let restart = restart.filter(|policy| !policy.name.is_empty());
     let change = UpdateContainer {
@@ -149,6 +190,7 @@ pub async fn remove(req: ApiRequest) -> ApiResult {
 /// immediately, because clients wait for them before starting the container.
 pub async fn wait(req: ApiRequest) -> ApiResult {
     let until = match req.query.get("condition") {
+        _ if req.version < WAIT_CONDITION_SINCE => WaitUntil::NotRunning,
         "" | "not-running" => WaitUntil::NotRunning,
         "next-exit" => WaitUntil::NextExit,
         "removed" => WaitUntil::Removed,
@@ -209,5 +251,6 @@ pub async fn prune(req: ApiRequest) -> ApiResult {
         filters.labels(&spec.labels) && until.is_none_or(|until| made.seconds < until)
     };
     let pruned = handle(&req)?.prune(chosen).await?;
+    emit_prune(handle(&req)?, EventKind::Container, pruned.reclaimed);
     ok(&ContainerPruneReport::new(pruned.removed, pruned.reclaimed))
 }

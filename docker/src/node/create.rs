@@ -1,6 +1,7 @@
 //! Converts Docker's container create request into protobuf messages. Pure.
 
 mod validate;
+pub mod versions;
 
 use serde_json::Value;
 use swarm_docker_api::engine::create::CreateRequest;

@@ -10,7 +10,8 @@ use swarm_docker_api::ordered_map::OrderedMap;
 use swarm_docker_api::swarm::network::{Ipam, Network, NetworkContainer};
 use swarm_docker_api::time::time;
 use swarm_engine::{ContainerView, NetworkDriver, NetworkView};
-use swarm_proto::v1::{BridgeNetwork, IpamPool};
+use swarm_proto::id::docker_id;
+use swarm_proto::v1::{BridgeNetwork, ContainerEndpoint, IpamPool};
 
 use super::show::{addresses, endpoint_id, mac_address};
 use crate::request::{ApiRequest, read};
@@ -39,6 +40,38 @@ pub fn members(containers: &[ContainerView], network: &[&str]) -> OrderedMap<Net
     shown.collect()
 }
 
+/// The prefix of the key under which `Containers` lists a node's load balancer on an overlay.
+pub const BALANCER_PREFIX: &str = "lb-";
+
+/// Returns Docker's entry for the node's load balancer, which an overlay has while the node has a
+/// container on it. The balancer here has no address of its own, so the entry has the subnet's
+/// gateway address, which no container gets.
+#[must_use]
+pub fn balancer(network: &Network) -> OrderedMap<NetworkContainer> {
+    if network.driver != "overlay" || network.containers.iter().next().is_none() {
+        return OrderedMap::default();
+    }
+    let address = |is_ipv6: bool| {
+        let mut subnets = network.ipam.config.iter().flatten();
+        let subnet = subnets.find(|subnet| subnet.subnet.contains(':') == is_ipv6)?;
+        let (gateway, (_, prefix)) = (subnet.gateway.as_ref()?, subnet.subnet.split_once('/')?);
+        Some(format!("{gateway}/{prefix}"))
+    };
+    let [ipv4_address, ipv6_address] = [false, true].map(address).map(Option::unwrap_or_default);
+    let endpoint = ContainerEndpoint {
+        address: ipv4_address.clone(),
+        ..ContainerEndpoint::default()
+    };
+    let shown = NetworkContainer {
+        name: format!("{}-endpoint", network.name),
+        endpoint_id: docker_id(&format!("balancer on {}", network.id)),
+        mac_address: mac_address(&endpoint),
+        ipv4_address,
+        ipv6_address,
+    };
+    OrderedMap::from_iter([(format!("{BALANCER_PREFIX}{}", network.name), shown)])
+}
+
 /// Converts a local network.
 #[must_use]
 pub fn from_view(view: &NetworkView) -> Network {
@@ -62,6 +95,7 @@ pub fn from_view(view: &NetworkView) -> Network {
             ..Ipam::with_default_driver(config)
         },
         internal: network.internal,
+        attachable: stored["Attachable"] == true,
         containers: members(
             &view.containers,
             &[&network.id, &network.name, &view.docker_id],

@@ -4,24 +4,71 @@ mod config;
 mod mounts;
 mod network;
 
-use std::path::Path;
+use std::collections::BTreeMap;
+use std::path::PathBuf;
 
 use prost_types::Timestamp;
 use swarm_docker_api::engine::container::{
     ContainerInspect, ContainerState, ContainerSummary, GraphDriver, Health, STORAGE_DRIVER,
     SummaryHostConfig, SummaryNetworkSettings,
 };
-use swarm_docker_api::engine::port::Port;
 use swarm_docker_api::engine::stored::StoredRequest;
 use swarm_docker_api::serialize::non_default;
 use swarm_docker_api::time::time;
-use swarm_engine::ContainerView;
+use swarm_engine::{ContainerView, LinkView};
 use swarm_proto::v1::{ContainerPhase, ContainerSpec};
 
 use self::mounts::mount_points;
 pub use self::network::{addresses, endpoint_id, mac_address};
-use super::network_names::NetworkNames;
+use super::network_names::{NetworkNames, network_names};
 use super::status;
+use crate::request::ApiRequest;
+use crate::response::ApiError;
+use crate::version::{ApiVersion, NEWEST};
+
+/// First API version in which a container list has the annotations.
+const ANNOTATIONS_SINCE: ApiVersion = ApiVersion(1, 46);
+/// Before this API version, `inspect` lists the short ID and the hostname among the aliases.
+const PLAIN_ALIASES_SINCE: ApiVersion = ApiVersion(1, 45);
+
+/// What a container's description depends on, besides the container.
+#[derive(Clone, Debug)]
+pub struct Context {
+    /// The networks of this node's containers.
+    pub names: NetworkNames,
+    /// The links between this node's containers.
+    pub links: Vec<LinkView>,
+    /// The directory that holds the volumes.
+    pub data_dir: PathBuf,
+    /// The client's API version.
+    pub version: ApiVersion,
+}
+
+impl Default for Context {
+    fn default() -> Self {
+        Self {
+            names: NetworkNames::new(),
+            links: Vec::new(),
+            data_dir: PathBuf::new(),
+            version: NEWEST,
+        }
+    }
+}
+
+impl Context {
+    /// Collects the context for a request.
+    ///
+    /// # Errors
+    /// Fails if the node's networks cannot be listed.
+    pub async fn of(req: &ApiRequest) -> Result<Self, ApiError> {
+        Ok(Self {
+            names: network_names(&req.api).await?,
+            links: req.api.require_containers()?.links(),
+            data_dir: req.api.data_dir().to_owned(),
+            version: req.version,
+        })
+    }
+}
 
 fn now() -> Timestamp {
     let now = jiff::Timestamp::now();
@@ -42,10 +89,12 @@ fn spec(view: &ContainerView) -> ContainerSpec {
 #[must_use]
 pub fn summary(
     view: &ContainerView,
-    names: &NetworkNames,
+    context: &Context,
     sizes: Option<(u64, u64)>,
-    data_dir: &Path,
 ) -> ContainerSummary {
+    let Context {
+        names, data_dir, ..
+    } = context;
     let container = &view.container;
     let spec = spec(view);
     let progress = container.progress.clone().unwrap_or_default();
@@ -56,19 +105,24 @@ pub fn summary(
             false => word.clone(),
         })
         .collect();
-    let ports = network::bindings(view);
+    let stored = StoredRequest::of(container);
+    let links = context
+        .links
+        .iter()
+        .filter(|link| link.child == container.name);
+    let links = links.map(|link| format!("/{}/{}", link.parent, link.alias));
     let (size_rw, size_root_fs) = sizes.unzip();
     ContainerSummary {
         id: view.docker_id.clone(),
-        names: vec![format!("/{}", container.name)],
+        names: [format!("/{}", container.name)]
+            .into_iter()
+            .chain(links)
+            .collect(),
         image: spec.image,
         image_id: container.image_id.clone(),
         command: command.join(" "),
         created: container.created_at.unwrap_or_default().seconds,
-        ports: ports
-            .iter()
-            .map(|port| Port::new(port, view.is_running()))
-            .collect(),
+        ports: network::ports(view, exposed_ports(&stored.config)),
         size_rw,
         size_root_fs,
         labels: spec.labels,
@@ -76,6 +130,10 @@ pub fn summary(
         status: status::status(&progress, now()),
         host_config: SummaryHostConfig {
             network_mode: network::network_mode(view, names),
+            annotations: match context.version >= ANNOTATIONS_SINCE {
+                true => stored.decode_host_config().annotations,
+                false => BTreeMap::new(),
+            },
         },
         network_settings: SummaryNetworkSettings {
             networks: network::networks(view, names),
@@ -88,19 +146,29 @@ pub fn summary(
 #[must_use]
 pub fn inspect(
     view: &ContainerView,
-    names: &NetworkNames,
+    context: &Context,
     exec_ids: &[String],
     sizes: Option<(u64, u64)>,
-    data_dir: &Path,
 ) -> ContainerInspect {
+    let Context {
+        names, data_dir, ..
+    } = context;
     let container = &view.container;
     let spec = spec(view);
     let stored = StoredRequest::of(container);
     let config = config::config(view, &spec, &stored);
-    // Read the ports from the raw JSON, which lists the image's ports before the request's. The
-    // decoded `Config` would lose that order, because it sorts them.
-    let exposed = config.json()["ExposedPorts"].as_object();
-    let exposed = exposed.into_iter().flat_map(serde_json::Map::keys);
+    let mut network_settings = network::settings(view, names, exposed_ports(config.json()));
+    if context.version < PLAIN_ALIASES_SINCE {
+        network::add_implicit_aliases(&mut network_settings, view, &config.hostname);
+    }
+    let mut host_config =
+        config::host_config(container, network::network_mode(view, names), &stored);
+    let links = context
+        .links
+        .iter()
+        .filter(|link| link.parent == container.name);
+    let links = links.map(|link| format!("/{}:/{}/{}", link.child, link.parent, link.alias));
+    host_config.edit(|host| host.links = non_default(links.collect()));
     let mut command = spec.command.iter().chain(&spec.args).cloned();
     let (size_rw, size_root_fs) = sizes.unzip();
     ContainerInspect {
@@ -115,7 +183,7 @@ pub fn inspect(
         driver: STORAGE_DRIVER.to_owned(),
         platform: "linux".to_owned(),
         exec_ids: non_default(exec_ids.to_vec()),
-        host_config: config::host_config(container, network::network_mode(view, names), &stored),
+        host_config,
         graph_driver: GraphDriver {
             name: STORAGE_DRIVER.to_owned(),
             data: None,
@@ -123,10 +191,17 @@ pub fn inspect(
         size_rw,
         size_root_fs,
         mounts: mount_points(container, &spec.mounts, data_dir),
-        network_settings: network::settings(view, names, exposed),
+        network_settings,
         config,
         ..ContainerInspect::default()
     }
+}
+
+/// Reads the exposed ports from the JSON of a `Config`, which lists the image's ports before the
+/// request's. The decoded `Config` would lose that order, because it sorts them.
+fn exposed_ports(config: &serde_json::Value) -> impl Iterator<Item = &String> {
+    let exposed = config["ExposedPorts"].as_object();
+    exposed.into_iter().flat_map(serde_json::Map::keys)
 }
 
 fn state(view: &ContainerView) -> ContainerState {
@@ -169,9 +244,9 @@ mod tests {
             container: Arc::new(create::container("web", request, &image).unwrap().container),
             task: None,
             env_template: None,
+            is_task_healthy: false,
         };
-        let names = NetworkNames::new();
-        to_json(&inspect(&view, &names, &[], None, Path::new("/data")))
+        to_json(&inspect(&view, &Context::default(), &[], None))
     }
 
     #[test]
@@ -194,6 +269,8 @@ mod tests {
             ("MemorySwap", json!(2048)),
             ("MemorySwappiness", Value::Null),
             ("PidsLimit", Value::Null),
+            ("CgroupParent", json!("")),
+            ("ConsoleSize", json!([0, 0])),
             (
                 "RestartPolicy",
                 json!({"Name": "always", "MaximumRetryCount": 0}),

@@ -14,10 +14,13 @@ use swarm_engine::{ContainerView, Containers};
 use swarm_runtime::standalone::{self, ContainerStats, DiskStats, LinkStats};
 
 use crate::request::ApiRequest;
-use crate::response::{self, ApiResult, ok};
+use crate::response::{self, ApiError, ApiResult, ok};
+use crate::version::ApiVersion;
 
 /// Interval between samples.
 const INTERVAL: Duration = Duration::from_secs(1);
+/// First API version that has the `one-shot` parameter.
+const ONE_SHOT_SINCE: ApiVersion = ApiVersion(1, 41);
 
 fn cpu(cpu: &standalone::CpuStats) -> CpuStats {
     CpuStats {
@@ -128,9 +131,15 @@ pub async fn stats(req: ApiRequest) -> ApiResult {
     let view = handle.find(req.variable("id"))?;
     // Streaming is the default.
     let stream = req.query.get("stream").is_empty() || req.query.flag("stream");
+    let is_one_shot = req.query.flag("one-shot") && req.version >= ONE_SHOT_SINCE;
+    if stream && is_one_shot {
+        return Err(ApiError::bad_request(
+            "cannot have stream=true and one-shot=true",
+        ));
+    }
     let first = handle.stats(&view.docker_id).await?;
     if !stream {
-        let before = match req.query.flag("one-shot") {
+        let before = match is_one_shot {
             true => None,
             false => {
                 tokio::time::sleep(INTERVAL).await;

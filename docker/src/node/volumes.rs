@@ -4,9 +4,10 @@ use http::StatusCode;
 use swarm_docker_api::common::reject_if_set;
 use swarm_docker_api::engine::prune::{PruneReport as _, VolumePruneReport};
 use swarm_docker_api::engine::volume::{Volume, VolumeCreateRequest, VolumeList};
-use swarm_engine::{Containers, VolumeView};
+use swarm_engine::{Containers, EventKind, VolumeView};
 use swarm_proto::v1;
 
+use super::prune_event::emit_prune;
 use crate::request::ApiRequest;
 use crate::response::{self, ApiError, ApiResult, empty, ok};
 use crate::version::ApiVersion;
@@ -92,5 +93,6 @@ pub async fn prune(req: ApiRequest) -> ApiResult {
         (all || view.volume.anonymous || is_superseded) && filters.labels(&view.volume.labels)
     };
     let pruned = handle(&req)?.prune_volumes(chosen).await?;
+    emit_prune(handle(&req)?, EventKind::Volume, pruned.reclaimed);
     ok(&VolumePruneReport::new(pruned.removed, pruned.reclaimed))
 }

@@ -39,10 +39,14 @@ pub async fn stream(req: ApiRequest) -> ApiResult {
     if let (Some(since), Some(until)) = (since, until)
         && since > until
     {
-        return Err(ApiError::bad_request(
-            "`since` time cannot be after `until` time".to_owned(),
-        ));
+        return Err(ApiError::bad_request(format!(
+            "`since` time ({}) cannot be after `until` time ({})",
+            req.query.get("since"),
+            req.query.get("until")
+        )));
     }
+    // Past events are left out only if the request has neither time.
+    let since = since.or(until.map(|_| 0));
     let (last, new) = req.api.events().listen();
     let cluster_since = last.first().map(|event| event.time_nano);
     let local = req.api.containers().map(Containers::events);
@@ -69,7 +73,6 @@ pub async fn stream(req: ApiRequest) -> ApiResult {
     let wanted = move |event: &Arc<Event>| {
         filter::passes(event, &filters) && until.is_none_or(|until| event.time_nano <= until)
     };
-    // Without `since`, only new events are sent.
     let last = last.into_iter();
     let last: Vec<_> = last
         .filter(|event| since.is_some_and(|since| event.time_nano >= since) && wanted(event))

@@ -160,6 +160,8 @@ pub async fn inspect(req: ApiRequest) -> ApiResult {
         && found.is_swarm_scoped()
     {
         found.containers = node::networks::members(&handle.list(), &[&found.id]);
+        let balancer = node::networks::balancer(&found);
+        found.containers.append(balancer);
     }
     if found.driver == "overlay" && found.containers.iter().next().is_some() {
         add_load_balancer(&mut found);

@@ -11,7 +11,7 @@ pub async fn none(_: ApiRequest) -> ApiResult {
     ok(&json!([]))
 }
 
-/// `plugin install`
+/// `plugin install`, and every other request that changes a plugin
 pub async fn plugin(_: ApiRequest) -> ApiResult {
     Err(ApiError::unsupported(
         "plugins are not supported by this engine",
@@ -24,6 +24,20 @@ pub async fn no_plugin(req: ApiRequest) -> ApiResult {
         "plugin {:?} not found",
         req.variable("name")
     )))
+}
+
+/// `volume update`, which applies only to cluster volumes
+pub async fn cluster_volume(_: ApiRequest) -> ApiResult {
+    Err(ApiError::unsupported(
+        "cluster volumes, the only ones that can be updated, are not supported by this engine",
+    ))
+}
+
+/// `checkpoint`
+pub async fn checkpoint(_: ApiRequest) -> ApiResult {
+    Err(ApiError::unsupported(
+        "checkpoints are not supported by this engine",
+    ))
 }
 
 /// `build`

@@ -56,6 +56,8 @@ impl ContainerSummary {
 #[serde(rename_all = "PascalCase", default)]
 pub struct SummaryHostConfig {
     pub network_mode: String,
+    #[serde(skip_serializing_if = "is_default")]
+    pub annotations: BTreeMap<String, String>,
 }
 
 /// The part of [`NetworkSettings`] that `docker ps` returns.

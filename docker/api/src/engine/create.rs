@@ -1,5 +1,7 @@
 //! The request that creates a container, and the conversion of its mounts and networking.
 
+use std::collections::BTreeSet;
+
 use serde::{Deserialize, Deserializer, Serialize, de};
 use serde_json::Value;
 use swarm_proto::v1::{self, ContainerEndpoint, ContainerNetworking, MountType, PublishedBinding};
@@ -95,10 +97,7 @@ impl CreateRequest {
     /// # Errors
     /// Fails if a port is invalid or an endpoint uses an unsupported feature.
     pub fn networking(&self) -> Result<ContainerNetworking, ConvertError> {
-        let mode = match self.config.network_disabled {
-            true => "none",
-            false => network_name(self.host_config.network_mode()),
-        };
+        let mode = self.primary_network();
         let ports = self.ports()?;
         let mut networking = ContainerNetworking {
             mode: mode.to_owned(),
@@ -110,6 +109,19 @@ impl CreateRequest {
             networking.ports = ports;
         }
         Ok(networking)
+    }
+
+    /// Returns the network mode. Without one, a container that has endpoints joins only their
+    /// networks.
+    fn primary_network(&self) -> &str {
+        let endpoints = self.networking_config.endpoints_config.keys();
+        let mut networks = endpoints.map(|name| network_name(name));
+        match self.host_config.network_mode() {
+            _ if self.config.network_disabled => "none",
+            "" | "default" if networks.clone().any(|name| name == "bridge") => "bridge",
+            "" | "default" => networks.next().unwrap_or("bridge"),
+            mode => mode,
+        }
     }
 
     /// Returns the container's endpoints. The endpoint on the network named by `primary` is first.
@@ -131,8 +143,10 @@ impl CreateRequest {
             }
         }
         if let Some(first) = all.first_mut() {
+            // The docker CLI sends the links of a user-defined network in both places.
             let links = self.host_config.links.iter().flatten();
-            first.links.extend(links.cloned());
+            let known: BTreeSet<String> = first.links.iter().cloned().collect();
+            (first.links).extend(links.filter(|link| !known.contains(*link)).cloned());
         }
         Ok(all)
     }

@@ -106,6 +106,8 @@ pub struct HostConfig {
     #[serde(skip_serializing_if = "is_default")]
     pub isolation: String,
     #[serde(skip_serializing_if = "is_default")]
+    pub annotations: BTreeMap<String, String>,
+    #[serde(skip_serializing_if = "is_default")]
     pub cgroup_parent: String,
     #[serde(skip_serializing_if = "is_default")]
     pub storage_opt: Value,

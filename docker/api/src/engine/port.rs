@@ -6,7 +6,7 @@ use swarm_proto::v1::{PortProtocol, PublishedBinding};
 
 use crate::common::ConvertError;
 use crate::ordered_map::OrderedMap;
-use crate::serialize::{is_default, non_default};
+use crate::serialize::is_default;
 
 /// The host address of a port that is published on all interfaces.
 pub const ANY_ADDRESS: &str = "0.0.0.0";
@@ -22,7 +22,7 @@ pub struct PortBinding {
     pub host_port: String,
 }
 
-/// A port in a container list. It has a host address and port only while the container runs.
+/// A port in a container list. It has a host address and port only if it is published.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Port {
@@ -35,13 +35,24 @@ pub struct Port {
 }
 
 impl Port {
-    /// Converts a published port. The host address and port are included only if `running` is true.
+    /// Converts a port that is only exposed, such as "80/tcp". Returns `None` if it is invalid.
     #[must_use]
-    pub fn new(port: &PublishedBinding, running: bool) -> Self {
+    pub fn exposed(text: &str) -> Option<Self> {
+        let port = parse(text).ok()?;
+        Some(Self {
+            ip: None,
+            public_port: None,
+            ..Self::from(&port)
+        })
+    }
+}
+
+impl From<&PublishedBinding> for Port {
+    fn from(port: &PublishedBinding) -> Self {
         Self {
-            ip: running.then(|| host_address(port)),
+            ip: Some(host_address(port)),
             private_port: port.target_port,
-            public_port: non_default(host_port(port)).filter(|_| running),
+            public_port: Some(port.bound_port),
             r#type: port.protocol().word().to_owned(),
         }
     }
@@ -51,24 +62,32 @@ impl From<&PublishedBinding> for PortBinding {
     fn from(port: &PublishedBinding) -> Self {
         Self {
             host_ip: host_address(port),
-            host_port: host_port(port).to_string(),
+            host_port: port.bound_port.to_string(),
         }
     }
 }
 
 impl PortBinding {
-    /// Returns a copy of `port` with this binding's host address and host port.
+    /// Returns a copy of `port` with this binding's host address and host port, which may be a
+    /// range such as "8000-8010".
     pub(super) fn publish(
         &self,
         port: &PublishedBinding,
     ) -> Result<PublishedBinding, ConvertError> {
-        let host_port: u16 = match self.host_port.as_str() {
-            "" => 0,
-            text => text.parse().map_err(|_| invalid(text))?,
+        let text = self.host_port.as_str();
+        let number = |part: &str| part.parse::<u16>().map_err(|_| invalid(text));
+        let (first, last) = match text.split_once('-') {
+            _ if text.is_empty() => (0, 0),
+            Some((first, last)) => (number(first)?, number(last)?),
+            None => (number(text)?, number(text)?),
         };
+        if last < first {
+            return Err(invalid(text));
+        }
         Ok(PublishedBinding {
             host_address: self.host_ip.clone(),
-            host_port: host_port.into(),
+            host_port: first.into(),
+            host_port_end: if last == first { 0 } else { last.into() },
             ..port.clone()
         })
     }
@@ -78,14 +97,6 @@ fn host_address(port: &PublishedBinding) -> String {
     match port.host_address.as_str() {
         "" => ANY_ADDRESS.to_owned(),
         address => address.to_owned(),
-    }
-}
-
-/// Returns the bound host port, or the requested one if none is bound.
-fn host_port(port: &PublishedBinding) -> u32 {
-    match port.bound_port {
-        0 => port.host_port,
-        bound => bound,
     }
 }
 

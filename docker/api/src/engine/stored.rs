@@ -38,6 +38,11 @@ impl StoredRequest {
             remove(&mut fields, key);
             fields.insert(key.to_owned(), value);
         }
+        if config.working_dir.starts_with('/')
+            && let Some(key) = find(&fields, "WorkingDir").map(str::to_owned)
+        {
+            fields.insert(key, clean_path(&config.working_dir).into());
+        }
         if (fields.get("ExposedPorts").and_then(Value::as_object)).is_some_and(Map::is_empty) {
             fields.remove("ExposedPorts");
         }
@@ -79,6 +84,20 @@ pub fn overlay(mut base: Value, over: &Value) -> Value {
         }
     }
     base
+}
+
+/// Normalises an absolute path without looking at any file: "/a/./b/../c/" becomes "/a/c".
+#[must_use]
+pub fn clean_path(path: &str) -> String {
+    let mut parts = Vec::new();
+    for part in path.split('/') {
+        match part {
+            "" | "." => {}
+            ".." => _ = parts.pop(),
+            part => parts.push(part),
+        }
+    }
+    format!("/{}", parts.join("/"))
 }
 
 /// Finds `key` in `fields`, ignoring case, and returns the spelling used there.

@@ -10,6 +10,7 @@ use super::container::ContainerSummary;
 use super::image::ImageSummary;
 use super::volume::Volume;
 use crate::lossless::Lossless;
+use crate::serialize::is_default;
 
 /// The body of an error response.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -94,7 +95,7 @@ pub struct Info {
     pub os_type: String,
     pub architecture: String,
     pub index_server_address: String,
-    pub registry_config: Value,
+    pub registry_config: RegistryConfig,
     #[serde(rename = "NCPU")]
     pub ncpu: usize,
     pub mem_total: u64,
@@ -117,7 +118,63 @@ pub struct Info {
     pub runc_commit: Commit,
     pub init_commit: Commit,
     pub security_options: Vec<String>,
+    #[serde(rename = "CDISpecDirs")]
+    pub cdi_spec_dirs: Vec<String>,
+    /// Sent only before API 1.50, like the next field.
+    #[serde(skip_serializing_if = "is_default")]
+    pub bridge_nf_iptables: Option<bool>,
+    #[serde(skip_serializing_if = "is_default")]
+    pub bridge_nf_ip6tables: Option<bool>,
     pub warnings: Option<Vec<String>>,
+}
+
+/// The engine's registry settings.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct RegistryConfig {
+    /// Docker Hub and the insecure registries, by host.
+    pub index_configs: BTreeMap<String, IndexInfo>,
+    /// The networks in which every registry is insecure.
+    #[serde(rename = "InsecureRegistryCIDRs")]
+    pub insecure_registry_cidrs: Vec<String>,
+    /// The URLs of Docker Hub's mirrors.
+    pub mirrors: Vec<String>,
+}
+
+/// The settings of one registry.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct IndexInfo {
+    pub name: String,
+    pub mirrors: Vec<String>,
+    pub secure: bool,
+    /// Whether this is Docker Hub.
+    pub official: bool,
+}
+
+impl RegistryConfig {
+    /// Describes an engine with these mirror URLs and insecure registries ("host:port").
+    #[must_use]
+    pub fn new(mirrors: &[String], insecure: &[String]) -> Self {
+        let with_slash = |url: &String| format!("{}/", url.trim_end_matches('/'));
+        let mirrors: Vec<String> = mirrors.iter().map(with_slash).collect();
+        let hub = IndexInfo {
+            name: "docker.io".to_owned(),
+            mirrors: mirrors.clone(),
+            secure: true,
+            official: true,
+        };
+        let insecure = insecure.iter().map(|name| IndexInfo {
+            name: name.clone(),
+            ..IndexInfo::default()
+        });
+        let all = insecure.chain([hub]);
+        Self {
+            index_configs: all.map(|index| (index.name.clone(), index)).collect(),
+            insecure_registry_cidrs: ["::1/128", "127.0.0.0/8"].map(str::to_owned).to_vec(),
+            mirrors,
+        }
+    }
 }
 
 /// The available drivers, by kind.
@@ -143,17 +200,20 @@ pub struct Runtime {
 pub struct Commit {
     #[serde(rename = "ID")]
     pub id: String,
+    /// Sent only before API 1.49.
+    #[serde(skip_serializing_if = "is_default")]
+    pub expected: Option<String>,
 }
 
-/// The response of `docker system df`.
+/// The response of `docker system df`. A list is `None` if the client did not ask for it.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct DiskUsage {
     pub layers_size: u64,
-    pub images: Vec<Lossless<ImageSummary>>,
-    pub containers: Vec<Lossless<ContainerSummary>>,
-    pub volumes: Vec<Lossless<Volume>>,
-    pub build_cache: Vec<Value>,
+    pub images: Option<Vec<Lossless<ImageSummary>>>,
+    pub containers: Option<Vec<Lossless<ContainerSummary>>>,
+    pub volumes: Option<Vec<Lossless<Volume>>>,
+    pub build_cache: Option<Vec<Value>>,
 }
 
 /// Registry credentials: the body of `docker login`, and the content of `X-Registry-Auth`. This

@@ -1,6 +1,6 @@
 //! `docker ps` and its filters.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 
 use prost_types::Timestamp;
@@ -9,8 +9,7 @@ use swarm_proto::v1::ContainerPhase;
 
 use super::range::range;
 use crate::filters::Filters;
-use crate::node::network_names::{NetworkNames, network_names};
-use crate::node::{show, status};
+use crate::node::{show, status, tasks};
 use crate::request::ApiRequest;
 use crate::response::{ApiError, ApiResult, ok};
 
@@ -18,31 +17,61 @@ use crate::response::{ApiError, ApiResult, ok};
 pub async fn list(req: ApiRequest) -> ApiResult {
     let filters = req.filters()?;
     filters.only(&[
-        "ancestor", "before", "exited", "expose", "health", "id", "is-task", "label", "name",
-        "network", "publish", "since", "status", "volume",
+        "ancestor",
+        "before",
+        "exited",
+        "expose",
+        "health",
+        "id",
+        "is-task",
+        "isolation",
+        "label",
+        "name",
+        "network",
+        "publish",
+        "since",
+        "status",
+        "volume",
     ])?;
     let limit = req.query.number::<i64>("limit")?.unwrap_or_default();
     let handle = req.api.require_containers()?;
-    let names = network_names(&req.api).await?;
-    let chosen = ListFilter::new(&filters, handle, &names)?;
+    let context = show::Context::of(&req).await?;
+    let mut chosen = ListFilter::new(&filters, handle, &context)?;
+    for ancestor in filters.of("ancestor") {
+        let image = handle.images().inspect(ancestor).await;
+        chosen.ancestors.extend(image.map(|image| image.id));
+    }
     // A `limit` parameter, or a `status` or `exited` filter, implies `--all`.
     let all = req.query.flag("all")
         || limit > 0
         || ["status", "exited"]
             .iter()
             .any(|name| !filters.of(name).is_empty());
-    let found = handle.list().into_iter();
+    let found = tasks::list(handle).await.into_iter();
     let is_up =
         |view: &ContainerView| view.is_running() || view.phase() == ContainerPhase::Restarting;
     let found = found.filter(|view| (all || is_up(view)) && chosen.has(view));
     let limit = usize::try_from(limit).ok().filter(|limit| *limit > 0);
     let mut lines = Vec::new();
+    let mut image_ids = BTreeMap::new();
     for view in found.take(limit.unwrap_or(usize::MAX)) {
         let sizes = match req.query.flag("size") {
-            true => Some(handle.sizes(&view.docker_id).await?),
+            // The container may have been removed meanwhile.
+            true => Some(handle.sizes(&view.docker_id).await.unwrap_or_default()),
             false => None,
         };
-        lines.push(show::summary(&view, &names, sizes, req.api.data_dir()));
+        let mut line = show::summary(&view, &context, sizes);
+        if view.task.is_none() {
+            if !image_ids.contains_key(&line.image) {
+                let image = handle.images().inspect(&line.image).await;
+                image_ids.insert(line.image.clone(), image.unwrap_or_default().id);
+            }
+            // Show the image's ID if its name was removed or now refers to another image.
+            if image_ids[&line.image] != line.image_id {
+                line.image.clone_from(&line.image_id);
+            }
+        }
+        lines.push(line);
     }
     ok(&lines)
 }
@@ -50,7 +79,9 @@ pub async fn list(req: ApiRequest) -> ApiResult {
 /// The parsed filters of a container list.
 struct ListFilter<'a> {
     filters: &'a Filters,
-    names: &'a NetworkNames,
+    context: &'a show::Context,
+    /// The IDs of the images that the `ancestor` filter names.
+    ancestors: BTreeSet<String>,
     exited: BTreeSet<i32>,
     before: Option<Timestamp>,
     since: Option<Timestamp>,
@@ -60,7 +91,7 @@ impl<'a> ListFilter<'a> {
     fn new(
         filters: &'a Filters,
         handle: &Containers,
-        names: &'a NetworkNames,
+        context: &'a show::Context,
     ) -> Result<Self, ApiError> {
         let code = |text: &String| {
             text.parse()
@@ -108,7 +139,8 @@ impl<'a> ListFilter<'a> {
             before: made("before")?,
             since: made("since")?,
             filters,
-            names,
+            context,
+            ancestors: BTreeSet::new(),
         })
     }
 
@@ -122,18 +154,22 @@ impl<'a> ListFilter<'a> {
         let of_network = |wanted: &String| {
             *wanted == networking.mode
                 || networking.endpoints.iter().any(|endpoint| {
-                    let known = self.names.get(&endpoint.network_id);
-                    known.is_some_and(|known| known.id.starts_with(wanted) || known.name == *wanted)
+                    let known = self.context.names.get(&endpoint.network_id);
+                    endpoint.network_id == *wanted
+                        || known.is_some_and(|known| {
+                            known.id.starts_with(wanted) || known.name == *wanted
+                        })
                 })
         };
         let of_port = |wanted: &String, host: bool| {
             port_range(wanted).is_ok_and(|(range, protocol)| {
-                networking.ports.iter().any(|port| {
+                let ports = show::summary(view, self.context, None).ports;
+                ports.iter().any(|port| {
                     let number = match host {
-                        true => port.bound_port.max(port.host_port),
-                        false => port.target_port,
+                        true => port.public_port,
+                        false => Some(port.private_port),
                     };
-                    range.contains(&number) && port.protocol().word() == protocol
+                    number.is_some_and(|number| range.contains(&number)) && port.r#type == protocol
                 })
             })
         };
@@ -160,8 +196,10 @@ impl<'a> ListFilter<'a> {
             && filters.labels(&spec.labels)
             && filters.any("status", |state| status::word(view.phase()) == state)
             && filters.any("health", |wanted| wanted == health)
-            && filters.any("is-task", |is| (is == "true") == view.task.is_some())
-            && filters.any("ancestor", image)
+            && filters.any("is-task", |is| {
+                matches!(is.as_str(), "true" | "1") == view.task.is_some()
+            })
+            && (filters.any("ancestor", image) || self.ancestors.contains(&container.image_id))
             && filters.any("network", of_network)
             && filters.any("publish", |port| of_port(port, true))
             && filters.any("expose", |port| of_port(port, false))

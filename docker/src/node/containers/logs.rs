@@ -6,7 +6,7 @@ use swarm_docker_api::engine::stored::StoredRequest;
 use swarm_proto::v1::{ContainerPhase, LogLine};
 use swarm_runtime::LogOptions;
 
-use crate::hijack::{MULTIPLEXED, RAW};
+use crate::hijack::{MULTIPLEXED, MULTIPLEXED_SINCE, RAW};
 use crate::request::ApiRequest;
 use crate::response::{self, ApiError, ApiResult};
 use crate::swarm::logs::LogQuery;
@@ -51,8 +51,9 @@ pub async fn logs(req: ApiRequest) -> ApiResult {
         });
         std::future::ready(line)
     });
-    Ok(response::stream(
-        if framed { MULTIPLEXED } else { RAW },
-        pieces,
-    ))
+    let content_type = match framed && req.version >= MULTIPLEXED_SINCE {
+        true => MULTIPLEXED,
+        false => RAW,
+    };
+    Ok(response::stream(content_type, pieces))
 }

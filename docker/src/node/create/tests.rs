@@ -147,3 +147,44 @@ fn invalid_and_unsupported_options_are_rejected() {
         "LogConfig": {"Type": "", "Config": {}}, "BlkioWeightDevice": [], "MaskedPaths": null, "CapAdd": null}});
     assert!(made(nothing).is_ok());
 }
+
+#[test]
+fn invalid_values_get_dockers_messages() {
+    for (host, expected) in [
+        (json!({"Annotations": {"": "a"}}), "invalid Annotations"),
+        (json!({"CpuShares": -1}), "invalid CPU shares (-1)"),
+        (json!({"Tmpfs": {"foo": ""}}), "mount path must be absolute"),
+        (json!({"Tmpfs": {"//": ""}}), "destination can't be '/'"),
+        (
+            json!({"Mounts": [{"Type": "tmpfs"}]}),
+            "field Target must not be empty",
+        ),
+        (
+            json!({"NetworkMode": "host", "Links": ["a"]}),
+            "can't be used with links",
+        ),
+    ] {
+        let error = made(json!({"Image": "a", "HostConfig": host})).unwrap_err();
+        assert!(error.contains(expected), "{error}");
+    }
+    for variable in ["", "=", "=foo"] {
+        let error = made(json!({"Image": "a", "Env": [variable]})).unwrap_err();
+        assert_eq!(error, format!("invalid environment variable: {variable}"));
+    }
+}
+
+#[test]
+fn the_working_directory_is_normalised() {
+    let container = made(json!({"Image": "a", "workingdir": "/tmp//a/../"})).unwrap();
+    assert_eq!(container.spec.unwrap().dir, "/tmp");
+}
+
+#[test]
+fn without_a_network_mode_only_the_given_endpoints_are_joined() {
+    let given = json!({"Image": "a", "NetworkingConfig": {"EndpointsConfig": {"mine": {}}}});
+    let networking = made(given).unwrap().networking.unwrap();
+    assert_eq!(
+        (networking.mode.as_str(), networking.endpoints.len()),
+        ("mine", 1)
+    );
+}

@@ -3,6 +3,7 @@
 use swarm_docker_api::common::{ConvertError, reject_if_set};
 use swarm_docker_api::engine::create::CreateRequest;
 use swarm_docker_api::engine::host_config::HostConfig;
+use swarm_docker_api::engine::stored::clean_path;
 use swarm_runtime::{MASKED_PATHS, READONLY_PATHS};
 
 /// Rejects unsupported or invalid options, with an error that names the option.
@@ -47,6 +48,7 @@ pub fn request(create: &CreateRequest) -> Result<(), ConvertError> {
             host.isolation
         )));
     }
+    check_values(create).map_err(ConvertError::Invalid)?;
     check_shared_network(create)?;
     let unsupported = [
         (
@@ -73,6 +75,68 @@ fn changes_masked_paths(host: &HostConfig) -> bool {
         given.is_some_and(|given| given.iter().map(String::as_str).ne(known.iter().copied()))
     };
     others(&host.masked_paths, &MASKED_PATHS) || others(&host.readonly_paths, &READONLY_PATHS)
+}
+
+/// Rejects invalid values with Docker's messages.
+fn check_values(create: &CreateRequest) -> Result<(), String> {
+    let host = &create.host_config;
+    let mut env = create.config.env.iter().flatten();
+    if let Some(nameless) = env.find(|variable| variable.is_empty() || variable.starts_with('=')) {
+        return Err(format!("invalid environment variable: {nameless}"));
+    }
+    if host.annotations.contains_key("") {
+        return Err(
+            "invalid Annotations: the empty string is not permitted as an annotation key"
+                .to_owned(),
+        );
+    }
+    if let Some(shares @ ..0) = host.cpu_shares {
+        return Err(format!(
+            "invalid CPU shares ({shares}): value must be a positive integer"
+        ));
+    }
+    if has_items(host.links.as_deref()) {
+        let kind = host.network_mode().split(':').next().unwrap_or_default();
+        if kind == "host" {
+            return Err(links_conflict("host type networking"));
+        }
+        if kind == "container" {
+            return Err(links_conflict("container type network"));
+        }
+    }
+    if host.network_mode() == "container:" {
+        return Err(
+            "invalid network mode: invalid container format container:<name|id>".to_owned(),
+        );
+    }
+    for mount in host.mounts.iter().flatten() {
+        let kind = &mount.r#type;
+        check_target(&mount.target)
+            .map_err(|reason| format!("invalid mount config for type {kind:?}: {reason}"))?;
+    }
+    (host.tmpfs.iter().flatten()).try_for_each(|(target, _)| check_target(target))
+}
+
+fn links_conflict(mode: &str) -> String {
+    format!(
+        "conflicting options: {mode} can't be used with links. This would result in undefined behavior"
+    )
+}
+
+/// Rejects a mount target that is not an absolute path below the root.
+fn check_target(target: &str) -> Result<(), String> {
+    if target.is_empty() {
+        return Err("field Target must not be empty".to_owned());
+    }
+    if !target.starts_with('/') {
+        return Err(format!(
+            "invalid mount path: '{target}' mount path must be absolute"
+        ));
+    }
+    match clean_path(target).as_str() {
+        "/" => Err("invalid specification: destination can't be '/'".to_owned()),
+        _ => Ok(()),
+    }
 }
 
 /// Rejects options that conflict with joining another container's network namespace.

@@ -1,7 +1,7 @@
 //! Builds the `Config` and `HostConfig` of `docker inspect` from the stored create request, with
 //! the defaults that clients expect for missing fields. Pure.
 
-use serde_json::{Map, Value};
+use serde_json::{Map, Value, json};
 use swarm_docker_api::engine::config::Config;
 use swarm_docker_api::engine::host_config::{HostConfig, LogConfig};
 use swarm_docker_api::engine::stored::{StoredRequest, overlay};
@@ -12,11 +12,12 @@ use swarm_engine::ContainerView;
 use swarm_proto::v1::{Container, ContainerSpec};
 use swarm_runtime::{MASKED_PATHS, READONLY_PATHS};
 
+use super::network::with_docker_id;
+
 const DEFAULT_LOG_DRIVER: &str = "json-file";
 const DEFAULT_SHM_BYTES: i64 = 64 << 20;
 
-/// Builds the `Config` of `docker inspect`. A task's container has no stored create request, so its
-/// `Config` is derived entirely from `spec`.
+/// Builds the `Config` of `docker inspect`. Fields that the stored request lacks come from `spec`.
 pub fn config(
     view: &ContainerView,
     spec: &ContainerSpec,
@@ -27,10 +28,8 @@ pub fn config(
         "" => view.docker_id.get(..12).unwrap_or_default(),
         hostname => hostname,
     };
-    let cmd = match spec.args.is_empty() {
-        true => &spec.command,
-        false => &spec.args,
-    };
+    // The spec's command includes the entrypoint.
+    let cmd = (stored.decode_config().entrypoint.is_none()).then(|| spec.command.clone());
     let defaults = Config {
         domainname: host.domainname,
         user: spec.user.clone(),
@@ -38,7 +37,7 @@ pub fn config(
         open_stdin: host.open_stdin,
         stdin_once: host.stdin_once,
         env: Some(view.env()),
-        cmd: Some(cmd.clone()),
+        cmd,
         image: spec.image.clone(),
         working_dir: spec.dir.clone(),
         labels: Some(spec.labels.clone()),
@@ -74,16 +73,17 @@ pub fn host_config(
         },
         auto_remove: container.auto_remove,
         privileged: host.privileged,
-        pid_mode: host.pid_mode,
         uts_mode: host.uts_mode,
         ..HostConfig::default()
     };
-    let requested = overlay(to_json(&defaults), &stored.host_config);
+    let defaults = overlay(to_json(&defaults), &zero_values());
+    let requested = overlay(defaults, &stored.host_config);
     let current = non_default_fields(&current(container, network_mode));
     let mut json = overlay(requested, &current);
 
     // Docker sends these fields even when null or empty. Serde would omit them, so set them here.
-    json["PidsLimit"] = non_default(container.resources.unwrap_or_default().pids_limit).into();
+    let pids_limit = non_default(container.resources.unwrap_or_default().pids_limit);
+    json["PidsLimit"] = pids_limit.map(|limit| limit.max(0)).into();
     if json["MemorySwappiness"] == -1 {
         json["MemorySwappiness"] = Value::Null;
     }
@@ -97,6 +97,18 @@ pub fn host_config(
         log["Config"] = Map::new().into();
     }
     Lossless::or_default(json)
+}
+
+/// Returns the fields that Docker always sends and [`HostConfig`] omits when they are empty.
+fn zero_values() -> Value {
+    json!({
+        "ConsoleSize": [0, 0], "Cgroup": "", "OomScoreAdj": 0, "Isolation": "", "CgroupParent": "",
+        "BlkioWeightDevice": null, "BlkioDeviceReadBps": null, "BlkioDeviceWriteBps": null,
+        "BlkioDeviceReadIOps": null, "BlkioDeviceWriteIOps": null, "CpuRealtimePeriod": 0,
+        "CpuRealtimeRuntime": 0, "DeviceCgroupRules": null, "DeviceRequests": null,
+        "MemorySwappiness": null, "OomKillDisable": false, "CpuCount": 0, "CpuPercent": 0,
+        "IOMaximumIOps": 0, "IOMaximumBandwidth": 0,
+    })
 }
 
 /// Returns the container's current values for settings that may differ from its create request,
@@ -114,7 +126,8 @@ fn current(container: &Container, network_mode: String) -> HostConfig {
         network_mode: Some(network_mode),
         restart_policy: Some(container.restart.unwrap_or_default().into()),
         cgroupns_mode: or_private(host.cgroupns_mode),
-        ipc_mode: or_private(host.ipc_mode),
+        ipc_mode: or_private(with_docker_id(host.ipc_mode)),
+        pid_mode: with_docker_id(host.pid_mode),
         shm_size: non_default(host.shm_size).or(Some(DEFAULT_SHM_BYTES)),
         runtime: "runc".to_owned(),
         cpu_shares: Some(options.cpu_shares),

@@ -1,30 +1,25 @@
 //! Converts a container's endpoints and published ports to Docker's types. Pure.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use swarm_docker_api::engine::container::NetworkSettings;
 use swarm_docker_api::engine::endpoint::{EndpointIpamConfig, EndpointSettings};
-use swarm_docker_api::engine::port::{PortBinding, PortMap};
+use swarm_docker_api::engine::port::{Port, PortBinding, PortMap};
 use swarm_docker_api::ordered_map::OrderedMap;
 use swarm_docker_api::serialize::non_default;
 use swarm_engine::ContainerView;
 use swarm_network::mac_of;
-use swarm_proto::id::docker_id;
+use swarm_proto::id::{docker_id, is_id};
 use swarm_proto::v1::{ContainerEndpoint, PublishedBinding};
 
 use crate::node::network_names::{NetworkName, NetworkNames};
 
-/// Returns the container's published ports.
-pub fn ports(view: &ContainerView) -> &[PublishedBinding] {
-    let networking = view.container.networking.as_ref();
-    networking.map_or(&[], |networking| &networking.ports)
-}
-
-/// Returns the container's published ports as Docker lists them: a port that is bound in both
-/// address families appears a second time, at "::".
-pub fn bindings(view: &ContainerView) -> Vec<PublishedBinding> {
-    let each = ports(view).iter().flat_map(|port| {
-        let ipv6 = (view.is_running() && port.bound_dual_stack).then(|| PublishedBinding {
+/// Returns the bound ports as Docker lists them: a port that is bound in both address families
+/// appears a second time, at "::".
+fn bindings(view: &ContainerView) -> Vec<PublishedBinding> {
+    let ports = view.container.networking.iter().flat_map(|one| &one.ports);
+    let each = ports.filter(|port| port.bound_port != 0).flat_map(|port| {
+        let ipv6 = port.bound_dual_stack.then(|| PublishedBinding {
             host_address: "::".to_owned(),
             ..port.clone()
         });
@@ -33,11 +28,58 @@ pub fn bindings(view: &ContainerView) -> Vec<PublishedBinding> {
     each.collect()
 }
 
+/// Whether the container has ports to show. It must be running and have an address of its own.
+fn has_ports(view: &ContainerView) -> bool {
+    let networking = view.container.networking.as_ref();
+    view.is_running()
+        && networking.is_some_and(|networking| match view.task {
+            Some(_) => networking.mode != "host",
+            None => !networking.endpoints.is_empty(),
+        })
+}
+
+/// Returns the ports for `docker ps`: the published ones, then those that are only exposed.
+pub fn ports<'a>(view: &ContainerView, exposed: impl Iterator<Item = &'a String>) -> Vec<Port> {
+    if !has_ports(view) {
+        return Vec::new();
+    }
+    let mut ports: Vec<Port> = bindings(view).iter().map(Port::from).collect();
+    let key = |port: &Port| (port.private_port, port.r#type.clone());
+    let published: BTreeSet<_> = ports.iter().map(key).collect();
+    let exposed = exposed.filter_map(|text| Port::exposed(text));
+    ports.extend(exposed.filter(|port| !published.contains(&key(port))));
+    ports
+}
+
 /// Returns "host", "container:ID", or the name of the container's first network.
 pub fn network_mode(view: &ContainerView, names: &NetworkNames) -> String {
     let mode = view.container.networking.clone().unwrap_or_default().mode;
     let known = names.get(&mode).map(|known| known.name.clone());
-    known.unwrap_or(mode)
+    known.unwrap_or_else(|| with_docker_id(mode))
+}
+
+/// Replaces the internal ID in a namespace mode "container:ID" with the Docker ID.
+pub fn with_docker_id(mode: String) -> String {
+    match mode.strip_prefix("container:").filter(|id| is_id(id)) {
+        Some(id) => format!("container:{}", docker_id(id)),
+        None => mode,
+    }
+}
+
+/// Adds the short ID and the hostname to the aliases on each user-defined network.
+pub fn add_implicit_aliases(settings: &mut NetworkSettings, view: &ContainerView, hostname: &str) {
+    let short_id = view.docker_id.get(..12).unwrap_or(&view.docker_id);
+    for (network, endpoint) in settings.networks.iter_mut() {
+        if matches!(network, "bridge" | "host" | "none") {
+            continue;
+        }
+        let aliases = endpoint.aliases.get_or_insert_default();
+        for name in [short_id, hostname] {
+            if !aliases.iter().any(|alias| alias == name) {
+                aliases.push(name.to_owned());
+            }
+        }
+    }
 }
 
 /// Builds `NetworkSettings`. `exposed` are the container's exposed ports, such as "80/tcp".
@@ -59,6 +101,8 @@ pub fn settings<'a>(
     };
     if view.is_running() {
         settings.sandbox_id = endpoint_id(view, "");
+    }
+    if has_ports(view) {
         settings.ports = port_map(&bindings(view), exposed);
     }
     settings
@@ -120,11 +164,17 @@ fn endpoint_settings(
             ipv6_address: endpoint.wanted_address6.clone(),
             ..EndpointIpamConfig::default()
         }),
-        links: non_default(endpoint.links.clone()),
+        // The links on the default bridge are shown in `HostConfig`.
+        links: non_default(endpoint.links.clone()).filter(|_| endpoint.network_id != "bridge"),
         aliases: non_default(endpoint.aliases.clone()),
         mac_address: mac_address(endpoint),
         driver_opts: non_default(endpoint.driver_opts.clone()),
-        network_id: (network.map_or(&endpoint.network_id, |network| &network.id)).clone(),
+        network_id: match network {
+            Some(network) => network.id.clone(),
+            // The endpoint has the name of a network that does not exist.
+            None if view.task.is_none() && endpoint.network_name.is_empty() => String::new(),
+            None => endpoint.network_id.clone(),
+        },
         ip_address: v4.0,
         ip_prefix_len: v4.1,
         global_ipv6_address: v6.0,

@@ -8,19 +8,27 @@ use crate::filters::Filters;
 pub(super) fn passes(event: &Event, filters: &Filters) -> bool {
     // "nginx" also matches "nginx:latest".
     let of_image = |wanted: &String| {
-        let image = event.actor.attributes.get("image");
-        image.is_some_and(|image| {
-            image == wanted
-                || image
-                    .rsplit_once(':')
-                    .is_some_and(|(name, _)| name == wanted)
-        })
+        let key = if event.kind == "image" {
+            "name"
+        } else {
+            "image"
+        };
+        let names = event.actor.attributes.get(key).into_iter();
+        let mut names = names.chain((event.kind == "image").then_some(&event.actor.id));
+        names.any(|image| image == wanted || without_tag(image) == wanted)
     };
-    if event.kind == "container" && filters.of("image").iter().any(of_image) {
+    if filters.of("image").iter().any(of_image) {
         return passes(event, &filters.without(&["image"]));
     }
-    let name = event.actor.attributes.get("name");
-    let named = |wanted: &String| *wanted == event.actor.id || name == Some(wanted);
+    let keys = [Some(&event.actor.id), event.actor.attributes.get("name")];
+    // As in Docker, a prefix of the ID or name matches. Tasks and images need the whole text, so
+    // that "web.1" does not match "web.10".
+    let named = |wanted: &String| {
+        keys.into_iter().flatten().any(|key| match event.kind {
+            "task" | "image" => key == wanted,
+            _ => key.starts_with(wanted.as_str()),
+        })
+    };
     let of_kind = [
         "service",
         "node",
@@ -31,6 +39,8 @@ pub(super) fn passes(event: &Event, filters: &Filters) -> bool {
         "container",
         "volume",
         "image",
+        "plugin",
+        "daemon",
     ];
     let about = of_kind.iter().filter(|kind| !filters.of(kind).is_empty());
     let about: Vec<_> = about.collect();
@@ -42,6 +52,13 @@ pub(super) fn passes(event: &Event, filters: &Filters) -> bool {
         && filters.labels(&event.actor.attributes)
         && (about.is_empty()
             || (about.iter().any(|kind| **kind == event.kind) && filters.any(event.kind, named)))
+}
+
+/// Strips the tag and the digest from an image reference.
+fn without_tag(image: &str) -> &str {
+    let image = image.split_once('@').map_or(image, |(name, _)| name);
+    let split = image.rsplit_once(':').filter(|(_, tag)| !tag.contains('/'));
+    split.map_or(image, |(name, _)| name)
 }
 
 #[cfg(test)]
@@ -63,5 +80,20 @@ mod tests {
         assert!(!passes(r#"{"service":["api"]}"#));
         assert!(!passes(r#"{"container":["web"]}"#));
         assert!(!passes(r#"{"type":["node"]}"#));
+    }
+
+    #[test]
+    fn a_container_matches_by_short_id_and_by_image_without_tag() {
+        let actor = Actor {
+            id: "c".repeat(64),
+            attributes: [("image".to_owned(), "host:5000/a:1@sha256:0".to_owned())].into(),
+        };
+        let event = Event::local("container", "start".to_owned(), actor, 0);
+        let passes = |text: &str| passes(&event, &Filters::parse(text).unwrap());
+        assert!(passes(
+            r#"{"container":["cccccccccccc"],"image":["host:5000/a"]}"#
+        ));
+        assert!(!passes(r#"{"image":["host"]}"#));
+        assert!(!passes(r#"{"daemon":["x"]}"#));
     }
 }

@@ -2,6 +2,7 @@
 
 use http::StatusCode;
 use serde_json::{Value, json};
+use swarm_docker_api::serialize::non_default;
 use swarm_docker_api::swarm::network::{CreateNetwork, NetworkCreated};
 use swarm_proto::metadata;
 use swarm_proto::v1::{BridgeNetwork, CreateNetworkRequest};
@@ -19,10 +20,9 @@ fn created(id: String, warnings: &[String]) -> ApiResult {
 /// Creates a node-local bridge.
 async fn create_bridge(req: &ApiRequest, given: CreateNetwork) -> ApiResult {
     let handle = req.api.require_containers()?;
-    let docker_config = match &given.ipam.options {
-        Some(options) if !options.is_empty() => json!({"IPAM": {"Options": options}}).to_string(),
-        _ => String::new(),
-    };
+    // These settings have no effect on a bridge, but clients expect them back.
+    let ipam_options = given.ipam.options.clone().and_then(non_default);
+    let docker_config = json!({"IPAM": {"Options": ipam_options}, "Attachable": given.attachable});
     let spec = given.into_spec("local")?;
     let annotations = spec.annotations.unwrap_or_default();
     let bridge = node::networks::bridge(
@@ -33,7 +33,7 @@ async fn create_bridge(req: &ApiRequest, given: CreateNetwork) -> ApiResult {
         annotations.labels,
     )?;
     let bridge = BridgeNetwork {
-        docker_config,
+        docker_config: docker_config.to_string(),
         ..bridge
     };
     created(handle.create_network(bridge).await?.docker_id, &[])
@@ -68,6 +68,11 @@ pub async fn create_from(req: &ApiRequest, given: Value) -> ApiResult {
         ));
     }
     match given.driver.as_str() {
+        "overlay" if given.enable_ipv4 == Some(false) && given.enable_ipv6 != Some(true) => {
+            return Err(ApiError::bad_request(
+                "IPv4 cannot be disabled in a Swarm scoped network unless IPv6 is enabled",
+            ));
+        }
         "overlay" => {}
         // A macvlan network without `--scope` is meant for standalone containers, so make it
         // attachable.

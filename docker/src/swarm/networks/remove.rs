@@ -2,13 +2,14 @@
 
 use http::StatusCode;
 use swarm_docker_api::swarm::network::NetworksPruned;
-use swarm_engine::NetworkView;
+use swarm_engine::{EventKind, NetworkView};
 use swarm_proto::defaults::GATEWAY_BRIDGE;
 use swarm_proto::v1::{InfoRequest, ListNetworksRequest, RemoveNetworkRequest};
 use tonic::Code;
 
 use super::{PREDEFINED, find, list_all};
 use crate::api::Api;
+use crate::node::prune_event::emit_prune;
 use crate::request::ApiRequest;
 use crate::response::{ApiError, ApiResult, empty, ok};
 
@@ -72,6 +73,7 @@ pub async fn remove_unused(req: &ApiRequest) -> Result<Vec<String>, ApiError> {
             filters.labels(&view.network.labels) && until.is_none_or(|until| made.seconds < until)
         };
         removed = handle.prune_networks(chosen).await?;
+        emit_prune(handle, EventKind::Network, 0);
     }
     let networks = match info.control_available {
         true => req.api.networks(ListNetworksRequest::default()).await?,
