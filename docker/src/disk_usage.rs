@@ -44,14 +44,9 @@ pub async fn disk_usage(req: ApiRequest) -> ApiResult {
     };
     let views = tasks::list(handle).await;
     if let Some(all) = &mut usage.images {
-        for image in handle.images().list().await? {
-            let users = views
-                .iter()
-                .filter(|view| view.container.image_id == image.id);
-            let users = users.count();
-            usage.layers_size += image.size;
-            all.push(images::summary(image, users).into());
-        }
+        let (bytes, items) = images::disk_usage(handle, req.version).await?;
+        usage.layers_size = bytes;
+        all.extend(items.into_iter().map(Into::into));
     }
     if let Some(all) = &mut usage.containers {
         let context = show::Context::of(&req).await?;

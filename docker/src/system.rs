@@ -284,6 +284,7 @@ pub async fn distribution(req: ApiRequest) -> ApiResult {
     let platforms = found.platforms.into_iter().map(|platform| OciPlatform {
         architecture: platform.architecture,
         os: platform.os,
+        ..OciPlatform::default()
     });
     ok(&DistributionInspect {
         descriptor: Descriptor {

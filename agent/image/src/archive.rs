@@ -19,13 +19,50 @@ const MAX_HEADERS: usize = 4 << 20;
 /// Maximum number of data segments in a sparse file.
 const MAX_PIECES: usize = 100_000;
 
-/// Returns a reader that decompresses `archive` if necessary. Detects the format by its magic
-/// number, because media types are often wrong.
+/// The compression of an archive.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Compression {
+    None,
+    Gzip,
+    Zstd,
+}
+
+impl Compression {
+    /// Detects the format from the first four bytes, because media types are often wrong.
+    fn detect(magic: &[u8]) -> io::Result<Self> {
+        let other = |kind: &str| {
+            let text = format!("{kind} compression is not supported: use gzip or zstd");
+            Err(io::Error::other(text))
+        };
+        match magic {
+            [0x1f, 0x8b, ..] => Ok(Self::Gzip),
+            // A zstd frame, or a skippable frame before it.
+            [0x28, 0xb5, 0x2f, 0xfd] | [0x50..=0x5f, 0x2a, 0x4d, 0x18] => Ok(Self::Zstd),
+            [0xfd, b'7', b'z', b'X'] => other("xz"),
+            [b'B', b'Z', b'h', b'1'..=b'9'] => other("bzip2"),
+            _ => Ok(Self::None),
+        }
+    }
+
+    /// Detects the format of a file.
+    pub fn of_file(file: impl Read) -> io::Result<Self> {
+        let mut magic = Vec::new();
+        file.take(4).read_to_end(&mut magic)?;
+        Self::detect(&magic)
+    }
+
+    /// Returns the OCI media type of a layer in this format.
+    pub fn layer_media_type(self) -> &'static str {
+        match self {
+            Self::None => "application/vnd.oci.image.layer.v1.tar",
+            Self::Gzip => "application/vnd.oci.image.layer.v1.tar+gzip",
+            Self::Zstd => "application/vnd.oci.image.layer.v1.tar+zstd",
+        }
+    }
+}
+
+/// Returns a reader that decompresses `archive` if necessary.
 pub(crate) fn decompress<'a>(mut archive: impl Read + 'a) -> io::Result<Box<dyn Read + 'a>> {
-    let other = |kind: &str| {
-        let text = format!("{kind} compression is not supported: use gzip or zstd");
-        Err(io::Error::other(text))
-    };
     let mut magic = [0; 4];
     let mut filled = 0;
     while filled < magic.len() {
@@ -38,15 +75,10 @@ pub(crate) fn decompress<'a>(mut archive: impl Read + 'a) -> io::Result<Box<dyn 
     }
     let archive = io::Cursor::new(magic).take(filled as u64).chain(archive);
     let archive = BufReader::with_capacity(128 << 10, archive);
-    Ok(match magic {
-        [0x1f, 0x8b, ..] => Box::new(flate2::bufread::MultiGzDecoder::new(archive)),
-        // A zstd frame, or a skippable frame before it.
-        [0x28, 0xb5, 0x2f, 0xfd] | [0x50..=0x5f, 0x2a, 0x4d, 0x18] => {
-            Box::new(zstd::Decoder::with_buffer(archive)?)
-        }
-        [0xfd, b'7', b'z', b'X'] => return other("xz"),
-        [b'B', b'Z', b'h', b'1'..=b'9'] => return other("bzip2"),
-        _ => Box::new(archive),
+    Ok(match Compression::detect(&magic)? {
+        Compression::Gzip => Box::new(flate2::bufread::MultiGzDecoder::new(archive)),
+        Compression::Zstd => Box::new(zstd::Decoder::with_buffer(archive)?),
+        Compression::None => Box::new(archive),
     })
 }
 

@@ -68,6 +68,18 @@ pub(crate) fn unpack(
     Ok(implicit)
 }
 
+/// Fails unless the digest of the uncompressed `archive` is `diff_id`.
+pub(crate) fn verify(archive: File, diff_id: &str, max_bytes: u64) -> Result<(), LayerError> {
+    let (found, _) = crate::digest::copy(decompress(archive)?, io::sink(), max_bytes)?;
+    match found == diff_id {
+        true => Ok(()),
+        false => Err(LayerError::WrongContents {
+            expected: diff_id.to_owned(),
+            found,
+        }),
+    }
+}
+
 /// Unpacks an archive into a container or volume.
 pub fn unpack_into(
     archive: impl Read,

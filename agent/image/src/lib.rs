@@ -5,9 +5,9 @@
 //! use, and mounts the layers from the [`ImageStore`].
 //!
 //! ```text
-//! registry ── pull ──▶┐                  ┌── save ──▶ archive ── push ──▶ registry
-//!                     ├─ layer ─▶ store ─┤
-//! archive ─── load ──▶┘                  └──────────▶ overlayfs (the caller)
+//! registry ── pull ──▶┐           ┌── push ──▶ registry
+//!                     ├── store ──┼── save ──▶ archive
+//! archive ─── load ──▶┘           └──────────▶ overlayfs (the caller)
 //! ```
 //!
 //! Registries and archives are untrusted: their contents are verified by digest and limited in size.
@@ -15,6 +15,8 @@
 pub mod archive;
 mod config;
 mod credential_helper;
+mod digest;
+mod document;
 mod error;
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;
@@ -28,6 +30,7 @@ mod pull;
 mod push;
 mod reference;
 mod registry;
+mod repack;
 mod save;
 mod service;
 mod settings;
@@ -38,7 +41,7 @@ pub use config::{ImageConfig, ImageHealth, ImageProcess, ImageRootfs};
 pub use error::ImageError;
 pub use model::{HistoryEntry, Image, ImageUser, ImageUsers, ImagesInUse, PruneOptions, Removed};
 pub use progress::{Progress, ProgressStream};
-pub use reference::familiar;
-pub use service::ImageService;
+pub use reference::{familiar, repository_of};
+pub use service::{ExportScope, ImageService};
 pub use settings::{ImageLimits, ImageSettings};
 pub use store::{ImageRecord, ImageStore};

@@ -4,6 +4,8 @@
 //! is untrusted: its paths are used only as lookup keys, and sizes and counts are limited.
 //! All functions block.
 
+mod origin;
+
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{self, Read, Write as _};
@@ -12,23 +14,31 @@ use std::path::{Component, Path, PathBuf};
 
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
-use sha2::{Digest as _, Sha256};
 
+pub(crate) use self::origin::Selected;
 use crate::archive::{Archive, Kind, decompress};
 use crate::config::null_is_default;
+use crate::digest::{self, Digester};
+use crate::document::{Descriptor, Document, MAX_DEPTH};
 use crate::platform::Platforms;
-use crate::store::parse_digest;
+use crate::store::{MAX_JSON, parse_digest};
 
 /// Maximum number of files in one archive.
 const MAX_FILES: usize = 20_000;
-/// Maximum size of a manifest, index or configuration, in bytes.
-const MAX_JSON: u64 = 16 << 20;
-/// Maximum nesting depth of indexes.
-const MAX_DEPTH: u32 = 4;
 
-/// The extracted files of an archive: a map from archive path to path on disk.
+/// The extracted files of an archive, by their path in the archive.
 #[derive(Debug, Default)]
-pub(crate) struct Files(BTreeMap<PathBuf, PathBuf>);
+pub(crate) struct Files(BTreeMap<PathBuf, Extracted>);
+
+/// An extracted file.
+#[derive(Clone, Debug)]
+pub(crate) struct Extracted {
+    /// The path on disk.
+    pub place: PathBuf,
+    /// The digest of the file's contents, whatever its name claims.
+    pub digest: String,
+    pub size: u64,
+}
 
 /// An image in an archive.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -50,34 +60,6 @@ struct DockerImage {
     layers: Vec<String>,
 }
 
-/// An OCI index or manifest.
-#[derive(Deserialize)]
-struct OciManifest {
-    #[serde(default)]
-    manifests: Vec<Descriptor>,
-    config: Option<Descriptor>,
-    #[serde(default)]
-    layers: Vec<Descriptor>,
-}
-
-#[derive(Deserialize)]
-struct Descriptor {
-    digest: String,
-    #[serde(default, deserialize_with = "null_is_default")]
-    annotations: BTreeMap<String, String>,
-    platform: Option<OciPlatform>,
-}
-
-#[derive(Deserialize)]
-struct OciPlatform {
-    #[serde(default)]
-    architecture: String,
-    #[serde(default)]
-    os: String,
-    #[serde(default)]
-    variant: String,
-}
-
 /// Normalises `path` to a relative path without `.` and `..`.
 fn plain(path: &Path) -> PathBuf {
     let mut plain = PathBuf::new();
@@ -92,9 +74,24 @@ fn plain(path: &Path) -> PathBuf {
 }
 
 impl Files {
-    /// Builds the map from pairs of archive path and path on disk.
-    pub fn of(files: impl IntoIterator<Item = (PathBuf, PathBuf)>) -> Self {
-        Self(files.into_iter().collect())
+    /// Writes `contents` into `dir` as the file `name`, and returns its digest. Fails if it exceeds
+    /// `max_bytes`.
+    pub fn add(
+        &mut self,
+        dir: &Path,
+        name: &str,
+        contents: impl Read,
+        max_bytes: u64,
+    ) -> io::Result<String> {
+        let place = dir.join(name);
+        let (digest, size) = digest::copy(contents, File::create_new(&place)?, max_bytes)?;
+        let file = Extracted {
+            place,
+            digest: digest.clone(),
+            size,
+        };
+        self.0.insert(name.into(), file);
+        Ok(digest)
     }
 
     /// Writes all files of an archive, plain or compressed, into the empty directory `dir`.
@@ -102,22 +99,19 @@ impl Files {
         let mut archive = Archive::new(decompress(archive)?);
         let (mut files, mut links) = (BTreeMap::new(), Vec::new());
         let mut left = max_bytes;
-        let mut buffer = vec![0; 128 << 10];
+        let mut count = 0;
         while let Some(entry) = archive.next_entry()? {
-            if files.len() + links.len() >= MAX_FILES {
+            if count + links.len() >= MAX_FILES {
                 return Err(io::Error::other("the archive contains too many files"));
             }
             let path = plain(&entry.path);
             match entry.kind {
-                Kind::File { .. } => {
-                    let place = dir.join(files.len().to_string());
-                    let file = File::create_new(&place)?;
-                    while let Some(piece) = archive.read_piece(&mut buffer)? {
-                        let rest = left.checked_sub(piece.length as u64);
-                        left = rest.ok_or_else(|| io::Error::other("the archive is too large"))?;
-                        file.write_all_at(&buffer[..piece.length], piece.offset)?;
-                    }
-                    files.insert(path, place);
+                Kind::File { size } => {
+                    let rest = left.checked_sub(size);
+                    left = rest.ok_or_else(|| io::Error::other("the archive is too large"))?;
+                    count += 1;
+                    let place = dir.join(count.to_string());
+                    files.insert(path, extract(&mut archive, place, size)?);
                 }
                 // `docker save` stores a layer that several images share once, and links to it.
                 Kind::Symlink(target) => {
@@ -129,27 +123,24 @@ impl Files {
             }
         }
         for (target, path) in links {
-            if let Some(place) = files.get(&target).cloned() {
-                files.insert(path, place);
+            if let Some(file) = files.get(&target).cloned() {
+                files.insert(path, file);
             }
         }
         Ok(Self(files))
     }
 
-    /// Returns the on-disk path of the file at `path` in the archive.
-    pub fn place(&self, path: &Path) -> Result<&Path, String> {
-        let found = self.0.get(path).map(PathBuf::as_path);
+    /// Returns the file at `path` in the archive.
+    pub fn file(&self, path: &Path) -> Result<&Extracted, String> {
+        let found = self.0.get(path);
         found.ok_or_else(|| format!("{} is not in the archive", path.display()))
     }
 
     /// Reads a file of at most [`MAX_JSON`] bytes.
     pub fn read(&self, path: &Path) -> Result<Vec<u8>, String> {
-        let place = self.place(path)?;
+        let Extracted { place, size, .. } = self.file(path)?;
         let failed = |why: String| format!("{}: {why}", path.display());
-        let size = fs::metadata(place)
-            .map_err(|err| failed(err.to_string()))?
-            .len();
-        if size > MAX_JSON {
+        if *size > MAX_JSON {
             return Err(failed(format!(
                 "the file size of {size} bytes exceeds the limit of {MAX_JSON} bytes"
             )));
@@ -161,6 +152,10 @@ impl Files {
     pub fn json<T: DeserializeOwned>(&self, path: &Path) -> Result<T, String> {
         let bytes = self.read(path)?;
         serde_json::from_slice(&bytes).map_err(|err| format!("{}: {err}", path.display()))
+    }
+
+    fn document(&self, path: &Path) -> Result<Document, String> {
+        Document::parse(self.read(path)?).map_err(|err| format!("{}: {err}", path.display()))
     }
 
     /// Lists the images in the archive. For a multi-platform image, picks the best match for
@@ -182,16 +177,10 @@ impl Files {
         if !self.0.contains_key(Path::new("index.json")) {
             return Err("the archive contains neither manifest.json nor index.json".into());
         }
-        let index: OciManifest = self.json(Path::new("index.json"))?;
+        let index = self.document(Path::new("index.json"))?;
         let mut found: Vec<ArchivedImage> = Vec::new();
         for entry in index.manifests {
-            let names = [
-                "io.containerd.image.name",
-                "org.opencontainers.image.ref.name",
-            ];
-            let name = names.iter().find_map(|name| entry.annotations.get(*name));
-            // Ignore a name that is only a tag, such as "latest", because it lacks a repository.
-            let name = name.filter(|name| name.contains([':', '/'])).cloned();
+            let name = entry.image_name().cloned();
             let Some(mut image) = self.oci_image(&entry.digest, machine, 0)? else {
                 continue;
             };
@@ -215,7 +204,7 @@ impl Files {
         machine: &Platforms,
         depth: u32,
     ) -> Result<Option<ArchivedImage>, String> {
-        let manifest: OciManifest = self.json(&blob(digest)?)?;
+        let manifest = self.document(&blob(digest)?)?;
         if let Some(config) = manifest.config {
             let layers = manifest.layers.iter().map(|layer| blob(&layer.digest));
             return Ok(Some(ArchivedImage {
@@ -249,27 +238,34 @@ fn blob(digest: &str) -> Result<PathBuf, String> {
     Ok(Path::new("blobs/sha256").join(hex))
 }
 
-/// Decompresses an archive into the file `to` and returns the digest of the decompressed data.
-/// Fails if that data reaches `max_bytes`.
-pub(crate) fn decompress_layer(
-    archive: impl Read,
-    to: &Path,
-    max_bytes: u64,
-) -> io::Result<String> {
-    let mut archive = decompress(archive)?.take(max_bytes);
-    let mut file = File::create_new(to)?;
-    let mut hash = Sha256::new();
+/// Writes the archive's current file, which has `size` bytes, to `place`.
+fn extract(archive: &mut Archive<impl Read>, place: PathBuf, size: u64) -> io::Result<Extracted> {
+    let file = File::create_new(&place)?;
+    let mut hash = Digester::new(io::sink());
     let mut buffer = vec![0; 128 << 10];
+    let mut end = 0;
     loop {
-        match archive.read(&mut buffer)? {
-            0 if archive.limit() == 0 => return Err(io::Error::other("the archive is too large")),
-            0 => return Ok(format!("sha256:{}", hex::encode(hash.finalize()))),
-            length => {
-                hash.update(&buffer[..length]);
-                file.write_all(&buffer[..length])?;
-            }
+        let piece = archive.read_piece(&mut buffer)?;
+        let (offset, length) = piece.map_or((size, 0), |piece| (piece.offset, piece.length));
+        if offset < end || offset.saturating_add(length as u64) > size {
+            return Err(io::Error::other("a sparse file has an invalid sparse map"));
         }
+        // The holes of a sparse file read as zeros.
+        io::copy(&mut io::repeat(0).take(offset - end), &mut hash)?;
+        if length == 0 {
+            break;
+        }
+        hash.write_all(&buffer[..length])?;
+        file.write_all_at(&buffer[..length], offset)?;
+        end = offset + length as u64;
     }
+    file.set_len(size)?;
+    let (digest, size) = hash.finish();
+    Ok(Extracted {
+        place,
+        digest,
+        size,
+    })
 }
 
 #[cfg(test)]

@@ -4,6 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::Value;
 
+use crate::platform::Platforms;
+use crate::reference::short;
+
 /// An image stored on this node.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Image {
@@ -17,12 +20,22 @@ pub struct Image {
     pub created: String,
     /// Unpacked size of all layers, in bytes.
     pub size: u64,
+    /// The unpacked size of each layer in bytes, by diff ID.
+    pub layer_sizes: BTreeMap<String, u64>,
+    /// The size in bytes of each blob that is kept for `save` and `push`, by digest.
+    pub blob_sizes: BTreeMap<String, u64>,
+    /// Whether the original layer blobs are missing, because an older release stored the image.
+    pub lacks_blobs: bool,
     /// CPU architecture, such as "amd64".
     pub architecture: String,
     /// CPU variant, such as "v8"; may be empty.
     pub variant: String,
     /// Operating system, such as "linux".
     pub os: String,
+    /// The version of the operating system; may be empty.
+    pub os_version: String,
+    /// The version of the Docker engine that built the image; may be empty.
+    pub docker_version: String,
     /// The image's author; may be empty.
     pub author: String,
     /// The author's comment; may be empty.
@@ -40,6 +53,46 @@ impl Image {
     pub fn labels(&self) -> BTreeMap<String, String> {
         serde_json::from_value(self.config["Labels"].clone()).unwrap_or_default()
     }
+
+    /// Returns the image's platform, such as "linux/arm64/v8".
+    #[must_use]
+    pub fn platform(&self) -> String {
+        let parts = [&self.os, &self.architecture, &self.variant].map(String::as_str);
+        parts.join("/").trim_end_matches('/').to_owned()
+    }
+
+    /// Returns whether the image is for `platform`, such as "linux/arm64". Variants are compared
+    /// only if both name one. An empty platform, or "linux", means any that this machine can run.
+    #[must_use]
+    pub fn is_for(&self, platform: &str) -> bool {
+        let platform = platform.to_ascii_lowercase();
+        let rank = |it: &Platforms, variant| it.rank(&self.os, &self.architecture, variant);
+        if matches!(platform.as_str(), "" | "linux") {
+            return self.architecture.is_empty()
+                || rank(Platforms::this(), &self.variant).is_some();
+        }
+        let parts: Vec<&str> = platform.split('/').collect();
+        let (wanted, variant) = match parts[..] {
+            [_, _, _] if !self.variant.is_empty() => (platform.clone(), self.variant.as_str()),
+            [os, architecture, _] => (format!("{os}/{architecture}"), ""),
+            _ => (platform.clone(), ""),
+        };
+        self.platform() == platform
+            || Platforms::only(&wanted).is_ok_and(|wanted| rank(&wanted, variant).is_some())
+    }
+
+    /// Returns the warning for a save of this image, if its layers have to be packed anew.
+    #[must_use]
+    pub fn save_warning(&self) -> Option<String> {
+        let name = self.tags.first().map_or(short(&self.id), String::as_str);
+        self.lacks_blobs.then(|| rebuilt_warning(name))
+    }
+}
+
+pub(crate) fn rebuilt_warning(image: &str) -> String {
+    format!(
+        "image {image} was stored without its original layers, so the copy gets a new ID and new digests; to keep them, pull or load the image again first"
+    )
 }
 
 /// One build step in an image's history.
@@ -118,4 +171,37 @@ pub struct ImagesInUse {
     pub configs: BTreeSet<String>,
     /// Digests of unpacked layers.
     pub layers: BTreeSet<String>,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_platform_matches_by_system_and_architecture_and_by_variant_if_both_have_one() {
+        for (architecture, variant, platform, expected) in [
+            ("amd64", "", "linux/amd64", true),
+            ("amd64", "", "Linux/x86_64", true),
+            ("amd64", "", "linux/amd64/v3", true),
+            ("amd64", "", "linux/arm64", false),
+            ("amd64", "", "windows/amd64", false),
+            ("arm64", "v8", "aarch64", true),
+            ("arm", "v6", "linux/arm", true),
+            ("arm", "v7", "linux/arm/v6", false),
+            ("mips64le", "", "linux/mips64le", true),
+            ("mips64le", "", "", false),
+        ] {
+            let image = Image {
+                os: "linux".into(),
+                architecture: architecture.into(),
+                variant: variant.into(),
+                ..Image::default()
+            };
+            assert_eq!(
+                image.is_for(platform),
+                expected,
+                "{architecture} {platform}"
+            );
+        }
+    }
 }

@@ -48,6 +48,12 @@ impl Platforms {
         Ok(Self(vec![found]))
     }
 
+    /// Like [`Self::only`], but returns `None` if `platform` is empty.
+    pub fn requested(platform: &str) -> Result<Option<Self>, String> {
+        let is_given = !platform.is_empty();
+        is_given.then(|| Self::only(platform)).transpose()
+    }
+
     /// Lists the platforms that a CPU can run. `architecture` is Rust's name for the CPU
     /// architecture. `level` is the highest supported variant, such as 1 for x86-64-v1.
     fn new(architecture: &'static str, level: u8) -> Self {

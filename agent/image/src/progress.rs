@@ -4,8 +4,12 @@ use std::pin::Pin;
 
 use futures::Stream;
 use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
 
 use crate::error::ImageError;
+
+/// Channel capacity for progress messages.
+const QUEUE: usize = 64;
 
 /// A progress message of a pull, push or load, in the wording that Docker clients display.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -21,6 +25,15 @@ pub enum Progress {
     },
     /// A line of text including its newline, such as "Loaded image: nginx:latest\n".
     Text(String),
+    /// The result of a push, for programs.
+    Pushed {
+        /// The tag that was pushed.
+        tag: String,
+        /// The digest of the manifest or index that the tag has in the registry.
+        digest: String,
+        /// The size of that manifest or index, in bytes.
+        size: u64,
+    },
 }
 
 /// A stream of progress messages. It ends after the first error.
@@ -33,6 +46,27 @@ pub(crate) struct ProgressSender(pub Option<mpsc::Sender<Result<Progress, ImageE
 impl ProgressSender {
     pub fn has_receiver(&self) -> bool {
         self.0.is_some()
+    }
+
+    /// Creates a sender and the stream that receives its messages.
+    pub fn channel() -> (Self, ProgressStream) {
+        let (sender, receiver) = mpsc::channel(QUEUE);
+        (Self(Some(sender)), Box::pin(ReceiverStream::new(receiver)))
+    }
+
+    /// Waits until the client has disconnected.
+    pub async fn closed(&self) {
+        match &self.0 {
+            Some(sender) => sender.closed().await,
+            None => std::future::pending().await,
+        }
+    }
+
+    /// Sends the error that ends the stream.
+    pub async fn fail(&self, error: ImageError) {
+        if let Some(sender) = &self.0 {
+            let _ = sender.send(Err(error)).await;
+        }
     }
 
     /// Sends a status line for the layer or tag `id`.

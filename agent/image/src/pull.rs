@@ -25,10 +25,10 @@ use crate::credential_helper::Credentials;
 use crate::error::{ImageError, blocking};
 use crate::platform::Platforms;
 use crate::progress::ProgressSender;
-use crate::reference::{parse, short};
+use crate::reference::parse;
 use crate::registry::{Registries, RegistryError};
 use crate::settings::{ImageLimits, ImageSettings};
-use crate::store::{ImageRecord, ImageStore, MAX_LAYERS, dedup_layers, parse_digest};
+use crate::store::{ImageRecord, ImageStore, parse_digest};
 
 /// Maximum number of manifests examined to find the one for this machine.
 const MAX_MANIFESTS: usize = 100;
@@ -98,6 +98,7 @@ impl Puller {
         let reference = parse(image)?;
         if let Some(digest) = reference.digest()
             && let Some(record) = self.local_by_digest(&reference, digest).await?
+            && (!progress.has_receiver() || self.store.has_content(&record))
         {
             return Ok(record);
         }
@@ -123,58 +124,25 @@ impl Puller {
         progress
             .status(tag, &format!("Pulling from {repository}"))
             .await;
-        let found = self.select_image(&remote, body, &digest).await?;
-        let diff_ids = found.image.rootfs.diff_ids;
-        if found.layers.len() != diff_ids.len() {
-            return Err(remote.fail(format!(
-                "the manifest lists {} layers, but the image configuration lists {}",
-                found.layers.len(),
-                diff_ids.len()
-            )));
-        }
-        let needed = dedup_layers(&diff_ids);
-        if needed.len() > MAX_LAYERS {
-            return Err(remote.fail(format!(
-                "the image has {} different layers, which exceeds the kernel's limit of {MAX_LAYERS}",
-                needed.len()
-            )));
-        }
-        // Fetch each distinct layer once. `MAX_LAYERS` limits the number of futures, and `slots`
-        // limits the number of concurrent downloads.
-        let wanted: BTreeMap<&String, &Descriptor> = diff_ids.iter().zip(&found.layers).collect();
-        let is_new = |diff_id: &&String| !self.store.has_layer(diff_id);
-        // Like Docker, report no per-layer progress if all layers are already present.
-        if wanted.keys().any(is_new) {
-            for (diff_id, layer) in &wanted {
-                let what = match is_new(diff_id) {
-                    true => "Pulling fs layer",
-                    false => "Already exists",
-                };
-                progress.status(short(&layer.digest), what).await;
-            }
-        }
-        let fetches: Vec<_> = wanted
-            .into_iter()
-            .map(|(diff_id, layer)| self.ensure_layer(&remote, layer, diff_id))
-            .collect();
-        futures::future::try_join_all(fetches).await?;
+        let found = self.select_image(&remote, body.clone(), &digest).await?;
+        let layers = self.ensure_layers(&remote, &found).await?;
         let mut digests = vec![found.digest.clone()];
-        if digest != found.digest {
-            digests.push(digest);
-        }
+        let index = (digest != found.digest).then_some(digest);
+        digests.extend(index.clone());
         let record = ImageRecord {
             reference: reference.whole(),
             digests,
             manifest: found.digest,
             config: found.config,
-            layers: self
-                .stack(needed)
-                .await
-                .map_err(|reason| remote.fail(reason))?,
-            kept: false,
+            index: index.unwrap_or_default(),
+            layers,
+            ..ImageRecord::default()
         };
         let (store, stored) = (self.store.clone(), record.clone());
         blocking(move || {
+            if !stored.index.is_empty() {
+                store.put_content(&body)?;
+            }
             store.put_blob(&stored.manifest, &found.bytes)?;
             store.put_blob(&stored.config, &found.config_bytes)?;
             store.put_record(&stored)

@@ -1,124 +1,154 @@
 //! Writes images to an archive that is both a `docker save` archive and an OCI layout.
 //!
-//! The store keeps layers unpacked, not as their original archives, so each saved layer gets a new
-//! digest and the image a new ID. Each layer is packed twice, first only to compute its digest,
-//! because the digest is the file name in the tar header. All functions block.
+//! Blobs, manifests and indexes are written as they were received, so all digests stay the same.
+//! All functions block.
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{self, Write};
-use std::os::fd::OwnedFd;
 
-use serde_json::{Value, json};
-use sha2::{Digest, Sha256};
+use serde::Serialize;
+use serde_json::json;
+use swarm_proto::image::ImageRef;
 use swarm_sys::pack::Packer;
 
-use crate::store::{ImageRecord, ImageStore, digest_of};
+use crate::archive::{Compression, decompress};
+use crate::digest;
+use crate::document::{Descriptor, NAME_ANNOTATION, OCI_INDEX, TAG_ANNOTATION, layout_path};
+use crate::reference::familiar;
+use crate::repack::Exportable;
+use crate::store::ImageStore;
 
-/// A writer that only computes the size and hash of its input.
-#[derive(Default)]
-struct Measure {
-    size: u64,
-    hash: Sha256,
+/// An entry of `manifest.json`.
+#[derive(Serialize)]
+#[serde(rename_all = "PascalCase")]
+struct DockerImage {
+    config: String,
+    repo_tags: Vec<String>,
+    layers: Vec<String>,
 }
 
-impl Write for Measure {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.size += bytes.len() as u64;
-        self.hash.update(bytes);
-        Ok(bytes.len())
+/// An archive that is being written.
+pub(crate) struct ArchiveWriter<W> {
+    archive: Packer<W>,
+    /// The digests of the blobs in the archive.
+    written: BTreeSet<String>,
+    docker: Vec<DockerImage>,
+    /// The entries of `index.json`.
+    oci: Vec<Descriptor>,
+}
+
+impl<W: Write> ArchiveWriter<W> {
+    pub fn new(archive: Packer<W>) -> Self {
+        Self {
+            archive,
+            written: BTreeSet::new(),
+            docker: Vec::new(),
+            oci: Vec::new(),
+        }
     }
 
-    fn flush(&mut self) -> io::Result<()> {
+    /// Adds an image under `names`, which may be empty.
+    pub fn add(&mut self, image: &Exportable, names: &[ImageRef]) -> io::Result<()> {
+        let (store, record) = (&image.store, &image.record);
+        let documents = store.documents(record);
+        let manifest = documents.iter().find(|it| it.digest == record.manifest);
+        let (manifest, root) = (manifest.zip(documents.last())).ok_or(io::ErrorKind::NotFound)?;
+        for document in &documents {
+            for blob in document.blobs() {
+                self.add_blob(store, &blob.digest)?;
+            }
+            self.add_blob(store, &document.digest)?;
+        }
+        let entries = names.iter().map(|name| named(root.descriptor(), name));
+        let untagged = names.is_empty().then(|| root.descriptor());
+        for entry in entries.chain(untagged) {
+            if !self.oci.contains(&entry) {
+                self.oci.push(entry);
+            }
+        }
+
+        let config = layout_path(&record.config);
+        let known = self.docker.iter().position(|it| it.config == config);
+        let position = known.unwrap_or(self.docker.len());
+        if known.is_none() {
+            let layers = manifest.layers.iter();
+            let layers = layers.map(|layer| self.docker_layer(store, &layer.digest));
+            let layers = layers.collect::<io::Result<_>>()?;
+            self.docker.push(DockerImage {
+                config,
+                repo_tags: Vec::new(),
+                layers,
+            });
+        }
+        let tags = &mut self.docker[position].repo_tags;
+        // Docker rejects a digest in `RepoTags`.
+        for name in names.iter().filter(|name| name.digest().is_none()) {
+            let tag = familiar(&name.whole()).to_owned();
+            if !tags.contains(&tag) {
+                tags.push(tag);
+            }
+        }
         Ok(())
     }
-}
 
-fn pack_layer<W: Write>(files: &OwnedFd, to: W) -> io::Result<W> {
-    let mut packer = Packer::of_layer(to);
-    packer.add_contents(files)?;
-    packer.finish()
-}
+    /// Writes the lists of images and ends the archive.
+    pub fn finish(mut self) -> io::Result<()> {
+        let index = json!({ "schemaVersion": 2, "mediaType": OCI_INDEX, "manifests": self.oci });
+        let archive = &mut self.archive;
+        archive.file("index.json", index.to_string().as_bytes())?;
+        archive.file("manifest.json", &serde_json::to_vec(&self.docker)?)?;
+        archive.file("oci-layout", br#"{"imageLayoutVersion":"1.0.0"}"#)?;
+        self.archive.finish()?.flush()
+    }
 
-fn path(digest: &str) -> String {
-    format!("blobs/sha256/{}", digest.trim_start_matches("sha256:"))
-}
-
-/// Writes `images`, each with its tags, to one archive.
-pub(crate) fn save<W: Write>(
-    store: &ImageStore,
-    images: &[(ImageRecord, Vec<String>)],
-    mut archive: Packer<W>,
-) -> io::Result<()> {
-    // Maps each layer's local digest to its digest and size in the archive.
-    let mut packed: BTreeMap<&String, (String, u64)> = BTreeMap::new();
-    let (mut docker, mut oci) = (Vec::new(), Vec::new());
-    for (image, tags) in images {
-        let mut layers = Vec::new();
-        for id in &image.layers {
-            if let Some(known) = packed.get(id) {
-                layers.push(known.clone());
-                continue;
+    /// Copies a blob into the archive, unless it is there already, and verifies it on the way.
+    fn add_blob(&mut self, store: &ImageStore, digest: &str) -> io::Result<()> {
+        if !self.written.insert(digest.to_owned()) {
+            return Ok(());
+        }
+        let file = open(store, digest)?;
+        let size = file.metadata()?.len();
+        self.archive.stream(&layout_path(digest), size, |to| {
+            if digest::copy(file, to, size)?.0 == digest {
+                return Ok(());
             }
-            let files = store
-                .layers_dir()
-                .join(ImageStore::layer_name(id))
-                .join("fs");
-            let files = OwnedFd::from(File::open(files)?);
-            let Measure { size, hash } = pack_layer(&files, Measure::default())?;
-            let digest = format!("sha256:{}", hex::encode(hash.finalize()));
-            archive.stream(&path(&digest), size, |to| pack_layer(&files, to).map(drop))?;
-            packed.insert(id, (digest.clone(), size));
-            layers.push((digest, size));
-        }
-        let config = store.blob(&image.config).ok_or(io::ErrorKind::NotFound)?;
-        let config = with_layers(&config, &layers)?;
-        let id = digest_of(&config);
-        archive.file(&path(&id), &config)?;
-        let described: Vec<Value> = layers
-            .iter()
-            .map(|(digest, size)| json!({ "mediaType": "application/vnd.oci.image.layer.v1.tar", "digest": digest, "size": size }))
-            .collect();
-        let manifest = json!({
-            "schemaVersion": 2,
-            "mediaType": "application/vnd.oci.image.manifest.v1+json",
-            "config": { "mediaType": "application/vnd.oci.image.config.v1+json", "digest": id, "size": config.len() },
-            "layers": described,
+            store.discard_content(digest);
+            Err(io::Error::other(format!(
+                "the stored blob {digest} is damaged: pull or load the image again"
+            )))
         })
-        .to_string();
-        let digest = digest_of(manifest.as_bytes());
-        archive.file(&path(&digest), manifest.as_bytes())?;
-        let entry = json!({ "mediaType": "application/vnd.oci.image.manifest.v1+json", "digest": digest, "size": manifest.len() });
-        for tag in tags {
-            let mut entry = entry.clone();
-            entry["annotations"] = json!({ "io.containerd.image.name": tag });
-            oci.push(entry);
-        }
-        if tags.is_empty() {
-            oci.push(entry);
-        }
-        let layers: Vec<String> = layers.iter().map(|(digest, _)| path(digest)).collect();
-        docker.push(json!({ "Config": path(&id), "RepoTags": tags, "Layers": layers }));
     }
-    let index = json!({ "schemaVersion": 2, "mediaType": "application/vnd.oci.image.index.v1+json", "manifests": oci });
-    archive.file("index.json", index.to_string().as_bytes())?;
-    archive.file("manifest.json", Value::from(docker).to_string().as_bytes())?;
-    archive.file("oci-layout", br#"{"imageLayoutVersion":"1.0.0"}"#)?;
-    archive.finish().map(drop)
+
+    /// Returns the path of a layer for `manifest.json`. Docker before 23 cannot read zstd, so this
+    /// adds an uncompressed copy of such a layer.
+    fn docker_layer(&mut self, store: &ImageStore, digest: &str) -> io::Result<String> {
+        if Compression::of_file(open(store, digest)?)? != Compression::Zstd {
+            return Ok(layout_path(digest));
+        }
+        // Decompress twice, because the tar header needs the digest and the size.
+        let plain = || decompress(open(store, digest)?);
+        let (diff_id, size) = digest::copy(plain()?, io::sink(), u64::MAX)?;
+        let path = layout_path(&diff_id);
+        if self.written.insert(diff_id) {
+            let write = |to: &mut W| digest::copy(plain()?, to, size).map(drop);
+            self.archive.stream(&path, size, write)?;
+        }
+        Ok(path)
+    }
 }
 
-/// Returns the image configuration with its layer digests replaced by those in the archive.
-fn with_layers(config: &[u8], layers: &[(String, u64)]) -> io::Result<Vec<u8>> {
-    let mut config: Value = serde_json::from_slice(config)?;
-    let digests: Vec<&String> = layers.iter().map(|(digest, _)| digest).collect();
-    config["rootfs"] = json!({ "type": "layers", "diff_ids": digests });
-    // The history must have exactly one step without `empty_layer` per layer. The store drops
-    // duplicate layers, which leaves too many such steps, so mark the earliest ones as empty.
-    let steps = config["history"].as_array_mut().into_iter().flatten();
-    let mut makers: Vec<&mut Value> = steps.filter(|step| step["empty_layer"] != true).collect();
-    let surplus = makers.len().saturating_sub(layers.len());
-    for step in makers.iter_mut().take(surplus) {
-        step["empty_layer"] = true.into();
+fn open(store: &ImageStore, digest: &str) -> io::Result<File> {
+    let path = store.blob_file(digest);
+    File::open(path.ok_or_else(|| io::Error::other(format!("blob {digest} is missing")))?)
+}
+
+/// Annotates an entry of `index.json` with the image's name.
+fn named(mut entry: Descriptor, name: &ImageRef) -> Descriptor {
+    let annotations = &mut entry.annotations;
+    annotations.insert(NAME_ANNOTATION.to_owned(), name.whole());
+    if let Some(tag) = name.tag() {
+        annotations.insert(TAG_ANNOTATION.to_owned(), tag.to_owned());
     }
-    Ok(serde_json::to_vec(&config)?)
+    entry
 }

@@ -1,5 +1,7 @@
 //! [`ImageService`]: the operations on a node's images.
 
+mod export;
+mod loading;
 mod lookup;
 mod removal;
 mod transfer;
@@ -11,12 +13,13 @@ use std::sync::Arc;
 use swarm_proto::v1::{RegistryAuth, ResolveImageResponse};
 use tokio::sync::{RwLock, RwLockReadGuard};
 
+pub use self::export::ExportScope;
 use self::lookup::{NamedImage, all, describe, find, raw_config};
 use crate::config::{ImageConfig, declared_volumes};
 use crate::error::{ImageError, blocking, failed};
 use crate::model::{HistoryEntry, Image, ImagesInUse};
 use crate::pull::Puller;
-use crate::reference::parse;
+use crate::reference::{parse, parse_tag, repository_of};
 use crate::registry::RegistryError;
 use crate::settings::{ImageLimits, ImageSettings};
 use crate::store::{ImageRecord, ImageStore};
@@ -90,11 +93,14 @@ impl ImageService {
 
     /// Returns the record and configuration of an image that [`Self::pull`] has pulled.
     pub async fn pulled(&self, reference: &str) -> Result<(ImageRecord, ImageConfig), ImageError> {
-        let parsed = parse(reference)?;
+        // A full ID without "sha256:" is not a valid reference.
+        let parsed = parse(reference).ok();
         let store = self.store.clone();
         let record = blocking(move || {
-            let by_name = store.find(&parsed.whole());
-            Ok(by_name.or_else(|| store.find_digest(parsed.digest()?)))
+            Ok(parsed.and_then(|parsed| {
+                let by_name = store.find(&parsed.whole());
+                by_name.or_else(|| store.find_digest(parsed.digest()?))
+            }))
         })
         .await?;
         let record = match record {
@@ -191,21 +197,17 @@ impl ImageService {
 
     /// Tags an image as `name`, moving the tag if another image has it.
     pub async fn tag(&self, image: &str, name: &str) -> Result<(), ImageError> {
-        let name = parse(name)?;
-        if name.digest().is_some() {
-            return Err(ImageError::Invalid(
-                "refusing to create a tag with a digest reference".into(),
-            ));
-        }
+        let reference = parse_tag(name)?.whole();
         let _hold = self.hold().await;
-        let record = ImageRecord {
-            reference: name.whole(),
-            // Do not copy the repository digests, because they are valid only in the source
-            // repository.
-            digests: Vec::new(),
-            kept: true,
-            ..self.find(image).await?
-        };
+        let mut record = self.find(image).await?;
+        // Repository digests are valid only in their repository. An untagged image passes them on,
+        // because its record is removed below.
+        let is_untagged = record.reference == record.config;
+        if !is_untagged && repository_of(&record.reference) != repository_of(&reference) {
+            record.digests.clear();
+        }
+        record.reference = reference;
+        record.kept = true;
         let store = self.store.clone();
         blocking(move || {
             store.put_record(&record)?;

@@ -2,6 +2,8 @@
 //!
 //! ```text
 //! blobs/sha256/HEX      manifests and configurations, as the registry sent them
+//! content/HEX           layer blobs and indexes, as they were received; apart from `blobs`,
+//!                       because older releases delete what they do not know there
 //! layers/ID/            one unpacked layer: `fs` (its files), `diff-id` (its full digest),
 //!                       `borrowed` (its implicit entries, if any); or a supplement layer
 //! images/HEX.json       one per reference: an `ImageRecord`; its mtime is the last pull or use
@@ -16,11 +18,14 @@
 //! root may enter the store, because layers contain setuid programs and device files. All functions
 //! block, and none uses the network. Errors include the path.
 
+mod content;
+mod sweep;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
-use std::io::{self, Write};
+use std::io::{self, Read as _, Write};
 use std::path::{Path, PathBuf};
-use std::time::{Duration, SystemTime};
+use std::time::SystemTime;
 
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
@@ -33,6 +38,8 @@ use crate::implicit::{self, ImplicitEntries, Layer};
 
 /// Maximum number of lower directories in an overlayfs mount.
 pub(crate) const MAX_LAYERS: usize = 500;
+/// Maximum size of a manifest, index or configuration, in bytes.
+pub(crate) const MAX_JSON: u64 = 16 << 20;
 /// Length of a layer's directory name, which is a prefix of its digest. The full digest is stored
 /// in the directory and checked on lookup.
 const LAYER_NAME: usize = 26;
@@ -50,6 +57,13 @@ pub struct ImageRecord {
     pub digests: Vec<String>,
     /// Digest of the image's manifest.
     pub manifest: String,
+    /// Digest of the index that listed the manifest; empty if there was none.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub index: String,
+    /// Digests of the other documents that came with the index: nested indexes, and the manifests
+    /// of other platforms and of attestations.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub attached: Vec<String>,
     /// Digest of the image's configuration.
     pub config: String,
     /// Digests of the unpacked layers, lowest first, without duplicates. May end with a generated
@@ -67,18 +81,6 @@ pub struct ImageStore {
     root: PathBuf,
 }
 
-/// The result of one garbage collection.
-#[derive(Debug, Default, PartialEq, Eq)]
-pub(crate) struct Swept {
-    pub images: usize,
-    /// Directories of unused layers. The caller must delete them, which can be slow.
-    pub layers: Vec<PathBuf>,
-    pub blobs: usize,
-    pub downloads: usize,
-    /// Time until the next unused image expires.
-    pub next: Option<Duration>,
-}
-
 impl ImageStore {
     /// Creates the directories and starts deleting temporary files left by an earlier process.
     pub(crate) fn open(root: &Path) -> io::Result<Self> {
@@ -90,7 +92,14 @@ impl ImageStore {
             .flatten()
             .flatten();
         swarm_sys::deletion::start(leftovers.map(|entry| entry.path()).collect());
-        for dir in ["blobs/sha256", "layers", "images", "downloads", "tmp"] {
+        for dir in [
+            "blobs/sha256",
+            "content",
+            "layers",
+            "images",
+            "downloads",
+            "tmp",
+        ] {
             let dir = root.join(dir);
             fs::create_dir_all(&dir).map_err(|err| at(&dir, err))?;
         }
@@ -254,9 +263,15 @@ impl ImageStore {
             .join(format!("{}-{}.part", hex(digest), &contents[..16]))
     }
 
+    /// Reads and verifies a manifest, an index or a configuration.
     pub(crate) fn blob(&self, digest: &str) -> Option<Vec<u8>> {
-        let bytes = fs::read(self.blob_path(digest)?).ok()?;
-        (digest_of(&bytes) == digest).then_some(bytes)
+        let paths = [self.blob_path(digest)?, self.content_path(digest)?];
+        paths.iter().find_map(|path| {
+            let mut bytes = Vec::new();
+            let mut file = File::open(path).ok()?.take(MAX_JSON);
+            file.read_to_end(&mut bytes).ok()?;
+            (digest_of(&bytes) == digest).then_some(bytes)
+        })
     }
 
     pub(crate) fn put_blob(&self, digest: &str, bytes: &[u8]) -> io::Result<()> {
@@ -285,7 +300,16 @@ impl ImageStore {
     /// user pulled, loaded or tagged, that image stays in the store as an untagged image.
     pub(crate) fn put_record(&self, record: &ImageRecord) -> io::Result<()> {
         let mut record = record.clone();
-        if let Some(before) = read_record(&self.record_path(&record.reference))
+        let before = read_record(&self.record_path(&record.reference));
+        // A pull fetches one platform. Keep the others that a load has brought.
+        if let Some(before) = &before
+            && before.index == record.index
+            && before.manifest == record.manifest
+        {
+            record.attached.retain(|it| !before.attached.contains(it));
+            record.attached.extend_from_slice(&before.attached);
+        }
+        if let Some(before) = before
             && before.kept
         {
             record.kept = true;
@@ -300,6 +324,22 @@ impl ImageStore {
             }
         }
         self.write_record(&record)
+    }
+
+    /// Applies `change` to a stored record, unless it has been removed or replaced since it was
+    /// read.
+    pub(crate) fn update_record(
+        &self,
+        before: &ImageRecord,
+        change: impl FnOnce(&mut ImageRecord),
+    ) -> io::Result<()> {
+        let mut record = before.clone();
+        change(&mut record);
+        let stored = read_record(&self.record_path(&before.reference));
+        match stored.as_ref() == Some(before) && record != *before {
+            true => self.write_record(&record),
+            false => Ok(()),
+        }
     }
 
     fn write_record(&self, record: &ImageRecord) -> io::Result<()> {
@@ -375,69 +415,6 @@ impl ImageStore {
             }
         }
         Ok(())
-    }
-
-    /// Removes the images that have been unused for the duration `unused_for`, then the layers and
-    /// blobs that no image or container needs. Spares an image if its reference is in `keep`, its
-    /// configuration is in `used_configs`, or a user pulled, loaded or tagged it.
-    pub(crate) fn sweep(
-        &self,
-        keep: &BTreeSet<String>,
-        used_configs: &BTreeSet<String>,
-        used_layers: &BTreeSet<String>,
-        unused_for: Duration,
-    ) -> io::Result<Swept> {
-        let mut swept = Swept::default();
-        let mut blobs: BTreeSet<String> = used_configs.clone();
-        let mut layers: BTreeSet<String> = used_layers
-            .iter()
-            .map(|layer| Self::layer_name(layer).to_owned())
-            .collect();
-        for (path, record) in self.records()? {
-            let used = record.kept
-                || keep.contains(&record.reference)
-                || used_configs.contains(&record.config);
-            // If the clock was set back and the mtime is in the future, treat the age as zero.
-            let age = fs::metadata(&path)?.modified()?.elapsed();
-            let left = unused_for.saturating_sub(age.unwrap_or_default());
-            if !used && !left.is_zero() {
-                swept.next = Some(swept.next.map_or(left, |next| next.min(left)));
-            }
-            if used || !left.is_zero() {
-                blobs.extend([record.manifest, record.config]);
-                layers.extend(
-                    record
-                        .layers
-                        .iter()
-                        .map(|id| Self::layer_name(id).to_owned()),
-                );
-            } else {
-                fs::remove_file(path)?;
-                swept.images += 1;
-            }
-        }
-        sync_dir(&self.root.join("images"))?;
-        for entry in fs::read_dir(self.layers_dir())? {
-            let entry = entry?;
-            if !layers.contains(entry.file_name().to_string_lossy().as_ref()) {
-                // Rename first, so that a partly deleted layer never looks complete.
-                let doomed = self.temporary();
-                fs::rename(entry.path(), &doomed)?;
-                swept.layers.push(doomed);
-            }
-        }
-        for entry in fs::read_dir(self.root.join("blobs/sha256"))? {
-            let entry = entry?;
-            if !blobs.contains(&format!("sha256:{}", entry.file_name().to_string_lossy())) {
-                fs::remove_file(entry.path())?;
-                swept.blobs += 1;
-            }
-        }
-        for entry in fs::read_dir(self.root.join("downloads"))? {
-            fs::remove_file(entry?.path())?;
-            swept.downloads += 1;
-        }
-        Ok(swept)
     }
 }
 

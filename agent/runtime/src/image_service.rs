@@ -8,7 +8,9 @@ use std::pin::Pin;
 
 use futures::Stream;
 use serde_json::Value;
-pub use swarm_image::{HistoryEntry, Image, Progress, PruneOptions, Removed, familiar};
+pub use swarm_image::{
+    ExportScope, HistoryEntry, Image, Progress, PruneOptions, Removed, familiar, repository_of,
+};
 use swarm_proto::v1::RegistryAuth;
 use swarm_sys::byte_stream::ByteStream;
 use swarm_sys::owner::Owner;
@@ -68,14 +70,20 @@ pub trait Images: Send + Sync + 'static {
     /// or requires none.
     async fn login(&self, registry: &str, auth: RegistryAuth) -> Result<bool, RuntimeError>;
 
-    /// Loads images from a `docker save` archive or an OCI layout, plain or compressed.
-    async fn load(&self, archive: ByteStream) -> Result<ProgressStream, RuntimeError>;
+    /// Loads images from a `docker save` archive or an OCI layout, plain or compressed. If
+    /// `platform`, such as "linux/arm64", is not empty, loads only the images for that platform.
+    async fn load(
+        &self,
+        archive: ByteStream,
+        platform: &str,
+    ) -> Result<ProgressStream, RuntimeError>;
 
-    /// Pushes an image to the registry and tag that its name specifies. Layers get new digests,
-    /// because they are repacked as in [`Self::save`].
+    /// Pushes an image to the registry and tag that its name specifies. Dropping the stream cancels
+    /// the push.
     async fn push(
         &self,
         image: &str,
+        scope: ExportScope,
         auth: Option<RegistryAuth>,
     ) -> Result<ProgressStream, RuntimeError>;
 
@@ -90,5 +98,6 @@ pub trait Images: Send + Sync + 'static {
 
     /// Exports images with their tags as an archive that is both a `docker save` archive and an OCI
     /// layout.
-    async fn save(&self, images: &[String]) -> Result<ByteStream, RuntimeError>;
+    async fn save(&self, images: &[String], scope: ExportScope)
+    -> Result<ByteStream, RuntimeError>;
 }

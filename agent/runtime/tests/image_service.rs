@@ -9,7 +9,7 @@ use serde_json::json;
 use support::{Host, run};
 use swarm_proto::ContainerId;
 use swarm_runtime::image_service::{
-    Image, Images, Progress, ProgressStream, PruneOptions, Removed,
+    ExportScope, Image, Images, Progress, ProgressStream, PruneOptions, Removed,
 };
 use swarm_runtime::standalone::StandaloneRuntime;
 use swarm_runtime::{Runtime, RuntimeError};
@@ -23,6 +23,7 @@ async fn lines(mut stream: ProgressStream) -> Result<Vec<String>, RuntimeError> 
             Progress::Status { id, status, .. } if id.is_empty() => status,
             Progress::Status { id, status, .. } => format!("{id}: {status}"),
             Progress::Text(text) => text,
+            Progress::Pushed { digest, .. } => digest,
         });
     }
     Ok(lines)
@@ -98,7 +99,10 @@ async fn saved_images_are_loaded_again_and_run() {
         .await
         .unwrap();
     runtime.tag(&busybox, "mine:1").await.unwrap();
-    let mut archive = runtime.save(&["mine:1".to_owned()]).await.unwrap();
+    let mut archive = runtime
+        .save(&["mine:1".to_owned()], ExportScope::Index)
+        .await
+        .unwrap();
     let mut pieces = Vec::new();
     while let Some(piece) = archive.next().await {
         pieces.push(Ok(piece.unwrap()));
@@ -106,7 +110,9 @@ async fn saved_images_are_loaded_again_and_run() {
     let other = Host::new();
     let runtime = other.runtime();
     let archive = Box::pin(futures::stream::iter(pieces));
-    let output = lines(runtime.load(archive).await.unwrap()).await.unwrap();
+    let output = lines(runtime.load(archive, "").await.unwrap())
+        .await
+        .unwrap();
     assert_eq!(output.last().unwrap(), "Loaded image: mine:1\n");
     let config = other.container("mine:1", &["echo", "loaded"]);
     let (exit, text) = run(&runtime, &config).await;
@@ -120,6 +126,6 @@ async fn saved_images_are_loaded_again_and_run() {
     assert_eq!(removed[0], Removed::Untagged("mine:1".into()));
     assert!(freed > 100_000 && names(&runtime).await.is_empty());
     let nonsense = Box::pin(futures::stream::iter([Ok(vec![0; 2048].into())]));
-    let refused = lines(runtime.load(nonsense).await.unwrap()).await;
+    let refused = lines(runtime.load(nonsense, "").await.unwrap()).await;
     assert!(refused.unwrap_err().to_string().contains("manifest.json"));
 }

@@ -242,7 +242,9 @@ async fn an_unread_saved_archive_blocks_no_other_operation() {
     let runtime = host.runtime();
     let image = host.serve_busybox();
     runtime.pull(&image, None).await.unwrap();
-    let unread = swarm_runtime::image_service::Images::save(&runtime, std::slice::from_ref(&image));
+    let scope = swarm_runtime::image_service::ExportScope::Index;
+    let unread =
+        swarm_runtime::image_service::Images::save(&runtime, std::slice::from_ref(&image), scope);
     let unread = unread.await.unwrap();
     let others = async {
         runtime.collect_garbage(&[]).await.unwrap();
@@ -574,7 +576,7 @@ async fn garbage_collection_keeps_listed_and_used_images() {
     assert_eq!(runtime.wait(&config.owner).await.unwrap().code, 0);
     runtime.remove(&config.owner).await.unwrap();
     runtime.collect_garbage(&[]).await.unwrap();
-    for dir in ["layers", "blobs/sha256", "images", "downloads"] {
+    for dir in ["layers", "blobs/sha256", "content", "images", "downloads"] {
         assert_eq!(count(&host.config.root.join(dir)), 0, "{dir}");
     }
     eventually("its files are deleted", || {

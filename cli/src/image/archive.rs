@@ -3,6 +3,8 @@
 use std::fs::File;
 use std::io::{self, IsTerminal as _};
 
+use swarm_docker_api::engine::image::WARNING_HEADER;
+
 use super::pull::Progress;
 use crate::engine::{ApiRequest, BodyReader, Engine, JsonLines, upload};
 use crate::failure::{Failure, Result};
@@ -42,7 +44,8 @@ impl Load {
             None => Box::new(io::stdin()),
         };
         let (body, _) = upload(move |out| io::copy(&mut source, out).map(drop));
-        let call = ApiRequest::post(&["images", "load"]).flag("quiet", self.quiet);
+        let quiet = if self.quiet { "1" } else { "0" };
+        let call = ApiRequest::post(&["images", "load"]).with("quiet", quiet);
         let mut steps = JsonLines::of(engine.send_bytes(call, body).await?);
         let mut progress = Progress::new(self.quiet, false);
         while let Some(step) = steps.next().await? {
@@ -64,7 +67,12 @@ impl Save {
         let call = names.fold(ApiRequest::get(&["images", "get"]), |call, name| {
             call.with("names", name)
         });
-        let mut reader = BodyReader::of(engine.stream(call).await?);
+        let response = engine.stream(call).await?;
+        if let Some(warning) = response.headers().get(WARNING_HEADER) {
+            let warning = String::from_utf8_lossy(warning.as_bytes());
+            crate::output::warn(&format!("WARNING: {warning}"));
+        }
+        let mut reader = BodyReader::of(response);
         let output = self.output.clone();
         let written = tokio::task::spawn_blocking(move || match output {
             None => io::copy(&mut reader, &mut io::stdout().lock()).map(drop),

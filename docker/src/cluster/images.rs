@@ -16,15 +16,25 @@ use super::forward::relay_response;
 use super::members::{ACTION_TIMEOUT, LIST_TIMEOUT, Member, Members, NodeRequest, fetch_all, send};
 use super::progress;
 use crate::api::Api;
+use crate::node::images::{for_version, with_legacy_filter, with_tag};
 use crate::request::{ApiRequest, Query};
 use crate::response::{ApiError, ApiResult, empty, ok};
 
 /// `docker images`. An image that is on several nodes is listed once.
 pub async fn list(req: ApiRequest) -> ApiResult {
     let members = Members::of(&req.api).await?;
-    let request = NodeRequest::get("/images/json").with(req.query.clone());
+    let filters = with_legacy_filter(&req)?.text();
+    let mut query = Query::default().with("filters", &filters);
+    if req.query.flag("shared-size") {
+        query = query.with("shared-size", "1");
+    }
+    let request = NodeRequest::get("/images/json").with(query);
     let replies = fetch_all(&req.api, members.ready(), &request, LIST_TIMEOUT).await;
-    ok(&merged(successes(replies)?))
+    let mut images = merged(successes(replies)?);
+    for image in &mut images {
+        image.edit(|image| for_version(image, req.version));
+    }
+    ok(&images)
 }
 
 /// Collects the successful responses, skipping nodes that are unreachable or lack an object named
@@ -86,7 +96,9 @@ fn distinct<T: PartialEq>(items: impl IntoIterator<Item = T>) -> Vec<T> {
 /// `docker image inspect` and `docker history`, from any node that has the image.
 pub async fn inspect(req: ApiRequest) -> ApiResult {
     let members = Members::of(&req.api).await?;
-    let request = NodeRequest::get(format!("/{}", req.path)).with(req.query.clone());
+    // The fields of the response depend on the client's API version.
+    let path = format!("/v{}/{}", req.version, req.path);
+    let request = NodeRequest::get(path).with(req.query.clone());
     match first(&req.api, &members, &request).await {
         Some((_, reply)) => ok(&reply),
         None => Err(missing(req.variable("name"))),
@@ -161,16 +173,12 @@ pub async fn fetch(
 /// `docker pull`, on every node
 pub async fn pull(req: ApiRequest) -> ApiResult {
     let (image, tag) = (req.query.get("fromImage"), req.query.get("tag"));
-    let name = match tag {
-        _ if image.is_empty() => {
-            return Err(ApiError::unsupported(
-                "importing an image on all nodes is not supported by this engine: import it on one node, then use docker save and docker load",
-            ));
-        }
-        "" => image.to_owned(),
-        digest if digest.contains(':') => format!("{image}@{digest}"),
-        tag => format!("{image}:{tag}"),
-    };
+    if image.is_empty() {
+        return Err(ApiError::unsupported(
+            "importing an image on all nodes is not supported by this engine: import it on one node, then use docker save and docker load",
+        ));
+    }
+    let name = with_tag(image, tag);
     let members = Members::of(&req.api).await?;
     let mut request = NodeRequest::post("/images/create", None).with(req.query.clone());
     request.headers = credentials(&req);

@@ -230,7 +230,7 @@ pub async fn to_all(
             )
         });
     }
-    // Upload in a separate task, because nodes start responding before they have read the body.
+    // Upload in a separate task, because nodes of older releases respond before reading the body.
     tokio::spawn(async move {
         // After a read error, send no end marker (`None`), so that each node's upload fails.
         while let Ok(piece) = body.next().await.transpose() {

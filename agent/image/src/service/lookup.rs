@@ -9,7 +9,7 @@ use swarm_proto::image::ImageRef;
 
 use crate::error::{ImageError, failed};
 use crate::model::Image;
-use crate::reference::familiar;
+use crate::reference::{familiar, repository_of};
 use crate::store::{ImageRecord, ImageStore, digest_of, parse_digest};
 
 /// One image, with a store record for each tag or digest reference that points to it.
@@ -49,13 +49,7 @@ impl NamedImage {
                 Some((name, digest)) => (name, digest),
                 None => (record.reference.as_str(), record.digests.last()?.as_str()),
             };
-            let name = familiar(name);
-            // Strip the tag. Its colon follows the last slash; an earlier colon marks a port.
-            let end = name.rfind('/').map_or(0, |slash| slash + 1);
-            let end = name[end..]
-                .find(':')
-                .map_or(name.len(), |colon| end + colon);
-            Some(format!("{}@{digest}", &name[..end]))
+            Some(format!("{}@{digest}", repository_of(familiar(name))))
         });
         found.collect::<BTreeSet<String>>().into_iter().collect()
     }
@@ -77,21 +71,24 @@ pub(super) fn all(store: &ImageStore) -> io::Result<BTreeMap<String, NamedImage>
     Ok(images)
 }
 
-/// Finds an image by name, ID or ID prefix. Also returns whether it matched by ID.
+/// Finds an image by name, ID or ID prefix. Also returns whether it matched by ID. If it matched
+/// by name, the record with that name is the first.
 pub(super) fn find(store: &ImageStore, wanted: &str) -> Result<(NamedImage, bool), ImageError> {
     let images = all(store).map_err(failed("cannot look up the image"))?;
     if let Ok(name) = ImageRef::parse(wanted) {
         let whole = name.whole();
-        let named = |image: &&NamedImage| {
-            image.records.iter().any(|record| {
-                let pinned = name
-                    .digest()
-                    .is_some_and(|digest| record.digests.iter().any(|known| known == digest));
-                record.reference == whole || pinned
-            })
+        // A record with the exact name ranks before one that only has the digest.
+        let rank = |record: &ImageRecord| {
+            let mut digests = record.digests.iter();
+            let is_pinned = digests.any(|known| Some(known.as_str()) == name.digest());
+            (record.reference == whole, is_pinned)
         };
-        if let Some(image) = images.values().find(named) {
-            return Ok((image.clone(), false));
+        let records = images.values().flat_map(|image| &image.records);
+        let named = records.filter(|record| rank(record) != (false, false));
+        let best = named.max_by_key(|record| rank(record));
+        if let Some(mut image) = best.and_then(|best| images.get(&best.config)).cloned() {
+            image.records.sort_by_key(|it| std::cmp::Reverse(rank(it)));
+            return Ok((image, false));
         }
     }
     let digits = wanted.strip_prefix("sha256:").unwrap_or(wanted);
@@ -113,9 +110,12 @@ pub(super) fn find(store: &ImageStore, wanted: &str) -> Result<(NamedImage, bool
 pub(super) fn describe(store: &ImageStore, image: &NamedImage) -> io::Result<Image> {
     let config = raw_config(store, &image.id)?;
     let text = |name: &str| config[name].as_str().unwrap_or_default().to_owned();
-    let mut size = 0;
+    let (mut layer_sizes, mut blob_sizes) = (BTreeMap::new(), BTreeMap::new());
     for layer in image.layers() {
-        size += store.layer_size(layer)?;
+        layer_sizes.insert(layer.clone(), store.layer_size(layer)?);
+    }
+    for record in &image.records {
+        blob_sizes.extend(store.content_sizes(record)?);
     }
     let layers = config["rootfs"]["diff_ids"].clone();
     Ok(Image {
@@ -123,10 +123,15 @@ pub(super) fn describe(store: &ImageStore, image: &NamedImage) -> io::Result<Ima
         tags: image.tags(),
         digests: image.digests(),
         created: text("created"),
-        size,
+        size: layer_sizes.values().sum(),
+        layer_sizes,
+        blob_sizes,
+        lacks_blobs: !image.records.iter().any(|it| store.has_content(it)),
         architecture: text("architecture"),
         variant: text("variant"),
         os: text("os"),
+        os_version: text("os.version"),
+        docker_version: text("docker_version"),
         author: text("author"),
         comment: text("comment"),
         layers: serde_json::from_value(layers).unwrap_or_default(),

@@ -1,6 +1,6 @@
 //! Removes images: on request, by pruning, and by garbage collection.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::time::Duration;
 
@@ -95,8 +95,11 @@ impl ImageService {
             }
             let mut needed = in_use()?.layers;
             needed.extend(remaining.iter().flat_map(NamedImage::layers).cloned());
-            let freed = exclusive_size(&store, &selected, &needed)?;
-            Ok((selected, freed))
+            let layers = exclusive_size(&store, &selected, &needed)?;
+            let mut blobs = content_sizes(&store, &selected)?;
+            let shared = content_sizes(&store, &remaining)?;
+            blobs.retain(|digest, _| !shared.contains_key(digest));
+            Ok((selected, layers + blobs.values().sum::<u64>()))
         })
         .await?;
         let mut removed = Vec::new();
@@ -143,7 +146,7 @@ impl ImageService {
         Ok(swept.next)
     }
 
-    /// Deletes unreferenced layers and configurations. Does nothing while a pull is in progress.
+    /// Deletes unreferenced layers and blobs. Does nothing while a transfer is in progress.
     async fn drop_layers(&self) -> Result<(), ImageError> {
         let Ok(_lock) = self.lock.clone().try_write_owned() else {
             return Ok(());
@@ -208,6 +211,15 @@ fn exclusive_size(
     let layers: BTreeSet<&String> = images.iter().flat_map(NamedImage::layers).collect();
     let exclusive = layers.into_iter().filter(|layer| !needed.contains(*layer));
     exclusive.map(|layer| store.layer_size(layer)).sum()
+}
+
+/// Returns the size in bytes of each blob that is kept for `images`, by digest.
+fn content_sizes(store: &ImageStore, images: &[NamedImage]) -> io::Result<BTreeMap<String, u64>> {
+    let mut sizes = BTreeMap::new();
+    for record in images.iter().flat_map(|image| &image.records) {
+        sizes.extend(store.content_sizes(record)?);
+    }
+    Ok(sizes)
 }
 
 #[cfg(test)]

@@ -1,5 +1,8 @@
 //! Tests of `store.rs`.
 
+use std::time::Duration;
+
+use super::sweep::Swept;
 use super::*;
 
 fn record(reference: &str, layer: &str, config: &[u8]) -> ImageRecord {
@@ -9,7 +12,7 @@ fn record(reference: &str, layer: &str, config: &[u8]) -> ImageRecord {
         manifest: digest_of(b"manifest"),
         config: digest_of(config),
         layers: vec![digest_of(layer.as_bytes())],
-        kept: false,
+        ..ImageRecord::default()
     }
 }
 

@@ -11,7 +11,7 @@ use tokio::sync::mpsc;
 
 use super::{FakeContainer, FakeRuntime, exited};
 use crate::image_service::{
-    HistoryEntry, Image, Images, Progress, ProgressStream, PruneOptions, Removed,
+    ExportScope, HistoryEntry, Image, Images, Progress, ProgressStream, PruneOptions, Removed,
 };
 use crate::standalone::{
     ByteStream, Change, ContainerStats, CpuStats, MemoryStats, PathStat, ProcessTable,
@@ -362,7 +362,7 @@ impl Images for FakeRuntime {
         Ok(Box::pin(futures::stream::iter([Ok(status)])))
     }
 
-    async fn load(&self, _: ByteStream) -> Result<ProgressStream, RuntimeError> {
+    async fn load(&self, _: ByteStream, _: &str) -> Result<ProgressStream, RuntimeError> {
         self.begin("load images".to_owned()).await;
         Ok(Box::pin(futures::stream::empty()))
     }
@@ -370,6 +370,7 @@ impl Images for FakeRuntime {
     async fn push(
         &self,
         image: &str,
+        _: ExportScope,
         _: Option<RegistryAuth>,
     ) -> Result<ProgressStream, RuntimeError> {
         self.begin(format!("push {image}")).await;
@@ -394,7 +395,7 @@ impl Images for FakeRuntime {
         Ok(auth.password != "wrong")
     }
 
-    async fn save(&self, images: &[String]) -> Result<ByteStream, RuntimeError> {
+    async fn save(&self, images: &[String], _: ExportScope) -> Result<ByteStream, RuntimeError> {
         for image in images {
             self.name_of(image)?;
         }

@@ -13,7 +13,9 @@ use swarm_sys::owner::Owner;
 
 use super::OciRuntime;
 use crate::error::{blocking, failed};
-use crate::image_service::{HistoryEntry, Image, Images, ProgressStream, PruneOptions, Removed};
+use crate::image_service::{
+    ExportScope, HistoryEntry, Image, Images, ProgressStream, PruneOptions, Removed,
+};
 use crate::shim::record;
 use crate::{ContainerState, RuntimeError};
 
@@ -68,8 +70,12 @@ impl Images for OciRuntime {
         Ok(self.images.import(files, config, name).await?)
     }
 
-    async fn save(&self, images: &[String]) -> Result<ByteStream, RuntimeError> {
-        Ok(self.images.save(images).await?)
+    async fn save(
+        &self,
+        images: &[String],
+        scope: ExportScope,
+    ) -> Result<ByteStream, RuntimeError> {
+        Ok(self.images.save(images, scope).await?)
     }
 
     async fn id_of(&self, container: &Owner) -> Option<String> {
@@ -107,15 +113,22 @@ impl Images for OciRuntime {
         ))
     }
 
-    async fn load(&self, archive: ByteStream) -> Result<ProgressStream, RuntimeError> {
-        Ok(Box::pin(self.images.load(archive).err_into()))
+    async fn load(
+        &self,
+        archive: ByteStream,
+        platform: &str,
+    ) -> Result<ProgressStream, RuntimeError> {
+        Ok(Box::pin(self.images.load(archive, platform)?.err_into()))
     }
 
     async fn push(
         &self,
         image: &str,
+        scope: ExportScope,
         auth: Option<RegistryAuth>,
     ) -> Result<ProgressStream, RuntimeError> {
-        Ok(Box::pin(self.images.push(image, auth).await?.err_into()))
+        Ok(Box::pin(
+            self.images.push(image, scope, auth).await?.err_into(),
+        ))
     }
 }

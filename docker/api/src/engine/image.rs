@@ -7,6 +7,9 @@ use serde_json::Value;
 
 use crate::serialize::is_default;
 
+/// The header in which the response to a save carries a warning, since its body is the archive.
+pub const WARNING_HEADER: &str = "x-swarm-warning";
+
 /// An item of `docker images`.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
@@ -23,6 +26,9 @@ pub struct ImageSummary {
     /// The size shared with other images; -1 if it was not calculated.
     pub shared_size: i64,
     pub size: u64,
+    /// This field is sent only to clients older than API 1.44.
+    #[serde(skip_serializing_if = "is_default")]
+    pub virtual_size: Option<u64>,
 }
 
 /// The response of `docker image inspect`.
@@ -44,6 +50,8 @@ pub struct ImageInspect {
     #[serde(skip_serializing_if = "is_default")]
     pub variant: String,
     pub os: String,
+    #[serde(skip_serializing_if = "is_default")]
+    pub os_version: String,
     pub size: u64,
     pub graph_driver: ImageGraphDriver,
     #[serde(rename = "RootFS")]
@@ -129,4 +137,6 @@ pub struct Descriptor {
 pub struct OciPlatform {
     pub architecture: String,
     pub os: String,
+    #[serde(skip_serializing_if = "is_default")]
+    pub variant: String,
 }

@@ -21,6 +21,17 @@ pub struct ProgressMessage {
     pub error_detail: Option<ErrorDetail>,
     #[serde(skip_serializing_if = "is_default")]
     pub error: Option<String>,
+    #[serde(skip_serializing_if = "is_default")]
+    pub aux: Option<PushResult>,
+}
+
+/// The result of a push, for programs.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct PushResult {
+    pub tag: String,
+    pub digest: String,
+    pub size: u64,
 }
 
 /// The progress of a transfer, in bytes.

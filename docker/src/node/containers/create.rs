@@ -21,7 +21,7 @@ pub async fn create(mut req: ApiRequest) -> ApiResult {
     let request: CreateRequest = read(given.clone())?;
     let image = match request.config.image.as_str() {
         "" => return Err(ApiError::bad_request("no image was specified")),
-        image => handle.images().inspect(image).await?,
+        image => node::images::for_container(&req, image).await?,
     };
     let new = node::create::container(req.query.get("name"), &given, &image.config)?;
     check_processors(&request.host_config)?;

@@ -1,0 +1,52 @@
+//! Computes the digests of streams.
+
+use std::io::{self, Read, Write};
+
+use sha2::{Digest as _, Sha256};
+
+/// A writer that computes the digest and size of what passes through it.
+pub(crate) struct Digester<W> {
+    inner: W,
+    hash: Sha256,
+    size: u64,
+}
+
+impl<W: Write> Digester<W> {
+    pub fn new(inner: W) -> Self {
+        Self {
+            inner,
+            hash: Sha256::new(),
+            size: 0,
+        }
+    }
+
+    /// Returns the digest and the size in bytes. Does not flush the inner writer.
+    pub fn finish(self) -> (String, u64) {
+        let digest = format!("sha256:{}", hex::encode(self.hash.finalize()));
+        (digest, self.size)
+    }
+}
+
+impl<W: Write> Write for Digester<W> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let length = self.inner.write(bytes)?;
+        self.hash.update(&bytes[..length]);
+        self.size += length as u64;
+        Ok(length)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.inner.flush()
+    }
+}
+
+/// Copies `from` to `to`, and returns the digest and size of the data. Fails if the data exceeds
+/// `max_bytes`.
+pub(crate) fn copy(from: impl Read, to: impl Write, max_bytes: u64) -> io::Result<(String, u64)> {
+    let mut from = io::BufReader::with_capacity(128 << 10, from.take(max_bytes.saturating_add(1)));
+    let mut to = Digester::new(to);
+    match io::copy(&mut from, &mut to)? > max_bytes {
+        true => Err(io::Error::other("the archive is too large")),
+        false => Ok(to.finish()),
+    }
+}
