@@ -1,5 +1,6 @@
 //! Seccomp filters: builds Docker's default profile in OCI format, compiles it to BPF and loads it.
 
+mod prelude;
 pub(crate) mod profile;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -107,7 +108,7 @@ pub(crate) fn compile(filter: &LinuxSeccomp) -> Result<Vec<u8>, String> {
     let mut file = File::from(file.map_err(|err| format!("cannot create memfd: {err}"))?);
     let exported = program.export_bpf(&file);
     exported.map_err(|err| format!("cannot compile the seccomp filter: {err}"))?;
-    let mut bytes = Vec::new();
+    let mut bytes = prelude::build(filter);
     file.rewind()
         .and_then(|()| file.read_to_end(&mut bytes))
         .map_err(|err| format!("cannot read the seccomp filter: {err}"))?;
@@ -137,7 +138,7 @@ fn context(filter: &LinuxSeccomp) -> Result<ScmpFilterContext, SeccompError> {
             false => vec![&args],
         };
         for name in rule.names() {
-            // A syscall that libseccomp does not know gets the default action.
+            // The prelude handles the syscalls that libseccomp does not know.
             let Ok(call) = ScmpSyscall::from_name(name) else {
                 continue;
             };
@@ -361,11 +362,58 @@ mod tests {
             let action = evaluate(&program, X86_64, call, [0; 6]);
             assert_eq!(action, refuse(libc::EPERM), "{call}");
         }
-        // An unassigned syscall number.
+    }
+
+    #[test]
+    fn syscalls_newer_than_the_profile_get_enosys() {
+        let program = program(&[]);
+        for (architecture, base) in [(X86_64, 0), (X86_64, 0x4000_0000), (I386, 0)] {
+            let action_for = |call: i64| evaluate(&program, architecture, base + call, [0; 6]);
+            // fchmodat2, statmount, listmount, mseal, setxattrat and removexattrat.
+            for call in [452, 457, 458, 462, 463, 466] {
+                assert_eq!(action_for(call), allow(), "{call}");
+            }
+            // lsm_get_self_attr needs a capability.
+            assert_eq!(action_for(459), refuse(libc::EPERM));
+            for call in [467, 500, 600, 5000] {
+                assert_eq!(action_for(call), refuse(libc::ENOSYS), "{call}");
+            }
+        }
+    }
+
+    #[test]
+    fn a_custom_profile_gets_enosys_only_if_it_denies_by_default() {
+        let action_for = |default: &str, rule: &str, call: i64| {
+            let text =
+                format!(r#"{{"defaultAction": "SCMP_ACT_{default}", "syscalls": [{rule}]}}"#);
+            let filter = profile::parse(&text, &Capabilities::new(), "x86_64").unwrap();
+            evaluate(&compile(&filter).unwrap(), X86_64, call, [0; 6])
+        };
+        let close = r#"{"names": ["close"], "action": "SCMP_ACT_ALLOW"}"#;
         assert_eq!(
-            evaluate(&program, X86_64, 5000, [0; 6]),
+            action_for("ERRNO", close, libc::SYS_open),
             refuse(libc::EPERM)
         );
+        assert_eq!(
+            action_for("ERRNO", close, libc::SYS_stat),
+            refuse(libc::ENOSYS)
+        );
+        let mseal = r#"{"names": ["mseal"], "action": "SCMP_ACT_ERRNO", "errnoRet": 13}"#;
+        assert_eq!(action_for("ALLOW", mseal, 462), refuse(libc::EACCES));
+        assert_eq!(action_for("ALLOW", mseal, 463), allow());
+    }
+
+    #[test]
+    fn arm_programs_can_use_their_private_syscalls() {
+        const ARM: u32 = 0x4000_0028;
+        for host in ["arm", "aarch64"] {
+            let program = compile(&default_filter(&Capabilities::new(), host)).unwrap();
+            let action_for = |call| evaluate(&program, ARM, call, [0; 6]);
+            // cacheflush and set_tls; then mount.
+            assert_eq!([0xf_0002, 0xf_0005].map(action_for), [allow(); 2]);
+            assert_eq!(action_for(21), refuse(libc::EPERM));
+            assert_eq!(action_for(600), refuse(libc::ENOSYS));
+        }
     }
 
     #[test]

@@ -101,6 +101,7 @@ pub(crate) fn parse(
     let (docker, native) = match architecture {
         "x86_64" => ("amd64", "SCMP_ARCH_X86_64"),
         "aarch64" => ("arm64", "SCMP_ARCH_AARCH64"),
+        "arm" => ("arm", "SCMP_ARCH_ARM"),
         other => (other, ""),
     };
     let kernel = uname().map_or((0, 0), |name| version(&name.release().to_string_lossy()));
