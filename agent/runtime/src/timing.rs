@@ -40,6 +40,11 @@ pub(crate) const LOG_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Timeout for sending a batch of lines to a log collector. A higher value delays the detection of
 /// a hung collector.
 pub(crate) const LOG_SEND_TIMEOUT: Duration = Duration::from_secs(15);
+/// Timeout for the body of a log collector's response, once its status has arrived.
+pub(crate) const LOG_RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Longest `Retry-After` of a log collector that is honoured. A higher value loses more lines to
+/// log rotation if a collector asks for an excessive delay.
+pub(crate) const LOG_RETRY_AFTER_MAX: Duration = Duration::from_secs(300);
 /// How long a removed container's unsent log lines are kept while the log collector is unreachable.
 /// Kept short, because the deleted log files use disk space that no command reports.
 pub(crate) const LOG_FLUSH_TIMEOUT: Duration = Duration::from_secs(60);

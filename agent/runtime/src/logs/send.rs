@@ -12,6 +12,7 @@ mod syslog;
 use std::collections::HashMap;
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use swarm_proto::log_driver::Destination;
@@ -36,6 +37,9 @@ enum SendError {
     /// A temporary failure; the lines should be retried.
     #[error("{0}")]
     Unavailable(String),
+    /// A temporary failure for which the receiver has named the earliest time to retry.
+    #[error("{reason}")]
+    Throttled { reason: String, delay: Duration },
     /// A permanent failure; the lines are dropped.
     #[error("{0}")]
     Refused(String),
@@ -184,7 +188,7 @@ async fn send_all(
                 "timed out sending log lines".to_owned(),
             ))
         };
-        let reason = match result.unwrap_or_else(late) {
+        let (reason, delay) = match result.unwrap_or_else(late) {
             Ok(()) => return Ok(()),
             Err(SendError::Refused(reason)) => {
                 tracing::warn!(
@@ -195,7 +199,8 @@ async fn send_all(
                 );
                 return Ok(());
             }
-            Err(SendError::Unavailable(reason)) => reason,
+            Err(SendError::Unavailable(reason)) => (reason, wait),
+            Err(SendError::Throttled { reason, delay }) => (reason, delay.max(wait)),
         };
         if wait == RETRY {
             let (container, driver) = (&metadata.name, &metadata.driver);
@@ -212,7 +217,7 @@ async fn send_all(
                 return Err(reason);
             }
         }
-        tokio::time::sleep(wait).await;
+        tokio::time::sleep(delay).await;
         wait = (wait * 2).min(RETRY_MAX);
     }
     Ok(())

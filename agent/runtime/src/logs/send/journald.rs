@@ -85,12 +85,9 @@ fn entry(common: &[u8], line: &LogLine) -> Vec<u8> {
         "PRIORITY",
         if line.stderr { b"3" } else { b"6" },
     );
-    let micros = line.time_nanos / 1000;
-    field(
-        &mut entry,
-        "SYSLOG_TIMESTAMP",
-        micros.to_string().as_bytes(),
-    );
+    if let Ok(time) = jiff::Timestamp::from_nanosecond(line.time_nanos) {
+        field(&mut entry, "SYSLOG_TIMESTAMP", time.to_string().as_bytes());
+    }
     if is_partial(line) {
         field(&mut entry, "CONTAINER_PARTIAL_MESSAGE", b"true");
     }
@@ -109,4 +106,20 @@ fn field(entry: &mut Vec<u8>, name: &str, value: &[u8]) {
     }
     entry.extend_from_slice(value);
     entry.push(b'\n');
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_timestamp_is_in_rfc_3339() {
+        let line = LogLine {
+            time_nanos: 1_700_000_000_250_000_000,
+            stderr: false,
+            data: "a\n".into(),
+        };
+        let expected = "PRIORITY=6\nSYSLOG_TIMESTAMP=2023-11-14T22:13:20.25Z\nMESSAGE=a\n";
+        assert_eq!(String::from_utf8_lossy(&entry(&[], &line)), expected);
+    }
 }
