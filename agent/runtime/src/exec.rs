@@ -42,7 +42,7 @@ fn failed(reason: impl std::fmt::Display) -> RuntimeError {
 
 /// Starts a process in the container. Fails only if the request is invalid or the exec shim cannot
 /// be spawned. If the process itself cannot start, the session yields an error message and exit
-/// code 126.
+/// code 126, or 127 if the program does not exist.
 pub(super) async fn start(
     shim_exe: &Path,
     dir: &Path,

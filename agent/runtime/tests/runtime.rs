@@ -561,7 +561,7 @@ async fn exec_runs_inside_with_input_code_user_and_confinement() {
         137
     );
     let (code, text) = exec(&runtime, &config, &["no-such-program"]).await;
-    assert_eq!(code, 126, "{text}");
+    assert_eq!(code, 127, "{text}");
     assert!(text.contains("no-such-program"), "{text}");
     let cat = ExecConfig {
         command: vec!["cat".into()],

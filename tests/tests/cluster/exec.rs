@@ -101,7 +101,7 @@ const EXECS: &[(&str, i32, &str)] = &[
     ),
     // Exit codes are Docker's.
     ("swarm exec box.1 sh -c 'kill -9 $$'", 137, ""),
-    ("swarm exec box.1 no-such-program 2>/dev/null", 126, ""),
+    ("swarm exec box.1 no-such-program 2>/dev/null", 127, ""),
     ("swarm exec box.1 /etc/hosts 2>/dev/null", 126, ""),
     ("swarm exec -w /nowhere box.1 true 2>/dev/null", 126, ""),
     ("swarm exec -u nobody-knows box.1 true 2>/dev/null", 126, ""),

@@ -29,6 +29,7 @@ use super::entry::{self, DeferredSetup, Entry};
 use super::error_reports::{self, Reports};
 use super::record::{ShimConfig, names};
 use super::stdio::resize;
+use crate::cgroup;
 use crate::spec::capabilities::capabilities;
 use crate::spec::host;
 use crate::spec::parts::{SpecExt, bounding_set, capability_sets};
@@ -128,6 +129,8 @@ pub(crate) fn enter(
             entry.filter = UNCONFINED.to_vec();
             entry.capabilities = own;
         }
+        let init = read_pid(&config.run_dir.join(names::INIT_PID)).ok();
+        let sub_group = init.and_then(|init| cgroup::sub_group_for_exec(&config.cgroup, init));
         let reports = Reports::collect()?;
         // Give libcontainer a temporary copy of the container's state file, because each exec
         // leaves sockets behind in the directory of that file.
@@ -146,6 +149,7 @@ pub(crate) fn enter(
                 });
                 attach_builder(builder, stdio)
                     .as_tenant()
+                    .with_sub_cgroup(sub_group)
                     .with_process(Some(scratch))
                     .with_detach(true)
                     .build()
@@ -421,7 +425,7 @@ fn find_program(name: &str, path: &str) -> Option<PathBuf> {
 impl Executor for Launcher {
     fn validate(&self, spec: &Spec) -> Result<(), ExecutorValidationError> {
         let Some(read_only) = self.first else {
-            // Skip validation for an `exec` process, which reports failures later as exit code 126.
+            // Skip validation for an `exec` process, which reports failures later by its exit code.
             return Ok(());
         };
         self.prepare(spec, read_only).map_err(|reason| {
@@ -475,8 +479,8 @@ impl Executor for Launcher {
     }
 }
 
-/// Executes the program. On failure, exits with 255 for the init process and 126 otherwise, as
-/// Docker does.
+/// Executes the program. On failure, exits as in Docker: the init process with 255, and an `exec`
+/// process with 127 if the program does not exist, or else 126.
 fn run_program(args: &[CString], is_first: bool) -> ! {
     reset_signals();
     let name = args[0].to_string_lossy();
@@ -496,6 +500,7 @@ fn run_program(args: &[CString], is_first: bool) -> ! {
     eprintln!("exec {name}: {}", err.desc().to_lowercase());
     exit_now(match err {
         _ if is_first => 255,
+        nix::Error::ENOENT => 127,
         _ => 126,
     })
 }
