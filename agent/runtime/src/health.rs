@@ -78,10 +78,34 @@ pub fn health_check(
 /// Runs the check once. While a backup has paused the container, the check waits. If the pause
 /// interrupts it, it starts again afterwards.
 pub async fn probe(runtime: &dyn Runtime, owner: &Owner, check: &HealthCheck) -> HealthResult {
-    let run = || run_command(runtime, owner, &check.command, check.timeout);
+    let run = || async {
+        match run_within(runtime, owner, &check.command, check.timeout).await {
+            Ok(result) => result,
+            Err(late) => HealthResult {
+                output: timeout_message(check.timeout, &late.output),
+                ..late
+            },
+        }
+    };
     match runtime.paused_for_backup() {
         Some(paused) => between_pauses(paused, owner, run).await,
         None => run().await,
+    }
+}
+
+/// Returns Docker's output for a check that timed out after it had written `output`.
+fn timeout_message(timeout: Duration, output: &str) -> String {
+    let (hours, minutes) = (timeout.as_secs() / 3600, timeout.as_secs() / 60 % 60);
+    let seconds = Duration::new(timeout.as_secs() % 60, timeout.subsec_nanos());
+    // Go's format for durations, such as "500ms", "1.5s" and "1m0s".
+    let timeout = match (hours, minutes) {
+        (0, 0) => format!("{seconds:?}"),
+        (0, _) => format!("{minutes}m{}s", seconds.as_secs_f64()),
+        _ => format!("{hours}h{minutes}m{}s", seconds.as_secs_f64()),
+    };
+    match output {
+        "" => format!("Health check exceeded timeout ({timeout})"),
+        _ => format!("Health check exceeded timeout ({timeout}): {output}"),
     }
 }
 
@@ -110,6 +134,17 @@ pub async fn run_command(
     command: &[String],
     timeout: Duration,
 ) -> HealthResult {
+    let (Ok(result) | Err(result)) = run_within(runtime, owner, command, timeout).await;
+    result
+}
+
+/// Like [`run_command`], but returns the result as an error if the command timed out.
+async fn run_within(
+    runtime: &dyn Runtime,
+    owner: &Owner,
+    command: &[String],
+    timeout: Duration,
+) -> Result<HealthResult, HealthResult> {
     let start = SystemTime::now();
     let mut captured = Vec::new();
     let run = async {
@@ -137,12 +172,16 @@ pub async fn run_command(
         NO_EXIT_CODE
     };
     // On timeout the exec session is dropped, which kills the check's process.
-    let exit_code = tokio::time::timeout(timeout, run).await;
-    HealthResult {
+    let exit_code = tokio::time::timeout(timeout, run).await.ok();
+    let result = HealthResult {
         start: Some(start.into()),
         end: Some(SystemTime::now().into()),
         exit_code: exit_code.unwrap_or(NO_EXIT_CODE),
         output: String::from_utf8_lossy(&captured).into_owned(),
+    };
+    match exit_code {
+        Some(_) => Ok(result),
+        None => Err(result),
     }
 }
 
@@ -193,5 +232,25 @@ mod tests {
         };
         assert_eq!(health_check(Some(&none), Some(&image)), None);
         assert_eq!(health_check(None, None), None);
+    }
+
+    #[test]
+    fn a_timeout_is_reported_in_dockers_words() {
+        let message = |millis, output| timeout_message(Duration::from_millis(millis), output);
+        assert_eq!(
+            message(1000, "hi\n"),
+            "Health check exceeded timeout (1s): hi\n"
+        );
+        for (millis, shown) in [
+            (500, "500ms"),
+            (1500, "1.5s"),
+            (60_000, "1m0s"),
+            (3_605_000, "1h0m5s"),
+        ] {
+            assert_eq!(
+                message(millis, ""),
+                format!("Health check exceeded timeout ({shown})")
+            );
+        }
     }
 }
