@@ -33,6 +33,31 @@ pub(super) fn update(group: &str, resources: &LinuxResources, swap: Option<i64>)
     Ok(())
 }
 
+/// Lifts the CPU quota and the PID limit, unless `resources` sets them. A limit that the kernel does
+/// not support needs no lifting.
+pub(super) fn lift_unset(group: &str, resources: &LinuxResources) -> io::Result<()> {
+    for (file, value) in lifted(resources) {
+        cgroup::write(group, file, value)?;
+    }
+    Ok(())
+}
+
+/// Returns the (cgroup file, value) pairs of [`lift_unset`], for both cgroup v1 and v2.
+fn lifted(resources: &LinuxResources) -> Vec<(&'static str, &'static str)> {
+    let mut files = Vec::new();
+    if resources
+        .cpu()
+        .as_ref()
+        .is_none_or(|cpu| cpu.quota().is_none())
+    {
+        files.extend([("cpu.cfs_quota_us", "-1"), ("cpu.max", "max")]);
+    }
+    if resources.pids().is_none() {
+        files.push(("pids.max", "max"));
+    }
+    files
+}
+
 fn set(
     group: &str,
     file: &str,
@@ -58,11 +83,9 @@ fn changes(resources: &LinuxResources) -> Vec<Change> {
     let cpu = resources.cpu().clone().unwrap_or_default();
     let memory = resources.memory().unwrap_or_default();
     if let Some(shares) = cpu.shares() {
-        // Maps v1 shares (2 to 262144) to a v2 weight (1 to 10000).
-        let weight = 1 + (shares.clamp(2, 262_144) - 2) * 9999 / 262_142;
         let files = vec![
             ("cpu.shares", shares.to_string()),
-            ("cpu.weight", weight.to_string()),
+            ("cpu.weight", cpu_weight(shares).to_string()),
         ];
         changes.push(("CPU shares", files));
     }
@@ -131,6 +154,20 @@ fn changes(resources: &LinuxResources) -> Vec<Change> {
     changes
 }
 
+/// Converts v1 CPU shares (2 to 262144) to a v2 weight (1 to 10000), on the curve that OCI runtimes
+/// use when they create a container. It maps the default of 1024 to the default of 100.
+fn cpu_weight(shares: u64) -> u64 {
+    match shares {
+        ..=2 => 1,
+        262_144.. => 10_000,
+        _ => {
+            let log = (shares as f64).log2();
+            let exponent = (log * log + 125.0 * log) / 612.0 - 7.0 / 34.0;
+            10f64.powf(exponent).ceil() as u64
+        }
+    }
+}
+
 fn memory_limit(resources: &LinuxResources) -> Option<i64> {
     resources.memory().and_then(|memory| memory.limit())
 }
@@ -165,7 +202,7 @@ mod tests {
             files,
             [
                 "cpu.shares=1024",
-                "cpu.weight=39",
+                "cpu.weight=100",
                 "cpu.cfs_period_us=100000",
                 "cpu.max=50000 100000",
                 "cpu.cfs_quota_us=50000",
@@ -173,6 +210,24 @@ mod tests {
                 "memory.limit_in_bytes=1073741824",
                 "memory.max=1073741824",
             ]
+        );
+    }
+
+    #[test]
+    fn cpu_shares_map_to_the_weights_that_a_new_container_gets() {
+        let weights = [0, 2, 512, 1024, 2048, 262_144, u64::MAX].map(cpu_weight);
+        assert_eq!(weights, [1, 1, 59, 100, 174, 10_000, 10_000]);
+    }
+
+    #[test]
+    fn only_unset_limits_are_lifted() {
+        let lifted = |resources| lifted(&serde_json::from_value(resources).unwrap());
+        let quota = serde_json::json!({ "cpu": { "quota": 50_000 } });
+        assert_eq!(lifted(quota), [("pids.max", "max")]);
+        let pids = serde_json::json!({ "cpu": { "period": 50_000 }, "pids": { "limit": 9 } });
+        assert_eq!(
+            lifted(pids),
+            [("cpu.cfs_quota_us", "-1"), ("cpu.max", "max")]
         );
     }
 }

@@ -259,7 +259,8 @@ impl StandaloneRuntime for OciRuntime {
         }
         let group = self.cgroup(owner);
         blocking("update container", move || {
-            limits::update(&group, &all, swap)
+            limits::update(&group, &all, swap)?;
+            limits::lift_unset(&group, &all)
         })
         .await
     }
