@@ -10,6 +10,7 @@ use swarm_runtime::image_service::{Image, repository_of};
 
 use super::{handle, seconds};
 use crate::filters::Filters;
+use crate::node::tasks;
 use crate::request::ApiRequest;
 use crate::response::{ApiError, ApiResult, ok};
 use crate::version::ApiVersion;
@@ -25,7 +26,7 @@ pub async fn list(req: ApiRequest) -> ApiResult {
     let mut images = handle.images().list().await?;
     // Sort the newest images first.
     images.sort_by_key(|image| std::cmp::Reverse(created(image)));
-    let users = users(handle);
+    let users = users(handle).await;
     let shared = req.version >= ApiVersion(1, 42) && req.query.flag("shared-size");
     let shared = shared.then(|| Usage::of(&images, |image| image.layer_sizes.iter().collect()));
     let shown = images.iter().filter_map(|image| {
@@ -81,7 +82,7 @@ pub async fn disk_usage(
     handle: &Containers,
     version: ApiVersion,
 ) -> Result<(u64, Vec<ImageSummary>), ApiError> {
-    let (images, users) = (handle.images().list().await?, users(handle));
+    let (images, users) = (handle.images().list().await?, users(handle).await);
     let usage = Usage::of(&images, layers_and_blobs);
     let items = images.iter().map(|image| {
         let mut item = summary(image, &users);
@@ -130,9 +131,9 @@ impl<'a> Usage<'a> {
 }
 
 /// Returns the number of containers of each image, by image ID.
-fn users(handle: &Containers) -> BTreeMap<String, usize> {
+async fn users(handle: &Containers) -> BTreeMap<String, usize> {
     let mut users = BTreeMap::new();
-    for view in handle.list() {
+    for view in tasks::list(handle).await {
         *users.entry(view.container.image_id.clone()).or_default() += 1;
     }
     users
