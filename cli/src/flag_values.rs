@@ -8,6 +8,7 @@ mod file;
 mod health;
 mod host;
 mod keyword;
+mod lines;
 mod mount;
 mod network;
 mod pairs;
@@ -17,19 +18,21 @@ mod restart;
 mod text_file;
 mod words;
 
+pub use csv::fields as csv_fields;
 pub use file::file_reference;
 pub use health::Health;
 pub use host::{
     capabilities, device, gpu, gpus, memory_swap, security_option, service_device, ulimit,
 };
 pub use keyword::{keyword, one_of};
+pub use lines::{lines, numbered_lines};
 pub use mount::mount;
 pub use network::{NetworkField, extra_host, network, network_fields};
-pub use pairs::{env, env_file, key_value, lines};
+pub use pairs::{env, env_file, key_value};
 pub use placement::{generic_resources, preference};
 pub use port::{protocol, publish};
 pub use restart::restart_policy;
-pub use text_file::text_file;
+pub use text_file::{Decoded, text_file};
 pub use words::words;
 
 #[cfg(test)]

@@ -38,8 +38,7 @@ pub async fn run(flags: Ca, daemon: &Daemon) -> Result {
     if flags.rotate {
         let read = |path: Option<PathBuf>| {
             path.map_or(Ok(Vec::new()), |path| {
-                std::fs::read(&path)
-                    .map_err(|error| format!("cannot read {}: {error}", path.display()))
+                crate::flag_values::text_file(path).map(String::into_bytes)
             })
         };
         let request = RotateRootRequest {

@@ -2,7 +2,7 @@
 
 /// Splits `text` at commas. A field in double quotes may contain commas, and `""` for a quote.
 /// Quotes in any other field are literal, so that templates need no escaping.
-pub(super) fn fields(text: &str) -> Result<Vec<String>, String> {
+pub fn fields(text: &str) -> Result<Vec<String>, String> {
     let invalid =
         || format!("invalid quotes in {text:?}: quote a whole field, as in a=1,\"b=2,3\"");
     let (mut fields, mut rest) = (Vec::new(), text);

@@ -23,11 +23,5 @@ pub fn env(text: &str) -> Result<String, String> {
 /// Reads the variables of an `--env-file`.
 pub fn env_file(path: &str) -> Result<Vec<String>, String> {
     let text = super::text_file::text_file(path)?;
-    lines(&text).map(env).collect()
-}
-
-/// Returns the lines of an environment or label file, without indentation, comments and blank lines.
-pub fn lines(text: &str) -> impl Iterator<Item = &str> {
-    let lines = text.lines().map(str::trim_start);
-    lines.filter(|line| !line.is_empty() && !line.starts_with('#'))
+    super::lines::lines(&text).map(env).collect()
 }

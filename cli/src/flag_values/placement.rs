@@ -24,7 +24,8 @@ pub fn preference(text: &str) -> Result<PlacementPreference, String> {
 /// Parses generic resources such as "gpu=2". A value may list several, separated by commas.
 pub fn generic_resources(texts: &[String]) -> Result<BTreeMap<String, u64>, String> {
     let mut counts = BTreeMap::new();
-    for text in texts.iter().flat_map(|text| text.split(',')) {
+    let fields = texts.iter().map(|text| super::csv::fields(text));
+    for text in fields.collect::<Result<Vec<_>, _>>()?.concat() {
         let read = text.split_once('=').and_then(|(kind, count)| {
             let count = count.parse().ok().filter(|count| *count > 0)?;
             (!kind.is_empty()).then(|| (kind.to_owned(), count))

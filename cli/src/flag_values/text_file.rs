@@ -1,38 +1,89 @@
-//! Reads a text file that a flag names.
+//! Reads the text files that users save, in the encodings that editors and shells write.
 
 use std::fs::File;
 use std::io::Read as _;
+use std::path::Path;
+
+use super::lines::numbered_lines;
 
 /// Maximum file size in bytes.
 const SIZE_MAX: u64 = 16 << 20;
 
-/// Reads a file in UTF-8, or in UTF-16 with a byte order mark, as Windows tools write it.
-pub fn text_file(path: &str) -> Result<String, String> {
+/// The text of a file, without its byte order mark.
+#[derive(Debug)]
+pub struct Decoded {
+    /// The text, with U+FFFD in place of each invalid sequence.
+    pub text: String,
+    /// The first line with an invalid sequence, starting at 1.
+    pub invalid_line: Option<usize>,
+}
+
+impl Decoded {
+    /// Decodes UTF-8, or UTF-16 as Windows tools write it.
+    pub fn new(data: &[u8]) -> Self {
+        match data {
+            [0xff, 0xfe, rest @ ..] => Self::utf16(rest, u16::from_le_bytes),
+            [0xfe, 0xff, rest @ ..] => Self::utf16(rest, u16::from_be_bytes),
+            // Text has no zero bytes, so these are ASCII characters in UTF-16 without a mark.
+            [1..=0x7f, 0, ..] => Self::utf16(data, u16::from_le_bytes),
+            [0, 1..=0x7f, ..] => Self::utf16(data, u16::from_be_bytes),
+            [0xef, 0xbb, 0xbf, rest @ ..] | rest => {
+                Self::collect(rest.utf8_chunks().flat_map(|chunk| {
+                    let invalid = (!chunk.invalid().is_empty()).then_some(None);
+                    chunk.valid().chars().map(Some).chain(invalid)
+                }))
+            }
+        }
+    }
+
+    fn utf16(data: &[u8], unit: fn([u8; 2]) -> u16) -> Self {
+        let (pairs, odd_byte) = data.as_chunks();
+        let chars = char::decode_utf16(pairs.iter().copied().map(unit)).map(Result::ok);
+        Self::collect(chars.chain(odd_byte.iter().map(|_| None)))
+    }
+
+    /// Collects characters, where `None` stands for an invalid sequence.
+    fn collect(chars: impl Iterator<Item = Option<char>>) -> Self {
+        let (mut text, mut invalid_line) = (String::new(), None);
+        for next in chars {
+            if next.is_none() && invalid_line.is_none() {
+                invalid_line = Some(1 + text.matches('\n').count());
+            }
+            text.push(next.unwrap_or(char::REPLACEMENT_CHARACTER));
+        }
+        Self { text, invalid_line }
+    }
+
+    /// Returns the first line with an invalid sequence that is not a `#` comment. Files in a legacy
+    /// encoding such as Latin-1 are often ASCII apart from their comments.
+    pub fn damaged_line(&self) -> Option<usize> {
+        let first = self.invalid_line?;
+        let mut lines = numbered_lines(&self.text);
+        let found = lines
+            .find(|(number, line)| *number >= first && line.contains(char::REPLACEMENT_CHARACTER));
+        found.map(|(number, _)| number)
+    }
+}
+
+/// Reads the file that a flag names.
+pub fn text_file(path: impl AsRef<Path>) -> Result<String, String> {
     let mut data = Vec::new();
-    File::open(path)
+    let shown = path.as_ref().display();
+    File::open(&path)
         .and_then(|file| file.take(SIZE_MAX + 1).read_to_end(&mut data))
-        .map_err(|error| format!("open {path}: {error}"))?;
+        .map_err(|error| format!("open {shown}: {error}"))?;
     if data.len() as u64 > SIZE_MAX {
         return Err(format!(
-            "{path} exceeds the limit of {} MiB",
+            "{shown} exceeds the limit of {} MiB",
             SIZE_MAX >> 20
         ));
     }
-    decode(&data).ok_or_else(|| format!("{path} is not valid text: save it as UTF-8"))
-}
-
-fn decode(data: &[u8]) -> Option<String> {
-    let utf16 = |data: &[u8], unit: fn([u8; 2]) -> u16| {
-        let (pairs, []) = data.as_chunks() else {
-            return None;
-        };
-        let units = pairs.iter().copied().map(unit);
-        char::decode_utf16(units).map(Result::ok).collect()
-    };
-    match data {
-        [0xff, 0xfe, rest @ ..] => utf16(rest, u16::from_le_bytes),
-        [0xfe, 0xff, rest @ ..] => utf16(rest, u16::from_be_bytes),
-        [0xef, 0xbb, 0xbf, rest @ ..] | rest => String::from_utf8(rest.to_vec()).ok(),
+    let decoded = Decoded::new(&data);
+    match decoded.damaged_line() {
+        Some(line) => Err(format!(
+            "line {line} of {shown} is not valid text: save it as UTF-8"
+        )),
+        None => Ok(decoded.text),
     }
 }
 
@@ -41,18 +92,26 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_byte_order_mark_selects_the_encoding() {
-        let files: [&[u8]; 4] = [
+    fn the_first_bytes_select_the_encoding() {
+        let files: [&[u8]; 5] = [
+            b"A\0=\x001\0",
             b"A=1",
             b"\xef\xbb\xbfA=1",
             b"\xff\xfeA\0=\x001\0",
             b"\xfe\xff\0A\0=\x001",
         ];
         for data in files {
-            assert_eq!(decode(data).as_deref(), Some("A=1"));
+            let decoded = Decoded::new(data);
+            assert_eq!((decoded.text.as_str(), decoded.invalid_line), ("A=1", None));
         }
-        assert_eq!(decode(b"\xff\xfeA"), None);
-        assert_eq!(decode(b"A=\xe9"), None);
+    }
+
+    #[test]
+    fn only_comments_may_be_in_another_encoding() {
+        let damaged = |data: &[u8]| Decoded::new(data).damaged_line();
+        assert_eq!(damaged(b"# gr\xfcn\r\nA=1\r\n"), None);
+        assert_eq!(damaged(b"# gr\xfcn\nA=\xe9"), Some(2));
+        assert_eq!(damaged(b"\xff\xfeA"), Some(1));
     }
 
     #[test]

@@ -40,7 +40,8 @@ pub async fn assign(flags: Assign, target: &Target) -> Result {
                     .into(),
             ),
         };
-        owner.split(',').map(label).collect()
+        let fields = crate::flag_values::csv_fields(owner)?;
+        fields.iter().map(|field| label(field)).collect()
     };
     let owners: Vec<_> = match (flags.admins, flags.deployers) {
         (true, _) => Vec::new(),
