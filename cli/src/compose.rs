@@ -10,7 +10,9 @@ mod command;
 mod context;
 mod depends;
 mod deploy;
+mod docker_stack;
 mod dotenv;
+mod environment;
 mod fields;
 mod host;
 mod interpolate;
@@ -25,13 +27,16 @@ mod ports;
 mod privileges;
 mod project;
 mod references;
+mod render;
 mod service;
+mod variables;
 mod write;
 mod yaml;
 
 #[cfg(test)]
 mod test_files;
 
+use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
@@ -107,16 +112,53 @@ pub fn load(name: &str, input: &Input<'_>) -> Result<Stack, Vec<Problem>> {
     }
 }
 
-/// Returns the files as one YAML document, merged and interpolated.
+/// The output of `swarm stack config`.
+#[derive(Debug)]
+pub struct Merged {
+    /// One YAML document that deploys the same stack as the files.
+    pub yaml: String,
+    /// The warnings and errors that deploying the files would give.
+    pub warnings: Vec<String>,
+}
+
+/// Merges and interpolates the files, and inlines their environment files.
 ///
 /// # Errors
-/// Fails with all problems found while reading the files.
-pub fn merged(input: &Input<'_>) -> Result<String, Vec<Problem>> {
-    let context = Context::new("", input);
-    match project::model(&context).filter(|_| !context.has_problems()) {
-        Some(model) => Ok(write::yaml(&model)),
-        None => Err(context.problems()),
-    }
+/// Fails with all problems found while reading the files. Problems with the meaning of a key are
+/// warnings, because the secret files, for example, may exist only where the stack is deployed.
+pub fn merged(input: &Input<'_>) -> Result<Merged, Vec<Problem>> {
+    // The files are loaded twice, but a pipe can be read only once.
+    let cache = RefCell::new(BTreeMap::<PathBuf, Vec<u8>>::new());
+    let read = |path: &Path| {
+        if let Some(data) = cache.borrow().get(path) {
+            return Ok(data.clone());
+        }
+        let data = (input.read)(path)?;
+        cache.borrow_mut().insert(path.to_owned(), data.clone());
+        Ok(data)
+    };
+    let input = &Input {
+        read: &read,
+        ..*input
+    };
+    let context = Context::new(write::STACK_PLACEHOLDER, input);
+    let model = project::model(&context).map(|mut model| {
+        render::self_contained(&context, &mut model, |one| is_enabled(&one.unchecked()));
+        model
+    });
+    let Some(model) = model.filter(|_| !context.has_problems()) else {
+        return Err(context.problems());
+    };
+    let warnings = match load("stack", input) {
+        Ok(stack) => stack.warnings,
+        Err(problems) => {
+            let problems = problems.iter();
+            let problems = problems.map(|problem| format!("cannot be deployed: {problem}"));
+            context.warnings().into_iter().chain(problems).collect()
+        }
+    };
+    let yaml = write::yaml(&model);
+    Ok(Merged { yaml, warnings })
 }
 
 fn stack(model: &Field<'_>) -> Stack {

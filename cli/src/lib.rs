@@ -188,6 +188,10 @@ async fn run(cli: Cli) -> Result {
         Command::Volume(command) => volume::run(command, target).await,
         Command::Completion(flags) => completion::run(&flags),
         Command::Man(flags) => completion::man(&flags),
+        // Only reads files, so it works without a daemon.
+        Command::Cluster(ClusterCommand::Stack(stack::Command::Config(flags))) => {
+            stack::config(&flags)
+        }
         Command::Cluster(command) => {
             run_cluster_command(command, &Daemon::connect(target).await?).await
         }

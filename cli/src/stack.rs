@@ -7,6 +7,7 @@ mod ls;
 
 use std::collections::BTreeMap;
 
+pub use deploy::config;
 use swarm_proto::v1::{Filters, ListServicesRequest, ListTasksRequest, Service};
 
 use crate::daemon::Daemon;

@@ -1,11 +1,12 @@
 //! State shared by the whole Compose loader: source files, variables, limits, errors and warnings.
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Component, Path, PathBuf};
 use std::{fmt, io};
 
 use super::Input;
+use crate::flag_values::Decoded;
 
 /// Maximum number of problems reported.
 const PROBLEMS_MAX: usize = 20;
@@ -19,6 +20,9 @@ const FILES_MAX: usize = 1000;
 pub const VALUES_MAX: usize = 1_000_000;
 /// A string counts towards [`VALUES_MAX`] as one extra value for every this many bytes.
 pub const TEXT_UNIT: usize = 64;
+
+/// The variable that holds the name of the stack.
+pub const PROJECT_NAME: &str = "COMPOSE_PROJECT_NAME";
 
 /// An error in a Compose file.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -56,6 +60,13 @@ pub struct Location {
     pub line: u32,
 }
 
+impl Location {
+    pub fn new(source: u32, line: usize) -> Self {
+        let line = u32::try_from(line).unwrap_or(u32::MAX);
+        Self { source, line }
+    }
+}
+
 /// A loaded file, which a [`Location`] refers to by index.
 struct Source {
     shown: String,
@@ -88,6 +99,10 @@ pub struct Context<'a> {
     scopes: RefCell<Vec<Scope>>,
     problems: RefCell<Vec<Finding>>,
     warnings: RefCell<Vec<Finding>>,
+    /// The unset variables that were warned about, so that each gets only one warning.
+    unset: RefCell<BTreeSet<String>>,
+    /// The variables taken from the default `.env`, with the location and key of their first use.
+    from_dotenv: RefCell<BTreeMap<String, (Location, String)>>,
     /// Number of problems dropped after `COLLECTED_MAX` was reached.
     more: Cell<usize>,
     files: Cell<usize>,
@@ -103,6 +118,8 @@ impl<'a> Context<'a> {
             scopes: RefCell::default(),
             problems: RefCell::default(),
             warnings: RefCell::default(),
+            unset: RefCell::default(),
+            from_dotenv: RefCell::default(),
             more: Cell::new(0),
             files: Cell::new(0),
             values_left: Cell::new(VALUES_MAX),
@@ -186,7 +203,7 @@ impl<'a> Context<'a> {
     /// Looks up a variable in the shell environment, then in the scopes from outermost to
     /// innermost.
     pub fn variable(&self, scope: usize, name: &str) -> Option<String> {
-        if name == "COMPOSE_PROJECT_NAME" {
+        if name == PROJECT_NAME {
             return Some(self.stack.to_owned());
         }
         if let Some(value) = (self.input.env)(name) {
@@ -200,6 +217,49 @@ impl<'a> Context<'a> {
             next = scope.parent.and_then(|parent| scopes.get(parent));
         }
         found.cloned()
+    }
+
+    /// Looks up a variable for the value at `location`. Unlike [`Self::variable`], also warns if
+    /// `docker stack deploy`, which only reads the shell's variables, would find another value.
+    pub fn inherit(&self, location: Location, key: &str, name: &str) -> Option<String> {
+        let scope = self.scope_of(location);
+        let value = self.variable(scope, name)?;
+        let shell = (self.input.env)(name);
+        if name == PROJECT_NAME {
+            if shell.is_some_and(|shell| shell != value) {
+                let message = format!("{name} is the name of the stack, not the shell's variable");
+                self.warn(location, key, message);
+            }
+        } else if shell.is_none() && scope == 0 && self.input.env_files.is_empty() {
+            let mut uses = self.from_dotenv.borrow_mut();
+            (uses.entry(name.to_owned())).or_insert_with(|| (location, key.to_owned()));
+        }
+        Some(value)
+    }
+
+    /// Warns about the first use of a variable that is not set.
+    pub fn warn_unset(&self, location: Location, key: &str, name: String) {
+        let message = format!("the variable {name} is not set: using an empty string");
+        if self.unset.borrow_mut().insert(name) {
+            self.warn(location, key, message);
+        }
+    }
+
+    /// Returns one warning for all variables taken from the default `.env`, if there are any.
+    fn dotenv_warning(&self) -> Option<Finding> {
+        let uses = self.from_dotenv.borrow();
+        let (location, key) = uses.values().min()?.clone();
+        let names: Vec<&str> = uses.keys().map(String::as_str).collect();
+        let message = format!(
+            "the stack takes {} from .env, as in Compose; `docker stack deploy` does not load \
+             that file. Pass it with --env-file to confirm, or --env-file /dev/null to ignore it",
+            names.join(", ")
+        );
+        Some(Finding {
+            location,
+            key,
+            message,
+        })
     }
 
     /// Reads a file; `None` if it does not exist.
@@ -220,16 +280,9 @@ impl<'a> Context<'a> {
         }
     }
 
-    /// Reads a UTF-8 file, without its byte order mark; `None` if it does not exist.
-    pub fn read_text(&self, path: &Path) -> Result<Option<String>, String> {
-        let Some(data) = self.read(path)? else {
-            return Ok(None);
-        };
-        let text = String::from_utf8(data).map_err(|_| "is not valid UTF-8".to_owned())?;
-        Ok(Some(match text.strip_prefix('\u{feff}') {
-            Some(text) => text.to_owned(),
-            None => text,
-        }))
+    /// Reads and decodes a text file; `None` if it does not exist.
+    pub fn read_text(&self, path: &Path) -> Result<Option<Decoded>, String> {
+        Ok(self.read(path)?.map(|data| Decoded::new(&data)))
     }
 
     pub fn problem(&self, location: Location, key: &str, message: impl Into<String>) {
@@ -280,7 +333,7 @@ impl<'a> Context<'a> {
 
     /// Returns the first [`PROBLEMS_MAX`] problems, ordered by file and line, without duplicates.
     pub fn problems(&self) -> Vec<Problem> {
-        let mut all = self.in_order(&self.problems);
+        let mut all = self.in_order(self.problems.borrow().clone());
         let more = self.more.get() + all.len().saturating_sub(PROBLEMS_MAX);
         all.truncate(PROBLEMS_MAX);
         if more > 0 {
@@ -296,12 +349,13 @@ impl<'a> Context<'a> {
 
     /// Returns the warnings, ordered by file and line, without duplicates.
     pub fn warnings(&self) -> Vec<String> {
-        let all = self.in_order(&self.warnings);
+        let mut all = self.warnings.borrow().clone();
+        all.extend(self.dotenv_warning());
+        let all = self.in_order(all);
         all.iter().map(ToString::to_string).collect()
     }
 
-    fn in_order(&self, findings: &RefCell<Vec<Finding>>) -> Vec<Problem> {
-        let mut findings = findings.borrow().clone();
+    fn in_order(&self, mut findings: Vec<Finding>) -> Vec<Problem> {
         findings.sort();
         findings.dedup();
         findings

@@ -8,7 +8,7 @@ use swarm_proto::validate::{self, Invalid};
 
 use super::context::{Context, Problem};
 use super::mode;
-use super::yaml::{Map, Node, Value};
+use super::yaml::{Map, Node, Value, scalar};
 use crate::output::human;
 
 /// Maximum number of characters of a value quoted in a message.
@@ -141,7 +141,17 @@ impl<'a> Field<'a> {
     }
 
     pub fn integer<T: FromStr>(&self) -> Option<T> {
-        self.read("must be a whole number, e.g. 3", str::parse)
+        let is_plain = matches!(
+            self.node.value,
+            Value::Text {
+                is_quoted: false,
+                ..
+            }
+        );
+        self.read("must be a whole number, e.g. 3", |text| {
+            let decimal = is_plain.then(|| scalar::canonical(text)).flatten();
+            decimal.as_deref().unwrap_or(text).parse()
+        })
     }
 
     pub fn boolean(&self) -> Option<bool> {
@@ -339,16 +349,17 @@ impl<'a> Field<'a> {
 
 impl<'a> Pair<'a> {
     fn of_line(field: Field<'a>) -> Option<Self> {
-        let (name, value) = field.read("must be KEY=value, e.g. TZ=UTC", |text| {
-            let (name, value) = match text.split_once('=') {
-                Some((name, value)) => (name, Some(value.to_owned())),
-                None => (text, None),
-            };
-            match name {
-                "" => Err(()),
-                name => Ok((name.to_owned(), value)),
-            }
-        })?;
+        // Every byte after the first "=" belongs to the value, including trailing white space.
+        let text = field.node.text().unwrap_or_default();
+        let (name, value) = match text.split_once('=') {
+            Some((name, value)) => (name.trim_start(), Some(value.to_owned())),
+            None => (text.trim(), None),
+        };
+        if name.is_empty() {
+            field.invalid("must be KEY=value, e.g. TZ=UTC");
+            return None;
+        }
+        let name = name.to_owned();
         Some(Self { name, value, field })
     }
 }

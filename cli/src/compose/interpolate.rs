@@ -1,121 +1,150 @@
 //! Variable interpolation in Compose values: `$X`, `${X:-default}` and similar forms. No I/O.
 
 use std::collections::BTreeSet;
+use std::fmt;
 
 /// Maximum nesting depth of default values.
 const DEPTH_MAX: usize = 20;
 /// Maximum size of a string after interpolation, in bytes.
-const LENGTH_MAX: usize = 8 << 20;
+pub const LENGTH_MAX: usize = 8 << 20;
 
-/// Substitutes variables in strings, and records the variables that are not set.
+/// Returns the value of a variable, if it is set.
+pub type Lookup<'a> = &'a dyn Fn(&str) -> Option<String>;
+
+#[derive(Debug, PartialEq, Eq)]
+pub enum Error {
+    /// A malformed expression.
+    Syntax(&'static str),
+    /// A required variable that is not set, or an exceeded limit.
+    Rejected(String),
+}
+
+impl fmt::Display for Error {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Syntax(message) => out.write_str(message),
+            Self::Rejected(message) => out.write_str(message),
+        }
+    }
+}
+
+const NO_NAME: Error =
+    Error::Syntax("`${` must be followed by a variable name and `}`, e.g. ${TAG:-latest}");
+const UNCLOSED: Error = Error::Syntax("`${` needs a closing `}`, e.g. ${TAG:-latest}");
+
+/// Substitutes variables in strings, as Compose does.
 pub struct Interpolator<'a> {
-    pub variable: &'a dyn Fn(&str) -> Option<String>,
-    /// Variables that were referenced but are not set.
+    variable: Lookup<'a>,
+    /// Variables whose value was used.
+    pub used: BTreeSet<String>,
+    /// Variables that are not set and have no default.
     pub unset: BTreeSet<String>,
 }
 
-impl Interpolator<'_> {
-    /// Interpolates a whole string.
-    pub fn interpolate(&mut self, text: &str) -> Result<String, String> {
-        let mut rest = text;
-        self.part(&mut rest, 0, true)
+impl<'a> Interpolator<'a> {
+    pub fn new(variable: Lookup<'a>) -> Self {
+        Self {
+            variable,
+            used: BTreeSet::new(),
+            unset: BTreeSet::new(),
+        }
     }
 
-    /// Interpolates to the end of the string or, inside braces (`depth > 0`), to the closing brace.
-    fn part(&mut self, rest: &mut &str, depth: usize, is_used: bool) -> Result<String, String> {
+    /// Interpolates a whole string.
+    pub fn interpolate(&mut self, text: &str) -> Result<String, Error> {
+        self.nested(text, 0)
+    }
+
+    fn nested(&mut self, mut rest: &str, depth: usize) -> Result<String, Error> {
         if depth > DEPTH_MAX {
-            return Err(format!(
-                "variables are nested more than {DEPTH_MAX} levels deep"
-            ));
+            let message = format!("variables are nested more than {DEPTH_MAX} levels deep");
+            return Err(Error::Rejected(message));
         }
         let mut filled = String::new();
-        loop {
-            let next = rest.find(|c| c == '$' || (depth > 0 && c == '}'));
-            let Some(at) = next else {
-                if depth > 0 {
-                    return Err("`${` needs a closing `}`, e.g. ${TAG:-latest}".to_owned());
-                }
-                filled.push_str(rest);
-                *rest = "";
-                return Ok(filled);
+        while let Some((before, after)) = rest.split_once('$') {
+            let (value, after) = match (after.strip_prefix('{'), name(after)) {
+                (Some(inside), _) => self.braced(inside, depth)?,
+                // `$$` is a dollar sign, and so is a `$` that no name follows.
+                (None, "") => ("$".to_owned(), after.strip_prefix('$').unwrap_or(after)),
+                (None, name) => (self.plain(name), &after[name.len()..]),
             };
-            filled.push_str(&rest[..at]);
-            let is_end = rest[at..].starts_with('}');
-            *rest = &rest[at + 1..];
-            if is_end {
-                return Ok(filled);
-            }
-            filled.push_str(&self.variable(rest, depth, is_used)?);
+            filled.extend([before, &value]);
             if filled.len() > LENGTH_MAX {
-                return Err("the value is larger than 8 MB after interpolation".to_owned());
+                let message = "the value is larger than 8 MB after interpolation";
+                return Err(Error::Rejected(message.to_owned()));
             }
+            rest = after;
         }
+        Ok(filled + rest)
     }
 
-    /// Expands the expression that follows a dollar sign.
-    fn variable(&mut self, rest: &mut &str, depth: usize, is_used: bool) -> Result<String, String> {
-        if let Some(after) = rest.strip_prefix('$') {
-            *rest = after;
-            return Ok("$".to_owned());
-        }
-        if let Some(after) = rest.strip_prefix('{') {
-            *rest = after;
-            return self.braced(rest, depth, is_used);
-        }
-        let name = name(rest);
-        if !name.is_empty() {
-            *rest = &rest[name.len()..];
-            return Ok(self.plain(name, is_used));
-        }
-        // No variable follows, so the dollar sign is literal, as in Compose.
-        Ok("$".to_owned())
+    fn lookup(&mut self, name: &str) -> Option<String> {
+        let value = (self.variable)(name)?;
+        self.used.insert(name.to_owned());
+        Some(value)
     }
 
-    fn plain(&mut self, name: &str, is_used: bool) -> String {
-        let value = (self.variable)(name);
-        if value.is_none() && is_used {
+    fn plain(&mut self, name: &str) -> String {
+        self.lookup(name).unwrap_or_else(|| {
             self.unset.insert(name.to_owned());
-        }
-        value.unwrap_or_default()
+            String::new()
+        })
     }
 
-    fn braced(&mut self, rest: &mut &str, depth: usize, is_used: bool) -> Result<String, String> {
-        let name = name(rest);
-        let invalid =
-            || "`${` must be followed by a variable name and `}`, e.g. ${TAG:-latest}".to_owned();
+    /// Expands the expression that follows `${`. Also returns the text after its closing brace.
+    fn braced<'t>(&mut self, text: &'t str, depth: usize) -> Result<(String, &'t str), Error> {
+        let name = name(text);
+        let rest = &text[name.len()..];
         if name.is_empty() {
-            return Err(invalid());
+            return Err(NO_NAME);
         }
-        *rest = &rest[name.len()..];
         if let Some(after) = rest.strip_prefix('}') {
-            *rest = after;
-            return Ok(self.plain(name, is_used));
+            return Ok((self.plain(name), after));
         }
         // With a colon, an empty value counts as unset.
         let after_colon = rest.strip_prefix(':');
-        let operator = after_colon.unwrap_or(rest).chars().next();
-        let Some(operator @ ('-' | '+' | '?')) = operator else {
-            return Err(invalid());
+        let (operator, rest) = match after_colon.unwrap_or(rest).split_at_checked(1) {
+            Some((operator @ ("-" | "+" | "?"), rest)) => (operator, rest),
+            _ => return Err(NO_NAME),
         };
-        *rest = &after_colon.unwrap_or(rest)[1..];
-        let value =
-            (self.variable)(name).filter(|value| after_colon.is_none() || !value.is_empty());
-        let wants_other = value.is_some() == (operator == '+');
-        let other = self.part(rest, depth + 1, is_used && wants_other)?;
-        match (operator, value) {
-            ('+', None) => Ok(String::new()),
-            ('+', Some(_)) | ('-', None) => Ok(other),
-            ('?', None) if is_used => Err(match other.as_str() {
-                "" => format!("the variable {name} must be set"),
-                why => format!("the variable {name} must be set: {why}"),
-            }),
-            (_, value) => Ok(value.unwrap_or_default()),
-        }
+        let end = closing_brace(rest).ok_or(UNCLOSED)?;
+        let operand = &rest[..end];
+        let value = self.lookup(name);
+        let value = value.filter(|value| after_colon.is_none() || !value.is_empty());
+        let value = match (operator, value) {
+            ("+", Some(_)) | ("-", None) => self.nested(operand, depth + 1)?,
+            ("?", None) => {
+                return Err(Error::Rejected(
+                    match self.nested(operand, depth + 1)?.as_str() {
+                        "" => format!("the variable {name} must be set"),
+                        why => format!("the variable {name} must be set: {why}"),
+                    },
+                ));
+            }
+            (_, value) => value.unwrap_or_default(),
+        };
+        Ok((value, &rest[end + 1..]))
     }
 }
 
+/// Returns the offset of the `}` that ends an operand. Braces inside the operand nest; if they do
+/// not balance, the operand ends at the last `}` of the line.
+fn closing_brace(text: &str) -> Option<usize> {
+    let (mut open, mut last) = (0_usize, None);
+    for (at, byte) in text.bytes().enumerate() {
+        match byte {
+            b'{' => open += 1,
+            b'}' if open == 0 => return Some(at),
+            b'}' => (open, last) = (open - 1, Some(at)),
+            b'\n' if last.is_some() => break,
+            _ => {}
+        }
+    }
+    last
+}
+
 /// Returns the variable name at the start of `text`; empty if there is none.
-fn name(text: &str) -> &str {
+pub fn name(text: &str) -> &str {
     let end = text.find(|c: char| !c.is_ascii_alphanumeric() && c != '_');
     let name = &text[..end.unwrap_or(text.len())];
     match name.starts_with(|c: char| c.is_ascii_digit()) {
@@ -136,11 +165,8 @@ mod tests {
             "EMPTY" => Some(String::new()),
             _ => None,
         };
-        let mut interpolator = Interpolator {
-            variable: &variable,
-            unset: BTreeSet::new(),
-        };
-        interpolator.interpolate(text)
+        let filled = Interpolator::new(&variable).interpolate(text);
+        filled.map_err(|error| error.to_string())
     }
 
     #[test]
@@ -155,6 +181,9 @@ mod tests {
             ("${NONE:-${EMPTY:-${A}x}y}", "axy"),
             ("${A:-${NONE:?never asked for}}", "a"),
             ("a}b", "a}b"),
+            ("${A:-{{.Node.Hostname}}}", "a"),
+            ("${NONE:-{{.Node.Hostname}}}", "{{.Node.Hostname}}"),
+            ("${A:-{\"k\": 1}} ${NONE:-x{y}", "a x{y"),
             ("^a$ $5 $(id) $", "^a$ $5 $(id) $"),
         ] {
             assert_eq!(filled(text).as_deref(), Ok(value), "{text}");

@@ -25,6 +25,8 @@ pub enum Kind {
     Whole,
     /// A list of "KEY=value", or a map.
     Pairs,
+    /// A map whose values are each replaced entirely.
+    Limits,
     /// A list of names, or a map keyed by name.
     Names,
     /// A list in which an item replaces an earlier item with the same identity.
@@ -34,7 +36,7 @@ pub enum Kind {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Identity {
     Text,
-    /// Items have the form "name:address" and are identified by the name.
+    /// Items have the form "name:address" or "name=address". A name may have several addresses.
     Host,
     /// Items have the form "source:target" and are identified by the target.
     Target,
@@ -52,7 +54,7 @@ impl Kind {
             (Self::Services, _) => Self::Service,
             (Self::Objects, _) => Self::Object,
             (Self::Object | Self::Deploy, "labels") => Self::Pairs,
-            (Self::Health, "test") => Self::Whole,
+            (Self::Health, "test") | (Self::Pairs | Self::Limits, _) => Self::Whole,
             (Self::Object, "ipam") => Self::Ipam,
             (Self::Ipam, "config") => Self::Set(Identity::Subnet),
             (Self::Service, key) => Self::of_service(key),
@@ -65,6 +67,7 @@ impl Kind {
             "command" | "entrypoint" => Self::Whole,
             "environment" | "labels" | "annotations" | "sysctls" => Self::Pairs,
             "networks" | "depends_on" => Self::Names,
+            "ulimits" => Self::Limits,
             "deploy" => Self::Deploy,
             "healthcheck" => Self::Health,
             "logging" => Self::Logging,
@@ -86,7 +89,7 @@ pub fn merged(base: Node, over: Node, kind: Kind) -> Option<Node> {
         Mark::None => {}
     }
     // A null override keeps the base value, except for values that are replaced whole, such as
-    // `command`. There, null restores the image's default.
+    // `command` or one variable. There, null restores the default.
     if over.is_null() && kind != Kind::Whole {
         return Some(base);
     }
@@ -116,8 +119,12 @@ fn merged_maps(mut base: Map, over: Map, kind: Kind) -> Map {
     base
 }
 
-fn joined(mut base: Vec<Node>, over: Vec<Node>, kind: Kind) -> Vec<Node> {
-    if let Kind::Set(identity) = kind {
+fn joined(mut base: Vec<Node>, mut over: Vec<Node>, kind: Kind) -> Vec<Node> {
+    if let Kind::Set(identity @ (Identity::Text | Identity::Host)) = kind {
+        // A repeated item keeps its position, which matters for name servers.
+        let old: BTreeSet<_> = base.iter().filter_map(|node| identity.of(node)).collect();
+        over.retain(|node| identity.of(node).is_none_or(|new| !old.contains(&new)));
+    } else if let Kind::Set(identity) = kind {
         let new: BTreeSet<_> = over.iter().filter_map(|node| identity.of(node)).collect();
         base.retain(|node| identity.of(node).is_none_or(|old| !new.contains(&old)));
     }
@@ -200,7 +207,8 @@ impl Identity {
         };
         let found = match self {
             Self::Text | Self::File | Self::Subnet => text,
-            Self::Host => text.split(['=', ':']).next().unwrap_or(text),
+            Self::Host if text.contains('=') => text,
+            Self::Host => return Some(text.replacen(':', "=", 1)),
             Self::Target => {
                 let mut parts = text.split(':');
                 let first = parts.next().unwrap_or(text);

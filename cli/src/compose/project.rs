@@ -2,15 +2,15 @@
 //! `include`, and merges the results.
 
 use std::cell::{Cell, RefCell};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
-use super::context::{Context, Location, TEXT_UNIT, clean};
-use super::dotenv;
+use super::context::{Context, Location, clean};
+use super::docker_stack;
 use super::fields::Field;
-use super::interpolate::Interpolator;
 use super::merge::{self, Kind};
+use super::variables::{self, Substitution};
 use super::yaml::{self, Map, Node, Value};
 
 /// Maximum nesting depth of `extends` and of `include`.
@@ -37,66 +37,17 @@ pub fn model(context: &Context<'_>) -> Option<Node> {
     let given: Vec<PathBuf> = (context.input.env_files.iter())
         .map(|file| clean(&here.join(file)))
         .collect();
-    let scope = match given.as_slice() {
-        [] => variables(context, None, &[dir.join(".env")], false),
-        given => variables(context, None, given, true),
-    };
+    let given = Some(given.as_slice()).filter(|given| !given.is_empty());
+    let scope = variables::scope(context, None, given, &dir);
     let reader = Reader {
         context,
         extended: RefCell::default(),
         including: RefCell::default(),
         is_whole: Cell::new(true),
-        unset: RefCell::default(),
     };
     let model = reader.project(&files, &dir, scope);
     // Return no model if a file could not be read: validating the rest would give false errors.
     model.filter(|_| reader.is_whole.get())
-}
-
-/// Reads environment files into a new variable scope, and returns its index.
-fn variables(
-    context: &Context<'_>,
-    parent: Option<usize>,
-    files: &[PathBuf],
-    is_needed: bool,
-) -> usize {
-    let mut variables = BTreeMap::new();
-    for path in files {
-        let source = || context.source(path, path, 0);
-        let problem = |line: usize, message: String| {
-            let line = u32::try_from(line).unwrap_or(u32::MAX);
-            let location = Location {
-                source: source(),
-                line,
-            };
-            context.problem(location, "", message);
-        };
-        let text = match context.read_text(path) {
-            Ok(Some(text)) => text,
-            Ok(None) if is_needed => {
-                problem(0, "this file does not exist".to_owned());
-                continue;
-            }
-            Ok(None) => continue,
-            Err(message) => {
-                problem(0, format!("this file {message}"));
-                continue;
-            }
-        };
-        let outer = |name: &str| {
-            let inherited = parent.and_then(|parent| context.variable(parent, name));
-            let shell = || (context.input.env)(name);
-            inherited
-                .or_else(shell)
-                .or_else(|| variables.get(name).cloned())
-        };
-        match dotenv::read(&text, &outer) {
-            Ok(found) => variables
-                .extend((found.into_iter()).filter_map(|(name, value)| Some((name, value?)))),
-            Err((line, message)) => problem(line, message),
-        }
-    }
-    context.scope(parent, variables)
 }
 
 struct Reader<'a> {
@@ -107,8 +58,6 @@ struct Reader<'a> {
     including: RefCell<Vec<PathBuf>>,
     /// Whether every file so far could be read and parsed.
     is_whole: Cell<bool>,
-    /// Unset variables that were already warned about, so that each gets only one warning.
-    unset: RefCell<BTreeSet<String>>,
 }
 
 impl Reader<'_> {
@@ -116,8 +65,17 @@ impl Reader<'_> {
     fn project(&self, files: &[PathBuf], dir: &Path, scope: usize) -> Option<Node> {
         let mut model: Option<Node> = None;
         for path in files {
-            for document in self.documents(path, dir, scope).unwrap_or_default() {
+            let documents = self.documents(path, dir, scope).unwrap_or_default();
+            if let Some(second) = documents.get(1) {
+                let message = "this YAML document is merged into the first, as in Compose; \
+                               `docker stack deploy` reads only the first document of a file";
+                self.context.warn(second.location, "", message);
+            }
+            for (index, document) in documents.into_iter().enumerate() {
                 let document = self.with_extended(document, model.as_ref());
+                if let Some(base) = model.as_mut().filter(|_| index == 0) {
+                    docker_stack::merge::reconcile(self.context, base, &document);
+                }
                 model = match model {
                     Some(base) => merge::merged(base, document, Kind::File),
                     None => merge::apply_marks(document),
@@ -141,77 +99,33 @@ impl Reader<'_> {
     /// Reads and interpolates the YAML documents of a file. Returns `None` if the file is invalid.
     fn documents(&self, path: &Path, dir: &Path, scope: usize) -> Option<Vec<Node>> {
         let source = self.context.source(path, dir, scope);
-        let invalid = |line: u32, message: String| {
-            self.context.problem(Location { source, line }, "", message);
-            self.is_whole.set(false);
-            None
-        };
-        let text = match self.context.read_text(path) {
-            Ok(Some(text)) => text,
-            Ok(None) => return invalid(0, "this file does not exist".to_owned()),
-            Err(message) => return invalid(0, format!("this file {message}")),
-        };
-        let mut documents = match yaml::documents(self.context, &text, source) {
+        let mut documents = match self.parse(path, source) {
             Ok(documents) => documents,
-            Err((line, message)) => return invalid(line, message),
-        };
-        documents.retain(|document| !document.is_null());
-        for document in &mut documents {
-            if document.map().is_none() {
-                return invalid(
-                    document.location.line,
-                    "a Compose file must be a map of keys, e.g. services:".to_owned(),
-                );
+            Err((line, message)) => {
+                self.context.problem(Location { source, line }, "", message);
+                self.is_whole.set(false);
+                return None;
             }
-            self.interpolate(document, scope, &mut Vec::new());
+        };
+        for document in &mut documents {
+            Substitution::new(self.context, scope).apply(document);
         }
-        match documents.is_empty() {
-            true => invalid(0, "this file is empty".to_owned()),
-            false => Some(documents),
-        }
+        Some(documents)
     }
 
-    /// Interpolates a value and its descendants.
-    fn interpolate(&self, node: &mut Node, scope: usize, path: &mut Vec<String>) {
-        match &mut node.value {
-            Value::Text { text, .. } if text.contains('$') => {
-                let variable = |name: &str| self.context.variable(scope, name);
-                let mut interpolator = Interpolator {
-                    variable: &variable,
-                    unset: BTreeSet::new(),
-                };
-                let filled = interpolator.interpolate(text);
-                for name in interpolator.unset {
-                    let message = format!("the variable {name} is not set: using an empty string");
-                    if self.unset.borrow_mut().insert(name) {
-                        self.context.warn(node.location, &path.join("."), message);
-                    }
-                }
-                let filled =
-                    filled.and_then(|filled| match self.context.take(filled.len() / TEXT_UNIT) {
-                        true => Ok(filled),
-                        false => Err("the files are too large after interpolation".to_owned()),
-                    });
-                match filled {
-                    Ok(filled) => *text = filled,
-                    Err(message) => {
-                        self.context
-                            .problem(node.location, &path.join("."), message);
-                        node.value = Value::Invalid;
-                    }
-                }
-            }
-            Value::List(items) => items
-                .iter_mut()
-                .for_each(|item| self.interpolate(item, scope, path)),
-            Value::Map(map) => {
-                for (key, node) in map {
-                    path.push(key.clone());
-                    self.interpolate(node, scope, path);
-                    path.pop();
-                }
-            }
-            _ => {}
+    /// Returns the documents of a file: at least one, and each a map.
+    fn parse(&self, path: &Path, source: u32) -> Result<Vec<Node>, yaml::ParseError> {
+        let read = self.context.read_text(path);
+        let decoded = read.map_err(|message| (0, format!("this file {message}")))?;
+        let decoded = decoded.ok_or_else(|| (0, "this file does not exist".to_owned()))?;
+        if let Some(line) = decoded.invalid_line {
+            let message = "this line is not valid UTF-8: save the file as UTF-8";
+            return Err((Location::new(source, line).line, message.to_owned()));
+        }
+        let documents = yaml::documents(self.context, &decoded.text, source)?;
+        match documents.is_empty() {
+            true => Err((0, "this file is empty".to_owned())),
+            false => Ok(documents),
         }
     }
 
@@ -347,13 +261,9 @@ impl Reader<'_> {
             None => first.parent().map(Path::to_owned),
         };
         let dir = dir.unwrap_or_default();
-        let scope = match get("env_file") {
-            Some(given) => {
-                let given: Vec<_> = given.one_or_more().iter().filter_map(local).collect();
-                variables(self.context, Some(scope), &given, true)
-            }
-            None => variables(self.context, Some(scope), &[dir.join(".env")], false),
-        };
+        let given: Option<Vec<_>> =
+            get("env_file").map(|given| given.one_or_more().iter().filter_map(local).collect());
+        let scope = variables::scope(self.context, Some(scope), given.as_deref(), &dir);
         if let Some(Value::Map(found)) = self.project(&files, &dir, scope).map(|node| node.value) {
             self.import(into, found);
         }

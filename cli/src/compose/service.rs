@@ -1,7 +1,5 @@
 //! Converts one Compose service into a `ServiceSpec`.
 
-use std::collections::BTreeMap;
-
 use swarm_proto::image::ImageRef;
 use swarm_proto::v1::{
     Annotations, ContainerSpec, EndpointMode, EndpointSpec, HostOptions, PullPolicy, ServiceSpec,
@@ -13,7 +11,7 @@ use super::depends::{self, PendingService};
 use super::deploy::Deploy;
 use super::fields::{Field, Fields};
 use super::objects::{HOST, Objects, is_name, with_stack};
-use super::{attachments, command, dotenv, host, keys, mounts, ports, references};
+use super::{attachments, command, environment, host, keys, mounts, ports, references};
 use crate::flag_values;
 
 /// The label that records the image reference as written in the file, without a resolved digest.
@@ -148,11 +146,7 @@ fn container(fields: &Fields<'_>, image: String, objects: &Objects<'_>) -> Conta
         &fields.validated_texts("cap_add", validate::capability),
         &fields.validated_texts("cap_drop", validate::capability),
     );
-    let mut labels = BTreeMap::new();
-    for (name, value) in files_of_variables(fields, "label_file") {
-        labels.insert(name, value.unwrap_or_default());
-    }
-    labels.extend(fields.labels("labels"));
+    let labels = environment::labels(fields);
     let grace = fields
         .get("stop_grace_period")
         .and_then(|field| field.duration());
@@ -188,74 +182,8 @@ fn container(fields: &Fields<'_>, image: String, objects: &Objects<'_>) -> Conta
     }
 }
 
-/// Reads the variables of all files under `key` (`env_file` or `label_file`), in file order.
-fn files_of_variables(fields: &Fields<'_>, key: &str) -> dotenv::Variables {
-    let files = fields.get(key).map(|field| match field.is_map() {
-        true => vec![field],
-        false => field.one_or_more(),
-    });
-    let mut all = dotenv::Variables::new();
-    for field in files.unwrap_or_default() {
-        let (path, is_required, is_raw) = match field.is_map() {
-            false => (Some(field.clone()), true, false),
-            true => {
-                let long = field.map(&["format", "path", "required"]);
-                let required = long.get("required").and_then(|field| field.boolean());
-                let format = long
-                    .get("format")
-                    .and_then(|field| field.keyword(&[("raw", true)]));
-                (
-                    long.get("path"),
-                    required.unwrap_or(true),
-                    format.unwrap_or_default(),
-                )
-            }
-        };
-        match path {
-            Some(path) => all.extend(file_of_variables(&path, is_required, is_raw)),
-            None => field.invalid("must name a file, e.g. path: ./app.env"),
-        }
-    }
-    all
-}
-
-fn file_of_variables(field: &Field<'_>, is_required: bool, is_raw: bool) -> dotenv::Variables {
-    let context = field.context;
-    let scope = context.scope_of(field.node.location);
-    let outer = |name: &str| context.variable(scope, name);
-    let read = || {
-        let path = context.path(field.node.location, field.text().unwrap_or_default())?;
-        let shown = context.shown_path(&path);
-        match context.read_text(&path) {
-            Ok(Some(text)) if is_raw => Ok(dotenv::raw(&text)),
-            Ok(Some(text)) => dotenv::read(&text, &outer)
-                .map_err(|(line, message)| format!("{shown}:{line}: {message}")),
-            Ok(None) if is_required => Err(format!("the file {shown} does not exist")),
-            Ok(None) => Ok(Vec::new()),
-            Err(message) => Err(format!("the file {shown} {message}")),
-        }
-    };
-    let mut variables = read().unwrap_or_else(|message| {
-        field.problem(message);
-        Vec::new()
-    });
-    for (name, value) in &mut variables {
-        *value = value.take().or_else(|| outer(name));
-    }
-    variables.retain(|(_, value)| value.is_some());
-    variables
-}
-
 fn environment(fields: &Fields<'_>) -> Vec<String> {
-    let mut all: BTreeMap<String, Option<String>> =
-        files_of_variables(fields, "env_file").into_iter().collect();
-    let given = fields.get("environment").map(|field| field.pairs());
-    for pair in given.unwrap_or_default() {
-        let context = pair.field.context;
-        let scope = context.scope_of(pair.field.node.location);
-        let value = pair.value.or_else(|| context.variable(scope, &pair.name));
-        all.insert(pair.name, value);
-    }
+    let all = environment::environment(fields);
     let line = |(name, value)| match value {
         Some(value) => format!("{name}={value}"),
         // A name without a value unsets the variable if the image defines it.

@@ -2,4 +2,5 @@
 
 mod errors;
 pub(crate) mod load;
+mod reading;
 mod stack_keys;

@@ -2,7 +2,11 @@
 
 use std::fmt::Write as _;
 
-use super::yaml::{Node, Value};
+use super::context::PROJECT_NAME;
+use super::yaml::{Node, Value, scalar};
+
+/// Stands for the stack's name, which is unknown until deployment. No valid value contains it.
+pub const STACK_PLACEHOLDER: &str = "\0stack\0";
 
 /// Serialises a document, with a trailing newline.
 pub fn yaml(node: &Node) -> String {
@@ -24,7 +28,10 @@ fn value(text: &mut String, node: &Node, depth: usize) {
             is_quoted,
         } => {
             text.push(' ');
-            text.push_str(&scalar(given, *is_quoted));
+            // Write "$" as "$$", so that the value survives interpolation when it is deployed.
+            let given = given.replace('$', "$$");
+            let given = given.replace(STACK_PLACEHOLDER, &format!("${{{PROJECT_NAME}}}"));
+            text.push_str(&format_scalar(&given, *is_quoted));
         }
         Value::List(items) if items.is_empty() => text.push_str(" []"),
         Value::Map(map) if map.is_empty() => text.push_str(" {}"),
@@ -38,7 +45,8 @@ fn value(text: &mut String, node: &Node, depth: usize) {
         Value::Map(map) => {
             for (key, item) in map {
                 indent(text);
-                let _ = write!(text, "{}:", scalar(key, false));
+                let is_typed = key.eq_ignore_ascii_case("null") || scalar::canonical(key).is_some();
+                let _ = write!(text, "{}:", format_scalar(key, is_typed));
                 value(text, item, depth + 1);
             }
         }
@@ -46,13 +54,15 @@ fn value(text: &mut String, node: &Node, depth: usize) {
 }
 
 /// Formats a scalar, quoting it if a YAML parser could otherwise read it as a different value.
-fn scalar(text: &str, is_quoted: bool) -> String {
+fn format_scalar(text: &str, is_quoted: bool) -> String {
     let plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_./@".contains(&byte);
-    let begins_well = text.starts_with(|c: char| c.is_ascii_alphanumeric() || "_./".contains(c));
-    match !is_quoted && begins_well && text.bytes().all(plain) {
-        true => text.to_owned(),
-        // Quote as JSON, which is also valid YAML. Write "$" as "$$", so that the value survives
-        // variable interpolation when this output is deployed.
-        false => serde_json::Value::from(text.replace('$', "$$")).to_string(),
+    let digits = text.strip_prefix('-').unwrap_or(text);
+    let begins_well = digits.starts_with(|c: char| c.is_ascii_alphanumeric() || "_./".contains(c));
+    if !is_quoted && begins_well && text.bytes().all(plain) {
+        return text.to_owned();
     }
+    // A JSON string is valid YAML once the characters that only JSON allows are escaped.
+    let json = serde_json::Value::from(text).to_string();
+    let quoted = swarm_text::escape(&json).replace('\u{fffe}', "\\ufffe");
+    quoted.replace('\u{ffff}', "\\uffff")
 }

@@ -3,10 +3,16 @@
 //!
 //! Scalars such as `yes` or `80:80` stay strings: the code that reads a key decides its type.
 
-use std::borrow::Cow;
-use std::collections::{BTreeMap, HashMap};
+mod node;
+pub mod scalar;
+mod syntax;
 
-use saphyr_parser::{Event, Parser, ScalarStyle, ScanError, Tag};
+use std::borrow::Cow;
+use std::collections::HashMap;
+
+use base64::Engine as _;
+use granit_parser::{ErrorKind, Event, ScalarStyle, Tag};
+pub use node::{Map, Mark, Node, Value};
 
 use super::context::{Context, Location, TEXT_UNIT, VALUES_MAX};
 
@@ -16,134 +22,50 @@ const DEPTH_MAX: usize = 50;
 /// Maximum number of documents in one file.
 const DOCUMENTS_MAX: usize = 100;
 
-pub type Map = BTreeMap<String, Node>;
-
-/// A YAML value and its location.
-#[derive(Clone, Debug)]
-pub struct Node {
-    pub location: Location,
-    pub value: Value,
-    pub mark: Mark,
-}
-
-#[derive(Clone, Debug)]
-pub enum Value {
-    Null,
-    Text {
-        text: String,
-        is_quoted: bool,
-    },
-    List(Vec<Node>),
-    Map(Map),
-    /// A value whose error was already reported; further errors about it are suppressed.
-    Invalid,
-}
-
-/// The `!reset` or `!override` tag, which controls merging with earlier files.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Mark {
-    #[default]
-    None,
-    Reset,
-    Override,
-}
-
-impl Node {
-    pub fn new(location: Location, value: Value) -> Self {
-        Self {
-            location,
-            value,
-            mark: Mark::None,
-        }
-    }
-
-    pub fn of_text(location: Location, text: &str) -> Self {
-        let text = text.to_owned();
-        Self::new(
-            location,
-            Value::Text {
-                text,
-                is_quoted: true,
-            },
-        )
-    }
-
-    pub fn text(&self) -> Option<&str> {
-        match &self.value {
-            Value::Text { text, .. } => Some(text),
-            _ => None,
-        }
-    }
-
-    pub fn map(&self) -> Option<&Map> {
-        match &self.value {
-            Value::Map(map) => Some(map),
-            _ => None,
-        }
-    }
-
-    pub fn is_null(&self) -> bool {
-        matches!(self.value, Value::Null)
-    }
-
-    /// Returns the size of this node, with its descendants, in the units of [`VALUES_MAX`].
-    pub fn weight(&self) -> usize {
-        1 + match &self.value {
-            Value::Null | Value::Invalid => 0,
-            Value::Text { text, .. } => text.len() / TEXT_UNIT,
-            Value::List(items) => items.iter().map(Node::weight).sum(),
-            Value::Map(map) => {
-                let keys = map
-                    .iter()
-                    .map(|(key, node)| key.len() / TEXT_UNIT + node.weight());
-                keys.sum()
-            }
-        }
-    }
-}
+/// The prefix that `!!` stands for in a tag.
+const STANDARD_TAGS: &str = "tag:yaml.org,2002:";
 
 /// A line number and a message, for a syntax error or an exceeded limit.
 pub type ParseError = (u32, String);
 
-/// Parses all documents of a file.
+/// Parses the documents of a file, except for empty ones. Each must be a map.
 pub fn documents(context: &Context<'_>, text: &str, source: u32) -> Result<Vec<Node>, ParseError> {
     let mut builder = Builder {
         context,
         frames: Vec::new(),
         anchors: HashMap::new(),
+        anchor_ids: HashMap::new(),
         done: Vec::new(),
     };
-    for event in Parser::new_from_str(text) {
-        let (event, span) = event.map_err(|error| unreadable(text, &error))?;
-        let line = u32::try_from(span.start.line()).unwrap_or(u32::MAX);
-        let location = Location { source, line };
-        let taken = builder.take(event, location);
-        taken.map_err(|message| (line, message))?;
+    let text = syntax::standardize(text);
+    // Whether the first document has ended. `docker stack deploy` does not read further.
+    let mut is_past_first = false;
+    for event in syntax::parser(&text) {
+        let (line, message) = match event {
+            Ok((event, span)) => {
+                let location = Location::new(source, span.start.line());
+                is_past_first |=
+                    matches!(event, Event::DocumentStart { .. }) && !builder.done.is_empty();
+                let taken = builder.take(event, location);
+                taken.map_err(|message| (location.line, message))?;
+                continue;
+            }
+            Err(error) if *error.kind() == ErrorKind::RecursionLimitExceeded => {
+                (error.marker().line(), too_deep())
+            }
+            Err(error) => (error.marker().line(), syntax::describe(&text, &error)),
+        };
+        return builder.first_only(is_past_first, (Location::new(source, line), message));
     }
-    Ok(builder.done)
-}
-
-/// Converts a syntax error. Common mistakes get a hint; others keep the parser's message.
-fn unreadable(text: &str, error: &ScanError) -> ParseError {
-    let line = error.marker().line();
-    let content = text.lines().nth(line.saturating_sub(1)).unwrap_or_default();
-    let value = content.split_once(": ").map_or(content, |(_, value)| value);
-    let value = value.trim_start().trim_start_matches("- ");
-    let first = value.chars().next().unwrap_or(' ');
-    let message = match first {
-        _ if error.info().contains("recursion limit") => too_deep(),
-        _ if content.trim_start_matches(' ').starts_with('\t') => {
-            "a line cannot begin with a tab: use spaces".to_owned()
+    let other = builder.done.iter().position(|node| node.map().is_none());
+    match other {
+        Some(index) => {
+            let message = "a Compose file must be a map of keys, e.g. services:".to_owned();
+            let location = builder.done[index].location;
+            builder.first_only(index > 0, (location, message))
         }
-        _ if error.info().contains("mapping values") => {
-            "a string that contains a colon and a space needs quotes, e.g. 'a: b'".to_owned()
-        }
-        '*' | '%' | '@' | '`' => {
-            format!("a string that begins with {first} needs quotes, e.g. '{first}…'")
-        }
-        _ => format!("invalid YAML: {}", error.info()),
-    };
-    (u32::try_from(line).unwrap_or(u32::MAX), message)
+        None => Ok(builder.done),
+    }
 }
 
 /// A list or map that is still being parsed.
@@ -178,29 +100,86 @@ struct Builder<'a> {
     context: &'a Context<'a>,
     frames: Vec<Frame>,
     anchors: HashMap<usize, Anchored>,
+    /// The latest anchor of each name.
+    anchor_ids: HashMap<String, usize>,
     done: Vec<Node>,
 }
 
 impl Builder<'_> {
+    /// Handles an error. If it is past the first document, warns and returns that document alone.
+    fn first_only(
+        mut self,
+        is_past_first: bool,
+        (location, message): (Location, String),
+    ) -> Result<Vec<Node>, ParseError> {
+        self.done.truncate(1);
+        if !is_past_first || self.done.iter().any(|first| first.map().is_none()) {
+            return Err((location.line, message));
+        }
+        let message = format!(
+            "only the first YAML document is read, as in `docker stack deploy`, because a later \
+             one is invalid: {message}"
+        );
+        self.context.warn(location, "", message);
+        Ok(self.done)
+    }
+
     fn take(&mut self, event: Event<'_>, location: Location) -> Result<(), String> {
         match event {
-            Event::Scalar(text, style, anchor, tag) => {
-                self.scalar(&text, style, (anchor, tag.as_deref()), location)
+            Event::Scalar {
+                value,
+                style,
+                anchor_id,
+                tag,
+                ..
+            } => self.scalar(&value, style, (anchor_id, tag.as_deref()), location),
+            Event::SequenceStart { anchor_id, tag, .. } => {
+                self.open(Open::List(Vec::new()), (anchor_id, tag), location)
             }
-            Event::SequenceStart(anchor, tag) => {
-                self.open(Open::List(Vec::new()), (anchor, tag), location)
-            }
-            Event::MappingStart(anchor, tag) => {
+            Event::MappingStart { anchor_id, tag, .. } => {
                 let open = Open::Map {
                     entries: Map::new(),
                     key: None,
                     merged: Vec::new(),
                 };
-                self.open(open, (anchor, tag), location)
+                self.open(open, (anchor_id, tag), location)
             }
-            Event::SequenceEnd | Event::MappingEnd => self.close(),
-            Event::Alias(anchor) => self.alias(anchor, location),
+            Event::SequenceEnd { .. } | Event::MappingEnd { .. } => self.close(),
+            Event::Anchor {
+                anchor_id, name, ..
+            } => {
+                self.anchor_ids.insert(name.into_owned(), anchor_id);
+                Ok(())
+            }
+            Event::Alias { anchor_id, .. } => self.alias(anchor_id, location),
+            Event::UnresolvedAlias { name, .. } => match self.anchor_ids.get(name.as_ref()) {
+                Some(anchor) => self.alias(*anchor, location),
+                None => Err(
+                    "no anchor is defined for this alias; a string that begins with * \
+                             needs quotes, e.g. '*…'"
+                        .to_owned(),
+                ),
+            },
             _ => Ok(()),
+        }
+    }
+
+    /// Returns the merge behaviour that a tag selects. Warns about tags that Docker ignores.
+    fn mark(&self, tag: Option<&Tag>, location: Location) -> Mark {
+        let Some(tag) = tag.filter(|tag| tag.handle() == "!") else {
+            return Mark::None;
+        };
+        match tag.suffix() {
+            "reset" => Mark::Reset,
+            "override" => Mark::Override,
+            "" => Mark::None,
+            _ => {
+                // The message omits the tag, which may be a password that lacks its quotes.
+                let message = "the unknown YAML tag is ignored; a string that begins with ! \
+                               needs quotes, e.g. '!…'";
+                self.context.warn(location, "", message);
+                Mark::None
+            }
         }
     }
 
@@ -226,9 +205,15 @@ impl Builder<'_> {
         location: Location,
     ) -> Result<(), String> {
         self.count(1 + text.len() / TEXT_UNIT)?;
-        let (mark, is_text) = marked(tag)?;
-        let is_quoted = is_text || style != ScalarStyle::Plain;
+        let mark = self.mark(tag, location);
+        let standard = tag.and_then(|tag| tag.suffix_in_namespace(STANDARD_TAGS));
+        let is_custom = mark == Mark::None && tag.is_some_and(|tag| tag.original() != "!");
+        let is_quoted = match standard.as_deref() {
+            Some("int" | "float" | "bool" | "null" | "timestamp" | "merge") => false,
+            _ => is_custom || !matches!(style, ScalarStyle::Plain { .. }),
+        };
         let value = match text {
+            _ if standard.as_deref() == Some("binary") => Value::string(from_base64(text)?),
             "" | "~" | "null" | "Null" | "NULL" if !is_quoted => Value::Null,
             text => Value::Text {
                 text: text.to_owned(),
@@ -291,7 +276,7 @@ impl Builder<'_> {
         if self.frames.len() >= DEPTH_MAX {
             return Err(too_deep());
         }
-        let (mark, _) = marked(tag.as_deref())?;
+        let mark = self.mark(tag.as_deref(), location);
         self.frames.push(Frame {
             location,
             mark,
@@ -346,7 +331,7 @@ impl Builder<'_> {
 
     fn put(&mut self, mut node: Node, height: usize) -> Result<(), String> {
         let Some(frame) = self.frames.last_mut() else {
-            self.done.push(node);
+            self.done.extend(Some(node).filter(|node| !node.is_null()));
             return match self.done.len() > DOCUMENTS_MAX {
                 true => Err(format!(
                     "the file contains more than {DOCUMENTS_MAX} documents"
@@ -387,23 +372,12 @@ fn no_key() -> String {
         .to_owned()
 }
 
-/// Interprets a YAML tag. Returns its [`Mark`] (`!reset` or `!override`), and whether the tag makes
-/// the value a string.
-fn marked(tag: Option<&Tag>) -> Result<(Mark, bool), String> {
-    let Some(tag) = tag else {
-        return Ok((Mark::None, false));
-    };
-    match (tag.is_yaml_core_schema(), tag.suffix.as_str()) {
-        (true, "str") | (false, "!" | "") => Ok((Mark::None, true)),
-        (true, "int" | "float" | "bool" | "null" | "map" | "seq" | "merge") => {
-            Ok((Mark::None, false))
-        }
-        (false, "reset") => Ok((Mark::Reset, false)),
-        (false, "override") => Ok((Mark::Override, false)),
-        _ => Err(format!(
-            "unknown tag {tag}: only !reset and !override are supported"
-        )),
-    }
+/// Decodes the value of a `!!binary` scalar.
+fn from_base64(text: &str) -> Result<String, String> {
+    let digits: String = text.split_whitespace().collect();
+    let data = base64::engine::general_purpose::STANDARD.decode(digits);
+    let text = data.ok().and_then(|data| String::from_utf8(data).ok());
+    text.ok_or_else(|| "a !!binary value must be UTF-8 text in Base64".to_owned())
 }
 
 /// Returns whether the node is a valid value for the merge key `<<`.

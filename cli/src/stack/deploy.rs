@@ -95,8 +95,14 @@ impl Files {
     ) -> Result<T> {
         let current_dir = std::env::current_dir()
             .map_err(|error| format!("cannot determine the current directory: {error}"))?;
+        // As in Docker, one flag can list several files, separated by commas.
+        let split = |path: &PathBuf| match path.to_str().filter(|_| !path.exists()) {
+            Some(list) => list.split(',').map(PathBuf::from).collect(),
+            None => vec![path.clone()],
+        };
+        let files: Vec<PathBuf> = self.compose_file.iter().flat_map(split).collect();
         let loaded = load(&compose::Input {
-            files: &self.compose_file,
+            files: &files,
             current_dir: &current_dir,
             env: &|name| std::env::var(name).ok(),
             env_files: &self.env_file,
@@ -113,7 +119,9 @@ fn to_failure(problems: &[compose::Problem]) -> Failure {
 
 /// Prints the merged Compose file.
 pub fn config(flags: &Config) -> Result {
-    output::print(&output::Text::document(&flags.files.load(compose::merged)?))
+    let merged = flags.files.load(compose::merged)?;
+    merged.warnings.iter().for_each(|text| output::warn(text));
+    output::print(&output::Text::document(&merged.yaml))
 }
 
 /// Loads the Compose files and sends the stack to the managers, which apply it.

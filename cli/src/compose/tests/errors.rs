@@ -172,10 +172,6 @@ fn files_that_cannot_be_read_are_named() {
             "compose.yaml:2: a line cannot begin with a tab: use spaces",
         ),
         (
-            "a: !foo b",
-            "compose.yaml:1: unknown tag !foo: only !reset and !override are supported",
-        ),
-        (
             "<<: b",
             "compose.yaml:1: `<<` takes a map or a list of maps, e.g. <<: *common",
         ),
@@ -284,7 +280,10 @@ fn oversized_and_recursive_files_are_rejected() {
         ),
         (long, "is larger than 8 MB"),
         ("a: &a [*a]".to_owned(), "inside its own anchor"),
-        (format!("a: {}x", "${A:-".repeat(1000)), "levels deep"),
+        (
+            format!("a: {}x{}", "${A:-".repeat(1000), "}".repeat(1000)),
+            "levels deep",
+        ),
     ] {
         let problems = loaded(&text, &[], &[]).unwrap_err();
         assert!(problems[0].contains(part), "{problems:#?}");

@@ -1,0 +1,211 @@
+//! Resolves a service's environment and container labels from their keys and files.
+
+use std::collections::BTreeMap;
+
+use super::context::Location;
+use super::dotenv::{self, Variable};
+use super::fields::{Field, Fields};
+use super::interpolate::Lookup;
+
+/// Variables by name. A variable without a value is removed from the image's environment.
+pub type Environment = BTreeMap<String, Option<String>>;
+
+/// Returns the variables of `env_file` and `environment`; the latter take precedence.
+pub fn environment(service: &Fields<'_>) -> Environment {
+    let pairs = service.get("environment").map(|field| field.pairs());
+    let mut given = Environment::new();
+    let mut sources = BTreeMap::new();
+    for pair in pairs.unwrap_or_default() {
+        let (context, location) = (pair.field.context, pair.field.node.location);
+        if pair.value.as_deref() == Some("") {
+            warn_if_in_shell(&pair.field, location, &pair.name);
+        }
+        let inherited = || context.inherit(location, &pair.field.key, &pair.name);
+        let value = pair.value.clone().or_else(inherited);
+        sources.insert(pair.name.clone(), location.source);
+        given.insert(pair.name, value);
+    }
+    let mut all = Environment::new();
+    for file in files(service, "env_file") {
+        file.read_into(&mut all, &given, |variable, docker, location| {
+            let (field, name) = (&file.path, &variable.name);
+            match sources.get(name) {
+                Some(source) if *source >= field.node.location.source => {}
+                Some(_) => field.warn(format!(
+                    "{name} keeps its value from `environment` in an earlier file, as in \
+                     Compose; `docker stack deploy` takes it from this env_file"
+                )),
+                None if docker.is_none_or(|docker| docker.value != variable.value) => {
+                    let message = format!(
+                        "{name} is read as in Compose, which interprets quotes, comments, `$` \
+                         and surrounding spaces; `docker stack deploy` takes the line literally. \
+                         To do the same, set `format: raw` for this env_file"
+                    );
+                    field.context.warn(location, "", message);
+                }
+                None if variable.value.as_deref() == Some("") => {
+                    warn_if_in_shell(field, location, name);
+                }
+                None => {}
+            }
+        });
+    }
+    all.extend(given);
+    all
+}
+
+/// Returns the labels of `label_file` and `labels`; the latter take precedence.
+pub fn labels(service: &Fields<'_>) -> BTreeMap<String, String> {
+    let mut all = Environment::new();
+    for file in files(service, "label_file") {
+        file.read_into(&mut all, &Environment::new(), |_, _, _| {});
+    }
+    let all = all.into_iter();
+    all.filter_map(|(name, value)| Some((name, value?)))
+        .chain(service.labels("labels"))
+        .collect()
+}
+
+/// Warns about an empty variable that `docker stack deploy` would take from the shell.
+fn warn_if_in_shell(field: &Field<'_>, location: Location, name: &str) {
+    if (field.context.input.env)(name).is_some_and(|value| !value.is_empty()) {
+        let message = format!(
+            "{name} stays empty, as in Compose; `docker stack deploy` takes its value from the \
+             shell. To do the same, write the name without a value"
+        );
+        field.context.warn(location, &field.key, message);
+    }
+}
+
+/// An entry of `env_file` or `label_file`.
+struct File<'a> {
+    path: Field<'a>,
+    is_required: bool,
+    format: Format,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Format {
+    /// The short syntax, which `docker stack deploy` accepts too.
+    Unspecified,
+    Compose,
+    Raw,
+}
+
+fn files<'a>(service: &Fields<'a>, key: &str) -> Vec<File<'a>> {
+    let entries = service.get(key).map(|field| match field.is_map() {
+        true => vec![field],
+        false => field.one_or_more(),
+    });
+    let entries = entries.into_iter().flatten();
+    entries.filter_map(File::of).collect()
+}
+
+impl<'a> File<'a> {
+    fn of(entry: Field<'a>) -> Option<Self> {
+        if !entry.is_map() {
+            return Some(Self {
+                path: entry,
+                is_required: true,
+                format: Format::Unspecified,
+            });
+        }
+        let long = entry.map(&["format", "path", "required"]);
+        let required = long.get("required").and_then(|field| field.boolean());
+        let format = (long.get("format")).and_then(|field| field.keyword(&[("raw", Format::Raw)]));
+        let Some(path) = long.get("path") else {
+            entry.invalid("must name a file, e.g. path: ./app.env");
+            return None;
+        };
+        Some(Self {
+            path,
+            is_required: required.unwrap_or(true),
+            format: format.unwrap_or(Format::Compose),
+        })
+    }
+
+    /// Adds the file's variables to `all`. They can refer to the project's variables, to `given`
+    /// and to `all`, in that order of precedence.
+    ///
+    /// If `docker stack deploy` accepts the file, calls `compare` with the last definition of each
+    /// variable, Docker's reading of that variable, and its location.
+    fn read_into(
+        &self,
+        all: &mut Environment,
+        given: &Environment,
+        compare: impl Fn(&Variable, Option<&Variable>, Location),
+    ) {
+        let Some((text, source)) = self.text() else {
+            return;
+        };
+        let context = self.path.context;
+        let scope = context.scope_of(self.path.node.location);
+        let outer = |name: &str| {
+            let given = || given.get(name).cloned().flatten();
+            context.variable(scope, name).or_else(given)
+        };
+        let earlier = |name: &str| all.get(name).cloned().flatten();
+        let Some(variables) = self.parse(&text, source, &outer, &earlier) else {
+            return;
+        };
+        if self.format == Format::Unspecified
+            && let Some(literal) = dotenv::docker(&text)
+        {
+            let literal = by_name(&literal);
+            for (name, variable) in by_name(&variables) {
+                let location = Location::new(source, variable.line);
+                compare(variable, literal.get(name).copied(), location);
+            }
+        }
+        for Variable { name, value, .. } in variables {
+            let inherited = || context.inherit(self.path.node.location, &self.path.key, &name);
+            if let Some(value) = value.or_else(inherited) {
+                all.insert(name, Some(value));
+            }
+        }
+    }
+
+    /// Reads the file and registers it as a source. Returns `None` if it is missing or unreadable.
+    fn text(&self) -> Option<(String, u32)> {
+        let (field, context) = (&self.path, self.path.context);
+        let path = context.path(field.node.location, field.text()?);
+        let path = path.map_err(|message| field.problem(message)).ok()?;
+        let problem = match context.read_text(&path) {
+            Ok(Some(decoded)) => {
+                let source = context.source(&path, &path, 0);
+                return Some((dotenv::checked(context, source, decoded), source));
+            }
+            Ok(None) if self.is_required => "does not exist".to_owned(),
+            Ok(None) => return None,
+            Err(message) => message,
+        };
+        field.problem(format!("the file {} {problem}", context.shown_path(&path)));
+        None
+    }
+
+    fn parse(
+        &self,
+        text: &str,
+        source: u32,
+        outer: Lookup<'_>,
+        earlier: Lookup<'_>,
+    ) -> Option<Vec<Variable>> {
+        if self.format == Format::Raw {
+            return Some(dotenv::raw(text));
+        }
+        let context = self.path.context;
+        let warn = |line, message| context.warn(Location::new(source, line), "", message);
+        let read = dotenv::read(text, outer, earlier, warn);
+        read.map_err(|(line, message)| {
+            let location = context.shown(Location::new(source, line));
+            self.path.problem(format!("{location}: {message}"));
+        })
+        .ok()
+    }
+}
+
+/// Returns the last definition of each variable.
+fn by_name(variables: &[Variable]) -> BTreeMap<&str, &Variable> {
+    let named = variables.iter();
+    named.map(|one| (one.name.as_str(), one)).collect()
+}

@@ -1,0 +1,192 @@
+//! Tests of how files are read: YAML dialect, variables, and differences from `docker stack`.
+
+use swarm_proto::v1::ContainerSpec;
+
+use super::load::{loaded, read};
+use crate::compose::test_files::VALID;
+use crate::compose::{Stack, merged};
+
+/// Returns a file with the service `web`. Its keys start on line 4.
+fn file(keys: &str) -> String {
+    let keys = keys.replace('\n', "\n    ");
+    format!("services:\n  web:\n    image: nginx\n    {keys}")
+}
+
+fn container(stack: &Stack) -> &ContainerSpec {
+    let task = stack.services[0].task.as_ref().unwrap();
+    task.container.as_ref().unwrap()
+}
+
+/// Asserts that there is one warning for each prefix, in order.
+fn assert_warnings(stack: &Stack, prefixes: &[&str]) {
+    let warnings = &stack.warnings;
+    assert_eq!(warnings.len(), prefixes.len(), "{warnings:#?}");
+    for (warning, prefix) in warnings.iter().zip(prefixes) {
+        assert!(warning.starts_with(prefix), "{warning}");
+        assert!(!warning.contains("hunter2"), "{warning}");
+    }
+}
+
+#[test]
+fn yaml_that_only_go_yaml_accepts_is_read() {
+    for (keys, args) in [
+        ("command: [\n  \"a\", \"b\"\n]", &["a", "b"][..]),
+        ("command: [\"a\nb\"]", &["a b"]),
+        ("command: [\"a\"]# c\nuser: \"101\"# web", &["a"]),
+        ("command:\t[tar, -, -]", &["tar", "-", "-"]),
+        ("command: [\n\ta,\n\t\"b\"\n\t]", &["a", "b"]),
+        ("command: [a]\nlabels: {b: c:}", &["a"]),
+        ("command: [echo, a:, b:]", &["echo", "a:", "b:"]),
+        (r#"command: ["it\'s \\'"]"#, &[r"it's \'"]),
+        ("command:\n- |\n  last line", &["last line"]),
+        ("command: [!!binary aGk=, !other a]", &["hi", "a"]),
+    ] {
+        let stack = loaded(&file(keys), &[], &[]).unwrap();
+        assert_eq!(container(&stack).args, args, "{keys}");
+    }
+}
+
+#[test]
+fn later_documents_are_merged_unless_one_is_invalid() {
+    let first = file("user: &user first");
+    for (second, hostname) in [
+        ("services: {web: {hostname: *user}}", "first"),
+        ("- not a map", ""),
+        ("a: [", ""),
+    ] {
+        let stack = loaded(&format!("{first}\n---\n{second}"), &[], &[]).unwrap();
+        assert_eq!(container(&stack).hostname, hostname);
+        assert_warnings(&stack, &["compose.yaml:6: "]);
+    }
+}
+
+#[test]
+fn values_keep_their_trailing_white_space() {
+    let keys = "environment:\n- \"SEPARATOR=, \"\n- |\n  CERT=a\n  b\nlabels: ['a=b ']";
+    let stack = loaded(&file(keys), &[], &[]).unwrap();
+    assert_eq!(container(&stack).env, ["CERT=a\nb\n", "SEPARATOR=, "]);
+    assert_eq!(container(&stack).labels["a"], "b ");
+}
+
+#[test]
+fn unquoted_numbers_have_their_yaml_value() {
+    let keys = "environment:\n  A: 1.10\n  B: '1.10'\n  C: ${NONE:-1.10}\n  D: True\n  E: 5\n\
+                oom_score_adj: 0x10";
+    let stack = loaded(&file(keys), &[], &[]).unwrap();
+    let env = ["A=1.1", "B=1.10", "C=1.10", "D=true", "E=5"];
+    assert_eq!(container(&stack).env, env);
+    assert_warnings(&stack, &["compose.yaml:5: services.web.environment.A: "]);
+}
+
+#[test]
+fn env_file_lines_that_docker_reads_differently_get_a_warning() {
+    let others = [(
+        "a.env",
+        "SAME=#1\nQUOTED=\"hunter2\"\nCOMMENT=hunter2 # old\nREF=$OWN\nOWN='x'\nSHELL_ONLY=\n",
+    )];
+    let keys = "env_file: a.env\nenvironment: [OWN=hunter2]";
+    let stack = loaded(&file(keys), &others, &[]).unwrap();
+    assert!(container(&stack).env.contains(&"REF=hunter2".to_owned()));
+    let lines = [
+        "a.env:2: QUOTED ",
+        "a.env:3: COMMENT ",
+        "a.env:4: REF ",
+        "a.env:6: services.web.env_file: SHELL_ONLY stays empty",
+    ];
+    assert_warnings(&stack, &lines);
+    assert!(stack.warnings[0].contains("`format: raw`"));
+    let raw = loaded(
+        &file("env_file: [{path: a.env, format: raw}]"),
+        &others,
+        &[],
+    );
+    assert_warnings(&raw.unwrap(), &[]);
+}
+
+#[test]
+fn variables_from_the_default_env_file_get_one_warning() {
+    let text = file("hostname: $DOMAIN\nenvironment: [TAG, SHELL_ONLY]");
+    let warning = "compose.yaml:4: services.web.hostname: the stack takes DOMAIN, TAG from .env";
+    assert_warnings(&loaded(&text, &[], &[]).unwrap(), &[warning]);
+    assert_warnings(&loaded(&text, &[], &["--env-file", ".env"]).unwrap(), &[]);
+}
+
+#[test]
+fn an_invalid_env_file_is_an_error_only_if_it_was_asked_for() {
+    let (text, others) = (file(""), [(".env", "A=1\nsource other.sh\n")]);
+    assert_warnings(&loaded(&text, &others, &[]).unwrap(), &[".env:2: "]);
+    assert!(loaded(&text, &others, &["--env-file", ".env"]).is_err());
+}
+
+#[test]
+fn expressions_that_docker_reads_differently_get_a_warning() {
+    for (expression, value) in [
+        ("${NONE:-${HOME}}", "/root"),
+        ("$HOME-hunter2", "/root-hunter2"),
+        ("${NONE:-${hunter2}", "${hunter2"),
+    ] {
+        let stack = loaded(&file(&format!("command: ['{expression}']")), &[], &[]).unwrap();
+        assert_eq!(container(&stack).args, [value]);
+        assert_warnings(&stack, &["compose.yaml:4: services.web.command: "]);
+    }
+}
+
+#[test]
+fn keys_that_docker_merges_differently_get_a_warning() {
+    for (base, over, warning) in [
+        ("ports: ['80:80']", "ports: ['80:81']", "ports: replaces"),
+        ("ports: ['53:53']", "ports: ['53:53/udp']", "ports: keeps"),
+        (
+            "environment: [A=1]",
+            "environment: [A=]",
+            "environment: clears",
+        ),
+        ("tty: true", "tty: false", "tty: clears"),
+        (
+            "healthcheck: {test: a}",
+            "healthcheck: {test: b}",
+            "healthcheck.test: replaces",
+        ),
+        (
+            "networks: {default: {aliases: [a]}}",
+            "networks: {default: {aliases: [b]}}",
+            "networks.default: keeps",
+        ),
+        (
+            "environment: [QUEUE=a, GREETING=b]",
+            "environment: [GREETING=c]\nenv_file: queue.env",
+            "env_file: QUEUE keeps",
+        ),
+    ] {
+        let stack = loaded(&file(base), &[("b", &file(over))], &["-c", "b"]).unwrap();
+        assert_warnings(&stack, &["b:"]);
+        assert!(stack.warnings[0].contains(warning), "{:?}", stack.warnings);
+    }
+}
+
+#[test]
+fn a_later_file_unsets_variables_and_adds_host_addresses() {
+    let base = file("environment: [A=1]\nextra_hosts: ['db:10.0.0.1']");
+    let over = file("environment: [A]\nextra_hosts: ['db=10.0.0.1', 'db=10.0.0.2']");
+    let stack = loaded(&base, &[("b", &over)], &["-c", "b"]).unwrap();
+    assert_eq!(container(&stack).env, ["A"]);
+    assert_eq!(container(&stack).hosts.len(), 2);
+}
+
+#[test]
+fn the_merged_output_deploys_the_same_stack_without_the_other_files() {
+    let tricky = "include: [sub/compose.yaml]\nsecrets: {key: {file: missing}}\nservices:\n  \
+        debug: {image: a, profiles: [debug], secrets: [key]}\n  web:\n    image: nginx:$TAG\n    \
+        profiles: [web]\n    env_file: queue.env\n    labels: {$a: '$$b ', 1: $COMPOSE_PROJECT_NAME}\n    \
+        environment: [DOMAIN, NONE]\n    \
+        depends_on: {debug: {condition: service_started, required: false}}";
+    let included = "services: {db: {image: db, volumes: [./data:/data]}}";
+    for (name, text) in VALID.into_iter().chain([("tricky", tricky)]) {
+        let (others, args) = ([("sub/compose.yaml", included)], ["--profile", "web"]);
+        let output = read(text, &others, &args, merged).unwrap().yaml;
+        let again = loaded(&output, &[(".env", ""), ("queue.env", "")], &[]).unwrap();
+        let specs = |stack: Stack| (stack.services, stack.networks, stack.secrets, stack.configs);
+        let stack = loaded(text, &others, &args).unwrap();
+        assert_eq!(specs(again), specs(stack), "{name}");
+    }
+}
