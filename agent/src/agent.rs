@@ -248,6 +248,7 @@ impl Agent {
         let deps = Arc::new(Deps {
             files_lock: FairLock::default(),
             node: config.node_id.clone(),
+            data_dir: config.data_dir.clone(),
             description: config.description.clone(),
             runtime: config.runtime.clone(),
             dataplane: config.dataplane.clone(),

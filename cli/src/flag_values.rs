@@ -5,6 +5,7 @@
 
 mod csv;
 mod file;
+mod gpus;
 mod health;
 mod host;
 mod keyword;
@@ -20,10 +21,9 @@ mod words;
 
 pub use csv::fields as csv_fields;
 pub use file::file_reference;
+pub use gpus::{gpu_request, gpus};
 pub use health::Health;
-pub use host::{
-    capabilities, device, gpu, gpus, memory_swap, security_option, service_device, ulimit,
-};
+pub use host::{capabilities, device, gpu, memory_swap, security_option, service_device, ulimit};
 pub use keyword::{keyword, one_of};
 pub use lines::{lines, numbered_lines};
 pub use mount::mount;

@@ -73,6 +73,7 @@ mod tests {
                 resolv_conf: String::new(),
                 files: Vec::new(),
                 filled: Vec::new(),
+                reserved: Vec::new(),
             };
             runtime.create(&config).await.unwrap();
             runtime.start(&config.owner).await.unwrap();

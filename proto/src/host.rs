@@ -55,6 +55,8 @@ pub enum SecurityOption<'a> {
     SeccompProfile(&'a str),
     /// No masked or read-only paths in `/proc` and `/sys`.
     SystemPathsUnconfined,
+    /// Whether the container's cgroups are mounted read-write.
+    WritableCgroups(bool),
     /// The name of an AppArmor profile.
     AppArmor(&'a str),
     /// An SELinux label option.
@@ -66,8 +68,9 @@ impl<'a> SecurityOption<'a> {
     #[must_use]
     pub fn parse(text: &'a str) -> Option<Self> {
         Some(match text.split_once(['=', ':']).unwrap_or((text, "")) {
-            ("no-new-privileges", "" | "true") => Self::NoNewPrivileges(true),
-            ("no-new-privileges", "false") => Self::NoNewPrivileges(false),
+            ("no-new-privileges", value) => Self::NoNewPrivileges(switch(value)?),
+            ("writable-cgroups", value) => Self::WritableCgroups(switch(value)?),
+            ("disable", "") => Self::Label("disable"),
             (_, "") => return None,
             ("seccomp", "builtin") => Self::SeccompBuiltin,
             ("seccomp", "unconfined") => Self::SeccompUnconfined,
@@ -77,6 +80,16 @@ impl<'a> SecurityOption<'a> {
             ("label", label) => Self::Label(label),
             _ => return None,
         })
+    }
+}
+
+/// Parses the value of a boolean security option, in the spellings that Docker accepts. An option
+/// without a value is enabled.
+fn switch(value: &str) -> Option<bool> {
+    match value {
+        "" | "1" | "t" | "T" | "true" | "True" | "TRUE" => Some(true),
+        "0" | "f" | "F" | "false" | "False" | "FALSE" => Some(false),
+        _ => None,
     }
 }
 
@@ -108,13 +121,16 @@ mod tests {
 
     #[test]
     fn security_options_take_either_separator() {
-        use SecurityOption::{Label, NoNewPrivileges, SeccompProfile};
+        use SecurityOption::{Label, NoNewPrivileges, SeccompProfile, WritableCgroups};
         for (text, option) in [
             ("no-new-privileges", Some(NoNewPrivileges(true))),
             ("no-new-privileges:false", Some(NoNewPrivileges(false))),
             ("seccomp={\"a\":1}", Some(SeccompProfile("{\"a\":1}"))),
             ("label:type:spc_t", Some(Label("type:spc_t"))),
             ("no-new-privileges=maybe", None),
+            ("no-new-privileges=1", Some(NoNewPrivileges(true))),
+            ("writable-cgroups", Some(WritableCgroups(true))),
+            ("writable-cgroups=false", Some(WritableCgroups(false))),
             ("apparmor=", None),
             ("systempaths=confined", None),
         ] {

@@ -1,9 +1,8 @@
-//! The short syntax of volumes and tmpfs mounts, and the rules for mount paths. Docker's API and
-//! Compose files use the same syntax.
+//! The short syntax of volumes, and the rules for mount paths. Docker's API and Compose files use
+//! the same syntax.
 
 use std::path::{Component, Path, PathBuf};
 
-use crate::size;
 use crate::v1::{Mount, MountType};
 
 /// The valid values of `Mount.bind_propagation`. The first is the default.
@@ -62,37 +61,29 @@ impl Mount {
         Ok(())
     }
 
-    /// Builds a tmpfs mount from options such as "size=64m,mode=1777". Does not check their ranges.
+    /// Defaults to "rslave" propagation if this bind mount overlaps the engine's data directory.
+    /// A private copy of the mounts in that directory would keep them in use after the engine has
+    /// unmounted them.
     ///
     /// # Errors
-    /// Returns the first option that is unknown or malformed.
-    pub fn tmpfs<'a>(target: &str, options: &'a str) -> Result<Self, &'a str> {
-        let mut mount = Self {
-            r#type: MountType::Tmpfs.into(),
-            target: target.to_owned(),
-            ..Self::default()
-        };
-        for option in options.split(',').filter(|option| !option.is_empty()) {
-            match option.split_once('=').unwrap_or((option, "")) {
-                ("size", size) => mount.tmpfs_size_bytes = signed_size(size).ok_or(option)?,
-                ("mode", mode) => {
-                    mount.tmpfs_mode = u32::from_str_radix(mode, 8).map_err(|_| option)?;
-                }
-                ("ro", "") => mount.read_only = true,
-                // Accepted without effect, because every container tmpfs has these by default.
-                ("rw" | "nosuid" | "nodev" | "noexec", "") => {}
-                _ => return Err(option),
+    /// Fails, and changes nothing, if such a mount has a mode other than "rslave" and "rshared".
+    pub fn follow_data_dir(&mut self, data_dir: &Path) -> Result<(), String> {
+        let overlaps =
+            |source: PathBuf| source.starts_with(data_dir) || data_dir.starts_with(source);
+        if self.r#type() != MountType::Bind || !absolute(&self.source).is_some_and(overlaps) {
+            return Ok(());
+        }
+        match self.bind_propagation.as_str() {
+            "" => "rslave".clone_into(&mut self.bind_propagation),
+            "rslave" | "rshared" => {}
+            other => {
+                return Err(format!(
+                    "invalid mount config: must use either propagation mode \"rslave\" or \"rshared\" when mount source is within the daemon root, daemon root: {data_dir:?}, bind mount source: {:?}, propagation: {other:?}",
+                    self.source
+                ));
             }
         }
-        Ok(mount)
-    }
-}
-
-/// Parses a size with an optional sign. Nodes treat a negative tmpfs size as unset.
-fn signed_size(text: &str) -> Option<i64> {
-    match text.strip_prefix('-') {
-        Some(magnitude) => size::parse(magnitude).map(|bytes| -bytes),
-        None => size::parse(text.strip_prefix('+').unwrap_or(text)),
+        Ok(())
     }
 }
 
@@ -112,20 +103,33 @@ mod tests {
     }
 
     #[test]
-    fn tmpfs_options_are_parsed() {
-        let mount = Mount::tmpfs("/run", "size=1.5MiB,mode=1770,ro,noexec").unwrap();
-        assert_eq!(
-            (mount.tmpfs_size_bytes, mount.tmpfs_mode),
-            (3 << 19, 0o1770)
-        );
-        assert!(mount.read_only);
-        assert_eq!(
-            Mount::tmpfs("/run", "size=-1").unwrap().tmpfs_size_bytes,
-            -1
-        );
-        for invalid in ["size=big", "mode=9", "exec", "ro=1"] {
-            assert_eq!(Mount::tmpfs("/run", invalid), Err(invalid));
+    fn a_bind_that_overlaps_the_data_directory_follows_its_unmounts() {
+        let propagation = |source: &str, mode: &str| {
+            let mut mount = Mount {
+                r#type: MountType::Bind.into(),
+                source: source.to_owned(),
+                bind_propagation: mode.to_owned(),
+                ..Mount::default()
+            };
+            let checked = mount.follow_data_dir(Path::new("/var/lib/swarm"));
+            checked.map(|()| mount.bind_propagation)
+        };
+        for source in [
+            "/",
+            "/var/lib/",
+            "/var/lib/swarm",
+            "/var//lib/swarm/volumes",
+        ] {
+            assert_eq!(propagation(source, "").unwrap(), "rslave");
+            assert_eq!(propagation(source, "rshared").unwrap(), "rshared");
+            assert!(
+                propagation(source, "slave")
+                    .unwrap_err()
+                    .contains("daemon root")
+            );
         }
+        assert_eq!(propagation("/var/lib/swarm2", "").unwrap(), "");
+        assert_eq!(propagation("/srv", "private").unwrap(), "private");
     }
 
     #[test]

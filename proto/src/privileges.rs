@@ -1,7 +1,9 @@
 //! The host privileges that a task's spec requests. Pure; shared by managers and agents.
 
 use crate::host::SecurityOption;
-use crate::v1::{Cluster, HostDevice, HostOptions, LogDriver, MountType, ServiceSpec, TaskSpec};
+use crate::v1::{
+    Cluster, HostDevice, HostOptions, LogDriver, Mount, MountType, ServiceSpec, TaskSpec,
+};
 
 /// The values of `swarm cluster update --allow`.
 pub const NAMES: [&str; 5] = [
@@ -20,13 +22,9 @@ pub fn needed(options: &HostOptions) -> Vec<&'static str> {
         options.privileged,
         !options.device_cgroup_rules.is_empty() || devices.clone().any(|device| !device.has_name()),
         devices.any(HostDevice::has_name),
-        // Exempt no-new-privileges, which only restricts, and seccomp=builtin, the default.
-        (options.security_options.iter()).any(|option| {
-            !matches!(
-                SecurityOption::parse(option),
-                Some(SecurityOption::NoNewPrivileges(true) | SecurityOption::SeccompBuiltin)
-            )
-        }),
+        options.masked_paths.is_some()
+            || options.readonly_paths.is_some()
+            || !(options.security_options.iter()).all(|option| is_harmless(option)),
         [
             &options.pid_mode,
             &options.ipc_mode,
@@ -40,6 +38,22 @@ pub fn needed(options: &HostOptions) -> Vec<&'static str> {
     names
         .filter_map(|(name, asked)| asked.then_some(name))
         .collect()
+}
+
+/// Whether a security option only restricts the container or selects a default.
+fn is_harmless(option: &str) -> bool {
+    use SecurityOption::{NoNewPrivileges, SeccompBuiltin, WritableCgroups};
+    matches!(
+        SecurityOption::parse(option),
+        Some(NoNewPrivileges(true) | SeccompBuiltin | WritableCgroups(false))
+    )
+}
+
+/// Whether the cluster's settings allow the privilege `name`, one of [`NAMES`].
+#[must_use]
+pub fn is_allowed(cluster: Option<&Cluster>, name: &str) -> bool {
+    let spec = cluster.and_then(|cluster| cluster.spec.as_ref());
+    spec.is_some_and(|spec| spec.allowed.iter().any(|allowed| allowed == name))
 }
 
 /// Checks that the cluster allows every host privilege that an update adds to a service's spec.
@@ -56,11 +70,9 @@ pub fn check_allowed(
         options.map_or_else(Vec::new, needed)
     };
     let before = old.map_or_else(Vec::new, of);
-    let cluster = cluster.and_then(|cluster| cluster.spec.as_ref());
-    let allowed = cluster.map_or(&[][..], |spec| &spec.allowed);
     let refused = of(new)
         .into_iter()
-        .find(|name| !before.contains(name) && !allowed.iter().any(|allowed| allowed == name));
+        .find(|name| !before.contains(name) && !is_allowed(cluster, name));
     refused.map_or(Ok(()), |name| {
         Err(format!(
             "service {} asks for {name}, which this cluster does not allow: `swarm cluster update --allow {name}` allows it for all services",
@@ -88,6 +100,10 @@ pub fn host_privilege(task: &TaskSpec) -> Option<&'static str> {
             "a bind mount",
         ),
         (
+            mounts().any(Mount::is_privileged_tmpfs),
+            "a tmpfs with the option dev or suid",
+        ),
+        (
             mounts().any(|mount| !mount.volume_options.is_empty()),
             "options of a volume",
         ),
@@ -102,4 +118,43 @@ pub fn host_privilege(task: &TaskSpec) -> Option<&'static str> {
     ]
     .into_iter()
     .find_map(|(has, privilege)| has.then_some(privilege))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::v1::{ContainerSpec, PathList};
+
+    #[test]
+    fn system_paths_and_writable_cgroups_need_an_allowance() {
+        let with = |option: &str| HostOptions {
+            security_options: vec![option.to_owned()],
+            ..HostOptions::default()
+        };
+        let unmasked = HostOptions {
+            masked_paths: Some(PathList::default()),
+            ..HostOptions::default()
+        };
+        for options in [
+            with("systempaths=unconfined"),
+            with("writable-cgroups"),
+            unmasked,
+        ] {
+            assert_eq!(needed(&options), ["security-opt"]);
+        }
+        assert!(needed(&with("writable-cgroups=false")).is_empty());
+    }
+
+    #[test]
+    fn a_tmpfs_with_dev_or_suid_is_a_host_privilege() {
+        let task = |options| TaskSpec {
+            container: Some(ContainerSpec {
+                mounts: vec![Mount::tmpfs("/t", options).unwrap()],
+                ..ContainerSpec::default()
+            }),
+            ..TaskSpec::default()
+        };
+        assert_eq!(host_privilege(&task("exec,uid=1000")), None);
+        assert!(host_privilege(&task("suid")).is_some());
+    }
 }

@@ -199,7 +199,8 @@ fn add_mounts(
 ) -> Result<Vec<String>, ContainerError> {
     let mut inherited_unnamed = Vec::new();
     let own = mounts.len();
-    for mount in mounts.iter() {
+    for mount in mounts.iter_mut() {
+        (mount.follow_data_dir(&shared.data_dir)).map_err(ContainerError::invalid)?;
         let bind = mount.r#type() == MountType::Bind && !mount.create_source;
         if bind && std::fs::symlink_metadata(&mount.source).is_err() {
             return Err(ContainerError::invalid(format!(

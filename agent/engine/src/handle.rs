@@ -126,6 +126,7 @@ impl Containers {
         let shared = Arc::new(Shared {
             volumes: Volumes::open(data_dir.join("volumes"), plugin_dir, index, removed).await?,
             networks: Networks::new(dataplane.clone(), network_store, networks),
+            data_dir,
             runtime,
             images,
             dataplane,

@@ -287,6 +287,7 @@ pub(crate) fn config_without_network(
         resolv_conf: String::new(),
         files: Vec::new(),
         filled: Vec::new(),
+        reserved: Vec::new(),
     }
 }
 

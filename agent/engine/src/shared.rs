@@ -1,6 +1,7 @@
 //! State shared between the `Containers` API and all container loops.
 
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
@@ -21,6 +22,8 @@ use crate::store::RecordStore;
 use crate::volumes::{LOCAL, Users, Volumes};
 
 pub(crate) struct Shared {
+    /// The node's data directory.
+    pub data_dir: PathBuf,
     pub runtime: Arc<dyn StandaloneRuntime>,
     pub images: Arc<dyn Images>,
     pub dataplane: Arc<dyn Dataplane>,

@@ -36,6 +36,9 @@ pub struct ContainerConfig {
     pub files: Vec<ContainerFile>,
     /// Volumes to populate from the image if they are empty.
     pub filled: Vec<Fill>,
+    /// The generic resources, as (kind, name), whose CDI devices the container gets if the node has
+    /// them.
+    pub reserved: Vec<(String, String)>,
 }
 
 /// A request to copy the image's files into a volume, if the mounted directory is empty.

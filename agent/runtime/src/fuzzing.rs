@@ -45,6 +45,7 @@ fn container(image: &ImageConfig, spec: ContainerSpec) {
         resolv_conf: String::new(),
         files: Vec::new(),
         filled: Vec::new(),
+        reserved: Vec::new(),
     };
     let host = HostFacts {
         open_files: (1024, 1024),

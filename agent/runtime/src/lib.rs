@@ -46,7 +46,7 @@ pub use error::RuntimeError;
 pub use logs::file::LogLimits;
 pub use oci::{Hold, OciEngine, OciRuntime, RuntimeConfig};
 pub use shim::reexec::reexec;
-pub use spec::bundle::{MASKED_PATHS, READONLY_PATHS};
+pub use spec::options::SystemPaths;
 pub use streams::{ExecConfig, ExecInput, ExecOutput, ExecSession, LogLine, LogOptions, LogStream};
 pub use swarm_image::ImageLimits;
 use swarm_proto::v1::{HealthConfig, RegistryAuth, ResolveImageResponse, Task};

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use futures::StreamExt;
 use support::{Host, eventually, exec, exec_with, is_alive, output};
 use swarm_proto::ContainerId;
-use swarm_proto::v1::{CpuMemoryOptions, ResourceRequirements, Resources, Ulimit};
+use swarm_proto::v1::{CpuMemoryOptions, Mount, PathList, ResourceRequirements, Resources, Ulimit};
 use swarm_runtime::standalone::{ByteStream, ChangeKind, StandaloneRuntime, UnpackOptions};
 use swarm_runtime::{
     ContainerConfig, ContainerState, ExecConfig, ExecInput, ExecOutput, ExecSession, OciRuntime,
@@ -216,6 +216,18 @@ async fn a_container_is_paused_limited_measured_and_killed() {
     assert_eq!((stats.memory.limit, stats.pids_limit), (64 << 20, 50));
     assert!(stats.cpu.total > 0 && stats.cpu.machine > stats.cpu.total);
     assert!(stats.pids >= 1 && stats.memory.usage > 0);
+    let unlimited = CpuMemoryOptions {
+        cpu_quota: -1,
+        ..CpuMemoryOptions::default()
+    };
+    let none = ResourceRequirements::default();
+    runtime.update(owner, &none, &unlimited).await.unwrap();
+    let read = "cd /sys/fs/cgroup; cat pids.max pids/pids.max cpu.max cpu/cpu.cfs_quota_us 2>&-";
+    let (_, text) = exec(&runtime, &config, &["sh", "-c", read]).await;
+    assert!(
+        matches!(&*text, "max\n-1\n" | "max\nmax 100000\n"),
+        "{text}"
+    );
     let table = runtime.top(owner, &[]).await.unwrap();
     let command = table
         .titles
@@ -510,6 +522,31 @@ async fn host_options_take_effect_in_the_container() {
     let text = refused(&|config| config.host.security_options = vec!["x".into()]).await;
     assert!(text.contains("invalid --security-opt"), "{text}");
     assert_eq!(runtime.list().await.unwrap(), []);
+}
+
+#[tokio::test]
+async fn tmpfs_options_and_system_paths_apply_at_every_start() {
+    let host = Host::new();
+    let runtime = host.runtime();
+    let script = "cp /bin/busybox /tmp/stat; /tmp/stat -c '%u:%g %a' /tmp; wc -c </etc/passwd; \
+                  grep -c ' /proc/' /proc/mounts; grep -c ' /sys/fs/cgroup [a-z2]* rw' /proc/mounts";
+    let config = create_rootfs(&host, &runtime, script, |config| {
+        let options = "exec,uid=7,gid=8,mode=750,size=10%,nr_inodes=1k,noatime,rshared,sync";
+        config.spec.mounts = vec![Mount::tmpfs("/tmp", options).unwrap()];
+        let paths = vec!["/etc/passwd".into()];
+        config.host.masked_paths = Some(PathList { paths });
+        config.host.readonly_paths = Some(PathList::default());
+        config.host.security_options = vec!["writable-cgroups".into()];
+    })
+    .await;
+    for _ in 0..2 {
+        start(&runtime, &config).await;
+        ended(&runtime, &config).await;
+    }
+    assert_eq!(
+        output(&runtime, &config).await,
+        "7:8 750\n0\n0\n1\n".repeat(2)
+    );
 }
 
 #[tokio::test]

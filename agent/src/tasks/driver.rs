@@ -7,6 +7,7 @@ mod drain;
 mod mount;
 mod prepare;
 
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::SystemTime;
 
@@ -85,6 +86,8 @@ pub(crate) struct Deps {
     /// until its container is created.
     pub files_lock: FairLock,
     pub node: NodeId,
+    /// The node's data directory.
+    pub data_dir: PathBuf,
     /// The node's description, for templates.
     pub description: watch::Receiver<NodeDescription>,
     pub runtime: Arc<dyn Runtime>,

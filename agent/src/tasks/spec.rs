@@ -106,7 +106,7 @@ fn host_ports(task: &Task) -> Vec<PortConfig> {
 pub fn container_config(task: &Task, sandbox: &Sandbox) -> Result<ContainerConfig, String> {
     let mut spec = container_spec(task)?.clone();
     // Expose generic resources in the same environment variables as Docker.
-    for (kind, what) in &task.generic_resources {
+    for (kind, what) in task.reserved_resources() {
         let kind = kind.to_ascii_uppercase();
         spec.env.push(format!("DOCKER_RESOURCE_{kind}={what}"));
     }
@@ -132,6 +132,7 @@ pub fn container_config(task: &Task, sandbox: &Sandbox) -> Result<ContainerConfi
         netns: PathBuf::from(&sandbox.netns),
         files: Vec::new(),
         filled: Vec::new(),
+        reserved: task.reserved_devices(),
         spec,
     })
 }

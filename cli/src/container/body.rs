@@ -97,6 +97,7 @@ fn host_config(given: &Create, here: &Path) -> Result<HostConfig, String> {
         pid_mode: security.pid.clone(),
         uts_mode: security.uts.clone(),
         devices: each(&security.device, device)?,
+        device_requests: each(&security.gpus, flag_values::gpu_request)?,
         ulimits: Some(each(&security.ulimit, ulimit)?),
         restart_policy: Some(restart(&given.restart)?),
         cgroupns_mode: Some(security.cgroupns.clone()),

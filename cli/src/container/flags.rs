@@ -232,6 +232,9 @@ pub struct Security {
     /// Add a rule to the cgroup allowed devices list
     #[arg(long)]
     pub device_cgroup_rule: Vec<String>,
+    /// GPU devices to add ("all", a count, "device=0,2")
+    #[arg(long)]
+    pub gpus: Vec<String>,
     /// Security Options
     #[arg(long)]
     pub security_opt: Vec<String>,

@@ -88,21 +88,6 @@ pub fn gpu(id: &str) -> HostDevice {
     }
 }
 
-/// Parses `--gpus`: one [`gpu`] ID, or "device=ID[,ID...]". As in Docker, the list may be in double
-/// quotes, and the ID of a GPU partition (NVIDIA MIG), such as "0:1", needs the "device=" prefix.
-pub fn gpus(text: &str) -> Result<Vec<HostDevice>, String> {
-    if let Some(ids) = text.trim_matches('"').strip_prefix("device=") {
-        return Ok(ids.split(',').map(gpu).collect());
-    }
-    let device = gpu(text);
-    if !is_cdi_name(text) && device.path_on_host.contains(':') {
-        return Err(format!(
-            "invalid --gpus value {text:?}: to select a MIG device, use \"device={text}\""
-        ));
-    }
-    Ok(vec![device])
-}
-
 /// Parses `--memory-swap`: a size, or -1 for unlimited.
 pub fn memory_swap(text: &str) -> Result<i64, String> {
     match text {

@@ -61,6 +61,8 @@ pub fn mount(text: &str) -> Result<Mount, String> {
                 mount.tmpfs_mode = u32::from_str_radix(&value, 8)
                     .map_err(|_| format!("invalid value for {key}: {value}"))?;
             }
+            "tmpfs-options" => (mount.apply_tmpfs_options(&value))
+                .map_err(|option| format!("invalid tmpfs option {option:?}"))?,
             _ => return Err(format!("unexpected key '{key}' in '{field}'")),
         }
     }
@@ -84,8 +86,9 @@ pub fn mount(text: &str) -> Result<Mount, String> {
     if mount.r#type() != MountType::Volume && of_volume {
         return Err("volume options are only for mounts of type volume".to_owned());
     }
-    if mount.r#type() != MountType::Tmpfs && (mount.tmpfs_size_bytes != 0 || mount.tmpfs_mode != 0)
-    {
+    let of_tmpfs =
+        mount.tmpfs_size_bytes != 0 || mount.tmpfs_mode != 0 || !mount.tmpfs_options.is_empty();
+    if mount.r#type() != MountType::Tmpfs && of_tmpfs {
         return Err("tmpfs options are only for mounts of type tmpfs".to_owned());
     }
     Ok(mount)
@@ -96,5 +99,19 @@ fn truth(key: &str, value: &str) -> Result<bool, String> {
         "true" | "1" => Ok(true),
         "false" | "0" => Ok(false),
         _ => Err(format!("invalid value for {key}: {value}")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn tmpfs_options_are_a_quoted_list() {
+        let parsed = mount(r#"type=tmpfs,dst=/t,"tmpfs-options=exec,uid=7,size=1k""#).unwrap();
+        assert_eq!(parsed.tmpfs_options, ["exec", "uid=7"]);
+        assert_eq!(parsed.tmpfs_size_bytes, 1024);
+        assert!(mount("type=tmpfs,dst=/t,tmpfs-options=fast").is_err());
+        assert!(mount("dst=/t,tmpfs-options=exec").is_err());
     }
 }

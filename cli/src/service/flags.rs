@@ -224,9 +224,9 @@ pub struct Create {
     /// Add a host device (e.g. "/dev/fuse"); requires `swarm cluster update --allow device`
     #[arg(long)]
     pub device: Vec<String>,
-    /// GPU devices to add ("all", "0", "device=0:1"); requires `swarm cluster update --allow gpus`
+    /// GPU devices to add ("all", a count, "device=0,2"); requires `swarm cluster update --allow gpus`
     #[arg(long)]
-    pub gpus: Option<String>,
+    pub gpus: Vec<String>,
     /// Image, followed by the command and its arguments
     #[arg(
         required = true,

@@ -173,7 +173,7 @@ pub(super) fn create(task: &mut TaskSpec, flags: &Create) -> Result<(), String> 
             .iter()
             .map(|text| service_device(text))
             .collect();
-        if let Some(text) = &flags.gpus {
+        for text in &flags.gpus {
             host.devices.extend(gpus(text)?);
         }
         Ok(())

@@ -9,6 +9,7 @@ use serde_json::Value;
 use swarm_proto::keyword::Keyword as _;
 use swarm_proto::log_driver::DRIVERS;
 use swarm_proto::v1::{self, MountType};
+use swarm_proto::validate;
 
 use crate::decode::decode;
 use crate::serialize::{is_default, non_default};
@@ -174,9 +175,24 @@ pub struct TmpfsOptions {
     /// The permission bits; 0 for the default.
     #[serde(skip_serializing_if = "is_default")]
     pub mode: u32,
-    /// Unsupported; rejected unless empty.
+    /// Further mount options, each as a name with an optional value: `[["exec"], ["uid", "1000"]]`.
     #[serde(skip_serializing_if = "is_default")]
-    pub options: Value,
+    pub options: Vec<Vec<String>>,
+}
+
+impl TmpfsOptions {
+    /// Returns the further mount options in the form "exec" or "uid=1000".
+    fn joined_options(&self) -> Result<Vec<String>, ConvertError> {
+        if (self.options.iter()).any(|parts| !matches!(parts.len(), 1 | 2)) {
+            return Err(ConvertError::invalid(
+                "invalid tmpfs option: invalid option array length",
+            ));
+        }
+        let options: Vec<String> = self.options.iter().map(|parts| parts.join("=")).collect();
+        validate::container::tmpfs_options(&options)
+            .map_err(|error| ConvertError::invalid(error.to_string()))?;
+        Ok(options)
+    }
 }
 
 /// A driver and its options.
@@ -217,7 +233,9 @@ impl From<&v1::Mount> for Mount {
             tmpfs_options: non_default(TmpfsOptions {
                 size_bytes: mount.tmpfs_size_bytes,
                 mode: mount.tmpfs_mode,
-                options: Value::Null,
+                options: (mount.tmpfs_options.iter())
+                    .map(|option| option.splitn(2, '=').map(str::to_owned).collect())
+                    .collect(),
             }),
             ..Self::default()
         }
@@ -240,7 +258,6 @@ impl TryFrom<Mount> for v1::Mount {
         for (field, value) in [
             ("ImageOptions", &mount.image_options),
             ("ClusterOptions", &mount.cluster_options),
-            ("TmpfsOptions.Options", &tmpfs.options),
         ] {
             reject_if_set(&format!("{field} of mount {}", mount.target), value)?;
         }
@@ -265,7 +282,7 @@ impl TryFrom<Mount> for v1::Mount {
             sub_path: volume.subpath,
             tmpfs_size_bytes: tmpfs.size_bytes,
             tmpfs_mode: tmpfs.mode,
-            tmpfs_options: Vec::new(),
+            tmpfs_options: tmpfs.joined_options()?,
         })
     }
 }
@@ -374,6 +391,7 @@ mod tests {
             r#"{"Type":"bind","Source":"/a","Target":"/b","ReadOnly":true,"BindOptions":{"NonRecursive":true}}"#,
             r#"{"Type":"volume","Target":"/b","VolumeOptions":{"NoCopy":true,"DriverConfig":{"Name":"local"}}}"#,
             r#"{"Type":"tmpfs","Target":"/b","TmpfsOptions":{"SizeBytes":1024,"Mode":448}}"#,
+            r#"{"Type":"tmpfs","Target":"/b","TmpfsOptions":{"Options":[["exec"],["uid","7"]]}}"#,
         ] {
             let converted = mount(serde_json::from_str(text).unwrap()).unwrap();
             let written = serde_json::to_string(&Mount::from(&converted)).unwrap();
@@ -406,5 +424,20 @@ mod tests {
         assert_eq!(interval(0), Ok(None));
         assert_eq!(interval(1_000_000), Ok(Some(span(1_000_000))));
         assert!(interval(999_999).is_err() && interval(-1).is_err());
+    }
+
+    #[test]
+    fn malformed_tmpfs_options_are_rejected() {
+        for options in [
+            "[[]]",
+            r#"[["uid","1","2"]]"#,
+            r#"[["exec,dev"]]"#,
+            r#"[["bind"]]"#,
+        ] {
+            let json = format!(r#"{{"Type":"tmpfs","TmpfsOptions":{{"Options":{options}}}}}"#);
+            let mount: Mount = serde_json::from_str(&json).unwrap();
+            let error = v1::Mount::try_from(mount).unwrap_err().to_string();
+            assert!(error.starts_with("invalid tmpfs option"), "{error}");
+        }
     }
 }

@@ -14,6 +14,7 @@ use swarm_proto::v1::{
     RemoveServiceResponse, ResourceRequirements, Service, ServiceSpec, ServiceStatus, StoreAction,
     TaskSpec, TaskState, TaskStatus, UpdateServiceRequest, UpdateState, object, service_mode,
 };
+use swarm_proto::validate::host::added_security_options;
 use swarm_store::State;
 use tonic::{Code, Response, Status};
 
@@ -179,6 +180,7 @@ pub(super) fn creation(
 ) -> Result<(Service, Option<StoreAction>), Status> {
     resolve_networks(state, &mut spec).map_err(error::in_field("task.networks"))?;
     references::resolve(state, &mut spec, budget)?;
+    added_security_options(None, &spec).map_err(error::invalid)?;
     privileges::check(state, None, &spec)?;
     let id = random_id();
     ports::check(state, &id, None, &spec).map_err(error::in_field("endpoint.ports"))?;
@@ -213,6 +215,7 @@ pub(super) fn change(
     resolve_networks(state, &mut spec).map_err(error::in_field("task.networks"))?;
     references::resolve(state, &mut spec, budget)?;
     keep_equivalent_fields(old.spec.as_ref(), &mut spec);
+    added_security_options(old.spec.as_ref(), &spec).map_err(error::invalid)?;
     privileges::check(state, old.spec.as_ref(), &spec)?;
     ports::check(state, &old.id, old.spec.as_ref(), &spec)
         .map_err(error::in_field("endpoint.ports"))?;

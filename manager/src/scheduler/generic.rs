@@ -2,7 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use swarm_proto::v1::{GenericResource, Node};
+use swarm_proto::generic_resources::{DEVICES_ALLOWED, names};
+use swarm_proto::v1::{Cluster, GenericResource, Node};
+use swarm_proto::{level, privileges};
 
 /// The resources assigned to one task, by kind: comma-separated names, or a count.
 pub(crate) type Given = BTreeMap<String, String>;
@@ -84,6 +86,16 @@ impl InUse {
     }
 }
 
+/// Lets the node add the CDI devices of the named resources in `given`, if the cluster allows GPUs.
+pub(crate) fn allow_devices(cluster: Option<&Cluster>, node: &Node, given: &mut Given) {
+    let has_names = given.values().any(|what| names(what).next().is_some());
+    // An older agent would take the entry for a resource.
+    let is_supported = (node.description.iter()).any(|d| d.feature_level >= level::PULL_POLICY);
+    if has_names && is_supported && privileges::is_allowed(cluster, "gpus") {
+        given.insert(DEVICES_ALLOWED.to_owned(), String::new());
+    }
+}
+
 fn of_kind<'a>(node: &'a Node, kind: &str) -> Option<&'a GenericResource> {
     let all = node.description.iter().flat_map(|d| &d.generic_resources);
     all.into_iter().find(|resource| resource.kind == kind)
@@ -91,7 +103,7 @@ fn of_kind<'a>(node: &'a Node, kind: &str) -> Option<&'a GenericResource> {
 
 #[cfg(test)]
 mod tests {
-    use swarm_proto::v1::NodeDescription;
+    use swarm_proto::v1::{ClusterSpec, NodeDescription};
 
     use super::*;
 
@@ -125,5 +137,32 @@ mod tests {
         in_use.release(&first);
         assert_eq!(in_use.choose(&node, &wanted), Some(first));
         assert_eq!(in_use.free(&node, "fpga"), 0);
+    }
+
+    #[test]
+    fn devices_need_a_named_resource_the_allowance_and_a_current_agent() {
+        let is_allowed = |what: &str, allowed: &str, feature_level| {
+            let cluster = Cluster {
+                spec: Some(ClusterSpec {
+                    allowed: vec![allowed.to_owned()],
+                    ..ClusterSpec::default()
+                }),
+                ..Cluster::default()
+            };
+            let node = Node {
+                description: Some(NodeDescription {
+                    feature_level,
+                    ..NodeDescription::default()
+                }),
+                ..Node::default()
+            };
+            let mut given = Given::from([("gpu".to_owned(), what.to_owned())]);
+            allow_devices(Some(&cluster), &node, &mut given);
+            given.contains_key(DEVICES_ALLOWED)
+        };
+        assert!(is_allowed("a,b", "gpus", level::LEVEL));
+        assert!(!is_allowed("2", "gpus", level::LEVEL));
+        assert!(!is_allowed("a", "device", level::LEVEL));
+        assert!(!is_allowed("a", "gpus", 10));
     }
 }

@@ -308,7 +308,22 @@ fn tmpfs(mount: &Mount) -> Result<(), Invalid> {
             mount.tmpfs_mode
         )));
     }
-    Ok(())
+    tmpfs_options(&mount.tmpfs_options)
+}
+
+/// Validates the further mount options of a tmpfs.
+pub fn tmpfs_options(options: &[String]) -> Result<(), Invalid> {
+    each(
+        "tmpfs option",
+        options,
+        |option| match crate::tmpfs::is_option(option) {
+            true => Ok(()),
+            false => Err(Invalid::argument(format!(
+                "invalid tmpfs option {}: expected a mount option such as exec, uid=1000 or size=64m",
+                text::quoted(option)
+            ))),
+        },
+    )
 }
 
 /// Validates the command of a health check. An empty one selects the image's command.

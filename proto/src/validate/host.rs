@@ -1,10 +1,10 @@
 //! Validates a task's host options and log driver. Options that require permission in the cluster
 //! settings are checked by [`crate::privileges`].
 
-use super::{InField as _, Invalid, PARTS_MAX, text};
-use crate::host::{SysctlNamespace, ULIMITS, is_device_access};
+use super::{InField as _, Invalid, PARTS_MAX, VALUES_MAX, text};
+use crate::host::{SecurityOption, SysctlNamespace, ULIMITS, is_device_access};
 use crate::log_driver::LogError;
-use crate::v1::{HostOptions, LogDriver, Ulimit};
+use crate::v1::{HostOptions, LogDriver, ServiceSpec, Ulimit};
 
 /// Validates the host options of a service.
 pub fn host_options(options: &HostOptions) -> Result<(), Invalid> {
@@ -41,6 +41,11 @@ pub fn host_options(options: &HostOptions) -> Result<(), Invalid> {
     for option in &options.security_options {
         text::line("security option", option)?;
     }
+    if options.masked_paths.is_some() || options.readonly_paths.is_some() {
+        return Err(Invalid::unsupported(
+            "lists of masked or read-only paths are only for standalone containers: a service supports only --security-opt systempaths=unconfined",
+        ));
+    }
     text::count("ulimit", options.ulimits.len(), PARTS_MAX)?;
     options
         .ulimits
@@ -61,6 +66,49 @@ pub fn host_options(options: &HostOptions) -> Result<(), Invalid> {
         return Err(Invalid::argument(
             "memory swappiness must be between 0 and 100",
         ));
+    }
+    Ok(())
+}
+
+/// Validates the security options that `new` adds to a service. Those that `old` has are exempt,
+/// because earlier versions stored any text, and such a service must still accept updates.
+pub fn added_security_options(old: Option<&ServiceSpec>, new: &ServiceSpec) -> Result<(), Invalid> {
+    fn of(spec: &ServiceSpec) -> &[String] {
+        let host = spec.task.as_ref().and_then(|task| task.host.as_ref());
+        host.map_or(&[], |host| &host.security_options)
+    }
+    let before = old.map_or(&[][..], of);
+    let mut added = of(new).iter().filter(|option| !before.contains(option));
+    (added.try_for_each(|option| security_option(option))).in_field("task.host.security_options")
+}
+
+fn security_option(option: &str) -> Result<(), Invalid> {
+    let expected = match SecurityOption::parse(option) {
+        None => {
+            "no-new-privileges, writable-cgroups, systempaths=unconfined, seccomp=PROFILE, apparmor=PROFILE or label=OPTION"
+        }
+        Some(SecurityOption::SeccompProfile(text)) if !text.trim_start().starts_with('{') => {
+            "unconfined, builtin or a profile in JSON; a service cannot read a profile from a file"
+        }
+        Some(_) => return Ok(()),
+    };
+    Err(Invalid::argument(format!(
+        "invalid --security-opt {}: expected {expected}",
+        text::quoted(option)
+    )))
+}
+
+/// Validates a list of masked or read-only paths; `what` names an entry in errors.
+pub fn system_paths(what: &str, paths: &[String]) -> Result<(), Invalid> {
+    text::count(what, paths.len(), VALUES_MAX)?;
+    for path in paths {
+        text::line(what, path)?;
+        if !path.starts_with('/') {
+            return Err(Invalid::argument(format!(
+                "invalid {what} {}: it must be an absolute path",
+                text::quoted(path)
+            )));
+        }
     }
     Ok(())
 }
@@ -140,6 +188,7 @@ pub fn log_driver(driver: &LogDriver) -> Result<(), Invalid> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::v1::TaskSpec;
 
     #[test]
     fn an_unlimited_soft_limit_needs_an_unlimited_hard_limit() {
@@ -149,5 +198,30 @@ mod tests {
         };
         assert!(accepts(-1, -1) && accepts(5, -1) && accepts(5, 5));
         assert!(!accepts(-1, -2) && !accepts(-1, 5) && !accepts(6, 5));
+    }
+
+    #[test]
+    fn an_unknown_security_option_is_rejected_unless_the_service_has_it() {
+        let spec = |option: &str| {
+            let host = HostOptions {
+                security_options: vec![option.to_owned()],
+                ..HostOptions::default()
+            };
+            let task = TaskSpec {
+                host: Some(host),
+                ..TaskSpec::default()
+            };
+            ServiceSpec {
+                task: Some(task.into()),
+                ..ServiceSpec::default()
+            }
+        };
+        let valid = spec("seccomp=unconfined");
+        assert_eq!(added_security_options(None, &valid), Ok(()));
+        for invalid in ["fast", "systempaths=open", "seccomp=/etc/profile.json"].map(spec) {
+            assert!(added_security_options(None, &invalid).is_err());
+            assert!(added_security_options(Some(&valid), &invalid).is_err());
+            assert_eq!(added_security_options(Some(&invalid), &invalid), Ok(()));
+        }
     }
 }

@@ -39,6 +39,7 @@ mod overlay;
 mod ports;
 mod resource_limits;
 mod restart_policy;
+mod runtime_options;
 mod scheduling;
 mod secrets;
 mod service_parity;

@@ -218,9 +218,10 @@ impl OciRuntime {
             let owner = Owner::Container(id.into());
             Ok(self.init(&owner).map(|init| init.pid))
         };
-        let host = config.host.clone();
+        let (host, reserved) = (config.host.clone(), config.reserved.clone());
         let dirs = self.config.device_descriptions.clone();
-        let devices = tokio::task::spawn_blocking(move || host::devices(&host, &dirs)).await;
+        let devices =
+            tokio::task::spawn_blocking(move || host::devices(&host, &reserved, &dirs)).await;
         let (devices, edits) = devices.expect("the device lookup task should not panic")?;
         Ok(HostResources {
             pid_of: first("PID", &config.host.pid_mode)?,

@@ -52,7 +52,7 @@ pub(crate) fn prepare(root: &Path, own: &Path, mounts: &mut [Mount]) -> Result<(
                 above.display()
             ));
         }
-        if mount.has_option("shared") || mount.has_option("rshared") {
+        if mount.kind() == "bind" && (mount.has_option("shared") || mount.has_option("rshared")) {
             shared.push(place.clone());
         }
         mount.set_destination(

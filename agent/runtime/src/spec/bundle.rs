@@ -18,7 +18,7 @@ use super::{mounts, resources, seccomp};
 use crate::{ContainerConfig, RuntimeError};
 
 /// Paths hidden from containers, because they could reveal or change the host.
-pub const MASKED_PATHS: [&str; 12] = [
+pub(super) const MASKED_PATHS: [&str; 12] = [
     "/proc/acpi",
     "/proc/asound",
     "/proc/interrupts",
@@ -33,7 +33,7 @@ pub const MASKED_PATHS: [&str; 12] = [
     "/sys/firmware",
 ];
 /// Paths that are read-only in containers.
-pub const READONLY_PATHS: [&str; 5] = [
+pub(super) const READONLY_PATHS: [&str; 5] = [
     "/proc/bus",
     "/proc/fs",
     "/proc/irq",

@@ -5,12 +5,14 @@
 //! environment variables and hooks. The specs are files on the node; `nvidia-ctk cdi generate`
 //! writes NVIDIA's.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 
 use oci_spec::runtime::{self as oci, Spec};
 use serde::Deserialize;
 
+use super::mounts;
 use super::parts::{self, SpecExt};
 use super::user::UserSpec;
 
@@ -65,6 +67,8 @@ pub(crate) struct Node {
 pub(crate) struct Mount {
     pub host_path: String,
     pub container_path: String,
+    /// The file system type, such as "tmpfs"; empty for a bind mount.
+    pub r#type: String,
     pub options: Vec<String>,
 }
 
@@ -153,6 +157,33 @@ pub(super) fn find<'a>(
     })
 }
 
+/// Returns the CDI name of the device that the generic resource `kind`=`name` stands for.
+///
+/// That is the device called `name`. If several device classes have one, `kind` must select the
+/// class: "gpu" and "nvidia.com/gpu" both select "nvidia.com/gpu". A GPU's UUID may be cut short
+/// after its first group of digits, as is usual in Docker's `node-generic-resources`.
+pub(super) fn of_resource(descriptions: &[Description], kind: &str, name: &str) -> Option<String> {
+    let is_named = |device: &&Device| match device.name.strip_prefix(name) {
+        Some(rest) => rest.is_empty() || (name.starts_with("GPU-") && rest.starts_with('-')),
+        None => false,
+    };
+    let is_kind = |class: &str| {
+        let short = class.rsplit_once('/').map_or(class, |(_, short)| short);
+        class == kind || short.eq_ignore_ascii_case(kind)
+    };
+    let mut found = BTreeSet::new();
+    for description in descriptions {
+        let devices = description.devices.iter().filter(is_named);
+        found.extend(devices.map(|device| (&description.kind, &device.name)));
+    }
+    // Most classes have a device "all", so that name alone does not identify one.
+    if found.len() > 1 || name == "all" {
+        found.retain(|(class, _)| is_kind(class));
+    }
+    let (class, device) = found.first().filter(|_| found.len() == 1)?;
+    Some(format!("{class}={device}"))
+}
+
 impl Edits {
     /// Appends the edits of `other`.
     pub fn extend(&mut self, other: &Self) {
@@ -174,6 +205,7 @@ impl Edits {
         user.groups.extend(groups.map(u32::to_string));
         spec.edit_mounts()
             .extend(self.mounts.iter().map(Mount::to_oci));
+        mounts::sort(spec.edit_mounts());
         for hook in &self.hooks {
             hook.add_to(spec.hooks_mut().get_or_insert_default());
         }
@@ -183,7 +215,10 @@ impl Edits {
 impl Mount {
     fn to_oci(&self) -> oci::Mount {
         let (target, source) = (&self.container_path, &self.host_path);
+        let is_bind = matches!(self.r#type.as_str(), "" | "bind")
+            || (self.options.iter()).any(|option| matches!(option.as_str(), "bind" | "rbind"));
         match self.options.as_slice() {
+            options if !is_bind => parts::mount(target, &self.r#type, source, options),
             [] => parts::mount(target, "bind", source, &["rbind", "ro", "nosuid", "nodev"]),
             options => parts::mount(target, "bind", source, options),
         }
@@ -312,5 +347,45 @@ containerEdits:
                 .unwrap_err()
                 .contains("nvidia-ctk")
         );
+    }
+
+    #[test]
+    fn a_mount_has_its_type_and_precedes_the_mounts_inside_it() {
+        let text = "containerEdits:\n  mounts:\n\
+            \x20 - {hostPath: /a, containerPath: /run/gpu/a, type: none, options: [bind]}\n\
+            \x20 - {hostPath: tmpfs, containerPath: /run/gpu, type: tmpfs}";
+        let mut spec = parts::empty_spec();
+        let edits = parse(text).unwrap().container_edits;
+        edits.apply(&mut spec, &mut UserSpec::default());
+        let expected = json!([
+            { "destination": "/run/gpu", "type": "tmpfs", "source": "tmpfs", "options": [] },
+            { "destination": "/run/gpu/a", "type": "bind", "source": "/a", "options": ["bind"] },
+        ]);
+        assert_eq!(json!(spec.edit_mounts()), expected);
+    }
+
+    #[test]
+    fn a_named_resource_selects_at_most_one_device() {
+        let known = [
+            "{kind: nvidia.com/gpu, devices: [{name: GPU-45cb-01}, {name: a}, {name: all}]}",
+            "{kind: example.com/fpga, devices: [{name: a}, {name: b}]}",
+        ]
+        .map(|text| parse(text).unwrap());
+        for (kind, name, expected) in [
+            ("gpu", "GPU-45cb-01", Some("nvidia.com/gpu=GPU-45cb-01")),
+            ("NVIDIA-GPU", "GPU-45cb", Some("nvidia.com/gpu=GPU-45cb-01")),
+            ("gpu", "GPU-45", None),
+            ("card", "b", Some("example.com/fpga=b")),
+            ("fpga", "a", Some("example.com/fpga=a")),
+            ("nvidia.com/gpu", "a", Some("nvidia.com/gpu=a")),
+            ("card", "a", None),
+            ("licence", "all", None),
+        ] {
+            assert_eq!(
+                of_resource(&known, kind, name).as_deref(),
+                expected,
+                "{kind}={name}"
+            );
+        }
     }
 }

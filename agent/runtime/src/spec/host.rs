@@ -9,9 +9,9 @@ use std::{fs, io};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use oci_spec::runtime::{LinuxDevice, LinuxDeviceType};
 use swarm_proto::host::is_device_access;
-use swarm_proto::v1::{HostDevice, HostOptions};
+use swarm_proto::v1::HostOptions;
 
-use super::cdi::{self, Edits};
+use super::cdi::{self, Description, Edits};
 use crate::RuntimeError;
 
 /// Properties of the host and of this process, read once when the runtime opens.
@@ -57,18 +57,26 @@ pub(crate) struct Device {
 }
 
 /// Resolves the host devices that a container requests. Returns them with the container edits that
-/// CDI devices require. `descriptions` lists the CDI spec directories. Uses blocking I/O.
+/// CDI devices require. `reserved` lists a task's named generic resources, and `descriptions` the
+/// CDI spec directories. Uses blocking I/O.
 ///
 /// # Errors
 /// Fails if a device does not exist or is not a device node.
 pub(crate) fn devices(
     options: &HostOptions,
+    reserved: &[(String, String)],
     descriptions: &[PathBuf],
 ) -> Result<(Vec<Device>, Edits), RuntimeError> {
     let mut found = Vec::new();
     let (named, paths): (Vec<_>, Vec<_>) =
         (options.devices.iter()).partition(|device| device.has_name());
-    let named = by_name(&named, descriptions, &mut found)?;
+    let descriptions = match named.is_empty() && reserved.is_empty() {
+        true => Vec::new(),
+        false => cdi::read(descriptions),
+    };
+    let named = named.iter().map(|device| device.path_on_host.clone());
+    let named: Vec<String> = named.chain(usable(reserved, &descriptions)).collect();
+    let named = by_name(&named, &descriptions, &mut found)?;
     if options.privileged {
         devices_below(Path::new("/dev"), Path::new("/dev"), "rwm", 0, &mut found);
     }
@@ -115,24 +123,35 @@ pub(crate) fn devices(
     Ok((found, named))
 }
 
+/// Returns the CDI names of those generic resources that are usable devices on this node. The task
+/// runs without the others, because a generic resource does not have to be a device.
+fn usable(reserved: &[(String, String)], descriptions: &[Description]) -> Vec<String> {
+    let names =
+        (reserved.iter()).filter_map(|(kind, name)| cdi::of_resource(descriptions, kind, name));
+    let is_usable = |name: &String| {
+        let resolved = by_name(std::slice::from_ref(name), descriptions, &mut Vec::new());
+        let warn = |error: &RuntimeError| {
+            tracing::warn!(device = name, %error, "starting a task without its reserved device");
+        };
+        resolved.inspect_err(warn).is_ok()
+    };
+    names.filter(is_usable).collect()
+}
+
 /// Resolves CDI devices, appends their device nodes to `found`, and returns the container edits
 /// that they require.
 fn by_name(
-    wanted: &[&HostDevice],
-    descriptions: &[PathBuf],
+    wanted: &[String],
+    descriptions: &[Description],
     found: &mut Vec<Device>,
 ) -> Result<Edits, RuntimeError> {
     let mut edits = Edits::default();
-    if wanted.is_empty() {
-        return Ok(edits);
-    }
-    let descriptions = cdi::read(descriptions);
     let refused = |name: &str, why: String| {
         RuntimeError::InvalidConfig(format!("cannot find CDI device {name}: {why}"))
     };
-    let mut kinds = BTreeSet::new();
-    for name in wanted.iter().map(|device| &device.path_on_host) {
-        let (common, own) = cdi::find(&descriptions, name).map_err(|why| refused(name, why))?;
+    let (mut kinds, mut seen) = (BTreeSet::new(), BTreeSet::new());
+    for name in wanted.iter().filter(|name| seen.insert(*name)) {
+        let (common, own) = cdi::find(descriptions, name).map_err(|why| refused(name, why))?;
         if kinds.insert(name.split('=').next()) {
             edits.extend(common);
         }
@@ -239,4 +258,23 @@ fn thermal_paths() -> Vec<String> {
     there
         .map(|path| path.to_string_lossy().into_owned())
         .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_reserved_resource_brings_its_device_if_it_has_a_usable_one() {
+        let dir = tempfile::tempdir().unwrap();
+        let spec = "{kind: example.com/gpu, devices: [\
+            {name: red, containerEdits: {deviceNodes: [{path: /dev/red, hostPath: /dev/zero}]}},\
+            {name: gone, containerEdits: {deviceNodes: [{path: /dev/no-such-gpu}]}}]}";
+        fs::write(dir.path().join("gpu.yaml"), spec).unwrap();
+        let reserved = ["red", "blue", "gone"].map(|name| ("gpu".to_owned(), name.to_owned()));
+        let dirs = [dir.path().to_owned()];
+        let (found, _) = devices(&HostOptions::default(), &reserved, &dirs).unwrap();
+        let paths: Vec<_> = found.iter().map(|device| device.node.path()).collect();
+        assert_eq!(paths, [Path::new("/dev/red")]);
+    }
 }

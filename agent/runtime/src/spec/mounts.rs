@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use oci_spec::runtime::Mount as OciMount;
 use swarm_proto::mount::{self, PROPAGATIONS};
 use swarm_proto::v1::{Mount, MountType};
+use swarm_proto::validate;
 
 use super::parts;
 use crate::RuntimeError;
@@ -124,7 +125,9 @@ pub(crate) fn build(
                 add(&target, "bind", &wanted.source, &options);
             }
             MountType::Tmpfs => {
-                let options = tmpfs_options(wanted);
+                validate::container::tmpfs_options(&wanted.tmpfs_options)
+                    .map_err(|error| RuntimeError::InvalidConfig(error.to_string()))?;
+                let options = wanted.effective_tmpfs_options();
                 let options: Vec<&str> = options.iter().map(String::as_str).collect();
                 add(&target, "tmpfs", "tmpfs", &options);
             }
@@ -137,9 +140,13 @@ pub(crate) fn build(
         }
         targets.push(target);
     }
-    // Mount parents before children, so that a user's /etc does not hide the runtime's /etc/hosts.
-    mounts.sort_by_key(|mount| mount.destination().components().count());
+    sort(&mut mounts);
     Ok(mounts)
+}
+
+/// Puts parents before children, so that a user's /etc does not hide the runtime's /etc/hosts.
+pub(super) fn sort(mounts: &mut [OciMount]) {
+    mounts.sort_by_key(|mount| mount.destination().components().count());
 }
 
 fn bind_options(wanted: &Mount) -> Result<[&str; 3], RuntimeError> {
@@ -169,22 +176,6 @@ fn bind_options(wanted: &Mount) -> Result<[&str; 3], RuntimeError> {
         (true, _) => "rro",
     };
     Ok([bind, propagation, access])
-}
-
-fn tmpfs_options(wanted: &Mount) -> Vec<String> {
-    let mode = match wanted.tmpfs_mode {
-        0 => 0o1777,
-        mode => mode & 0o7777,
-    };
-    let mut options = ["nosuid", "nodev", "noexec"].map(str::to_owned).to_vec();
-    options.push(format!("mode={mode:o}"));
-    if wanted.read_only {
-        options.push("ro".to_owned());
-    }
-    if wanted.tmpfs_size_bytes > 0 {
-        options.push(format!("size={}", wanted.tmpfs_size_bytes));
-    }
-    options
 }
 
 #[cfg(test)]

@@ -6,10 +6,10 @@
 
 use oci_spec::runtime::{LinuxNamespaceType as Namespace, PosixRlimitType, Spec};
 use swarm_proto::host::{SecurityOption, SysctlNamespace};
-use swarm_proto::v1::{CpuMemoryOptions, HostOptions, Resources};
+use swarm_proto::v1::{CpuMemoryOptions, HostOptions, PathList, Resources};
 use swarm_proto::validate::{self, Invalid};
 
-use super::bundle::Bundle;
+use super::bundle::{Bundle, MASKED_PATHS, READONLY_PATHS};
 use super::capabilities::capabilities;
 use super::cdi::Edits;
 use super::host::{Device, HostFacts};
@@ -95,6 +95,7 @@ pub(crate) fn apply(
     // Apply `--security-opt` after `--privileged`, so that it also restricts a privileged
     // container.
     security(spec, options)?;
+    SystemPaths::of(options).apply(spec);
     sysctls(spec, config)?;
     ulimits(spec, options)?;
     if options.oom_score_adj != 0 {
@@ -116,22 +117,60 @@ fn privileged(spec: &mut Spec, host: &HostFacts) -> Result<(), RuntimeError> {
     spec.edit_process()
         .set_capabilities(Some(capability_sets(&all)));
     spec.edit_linux().set_seccomp(None);
-    unmask_paths(spec);
-    for mount in spec.edit_mounts() {
-        if matches!(mount.kind(), "sysfs" | "cgroup") {
-            let options = mount.options_mut().iter_mut().flatten();
-            options
-                .filter(|option| *option == "ro")
-                .for_each(|option| *option = "rw".into());
-        }
-    }
+    make_writable(spec, "sysfs");
+    make_writable(spec, "cgroup");
     Ok(())
 }
 
-fn unmask_paths(spec: &mut Spec) {
-    spec.edit_linux()
-        .set_masked_paths(Some(Vec::new()))
-        .set_readonly_paths(Some(Vec::new()));
+/// Makes the mounts of the file system type `kind` writable.
+fn make_writable(spec: &mut Spec, kind: &str) {
+    let mounts = spec.edit_mounts().iter_mut();
+    for mount in mounts.filter(|mount| mount.kind() == kind) {
+        let options = mount.options_mut().iter_mut().flatten();
+        options
+            .filter(|option| *option == "ro")
+            .for_each(|option| *option = "rw".into());
+    }
+}
+
+/// The paths that are hidden or read-only in a container. `None` means that the container is
+/// privileged and has no such list.
+#[derive(Debug, PartialEq, Eq)]
+pub struct SystemPaths {
+    /// The hidden paths.
+    pub masked: Option<Vec<String>>,
+    /// The read-only paths.
+    pub read_only: Option<Vec<String>>,
+}
+
+impl SystemPaths {
+    /// Returns the lists that apply with these options.
+    #[must_use]
+    pub fn of(options: &HostOptions) -> Self {
+        let is_unconfined = (options.security_options.iter())
+            .any(|text| SecurityOption::parse(text) == Some(SecurityOption::SystemPathsUnconfined));
+        let list = |given: &Option<PathList>, default: &[&str]| match given {
+            _ if is_unconfined => Some(Vec::new()),
+            Some(given) => Some(given.paths.clone()),
+            None if options.privileged => None,
+            None => Some(default.iter().map(|&path| path.to_owned()).collect()),
+        };
+        Self {
+            masked: list(&options.masked_paths, &MASKED_PATHS),
+            read_only: list(&options.readonly_paths, &READONLY_PATHS),
+        }
+    }
+
+    fn apply(self, spec: &mut Spec) {
+        let linux = spec.edit_linux();
+        // For the default list, which clients also copy from `docker inspect`, keep the base spec's
+        // list: it has additional paths that depend on the host.
+        let masked = self.masked.unwrap_or_default();
+        if masked != MASKED_PATHS {
+            linux.set_masked_paths(Some(masked));
+        }
+        linux.set_readonly_paths(Some(self.read_only.unwrap_or_default()));
+    }
 }
 
 fn namespaces(
@@ -251,7 +290,9 @@ fn security(spec: &mut Spec, options: &HostOptions) -> Result<(), RuntimeError> 
             SecurityOption::NoNewPrivileges(true) => {
                 spec.edit_process().set_no_new_privileges(Some(true));
             }
-            SecurityOption::NoNewPrivileges(false) | SecurityOption::SeccompBuiltin => {}
+            SecurityOption::NoNewPrivileges(false)
+            | SecurityOption::WritableCgroups(false)
+            | SecurityOption::SeccompBuiltin => {}
             SecurityOption::SeccompUnconfined => _ = spec.edit_linux().set_seccomp(None),
             SecurityOption::SeccompProfile(profile) => {
                 let capabilities = bounding_set(spec.edit_process());
@@ -260,7 +301,9 @@ fn security(spec: &mut Spec, options: &HostOptions) -> Result<(), RuntimeError> 
                 spec.edit_linux()
                     .set_seccomp(Some(filter.map_err(refused)?));
             }
-            SecurityOption::SystemPathsUnconfined => unmask_paths(spec),
+            SecurityOption::WritableCgroups(true) => make_writable(spec, "cgroup"),
+            // Applied by `SystemPaths`.
+            SecurityOption::SystemPathsUnconfined => {}
             // As in Docker, AppArmor and SELinux options are ignored if the kernel lacks the
             // feature. The caller applies the AppArmor profile.
             SecurityOption::AppArmor(_) | SecurityOption::Label(_) => {}
@@ -325,6 +368,13 @@ fn validate(config: &ContainerConfig) -> Result<(), RuntimeError> {
     let options = &config.host;
     validate::host::shm_size(options.shm_size).map_err(invalid)?;
     validate::host::oom_score_adj(options.oom_score_adj).map_err(invalid)?;
+    for (what, list) in [
+        ("masked path", &options.masked_paths),
+        ("read-only path", &options.readonly_paths),
+    ] {
+        let paths = list.as_ref().map_or(&[][..], |list| &list.paths);
+        validate::host::system_paths(what, paths).map_err(invalid)?;
+    }
     match &options.limits {
         Some(limits) => validate_limits(limits, config.resources.limits.as_ref()),
         None => Ok(()),
@@ -345,7 +395,8 @@ pub(crate) fn validate_limits(
             "CPU cfs period can not be less than 1ms (i.e. 1000) or larger than 1s (i.e. 1000000)",
         ),
         (
-            limits.cpu_quota,
+            // A negative quota means no limit.
+            limits.cpu_quota.max(0),
             1000,
             "CPU cfs quota can not be less than 1ms (i.e. 1000)",
         ),
@@ -382,4 +433,36 @@ pub(crate) fn validate_limits(
         return Err(refused("Range of blkio weight is from 10 to 1000".into()));
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn system_paths_follow_the_options() {
+        let masked = |options: &HostOptions| SystemPaths::of(options).masked;
+        let mut options = HostOptions::default();
+        assert_eq!(masked(&options).unwrap(), MASKED_PATHS);
+        options.privileged = true;
+        assert_eq!(masked(&options), None);
+        let paths = vec!["/etc/shadow".to_owned()];
+        options.masked_paths = Some(PathList { paths });
+        assert_eq!(masked(&options).unwrap(), ["/etc/shadow"]);
+        assert_eq!(SystemPaths::of(&options).read_only, None);
+        options.security_options = vec!["systempaths=unconfined".to_owned()];
+        assert_eq!(masked(&options), Some(Vec::new()));
+    }
+
+    #[test]
+    fn a_negative_cpu_quota_means_no_limit() {
+        let is_valid = |cpu_quota| {
+            let limits = CpuMemoryOptions {
+                cpu_quota,
+                ..CpuMemoryOptions::default()
+            };
+            validate_limits(&limits, None).is_ok()
+        };
+        assert_eq!([-1, 0, 999, 1000].map(is_valid), [true, true, false, true]);
+    }
 }

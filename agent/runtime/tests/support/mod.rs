@@ -600,6 +600,7 @@ impl Host {
             resolv_conf: "nameserver 127.0.0.11\n".into(),
             files: Vec::new(),
             filled: Vec::new(),
+            reserved: Vec::new(),
             owner: Owner::Task(id),
         }
     }

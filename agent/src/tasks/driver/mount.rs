@@ -82,6 +82,10 @@ impl Mounted {
                 self.filled.push(Fill::new(&mount, &volume.name, path));
             }
         } else {
+            // Keep an explicit propagation mode, so that existing services still start.
+            if mount.bind_propagation.is_empty() {
+                mount.follow_data_dir(&deps.data_dir)?;
+            }
             let what = format!("the mount source {} to be created", mount.source);
             waiting.on(what, make_source(&mount)).await?;
         }

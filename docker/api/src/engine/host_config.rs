@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
+use swarm_proto::host::is_cdi_name;
 use swarm_proto::v1;
 
 use super::config::string_or_list;
@@ -161,6 +162,8 @@ pub struct DeviceRequest {
     pub count: i32,
     #[serde(rename = "DeviceIDs")]
     pub device_ids: Vec<String>,
+    /// Accepted but ignored: a CDI device brings all of its driver's libraries.
+    pub capabilities: Vec<Vec<String>>,
 }
 
 impl HostConfig {
@@ -234,6 +237,8 @@ impl From<HostConfig> for v1::HostOptions {
             ulimits: host.ulimits.into_iter().flatten().map(Into::into).collect(),
             sysctls: host.sysctls.unwrap_or_default(),
             oom_score_adj: host.oom_score_adj.unwrap_or_default(),
+            masked_paths: host.masked_paths.map(|paths| v1::PathList { paths }),
+            readonly_paths: host.readonly_paths.map(|paths| v1::PathList { paths }),
             ..Self::default()
         }
     }
@@ -260,15 +265,33 @@ impl From<v1::HostDevice> for DeviceMapping {
 }
 
 impl DeviceRequest {
+    /// Checks that this engine has the requested driver.
+    ///
+    /// # Errors
+    /// Fails for any driver but "nvidia" and "cdi".
+    pub fn check_driver(&self) -> Result<(), ConvertError> {
+        match self.driver.as_str() {
+            "" | "nvidia" | "cdi" => Ok(()),
+            other => Err(ConvertError::Invalid(format!(
+                "could not select device driver {other:?}: use \"nvidia\" or \"cdi\""
+            ))),
+        }
+    }
+
     /// Returns the CDI names of the requested devices, such as "nvidia.com/gpu=all".
-    fn cdi_names(&self) -> Vec<String> {
+    #[must_use]
+    pub fn cdi_names(&self) -> Vec<String> {
         match (self.driver.as_str(), self.count) {
             ("cdi", _) => self.device_ids.clone(),
             (_, ..0) => vec!["nvidia.com/gpu=all".to_owned()],
             (_, count) => {
                 let first = (0..count.min(64)).map(|number| number.to_string());
                 let ids = first.chain(self.device_ids.iter().cloned());
-                ids.map(|id| format!("nvidia.com/gpu={id}")).collect()
+                let name = |id: String| match is_cdi_name(&id) {
+                    true => id,
+                    false => format!("nvidia.com/gpu={id}"),
+                };
+                ids.map(name).collect()
             }
         }
     }

@@ -77,7 +77,7 @@ impl Task {
 
 /// Returns the generic resources that are reserved for a task.
 fn generic_resources(task: &v1::Task) -> Vec<GenericResource> {
-    let units = task.generic_resources.iter().flat_map(|(kind, reserved)| {
+    let units = task.reserved_resources().flat_map(|(kind, reserved)| {
         let units = reserved.split(',').filter(|unit| !unit.is_empty());
         units.map(move |unit| (kind.clone(), unit))
     });

@@ -104,6 +104,14 @@ fn ports_mounts_and_networks_are_converted() {
 }
 
 #[test]
+fn an_empty_list_of_masked_paths_differs_from_none() {
+    let container = made(json!({"Image": "a", "HostConfig": {"MaskedPaths": []}}));
+    let host = container.unwrap().host.unwrap();
+    assert!(host.masked_paths.unwrap().paths.is_empty());
+    assert_eq!(host.readonly_paths, None);
+}
+
+#[test]
 fn gpus_become_cdi_device_names() {
     let names = |request: Value| -> Vec<String> {
         let container = made(json!({"Image": "a", "HostConfig": {"DeviceRequests": [request]}}));

@@ -2,9 +2,8 @@
 
 use swarm_docker_api::common::{ConvertError, reject_if_set};
 use swarm_docker_api::engine::create::CreateRequest;
-use swarm_docker_api::engine::host_config::HostConfig;
+use swarm_docker_api::engine::host_config::DeviceRequest;
 use swarm_docker_api::engine::stored::clean_path;
-use swarm_runtime::{MASKED_PATHS, READONLY_PATHS};
 
 /// Rejects unsupported or invalid options, with an error that names the option.
 pub fn request(create: &CreateRequest) -> Result<(), ConvertError> {
@@ -24,14 +23,7 @@ pub fn request(create: &CreateRequest) -> Result<(), ConvertError> {
     ] {
         reject_if_set(feature, value)?;
     }
-    if let Some(other) = (host.device_requests.iter())
-        .find(|request| !matches!(request.driver.as_str(), "" | "nvidia" | "cdi"))
-    {
-        return Err(ConvertError::Invalid(format!(
-            "could not select device driver {:?}: use \"nvidia\" or \"cdi\"",
-            other.driver
-        )));
-    }
+    (host.device_requests.iter()).try_for_each(DeviceRequest::check_driver)?;
     if !(-1..=100).contains(&host.memory_swappiness.unwrap_or(-1)) {
         return Err(ConvertError::Invalid(format!(
             "Invalid value: {}, valid memory swappiness range is 0-100",
@@ -56,25 +48,11 @@ pub fn request(create: &CreateRequest) -> Result<(), ConvertError> {
             format!("user namespace {:?}", host.userns_mode),
         ),
         (!host.cgroup_parent.is_empty(), "--cgroup-parent".to_owned()),
-        (
-            changes_masked_paths(host),
-            "changing the masked or read-only paths".to_owned(),
-        ),
     ];
     match unsupported.into_iter().find(|(requested, _)| *requested) {
         Some((_, feature)) => Err(ConvertError::Unsupported(feature)),
         None => Ok(()),
     }
-}
-
-/// Returns whether the request changes the masked or read-only paths. Sending the default lists is
-/// not a change: clients copy them from `docker inspect`.
-fn changes_masked_paths(host: &HostConfig) -> bool {
-    let others = |given: &Option<Vec<String>>, known: &[&str]| {
-        let given = given.as_ref().filter(|_| !host.privileged);
-        given.is_some_and(|given| given.iter().map(String::as_str).ne(known.iter().copied()))
-    };
-    others(&host.masked_paths, &MASKED_PATHS) || others(&host.readonly_paths, &READONLY_PATHS)
 }
 
 /// Rejects invalid values with Docker's messages.

@@ -10,7 +10,7 @@ use swarm_docker_api::serialize::{non_default, non_default_fields, to_json};
 use swarm_docker_api::time::nanos;
 use swarm_engine::ContainerView;
 use swarm_proto::v1::{Container, ContainerSpec};
-use swarm_runtime::{MASKED_PATHS, READONLY_PATHS};
+use swarm_runtime::SystemPaths;
 
 use super::network::with_docker_id;
 
@@ -66,6 +66,7 @@ pub fn host_config(
     stored: &StoredRequest,
 ) -> Lossless<HostConfig> {
     let host = container.host.clone().unwrap_or_default();
+    let system_paths = SystemPaths::of(&host);
     let defaults = HostConfig {
         log_config: LogConfig {
             r#type: DEFAULT_LOG_DRIVER.to_owned(),
@@ -87,8 +88,8 @@ pub fn host_config(
     if json["MemorySwappiness"] == -1 {
         json["MemorySwappiness"] = Value::Null;
     }
-    json["MaskedPaths"] = (!host.privileged).then_some(&MASKED_PATHS[..]).into();
-    json["ReadonlyPaths"] = (!host.privileged).then_some(&READONLY_PATHS[..]).into();
+    json["MaskedPaths"] = system_paths.masked.into();
+    json["ReadonlyPaths"] = system_paths.read_only.into();
     let log = &mut json["LogConfig"];
     if log["Type"].as_str().is_none_or(str::is_empty) {
         log["Type"] = DEFAULT_LOG_DRIVER.into();

@@ -18,6 +18,7 @@ use crate::leader::ActionGroup;
 use crate::scheduler::explain;
 use crate::scheduler::explain::Tally;
 use crate::scheduler::filter::{Needs, NodeInfo, host_ports};
+use crate::scheduler::generic::allow_devices;
 use crate::scheduler::load::{Load, Measured};
 use crate::scheduler::spread::{Candidate, SpreadTree};
 use crate::scheduler::volume_affinity::mounts::local_names;
@@ -250,7 +251,12 @@ impl Scheduler {
         );
         // The node filter has already checked that enough generic resources are free.
         let in_use = &self.nodes[node as usize].generic;
-        let generic = in_use.choose(chosen, &needs.generic).unwrap_or_default();
+        let mut generic = in_use.choose(chosen, &needs.generic).unwrap_or_default();
+        allow_devices(
+            state.cluster().map(|cluster| &**cluster),
+            chosen,
+            &mut generic,
+        );
         let version = task.meta.as_ref().and_then(|meta| meta.version);
         pass.assignments.push(TaskAssignment {
             task_id: task.id.clone(),

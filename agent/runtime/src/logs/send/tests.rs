@@ -251,6 +251,22 @@ async fn otlp_retries_after_a_503_response() {
 }
 
 #[tokio::test]
+async fn otlp_waits_for_retry_after() {
+    let _ = rustls::crypto::ring::default_provider().install_default();
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let endpoint = format!("http://{}", listener.local_addr().unwrap());
+    let mut container = Container::new();
+    container.writes(&["1 F one"]);
+    container.ends();
+    let sending = tokio::spawn(container.sending(&[("otlp-endpoint", endpoint)], "otlp"));
+    let start = Instant::now();
+    respond(&listener, "429 Busy\r\nRetry-After: 2").await;
+    respond(&listener, "200 OK").await;
+    assert!(start.elapsed() >= Duration::from_secs(2));
+    within(sending).await.unwrap();
+}
+
+#[tokio::test]
 async fn an_endless_error_body_is_not_read() {
     let _ = rustls::crypto::ring::default_provider().install_default();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -303,6 +319,7 @@ fn metadata_follows_the_tag_labels_and_env_options() {
             resolv_conf: String::new(),
             files: Vec::new(),
             filled: Vec::new(),
+            reserved: Vec::new(),
         }
     };
     let metadata = |options: &[(&str, &str)]| {

@@ -24,6 +24,7 @@ fn config(change: impl FnOnce(&mut ContainerConfig)) -> ContainerConfig {
         resolv_conf: String::new(),
         files: Vec::new(),
         filled: Vec::new(),
+        reserved: Vec::new(),
     };
     change(&mut config);
     config
