@@ -91,17 +91,29 @@ fn service(base: &mut Node, over: &Field<'_>) {
 }
 
 fn environment(old: &Node, new: &Field<'_>) {
-    let earlier = Field::new(new.context, old, new.key.clone()).labels();
-    for pair in new.pairs() {
-        let value = pair.value.or_else(|| (new.context.input.env)(&pair.name));
-        if value.is_some_and(|value| value.is_empty())
-            && pair.field.node.mark == Mark::None
-            && earlier.get(&pair.name).is_some_and(|old| !old.is_empty())
+    let earlier = variables(old);
+    for (name, value) in variables(new.node) {
+        let value = (value.map(str::to_owned)).or_else(|| (new.context.input.env)(name));
+        if value.is_none_or(|value| value.is_empty())
+            && matches!(earlier.get(name), Some(Some(old)) if !old.is_empty())
         {
-            let ours = format!("clears the earlier value of {}", pair.name);
-            warn(&pair.field, &ours, "ignores an empty value in a later file");
+            let ours = format!("clears the earlier value of {name}");
+            warn(new, &ours, "ignores an empty value in a later file");
         }
     }
+}
+
+/// Returns the variables of a list or map, except those with a tag that turns merging off.
+fn variables(node: &Node) -> BTreeMap<&str, Option<&str>> {
+    let lines = node.items().iter().filter_map(Node::text);
+    let lines = lines.map(|line| match line.split_once('=') {
+        Some((name, value)) => (name, Some(value)),
+        None => (line, None),
+    });
+    let entries = node.map().into_iter().flatten();
+    let entries = entries.filter(|(_, node)| node.mark == Mark::None);
+    let entries = entries.map(|(name, node)| (name.as_str(), node.text()));
+    lines.chain(entries).collect()
 }
 
 /// The parts of a port mapping, as written.
