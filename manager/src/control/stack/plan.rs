@@ -45,7 +45,7 @@ pub(super) struct DesiredStack {
     warnings: Vec<String>,
     networks: Vec<NetworkSpec>,
     files: Vec<(ObjectKind, FileSpec)>,
-    services: Vec<ServiceSpec>,
+    pub services: Vec<ServiceSpec>,
     /// Kinds and names of objects to remove.
     gone: BTreeSet<(String, String)>,
     /// Whether this undoes a deployment. The stack's other objects are then left alone.
