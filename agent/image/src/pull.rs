@@ -35,6 +35,13 @@ const MAX_MANIFESTS: usize = 100;
 /// Maximum number of layers downloaded and unpacked at once, across all pulls.
 const PARALLEL_LAYERS: usize = 4;
 
+/// When a pull returns a local image with the same tag instead of an error.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Fallback {
+    Never,
+    IfUnreachable,
+}
+
 /// The image downloader. Each image service has one.
 pub(crate) struct Puller {
     store: ImageStore,
@@ -80,18 +87,24 @@ impl Puller {
         &self,
         image: &str,
         auth: Option<&RegistryAuth>,
+        fallback: Fallback,
     ) -> Result<ImageRecord, ImageError> {
-        self.pull_for(image, auth, Platforms::this(), &ProgressSender::default())
-            .await
+        self.pull_for(
+            image,
+            auth,
+            fallback,
+            Platforms::this(),
+            &ProgressSender::default(),
+        )
+        .await
     }
 
-    /// Pulls the image for the best matching platform in `machine`. If the registry is unreachable,
-    /// falls back to a local image with the same tag. There is no fallback for `docker pull`, which
-    /// is recognised by `progress` having a receiver.
+    /// Pulls the image for the best matching platform in `machine`.
     pub async fn pull_for(
         &self,
         image: &str,
         auth: Option<&RegistryAuth>,
+        fallback: Fallback,
         machine: &Platforms,
         progress: &ProgressSender,
     ) -> Result<ImageRecord, ImageError> {
@@ -107,7 +120,7 @@ impl Puller {
         let (remote, found) = reached.await;
         let (body, digest) = match found {
             Ok(found) => found,
-            Err(err @ RegistryError::Unreachable(_)) if !progress.has_receiver() => {
+            Err(err @ RegistryError::Unreachable(_)) if fallback == Fallback::IfUnreachable => {
                 let name = reference.whole();
                 let store = self.store.clone();
                 return match blocking(move || Ok(store.find(&name))).await? {

@@ -3,6 +3,7 @@
 mod export;
 mod loading;
 mod lookup;
+mod policy;
 mod removal;
 mod transfer;
 
@@ -18,7 +19,7 @@ use self::lookup::{NamedImage, all, describe, find, raw_config};
 use crate::config::{ImageConfig, declared_volumes};
 use crate::error::{ImageError, blocking, failed};
 use crate::model::{HistoryEntry, Image, ImagesInUse};
-use crate::pull::Puller;
+use crate::pull::{Fallback, Puller};
 use crate::reference::{parse, parse_tag, repository_of};
 use crate::registry::RegistryError;
 use crate::settings::{ImageLimits, ImageSettings};
@@ -88,7 +89,11 @@ impl ImageService {
         auth: Option<&RegistryAuth>,
     ) -> Result<String, ImageError> {
         let _hold = self.hold().await;
-        Ok(self.puller.pull(image, auth).await?.config)
+        Ok(self
+            .puller
+            .pull(image, auth, Fallback::IfUnreachable)
+            .await?
+            .config)
     }
 
     /// Returns the record and configuration of an image that [`Self::pull`] has pulled.

@@ -49,7 +49,7 @@ pub use shim::reexec::reexec;
 pub use spec::options::SystemPaths;
 pub use streams::{ExecConfig, ExecInput, ExecOutput, ExecSession, LogLine, LogOptions, LogStream};
 pub use swarm_image::ImageLimits;
-use swarm_proto::v1::{HealthConfig, RegistryAuth, ResolveImageResponse, Task};
+use swarm_proto::v1::{ContainerSpec, HealthConfig, RegistryAuth, ResolveImageResponse, Task};
 use swarm_sys::owner::Owner;
 
 /// A container runtime: pulls images, and creates and runs containers.
@@ -65,6 +65,11 @@ pub trait Runtime: Send + Sync + 'static {
 
     /// Pulls the image to this node. Returns its config digest.
     async fn pull(&self, image: &str, auth: Option<&RegistryAuth>) -> Result<String, RuntimeError>;
+
+    /// Provides a task's image as its pull policy asks. Returns its config digest.
+    async fn provide_image(&self, spec: &ContainerSpec) -> Result<String, RuntimeError> {
+        self.pull(&spec.image, spec.pull_auth.as_ref()).await
+    }
 
     /// Returns the health check defined by an image that is already on this node.
     async fn image_health(&self, image: &str) -> Result<Option<HealthConfig>, RuntimeError>;

@@ -28,7 +28,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use swarm_image::{ImageLimits, ImageService, ImageSettings};
 use swarm_proto::defaults::STOP_GRACE;
-use swarm_proto::v1::{HealthConfig, RegistryAuth, ResolveImageResponse, Task};
+use swarm_proto::v1::{ContainerSpec, HealthConfig, RegistryAuth, ResolveImageResponse, Task};
 use swarm_sys::owner::Owner;
 
 use self::directory::private_dir;
@@ -305,6 +305,10 @@ impl Runtime for OciRuntime {
 
     async fn pull(&self, image: &str, auth: Option<&RegistryAuth>) -> Result<String, RuntimeError> {
         Ok(self.images.pull(image, auth).await?)
+    }
+
+    async fn provide_image(&self, spec: &ContainerSpec) -> Result<String, RuntimeError> {
+        Ok(self.images.provide(spec).await?)
     }
 
     async fn image_health(&self, image: &str) -> Result<Option<HealthConfig>, RuntimeError> {

@@ -33,11 +33,7 @@ pub(super) async fn pull(deps: &Deps, task: &Task) -> Result<(), StepFailure> {
     let never = CancellationToken::new();
     let mut attempt = 0;
     loop {
-        match deps
-            .runtime
-            .pull(&spec.image, spec.pull_auth.as_ref())
-            .await
-        {
+        match deps.runtime.provide_image(spec).await {
             Ok(_) => return Ok(()),
             Err(error) if error.is_fatal() || attempt + 1 == ATTEMPTS => {
                 return Err(runtime_failure("prepare-failed", &error));
