@@ -126,6 +126,7 @@ impl Membership {
             &cancel,
             AgentParts {
                 description: DescriptionConfig {
+                    foreign_docker_socket: false,
                     hostname: config.hostname,
                     data_path_addr,
                     engine_version: env!("CARGO_PKG_VERSION").to_owned(),
