@@ -43,6 +43,7 @@ mod runtime_options;
 mod scheduling;
 mod secrets;
 mod service_parity;
+mod stack_files;
 mod stacks;
 mod standalone_containers;
 mod stress;
