@@ -7,7 +7,7 @@
 
 mod export;
 mod import;
-pub(crate) mod local;
+mod local;
 mod manifest;
 mod plan;
 mod quiesce;

@@ -2,7 +2,6 @@
 
 mod backups;
 mod copies;
-mod imports;
 mod resources;
 mod runtime_ops;
 mod volume_owners;

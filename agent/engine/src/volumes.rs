@@ -11,7 +11,6 @@
 mod creation;
 mod directory;
 mod for_tasks;
-mod import;
 mod locks;
 mod mount;
 mod plugins;

@@ -7,10 +7,8 @@ use swarm_docker_http::nodes::{Nodes, channel};
 use swarm_proto::v1::BackupConsistency;
 use swarm_proto::v1::volume_backups_client::VolumeBackupsClient;
 use swarm_store::State;
-use tonic::Status;
 use tonic::transport::Channel;
-
-use crate::router::is_unknown_service;
+use tonic::{Code, Status};
 
 pub(super) async fn connect(
     nodes: &dyn Nodes,
@@ -19,9 +17,13 @@ pub(super) async fn connect(
     Ok(VolumeBackupsClient::new(channel(nodes, node_id).await?))
 }
 
-/// Explains the error of a node that does not know the service.
+/// Explains the error of a node that does not know the service. Such a node treats the request as
+/// one for a manager.
 pub(super) fn explained(status: Status) -> Status {
-    match is_unknown_service(&status, "VolumeBackups") {
+    let is_unknown = status.code() == Code::Unimplemented
+        || status.message() == crate::router::WORKER
+        || (status.code() == Code::PermissionDenied && status.message().contains("VolumeBackups"));
+    match is_unknown {
         true => {
             Status::unimplemented("the node's swarmd is too old for backups of volumes; upgrade it")
         }

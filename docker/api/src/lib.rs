@@ -9,7 +9,6 @@
 pub mod common;
 pub mod decode;
 pub mod engine;
-pub mod import;
 pub mod lossless;
 pub mod ordered_map;
 pub mod serialize;
