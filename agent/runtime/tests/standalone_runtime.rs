@@ -528,7 +528,7 @@ async fn host_options_take_effect_in_the_container() {
 async fn tmpfs_options_and_system_paths_apply_at_every_start() {
     let host = Host::new();
     let runtime = host.runtime();
-    let script = "cp /bin/busybox /tmp/stat; /tmp/stat -c '%u:%g %a' /tmp; wc -c </etc/passwd; \
+    let script = "busybox cp /bin/busybox /tmp/stat; /tmp/stat -c '%u:%g %a' /tmp; wc -c </etc/passwd; \
                   grep -c ' /proc/' /proc/mounts; grep -c ' /sys/fs/cgroup [a-z2]* rw' /proc/mounts";
     let config = create_rootfs(&host, &runtime, script, |config| {
         let options = "exec,uid=7,gid=8,mode=750,size=10%,nr_inodes=1k,noatime,rshared,sync";
