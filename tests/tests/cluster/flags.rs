@@ -470,7 +470,9 @@ END"#;
     create(&cluster, "escape", &args)?;
     wait_until(WAIT_TIMEOUT, "it is refused", || {
         let tasks = cluster.cli("h1", "service ps --no-trunc escape")?;
-        Ok(tasks.contains("subpath").then_some(()))
+        Ok(tasks
+            .contains("cannot access path \"out/etc\"")
+            .then_some(()))
     })
 }
 
