@@ -18,7 +18,7 @@ fn logged(cluster: &Cluster, service: &str, count: usize) -> Result<BTreeSet<Str
 
 #[test]
 fn services_get_tmpfs_options_and_their_reserved_gpus() -> Result<()> {
-    let mut cluster = Cluster::up(1, 1)?;
+    let mut cluster = Cluster::up(2, 1)?;
     let image = busybox();
     let args = format!(
         "--mount type=tmpfs,dst=/t,tmpfs-options=exec,tmpfs-options=uid=7 --init {image} sh \
