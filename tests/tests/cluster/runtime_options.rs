@@ -45,7 +45,7 @@ END"#;
     cluster.stop("h2")?;
     cluster.start("h2")?;
     let args = format!(
-        "--generic-resource gpu=1 --init {image} sh \
+        "--replicas 2 --generic-resource gpu=1 --init {image} sh \
          -c 'echo $DOCKER_RESOURCE_GPU $(ls /dev | grep ^red); sleep 1000000'"
     );
     cluster.create_service("h1", "before", 2, &args)?;
