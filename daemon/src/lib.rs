@@ -9,6 +9,7 @@ mod backups;
 mod beside_docker;
 pub mod config;
 pub mod docker;
+pub mod docker_import;
 pub mod docker_socket;
 pub mod docker_tls;
 pub mod down;
@@ -62,6 +63,7 @@ const OWN_SERVICES: &[&str] = &[
     "/swarm.v1.Recovery/",
     "/swarm.v1.Upgrade/",
     "/swarm.v1.VolumeBackups/",
+    "/swarm.v1.DockerImport/",
     "/grpc.health.v1.Health/",
     "/grpc.reflection.v1.ServerReflection/",
     "/grpc.reflection.v1alpha.ServerReflection/",

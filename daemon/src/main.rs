@@ -27,8 +27,8 @@ use swarm_daemon::upgrade::process::{Handover, ProcessRole, Trial, reap_inherite
 use swarm_daemon::upgrade::service::Service as Upgrade;
 use swarm_daemon::volume_backup::{self, Interrupted, LocalVolumes};
 use swarm_daemon::{
-    Environment, LocalRouter, ManagerSlot, Node, SystemHost, docker, docker_socket, local_services,
-    log_filter, usage,
+    Environment, LocalRouter, ManagerSlot, Node, SystemHost, docker, docker_import, docker_socket,
+    local_services, log_filter, usage,
 };
 use swarm_dashboard::{Dashboard, DashboardConfig};
 use swarm_disk::{SystemDisk, Threads};
@@ -438,8 +438,10 @@ impl Servers {
             restart,
         );
         let backups = volume_backup::server(Arc::clone(node), nodes.clone(), volumes.clone());
+        let import = docker_import::server(nodes.clone(), volumes);
         let services = local_services(node, slot.clone(), nodes.clone())?
-            .with(|own| own.add_service(upgrade).add_service(backups));
+            .with(|own| own.add_service(upgrade).add_service(backups))
+            .with(|own| own.add_service(import));
         let dashboard = Dashboard::new(DashboardConfig {
             access: Arc::new(NodeQueryContext::new(node, slot.clone(), nodes.clone())),
             services: on_behalf_of(

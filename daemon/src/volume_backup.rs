@@ -7,7 +7,7 @@
 
 mod export;
 mod import;
-mod local;
+pub(crate) mod local;
 mod manifest;
 mod plan;
 mod quiesce;

@@ -2,6 +2,7 @@
 
 mod backups;
 mod copies;
+mod imports;
 mod resources;
 mod runtime_ops;
 mod volume_owners;

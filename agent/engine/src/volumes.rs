@@ -11,6 +11,7 @@
 mod creation;
 mod directory;
 mod for_tasks;
+mod import;
 mod locks;
 mod mount;
 mod plugins;

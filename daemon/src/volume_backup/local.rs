@@ -1,4 +1,4 @@
-//! What backups and restores use of this node.
+//! What backups, restores and imports use of this node.
 
 use std::fmt::Display;
 use std::path::PathBuf;
@@ -14,8 +14,8 @@ use tonic::Status;
 /// This node's volumes and containers, with the backups in progress. Clones share state.
 #[derive(Clone)]
 pub struct LocalVolumes {
-    pub(super) containers: Containers,
-    pub(super) runtime: Arc<OciRuntime>,
+    pub(crate) containers: Containers,
+    pub(crate) runtime: Arc<OciRuntime>,
     pub(super) hostname: String,
     /// Holds the spool files.
     pub(super) data_dir: PathBuf,
@@ -26,7 +26,7 @@ pub struct LocalVolumes {
 }
 
 impl LocalVolumes {
-    /// Deletes what interrupted restores have left.
+    /// Deletes what interrupted restores and imports have left.
     pub async fn open(
         containers: Containers,
         runtime: Arc<OciRuntime>,
@@ -62,7 +62,7 @@ impl LocalVolumes {
 }
 
 /// Converts an error of the volume store.
-pub(super) fn status(error: ContainerError) -> Status {
+pub(crate) fn status(error: ContainerError) -> Status {
     match error.kind {
         ErrorKind::Invalid => Status::invalid_argument(error.message),
         ErrorKind::NotFound => Status::not_found(error.message),
@@ -73,12 +73,12 @@ pub(super) fn status(error: ContainerError) -> Status {
 }
 
 /// Converts an unexpected error.
-pub(super) fn internal(error: impl Display) -> Status {
+pub(crate) fn internal(error: impl Display) -> Status {
     Status::internal(error.to_string())
 }
 
 /// Runs `work` on a blocking thread.
-pub(super) async fn blocking<T: Send + 'static>(
+pub(crate) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> std::io::Result<T> + Send + 'static,
 ) -> Result<T, Status> {
     let done = tokio::task::spawn_blocking(work).await;

@@ -7,8 +7,10 @@ use swarm_docker_http::nodes::{Nodes, channel};
 use swarm_proto::v1::BackupConsistency;
 use swarm_proto::v1::volume_backups_client::VolumeBackupsClient;
 use swarm_store::State;
+use tonic::Status;
 use tonic::transport::Channel;
-use tonic::{Code, Status};
+
+use crate::router::is_unknown_service;
 
 pub(super) async fn connect(
     nodes: &dyn Nodes,
@@ -17,13 +19,9 @@ pub(super) async fn connect(
     Ok(VolumeBackupsClient::new(channel(nodes, node_id).await?))
 }
 
-/// Explains the error of a node that does not know the service. Such a node treats the request as
-/// one for a manager.
+/// Explains the error of a node that does not know the service.
 pub(super) fn explained(status: Status) -> Status {
-    let is_unknown = status.code() == Code::Unimplemented
-        || status.message() == crate::router::WORKER
-        || (status.code() == Code::PermissionDenied && status.message().contains("VolumeBackups"));
-    match is_unknown {
+    match is_unknown_service(&status, "VolumeBackups") {
         true => {
             Status::unimplemented("the node's swarmd is too old for backups of volumes; upgrade it")
         }

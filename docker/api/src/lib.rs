@@ -9,6 +9,7 @@
 pub mod common;
 pub mod decode;
 pub mod engine;
+pub mod import;
 pub mod lossless;
 pub mod ordered_map;
 pub mod serialize;

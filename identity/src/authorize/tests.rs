@@ -94,6 +94,7 @@ fn a_manager_may_call_everything_but_the_local_node() {
             "/swarm.v1.Recovery/",
             "/swarm.v1.Upgrade/",
             "/swarm.v1.VolumeBackups/",
+            "/swarm.v1.DockerImport/",
         ];
         let is_local = of_node.iter().any(|service| path.starts_with(service));
         assert_eq!(allowed, !is_local, "{path}");

@@ -5,6 +5,7 @@
 pub(crate) mod copies;
 mod history;
 pub(crate) mod mounts;
+mod slot_nodes;
 
 use std::sync::Arc;
 
@@ -128,6 +129,8 @@ pub fn returns_to(state: &State, task: &Task, volume: &ClusterVolume) -> bool {
 pub(crate) struct Affinities<'a> {
     state: &'a State,
     bound: HashMap<u64, Vec<&'a ClusterVolume>>,
+    /// The ID of the node on which an imported slot starts, unless it is bound.
+    imported: HashMap<u64, String>,
     history: History<'a>,
 }
 
@@ -137,6 +140,7 @@ impl<'a> Affinities<'a> {
         let mut index = Self {
             state,
             bound: HashMap::default(),
+            imported: slot_nodes::of(task),
             history: History::of(state, task),
         };
         if task.named_volumes().next().is_none() {
@@ -162,6 +166,10 @@ impl<'a> Affinities<'a> {
             slot => self.bound.get(&slot).cloned().unwrap_or_default(),
         };
         bound.retain(|volume| returns_to(state, task, volume));
+        if let Some(node_id) = self.imported.get(&task.slot).filter(|_| bound.is_empty()) {
+            bound.extend(state.volumes_on_node(node_id).map(Arc::as_ref));
+            bound.retain(|volume| mounts_volume(state, task, volume));
+        }
         let shared = mounts::undefined_shared(task, &bound);
         bound.retain(|volume| mounts::is_local_for(task, volume));
         let affinity = match self.holder(task, bound) {

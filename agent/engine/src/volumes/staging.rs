@@ -1,4 +1,4 @@
-//! Staged copies: volumes that this node is receiving from a move or a backup.
+//! Staged copies: volumes that this node is receiving from a move, a backup or an import.
 //!
 //! A staged copy is a complete volume directory below `.staged`, so one rename promotes it.
 
@@ -100,13 +100,25 @@ impl Volumes {
     /// Exchanges a volume's data with that of its staged replacement, which becomes a superseded
     /// volume. It does so before the exchange, so a crash at any point loses neither version.
     pub async fn replace_data(self: &Arc<Self>, name: &str) -> Result<Volume> {
+        self.replace_data_with(name, |_| Ok(())).await
+    }
+
+    /// Like [`Self::replace_data`]. `update` may change the volume's record, or refuse; nothing can
+    /// start to use the volume between that call and the exchange.
+    pub(super) async fn replace_data_with(
+        self: &Arc<Self>,
+        name: &str,
+        update: impl FnOnce(&mut Volume) -> Result<()> + Send + 'static,
+    ) -> Result<Volume> {
         let name = name.to_owned();
         self.change(move |volumes| {
             let failed = |error| cannot("cannot replace the data of volume", &name, error);
-            let mut volume = volumes.replaceable(&name)?;
+            let before = volumes.replaceable(&name)?;
+            let mut volume = before.clone();
+            update(&mut volume)?;
             let staged = volumes.staging_directory(&name);
             let origin = staged.read().map_err(failed)?.map(|new| new.restored_from);
-            let former = volumes.kept_aside(&volume);
+            let former = volumes.kept_aside(&before);
             let (kept, own) = (volumes.directory(&former.name), volumes.directory(&name));
             let exchanged = (staged.write(&former))
                 .and_then(|()| staged.rename(kept.path()))
@@ -125,10 +137,12 @@ impl Volumes {
             volumes.measure_soon(&former.name);
             if let Some(origin) = origin.filter(|id| !id.is_empty() && *id != volume.id()) {
                 volume.restored_from = origin;
-                // The data is in place, so the restore has succeeded even if this fails.
-                if let Err(error) = volumes.record(&volume) {
-                    tracing::warn!(volume = name, %error, "cannot record the origin of a volume");
-                }
+            }
+            // The data is in place, so the replacement has succeeded even if this fails.
+            if volume != before
+                && let Err(error) = volumes.record(&volume)
+            {
+                tracing::warn!(volume = name, %error, "cannot record the origin of a volume");
             }
             Ok(volume)
         })

@@ -387,3 +387,40 @@ async fn only_a_shared_volume_is_created_again_in_its_plugin() {
     let attempted = volumes.recreate_in_plugin(&volume).await.unwrap_err();
     assert!(attempted.message.starts_with("create files"), "{attempted}");
 }
+
+fn from_docker(engine: &str) -> Volume {
+    Volume {
+        driver: LOCAL.to_owned(),
+        imported_from: engine.to_owned(),
+        ..named("db")
+    }
+}
+
+async fn stage_row(volumes: &Arc<Volumes>, text: &str) {
+    let staged = volumes.stage_import(from_docker("a")).await.unwrap();
+    fs::write(staged.data.join("row"), text).unwrap();
+}
+
+#[tokio::test]
+async fn an_import_replaces_only_its_own_unused_data() {
+    use swarm_proto::v1::ImportOutcome::{Created, KeptOther, KeptUsed, Replaced};
+    let root = tempfile::tempdir().unwrap();
+    let volumes = open(&root).await;
+    for (text, outcome) in [("first", Created), ("second", Replaced)] {
+        stage_row(&volumes, "an earlier pass").await;
+        stage_row(&volumes, text).await;
+        assert_eq!(volumes.finish_import(from_docker("a")).await, Ok(outcome));
+        assert_eq!(row(&volumes, "db"), text);
+    }
+    assert_eq!(volumes.import_outcome(&from_docker("b")), Ok(KeptOther));
+
+    stage_row(&volumes, "third").await;
+    let user = "reader".into();
+    volumes.acquire_for_backup("db", &user).await.unwrap();
+    volumes.release(&user).await;
+    // A power cut may lose this file.
+    fs::remove_file(root.path().join("volumes/db/last-used")).unwrap();
+    assert_eq!(volumes.import_outcome(&from_docker("a")), Ok(KeptUsed));
+    assert!(volumes.finish_import(from_docker("a")).await.is_err());
+    assert_eq!(row(&volumes, "db"), "second");
+}

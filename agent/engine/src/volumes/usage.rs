@@ -180,6 +180,7 @@ impl Volumes {
             container,
             armed: is_new,
         };
+        self.record_first_use(&volume).await?;
         if !is_plain(&volume) {
             let (volumes, container) = (self.clone(), container.clone());
             let mounted = tokio::spawn(async move {

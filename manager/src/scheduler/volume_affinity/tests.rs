@@ -316,3 +316,22 @@ fn an_anonymous_volume_attracts_a_slot_that_names_it() {
     world.settle();
     assert_eq!(world.nodes_of("db"), ["n2"]);
 }
+
+#[test]
+fn an_imported_slot_starts_only_on_the_node_that_its_label_names() {
+    let mut world = TestCluster::with_volumes(3);
+    for node in ["n1", "n2"] {
+        world.add_volume("data", node, VolumeScope::Local);
+    }
+    world.set_availability("n2", NodeAvailability::Pause);
+    world.service("db", 1, |service| {
+        mount(service, "data");
+        let annotations = service.spec.as_mut().unwrap().annotations.as_mut().unwrap();
+        let (key, nodes) = (super::slot_nodes::SLOT_NODES, "x,1=n2");
+        annotations.labels.insert(key.to_owned(), nodes.to_owned());
+    });
+    assert_waits(&mut world, "db", &["its volumes are on n2"]);
+    world.set_availability("n2", NodeAvailability::Active);
+    world.settle_volumes();
+    assert_eq!(world.nodes_of("db"), ["n2"]);
+}

@@ -1,0 +1,68 @@
+//! Copies an image from the Docker Engine, by streaming its archive into this node's store.
+
+use futures::TryStreamExt as _;
+use swarm_docker_api::import::{Image, copy_tag};
+use swarm_proto::v1::{ImportImageRequest, ImportImageResponse};
+use swarm_runtime::image_service::{Images, Progress};
+use tonic::Status;
+
+use super::engine::{Engine, escaped};
+use crate::node::runtime_status;
+
+pub(super) async fn import(
+    engine: &Engine,
+    images: &dyn Images,
+    request: &ImportImageRequest,
+) -> Result<ImportImageResponse, Status> {
+    let path = format!("/images/{}/json", escaped(&request.image));
+    let mut source: Image = engine.get(&path).await?;
+    // With the containerd store, Docker also lists digests as tags.
+    source.repo_tags.retain(|tag| !tag.contains('@'));
+    let own_tag = copy_tag(&request.image);
+    let mut response = ImportImageResponse {
+        image_id: source.id.clone(),
+        existed: images.inspect(&source.id).await.is_ok(),
+        warnings: Vec::new(),
+    };
+    for tag in source.repo_tags.iter().chain(&own_tag) {
+        let found = images.inspect(tag).await.ok();
+        if found.as_ref().is_some_and(|found| found.id != source.id) {
+            let warning = format!("Docker's image replaces the one that is tagged {tag}");
+            response.warnings.push(warning);
+        }
+        response.existed &= found.is_some_and(|found| found.id == source.id);
+    }
+    if response.existed || request.dry_run {
+        return Ok(response);
+    }
+    let loaded = load(engine, images, &source).await?;
+    let loaded = images.inspect(&loaded).await;
+    response.image_id = loaded.map_err(|error| runtime_status(&error))?.id;
+    if let Some(tag) = own_tag {
+        let tagged = images.tag(&response.image_id, &tag).await;
+        tagged.map_err(|error| runtime_status(&error))?;
+    }
+    Ok(response)
+}
+
+/// Loads the image with its tags, and returns a name or ID under which this node has it.
+async fn load(engine: &Engine, images: &dyn Images, source: &Image) -> Result<String, Status> {
+    let names = match source.repo_tags.as_slice() {
+        [] => std::slice::from_ref(&source.id),
+        tags => tags,
+    };
+    let query = names.iter().map(|name| format!("names={}", escaped(name)));
+    let path = format!("/images/get?{}", query.collect::<Vec<_>>().join("&"));
+    let progress = images.load(engine.download(&path).await?).await;
+    let mut progress = progress.map_err(|error| runtime_status(&error))?;
+    let mut loaded = source.repo_tags.first().cloned();
+    while let Some(message) = (progress.try_next().await).map_err(|error| runtime_status(&error))? {
+        // With the containerd store, Docker's ID is another digest than ours.
+        if let Progress::Text(line) = message
+            && let Some(id) = line.strip_prefix("Loaded image ID: ")
+        {
+            loaded.get_or_insert_with(|| id.trim().to_owned());
+        }
+    }
+    Ok(loaded.unwrap_or_else(|| source.id.clone()))
+}
