@@ -5,6 +5,7 @@ use futures::StreamExt as _;
 use hyper::upgrade::Upgraded;
 use hyper_util::rt::TokioIo;
 use swarm_proto::v1::control_client::ControlClient;
+use swarm_proto::v1::docker_import_client::DockerImportClient;
 use swarm_proto::v1::insight_client::InsightClient;
 use swarm_proto::v1::node_local_client::NodeLocalClient;
 use swarm_proto::v1::recovery_client::RecoveryClient;
@@ -90,6 +91,12 @@ impl Daemon {
     /// Returns a client for the API that backs up and restores volumes.
     pub fn volume_backups(&self) -> VolumeBackupsClient<Channel> {
         VolumeBackupsClient::new(self.channel.clone())
+    }
+
+    /// Returns a client for the API that reads from a Docker Engine. The node limits the size of
+    /// its responses.
+    pub fn docker_import(&self) -> DockerImportClient<Channel> {
+        DockerImportClient::new(self.channel.clone()).max_decoding_message_size(usize::MAX)
     }
 
     /// Returns a client for the backup and recovery API.

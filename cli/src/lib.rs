@@ -22,6 +22,7 @@ mod flag_values;
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;
 mod image;
+mod import;
 mod insight;
 mod logs;
 mod network;
@@ -100,6 +101,7 @@ enum ClusterCommand {
     Backup(recovery::backup::Backup),
     Restore(recovery::restore::Restore),
     Recover(recovery::recover::Recover),
+    Import(import::Import),
     Upgrade(cluster::upgrade::Upgrade),
     Rebalance(cluster::rebalance::Rebalance),
     #[command(flatten)]
@@ -211,6 +213,7 @@ async fn run_cluster_command(command: ClusterCommand, daemon: &Daemon) -> Result
         ClusterCommand::Backup(flags) => recovery::backup::run(flags, daemon).await,
         ClusterCommand::Restore(flags) => recovery::restore::run(flags, daemon).await,
         ClusterCommand::Recover(flags) => recovery::recover::run(flags, daemon).await,
+        ClusterCommand::Import(flags) => import::run(flags, daemon).await,
         ClusterCommand::Upgrade(flags) => cluster::upgrade::run(flags, daemon).await,
         ClusterCommand::Rebalance(flags) => cluster::rebalance::run(flags, daemon).await,
         ClusterCommand::Insight(command) => insight::run(command, daemon).await,

@@ -7,7 +7,7 @@ mod bindings;
 pub mod inventory;
 pub mod json;
 mod locations;
-mod meter;
+pub mod meter;
 pub mod moves;
 mod owners;
 mod restore;

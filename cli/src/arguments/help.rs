@@ -33,6 +33,7 @@ const GROUPS: [(&str, &[&str]); 7] = [
             "backup",
             "restore",
             "recover",
+            "import",
             "upgrade",
             "rebalance",
         ],

@@ -1,0 +1,116 @@
+//! Has the nodes copy images and volumes from Docker.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+
+use futures::future::try_join_all;
+use swarm_proto::v1::{
+    ImportImageRequest, ImportOutcome, ImportPass, ImportVolumeProgress, ImportVolumeRequest,
+};
+
+use super::batch::{Batch, Volume};
+use super::docker::{Place, reason};
+use super::report::say;
+use crate::daemon::Daemon;
+use crate::failure::Result;
+use crate::output;
+use crate::volume::meter::Meter;
+
+/// Copies an image, or only checks that it can be copied. Returns the node's warnings.
+pub async fn image(
+    daemon: &Daemon,
+    place: &Place,
+    image: &str,
+    dry_run: bool,
+) -> Result<Vec<String>> {
+    let request = ImportImageRequest {
+        engine: Some(place.engine.clone()),
+        image: image.to_owned(),
+        dry_run,
+    };
+    let response = daemon.docker_import().import_image(request).await;
+    let failed = |status| place.failed(&format!("cannot copy image {image}"), status);
+    Ok(response.map_err(failed)?.into_inner().warnings)
+}
+
+/// Runs one pass over a volume, and returns its last message.
+pub async fn volume(
+    daemon: &Daemon,
+    volume: &Volume,
+    pass: ImportPass,
+    progress: impl Fn(&ImportVolumeProgress),
+) -> Result<ImportVolumeProgress> {
+    let what = format!("cannot copy volume {}", volume.name);
+    let failed = |status| volume.place.failed(&what, status);
+    let request = ImportVolumeRequest {
+        engine: Some(volume.place.engine.clone()),
+        name: volume.name.clone(),
+        pass: pass.into(),
+    };
+    let response = daemon.docker_import().import_volume(request).await;
+    let mut messages = response.map_err(failed)?.into_inner();
+    let mut last = ImportVolumeProgress::default();
+    while let Some(message) = messages.message().await.map_err(failed)? {
+        progress(&message);
+        last = message;
+    }
+    match last.outcome() == ImportOutcome::Unspecified && pass != ImportPass::Discard {
+        true => Err(failed(tonic::Status::aborted("the node did not finish"))),
+        false => Ok(last),
+    }
+}
+
+/// Explains why the services must not start with this outcome, if that is so.
+pub fn objection(volume: &Volume, outcome: ImportOutcome) -> Option<String> {
+    let why = match outcome {
+        ImportOutcome::KeptUsed if !volume.is_resumed => "has been used here since its import",
+        ImportOutcome::KeptOther => "exists here, and was not imported from this Docker Engine",
+        _ => return None,
+    };
+    let (name, node) = (&volume.name, &volume.place.hostname);
+    (!volume.may_keep).then(|| format!(
+        "volume {name} on {node} {why}, so it is not overwritten: to get Docker's data, run `swarm volume rm {name}` on {node}; to go on with the data here, use --keep-volume {name}"
+    ))
+}
+
+/// Runs the first or the final pass over all volumes of the batch. The nodes work in parallel.
+pub async fn volumes(daemon: &Daemon, batch: &Batch, pass: ImportPass) -> Result {
+    for one in &batch.volumes {
+        let verb = match (one.outcome, pass) {
+            (ImportOutcome::Created | ImportOutcome::Replaced, ImportPass::Final) => "Finishing",
+            (_, ImportPass::Final) => continue,
+            (ImportOutcome::KeptUsed | ImportOutcome::KeptOther, _) => "Keeping",
+            _ => "Copying",
+        };
+        say(&format!(
+            "{verb} volume {} on {}",
+            one.name, one.place.hostname
+        ));
+    }
+    let total = batch.volumes.iter().map(|one| one.size).sum();
+    let shown = RefCell::new((Meter::new("Copied"), BTreeMap::new()));
+    let copy = async |(index, one): (usize, &Volume)| {
+        let progress = |message: &ImportVolumeProgress| {
+            let (meter, copied) = &mut *shown.borrow_mut();
+            copied.insert(index, message.copied_bytes);
+            meter.show(copied.values().sum(), total);
+        };
+        let last = volume(daemon, one, pass, progress).await?;
+        objection(one, last.outcome()).map_or(Result::Ok(()), |why| Err(why.into()))
+    };
+    try_join_all(batch.volumes.iter().enumerate().map(copy))
+        .await
+        .map(drop)
+}
+
+/// Deletes the unfinished copies of the batch's volumes.
+pub async fn discard(daemon: &Daemon, batch: &Batch) {
+    for one in &batch.volumes {
+        if let Err(failure) = volume(daemon, one, ImportPass::Discard, |_| {}).await {
+            output::warn(&format!(
+                "an unfinished copy remains until the next import or start of swarmd: {}",
+                reason(&failure)
+            ));
+        }
+    }
+}

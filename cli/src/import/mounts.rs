@@ -1,0 +1,110 @@
+//! Works out which volumes a Docker service's slots mount, and on which hosts. Pure.
+
+use serde_json::Value;
+use swarm_docker_api::common::{Mount, read};
+use swarm_proto::v1::{self, Annotations, MountType, NodeDescription, Task};
+
+use super::hosts::Host;
+use super::snapshot::Snapshot;
+use super::source::Source;
+
+/// Returns the service's mounts. Skips invalid ones, for which the service is refused anyway.
+pub fn all(source: &Source) -> Vec<v1::Mount> {
+    let mounts = source.spec["TaskTemplate"]["ContainerSpec"]["Mounts"].as_array();
+    let convert = |mount: &Value| read::<Mount>(mount.clone()).ok()?.try_into().ok();
+    mounts.into_iter().flatten().filter_map(convert).collect()
+}
+
+/// Returns the mounts of volumes that outlive a task.
+pub fn lasting(source: &Source) -> Vec<v1::Mount> {
+    let mut mounts = all(source);
+    mounts.retain(|mount| mount.r#type() == MountType::Volume && !is_per_task(mount));
+    mounts
+}
+
+/// Whether each task gets a new volume for this mount.
+pub fn is_per_task(mount: &v1::Mount) -> bool {
+    let name = &mount.source;
+    name.is_empty()
+        || (name.contains("{{") && (name.contains(".Task.ID") || name.contains(".Task.Name")))
+}
+
+/// Returns the name that Docker gives the volume in this slot on this host.
+pub fn name_in_docker(source: &Source, mount: &v1::Mount, slot: u64, host: &Host) -> String {
+    let node = v1::Node {
+        id: host.docker.id.clone(),
+        description: Some(NodeDescription {
+            hostname: host.docker.hostname().to_owned(),
+            platform: (host.node.description.as_ref()).and_then(|it| it.platform.clone()),
+            ..NodeDescription::default()
+        }),
+        ..v1::Node::default()
+    };
+    expand(source, &source.id, mount, slot, &node)
+}
+
+/// Returns the name that the imported service gives the volume in this slot on this host.
+pub fn name_here(source: &Source, mount: &v1::Mount, slot: u64, host: &Host) -> String {
+    expand(source, "NEW-ID", mount, slot, &host.node)
+}
+
+fn expand(source: &Source, id: &str, mount: &v1::Mount, slot: u64, node: &v1::Node) -> String {
+    if !mount.source.contains("{{") {
+        return mount.source.clone();
+    }
+    let service = Annotations {
+        name: source.name().to_owned(),
+        labels: read(source.spec["Labels"].clone()).unwrap_or_default(),
+    };
+    let task = Task {
+        service_id: id.to_owned(),
+        service_annotations: Some(service.into()),
+        node_id: node.id.clone(),
+        slot,
+        ..Task::default()
+    };
+    (task.volume_name_on(mount, node)).unwrap_or_else(|| mount.source.clone())
+}
+
+/// A volume that exists on a host, and that a service mounts or may mount there.
+#[derive(Debug)]
+pub struct Use<'a> {
+    pub host: &'a Host,
+    pub name: String,
+    pub writes: bool,
+}
+
+impl Use<'_> {
+    /// Whether both are uses of one volume, and at least one writes to it.
+    pub fn conflicts_with(&self, other: &Use<'_>) -> bool {
+        (&self.host.docker.id, &self.name) == (&other.host.docker.id, &other.name)
+            && (self.writes || other.writes)
+    }
+}
+
+/// Returns the volumes that the service uses: those on the nodes where its slots last ran, and
+/// those with options on any node, which may all be the same storage.
+pub fn uses<'a>(snapshot: &'a Snapshot, source: &Source) -> Vec<Use<'a>> {
+    let mut slots: Vec<_> = (source.slots.iter())
+        .map(|(slot, node)| (*slot, node.as_ref()))
+        .collect();
+    if source.is_global() {
+        slots.push((0, None));
+    }
+    let mut found = Vec::new();
+    for mount in lasting(source) {
+        for &(slot, node) in &slots {
+            found.extend(snapshot.hosts.iter().filter_map(|host| {
+                let name = name_in_docker(source, &mount, slot, host);
+                let is_mount = !host.volume(&name)?.is_plain();
+                let writes = !mount.read_only;
+                (is_mount || node.is_none_or(|id| *id == host.docker.id)).then_some(Use {
+                    host,
+                    name,
+                    writes,
+                })
+            }));
+        }
+    }
+    found
+}

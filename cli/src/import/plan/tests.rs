@@ -1,0 +1,299 @@
+//! Plans for a Docker Swarm of three hosts. Host `h1` is the node `d1` in Docker and `n1` here.
+
+use serde_json::{Value, json};
+use swarm_docker_api::common::read;
+use swarm_proto::v1::{self, PullPolicy};
+
+use super::volumes::SLOT_NODES;
+use crate::import::batch::Batch;
+use crate::import::model::Task;
+use crate::import::options::Import;
+use crate::import::snapshot::Snapshot;
+use crate::import::source::Source;
+use crate::import::{hosts, selection};
+
+fn parse<T: serde::de::DeserializeOwned>(value: Value) -> T {
+    read(value).unwrap()
+}
+
+fn our_node(number: u8) -> v1::Node {
+    let mut node = v1::Node {
+        id: format!("n{number}"),
+        ..v1::Node::default()
+    };
+    node.description.get_or_insert_default().hostname = format!("h{number}");
+    let status = node.status.get_or_insert_default();
+    status.addr = format!("192.0.2.{number}");
+    status.set_state(v1::NodeState::Ready);
+    (node.spec.get_or_insert_default()).set_availability(v1::NodeAvailability::Active);
+    node
+}
+
+fn docker_node(id: &str, hostname: &str, address: &str, state: &str) -> Value {
+    let status = json!({"State": state, "Addr": address});
+    json!({"ID": id, "Description": {"Hostname": hostname}, "Status": status})
+}
+
+/// Returns a swarm in which each host has these volumes.
+fn swarm(volumes: [&[&str]; 3]) -> Snapshot {
+    let theirs = [1, 2, 3].map(|n| docker_node(&format!("d{n}"), &format!("h{n}"), "", "ready"));
+    let ours = [1, 2, 3].map(our_node);
+    let mut hosts = hosts::pair(parse(json!(theirs)), &ours, "n1", &Import::default()).unwrap();
+    for (host, names) in hosts.iter_mut().zip(volumes) {
+        host.volumes = names
+            .iter()
+            .map(|name| parse(json!({"Name": name})))
+            .collect();
+    }
+    Snapshot {
+        hosts,
+        ..Snapshot::default()
+    }
+}
+
+/// Adds the service `STACK_NAME` with one running task for each slot and Docker node.
+fn add(
+    swarm: &mut Snapshot,
+    name: &str,
+    volume: &str,
+    slots: &[(u64, &str)],
+    edit: impl Fn(&mut Value),
+) {
+    let mut service = json!({"ID": name, "Spec": {
+        "Name": name,
+        "Labels": {"com.docker.stack.namespace": name.split('_').next()},
+        "Mode": {"Replicated": {"Replicas": slots.len()}},
+        "TaskTemplate": {"ContainerSpec": {
+            "Image": "app:1",
+            "Mounts": [{"Type": "volume", "Source": volume, "Target": "/data"}],
+        }},
+    }});
+    edit(&mut service);
+    let status = json!({"State": "running", "ContainerStatus": {"ContainerID": "c"}});
+    let task =
+        |(slot, node): &(u64, &str)| parse(json!({"Slot": slot, "NodeID": node, "Status": status}));
+    let tasks: Vec<Task> = slots.iter().map(task).collect();
+    (swarm.services).push(Source::new(parse(service), &Vec::from_iter(&tasks)));
+}
+
+fn plan_with(swarm: &Snapshot, flags: &Import) -> Batch {
+    super::batch(swarm, &selection::groups(swarm, flags).unwrap()[0], flags)
+}
+
+fn plan(swarm: &Snapshot) -> Batch {
+    plan_with(swarm, &Import::default())
+}
+
+fn copies(batch: &Batch) -> Vec<String> {
+    let volumes = batch.volumes.iter();
+    volumes
+        .map(|it| format!("{}@{}", it.name, it.place.hostname))
+        .collect()
+}
+
+fn slot_nodes(batch: &Batch) -> &str {
+    &batch.services[0].spec.annotations.as_ref().unwrap().labels[SLOT_NODES]
+}
+
+fn container(batch: &Batch) -> &v1::ContainerSpec {
+    let task = batch.services[0].spec.task.as_ref().unwrap();
+    task.container.as_ref().unwrap()
+}
+
+#[track_caller]
+fn assert_refused(batch: &Batch, fragment: &str) {
+    assert!(
+        batch.problems.iter().any(|it| it.contains(fragment)),
+        "{:?}",
+        batch.problems
+    );
+}
+
+#[test]
+fn nodes_match_by_map_then_hostname_then_address() {
+    let theirs = json!([
+        docker_node("former", "h1", "192.0.2.1", "down"),
+        docker_node("d1", "H1", "192.0.2.2", "ready"),
+        docker_node("d2", "other", "192.0.2.2", "ready"),
+        docker_node("d3", "third", "", "ready"),
+    ]);
+    let flags = Import {
+        map: vec![("third".into(), "h3".into())],
+        ..Import::default()
+    };
+    let hosts = hosts::pair(parse(theirs), &[1, 2, 3].map(our_node), "n1", &flags).unwrap();
+    let pairs = Vec::from_iter(
+        hosts
+            .iter()
+            .map(|it| (it.docker.id.as_str(), it.node.id.as_str())),
+    );
+    assert_eq!(
+        pairs,
+        [("d1", "n1"), ("d2", "n2"), ("d3", "n3"), ("former", "")]
+    );
+}
+
+#[test]
+fn each_slot_gets_its_own_copy_and_stale_copies_stay() {
+    let mut swarm = swarm([&["data"]; 3]);
+    add(
+        &mut swarm,
+        "shop_db",
+        "data",
+        &[(1, "d3"), (4, "d2")],
+        |_| {},
+    );
+    let batch = plan(&swarm);
+    assert_eq!(copies(&batch), ["data@h3", "data@h2"]);
+    assert_eq!((slot_nodes(&batch), batch.problems.len()), ("1=n3,2=n2", 0));
+    assert!(
+        batch
+            .warnings
+            .iter()
+            .any(|it| it.contains("data on h1 stays"))
+    );
+}
+
+#[test]
+fn a_templated_name_is_expanded_and_must_not_change() {
+    let mut swarm = swarm([&["v1", "v2"], &["v1", "v3"], &[]]);
+    let name = "v{{.Task.Slot}}";
+    add(&mut swarm, "shop_db", name, &[(1, "d2"), (2, "d1")], |_| {});
+    assert_eq!(copies(&plan(&swarm)), ["v1@h2", "v2@h1"]);
+    swarm.services.clear();
+    add(&mut swarm, "shop_db", name, &[(1, "d2"), (3, "d2")], |_| {});
+    assert_refused(&plan(&swarm), "docker service scale shop_db=3");
+}
+
+#[test]
+fn the_user_chooses_among_copies_that_no_task_tells_apart() {
+    let mut swarm = swarm([&["data"], &["data"], &[]]);
+    add(&mut swarm, "shop_db", "data", &[], |_| {});
+    assert_refused(&plan(&swarm), "--volume data@NODE");
+    let flags = Import {
+        volume: vec![("data".into(), Some("h2".into()))],
+        ..Import::default()
+    };
+    let batch = plan_with(&swarm, &flags);
+    assert_eq!(
+        (copies(&batch), batch.problems.len()),
+        (vec!["data@h2".into()], 0)
+    );
+}
+
+#[test]
+fn writers_move_together_or_prevent_the_import() {
+    let mut swarm = swarm([&["data"], &[], &[]]);
+    add(&mut swarm, "blog_db", "data", &[(1, "d1")], |_| {});
+    add(&mut swarm, "shop_db", "data", &[(1, "d1")], |_| {});
+    assert_eq!(plan(&swarm).title, "stacks blog, shop");
+    let flags = Import {
+        stacks: vec!["shop".into()],
+        ..Import::default()
+    };
+    assert_refused(&plan_with(&swarm, &flags), "service blog_db writes to it");
+    let backup = json!({"Names": ["/backup"], "Mounts": [{"Name": "data", "RW": true}]});
+    swarm.hosts[0].containers.push(parse(backup));
+    assert_refused(&plan(&swarm), "docker stop backup");
+    swarm.hosts[2].unavailable = Some("h3 is down".into());
+    assert_refused(&plan(&swarm), "h3 is down");
+}
+
+#[test]
+fn references_and_dynamic_ports_are_translated() {
+    let mut swarm = swarm([&[]; 3]);
+    let options = json!({"com.docker.network.driver.overlay.vxlanid_list": "4097"});
+    swarm.networks.push(
+        json!({"Id": "id1", "Name": "proxy", "Scope": "swarm", "Driver": "overlay",
+        "Options": options, "IPAM": {"Config": [{"Subnet": "10.0.1.0/24"}]}}),
+    );
+    swarm
+        .secrets
+        .push(parse(json!({"ID": "id2", "Spec": {"Name": "key"}})));
+    add(&mut swarm, "shop_web", "data", &[(1, "d1")], |service| {
+        let port = |number: u32| json!({"TargetPort": 80, "PublishedPort": number});
+        service["Endpoint"]["Ports"] = json!([port(8080), port(30007)]);
+        service["Spec"]["EndpointSpec"]["Ports"] = json!([port(0), port(8080)]);
+        let task = &mut service["Spec"]["TaskTemplate"];
+        task["Networks"] = json!([{"Target": "id1"}]);
+        task["Placement"]["Constraints"] = json!(["node.id == d2"]);
+        task["ContainerSpec"]["Secrets"] = json!([{"SecretID": "id2", "SecretName": "key"}]);
+    });
+    let batch = plan(&swarm);
+    let (spec, network) = (&batch.services[0].spec, &batch.networks[0]);
+    let task = spec.task.as_ref().unwrap();
+    assert_eq!(task.networks[0].target, "proxy");
+    assert_eq!(
+        task.placement.as_ref().unwrap().constraints,
+        ["node.id==n2"]
+    );
+    assert_eq!(
+        (
+            container(&batch).secrets[0].id.as_str(),
+            batch.secrets.len()
+        ),
+        ("key", 1)
+    );
+    assert_eq!(
+        spec.endpoint.as_ref().unwrap().ports[0].published_port,
+        30007
+    );
+    assert!(network.driver_opts.is_empty() && network.ipam.as_ref().unwrap().configs.is_empty());
+
+    swarm.secrets[0].spec.templating = Some(parse(json!({"Name": "golang"})));
+    assert_refused(&plan(&swarm), "secret key is a template");
+}
+
+#[test]
+fn an_image_is_copied_unless_its_registry_gives_it() {
+    let digest = format!("sha256:{}", "ab".repeat(32));
+    let pinned = format!("app:1@{digest}");
+    let mut swarm = swarm([&[]; 3]);
+    swarm.hosts[1].images = parse(json!([{"RepoDigests": [format!("app@{digest}")]}]));
+    add(&mut swarm, "shop_web", "data", &[(1, "d2")], |service| {
+        service["Spec"]["TaskTemplate"]["ContainerSpec"]["Image"] = pinned.clone().into();
+    });
+    let batch = plan(&swarm);
+    assert_eq!(
+        batch.images,
+        [(swarm.hosts[1].place.clone(), pinned.clone())]
+    );
+    assert_eq!(container(&batch).image, "app:imported-abababababab");
+    assert_eq!(container(&batch).pull_policy(), PullPolicy::Missing);
+    swarm.pullable.insert(pinned.clone(), None);
+    let batch = plan(&swarm);
+    assert_eq!((batch.images.len(), &container(&batch).image), (0, &pinned));
+}
+
+#[test]
+fn a_finished_job_runs_again_only_if_it_is_named() {
+    let mut swarm = swarm([&[]; 3]);
+    add(&mut swarm, "shop_migrate", "data", &[], |service| {
+        service["Spec"]["Mode"] = json!({"ReplicatedJob": {}});
+    });
+    assert!(plan(&swarm).is_empty());
+    let flags = Import {
+        service: vec!["shop_migrate".into()],
+        ..Import::default()
+    };
+    assert_eq!(plan_with(&swarm, &flags).services.len(), 1);
+}
+
+#[test]
+fn a_second_run_continues_or_skips_a_stopped_service() {
+    let mut swarm = swarm([&["data"]; 3]);
+    add(&mut swarm, "shop_db", "data", &[(1, "d2")], |_| {});
+    let first = plan(&swarm).services.remove(0);
+    swarm.services = vec![Source::new(
+        parse(json!({"Spec": first.source.stopped_spec()})),
+        &[],
+    )];
+    assert_eq!(plan(&swarm).services[0].spec, first.spec);
+    swarm.here.services.push(v1::Service {
+        spec: Some(first.spec),
+        ..v1::Service::default()
+    });
+    assert!(plan(&swarm).is_empty() && plan(&swarm).problems.is_empty());
+    swarm.services = vec![first.source];
+    assert_refused(&plan(&swarm), "exists here");
+}

@@ -1,0 +1,91 @@
+//! Prints the plan and the progress of an import.
+
+use swarm_proto::v1::ImportOutcome;
+
+use super::batch::{Batch, Volume};
+use crate::output;
+use crate::output::human::show_bytes;
+
+/// The warning about the way back.
+pub const WRITES_ARE_LOST: &str =
+    "Going back to Docker loses the writes made since the import: they are not carried back.";
+
+/// Prints a line of progress. A closed output must not end an import halfway.
+pub fn say(line: &str) {
+    let _ = output::line(line);
+}
+
+/// Returns the lines that describe a batch.
+pub fn lines(batch: &Batch) -> Vec<String> {
+    let mut steps = Vec::new();
+    for node in &batch.labels {
+        let labels = node
+            .added
+            .iter()
+            .map(|(key, value)| format!("{key}={value}"));
+        let labels = Vec::from_iter(labels).join(", ");
+        steps.push(format!("node {}: labels {labels}", node.place.hostname));
+    }
+    steps.extend((batch.networks.iter()).map(|spec| format!("network {}", spec.name())));
+    steps.extend((batch.configs.iter()).map(|spec| format!("config {}", spec.name())));
+    steps.extend((batch.secrets.iter()).map(|(_, spec)| format!("secret {}", spec.name())));
+    for (place, image) in &batch.images {
+        steps.push(format!("image {image} on {}", place.hostname));
+    }
+    steps.extend(batch.volumes.iter().map(volume_line));
+    for service in &batch.services {
+        let endpoints = service.spec.endpoint.iter();
+        let ports = endpoints
+            .flat_map(|it| &it.ports)
+            .filter(|it| it.published_port != 0);
+        let ports: String = ports
+            .map(|it| format!(", port {}", it.published_port))
+            .collect();
+        steps.push(format!("service {}{ports}", service.spec.name()));
+    }
+    let sections = [
+        section("Import", &steps),
+        section("Already here", &batch.present),
+        section("Warnings", &batch.warnings),
+        section("Cannot import", &batch.problems),
+    ];
+    let indented = sections
+        .into_iter()
+        .flatten()
+        .map(|line| format!("  {line}"));
+    let mut lines: Vec<String> = indented.collect();
+    if !lines.is_empty() {
+        lines.insert(0, format!("Plan for {}", batch.title));
+    }
+    lines
+}
+
+/// Returns a heading with its items, or nothing if there are none.
+pub fn section<'a>(heading: &str, items: impl IntoIterator<Item = &'a String>) -> Vec<String> {
+    let mut lines: Vec<String> = items.into_iter().map(|item| format!("  {item}")).collect();
+    if !lines.is_empty() {
+        lines.insert(0, format!("{heading}:"));
+    }
+    lines
+}
+
+fn volume_line(volume: &Volume) -> String {
+    let size = show_bytes(volume.size);
+    let result = match volume.outcome {
+        ImportOutcome::Unspecified => "not checked".to_owned(),
+        ImportOutcome::Created => size,
+        ImportOutcome::Replaced => format!("{size}, supersedes an unused earlier import"),
+        ImportOutcome::Defined => "definition only".to_owned(),
+        ImportOutcome::KeptUsed => "not copied: the volume here has been used".to_owned(),
+        ImportOutcome::KeptOther => "not copied: the volume here is another one".to_owned(),
+    };
+    let slots: String = volume
+        .slots
+        .iter()
+        .map(|slot| format!(", for {slot}"))
+        .collect();
+    format!(
+        "volume {} on {} ({result}){slots}",
+        volume.name, volume.place.hostname
+    )
+}

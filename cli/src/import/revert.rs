@@ -1,0 +1,62 @@
+//! `swarm import --revert`: returns imported services to Docker.
+
+use std::collections::BTreeSet;
+
+use super::docker::Docker;
+use super::handover;
+use super::report::{WRITES_ARE_LOST, section};
+use super::selection::Group;
+use super::snapshot::Snapshot;
+use super::source::Phase;
+use crate::failure::Result;
+use crate::stack::NAMESPACE;
+
+/// The services to remove here, and those to start in Docker.
+pub struct Revert {
+    here: BTreeSet<String>,
+    in_docker: BTreeSet<String>,
+}
+
+impl Revert {
+    pub fn plan(snapshot: &Snapshot, groups: &[Group]) -> Self {
+        let sources = || groups.iter().flat_map(|group| group.sources(snapshot));
+        let stopped = || sources().filter(|source| source.is_changed);
+        let in_docker: BTreeSet<String> = stopped().map(|it| it.name().to_owned()).collect();
+        // Jobs are imported without a change in Docker.
+        let jobs =
+            sources().filter(|it| it.is_job() && it.phase == Phase::Finished && snapshot.has(it));
+        let mut here: BTreeSet<String> = jobs.map(|it| it.name().to_owned()).collect();
+        here.extend(in_docker.iter().cloned());
+        // A stack may have got further services here, which use its ports and volumes.
+        let stacks: BTreeSet<&str> = (stopped().filter_map(|source| source.stack()))
+            .filter(|stack| groups.iter().any(|group| group.stacks.contains(*stack)))
+            .collect();
+        for service in &snapshot.here.services {
+            let annotations = service.spec.as_ref().and_then(|it| it.annotations.as_ref());
+            let stack = annotations.and_then(|it| it.labels.get(NAMESPACE));
+            if stack.is_some_and(|stack| stacks.contains(stack.as_str())) {
+                here.insert(service.name().to_owned());
+            }
+        }
+        Self { here, in_docker }
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.here.is_empty()
+    }
+
+    pub fn lines(&self) -> Vec<String> {
+        let mut lines = section("Remove here, and keep their volumes", &self.here);
+        lines.extend(section(
+            "Start in Docker, on the data they had there",
+            &self.in_docker,
+        ));
+        lines.push(WRITES_ARE_LOST.to_owned());
+        lines
+    }
+
+    pub async fn execute(&self, docker: Docker<'_>) -> Result {
+        handover::stop_here(docker.daemon, &self.here).await?;
+        handover::start_in_docker(docker, &self.in_docker).await
+    }
+}

@@ -1,0 +1,210 @@
+//! Reads the state of the Docker Swarm and of this cluster. Changes nothing.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use futures::{StreamExt as _, stream};
+use serde::Deserialize;
+use serde_json::Value;
+use swarm_docker_api::import::Volume;
+use swarm_proto::v1::{self, DockerEngine, RegistryAuth, ResolveImageRequest};
+
+use super::docker::{Docker, Place, reason};
+use super::hosts::{self, Host};
+use super::model::{File, Service, Task};
+use super::options::Import;
+use super::source::Source;
+use crate::auth;
+use crate::daemon::Daemon;
+use crate::failure::Result;
+use crate::volume::inventory;
+
+/// The name of the service that reads secrets, and of its image. It is never imported.
+pub const SECRET_READER: &str = "swarm-import-secrets";
+/// Time after which an image counts as unavailable from its registry.
+const REGISTRY_TIMEOUT: Duration = Duration::from_secs(15);
+/// Maximum number of hosts or registries that are queried at a time.
+const CONCURRENCY: usize = 16;
+
+#[derive(Debug, Default)]
+pub struct Snapshot {
+    pub hosts: Vec<Host>,
+    pub services: Vec<Source>,
+    pub tasks: Vec<Task>,
+    pub networks: Vec<Value>,
+    pub secrets: Vec<File>,
+    pub configs: Vec<File>,
+    /// The images that their registries give us, with the credentials for the services.
+    pub pullable: BTreeMap<String, Option<RegistryAuth>>,
+    pub here: Here,
+}
+
+/// The objects of this cluster.
+#[derive(Debug, Default)]
+pub struct Here {
+    pub nodes: Vec<v1::Node>,
+    pub services: Vec<v1::Service>,
+    pub networks: Vec<v1::Network>,
+    pub secrets: Vec<v1::Secret>,
+    pub configs: Vec<v1::Config>,
+    pub volumes: Vec<v1::ClusterVolume>,
+}
+
+/// Returns the Docker Engine on this host, if it is a Docker Swarm manager that can be read.
+pub async fn find_manager(daemon: &Daemon, socket: &str) -> Result<Place> {
+    // Fails with the usual explanation unless this node is a manager.
+    daemon.cluster().await?;
+    let own = daemon.info().await?;
+    let place = Place {
+        node_id: own.node_id,
+        hostname: own.hostname,
+        engine: DockerEngine {
+            node_id: String::new(),
+            socket: socket.to_owned(),
+        },
+    };
+    let docker = Docker {
+        daemon,
+        place: &place,
+    };
+    let version: Value = docker.get("/version").await?;
+    let info: Value = docker.get("/info").await?;
+    let why = if version["Platform"]["Name"] == "swarm" {
+        "it is swarmd's own socket; pass Docker's with --from"
+    } else if info["Swarm"]["LocalNodeState"] == "locked" {
+        "the Docker Swarm is locked; run `docker swarm unlock`"
+    } else if info["Swarm"]["ControlAvailable"] != true {
+        "Docker on this host is not a Docker Swarm manager; run the import on a host that is a manager in both"
+    } else {
+        return Ok(place);
+    };
+    Err(format!("cannot import from {socket}: {why}").into())
+}
+
+/// Reads Docker's services, sorted by name, and its tasks.
+pub async fn services(docker: Docker<'_>) -> Result<(Vec<Source>, Vec<Task>)> {
+    let services: Vec<Service> = docker.get("/services").await?;
+    let tasks: Vec<Task> = docker.get("/tasks").await?;
+    let mut by_service: BTreeMap<&str, Vec<&Task>> = BTreeMap::new();
+    for task in &tasks {
+        by_service.entry(&task.service_id).or_default().push(task);
+    }
+    let source = |service: Service| {
+        let tasks = by_service.get(service.id.as_str());
+        Source::new(service, tasks.map_or(&[], Vec::as_slice))
+    };
+    let mut sources: Vec<Source> = services.into_iter().map(source).collect();
+    sources.retain(|source| source.name() != SECRET_READER);
+    sources.sort_by(|a, b| a.name().cmp(b.name()));
+    Ok((sources, tasks))
+}
+
+impl Snapshot {
+    /// Reads everything but [`Self::pullable`].
+    pub async fn read(docker: Docker<'_>, flags: &Import) -> Result<Self> {
+        let daemon = docker.daemon;
+        let here = Here {
+            nodes: daemon.nodes(Default::default()).await?,
+            services: daemon.services(Default::default()).await?,
+            networks: daemon.networks(Default::default()).await?,
+            secrets: daemon.secrets(Default::default()).await?,
+            configs: daemon.configs(Default::default()).await?,
+            volumes: inventory::volumes(daemon, Default::default()).await?,
+        };
+        let nodes = docker.get("/nodes").await?;
+        let mut hosts = hosts::pair(nodes, &here.nodes, &docker.place.node_id, flags)?;
+        let available = hosts.iter_mut().filter(|host| host.unavailable.is_none());
+        let reading = stream::iter(available).for_each_concurrent(CONCURRENCY, |host| async {
+            host.unavailable = read_host(daemon, host).await.err().map(|it| reason(&it));
+        });
+        reading.await;
+        let (services, tasks) = services(docker).await?;
+        Ok(Self {
+            networks: networks(docker, &services).await?,
+            secrets: docker.get("/secrets").await?,
+            configs: docker.get("/configs").await?,
+            pullable: BTreeMap::new(),
+            hosts,
+            services,
+            tasks,
+            here,
+        })
+    }
+
+    /// Asks the registries for the images of these services, unless they exist here already.
+    pub async fn resolve_images(&mut self, daemon: &Daemon, names: &BTreeSet<String>, auth: bool) {
+        let wanted = (self.services.iter()).filter(|it| names.contains(it.name()) && !self.has(it));
+        let images: BTreeSet<String> = wanted.map(|it| it.image().to_owned()).collect();
+        let resolve = async |image: String| {
+            let auth = auth.then(|| auth::for_image(&image)).flatten();
+            let request = ResolveImageRequest {
+                image: image.clone(),
+                auth: auth.clone(),
+                local: false,
+            };
+            let mut node = daemon.local();
+            let found = tokio::time::timeout(REGISTRY_TIMEOUT, node.resolve_image(request)).await;
+            matches!(found, Ok(Ok(_))).then_some((image, auth))
+        };
+        let found = stream::iter(images)
+            .map(resolve)
+            .buffer_unordered(CONCURRENCY);
+        self.pullable = found.filter_map(std::future::ready).collect().await;
+    }
+
+    /// Whether this cluster has a service with the name of Docker's.
+    pub fn has(&self, source: &Source) -> bool {
+        (self.here.services.iter()).any(|service| service.name() == source.name())
+    }
+
+    pub fn host(&self, docker_id: &str) -> Option<&Host> {
+        self.hosts.iter().find(|host| host.docker.id == docker_id)
+    }
+
+    /// Returns Docker's network with this ID or name.
+    pub fn network(&self, reference: &str) -> Option<&Value> {
+        let by = |key: &str| self.networks.iter().find(|it| it[key] == reference);
+        by("Id").or_else(|| by("Name"))
+    }
+}
+
+async fn read_host(daemon: &Daemon, host: &mut Host) -> Result {
+    #[derive(Default, Deserialize)]
+    #[serde(rename_all = "PascalCase", default)]
+    struct List {
+        volumes: Vec<Volume>,
+    }
+    let docker = Docker {
+        daemon,
+        place: &host.place,
+    };
+    let info: Value = docker.get("/info").await?;
+    if info["Swarm"]["NodeID"] != host.docker.id.as_str() {
+        let Place {
+            hostname, engine, ..
+        } = &host.place;
+        return Err(format!(
+            "{} on {hostname} is not the socket of Docker node {}: correct that with --node-socket or --map",
+            engine.socket,
+            host.docker.hostname()
+        )
+        .into());
+    }
+    (host.volumes, host.images, host.containers) = (
+        docker.get::<List>("/volumes").await?.volumes,
+        docker.get("/images/json").await?,
+        docker.get("/containers/json").await?,
+    );
+    Ok(())
+}
+
+/// Lists Docker's networks. Services name `host` and `bridge` by IDs that its own list omits.
+async fn networks(docker: Docker<'_>, services: &[Source]) -> Result<Vec<Value>> {
+    let mut networks: Vec<Value> = docker.get("/networks").await?;
+    for id in services.iter().flat_map(Source::networks) {
+        if networks.iter().all(|network| network["Id"] != id) {
+            networks.extend(docker.find(&format!("/networks/{id}")).await?);
+        }
+    }
+    Ok(networks)
+}

@@ -1,0 +1,285 @@
+//! A Docker service as the source of an import, and how it is stopped and restored. Pure.
+//!
+//! One update stops a service, so `docker service rollback` undoes it. The update also stores what
+//! it removes in a label, which makes Docker's own state the only record of an import's progress.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+use super::model::{Service, Task};
+use crate::stack::NAMESPACE;
+
+/// The label of a stopped service. Its value is a [`Saved`] as JSON.
+const STOPPED: &str = "swarm.import.stopped";
+/// A constraint that no node meets, which stops a global service.
+const NO_NODE: &str = "node.id==swarm-import-stopped";
+
+/// What Docker forgets when a service is stopped.
+#[derive(Debug, Serialize, Deserialize)]
+struct Saved {
+    mode: Value,
+    placement: Value,
+    endpoint_spec: Value,
+    ports: Value,
+    slots: BTreeMap<u64, Option<String>>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Phase {
+    /// Docker runs its tasks, or would if it had replicas.
+    Active,
+    /// An import has stopped it.
+    Stopped,
+    /// Its tasks have ended, and Docker starts no new ones.
+    Finished,
+}
+
+#[derive(Clone, Debug)]
+pub struct Source {
+    pub id: String,
+    pub version: u64,
+    /// The spec as it is without the changes of an import.
+    pub spec: Value,
+    /// The published ports, with the numbers that Docker has assigned.
+    pub ports: Value,
+    /// Docker's slots, each with the ID of the node on which it last ran. Empty for a global
+    /// service. A service without replicas has the slot that it would start first.
+    pub slots: BTreeMap<u64, Option<String>>,
+    pub phase: Phase,
+    /// Whether Docker's spec has an import's changes. They outlive a `docker service scale`.
+    pub is_changed: bool,
+}
+
+impl Source {
+    /// `tasks` are the service's own.
+    pub fn new(service: Service, tasks: &[&Task]) -> Self {
+        let label = service.spec["Labels"][STOPPED].as_str();
+        let saved: Option<Saved> = label.and_then(|text| serde_json::from_str(text).ok());
+        let mut source = Self {
+            id: service.id,
+            version: service.version["Index"].as_u64().unwrap_or_default(),
+            spec: service.spec,
+            ports: service.endpoint["Ports"].clone(),
+            slots: BTreeMap::new(),
+            phase: Phase::Active,
+            is_changed: saved.is_some(),
+        };
+        if let Some(saved) = saved {
+            source.restore(saved);
+        }
+        if source.phase == Phase::Active {
+            let has_ended = source.is_job() || tasks.iter().any(|it| it.state() == "complete");
+            if has_ended && !tasks.iter().any(|task| task.is_live()) {
+                source.phase = Phase::Finished;
+            }
+            if !source.is_global() {
+                source.slots = slots(tasks, source.replicas().max(1));
+            }
+        }
+        source
+    }
+
+    fn restore(&mut self, saved: Saved) {
+        let constraints = &self.spec["TaskTemplate"]["Placement"]["Constraints"];
+        let is_excluded = (constraints.as_array()).is_some_and(|all| all.contains(&json!(NO_NODE)));
+        if is_excluded {
+            set(&mut self.spec["TaskTemplate"], "Placement", saved.placement);
+        }
+        if is_excluded || self.replicas() == 0 {
+            set(&mut self.spec, "Mode", saved.mode);
+            (self.phase, self.slots) = (Phase::Stopped, saved.slots);
+        }
+        if self.spec["EndpointSpec"]["Ports"].is_null() {
+            set(&mut self.spec, "EndpointSpec", saved.endpoint_spec);
+            self.ports = saved.ports;
+        }
+        set(&mut self.spec["Labels"], STOPPED, Value::Null);
+    }
+
+    /// Returns the spec that stops the service's tasks and frees its ports.
+    pub fn stopped_spec(&self) -> Value {
+        let mut spec = self.spec.clone();
+        let saved = json!(Saved {
+            mode: spec["Mode"].clone(),
+            placement: spec["TaskTemplate"]["Placement"].clone(),
+            endpoint_spec: spec["EndpointSpec"].clone(),
+            ports: self.ports.clone(),
+            slots: self.slots.clone(),
+        });
+        spec["Labels"][STOPPED] = saved.to_string().into();
+        match self.is_global() {
+            true => spec["TaskTemplate"]["Placement"]["Constraints"] = json!([NO_NODE]),
+            false => spec["Mode"] = json!({"Replicated": {"Replicas": 0}}),
+        }
+        if let Some(endpoint) = spec.get_mut("EndpointSpec") {
+            set(endpoint, "Ports", Value::Null);
+        }
+        spec
+    }
+
+    pub fn name(&self) -> &str {
+        self.spec["Name"].as_str().unwrap_or_default()
+    }
+
+    pub fn stack(&self) -> Option<&str> {
+        self.spec["Labels"][NAMESPACE].as_str()
+    }
+
+    pub fn image(&self) -> &str {
+        (self.spec["TaskTemplate"]["ContainerSpec"]["Image"].as_str()).unwrap_or_default()
+    }
+
+    /// Returns the IDs or names of the networks that the service is attached to.
+    pub fn networks(&self) -> impl Iterator<Item = &str> {
+        let lists = [
+            &self.spec["TaskTemplate"]["Networks"],
+            &self.spec["Networks"],
+        ];
+        let attachments = lists.into_iter().filter_map(Value::as_array).flatten();
+        attachments.filter_map(|attachment| attachment["Target"].as_str())
+    }
+
+    /// Whether the service is a job. Docker runs a job again after any update.
+    pub fn is_job(&self) -> bool {
+        self.has_mode(["ReplicatedJob", "GlobalJob"])
+    }
+
+    pub fn is_global(&self) -> bool {
+        self.has_mode(["Global", "GlobalJob"])
+    }
+
+    /// Returns the number of replicas; 1 for other modes.
+    pub fn replicas(&self) -> u64 {
+        (self.spec["Mode"]["Replicated"]["Replicas"].as_u64()).unwrap_or(1)
+    }
+
+    /// Whether Docker runs tasks of the service, or may start one at any time.
+    pub fn may_run(&self) -> bool {
+        self.phase == Phase::Active && self.replicas() > 0
+    }
+
+    /// Whether a slot last ran on this Docker node.
+    pub fn has_slot_on(&self, node_id: &str) -> bool {
+        self.slots.values().flatten().any(|id| id == node_id)
+    }
+
+    fn has_mode(&self, modes: [&str; 2]) -> bool {
+        modes.iter().any(|mode| !self.spec["Mode"][mode].is_null())
+    }
+}
+
+/// Sets a field of an object; `null` removes it.
+fn set(object: &mut Value, key: &str, value: Value) {
+    match (object.as_object_mut(), value) {
+        (Some(object), Value::Null) => drop(object.shift_remove(key)),
+        (Some(object), value) => drop(object.insert(key.to_owned(), value)),
+        (None, _) => {}
+    }
+}
+
+/// Returns the `count` current slots, each with the node on which it last ran. Docker's slot
+/// numbers can have gaps, and its history can include slots that were scaled away.
+fn slots(tasks: &[&Task], count: u64) -> BTreeMap<u64, Option<String>> {
+    let mut tasks = tasks.to_vec();
+    tasks.retain(|task| task.desired_state != "remove");
+    tasks.sort_by_key(|task| Reverse((task.desired_state != "shutdown", task.created())));
+    let last_node = |slot: u64| {
+        let ran = (tasks.iter()).filter(|task| task.slot == slot && task.has_run());
+        // After a failed start-first update, the older task is the one that still runs.
+        let is_serving = |task: &Task| task.state() == "running" && task.desired_state == "running";
+        (ran.max_by_key(|task| (is_serving(task), task.created()))).map(|task| task.node_id.clone())
+    };
+    let mut slots = BTreeMap::new();
+    for slot in tasks.iter().map(|task| task.slot).chain(1..=count) {
+        if slots.len() as u64 == count {
+            break;
+        }
+        slots.entry(slot).or_insert_with(|| last_node(slot));
+    }
+    slots
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn source(spec: Value, endpoint: Value, tasks: &[Task]) -> Source {
+        let service = Service {
+            spec,
+            endpoint,
+            ..Service::default()
+        };
+        Source::new(service, &tasks.iter().collect::<Vec<_>>())
+    }
+
+    fn task(slot: u64, node: &str, second: u8, state: &str) -> Task {
+        let desired = if state == "running" {
+            state
+        } else {
+            "shutdown"
+        };
+        Task {
+            slot,
+            node_id: node.to_owned(),
+            created_at: format!("2026-01-01T00:00:{second:02}Z"),
+            desired_state: desired.to_owned(),
+            status: json!({"State": state, "ContainerStatus": {"ContainerID": "c"}}),
+            ..Task::default()
+        }
+    }
+
+    fn spec(mode: Value) -> Value {
+        json!({"Name": "db", "Labels": {}, "TaskTemplate": {"Unknown": 1}, "Mode": mode,
+            "EndpointSpec": {"Ports": [{"TargetPort": 80}]}})
+    }
+
+    fn replicas(count: u64) -> Value {
+        json!({"Replicated": {"Replicas": count}})
+    }
+
+    #[test]
+    fn a_stopped_service_yields_its_original_spec_ports_and_slots() {
+        for mode in [json!({"Global": {}}), replicas(2)] {
+            let ports = json!({"Ports": [{"TargetPort": 80, "PublishedPort": 30001}]});
+            let running = source(spec(mode), ports, &[task(1, "a", 0, "running")]);
+            assert!(running.stopped_spec()["EndpointSpec"]["Ports"].is_null());
+            let stopped = source(running.stopped_spec(), Value::Null, &[]);
+            assert_eq!(stopped.phase, Phase::Stopped);
+            assert_eq!(
+                (stopped.spec, stopped.ports, stopped.slots),
+                (running.spec, running.ports, running.slots)
+            );
+        }
+    }
+
+    #[test]
+    fn a_stopped_service_that_a_user_scaled_up_is_active() {
+        let mut scaled = source(spec(replicas(2)), Value::Null, &[]).stopped_spec();
+        scaled["Mode"] = replicas(3);
+        let found = source(scaled, Value::Null, &[]);
+        assert_eq!(
+            (found.phase, found.spec),
+            (Phase::Active, spec(replicas(3)))
+        );
+    }
+
+    #[test]
+    fn a_slot_is_where_its_last_started_task_ran() {
+        let tasks = [
+            task(1, "old", 0, "failed"),
+            task(1, "a", 1, "running"),
+            task(2, "scaled-away", 2, "shutdown"),
+            task(3, "b", 3, "failed"),
+            task(3, "no-image", 4, "rejected"),
+            task(1, "failed-update", 5, "failed"),
+        ];
+        let expected = [(1, Some("a".to_owned())), (3, Some("b".to_owned()))];
+        assert_eq!(
+            source(spec(replicas(2)), Value::Null, &tasks).slots,
+            expected.into()
+        );
+    }
+}
