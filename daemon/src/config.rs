@@ -41,7 +41,7 @@ pub struct Args {
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields, default)]
 pub struct File {
-    /// Registries (host:port) to access without TLS.
+    /// Registries that need neither a trusted certificate nor TLS: host:port, or a network.
     pub insecure_registries: Vec<String>,
     /// Mirrors to try before Docker Hub: "http://host:port".
     pub registry_mirrors: Vec<String>,
@@ -205,9 +205,10 @@ impl File {
             .try_into()
             .map_err(|error: toml::de::Error| error.to_string())?;
         for registry in &file.insecure_registries {
-            if registry.is_empty() || registry.contains('/') {
+            let is_network = registry.parse::<ipnet::IpNet>().is_ok();
+            if registry.is_empty() || (registry.contains('/') && !is_network) {
                 problems.push(format!(
-                    "insecure-registries: {registry:?} is invalid: expected host or host:port"
+                    "insecure-registries: {registry:?} is invalid: expected host, host:port or a network such as 10.0.0.0/8"
                 ));
             }
         }

@@ -17,12 +17,15 @@ use swarm_proto::v1::{
     LogsRequest, LogsResponse, OpenDashboardRequest, OpenDashboardResponse, ResolveImageRequest,
     ResolveImageResponse, exec_request, exec_response,
 };
-use swarm_runtime::{ExecConfig, ExecInput, ExecOutput, LogLine, LogOptions};
+use swarm_runtime::{ExecConfig, ExecInput, ExecOutput, LogLine, LogOptions, ResolvedImage};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::node::{Node, runtime_status};
+
+/// Maximum length of a media type, as in RFC 6838.
+const MEDIA_TYPE_MAX: usize = 255;
 
 /// Number of exec output chunks (up to 256 KiB each) that are buffered for a slow client.
 const EXEC_QUEUE: usize = 4;
@@ -141,9 +144,20 @@ impl NodeLocal for LocalService {
         request: Request<ResolveImageRequest>,
     ) -> Result<Response<ResolveImageResponse>, Status> {
         let resolved = self.node.resolve_image(request.get_ref()).await;
-        resolved
-            .map(Response::new)
-            .map_err(|error| runtime_status(&error))
+        let resolved = resolved.map_err(|error| runtime_status(&error))?;
+        let mut response = Response::new(ResolveImageResponse {
+            image: resolved.image,
+            platforms: resolved.platforms,
+            volumes: resolved.volumes,
+        });
+        let metadata = response.metadata_mut();
+        metadata.insert(ResolvedImage::SIZE_KEY, resolved.size.into());
+        // The manifest states its own media type, which may have any length.
+        let media_type = Some(resolved.media_type).filter(|it| it.len() <= MEDIA_TYPE_MAX);
+        if let Some(media_type) = media_type.and_then(|it| it.parse().ok()) {
+            metadata.insert(ResolvedImage::MEDIA_TYPE_KEY, media_type);
+        }
+        Ok(response)
     }
 
     type ExecStream = ResponseStream<ExecResponse>;

@@ -18,6 +18,7 @@ use swarm_proto::id::docker_id;
 use swarm_proto::v1::{
     ContainerPhase, InfoRequest, InfoResponse, LocalState, NodeRole, ResolveImageRequest,
 };
+use swarm_runtime::ResolvedImage;
 
 use crate::api::Api;
 use crate::request::ApiRequest;
@@ -274,7 +275,10 @@ pub async fn distribution(req: ApiRequest) -> ApiResult {
         auth: registry_auth(&req.headers)?,
         local: false,
     };
-    let found = req.api.local().resolve_image(request).await?.into_inner();
+    let (metadata, found, _) = req.api.local().resolve_image(request).await?.into_parts();
+    let metadata = |key| metadata.get(key).and_then(|value| value.to_str().ok());
+    let media_type = metadata(ResolvedImage::MEDIA_TYPE_KEY);
+    let size = metadata(ResolvedImage::SIZE_KEY).and_then(|size| size.parse().ok());
     let declared = req.api.declared_volumes();
     declared.insert(&found.image, found.volumes);
     let digest = found
@@ -288,8 +292,9 @@ pub async fn distribution(req: ApiRequest) -> ApiResult {
     });
     ok(&DistributionInspect {
         descriptor: Descriptor {
+            media_type: media_type.unwrap_or_default().to_owned(),
             digest: digest.to_owned(),
-            ..Descriptor::default()
+            size: size.unwrap_or_default(),
         },
         platforms: platforms.collect(),
     })

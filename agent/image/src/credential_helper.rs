@@ -35,6 +35,8 @@ pub(super) struct Credentials {
     pub auth: Option<RegistryAuth>,
     /// The helper's name and error message if it failed; otherwise empty.
     pub helper_error: String,
+    /// Whether `auth` came from the node's helper rather than from the caller.
+    pub is_from_helper: bool,
 }
 
 impl Credentials {
@@ -47,7 +49,7 @@ impl Credentials {
     ) -> Self {
         let given = Self {
             auth: given.cloned(),
-            helper_error: String::new(),
+            ..Self::default()
         };
         let Some(name) = helpers.get(registry) else {
             return given;
@@ -61,7 +63,11 @@ impl Credentials {
             .unwrap_or_else(|_| Err(format!("the credential helper timed out after {TIMEOUT:?}")))
         {
             Ok(None) => given,
-            Ok(auth) => Self { auth, ..given },
+            Ok(auth) => Self {
+                auth,
+                is_from_helper: true,
+                ..given
+            },
             Err(reason) => {
                 tracing::warn!(program, reason, "credential helper failed for {registry}");
                 let helper_error = format!("{program}: {reason}");

@@ -3,7 +3,7 @@
 use std::io;
 
 /// An error from an image operation.
-#[derive(Debug, thiserror::Error)]
+#[derive(Clone, Debug, thiserror::Error)]
 pub enum ImageError {
     /// The image does not exist. Retrying on this node cannot succeed.
     #[error("no such image: {image}")]

@@ -161,7 +161,7 @@ pub fn registry_answer(data: &[u8]) -> Option<ImageConfig> {
         let _ = reference::parse(text);
         let _ = registry::auth::parse_challenges(text);
     }
-    if let Ok(token) = registry::auth::parse_token(data) {
+    if let Ok((token, _)) = registry::auth::parse_token(data) {
         assert!(!token.is_empty());
     }
     let _ = registry::parse_errors(data);
@@ -173,7 +173,7 @@ pub fn registry_answer(data: &[u8]) -> Option<ImageConfig> {
 
 /// Checks that the URLs built from any image reference point to that image's registry.
 pub fn image_urls(image: &ImageRef) {
-    let at = registry::url(image, &[], "manifests", image.tag().unwrap_or("latest"));
+    let at = registry::url(image, "manifests", image.tag().unwrap_or("latest"));
     let at = at.expect("a reference has an address");
     assert_eq!(at.scheme(), "https");
     assert!(at.path().starts_with("/v2/") && at.query().is_none() && at.fragment().is_none());

@@ -12,6 +12,7 @@
 //!
 //! Registries and archives are untrusted: their contents are verified by digest and limited in size.
 
+mod access;
 pub mod archive;
 mod config;
 mod credential_helper;
@@ -26,6 +27,7 @@ mod load;
 mod model;
 mod platform;
 mod progress;
+mod proxy;
 mod pull;
 mod push;
 mod reference;
@@ -37,10 +39,13 @@ mod settings;
 mod store;
 mod timing;
 
+pub use access::ImageAccess;
 pub use config::{ImageConfig, ImageHealth, ImageProcess, ImageRootfs};
 pub use error::ImageError;
 pub use model::{HistoryEntry, Image, ImageUser, ImageUsers, ImagesInUse, PruneOptions, Removed};
 pub use progress::{Progress, ProgressStream};
+pub use proxy::Proxies;
+pub use pull::{PullRules, ResolvedImage};
 pub use reference::{familiar, repository_of};
 pub use service::{ExportScope, ImageService};
 pub use settings::{ImageLimits, ImageSettings};

@@ -3,7 +3,6 @@
 mod export;
 mod loading;
 mod lookup;
-mod policy;
 mod removal;
 mod transfer;
 
@@ -11,7 +10,7 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
-use swarm_proto::v1::{RegistryAuth, ResolveImageResponse};
+use swarm_proto::v1::RegistryAuth;
 use tokio::sync::{RwLock, RwLockReadGuard};
 
 pub use self::export::ExportScope;
@@ -19,7 +18,7 @@ use self::lookup::{NamedImage, all, describe, find, raw_config};
 use crate::config::{ImageConfig, declared_volumes};
 use crate::error::{ImageError, blocking, failed};
 use crate::model::{HistoryEntry, Image, ImagesInUse};
-use crate::pull::{Fallback, Puller};
+use crate::pull::{PullRules, Puller, ResolvedImage};
 use crate::reference::{parse, parse_tag, repository_of};
 use crate::registry::RegistryError;
 use crate::settings::{ImageLimits, ImageSettings};
@@ -49,12 +48,10 @@ impl ImageService {
         settings: ImageSettings,
         in_use: impl Fn() -> io::Result<ImagesInUse> + Send + Sync + 'static,
     ) -> Result<Self, ImageError> {
-        // Fails harmlessly if the process has already installed a crypto provider.
-        let _ = rustls::crypto::ring::default_provider().install_default();
         let store = ImageStore::open(root).map_err(failed("cannot open the image store"))?;
         Ok(Self {
             limits: settings.limits,
-            puller: Arc::new(Puller::new(store.clone(), settings)?),
+            puller: Arc::new(Puller::new(store.clone(), settings)),
             store,
             lock: Arc::default(),
             in_use: Arc::new(in_use),
@@ -78,22 +75,20 @@ impl ImageService {
         &self,
         image: &str,
         auth: Option<&RegistryAuth>,
-    ) -> Result<ResolveImageResponse, ImageError> {
+    ) -> Result<ResolvedImage, ImageError> {
         self.puller.resolve(image, auth).await
     }
 
-    /// Pulls an image for a task, and returns its ID. The image is garbage-collected once unused.
+    /// Pulls an image for a task, and returns its ID. If the pull fails, uses the node's own image
+    /// where `rules` allow it. A pulled image is garbage-collected once unused.
     pub async fn pull(
         &self,
         image: &str,
         auth: Option<&RegistryAuth>,
+        rules: PullRules,
     ) -> Result<String, ImageError> {
         let _hold = self.hold().await;
-        Ok(self
-            .puller
-            .pull(image, auth, Fallback::IfUnreachable)
-            .await?
-            .config)
+        Ok(self.puller.pull_for_task(image, auth, rules).await?.config)
     }
 
     /// Returns the record and configuration of an image that [`Self::pull`] has pulled.
@@ -233,12 +228,7 @@ impl ImageService {
             host => format!("{host}/any"),
         };
         let image = parse(&image)?;
-        let accepted = self
-            .puller
-            .registries()
-            .repository(&image, Some(&auth))
-            .login()
-            .await;
+        let accepted = self.puller.registries().login(&image, &auth).await;
         match accepted {
             Ok(()) => Ok(true),
             Err(RegistryError::Denied) => Ok(false),

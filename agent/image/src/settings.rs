@@ -1,20 +1,27 @@
 //! Registry settings and limits.
 
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 use std::time::Duration;
 
-use crate::timing::{REGISTRY_READ_TIMEOUT, UNUSED_IMAGE_TTL};
+use crate::proxy::Proxies;
+use crate::timing::{REGISTRY_READ_TIMEOUT, RETRY_PAUSE, UNUSED_IMAGE_TTL};
 
 /// The settings of an image service.
 #[derive(Clone, Debug, Default)]
 pub struct ImageSettings {
-    /// The "host:port" of each registry that uses plain HTTP.
+    /// The registries that need neither a trusted certificate nor TLS: "host:port", or a network
+    /// such as "10.0.0.0/8".
     pub insecure_registries: Vec<String>,
     /// Docker Hub mirrors, such as "http://host:port", which are tried first.
     pub registry_mirrors: Vec<String>,
     /// Credential helpers by registry "host:port". Each is a path, or the NAME in
     /// `docker-credential-NAME`.
     pub credential_helpers: BTreeMap<String, String>,
+    /// The `certs.d` directories, which have a subdirectory for each "host:port".
+    pub certificate_dirs: Vec<PathBuf>,
+    /// The HTTP proxies.
+    pub proxies: Proxies,
     /// Size limits and timeouts.
     pub limits: ImageLimits,
 }
@@ -32,6 +39,8 @@ pub struct ImageLimits {
     /// Timeout for a small registry response. Also the longest time that a download may stay below
     /// 16 KiB/s.
     pub registry_timeout: Duration,
+    /// First pause before a failed registry request is repeated; doubles with each failure.
+    pub retry_pause: Duration,
 }
 
 impl Default for ImageLimits {
@@ -41,6 +50,7 @@ impl Default for ImageLimits {
             unpacked_bytes: 64 << 30,
             unused_for: UNUSED_IMAGE_TTL,
             registry_timeout: REGISTRY_READ_TIMEOUT,
+            retry_pause: RETRY_PAUSE,
         }
     }
 }

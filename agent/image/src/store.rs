@@ -32,6 +32,7 @@ use sha2::{Digest, Sha256};
 use swarm_sys::tree;
 use swarm_sys::tree::remove_tree;
 
+use crate::access::ImageAccess;
 use crate::config::ImageConfig;
 use crate::error::ImageError;
 use crate::implicit::{self, ImplicitEntries, Layer};
@@ -73,6 +74,9 @@ pub struct ImageRecord {
     /// collection.
     #[serde(default)]
     pub kept: bool,
+    /// Who is known to have access to the image at its registry.
+    #[serde(default, skip_serializing_if = "ImageAccess::is_unknown")]
+    pub access: ImageAccess,
 }
 
 /// The directories that hold a node's images.

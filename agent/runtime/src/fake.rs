@@ -10,7 +10,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use swarm_proto::v1::{HealthConfig, RegistryAuth, ResolveImageResponse};
+use swarm_image::{PullRules, ResolvedImage};
+use swarm_proto::v1::{HealthConfig, RegistryAuth};
 use swarm_sys::fuse::Fuse;
 use swarm_sys::owner::Owner;
 use tokio::sync::{mpsc, watch};
@@ -149,22 +150,23 @@ impl Runtime for FakeRuntime {
         &self,
         image: &str,
         _auth: Option<&RegistryAuth>,
-    ) -> Result<ResolveImageResponse, RuntimeError> {
+    ) -> Result<ResolvedImage, RuntimeError> {
         self.begin(format!("resolve {image}")).await;
         let image = image.to_owned();
         if self.state.borrow().missing_images.contains(&image) {
             return Err(RuntimeError::NoSuchImage { image });
         }
-        Ok(ResolveImageResponse {
+        Ok(ResolvedImage {
             image,
-            ..ResolveImageResponse::default()
+            ..ResolvedImage::default()
         })
     }
 
-    async fn pull(
+    async fn pull_with(
         &self,
         image: &str,
         _auth: Option<&RegistryAuth>,
+        _rules: PullRules,
     ) -> Result<String, RuntimeError> {
         self.begin(format!("pull {image}")).await;
         let image = image.to_owned();

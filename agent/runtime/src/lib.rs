@@ -48,8 +48,8 @@ pub use oci::{Hold, OciEngine, OciRuntime, RuntimeConfig};
 pub use shim::reexec::reexec;
 pub use spec::options::SystemPaths;
 pub use streams::{ExecConfig, ExecInput, ExecOutput, ExecSession, LogLine, LogOptions, LogStream};
-pub use swarm_image::ImageLimits;
-use swarm_proto::v1::{ContainerSpec, HealthConfig, RegistryAuth, ResolveImageResponse, Task};
+pub use swarm_image::{ImageLimits, PullRules, ResolvedImage};
+use swarm_proto::v1::{HealthConfig, RegistryAuth, Task};
 use swarm_sys::owner::Owner;
 
 /// A container runtime: pulls images, and creates and runs containers.
@@ -61,14 +61,20 @@ pub trait Runtime: Send + Sync + 'static {
         &self,
         image: &str,
         auth: Option<&RegistryAuth>,
-    ) -> Result<ResolveImageResponse, RuntimeError>;
+    ) -> Result<ResolvedImage, RuntimeError>;
 
-    /// Pulls the image to this node. Returns its config digest.
-    async fn pull(&self, image: &str, auth: Option<&RegistryAuth>) -> Result<String, RuntimeError>;
+    /// Makes the image available on this node: pulls it, or uses the node's own image where `rules`
+    /// allow it. Returns its config digest.
+    async fn pull_with(
+        &self,
+        image: &str,
+        auth: Option<&RegistryAuth>,
+        rules: PullRules,
+    ) -> Result<String, RuntimeError>;
 
-    /// Provides a task's image as its pull policy asks. Returns its config digest.
-    async fn provide_image(&self, spec: &ContainerSpec) -> Result<String, RuntimeError> {
-        self.pull(&spec.image, spec.pull_auth.as_ref()).await
+    /// Like [`Self::pull_with`], with the default pull policy and no restriction.
+    async fn pull(&self, image: &str, auth: Option<&RegistryAuth>) -> Result<String, RuntimeError> {
+        self.pull_with(image, auth, PullRules::default()).await
     }
 
     /// Returns the health check defined by an image that is already on this node.

@@ -26,9 +26,9 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use swarm_image::{ImageLimits, ImageService, ImageSettings};
+use swarm_image::{ImageLimits, ImageService, ImageSettings, Proxies, PullRules, ResolvedImage};
 use swarm_proto::defaults::STOP_GRACE;
-use swarm_proto::v1::{ContainerSpec, HealthConfig, RegistryAuth, ResolveImageResponse, Task};
+use swarm_proto::v1::{HealthConfig, RegistryAuth, Task};
 use swarm_sys::owner::Owner;
 
 use self::directory::private_dir;
@@ -50,6 +50,9 @@ use super::{
 };
 use crate::error::blocking;
 use crate::timing::CREATE_TIMEOUT;
+
+/// The directories with the certificates for registries. Error messages recommend the first.
+const CERTIFICATE_DIRS: [&str; 2] = ["/etc/swarm/certs.d", "/etc/docker/certs.d"];
 
 /// The exit status reported when the shim was killed and the real status is unknown.
 const UNKNOWN_EXIT: Exit = Exit {
@@ -75,7 +78,7 @@ pub struct RuntimeConfig {
     /// Directory for sockets and PID files, lost on reboot. The path must be at most 60 bytes long,
     /// because Unix socket paths have a length limit.
     pub run: PathBuf,
-    /// The "host:port" of each registry that uses plain HTTP.
+    /// The registries that need neither a trusted certificate nor TLS: "host:port", or a network.
     pub insecure_registries: Vec<String>,
     /// Docker Hub mirrors, such as "http://host:port", which are tried first.
     pub registry_mirrors: Vec<String>,
@@ -174,6 +177,8 @@ impl OciRuntime {
             insecure_registries: config.insecure_registries.clone(),
             registry_mirrors: config.registry_mirrors.clone(),
             credential_helpers: config.credential_helpers.clone(),
+            certificate_dirs: CERTIFICATE_DIRS.map(PathBuf::from).to_vec(),
+            proxies: Proxies::from_env(),
             limits: config.images,
         };
         let containers = config.root.join("containers");
@@ -299,16 +304,17 @@ impl Runtime for OciRuntime {
         &self,
         image: &str,
         auth: Option<&RegistryAuth>,
-    ) -> Result<ResolveImageResponse, RuntimeError> {
+    ) -> Result<ResolvedImage, RuntimeError> {
         Ok(self.images.resolve(image, auth).await?)
     }
 
-    async fn pull(&self, image: &str, auth: Option<&RegistryAuth>) -> Result<String, RuntimeError> {
-        Ok(self.images.pull(image, auth).await?)
-    }
-
-    async fn provide_image(&self, spec: &ContainerSpec) -> Result<String, RuntimeError> {
-        Ok(self.images.provide(spec).await?)
+    async fn pull_with(
+        &self,
+        image: &str,
+        auth: Option<&RegistryAuth>,
+        rules: PullRules,
+    ) -> Result<String, RuntimeError> {
+        Ok(self.images.pull(image, auth, rules).await?)
     }
 
     async fn image_health(&self, image: &str) -> Result<Option<HealthConfig>, RuntimeError> {

@@ -13,8 +13,8 @@ use std::time::Duration;
 
 use serde_json::json;
 use support::{Fault, Host, Layer, Tar, architecture, busybox, digest, eventually};
-use swarm_proto::v1::RegistryAuth;
-use swarm_runtime::{OciRuntime, Runtime, RuntimeError};
+use swarm_proto::v1::{PullPolicy, RegistryAuth};
+use swarm_runtime::{OciRuntime, PullRules, Runtime, RuntimeError};
 
 /// Returns the directory with the unpacked files of `layer`.
 fn unpacked(host: &Host, layer: &Layer) -> PathBuf {
@@ -271,9 +271,15 @@ async fn a_pinned_image_on_disk_needs_no_registry() {
     assert_eq!(runtime.pull(&pinned, None).await.unwrap(), config);
     let again = host.runtime();
     assert_eq!(again.pull(&pinned, None).await.unwrap(), config);
-    // A tag is resolved on every pull, and the registry no longer has it.
+    // A tag is resolved on every pull. The registry no longer has it, so the node's image is used,
+    // unless the policy forbids that.
+    assert_eq!(again.pull(&image, None).await.unwrap(), config);
+    let always = PullRules {
+        policy: PullPolicy::Always,
+        restricted: false,
+    };
     assert!(matches!(
-        again.pull(&image, None).await,
+        again.pull_with(&image, None, always).await,
         Err(RuntimeError::NoSuchImage { .. })
     ));
 }

@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use swarm_engine::copies::Staged;
 use swarm_proto::v1::move_update::Update;
-use swarm_proto::v1::{MovePhase, MoveProgress, TransferEndpoint, TransferReceipt};
+use swarm_proto::v1::{MovePhase, MoveProgress, PullPolicy, TransferEndpoint, TransferReceipt};
+use swarm_runtime::PullRules;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
@@ -135,9 +136,14 @@ async fn report_progress(
 /// Pulls the images of the tasks that follow the move, so that they do not add to the downtime.
 async fn pull_images(attempt: &Attempt) {
     let images = attempt.state.borrow().images.clone();
+    // The assignment does not say who chose an image, so grant nothing that its task might lack.
+    let rules = PullRules {
+        policy: PullPolicy::Missing,
+        restricted: true,
+    };
     for wanted in images {
         let _pulling = Pulling::begin(attempt.node.images.clone()).await;
-        let pulled = (attempt.node.runtime).pull(&wanted.image, wanted.auth.as_ref());
+        let pulled = (attempt.node.runtime).pull_with(&wanted.image, wanted.auth.as_ref(), rules);
         if let Err(error) = pulled.await {
             tracing::warn!(image = wanted.image, %error, "cannot pull the image before the move");
         }

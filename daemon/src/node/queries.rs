@@ -7,11 +7,11 @@ use sha2::{Digest as _, Sha256};
 use swarm_agent::outbound_connections::of_process;
 use swarm_agent::{Agent, AgentError};
 use swarm_proto::defaults::GATEWAY_BRIDGE;
-use swarm_proto::v1::{
-    InfoResponse, LocalNetwork, LocalState, ResolveImageRequest, ResolveImageResponse, TaskCalls,
-};
+use swarm_proto::v1::{InfoResponse, LocalNetwork, LocalState, ResolveImageRequest, TaskCalls};
 use swarm_proto::{NetworkId, NodeId};
-use swarm_runtime::{ContainerState, ExecConfig, ExecSession, LogOptions, LogStream, RuntimeError};
+use swarm_runtime::{
+    ContainerState, ExecConfig, ExecSession, LogOptions, LogStream, ResolvedImage, RuntimeError,
+};
 use swarm_sys::owner::Owner;
 use tonic::Status;
 
@@ -154,14 +154,14 @@ impl Node {
     pub async fn resolve_image(
         &self,
         request: &ResolveImageRequest,
-    ) -> Result<ResolveImageResponse, RuntimeError> {
+    ) -> Result<ResolvedImage, RuntimeError> {
         let runtime = &self.env.runtime;
         if !request.local {
             return runtime.resolve(&request.image, request.auth.as_ref()).await;
         }
-        Ok(ResolveImageResponse {
+        Ok(ResolvedImage {
             volumes: runtime.image_volumes(&request.image).await?,
-            ..ResolveImageResponse::default()
+            ..ResolvedImage::default()
         })
     }
 

@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use swarm_proto::v1::{
-    AssignedImage, AssignedVolume, ClusterVolume, Service, VolumeAssignments, VolumeMove,
-    VolumeScope,
+    AssignedImage, AssignedVolume, ClusterVolume, PullPolicy, Service, VolumeAssignments,
+    VolumeMove, VolumeScope,
 };
 use swarm_store::{Event, State};
 
@@ -86,7 +86,9 @@ fn images<'a>(state: &State, moves: impl Iterator<Item = &'a VolumeMove>) -> Vec
         for service in users(state, volume).filter(|user| uses::slot_count(user).is_some()) {
             let tasks = service.spec.iter().flat_map(|spec| &spec.task);
             for container in tasks.flat_map(|task| &task.container) {
-                images.insert(&container.image, &container.pull_auth);
+                if container.pull_policy() != PullPolicy::Never {
+                    images.insert(&container.image, &container.pull_auth);
+                }
             }
         }
     }

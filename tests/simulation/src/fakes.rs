@@ -4,11 +4,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use swarm_proto::v1::{HealthConfig, RegistryAuth, ResolveImageResponse};
+use swarm_proto::v1::{HealthConfig, RegistryAuth};
 use swarm_runtime::fake::FakeRuntime;
 use swarm_runtime::{
-    Container, ContainerConfig, ExecConfig, ExecSession, Exit, LogOptions, LogStream, Runtime,
-    RuntimeError,
+    Container, ContainerConfig, ExecConfig, ExecSession, Exit, LogOptions, LogStream, PullRules,
+    ResolvedImage, Runtime, RuntimeError,
 };
 use swarm_sys::owner::Owner;
 
@@ -56,16 +56,21 @@ impl SimRuntime {
 
 #[async_trait::async_trait]
 impl Runtime for SimRuntime {
-    async fn pull(&self, image: &str, auth: Option<&RegistryAuth>) -> Result<String, RuntimeError> {
+    async fn pull_with(
+        &self,
+        image: &str,
+        auth: Option<&RegistryAuth>,
+        rules: PullRules,
+    ) -> Result<String, RuntimeError> {
         self.takes(40).await;
-        self.inner.pull(image, auth).await
+        self.inner.pull_with(image, auth, rules).await
     }
 
     async fn resolve(
         &self,
         image: &str,
         auth: Option<&RegistryAuth>,
-    ) -> Result<ResolveImageResponse, RuntimeError> {
+    ) -> Result<ResolvedImage, RuntimeError> {
         self.inner.resolve(image, auth).await
     }
 

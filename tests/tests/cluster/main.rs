@@ -37,6 +37,7 @@ mod operations;
 mod overlay;
 mod ports;
 mod pull_policy;
+mod registries;
 mod resource_limits;
 mod restart_policy;
 mod runtime_options;

@@ -1,10 +1,11 @@
 //! Downloads one layer to a file. Resumes an interrupted download and enforces a minimum rate.
 
+use std::io;
 use std::path::Path;
 use std::time::Duration;
 
 use sha2::{Digest, Sha256};
-use swarm_proto::errors::chain;
+use tokio::fs::{File, OpenOptions};
 use tokio::io::{AsyncReadExt, AsyncSeekExt, AsyncWriteExt};
 use tokio::time::Instant;
 
@@ -15,8 +16,8 @@ use crate::error::ImageError;
 use crate::reference::short;
 use crate::registry::{Blob, RegistryError};
 
-/// Maximum download attempts per layer. Each attempt resumes where the previous one stopped.
-const ATTEMPTS: usize = 4;
+/// Maximum number of locations tried for a foreign layer.
+const URLS_MAX: usize = 8;
 
 /// Minimum download rate in bytes per second, averaged over
 /// [`crate::ImageLimits::registry_timeout`]. Only a few layers download at once, so a registry that
@@ -24,102 +25,137 @@ const ATTEMPTS: usize = 4;
 const RATE_MIN: u64 = 16 << 10;
 
 impl Puller {
-    /// Downloads the layer into the file at `part`, resuming after any data already in it.
+    /// Downloads the layer into the file at `path`, resuming after any data already in it.
     pub(super) async fn download(
         &self,
         remote: &Remote<'_>,
         layer: &Descriptor,
-        part: &Path,
+        path: &Path,
     ) -> Result<(), ImageError> {
-        let failed = |err: std::io::Error| ImageError::Failed {
+        let failed = |err: io::Error| ImageError::Failed {
             step: "cannot write the layer",
-            reason: format!("{}: {err}", part.display()),
+            reason: format!("{}: {err}", path.display()),
         };
-        let mut file = tokio::fs::OpenOptions::new()
-            .create(true)
-            .truncate(false)
-            .read(true)
-            .write(true)
-            .open(part)
-            .await
-            .map_err(failed)?;
-        let mut hash = Sha256::new();
-        let mut have = 0;
-        let mut buffer = vec![0; 128 << 10];
-        loop {
-            match file.read(&mut buffer).await.map_err(failed)? {
-                0 => break,
-                n => {
-                    hash.update(&buffer[..n]);
-                    have += n as u64;
-                }
-            }
-        }
-        let mut last = None;
-        for _ in 0..ATTEMPTS {
-            if have > layer.size {
-                (have, hash) = (0, Sha256::new());
-                file.set_len(0).await.map_err(failed)?;
-                file.rewind().await.map_err(failed)?;
-            }
-            if have == layer.size {
+        let mut part = Part::open(path, layer.size).await.map_err(failed)?;
+        let mut backoff = remote.repository.backoff();
+        // The guard spans the attempts that follow each other without a pause, so that a registry
+        // cannot keep the download alive with a few bytes per connection.
+        let mut rate = None;
+        let mut furthest = part.size;
+        while part.size < layer.size {
+            let attempt = self.attempt(remote, layer, &mut part, &mut rate).await;
+            let Err(error) = attempt.map_err(failed)? else {
                 break;
-            }
-            let mut blob = match remote.repository.blob(&layer.digest, have).await {
-                Ok(blob) => blob,
-                Err(err @ RegistryError::Unreachable(_)) => {
-                    last = Some(err);
-                    continue;
-                }
-                Err(err) => return Err(remote.error(err)),
             };
-            if !blob.resumed {
-                // The registry does not support range requests, so restart from the beginning.
-                (have, hash) = (0, Sha256::new());
-                file.set_len(0).await.map_err(failed)?;
-                file.rewind().await.map_err(failed)?;
+            let has_progressed = part.size > furthest;
+            furthest = furthest.max(part.size);
+            if has_progressed && matches!(error, RegistryError::Busy { .. }) {
+                backoff.reset();
+                continue;
             }
-            let mut rate = RateGuard::new(self.limits.registry_timeout);
-            last = None;
-            loop {
-                let chunk = match rate.next(&mut blob).await {
-                    Ok(Some(chunk)) => chunk,
-                    Ok(None) => break,
-                    Err(err) => {
-                        last = Some(err);
-                        break;
-                    }
-                };
-                have += chunk.len() as u64;
-                if have > layer.size {
-                    break;
-                }
-                hash.update(&chunk);
-                file.write_all(&chunk).await.map_err(failed)?;
-                let id = short(&layer.digest);
-                remote.progress.bytes(id, "Downloading", have, layer.size);
-            }
-            if have > layer.size {
-                break;
-            }
+            let Some(pause) = backoff.after(&error) else {
+                part.file.flush().await.map_err(failed)?;
+                return Err(match error.is_outage() {
+                    true => remote.fail(truncated(format!(
+                        "the download of layer {} was interrupted after {} of {} bytes: {error}",
+                        layer.digest, part.size, layer.size
+                    ))),
+                    false => remote.error(error),
+                });
+            };
+            tracing::info!(layer = layer.digest, %error, ?pause, "a download failed; retrying");
+            let status = format!("Retrying in {} seconds", pause.as_secs());
+            (remote.pull.progress.status(short(&layer.digest), &status)).await;
+            tokio::time::sleep(pause).await;
+            rate = None;
         }
-        file.flush().await.map_err(failed)?;
-        if have < layer.size {
-            let reason = last.map_or_else(String::new, |err| format!(": {err}"));
-            return Err(remote.fail(truncated(format!(
-                "the download of layer {} was interrupted after {have} of {} bytes{reason}",
-                layer.digest, layer.size
-            ))));
-        }
-        let found = format!("sha256:{}", hex::encode(hash.finalize()));
-        if have > layer.size || found != layer.digest {
-            let _ = tokio::fs::remove_file(part).await;
+        part.file.flush().await.map_err(failed)?;
+        let found = format!("sha256:{}", hex::encode(part.hash.finalize()));
+        if part.size > layer.size || found != layer.digest {
+            let _ = tokio::fs::remove_file(path).await;
             return Err(remote.fail(format!(
                 "digest mismatch in the download of layer {}",
                 layer.digest
             )));
         }
         Ok(())
+    }
+
+    /// Appends one response to `part`, until it has at least the layer's size. The outer error is a
+    /// failed write; the inner error is a failed transfer.
+    async fn attempt(
+        &self,
+        remote: &Remote<'_>,
+        layer: &Descriptor,
+        part: &mut Part,
+        rate: &mut Option<RateGuard>,
+    ) -> io::Result<Result<(), RegistryError>> {
+        let urls = &layer.urls[..layer.urls.len().min(URLS_MAX)];
+        let mut blob = match remote.repository.blob(&layer.digest, urls, part.size).await {
+            Ok(blob) => blob,
+            Err(error) => return Ok(Err(error)),
+        };
+        if !blob.resumed {
+            part.clear().await?;
+        }
+        let rate = rate.get_or_insert_with(|| RateGuard::new(self.limits.registry_timeout));
+        while part.size <= layer.size {
+            match rate.next(&mut blob).await {
+                Ok(Some(chunk)) => part.append(&chunk).await?,
+                _ if part.size == layer.size => break,
+                Ok(None) => {
+                    return Ok(Err(RegistryError::Busy {
+                        reason: "the response ended early".to_owned(),
+                        retry_after: None,
+                    }));
+                }
+                Err(error) => return Ok(Err(error)),
+            }
+            let (id, done) = (short(&layer.digest), part.size.min(layer.size));
+            (remote.pull.progress).bytes(id, "Downloading", done, layer.size);
+        }
+        Ok(Ok(()))
+    }
+}
+
+/// A partial download, with the hash of its contents.
+struct Part {
+    file: File,
+    hash: Sha256,
+    size: u64,
+}
+
+impl Part {
+    /// Opens or creates the file. Discards its contents if they exceed `max_size`.
+    async fn open(path: &Path, max_size: u64) -> io::Result<Self> {
+        let mut options = OpenOptions::new();
+        options.create(true).truncate(false).read(true).write(true);
+        let mut part = Self {
+            file: options.open(path).await?,
+            hash: Sha256::new(),
+            size: 0,
+        };
+        let mut buffer = vec![0; 128 << 10];
+        while let count @ 1.. = part.file.read(&mut buffer).await? {
+            part.hash.update(&buffer[..count]);
+            part.size += count as u64;
+        }
+        if part.size > max_size {
+            part.clear().await?;
+        }
+        Ok(part)
+    }
+
+    async fn append(&mut self, bytes: &[u8]) -> io::Result<()> {
+        self.hash.update(bytes);
+        self.size += bytes.len() as u64;
+        self.file.write_all(bytes).await
+    }
+
+    async fn clear(&mut self) -> io::Result<()> {
+        (self.hash, self.size) = (Sha256::new(), 0);
+        self.file.set_len(0).await?;
+        self.file.rewind().await.map(drop)
     }
 }
 
@@ -148,7 +184,7 @@ impl RateGuard {
         let chunk = tokio::time::timeout_at(self.until, blob.response.chunk()).await;
         let chunk = match chunk {
             Ok(Ok(chunk)) => chunk,
-            Ok(Err(err)) => return Err(RegistryError::Unreachable(chain(&err))),
+            Ok(Err(err)) => return Err(RegistryError::interrupted(&err)),
             Err(_) => {
                 return Err(RegistryError::Unreachable(format!(
                     "download too slow: fewer than {} bytes received within {:?}",

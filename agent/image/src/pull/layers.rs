@@ -23,7 +23,7 @@ use crate::store::{ImageStore, MAX_LAYERS, at, dedup_layers, parse_digest};
 const MAX_BLOBS: usize = 2 * MAX_LAYERS;
 
 impl Puller {
-    async fn lock(&self, key: &str) -> OwnedMutexGuard<()> {
+    pub(super) async fn lock(&self, key: &str) -> OwnedMutexGuard<()> {
         let lock = {
             let mut locks = self.locks.lock();
             locks.retain(|_, lock| lock.strong_count() > 0);
@@ -62,7 +62,11 @@ impl Puller {
             )));
         }
         // A task does not wait for the blobs of an image that it can already run.
-        if remote.progress.has_receiver() || !self.has_image(&image.config).await? {
+        let is_reusable = needed.iter().all(|id| remote.pull.reusable.contains(id));
+        if remote.pull.progress.has_receiver()
+            || !is_reusable
+            || !self.has_image(&image.config).await?
+        {
             let is_new = |(diff_id, digest): &(&String, &String)| !self.has_both(diff_id, digest);
             // Like Docker, report no per-layer progress if all layers are already present.
             if wanted.keys().any(is_new) {
@@ -71,7 +75,7 @@ impl Puller {
                         true => "Pulling fs layer",
                         false => "Already exists",
                     };
-                    remote.progress.status(short(key.1), what).await;
+                    remote.pull.progress.status(short(key.1), what).await;
                 }
             }
             // `MAX_BLOBS` limits the number of futures, and `slots` the concurrent downloads.
@@ -118,9 +122,10 @@ impl Puller {
                 layer.digest, layer.size, self.limits.layer_bytes
             )));
         }
-        let (progress, id) = (remote.progress, short(&layer.digest));
+        let (progress, id) = (remote.pull.progress, short(&layer.digest));
         let guard = self.lock(diff_id).await;
-        if self.has_both(diff_id, &layer.digest) {
+        let is_reusable = remote.pull.reusable.contains(diff_id);
+        if is_reusable && self.has_both(diff_id, &layer.digest) {
             return Ok(());
         }
         let _slot = self
@@ -129,7 +134,7 @@ impl Puller {
             .await
             .expect("the semaphore is never closed");
         let part = self.store.download(&layer.digest, diff_id);
-        let stored = self.store.blob_file(&layer.digest);
+        let stored = self.store.blob_file(&layer.digest).filter(|_| is_reusable);
         if stored.is_none() {
             self.download(remote, layer, &part).await?;
         }

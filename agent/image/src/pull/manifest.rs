@@ -25,6 +25,9 @@ pub(super) struct Descriptor {
     pub digest: String,
     pub size: u64,
     pub platform: Option<ManifestPlatform>,
+    /// The locations of a foreign layer, which the registry need not have.
+    #[serde(default, deserialize_with = "null_is_default")]
+    pub urls: Vec<String>,
 }
 
 #[derive(Clone, Debug, Default, Deserialize)]

@@ -1,65 +1,92 @@
 //! Fetches and verifies the manifests and configuration of one image, and maps registry errors to
 //! image errors.
+//!
+//! Docker Hub counts each GET of a manifest against a limit, but no HEAD. So a reference is resolved
+//! with HEAD, and a document that the node has is not fetched again.
 
 use std::collections::BTreeSet;
 
 use swarm_proto::image::ImageRef;
 
+use super::local::Reusable;
 use super::manifest::{Descriptor, FetchedImage, Manifest, parse_manifest};
-use super::truncated;
-use crate::error::ImageError;
+use super::{Puller, truncated};
+use crate::credential_helper::Credentials;
+use crate::error::{ImageError, blocking};
 use crate::platform::Platforms;
 use crate::progress::ProgressSender;
-use crate::registry::{MANIFEST_MAX, RegistryError, Repository};
+use crate::reference::repository_of;
+use crate::registry::{MANIFEST_MAX, Patience, RegistryError, Repository};
 use crate::store::{digest_of, parse_digest};
 
-/// The connection to a registry or mirror for pulling one image.
-pub(super) struct Remote<'a> {
+/// The parameters of one pull.
+#[derive(Clone, Copy)]
+pub(super) struct Pull<'a> {
     /// The image reference as the user wrote it.
     pub image: &'a str,
     pub reference: &'a ImageRef,
-    pub repository: Repository<'a>,
-    /// The credential helper's error message; empty if there was no error.
-    pub helper_error: &'a str,
+    pub credentials: &'a Credentials,
     /// The destination of progress messages.
     pub progress: &'a ProgressSender,
     /// The platforms to pull for.
     pub machine: &'a Platforms,
+    pub patience: Patience,
+    pub reusable: &'a Reusable,
 }
 
-impl Remote<'_> {
-    /// Fetches the manifest with the given digest or, if `digest` is `None`, the manifest that the
-    /// image reference names. Returns the manifest and its verified digest.
-    pub(super) async fn manifest(
-        &self,
-        digest: Option<&str>,
-    ) -> Result<(Vec<u8>, String), RegistryError> {
-        let wanted = digest.or(self.reference.digest());
-        let which = wanted.or(self.reference.tag()).unwrap_or("latest");
-        let body = self.repository.manifest(which).await?;
-        let digest = digest_of(&body);
-        if let Some(wanted) = wanted
-            && wanted != digest
-        {
-            return Err(RegistryError::Unusable(format!(
-                "digest mismatch: the manifest has digest {digest}, expected {wanted}"
-            )));
+/// A pull at one registry or mirror.
+pub(super) struct Remote<'a> {
+    puller: &'a Puller,
+    pub pull: Pull<'a>,
+    pub repository: Repository<'a>,
+}
+
+impl<'a> Remote<'a> {
+    pub(super) fn new(puller: &'a Puller, pull: Pull<'a>, repository: Repository<'a>) -> Self {
+        Self {
+            puller,
+            pull,
+            repository,
         }
+    }
+
+    /// Returns the manifest or index that the reference names, and its verified digest. Always asks
+    /// the registry, so success shows that the credentials give access to the image.
+    pub(super) async fn root(&self) -> Result<(Vec<u8>, String), RegistryError> {
+        let pin = self.pull.reference.digest();
+        let which = pin.or(self.pull.reference.tag()).unwrap_or("latest");
+        let announced = match self.repository.manifest_digest(which).await {
+            Ok(announced) => pin.map(str::to_owned).or(announced),
+            Err(error) if error.is_outage() => return Err(error),
+            Err(error @ RegistryError::RedirectLoop) => return Err(error),
+            // Some registries reject HEAD, with any status. A failed GET also has the reason.
+            Err(_) => None,
+        };
+        let fetch = self.repository.manifest(which);
+        let body = match announced {
+            Some(digest) => self.document(&digest, fetch).await?,
+            None => self.remember(fetch.await?),
+        };
+        let digest = verified(&body, pin)?;
         Ok((body, digest))
     }
 
-    pub(super) fn parse(&self, body: &[u8]) -> Result<Manifest, ImageError> {
-        parse_manifest(body).map_err(|reason| self.fail(reason))
+    /// Returns the manifest with this digest, which an index lists.
+    pub(super) async fn manifest(&self, digest: &str) -> Result<Vec<u8>, RegistryError> {
+        let fetch = self.repository.manifest(digest);
+        let body = self.document(digest, fetch).await?;
+        verified(&body, Some(digest)).map(|_| body)
     }
 
-    pub(super) async fn small_blob(&self, blob: &Descriptor) -> Result<Vec<u8>, ImageError> {
+    pub(super) async fn config(&self, blob: &Descriptor) -> Result<Vec<u8>, ImageError> {
         if parse_digest(&blob.digest).is_none() || blob.size > MANIFEST_MAX as u64 {
             return Err(self.fail(format!(
                 "image configuration {} is too large or has an unsupported digest",
                 blob.digest
             )));
         }
-        let bytes = self.repository.small_blob(&blob.digest).await;
+        let fetch = self.repository.small_blob(&blob.digest);
+        let bytes = self.document(&blob.digest, fetch).await;
         let bytes = bytes.map_err(|err| self.error(err))?;
         if digest_of(&bytes) != blob.digest {
             return Err(self.fail(format!(
@@ -68,6 +95,42 @@ impl Remote<'_> {
             )));
         }
         Ok(bytes)
+    }
+
+    /// Returns the node's copy of a document, or else the unverified result of `fetch`.
+    async fn document(
+        &self,
+        digest: &str,
+        fetch: impl Future<Output = Result<Vec<u8>, RegistryError>>,
+    ) -> Result<Vec<u8>, RegistryError> {
+        let key = self.key(digest);
+        // A pull that is in a hurry does not queue behind one that may pause for long.
+        let queue = format!("{key} {:?}", self.repository.patience());
+        let _fetching = self.puller.lock(&queue).await;
+        if let Some(bytes) = self.puller.documents.get(&key) {
+            return Ok(bytes);
+        }
+        if self.pull.reusable.contains(digest) {
+            let (store, digest) = (self.puller.store.clone(), digest.to_owned());
+            if let Ok(Some(bytes)) = blocking(move || Ok(store.blob(&digest))).await {
+                return Ok(bytes);
+            }
+        }
+        Ok(self.remember(fetch.await?))
+    }
+
+    fn remember(&self, bytes: Vec<u8>) -> Vec<u8> {
+        let key = self.key(&digest_of(&bytes));
+        self.puller.documents.insert(key, &bytes);
+        bytes
+    }
+
+    fn key(&self, digest: &str) -> String {
+        format!("{}@{digest}", repository_of(&self.pull.reference.whole()))
+    }
+
+    pub(super) fn parse(&self, body: &[u8]) -> Result<Manifest, ImageError> {
+        parse_manifest(body).map_err(|reason| self.fail(reason))
     }
 
     /// Fetches the image configuration for `manifest`. The outer error is a failed fetch; the inner
@@ -81,7 +144,7 @@ impl Remote<'_> {
         let (Some(config), Some(layers)) = (manifest.config, manifest.layers) else {
             return Ok(Err("the manifest does not describe an image".to_owned()));
         };
-        let config_bytes = self.small_blob(&config).await?;
+        let config_bytes = self.config(&config).await?;
         Ok(match serde_json::from_slice(&config_bytes) {
             Ok(image) => Ok(FetchedImage {
                 digest,
@@ -107,14 +170,14 @@ impl Remote<'_> {
         };
         ImageError::Invalid(truncated(format!(
             "image {} is not available for linux/{}{others}",
-            self.image,
+            self.pull.image,
             machine.architecture()
         )))
     }
 
     pub(super) fn fail(&self, reason: String) -> ImageError {
         ImageError::Pull {
-            image: self.image.to_owned(),
+            image: self.pull.image.to_owned(),
             reason,
         }
     }
@@ -122,20 +185,31 @@ impl Remote<'_> {
     pub(super) fn error(&self, err: RegistryError) -> ImageError {
         let reason = match err {
             RegistryError::Missing => {
-                let image = self.image.to_owned();
+                let image = self.pull.image.to_owned();
                 return ImageError::NoSuchImage { image };
             }
-            RegistryError::Denied if !self.helper_error.is_empty() => format!(
+            RegistryError::Denied if !self.pull.credentials.helper_error.is_empty() => format!(
                 "registry {} refuses access: {}",
-                self.reference.registry(),
-                self.helper_error
+                self.pull.reference.registry(),
+                self.pull.credentials.helper_error
             ),
             RegistryError::Denied => format!(
                 "registry {} refuses access: log in, or use --with-registry-auth",
-                self.reference.registry()
+                self.pull.reference.registry()
             ),
-            RegistryError::Unreachable(reason) | RegistryError::Unusable(reason) => reason,
+            other => other.to_string(),
         };
         self.fail(truncated(reason))
+    }
+}
+
+/// Returns the digest of a manifest, which must equal `expected` if that is given.
+fn verified(body: &[u8], expected: Option<&str>) -> Result<String, RegistryError> {
+    let digest = digest_of(body);
+    match expected {
+        Some(expected) if expected != digest => Err(RegistryError::Unusable(format!(
+            "digest mismatch: the manifest has digest {digest}, expected {expected}"
+        ))),
+        _ => Ok(digest),
     }
 }

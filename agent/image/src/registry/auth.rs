@@ -1,102 +1,147 @@
 //! Registry authentication: challenges, basic credentials and bearer tokens.
 
-use reqwest::header::{AUTHORIZATION, CONTENT_TYPE, HeaderValue, WWW_AUTHENTICATE};
-use reqwest::{Response, StatusCode, Url};
-use serde::Deserialize;
+use std::time::Duration;
 
-use super::{RESPONSE_MAX, RegistryError, Repository, failure, read};
+use base64::Engine as _;
+use reqwest::header::{CONTENT_TYPE, HeaderValue, WWW_AUTHENTICATE};
+use reqwest::{Method, Response, Url};
+use serde::Deserialize;
+use swarm_proto::v1::RegistryAuth;
+
+use super::Repository;
+use super::error::{RESPONSE_MAX, RegistryError, read};
+use super::request::{REDIRECTS_MAX, finished, is_redirect, location};
+use super::tokens::Token;
+use super::transport::{Body, Request};
+use crate::timing::TOKEN_LIFETIME;
 
 impl Repository<'_> {
-    /// Builds the `Authorization` header that satisfies the challenge in a 401 response.
+    /// Returns the scope of the tokens for this repository, such as "repository:a/b:pull".
+    pub(super) fn scope(&self) -> Option<String> {
+        let actions = self.actions?;
+        Some(format!("repository:{}:{actions}", self.image.repository()))
+    }
+
+    /// Satisfies the challenge in a 401 response from `from`. Uses the credentials only if that is
+    /// the registry itself.
     pub(super) async fn authorize(
         &self,
         from: &Url,
         response: &Response,
-    ) -> Result<HeaderValue, RegistryError> {
-        let challenges: Vec<Challenge> = response
-            .headers()
-            .get_all(WWW_AUTHENTICATE)
-            .iter()
-            .filter_map(|value| value.to_str().ok())
-            .filter_map(parse_challenges)
+        is_registry: bool,
+    ) -> Result<Token, RegistryError> {
+        let auth = self.auth.filter(|_| is_registry);
+        let headers = response.headers().get_all(WWW_AUTHENTICATE).iter();
+        let challenges: Vec<Challenge> = headers
+            .filter_map(|value| parse_challenges(value.to_str().ok()?))
             .flatten()
             .collect();
         for challenge in challenges {
-            match challenge {
-                Challenge::Bearer { realm, service } => {
-                    return self.token(from, &realm, service.as_deref()).await;
+            let Challenge::Bearer {
+                realm,
+                service,
+                scope: demanded,
+            } = challenge
+            else {
+                match basic(auth)? {
+                    Some(header) => return Ok(Token::new(header, TOKEN_LIFETIME)),
+                    None => continue,
                 }
-                Challenge::Basic => {
-                    if let Some(basic) = self.basic()? {
-                        return Ok(basic);
-                    }
-                }
+            };
+            let mut params: Vec<_> = service.into_iter().map(|it| ("service", it)).collect();
+            if let Some(own) = self.scope() {
+                // Another origin may know the repository by another name.
+                let scopes = match demanded.filter(|demanded| *demanded != own) {
+                    Some(demanded) if is_registry => vec![own, demanded],
+                    demanded => vec![demanded.unwrap_or(own)],
+                };
+                let scopes = scopes.iter().flat_map(|it| it.split_whitespace());
+                params.extend(scopes.map(|scope| ("scope", scope.to_owned())));
             }
+            let realm = self.realm(from, &realm).await?;
+            return self.token(realm, params, auth).await;
         }
         Err(RegistryError::Denied)
     }
 
-    fn basic(&self) -> Result<Option<HeaderValue>, RegistryError> {
-        use base64::Engine as _;
-        let Some(auth) = self.auth.filter(|auth| !auth.username.is_empty()) else {
-            return Ok(None);
-        };
-        let pair = format!("{}:{}", auth.username, auth.password);
-        let pair = base64::engine::general_purpose::STANDARD.encode(pair);
-        secret("Basic", &pair).map(Some)
+    /// Parses the URL of a token server. It needs TLS, unless the server that names it does not.
+    async fn realm(&self, from: &Url, realm: &str) -> Result<Url, RegistryError> {
+        let url: Url = realm.parse().map_err(|err| {
+            RegistryError::Unusable(format!("invalid token server URL {realm:?}: {err}"))
+        })?;
+        let insecure = &self.registries.transport.insecure;
+        match url.scheme() {
+            "https" => Ok(url),
+            "http" if from.scheme() == "http" || insecure.contains(from).await => Ok(url),
+            _ => Err(RegistryError::Unusable(format!(
+                "refusing to use the token server {realm:?} without TLS"
+            ))),
+        }
     }
 
-    /// Requests a bearer token from the token server that the registry names.
+    /// Requests a bearer token.
     async fn token(
         &self,
-        from: &Url,
-        realm: &str,
-        service: Option<&str>,
-    ) -> Result<HeaderValue, RegistryError> {
-        let unusable = |why: String| RegistryError::Unusable(why);
-        let mut url: Url = realm
-            .parse()
-            .map_err(|err| unusable(format!("invalid token server URL {realm:?}: {err}")))?;
-        if !(url.scheme() == "https" || url.scheme() == from.scheme()) {
-            return Err(unusable(format!(
-                "refusing to use the token server {realm:?} without TLS"
-            )));
-        }
-        let scope = format!("repository:{}:{}", self.image.repository(), self.actions);
-        let mut params = vec![("scope", scope.as_str())];
-        params.extend(service.map(|service| ("service", service)));
-        let identity = self.auth.map_or("", |auth| auth.identity_token.as_str());
-        let request = if identity.is_empty() {
-            url.query_pairs_mut().extend_pairs(params);
-            let request = self.registries.http().get(url);
-            match self.basic()? {
-                Some(basic) => request.header(AUTHORIZATION, basic),
-                None => request,
+        realm: Url,
+        params: Vec<(&'static str, String)>,
+        auth: Option<&RegistryAuth>,
+    ) -> Result<Token, RegistryError> {
+        let (request, password) = match auth.filter(|auth| !auth.identity_token.is_empty()) {
+            Some(auth) => (refresh_request(realm, params, &auth.identity_token), None),
+            None => {
+                let mut url = realm;
+                url.query_pairs_mut().extend_pairs(params);
+                (Request::new(Method::GET, url), basic(auth)?)
             }
-        } else {
-            // Exchange the identity token from `docker login` for an access token (OAuth 2). The
-            // identity token itself is never sent to the registry.
-            params.extend([
-                ("grant_type", "refresh_token"),
-                ("refresh_token", identity),
-                ("client_id", "swarm"),
-            ]);
-            let mut form = url.clone();
-            form.query_pairs_mut().clear().extend_pairs(params);
-            let form = form.query().unwrap_or_default().to_owned();
-            let request = self.registries.http().post(url).body(form);
-            request.header(CONTENT_TYPE, "application/x-www-form-urlencoded")
         };
-        let response = request.send().await;
-        let response = response.map_err(|err| self.registries.unreachable(&err))?;
-        match response.status() {
-            StatusCode::OK => {}
-            StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => return Err(RegistryError::Denied),
-            _ => return Err(failure(response).await),
+        let transport = &self.registries.transport;
+        let mut response = (transport.send(&request, &request.url, password.as_ref())).await?;
+        for _ in 0..REDIRECTS_MAX {
+            if !is_redirect(&response) {
+                break;
+            }
+            let url = location(&response, &request)?;
+            let is_same = url.origin() == request.url.origin();
+            if !is_same && request.method == Method::POST {
+                return Err(RegistryError::Unusable(
+                    "refusing to send the identity token to the origin that the token server redirects to".into(),
+                ));
+            }
+            let password = password.as_ref().filter(|_| is_same);
+            response = transport.send(&request, &url, password).await?;
         }
-        let body = read(response, RESPONSE_MAX).await?;
-        secret("Bearer", &parse_token(&body).map_err(unusable)?)
+        let body = read(finished(response).await?, RESPONSE_MAX).await?;
+        let (token, lifetime) = parse_token(&body).map_err(RegistryError::Unusable)?;
+        Ok(Token::new(secret("Bearer", &token)?, lifetime))
     }
+}
+
+/// Builds the OAuth 2 request that exchanges the identity token from `docker login` for an access
+/// token. The identity token itself is never sent to the registry.
+fn refresh_request(realm: Url, params: Vec<(&str, String)>, identity_token: &str) -> Request {
+    // A form carries all scopes in one field.
+    let (scopes, others): (Vec<_>, Vec<_>) = params.into_iter().partition(|it| it.0 == "scope");
+    let scopes: Vec<String> = scopes.into_iter().map(|(_, scope)| scope).collect();
+    let mut form = realm.clone();
+    form.query_pairs_mut()
+        .clear()
+        .extend_pairs(others)
+        .extend_pairs((!scopes.is_empty()).then(|| ("scope", scopes.join(" "))))
+        .append_pair("grant_type", "refresh_token")
+        .append_pair("refresh_token", identity_token)
+        .append_pair("client_id", "swarm");
+    Request::new(Method::POST, realm)
+        .header(CONTENT_TYPE, "application/x-www-form-urlencoded")
+        .body(Body::Bytes(form.query().unwrap_or_default().into()))
+}
+
+fn basic(auth: Option<&RegistryAuth>) -> Result<Option<HeaderValue>, RegistryError> {
+    let Some(auth) = auth.filter(|auth| !auth.username.is_empty()) else {
+        return Ok(None);
+    };
+    let pair = format!("{}:{}", auth.username, auth.password);
+    let pair = base64::engine::general_purpose::STANDARD.encode(pair);
+    secret("Basic", &pair).map(Some)
 }
 
 fn secret(kind: &str, text: &str) -> Result<HeaderValue, RegistryError> {
@@ -115,6 +160,7 @@ pub(crate) enum Challenge {
     Bearer {
         realm: String,
         service: Option<String>,
+        scope: Option<String>,
     },
     Basic,
 }
@@ -134,6 +180,7 @@ pub(crate) fn parse_challenges(header: &str) -> Option<Vec<Challenge>> {
             return Some(Challenge::Bearer {
                 realm: param("realm")?,
                 service: param("service"),
+                scope: param("scope"),
             });
         }
         let basic = challenge.scheme.eq_ignore_ascii_case("basic");
@@ -142,22 +189,22 @@ pub(crate) fn parse_challenges(header: &str) -> Option<Vec<Challenge>> {
     Some(known.collect())
 }
 
-/// Extracts the token from a token server's response.
-pub(crate) fn parse_token(body: &[u8]) -> Result<String, String> {
-    #[derive(Deserialize)]
+/// Extracts the token and its lifetime from a token server's response.
+pub(crate) fn parse_token(body: &[u8]) -> Result<(String, Duration), String> {
+    #[derive(Default, Deserialize)]
+    #[serde(default)]
     struct TokenResponse {
-        #[serde(default)]
-        token: String,
-        #[serde(default)]
-        access_token: String,
+        token: Option<String>,
+        access_token: Option<String>,
+        expires_in: serde_json::Value,
     }
     let parsed: TokenResponse =
         serde_json::from_slice(body).map_err(|err| format!("invalid token response: {err}"))?;
-    match (parsed.token, parsed.access_token) {
-        (token, other) if token.is_empty() && other.is_empty() => {
-            Err("the token server sent no token".into())
-        }
-        (token, other) if token.is_empty() => Ok(other),
-        (token, _) => Ok(token),
-    }
+    let mut tokens = [parsed.token, parsed.access_token].into_iter().flatten();
+    let token = tokens.find(|token| !token.is_empty());
+    let lifetime = parsed.expires_in.as_u64().filter(|seconds| *seconds > 0);
+    Ok((
+        token.ok_or("the token server sent no token")?,
+        lifetime.map_or(TOKEN_LIFETIME, Duration::from_secs),
+    ))
 }

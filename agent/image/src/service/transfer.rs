@@ -38,13 +38,7 @@ impl ImageService {
                 let before = blocking(move || Ok(known.find(&name))).await?;
                 let machine = other.as_ref().unwrap_or(Platforms::this());
                 let mut record = puller
-                    .pull_for(
-                        &image,
-                        auth.as_ref(),
-                        crate::pull::Fallback::Never,
-                        machine,
-                        &progress,
-                    )
+                    .pull_for(&image, auth.as_ref(), machine, &progress)
                     .await?;
                 let is_new = before.is_none_or(|before| before.config != record.config);
                 record.reference = reference.whole();

@@ -14,7 +14,7 @@ use registry::{DOCKER_MANIFEST, Layer, OCI_MANIFEST, Registry, config, digest, n
 use serde_json::{Value, json};
 use swarm_image::{
     ExportScope, ImageError, ImageService, ImageSettings, ImageUsers, ImagesInUse, Progress,
-    ProgressStream, PruneOptions,
+    ProgressStream, PruneOptions, PullRules,
 };
 
 /// The files of an archive, by path.
@@ -44,7 +44,7 @@ impl Node {
 
     /// Gets the image as a task does, and returns its ID.
     async fn pull_for_task(&self, name: &str) -> Result<String, ImageError> {
-        self.images.pull(name, None).await
+        self.images.pull(name, None, PullRules::default()).await
     }
 
     async fn save(&self, name: &str) -> Archive {

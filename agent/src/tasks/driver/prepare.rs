@@ -10,7 +10,7 @@ use swarm_proto::TaskId;
 use swarm_proto::defaults::FILE_MODE;
 use swarm_proto::names::file_path;
 use swarm_proto::v1::{GetTaskFileRequest, ObjectKind, Task};
-use swarm_runtime::ContainerFile;
+use swarm_runtime::{ContainerFile, PullRules};
 use swarm_sys::retry::pause;
 use tokio_util::sync::CancellationToken;
 use tonic::Code;
@@ -30,10 +30,15 @@ const SMALL_FILES_MAX: usize = 256 << 10;
 
 pub(super) async fn pull(deps: &Deps, task: &Task) -> Result<(), StepFailure> {
     let spec = container_spec(task).map_err(invalid)?;
+    let rules = PullRules::from(spec);
     let never = CancellationToken::new();
     let mut attempt = 0;
     loop {
-        match deps.runtime.provide_image(spec).await {
+        match deps
+            .runtime
+            .pull_with(&spec.image, spec.pull_auth.as_ref(), rules)
+            .await
+        {
             Ok(_) => return Ok(()),
             Err(error) if error.is_fatal() || attempt + 1 == ATTEMPTS => {
                 return Err(runtime_failure("prepare-failed", &error));

@@ -1,0 +1,97 @@
+//! The node's images as one pull sees them: which match its reference, and which it may use. Does
+//! no I/O after [`LocalImages::read`].
+
+use std::collections::BTreeSet;
+use std::io;
+
+use swarm_proto::image::ImageRef;
+use swarm_proto::v1::RegistryAuth;
+
+use crate::access::Verdict;
+use crate::reference::repository_of;
+use crate::store::{ImageRecord, ImageStore};
+
+/// The stored content that a pull may use instead of fetching it.
+pub(super) enum Reusable {
+    All,
+    /// The documents and layers with these digests. Knowing the digest of other content proves no
+    /// right to it, so the registry must serve that content.
+    Only(BTreeSet<String>),
+}
+
+impl Reusable {
+    pub fn contains(&self, digest: &str) -> bool {
+        match self {
+            Self::All => true,
+            Self::Only(digests) => digests.contains(digest),
+        }
+    }
+}
+
+pub(super) struct LocalImages {
+    /// The registry and repository of the reference.
+    repository: String,
+    /// The complete images that the reference names, the one stored under it first.
+    matching: Vec<ImageRecord>,
+    all: Vec<ImageRecord>,
+}
+
+impl LocalImages {
+    /// Reads the store's records. Blocks.
+    pub fn read(store: &ImageStore, reference: &ImageRef) -> io::Result<Self> {
+        let whole = reference.whole();
+        let all: Vec<ImageRecord> = store.records()?.into_values().collect();
+        let is_named = |record: &&ImageRecord| match reference.digest() {
+            Some(pin) => digests_of(record).any(|digest| digest == pin),
+            None => record.reference == whole,
+        };
+        let named = all.iter().filter(is_named);
+        let mut matching: Vec<_> = named.filter(|it| store.is_complete(it)).cloned().collect();
+        matching.sort_by_key(|record| record.reference != whole);
+        Ok(Self {
+            repository: repository_of(&whole).to_owned(),
+            matching,
+            all,
+        })
+    }
+
+    /// Returns the image that the reference names, whoever may use it.
+    pub fn any(&self) -> Option<&ImageRecord> {
+        self.matching.first()
+    }
+
+    /// Returns the image that the reference names, if `auth` gives access to it. `verdict` is the
+    /// result of asking the registry, which speaks only for the reference's own repository.
+    pub fn accessible(
+        &self,
+        auth: Option<&RegistryAuth>,
+        verdict: Option<Verdict>,
+    ) -> Option<&ImageRecord> {
+        self.matching.iter().find(|record| {
+            let mut copies = self.all.iter().filter(|it| it.config == record.config);
+            let is_granted = verdict.is_some_and(|verdict| record.access.admits_after(verdict));
+            copies.any(|copy| copy.access.admits(auth))
+                || (is_granted && self.is_in_repository(record))
+        })
+    }
+
+    /// Returns the content that a client with `auth` may use once the registry has served it the
+    /// reference's manifest.
+    pub fn reusable(&self, auth: Option<&RegistryAuth>) -> Reusable {
+        let is_visible = |it: &&ImageRecord| self.is_in_repository(it) || it.access.admits(auth);
+        let digests = self.all.iter().filter(is_visible).flat_map(|record| {
+            let documents = digests_of(record).chain(&record.attached);
+            documents.chain([&record.config]).chain(&record.layers)
+        });
+        Reusable::Only(digests.cloned().collect())
+    }
+
+    fn is_in_repository(&self, record: &ImageRecord) -> bool {
+        repository_of(&record.reference) == self.repository
+    }
+}
+
+/// Returns the digests by which a reference can pin the image.
+fn digests_of(record: &ImageRecord) -> impl Iterator<Item = &String> {
+    (record.digests.iter()).chain([&record.manifest, &record.index])
+}

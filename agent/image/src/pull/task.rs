@@ -1,0 +1,146 @@
+//! Gets the image for a task: applies the pull policy, and falls back to the node's own image.
+
+use swarm_proto::image::ImageRef;
+use swarm_proto::v1::{ContainerSpec, PullPolicy, RegistryAuth};
+
+use super::local::Reusable;
+use super::remote::Pull;
+use super::{Failure, Puller};
+use crate::access::{Verdict, fingerprint};
+use crate::error::{ImageError, blocking};
+use crate::platform::Platforms;
+use crate::progress::ProgressSender;
+use crate::reference::parse;
+use crate::registry::Patience;
+use crate::store::ImageRecord;
+
+/// The explanation for refusing the node's image to a restricted task.
+const NO_RIGHT: &str = "the node has this image, but a user with limits may use it only with access to its registry: \
+     deploy with --with-registry-auth, or ask an admin to deploy the service or to push the image to a registry that you can read";
+
+/// When a task's image is pulled, and whether the task may use any image on the node.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct PullRules {
+    /// When to ask the registry.
+    pub policy: PullPolicy,
+    /// Whether the task may use only images that its credentials give access to.
+    pub restricted: bool,
+}
+
+impl From<&ContainerSpec> for PullRules {
+    fn from(spec: &ContainerSpec) -> Self {
+        Self {
+            policy: spec.pull_policy(),
+            restricted: spec.image_restricted,
+        }
+    }
+}
+
+/// What tasks must have in common to share one pull.
+#[derive(PartialEq, Eq, Hash)]
+pub(super) struct SharedPull {
+    reference: String,
+    credentials: Option<String>,
+    restricted: bool,
+    patience: Patience,
+}
+
+impl Puller {
+    /// Makes the image available for a task, and returns its record.
+    pub async fn pull_for_task(
+        &self,
+        image: &str,
+        auth: Option<&RegistryAuth>,
+        rules: PullRules,
+    ) -> Result<ImageRecord, ImageError> {
+        let reference = parse(image)?;
+        let local = self.local_images(&reference).await?;
+        let usable = |verdict| match rules.restricted {
+            true => local.accessible(auth, verdict),
+            false => local.any(),
+        };
+        let prefers_local = reference.digest().is_some()
+            || matches!(rules.policy, PullPolicy::Missing | PullPolicy::Never);
+        if prefers_local && let Some(record) = usable(None) {
+            return self.adopt(&reference, record).await;
+        }
+        if rules.policy == PullPolicy::Never {
+            return Err(ImageError::Invalid(match local.any() {
+                Some(_) => format!("cannot use {image} with the pull policy \"never\": {NO_RIGHT}"),
+                None => format!(
+                    "No such image: {image}: the pull policy is \"never\"; load or pull the image on this node, or change the policy"
+                ),
+            }));
+        }
+        let may_fall_back = rules.policy != PullPolicy::Always;
+        let patience = match may_fall_back && usable(Some(Verdict::Undecided)).is_some() {
+            true => Patience::None,
+            false => Patience::Full,
+        };
+        let shared = SharedPull {
+            reference: reference.whole(),
+            credentials: auth.map(|auth| fingerprint("", auth)),
+            restricted: rules.restricted,
+            patience,
+        };
+        let pull = async {
+            let pull = Pull {
+                image,
+                reference: &reference,
+                credentials: &self.credentials(&reference, auth).await,
+                progress: &ProgressSender::default(),
+                machine: Platforms::this(),
+                patience,
+                reusable: &match rules.restricted {
+                    true => local.reusable(auth),
+                    false => Reusable::All,
+                },
+            };
+            self.pull(pull).await
+        };
+        let Failure { error, verdict } = match self.pulls.share(shared, Box::pin(pull)).await {
+            Ok(record) => return Ok(record),
+            Err(failure) => failure,
+        };
+        if !may_fall_back || local.any().is_none() {
+            return Err(error);
+        }
+        let Some(record) = usable(Some(verdict)) else {
+            return Err(refusal(image, error));
+        };
+        tracing::warn!(image, %error, "the pull failed; using the node's own image");
+        self.adopt(&reference, record).await
+    }
+
+    /// Stores a local image under `reference` too, because container creation and garbage
+    /// collection look up a task's image by its reference.
+    pub(super) async fn adopt(
+        &self,
+        reference: &ImageRef,
+        record: &ImageRecord,
+    ) -> Result<ImageRecord, ImageError> {
+        let (store, mut record, whole) = (self.store.clone(), record.clone(), reference.whole());
+        if record.reference == whole {
+            return Ok(record);
+        }
+        (record.reference, record.kept) = (whole, false);
+        if let Some(pin) = reference.digest()
+            && !record.digests.iter().any(|digest| digest == pin)
+        {
+            record.digests.push(pin.to_owned());
+        }
+        blocking(move || store.put_record(&record).map(|()| record)).await
+    }
+}
+
+/// Adds to the error of a pull why the node's own image was not used.
+fn refusal(image: &str, error: ImageError) -> ImageError {
+    let reason = match error {
+        ImageError::Pull { reason, .. } => reason,
+        other => other.to_string(),
+    };
+    ImageError::Pull {
+        image: image.to_owned(),
+        reason: format!("{reason}; {NO_RIGHT}"),
+    }
+}

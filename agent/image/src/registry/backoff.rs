@@ -1,0 +1,96 @@
+//! Decides whether and when a failed request is repeated. Has no clock and does no I/O.
+
+use std::time::Duration;
+
+use super::error::RegistryError;
+use crate::timing::{BRIEF_PAUSES_MAX, RETRY_PAUSE_MAX};
+
+/// Maximum number of consecutive failures after which a request is repeated.
+const RETRIES: u32 = 4;
+
+/// How long the caller can wait for a registry that fails.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(crate) enum Patience {
+    /// The caller has a local image to use instead.
+    None,
+    /// A user is waiting, or there is another endpoint to try.
+    Brief,
+    /// The caller has no alternative.
+    Full,
+}
+
+/// The pauses between the attempts of one request.
+#[derive(Debug)]
+pub(crate) struct Backoff {
+    first: Duration,
+    patience: Patience,
+    failures: u32,
+    waited: Duration,
+}
+
+impl Backoff {
+    /// Creates a schedule whose pauses begin at `first` and double.
+    pub fn new(first: Duration, patience: Patience) -> Self {
+        Self {
+            first,
+            patience,
+            failures: 0,
+            waited: Duration::ZERO,
+        }
+    }
+
+    /// Restarts the schedule, because an attempt has made progress.
+    pub fn reset(&mut self) {
+        *self = Self::new(self.first, self.patience);
+    }
+
+    /// Returns the pause before the next attempt, or `None` to give up. Never shortens the pause
+    /// that the registry asks for: if that is too long, gives up at once.
+    pub fn after(&mut self, error: &RegistryError) -> Option<Duration> {
+        let asked = match error {
+            RegistryError::Busy { retry_after, .. } => retry_after.unwrap_or_default(),
+            RegistryError::Unreachable(_) => Duration::ZERO,
+            _ => return None,
+        };
+        let pause = asked.max(self.first.saturating_mul(1 << self.failures));
+        self.waited = self.waited.saturating_add(pause);
+        let is_acceptable = match self.patience {
+            Patience::None => false,
+            Patience::Brief => self.waited <= BRIEF_PAUSES_MAX,
+            Patience::Full => pause <= RETRY_PAUSE_MAX,
+        };
+        if !is_acceptable || self.failures == RETRIES {
+            return None;
+        }
+        self.failures += 1;
+        Some(pause)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn pauses(patience: Patience, retry_after: Option<u64>) -> Vec<u64> {
+        let error = RegistryError::Busy {
+            reason: String::new(),
+            retry_after: retry_after.map(Duration::from_secs),
+        };
+        let mut backoff = Backoff::new(Duration::from_secs(2), patience);
+        std::iter::from_fn(|| Some(backoff.after(&error)?.as_secs())).collect()
+    }
+
+    #[test]
+    fn pauses_grow_and_are_never_shorter_than_the_registry_asks() {
+        assert_eq!(pauses(Patience::Full, None), [2, 4, 8, 16]);
+        assert_eq!(pauses(Patience::Full, Some(5)), [5, 5, 8, 16]);
+        assert_eq!(pauses(Patience::Brief, Some(3)), [3]);
+    }
+
+    #[test]
+    fn a_pause_that_is_too_long_ends_the_attempts() {
+        assert!(pauses(Patience::Full, Some(u64::MAX)).is_empty());
+        assert!(pauses(Patience::Brief, Some(30)).is_empty());
+        assert!(pauses(Patience::None, None).is_empty());
+    }
+}

@@ -1,0 +1,170 @@
+//! Takes a request through redirects and authentication challenges.
+//!
+//! Each origin is authorized separately. The user's credentials belong to the registry's origin;
+//! any other origin gets at most an anonymous token from the token server that it names.
+
+use std::sync::atomic::Ordering;
+
+use reqwest::header::LOCATION;
+use reqwest::{Response, StatusCode, Url};
+
+use super::Repository;
+use super::error::{RegistryError, checked};
+use super::tokens::TokenKey;
+use super::transport::Request;
+
+/// Maximum number of redirects for one request.
+pub(super) const REDIRECTS_MAX: usize = 7;
+
+impl Repository<'_> {
+    /// Sends a request, and returns the final response if it is a success.
+    pub(super) async fn send(&self, request: &Request) -> Result<Response, RegistryError> {
+        let mut response = self.first_hop(request).await?;
+        for _ in 0..REDIRECTS_MAX {
+            if !is_redirect(&response) {
+                break;
+            }
+            response = self.hop(request, &location(&response, request)?).await?;
+        }
+        finished(response).await
+    }
+
+    /// Like Docker, tries an insecure registry with TLS first and with plain HTTP second.
+    async fn first_hop(&self, request: &Request) -> Result<Response, RegistryError> {
+        let url = &request.url;
+        if url.scheme() != "https" || url.origin() != self.url("", "")?.origin() {
+            return self.hop(request, url).await;
+        }
+        let plain = without_tls(url);
+        match self.uses_tls.get() {
+            Some(true) => return self.hop(request, url).await,
+            Some(false) => return self.hop(request, &plain).await,
+            None => {}
+        }
+        let (url, response) = match self.exchange(request, url).await {
+            Ok(response) => (url, response),
+            Err(tls) if self.registries.transport.insecure.contains(url).await => {
+                match self.exchange(request, &plain).await {
+                    // A TLS port answers plain HTTP with status 400 or not at all.
+                    Ok(it) if it.status() != StatusCode::BAD_REQUEST => (&plain, it),
+                    Ok(it) => return Err(neither_scheme(tls, checked(it).await.err())),
+                    Err(error) => return Err(neither_scheme(tls, Some(error))),
+                }
+            }
+            Err(error) => return Err(error),
+        };
+        self.uses_tls.get_or_init(|| url.scheme() == "https");
+        self.answer_challenge(request, url, response).await
+    }
+
+    async fn hop(&self, request: &Request, url: &Url) -> Result<Response, RegistryError> {
+        let response = self.exchange(request, url).await?;
+        self.answer_challenge(request, url, response).await
+    }
+
+    /// Sends the request to `url`, with the authorization that is cached for its origin.
+    async fn exchange(&self, request: &Request, url: &Url) -> Result<Response, RegistryError> {
+        let key = self.token_key(url)?;
+        let cached = (key.as_ref()).and_then(|key| self.registries.tokens.get(key));
+        if cached.is_some() && key.is_some_and(|key| key.has_credentials()) {
+            self.used_credentials.store(true, Ordering::Relaxed);
+        }
+        (self
+            .registries
+            .transport
+            .send(request, url, cached.as_ref()))
+        .await
+    }
+
+    /// If `response` is a challenge, authenticates and repeats the request once.
+    async fn answer_challenge(
+        &self,
+        request: &Request,
+        url: &Url,
+        response: Response,
+    ) -> Result<Response, RegistryError> {
+        if response.status() != StatusCode::UNAUTHORIZED {
+            return Ok(response);
+        }
+        let is_registry = self.is_registry(url)?;
+        let token = self.authorize(url, &response, is_registry).await?;
+        if is_registry && self.auth.is_some() {
+            self.used_credentials.store(true, Ordering::Relaxed);
+        }
+        let transport = &self.registries.transport;
+        let response = transport.send(request, url, Some(&token.header)).await?;
+        if let Some(key) = self.token_key(url)? {
+            let is_accepted = response.status() != StatusCode::UNAUTHORIZED;
+            self.registries
+                .tokens
+                .set(key, is_accepted.then_some(token));
+        }
+        Ok(response)
+    }
+
+    /// Returns whether `url` has the origin that the credentials belong to.
+    fn is_registry(&self, url: &Url) -> Result<bool, RegistryError> {
+        let own = self.url("", "")?;
+        let may_be_plain = self.uses_tls.get() != Some(&true);
+        Ok(url.origin() == own.origin()
+            || (may_be_plain && url.origin() == without_tls(&own).origin()))
+    }
+
+    /// Returns the cache key for the authorization at `url`. A login has none, because it must
+    /// check the password itself.
+    fn token_key(&self, url: &Url) -> Result<Option<TokenKey>, RegistryError> {
+        let auth = match self.is_registry(url)? {
+            true => self.auth,
+            false => None,
+        };
+        Ok(self.scope().map(|scope| TokenKey::new(url, scope, auth)))
+    }
+}
+
+/// Combines the errors of an insecure registry that works neither with TLS nor without.
+fn neither_scheme(tls: RegistryError, plain: Option<RegistryError>) -> RegistryError {
+    match (tls, plain) {
+        (RegistryError::Tls(tls), Some(RegistryError::Unusable(plain))) => {
+            RegistryError::Unusable(format!("{tls}; without TLS, {plain}"))
+        }
+        (RegistryError::Tls(tls), Some(plain)) => {
+            RegistryError::Tls(format!("{tls}; without TLS, {plain}"))
+        }
+        (tls, _) => tls,
+    }
+}
+
+fn without_tls(url: &Url) -> Url {
+    let mut url = url.clone();
+    // Changing between "https" and "http" cannot fail.
+    let _ = url.set_scheme("http");
+    url
+}
+
+pub(super) fn is_redirect(response: &Response) -> bool {
+    matches!(response.status().as_u16(), 301..=303 | 307 | 308)
+}
+
+/// Returns the last response of a chain of redirects if it is a success.
+pub(super) async fn finished(response: Response) -> Result<Response, RegistryError> {
+    match is_redirect(&response) {
+        true => Err(RegistryError::RedirectLoop),
+        false => checked(response).await,
+    }
+}
+
+/// Returns the URL in the response's `Location` header, if `request` may go there.
+pub(super) fn location(response: &Response, request: &Request) -> Result<Url, RegistryError> {
+    let header = response.headers().get(LOCATION);
+    let url = header.and_then(|at| response.url().join(at.to_str().ok()?).ok());
+    let url = url.filter(|url| matches!(url.scheme(), "http" | "https"));
+    let url = url.ok_or_else(|| {
+        RegistryError::Unusable("the registry's response has no valid Location header".into())
+    })?;
+    if response.url().scheme() == "https" && url.scheme() != "https" && !request.is_verified {
+        return Err(RegistryError::Unusable(
+            "refusing to follow a registry redirect from TLS to plain HTTP".into(),
+        ));
+    }
+    Ok(url)
+}

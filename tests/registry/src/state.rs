@@ -1,0 +1,75 @@
+//! What the registry holds, how it misbehaves, and what it has seen.
+
+use std::collections::HashMap;
+
+/// A fault that the registry injects instead of its normal response.
+#[derive(Clone, Debug)]
+pub enum Fault {
+    /// Never responds.
+    Hang,
+    /// Sends an endless body with this status, as fast as the client reads.
+    Endless(&'static str),
+    /// Sends a body of this many bytes, one byte every few milliseconds.
+    Drip(usize),
+    /// Redirects the client to this URL.
+    Redirect(String),
+    /// Requires a bearer token from this URL.
+    Challenge(String),
+    /// Responds with this status, such as "503 Service Unavailable".
+    Status(&'static str),
+    /// Responds with status 429 and this `Retry-After` header.
+    Throttle(&'static str),
+    /// Drops the connection after this many bytes of the normal body.
+    Cut(usize),
+}
+
+/// A registry's support for HEAD requests for manifests.
+#[derive(Clone, Copy, Debug, Default)]
+pub enum Head {
+    /// Responds with the manifest's digest.
+    #[default]
+    WithDigest,
+    /// Omits `Docker-Content-Digest`.
+    WithoutDigest,
+    /// Responds with this status.
+    Rejected(&'static str),
+}
+
+/// The registry's contents, injected faults and request log.
+#[derive(Default)]
+pub struct RegistryState {
+    /// Faults, each for the requests whose path contains the string.
+    pub faults: Vec<(String, Fault)>,
+    /// Bytes sent by [`Fault::Endless`].
+    pub endless: usize,
+    /// The path and `Authorization` header of each request.
+    pub requests: Vec<(String, Option<String>)>,
+    /// The form bodies received.
+    pub forms: Vec<String>,
+    /// Blobs by digest.
+    pub blobs: HashMap<String, Vec<u8>>,
+    /// Manifests by "name:tag" and by "name@digest".
+    pub manifests: HashMap<String, (String, Vec<u8>)>,
+    /// Number of blob requests served, by digest.
+    pub served: HashMap<String, usize>,
+    /// Drops the connection once, after this many bytes of the blob with this digest.
+    pub break_after: Option<(String, usize)>,
+    /// The "user:password" that every request must send. With `tokens`, only the repositories in
+    /// `private` need it.
+    pub login: Option<String>,
+    /// Faults that each apply to one request whose path contains the string, in order.
+    pub faults_once: Vec<(String, Fault)>,
+    /// Whether to act like a public registry: to require bearer tokens from `/token`, and to answer
+    /// 401 for a repository that does not exist.
+    pub tokens: bool,
+    /// The repositories for which only `login` gets a valid token.
+    pub private: Vec<String>,
+    /// The repository that each issued token gives access to; empty for none.
+    pub issued: Vec<String>,
+    /// The URL prefix, such as "http://host:port", that blob downloads are redirected to.
+    pub storage: Option<String>,
+    /// How HEAD requests for manifests are answered.
+    pub head: Head,
+    /// Number of manifests served by GET, which Docker Hub counts as pulls.
+    pub pulls: usize,
+}

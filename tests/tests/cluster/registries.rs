@@ -1,0 +1,81 @@
+//! Services against a registry that acts like the public ones.
+
+use std::fs;
+use std::net::TcpListener;
+
+use anyhow::{Result, ensure};
+use nix::sched::{CloneFlags, setns};
+use swarm_test_registry::{Identity, Registry, Tls};
+use swarm_tests::cluster::{Cluster, busybox};
+use swarm_tests::lab::host_dir;
+
+use crate::support::Commands as _;
+
+const SWITCH: &str = "172.30.99.254";
+
+/// Starts a registry with tokens on the switch. Its self-signed certificate is in h1's `certs.d`.
+fn public_registry(cluster: &Cluster) -> Result<Registry> {
+    let netns = cluster.switch_netns()?;
+    let bind = std::thread::spawn(move || -> Result<TcpListener> {
+        setns(netns, CloneFlags::CLONE_NEWNET)?;
+        Ok(TcpListener::bind((SWITCH, 0))?)
+    });
+    let server = Identity::self_signed(SWITCH);
+    let registry = Registry::serve(bind.join().unwrap()?, Some(Tls::new(&server, None)));
+    registry.lock().tokens = true;
+    registry.lock().login = Some("ann:secret".into());
+    let dir = host_dir("h1").join("etc/certs.d").join(&registry.address);
+    fs::create_dir_all(&dir)?;
+    fs::write(dir.join("ca.crt"), server.certificate)?;
+    Ok(registry)
+}
+
+#[test]
+fn a_loaded_image_runs_although_its_registry_answers_401() -> Result<()> {
+    let cluster = Cluster::up(1, 1)?;
+    let registry = public_registry(&cluster)?;
+    let (source, image) = (busybox(), format!("{}/myapp:1", registry.address));
+    let script = format!(
+        "docker pull {source}; docker tag {source} {image}
+         archive=$(mktemp); trap 'rm $archive' EXIT
+         docker save {image} >$archive; docker rmi {source} {image}; docker load <$archive"
+    );
+    cluster.script("h1", &script)?;
+    cluster.create_service("h1", "app", 1, &format!("{image} sleep 600"))?;
+    ensure!(cluster.log("h1")?.contains("using the node's own image"));
+    cluster.script_fails("h1", &format!("docker pull {image}"), "refuses access")
+}
+
+#[test]
+fn twelve_replicas_make_one_pull() -> Result<()> {
+    let cluster = Cluster::up(1, 1)?;
+    let registry = public_registry(&cluster)?;
+    let (source, address) = (busybox(), &registry.address);
+    for client in ["swarm", "docker"] {
+        let image = format!("{address}/{client}:1");
+        // `import` gives each client an image of its own, which the node then removes.
+        let script = format!(
+            "export DOCKER_CONFIG=$(mktemp -d); trap 'rm -r $DOCKER_CONFIG' EXIT
+             echo secret | docker login -u ann --password-stdin {address}
+             docker export $(docker create {source} true) | docker import -m {client} - {image}
+             docker push {image}; docker rmi {image}"
+        );
+        cluster.script("h1", &script)?;
+        registry.lock().pulls = 0;
+        let create = format!("service create --detach --name {client} --replicas 12 {image}");
+        cluster.script("h1", &format!("{client} {create} /bin/sleep 600"))?;
+        cluster.wait_running("h1", client, 12)?;
+        let pulls = registry.lock().pulls;
+        ensure!(pulls == 1, "{client}: {pulls} pulls");
+    }
+    let path = format!("http://docker/distribution/{address}/docker:1/json");
+    let curl = format!("curl -sf --unix-socket /run/swarm/docker.sock {path}");
+    let found: serde_json::Value = serde_json::from_str(&cluster.script("h1", &curl)?)?;
+    let (media_type, manifest) = registry.lock().manifests["docker:1"].clone();
+    let descriptor = &found["Descriptor"];
+    ensure!(
+        descriptor["mediaType"] == media_type && descriptor["size"] == manifest.len(),
+        "{found}"
+    );
+    Ok(())
+}
