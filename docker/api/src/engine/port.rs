@@ -116,3 +116,27 @@ pub(super) fn parse(text: &str) -> Result<PublishedBinding, ConvertError> {
 fn invalid(text: &str) -> ConvertError {
     ConvertError::Invalid(format!("invalid port specification: {text:?}"))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_host_port_is_a_number_or_a_range() {
+        let publish = |text: &str| {
+            let binding = PortBinding {
+                host_port: text.to_owned(),
+                ..PortBinding::default()
+            };
+            let port = binding.publish(&PublishedBinding::default());
+            port.ok().map(|port| (port.host_port, port.host_port_end))
+        };
+        assert_eq!(publish(""), Some((0, 0)));
+        assert_eq!(publish("80"), Some((80, 0)));
+        assert_eq!(publish("80-80"), Some((80, 0)));
+        assert_eq!(publish("8000-8010"), Some((8000, 8010)));
+        for bad in ["90-80", "80-", "-1", "1-70000", "1-2-3"] {
+            assert_eq!(publish(bad), None, "{bad}");
+        }
+    }
+}
