@@ -58,16 +58,16 @@ pub fn domain(what: &str, text: &str) -> Result<(), Invalid> {
     }
 }
 
-/// Validates the number and size of labels. Keys must have no spaces or control characters.
+/// Validates the number and size of labels. Keys must have no control characters.
 pub fn labels(what: &str, labels: &BTreeMap<String, String>) -> Result<(), Invalid> {
     count(what, labels.len(), LABELS_MAX)?;
     for (key, value) in labels {
         if key.is_empty() {
             return Err(Invalid::argument(format!("{what} has an empty key")));
         }
-        if key.len() > KEY_MAX || key.chars().any(|c| c.is_whitespace() || c.is_control()) {
+        if key.len() > KEY_MAX || key.chars().any(char::is_control) {
             return Err(Invalid::argument(format!(
-                "{what} key {} must have at most {KEY_MAX} bytes and no spaces",
+                "{what} key {} must have at most {KEY_MAX} bytes and no control characters",
                 quoted(key)
             )));
         }
@@ -158,6 +158,13 @@ mod tests {
             name(&"x".repeat(64)).unwrap_err().to_string(),
             "name must be 63 characters or fewer"
         );
+    }
+
+    #[test]
+    fn a_label_key_may_contain_spaces_but_no_control_characters() {
+        let check = |key: &str| labels("label", &BTreeMap::from([(key.to_owned(), String::new())]));
+        assert!(check("cost centre").is_ok());
+        assert!(check("cost\ncentre").is_err());
     }
 
     proptest! {
