@@ -196,7 +196,7 @@ pub async fn wait_for_reports(daemon: &Daemon, batch: &Batch) -> Result {
         });
         Ok(volumes.chain(ports).collect::<Vec<_>>())
     };
-    let kinds = [ObjectKind::Node, ObjectKind::Volume];
+    let kinds = [ObjectKind::Node, ObjectKind::ClusterVolume];
     match tokio::time::timeout(REPORT_TIMEOUT, daemon.follow(&kinds, true, &pending)).await {
         Ok(done) => done,
         Err(_) => Err(format!("timed out: {}", pending().await?.join("; ")).into()),

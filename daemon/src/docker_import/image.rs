@@ -53,7 +53,7 @@ async fn load(engine: &Engine, images: &dyn Images, source: &Image) -> Result<St
     };
     let query = names.iter().map(|name| format!("names={}", escaped(name)));
     let path = format!("/images/get?{}", query.collect::<Vec<_>>().join("&"));
-    let progress = images.load(engine.download(&path).await?).await;
+    let progress = images.load(engine.download(&path).await?, "").await;
     let mut progress = progress.map_err(|error| runtime_status(&error))?;
     let mut loaded = source.repo_tags.first().cloned();
     while let Some(message) = (progress.try_next().await).map_err(|error| runtime_status(&error))? {

@@ -23,6 +23,7 @@ mod exec;
 mod faults;
 mod flags;
 mod grpc_api;
+mod import;
 mod inspect;
 mod invalid_input;
 mod jobs;
