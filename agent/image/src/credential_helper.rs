@@ -7,27 +7,13 @@ use std::collections::BTreeMap;
 use std::process::Stdio;
 use std::time::Duration;
 
-use serde::Deserialize;
+use swarm_proto::credential_helper::{parse, server};
 use swarm_proto::v1::RegistryAuth;
 use tokio::io::AsyncWriteExt;
 use tokio::process::Command;
 
 /// Timeout for a helper. Some helpers call a network service.
 const TIMEOUT: Duration = Duration::from_secs(30);
-
-/// The server name that Docker clients use for Docker Hub.
-const HUB: &str = "https://index.docker.io/v1/";
-
-/// The message that helpers print when they have no credentials for a registry.
-const NOT_FOUND: &str = "credentials not found in native keychain";
-
-#[derive(Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct Response {
-    #[serde(default)]
-    username: String,
-    secret: String,
-}
 
 /// The credentials to send to a registry.
 #[derive(Default)]
@@ -89,38 +75,10 @@ async fn run(program: &str, registry: &str) -> Result<Option<RegistryAuth>, Stri
         .kill_on_drop(true)
         .spawn()
         .map_err(|err| err.to_string())?;
-    let server = match registry {
-        "docker.io" => HUB,
-        other => other,
-    };
     if let Some(mut stdin) = child.stdin.take() {
         // Ignore a write error, because the helper may exit without reading its input.
-        let _ = stdin.write_all(server.as_bytes()).await;
+        let _ = stdin.write_all(server(registry).as_bytes()).await;
     }
     let output = child.wait_with_output().await;
-    let output = output.map_err(|err| err.to_string())?;
-    if !output.status.success() {
-        let message = [output.stdout, output.stderr].concat();
-        let message = String::from_utf8_lossy(&message).trim().to_owned();
-        return match message.contains(NOT_FOUND) {
-            true => Ok(None),
-            false => Err(format!("{}: {message}", output.status)),
-        };
-    }
-    // Keep the helper's output out of the error message, because it may contain a password.
-    let response: Response = serde_json::from_slice(&output.stdout).map_err(|_| {
-        "invalid response from the credential helper: expected {\"Username\": …, \"Secret\": …}"
-            .to_owned()
-    })?;
-    Ok(Some(match response.username.as_str() {
-        "<token>" => RegistryAuth {
-            identity_token: response.secret,
-            ..RegistryAuth::default()
-        },
-        _ => RegistryAuth {
-            username: response.username,
-            password: response.secret,
-            ..RegistryAuth::default()
-        },
-    }))
+    parse(&output.map_err(|err| err.to_string())?)
 }
