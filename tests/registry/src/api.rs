@@ -7,7 +7,7 @@ use base64::Engine as _;
 use serde_json::json;
 
 use crate::content::digest;
-use crate::state::{Head, RegistryState};
+use crate::state::{Head, RegistryState, manifest_key};
 
 pub(crate) struct Request {
     pub method: String,
@@ -77,7 +77,7 @@ pub(crate) fn respond(request: &Request, state: &mut RegistryState) -> Response 
     }
     match (manifest, blob) {
         (Some((name, reference)), _) => serve_manifest(request, name, reference, state),
-        (_, Some((_, digest))) => serve_blob(request, digest, state),
+        (_, Some((name, digest))) => serve_blob(request, name, digest, state),
         _ if path.is_empty() => Response::new("200 OK").body("{}"),
         _ => Response::missing("NOT_FOUND"),
     }
@@ -134,20 +134,12 @@ fn serve_manifest(
     reference: &str,
     state: &mut RegistryState,
 ) -> Response {
-    let key = match reference.starts_with("sha256:") {
-        true => format!("{name}@{reference}"),
-        false => format!("{name}:{reference}"),
-    };
     if request.method == "PUT" {
-        let manifest = (
-            request.headers["content-type"].clone(),
-            request.body.clone(),
-        );
-        let by_digest = format!("{name}@{}", digest(&request.body));
-        (state.manifests).extend([(key, manifest.clone()), (by_digest, manifest)]);
+        let kind = &request.headers["content-type"];
+        state.tag_manifest(name, reference, kind, &request.body);
         return Response::new("201 Created");
     }
-    let Some((kind, bytes)) = state.manifests.get(&key) else {
+    let Some((kind, bytes)) = state.manifests.get(&manifest_key(name, reference)) else {
         return Response::missing("MANIFEST_UNKNOWN");
     };
     let found = Response::new("200 OK").header("Content-Type", kind);
@@ -159,18 +151,19 @@ fn serve_manifest(
     }
 }
 
-fn serve_blob(request: &Request, wanted: &str, state: &mut RegistryState) -> Response {
+fn serve_blob(request: &Request, name: &str, wanted: &str, state: &mut RegistryState) -> Response {
     match (request.method.as_str(), &state.storage) {
         ("POST", _) => return Response::new("202 Accepted").header("Location", &request.path),
         ("PUT", _) => {
-            (state.blobs).insert(digest(&request.body), request.body.clone());
+            state.link_blob(name, &request.body);
+            state.uploads += 1;
             return Response::new("201 Created");
         }
         (_, Some(storage)) => return Response::redirect(&format!("{storage}{}", request.path)),
         _ => {}
     }
     *state.served.entry(wanted.to_owned()).or_default() += 1;
-    let Some(bytes) = state.blobs.get(wanted) else {
+    let Some(bytes) = state.blob(name, wanted) else {
         return Response::missing("BLOB_UNKNOWN");
     };
     let range = request.headers.get("range");

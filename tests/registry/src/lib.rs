@@ -65,14 +65,7 @@ impl Registry {
     /// Adds a manifest or an index of media type `kind`, and returns its digest.
     pub fn put_manifest(&self, name: &str, tag: &str, kind: &str, manifest: &Value) -> String {
         let bytes = manifest.to_string().into_bytes();
-        let known = digest(&bytes);
-        let mut state = self.lock();
-        for key in [format!("{name}:{tag}"), format!("{name}@{known}")] {
-            state
-                .manifests
-                .insert(key, (kind.to_owned(), bytes.clone()));
-        }
-        known
+        self.lock().tag_manifest(name, tag, kind, &bytes)
     }
 
     /// Adds an image with these layers to the registry. Returns its reference and digest.

@@ -1,6 +1,8 @@
 //! What the registry holds, how it misbehaves, and what it has seen.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
+
+use crate::content::digest;
 
 /// A fault that the registry injects instead of its normal response.
 #[derive(Clone, Debug)]
@@ -48,6 +50,10 @@ pub struct RegistryState {
     pub forms: Vec<String>,
     /// Blobs by digest.
     pub blobs: HashMap<String, Vec<u8>>,
+    /// The repositories that have a blob, by its digest. A blob without an entry is in all of them.
+    pub links: HashMap<String, HashSet<String>>,
+    /// Number of blobs uploaded.
+    pub uploads: usize,
     /// Manifests by "name:tag" and by "name@digest".
     pub manifests: HashMap<String, (String, Vec<u8>)>,
     /// Number of blob requests served, by digest.
@@ -72,4 +78,39 @@ pub struct RegistryState {
     pub head: Head,
     /// Number of manifests served by GET, which Docker Hub counts as pulls.
     pub pulls: usize,
+}
+
+impl RegistryState {
+    /// Adds a blob to the repository `name` only, and returns its digest.
+    pub fn link_blob(&mut self, name: &str, bytes: &[u8]) -> String {
+        let known = digest(bytes);
+        self.blobs.insert(known.clone(), bytes.to_vec());
+        let repositories = self.links.entry(known.clone()).or_default();
+        repositories.insert(name.to_owned());
+        known
+    }
+
+    /// Adds a manifest or an index of media type `kind` under `tag`, and returns its digest.
+    pub fn tag_manifest(&mut self, name: &str, tag: &str, kind: &str, bytes: &[u8]) -> String {
+        let known = digest(bytes);
+        for reference in [tag, &known] {
+            let manifest = (kind.to_owned(), bytes.to_vec());
+            self.manifests
+                .insert(manifest_key(name, reference), manifest);
+        }
+        known
+    }
+
+    pub(crate) fn blob(&self, name: &str, digest: &str) -> Option<&Vec<u8>> {
+        let is_linked = self.links.get(digest).is_none_or(|it| it.contains(name));
+        self.blobs.get(digest).filter(|_| is_linked)
+    }
+}
+
+/// Returns the key in [`RegistryState::manifests`] for a tag or a digest.
+pub(crate) fn manifest_key(name: &str, reference: &str) -> String {
+    match reference.starts_with("sha256:") {
+        true => format!("{name}@{reference}"),
+        false => format!("{name}:{reference}"),
+    }
 }

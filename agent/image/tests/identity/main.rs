@@ -2,7 +2,7 @@
 
 #![allow(clippy::disallowed_methods, reason = "tests may panic")]
 
-mod registry;
+mod images;
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -10,12 +10,14 @@ use std::io::Read as _;
 use std::os::unix::fs::MetadataExt as _;
 
 use futures::TryStreamExt as _;
-use registry::{DOCKER_MANIFEST, Layer, OCI_MANIFEST, Registry, config, digest, native, tar};
 use serde_json::{Value, json};
 use swarm_image::{
     ExportScope, ImageError, ImageService, ImageSettings, ImageUsers, ImagesInUse, Progress,
     ProgressStream, PruneOptions, PullRules,
 };
+use swarm_test_registry::{Registry, architecture, digest};
+
+use self::images::{DOCKER_MANIFEST, Layer, OCI_MANIFEST, Repositories as _, config, tar};
 
 /// The files of an archive, by path.
 type Archive = BTreeMap<String, Vec<u8>>;
@@ -124,8 +126,8 @@ fn one_layer() -> [Layer; 1] {
 
 /// Adds "app:1" as an index of this machine's platform and of s390x.
 fn put_two_platforms(registry: &Registry) -> [Value; 3] {
-    let own = registry.put_image("app", OCI_MANIFEST, native(), &one_layer());
-    let other = registry.put_image("app", OCI_MANIFEST, "s390x", &[Layer::new(Some("b"), "")]);
+    let own = registry.put_platform("app", OCI_MANIFEST, architecture(), &one_layer());
+    let other = registry.put_platform("app", OCI_MANIFEST, "s390x", &[Layer::new(Some("b"), "")]);
     let index = registry.put_index("app", &[own.clone(), other.clone()]);
     [own, other, index]
 }
@@ -138,7 +140,7 @@ fn legacy_archive(name: &str, layers: &[Layer]) -> Archive {
     let manifest = json!([{ "Config": "c.json", "RepoTags": [name], "Layers": paths }]);
     let blobs = layers.iter().map(|layer| layer.blob.clone());
     let mut archive: Archive = paths.into_iter().zip(blobs).collect();
-    archive.insert("c.json".into(), config(native(), layers));
+    archive.insert("c.json".into(), config(architecture(), layers));
     archive.insert("manifest.json".into(), manifest.to_string().into());
     archive
 }
@@ -155,25 +157,25 @@ async fn digests_survive_pull_save_load_and_push_in_every_format() {
         Layer::new(Some("a"), "+zstd"),
     ];
     for (kind, copy) in [(OCI_MANIFEST, "oci"), (DOCKER_MANIFEST, "docker")] {
-        registry.put_image("app", kind, native(), &layers);
+        registry.put_platform("app", kind, architecture(), &layers);
         let (first, second) = (Node::new(&registry), Node::new(&registry));
         let (name, target) = (registry.name("app:1"), registry.name(&format!("{copy}:1")));
         first.pull_for_task(&name).await.unwrap();
         let archive = first.save(&name).await;
         second.load(&archive).await;
         let image = first.images.inspect(&name).await.unwrap();
-        assert_eq!(image.id, digest(&config(native(), &layers)));
+        assert_eq!(image.id, digest(&config(architecture(), &layers)));
         let loaded = second.images.inspect(&name).await.unwrap();
         assert_eq!((loaded.id, loaded.digests), (image.id, image.digests));
         assert_eq!(second.save(&name).await, archive);
 
         second.push(&name, &target).await;
         assert_eq!(registry.digest_in(copy), registry.digest_in("app"));
-        assert_eq!(registry.take_count(&format!("PUT {copy}/blobs/")), 6);
+        assert_eq!(std::mem::take(&mut registry.lock().uploads), 6);
         let pushed = second.images.inspect(&target).await.unwrap().digests;
         assert!(pushed.contains(&registry.name(&format!("{copy}@{}", registry.digest_in(copy)))));
         second.push(&name, &target).await;
-        assert_eq!(registry.take_count(&format!("PUT {copy}/blobs/")), 0);
+        assert_eq!(std::mem::take(&mut registry.lock().uploads), 0);
         Node::new(&registry).pull(&target).await;
 
         // Docker 20.10 cannot read zstd.
@@ -191,10 +193,10 @@ async fn a_layer_in_two_compressions_is_unpacked_once_and_each_blob_goes_with_it
     let registry = Registry::start();
     let node = Node::new(&registry);
     for (name, suffix) in [("gzip", "+gzip"), ("zstd", "+zstd")] {
-        registry.put_image(
+        registry.put_platform(
             name,
             OCI_MANIFEST,
-            native(),
+            architecture(),
             &[Layer::new(Some("a"), suffix)],
         );
         node.pull(&registry.name(&format!("{name}:1"))).await;
@@ -225,7 +227,7 @@ async fn a_task_pinned_to_an_index_starts_from_a_loaded_image() {
     let first = Node::new(&registry);
     let id = first.pull_for_task(&pinned).await.unwrap();
     first.images.tag(&id, "mine").await.unwrap();
-    registry.state.lock().files.clear();
+    registry.clear();
     for saved_as in [&pinned, &id, "mine"] {
         let archive = first.save(saved_as).await;
         assert!(!read(&archive, "manifest.json").to_string().contains('@'));
@@ -247,7 +249,7 @@ async fn a_digest_that_an_archive_cannot_prove_is_ignored() {
     let mut altered = first.save(&name).await;
     altered.get_mut(&path(&index)).unwrap().push(b' ');
     let named = legacy_archive(&pinned, &[Layer::new(Some("other"), "")]);
-    registry.state.lock().files.clear();
+    registry.clear();
     for archive in [altered, named] {
         let node = Node::new(&registry);
         node.load(&archive).await;
@@ -278,7 +280,11 @@ async fn an_index_is_pushed_only_if_the_registry_then_has_all_its_entries() {
 async fn a_loaded_index_keeps_all_its_platforms() {
     let registry = Registry::start();
     let [_, _, mut index] = put_two_platforms(&registry);
-    let files = registry.state.lock().files.clone().into_values();
+    let (blobs, manifests) = {
+        let state = registry.lock();
+        (state.blobs.clone(), state.manifests.clone())
+    };
+    let files = (blobs.into_values()).chain(manifests.into_values().map(|(_, bytes)| bytes));
     let mut archive: Archive = files.map(|it| (path(&digest(&it)), it)).collect();
     index["annotations"] = json!({ "io.containerd.image.name": "app:1" });
     let listed = json!({ "manifests": [index] }).to_string();
@@ -301,7 +307,10 @@ async fn an_archive_without_a_manifest_gives_the_same_digests_on_every_node() {
     let (first, second) = (Node::new(&registry), Node::new(&registry));
     for (node, copy) in [(&first, "one:1"), (&second, "two:1")] {
         node.load(&legacy_archive("app:1", &layers)).await;
-        assert_eq!(node.id("app:1").await, digest(&config(native(), &layers)));
+        assert_eq!(
+            node.id("app:1").await,
+            digest(&config(architecture(), &layers))
+        );
         node.push("app:1", &registry.name(copy)).await;
     }
     assert_eq!(registry.digest_in("one"), registry.digest_in("two"));
@@ -310,7 +319,7 @@ async fn an_archive_without_a_manifest_gives_the_same_digests_on_every_node() {
 #[tokio::test]
 async fn an_archive_without_a_manifest_leaves_a_pulled_image_its_digest() {
     let registry = Registry::start();
-    registry.put_image("app", OCI_MANIFEST, native(), &one_layer());
+    registry.put_platform("app", OCI_MANIFEST, architecture(), &one_layer());
     let (node, name) = (Node::new(&registry), registry.name("app:1"));
     node.pull(&name).await;
     let before = node.images.inspect(&name).await.unwrap();
@@ -322,15 +331,13 @@ async fn an_archive_without_a_manifest_leaves_a_pulled_image_its_digest() {
 #[tokio::test]
 async fn an_image_without_blobs_is_still_used_saved_and_pushed() {
     let registry = Registry::start();
-    registry.put_image("app", OCI_MANIFEST, native(), &one_layer());
+    registry.put_platform("app", OCI_MANIFEST, architecture(), &one_layer());
     let (node, name) = (Node::new(&registry), registry.name("app:1"));
     let original = registry.digest_in("app");
     node.pull(&name).await;
     node.forget_content();
-    registry.take_count("");
     node.pull_for_task(&name).await.unwrap();
-    let blob = format!("GET app/blobs/{}", digest(&one_layer()[0].blob));
-    assert_eq!(registry.take_count(&blob), 0);
+    assert_eq!(registry.times_served(&digest(&one_layer()[0].blob)), 1);
     let image = node.images.inspect(&name).await.unwrap();
     assert!(image.save_warning().is_some());
     Node::new(&registry).load(&node.save(&name).await).await;
@@ -382,7 +389,7 @@ async fn a_prune_does_not_disturb_a_save() {
 #[tokio::test]
 async fn a_damaged_blob_fails_a_save_and_is_replaced_by_a_pull() {
     let registry = Registry::start();
-    registry.put_image("app", OCI_MANIFEST, native(), &one_layer());
+    registry.put_platform("app", OCI_MANIFEST, architecture(), &one_layer());
     let (node, names) = (Node::new(&registry), [registry.name("app:1")]);
     node.pull(&names[0]).await;
     let expected = node.save(&names[0]).await;
