@@ -13,10 +13,12 @@ const CREDENTIALS_MAX: usize = 32;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ImageAccess {
-    /// The image was loaded, pulled with the node's credential helper, or stored by a release that
-    /// did not record access.
+    /// The image was pulled with the node's credential helper, or stored by a release that did not
+    /// record access.
     #[default]
     Unknown,
+    /// The image came from an archive.
+    Loaded,
     /// The image was pulled without credentials.
     Public,
     /// The image was pulled with credentials.
@@ -35,7 +37,9 @@ pub(crate) enum Verdict {
     Granted,
     /// The registry rejected the request.
     Denied,
-    /// The registry could not be asked, or does not have the image.
+    /// The registry reports that it does not have the image. Some say so of private images too.
+    Absent,
+    /// The registry could not be asked.
     Undecided,
 }
 
@@ -47,7 +51,7 @@ impl ImageAccess {
     /// Returns whether `auth` gives access without a request to the registry.
     pub(crate) fn admits(&self, auth: Option<&RegistryAuth>) -> bool {
         match self {
-            Self::Unknown => false,
+            Self::Unknown | Self::Loaded => false,
             Self::Public => true,
             Self::Private { salt, hashes } => {
                 auth.is_some_and(|auth| hashes.contains(&fingerprint(salt, auth)))
@@ -60,7 +64,8 @@ impl ImageAccess {
         match verdict {
             Verdict::Granted => true,
             Verdict::Denied => false,
-            Verdict::Undecided => self.is_unknown(),
+            Verdict::Absent => *self == Self::Loaded,
+            Verdict::Undecided => matches!(self, Self::Unknown | Self::Loaded),
         }
     }
 
@@ -69,7 +74,7 @@ impl ImageAccess {
         match (&mut *self, auth) {
             (_, None) => *self = Self::Public,
             (Self::Public, _) => {}
-            (Self::Unknown, Some(auth)) => {
+            (Self::Unknown | Self::Loaded, Some(auth)) => {
                 let salt = format!("{:032x}", rand::random::<u128>());
                 let hashes = vec![fingerprint(&salt, auth)];
                 *self = Self::Private { salt, hashes };

@@ -236,9 +236,10 @@ impl Puller {
 /// Returns what a failed request for the manifest shows about access. An unexpected response counts
 /// as a denial, because malformed credentials can provoke one.
 fn verdict_of(error: &RegistryError) -> Verdict {
-    match error.is_outage() || matches!(error, RegistryError::Missing) {
-        true => Verdict::Undecided,
-        false => Verdict::Denied,
+    match error {
+        RegistryError::Missing => Verdict::Absent,
+        error if error.is_outage() => Verdict::Undecided,
+        _ => Verdict::Denied,
     }
 }
 

@@ -73,7 +73,11 @@ pub(crate) fn respond(request: &Request, state: &mut RegistryState) -> Response 
     let (manifest, blob) = (path.split_once("/manifests/"), path.split_once("/blobs/"));
     let name = manifest.or(blob).map(|(name, _)| name);
     if let Some(challenge) = challenge(request, name, state) {
-        return Response::challenge(&challenge);
+        let is_anonymous = !request.headers.contains_key("authorization");
+        return match state.hides_repositories && is_anonymous && name.is_some() {
+            true => Response::missing("NAME_UNKNOWN"),
+            false => Response::challenge(&challenge),
+        };
     }
     match (manifest, blob) {
         (Some((name, reference)), _) => serve_manifest(request, name, reference, state),

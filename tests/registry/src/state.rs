@@ -70,6 +70,9 @@ pub struct RegistryState {
     pub tokens: bool,
     /// The repositories for which only `login` gets a valid token.
     pub private: Vec<String>,
+    /// Whether a request without credentials gets status 404 instead of a challenge, except at
+    /// `/v2/`.
+    pub hides_repositories: bool,
     /// The repository that each issued token gives access to; empty for none.
     pub issued: Vec<String>,
     /// The URL prefix, such as "http://host:port", that blob downloads are redirected to.

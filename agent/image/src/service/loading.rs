@@ -11,6 +11,7 @@ use swarm_sys::byte_stream::{ByteStream, Source, feed};
 use swarm_sys::tree::remove_tree;
 
 use super::ImageService;
+use crate::access::ImageAccess;
 use crate::archive::{Compression, decompress};
 use crate::config::ImageConfig;
 use crate::document::{Descriptor, Document, layout_path};
@@ -158,6 +159,7 @@ impl Loader {
             config: id.clone(),
             layers: self.unpack(files, &image, &config).await?,
             kept: true,
+            access: ImageAccess::Loaded,
             ..ImageRecord::default()
         };
         let content = match origin {
@@ -304,6 +306,9 @@ fn put_image(
         if let Some(before) = known.iter().find(|it| it.reference == reference) {
             record.digests.retain(|it| !before.digests.contains(it));
             record.digests.extend_from_slice(&before.digests);
+            if !before.access.is_unknown() {
+                record.access = before.access.clone();
+            }
         }
         record.reference = reference;
         store.put_record(&record)?;

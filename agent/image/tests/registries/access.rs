@@ -2,8 +2,9 @@
 
 use std::fs;
 
-use serde_json::json;
-use swarm_image::{ImageError, PullRules};
+use futures::{StreamExt as _, TryStreamExt as _};
+use serde_json::{Value, json};
+use swarm_image::{ExportScope, ImageError, PullRules};
 use swarm_proto::v1::{PullPolicy, RegistryAuth};
 use swarm_test_registry::{Fault, Registry};
 
@@ -114,4 +115,34 @@ async fn public_and_loaded_images_run_while_the_registry_is_down() {
     take_down(&registry);
     node.limited(&name, None).await.unwrap();
     node.limited(&loaded, None).await.unwrap();
+}
+
+#[tokio::test]
+async fn status_404_gives_a_right_only_to_a_loaded_image() {
+    let (node, registry, name, _) = with_private_image().await;
+    // An older release did not record access.
+    for entry in fs::read_dir(node.dir.path().join("store/images")).unwrap() {
+        let path = entry.unwrap().path();
+        let mut record: Value = serde_json::from_slice(&fs::read(&path).unwrap()).unwrap();
+        record.as_object_mut().unwrap().remove("access").unwrap();
+        fs::write(path, record.to_string()).unwrap();
+    }
+    registry.lock().hides_repositories = true;
+    registry.lock().issued.fill(String::new());
+    assert_fails(node.limited(&name, None).await, "ask an admin");
+    let loaded = format!("{}/loaded:1", registry.address);
+    node.import(&loaded).await;
+    node.limited(&loaded, None).await.unwrap();
+}
+
+#[tokio::test]
+async fn a_private_image_stays_private_when_it_is_loaded_again() {
+    let (node, registry, name, _) = with_private_image().await;
+    let names = [name.clone()];
+    let saved = node.images.save(&names, ExportScope::Index).await.unwrap();
+    let archive = futures::stream::iter(saved.collect::<Vec<_>>().await).boxed();
+    let steps = node.images.load(archive, "").unwrap();
+    steps.try_collect::<Vec<_>>().await.unwrap();
+    take_down(&registry);
+    assert_fails(node.limited(&name, None).await, "ask an admin");
 }
