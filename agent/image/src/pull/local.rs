@@ -1,5 +1,5 @@
 //! The node's images as one pull sees them: which match its reference, and which it may use. Does
-//! no I/O after [`LocalImages::read`].
+//! no I/O after reading the records.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -51,6 +51,17 @@ impl LocalImages {
         Ok(Self {
             repository: repository_of(&whole).to_owned(),
             matching,
+            all,
+        })
+    }
+
+    /// Like [`Self::read`], for an image ID, which belongs to no repository.
+    pub fn with_id(store: &ImageStore, id: &str) -> io::Result<Self> {
+        let mut all: Vec<ImageRecord> = store.records()?.into_values().collect();
+        all.retain(|record| record.config == id && store.is_complete(record));
+        Ok(Self {
+            repository: String::new(),
+            matching: all.clone(),
             all,
         })
     }

@@ -12,6 +12,7 @@ use crate::platform::Platforms;
 use crate::progress::ProgressSender;
 use crate::reference::parse;
 use crate::registry::Patience;
+use crate::store::parse_digest;
 
 /// An image at its registry.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -41,6 +42,12 @@ impl Puller {
         image: &str,
         auth: Option<&RegistryAuth>,
     ) -> Result<ResolvedImage, ImageError> {
+        if parse_digest(image).is_some() {
+            return Err(ImageError::Pull {
+                image: image.to_owned(),
+                reason: "it is an image ID, so each node needs its own copy".to_owned(),
+            });
+        }
         let reference = parse(image)?;
         let pull = Pull {
             image,

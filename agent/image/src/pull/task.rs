@@ -3,7 +3,7 @@
 use swarm_proto::image::ImageRef;
 use swarm_proto::v1::{ContainerSpec, PullPolicy, RegistryAuth};
 
-use super::local::Reusable;
+use super::local::{LocalImages, Reusable};
 use super::remote::Pull;
 use super::{Failure, Puller};
 use crate::access::{Verdict, fingerprint};
@@ -12,7 +12,7 @@ use crate::platform::Platforms;
 use crate::progress::ProgressSender;
 use crate::reference::parse;
 use crate::registry::Patience;
-use crate::store::ImageRecord;
+use crate::store::{ImageRecord, parse_digest};
 
 /// The explanation for refusing the node's image to a restricted task.
 const NO_RIGHT: &str = "the node has this image, but a user with limits may use it only with access to its registry: \
@@ -53,14 +53,20 @@ impl Puller {
         auth: Option<&RegistryAuth>,
         rules: PullRules,
     ) -> Result<ImageRecord, ImageError> {
+        if parse_digest(image).is_some() {
+            return self.find_by_id(image, auth, rules).await;
+        }
         let reference = parse(image)?;
         let local = self.local_images(&reference).await?;
         let usable = |verdict| match rules.restricted {
             true => local.accessible(auth, verdict),
             false => local.any(),
         };
-        let prefers_local = reference.digest().is_some()
-            || matches!(rules.policy, PullPolicy::Missing | PullPolicy::Never);
+        let prefers_local = match rules.policy {
+            PullPolicy::Always => false,
+            PullPolicy::Unspecified => reference.digest().is_some(),
+            PullPolicy::Missing | PullPolicy::Never => true,
+        };
         if prefers_local && let Some(record) = usable(None) {
             return self.adopt(&reference, record).await;
         }
@@ -110,6 +116,25 @@ impl Puller {
         };
         tracing::warn!(image, %error, "the pull failed; using the node's own image");
         self.adopt(&reference, record).await
+    }
+
+    /// Returns the node's image with this ID. As in Docker, an ID is never pulled.
+    async fn find_by_id(
+        &self,
+        id: &str,
+        auth: Option<&RegistryAuth>,
+        rules: PullRules,
+    ) -> Result<ImageRecord, ImageError> {
+        let (store, image) = (self.store.clone(), id.to_owned());
+        let local = blocking(move || LocalImages::with_id(&store, &image)).await?;
+        let Some(record) = local.any() else {
+            let image = id.to_owned();
+            return Err(ImageError::NoSuchImage { image });
+        };
+        if rules.restricted && local.accessible(auth, None).is_none() {
+            return Err(ImageError::Invalid(format!("cannot use {id}: {NO_RIGHT}")));
+        }
+        Ok(record.clone())
     }
 
     /// Stores a local image under `reference` too, because container creation and garbage

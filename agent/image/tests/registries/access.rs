@@ -146,3 +146,11 @@ async fn a_private_image_stays_private_when_it_is_loaded_again() {
     take_down(&registry);
     assert_fails(node.limited(&name, None).await, "ask an admin");
 }
+
+#[tokio::test]
+async fn the_id_of_a_private_image_gives_no_right_to_it() {
+    let (node, _registry, name, _) = with_private_image().await;
+    let id = node.images.inspect(&name).await.unwrap().id;
+    assert_fails(node.limited(&id, None).await, "ask an admin");
+    node.limited(&id, Some(&ann("secret"))).await.unwrap();
+}

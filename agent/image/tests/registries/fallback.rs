@@ -75,3 +75,30 @@ async fn missing_and_never_ask_no_registry_for_a_local_image() {
     node.task_with(&absent, PullPolicy::Missing).await.unwrap();
     assert_ne!(node.task(&name).await.unwrap(), id);
 }
+
+#[tokio::test]
+async fn an_image_id_is_found_on_the_node_and_never_pulled() {
+    let node = Node::new();
+    let hub = node.serve_trusted("registry-1.docker.io");
+    let id = node.import("app:1").await;
+    assert_eq!(node.task(&id).await.unwrap(), id);
+    assert_eq!(node.images.pulled(&id).await.unwrap().0.config, id);
+    assert_fails(node.task(&digest(b"other")).await, "no such image");
+    assert_fails(node.images.resolve(&id, None).await, "image ID");
+    assert!(hub.lock().requests.is_empty());
+}
+
+#[tokio::test]
+async fn always_asks_the_registry_for_a_pinned_image_too() {
+    let (node, registry) = (Node::new(), public());
+    let (name, digest) = put(&registry, "app");
+    let pinned = format!("{name}@{digest}");
+    for _ in 0..2 {
+        node.task_with(&pinned, PullPolicy::Always).await.unwrap();
+    }
+    assert_eq!(registry.lock().pulls, 1);
+    registry.lock().manifests.clear();
+    let refused = node.task_with(&pinned, PullPolicy::Always).await;
+    assert_fails(refused, "no such image");
+    node.task(&pinned).await.unwrap();
+}
