@@ -6,7 +6,7 @@
 use std::sync::atomic::Ordering;
 
 use reqwest::header::LOCATION;
-use reqwest::{Response, StatusCode, Url};
+use reqwest::{Method, Response, StatusCode, Url};
 
 use super::Repository;
 use super::error::{RegistryError, checked};
@@ -15,6 +15,12 @@ use super::transport::Request;
 
 /// Maximum number of redirects for one request.
 pub(super) const REDIRECTS_MAX: usize = 7;
+
+/// A response, and whether its request had an `Authorization` header.
+struct Reply {
+    response: Response,
+    was_authorized: bool,
+}
 
 impl Repository<'_> {
     /// Sends a request, and returns the final response if it is a success.
@@ -41,53 +47,62 @@ impl Repository<'_> {
             Some(false) => return self.hop(request, &plain).await,
             None => {}
         }
-        let (url, response) = match self.exchange(request, url).await {
-            Ok(response) => (url, response),
+        let (url, reply) = match self.exchange(request, url).await {
+            Ok(reply) => (url, reply),
             Err(tls) if self.registries.transport.insecure.contains(url).await => {
                 match self.exchange(request, &plain).await {
                     // A TLS port answers plain HTTP with status 400 or not at all.
-                    Ok(it) if it.status() != StatusCode::BAD_REQUEST => (&plain, it),
-                    Ok(it) => return Err(neither_scheme(tls, checked(it).await.err())),
+                    Ok(it) if it.response.status() != StatusCode::BAD_REQUEST => (&plain, it),
+                    Ok(it) => return Err(neither_scheme(tls, checked(it.response).await.err())),
                     Err(error) => return Err(neither_scheme(tls, Some(error))),
                 }
             }
             Err(error) => return Err(error),
         };
         self.uses_tls.get_or_init(|| url.scheme() == "https");
-        self.answer_challenge(request, url, response).await
+        self.answer_challenge(request, url, reply).await
     }
 
     async fn hop(&self, request: &Request, url: &Url) -> Result<Response, RegistryError> {
-        let response = self.exchange(request, url).await?;
-        self.answer_challenge(request, url, response).await
+        let reply = self.exchange(request, url).await?;
+        self.answer_challenge(request, url, reply).await
     }
 
     /// Sends the request to `url`, with the authorization that is cached for its origin.
-    async fn exchange(&self, request: &Request, url: &Url) -> Result<Response, RegistryError> {
+    async fn exchange(&self, request: &Request, url: &Url) -> Result<Reply, RegistryError> {
         let key = self.token_key(url)?;
         let cached = (key.as_ref()).and_then(|key| self.registries.tokens.get(key));
         if cached.is_some() && key.is_some_and(|key| key.has_credentials()) {
             self.used_credentials.store(true, Ordering::Relaxed);
         }
-        (self
-            .registries
-            .transport
-            .send(request, url, cached.as_ref()))
-        .await
+        let transport = &self.registries.transport;
+        Ok(Reply {
+            response: transport.send(request, url, cached.as_ref()).await?,
+            was_authorized: cached.is_some(),
+        })
     }
 
-    /// If `response` is a challenge, authenticates and repeats the request once.
+    /// If `reply` calls for authentication, authenticates and repeats the request once.
     async fn answer_challenge(
         &self,
         request: &Request,
         url: &Url,
-        response: Response,
+        reply: Reply,
     ) -> Result<Response, RegistryError> {
-        if response.status() != StatusCode::UNAUTHORIZED {
-            return Ok(response);
-        }
         let is_registry = self.is_registry(url)?;
-        let token = self.authorize(url, &response, is_registry).await?;
+        let has_unused_credentials = is_registry && self.auth.is_some() && !reply.was_authorized;
+        let challenge = match reply.response.status() {
+            StatusCode::UNAUTHORIZED => reply.response,
+            // Some registries hide a private repository instead of sending a challenge.
+            StatusCode::FORBIDDEN | StatusCode::NOT_FOUND if has_unused_credentials => {
+                match self.general_challenge(url).await {
+                    Some(challenge) => challenge,
+                    None => return Ok(reply.response),
+                }
+            }
+            _ => return Ok(reply.response),
+        };
+        let token = self.authorize(url, &challenge, is_registry).await?;
         if is_registry && self.auth.is_some() {
             self.used_credentials.store(true, Ordering::Relaxed);
         }
@@ -100,6 +115,14 @@ impl Repository<'_> {
                 .set(key, is_accepted.then_some(token));
         }
         Ok(response)
+    }
+
+    /// Returns the challenge that the server of `url` sends for `/v2/`, if any.
+    async fn general_challenge(&self, url: &Url) -> Option<Response> {
+        let request = Request::new(Method::GET, url.join("/v2/").ok()?);
+        let transport = &self.registries.transport;
+        let response = transport.send(&request, &request.url, None).await.ok()?;
+        (response.status() == StatusCode::UNAUTHORIZED).then_some(response)
     }
 
     /// Returns whether `url` has the origin that the credentials belong to.

@@ -195,3 +195,16 @@ async fn a_login_requests_no_scope_and_checks_the_password_each_time() {
             .all(|(path, _)| !path.contains("scope"))
     );
 }
+
+#[tokio::test]
+async fn a_registry_that_hides_private_repositories_gets_the_credentials() {
+    for tokens in [true, false] {
+        let (node, registry) = (Node::new(), public());
+        let (name, _) = put(&registry, "app");
+        registry.lock().tokens = tokens;
+        registry.lock().hides_repositories = true;
+        assert_fails(node.task(&name).await, "no such image");
+        let (auth, rules) = (ann("secret"), PullRules::default());
+        node.images.pull(&name, Some(&auth), rules).await.unwrap();
+    }
+}
