@@ -25,7 +25,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use reqwest::header::{ACCEPT, CONTENT_TYPE, RANGE};
+use reqwest::header::{ACCEPT, CONTENT_RANGE, CONTENT_TYPE, RANGE};
 use reqwest::{Method, Response, StatusCode, Url};
 use swarm_proto::image::ImageRef;
 use swarm_proto::v1::RegistryAuth;
@@ -172,6 +172,17 @@ fn parse_url(text: &str) -> Result<Url, RegistryError> {
     url.map_err(|err| RegistryError::Unusable(format!("invalid URL {text:?}: {err}")))
 }
 
+/// Returns the offset in a header such as `Content-Range: bytes 100-199/200`.
+fn range_start(response: &Response) -> Option<u64> {
+    let range = response.headers().get(CONTENT_RANGE)?.to_str().ok()?;
+    range
+        .strip_prefix("bytes ")?
+        .split('-')
+        .next()?
+        .parse()
+        .ok()
+}
+
 impl Repository<'_> {
     fn url(&self, what: &str, which: &str) -> Result<Url, RegistryError> {
         let repository = self.image.repository();
@@ -257,14 +268,26 @@ impl Repository<'_> {
     }
 
     async fn download(&self, url: Url, offset: u64) -> Result<Blob, RegistryError> {
-        let mut request = Request::new(Method::GET, url).verified();
-        if offset > 0 {
-            request = request.header(RANGE, format!("bytes={offset}-"));
-        }
         let timeout = self.registries.limits.registry_timeout;
-        let response = within(timeout, self.send(&request)).await?;
-        let resumed = offset == 0 || response.status() == StatusCode::PARTIAL_CONTENT;
-        Ok(Blob { response, resumed })
+        let whole = || Request::new(Method::GET, url.clone()).verified();
+        if offset > 0 {
+            let rest = whole().header(RANGE, format!("bytes={offset}-"));
+            // If the server rejects the range or sends another one, start over.
+            match within(timeout, self.send(&rest)).await {
+                Ok(response) => {
+                    let resumed = response.status() == StatusCode::PARTIAL_CONTENT;
+                    if !resumed || range_start(&response).is_none_or(|start| start == offset) {
+                        return Ok(Blob { response, resumed });
+                    }
+                }
+                Err(RegistryError::Unusable(_)) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(Blob {
+            response: within(timeout, self.send(&whole())).await?,
+            resumed: false,
+        })
     }
 
     /// Returns whether the registry has the blob.

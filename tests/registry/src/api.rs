@@ -7,7 +7,7 @@ use base64::Engine as _;
 use serde_json::json;
 
 use crate::content::digest;
-use crate::state::{Head, RegistryState, manifest_key};
+use crate::state::{Head, Ranges, RegistryState, manifest_key};
 
 pub(crate) struct Request {
     pub method: String,
@@ -172,8 +172,13 @@ fn serve_blob(request: &Request, name: &str, wanted: &str, state: &mut RegistryS
     };
     let range = request.headers.get("range");
     let start = range.and_then(|it| it.strip_prefix("bytes=")?.strip_suffix('-')?.parse().ok());
-    match start.and_then(|start: usize| bytes.get(start..)) {
-        Some(rest) => Response::new("206 Partial Content").body(rest),
-        None => Response::new("200 OK").body(bytes.clone()),
-    }
+    let start: usize = match (start, state.ranges) {
+        (None, _) | (_, Ranges::Ignored) => return Response::new("200 OK").body(bytes.clone()),
+        (_, Ranges::Rejected(status)) => return Response::new(status),
+        (Some(start), Ranges::Honoured) => start,
+        (Some(start), Ranges::Shifted) => start - 1,
+    };
+    let range = format!("bytes {start}-{}/{}", bytes.len() - 1, bytes.len());
+    let rest = Response::new("206 Partial Content").header("Content-Range", &range);
+    rest.body(bytes.get(start..).unwrap_or_default())
 }

@@ -18,7 +18,7 @@ use serde_json::{Value, json};
 
 pub use self::content::{Layer, architecture, digest};
 pub use self::proxy::Proxy;
-pub use self::state::{Fault, Head, RegistryState};
+pub use self::state::{Fault, Head, Ranges, RegistryState};
 pub use self::tls::{Identity, Tls};
 
 /// A registry that runs until the process exits.

@@ -37,6 +37,20 @@ pub enum Head {
     Rejected(&'static str),
 }
 
+/// A registry's support for requests for the rest of a blob.
+#[derive(Clone, Copy, Debug, Default)]
+pub enum Ranges {
+    /// Sends the requested range.
+    #[default]
+    Honoured,
+    /// Sends the whole blob with status 200.
+    Ignored,
+    /// Sends a range that begins one byte early.
+    Shifted,
+    /// Responds with this status.
+    Rejected(&'static str),
+}
+
 /// The registry's contents, injected faults and request log.
 #[derive(Default)]
 pub struct RegistryState {
@@ -79,6 +93,8 @@ pub struct RegistryState {
     pub storage: Option<String>,
     /// How HEAD requests for manifests are answered.
     pub head: Head,
+    /// How range requests are answered.
+    pub ranges: Ranges,
     /// Number of manifests served by GET, which Docker Hub counts as pulls.
     pub pulls: usize,
 }

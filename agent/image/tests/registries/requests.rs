@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use futures::future::try_join_all;
 use serde_json::{Value, json};
 use swarm_image::PullRules;
-use swarm_test_registry::{Fault, Head, Registry, architecture};
+use swarm_test_registry::{Fault, Head, Ranges, Registry, architecture};
 
 use crate::{Node, ann, assert_fails, layer, public, put};
 
@@ -206,5 +206,21 @@ async fn a_registry_that_hides_private_repositories_gets_the_credentials() {
         assert_fails(node.task(&name).await, "no such image");
         let (auth, rules) = (ann("secret"), PullRules::default());
         node.images.pull(&name, Some(&auth), rules).await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn a_download_starts_over_if_the_server_cannot_resume_it() {
+    for ranges in [
+        Ranges::Ignored,
+        Ranges::Shifted,
+        Ranges::Rejected("400 Bad Request"),
+        Ranges::Rejected("416 Range Not Satisfiable"),
+    ] {
+        let (node, registry) = (Node::new(), public());
+        let (name, _) = put(&registry, "app");
+        registry.lock().ranges = ranges;
+        registry.lock().break_after = Some((layer("app").diff_id, 100));
+        node.task(&name).await.unwrap();
     }
 }
