@@ -5,6 +5,7 @@
 //! pulls fetch a shared manifest or layer only once. This module accesses the network and the image
 //! store.
 
+mod attestations;
 mod documents;
 mod download;
 mod flights;
@@ -39,7 +40,7 @@ use crate::progress::ProgressSender;
 use crate::reference::parse;
 use crate::registry::{Patience, Registries, RegistryError, Repository};
 use crate::settings::{ImageLimits, ImageSettings};
-use crate::store::{ImageRecord, ImageStore};
+use crate::store::{ImageRecord, ImageStore, digest_of};
 
 /// Maximum number of layers downloaded and unpacked at once, across all pulls.
 const PARALLEL_LAYERS: usize = 4;
@@ -193,8 +194,18 @@ impl Puller {
         progress
             .status(reference.tag().unwrap_or(""), &status)
             .await;
-        let found = remote.select_image(body.clone(), &digest).await?;
+        let found = remote.select_image(body, &digest).await?;
         let layers = self.ensure_layers(&remote, &found).await?;
+        let mut documents = found.indexes.clone();
+        // A task needs no attestations, and each one would count as a pull.
+        if progress.has_receiver() {
+            match self.fetch_attestations(&remote, &found).await {
+                Ok(manifests) => documents.extend(manifests),
+                Err(error) => tracing::info!(%error, "cannot fetch the image's attestations"),
+            }
+        }
+        let attached = documents.iter().map(|bytes| digest_of(bytes));
+        let attached = attached.filter(|other| *other != digest).collect();
         let mut digests = vec![found.digest.clone()];
         let index = (digest != found.digest).then_some(digest);
         digests.extend(index.clone());
@@ -204,6 +215,7 @@ impl Puller {
             manifest: found.digest,
             config: found.config,
             index: index.unwrap_or_default(),
+            attached,
             layers,
             ..ImageRecord::default()
         };
@@ -222,8 +234,8 @@ impl Puller {
             if is_grant {
                 record.access.grant(auth.as_ref());
             }
-            if !record.index.is_empty() {
-                store.put_content(&body)?;
+            for document in &documents {
+                store.put_content(document)?;
             }
             store.put_blob(&record.manifest, &found.bytes)?;
             store.put_blob(&record.config, &found.config_bytes)?;

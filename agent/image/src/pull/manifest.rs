@@ -54,9 +54,16 @@ pub(super) struct FetchedImage {
     pub config: String,
     pub config_bytes: Vec<u8>,
     pub image: ImageConfig,
+    /// The indexes that were read to find the image, outermost first.
+    pub indexes: Vec<Vec<u8>>,
 }
 
 impl Descriptor {
+    /// Returns whether this index entry holds statements about an image, such as its provenance.
+    pub(super) fn is_attestation(&self) -> bool {
+        self.platform.as_ref().is_some_and(|it| it.os == "unknown")
+    }
+
     /// Ranks how well this index entry's platform matches `machine`; lower is better. Entries
     /// without a platform rank last.
     pub(super) fn rank(&self, machine: &Platforms) -> Option<usize> {

@@ -153,6 +153,7 @@ impl<'a> Remote<'a> {
                 config: config.digest,
                 config_bytes,
                 image,
+                indexes: Vec::new(),
             }),
             Err(err) => Err(format!("damaged image configuration: {err}")),
         })

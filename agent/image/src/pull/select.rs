@@ -26,12 +26,14 @@ impl Remote<'_> {
         // The index entries still to examine, sorted so that the best platform match is last.
         let mut waiting: Vec<Descriptor> = Vec::new();
         let mut others = BTreeSet::new();
+        let mut indexes = Vec::new();
         let mut missing = None;
         // Whether the current manifest needs no platform check, because the user referenced it
         // directly or its index entry matched this machine.
         let mut known = true;
         for _ in 0..MAX_MANIFESTS {
             if let Some(entries) = manifest.manifests.take() {
+                indexes.push(body);
                 let mut fitting = Vec::new();
                 for entry in entries {
                     match entry.rank(machine) {
@@ -43,7 +45,9 @@ impl Remote<'_> {
                 waiting.extend(fitting.into_iter().rev().map(|(_, entry)| entry));
             } else {
                 match self.image(manifest, body, digest).await? {
-                    Ok(found) if known || found.runs_on(machine) => return Ok(found),
+                    Ok(found) if known || found.runs_on(machine) => {
+                        return Ok(FetchedImage { indexes, ..found });
+                    }
                     Ok(found) => drop(others.insert(found.platform().to_string())),
                     // Skip an entry that is not an image, because indexes also list signatures and
                     // the like.

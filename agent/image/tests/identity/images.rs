@@ -75,6 +75,9 @@ pub trait Repositories {
     /// Adds an index, and returns its descriptor.
     fn put_index(&self, repository: &str, entries: &[Value]) -> Value;
 
+    /// Adds an attestation as BuildKit writes it, and returns its entry for an index.
+    fn put_attestation(&self, repository: &str) -> Value;
+
     /// Removes all manifests and blobs.
     fn clear(&self);
 }
@@ -103,6 +106,22 @@ impl Repositories for Registry {
 
     fn put_index(&self, repository: &str, entries: &[Value]) -> Value {
         put_document(self, repository, OCI_INDEX, json!({ "manifests": entries }))
+    }
+
+    fn put_attestation(&self, repository: &str) -> Value {
+        let platform = json!({ "os": "unknown", "architecture": "unknown" });
+        let config_type = "application/vnd.oci.image.config.v1+json";
+        let config = put_blob(
+            self,
+            repository,
+            config_type,
+            platform.to_string().as_bytes(),
+        );
+        let statement = put_blob(self, repository, "application/vnd.in-toto+json", b"{}");
+        let manifest = json!({ "config": config, "layers": [statement] });
+        let mut entry = put_document(self, repository, OCI_MANIFEST, manifest);
+        entry["platform"] = platform;
+        entry
     }
 
     fn clear(&self) {

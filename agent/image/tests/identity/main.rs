@@ -3,6 +3,7 @@
 #![allow(clippy::disallowed_methods, reason = "tests may panic")]
 
 mod images;
+mod indexes;
 
 use std::collections::BTreeMap;
 use std::fs;
