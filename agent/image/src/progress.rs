@@ -41,7 +41,7 @@ pub type ProgressStream = Pin<Box<dyn Stream<Item = Result<Progress, ImageError>
 
 /// The sender of progress messages to a client. The default value discards them.
 #[derive(Clone, Default)]
-pub(crate) struct ProgressSender(pub Option<mpsc::Sender<Result<Progress, ImageError>>>);
+pub(crate) struct ProgressSender(Option<mpsc::Sender<Result<Progress, ImageError>>>);
 
 impl ProgressSender {
     pub fn has_receiver(&self) -> bool {

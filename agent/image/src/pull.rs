@@ -95,6 +95,10 @@ impl Puller {
         if reference.digest().is_some()
             && let Some(record) = self.local_images(&reference).await?.any()
             && self.store.has_content(record)
+            && self
+                .store
+                .config(record)
+                .is_ok_and(|it| it.runs_on(machine))
         {
             return self.adopt(&reference, record).await;
         }
@@ -108,6 +112,35 @@ impl Puller {
             reusable: &Reusable::All,
         };
         self.pull(pull).await.map_err(|failure| failure.error)
+    }
+
+    /// Returns a reference for each tag of the repository `name`.
+    pub async fn all_tags(
+        &self,
+        name: &str,
+        auth: Option<&RegistryAuth>,
+    ) -> Result<Vec<String>, ImageError> {
+        let reference = parse(name)?;
+        let pull = Pull {
+            image: name,
+            reference: &reference,
+            credentials: &self.credentials(&reference, auth).await,
+            progress: &ProgressSender::default(),
+            machine: Platforms::this(),
+            patience: Patience::Full,
+            reusable: &Reusable::All,
+        };
+        let named = |tags: Vec<String>| tags.iter().map(|tag| format!("{name}:{tag}")).collect();
+        for mirror in self.registries.mirrored(&reference, pull.patience) {
+            if let Ok(tags) = mirror.tags().await {
+                return Ok(named(tags));
+            }
+        }
+        let auth = pull.credentials.auth.as_ref();
+        let own = self.registries.repository(&reference, auth, pull.patience);
+        let remote = Remote::new(self, pull, own);
+        let tags = remote.repository.tags().await;
+        tags.map(named).map_err(|err| remote.error(err))
     }
 
     /// Returns the shared registry client.

@@ -16,6 +16,7 @@ mod certificates;
 mod error;
 mod insecure;
 mod request;
+mod tags;
 mod tls;
 mod tokens;
 mod transport;

@@ -9,6 +9,7 @@ use serde_json::Value;
 use swarm_docker_api::engine::image::{ImageDeleteItem, ImageSummary};
 use swarm_docker_api::engine::prune::{ImagePruneReport, PruneReport as _};
 use swarm_docker_api::lossless::Lossless;
+use swarm_runtime::image_service::repository_of;
 
 use super::containers::pruned;
 use super::find::first;
@@ -158,7 +159,11 @@ pub async fn fetch(
     image: &str,
     auth: &HeaderMap,
 ) -> Result<(), ApiError> {
-    let query = Query::default().with("fromImage", image);
+    let mut query = Query::default().with("fromImage", image);
+    // A name without a tag would pull every tag.
+    if repository_of(image) == image {
+        query = query.with("tag", "latest");
+    }
     let mut request = NodeRequest::post("/images/create", None).with(query);
     request.headers.clone_from(auth);
     let mut messages = progress::messages(send(api, member, request, ACTION_TIMEOUT).await?);

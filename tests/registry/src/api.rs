@@ -71,13 +71,17 @@ pub(crate) fn respond(request: &Request, state: &mut RegistryState) -> Response 
     }
     let path = request.path.strip_prefix("/v2/").unwrap_or(&request.path);
     let (manifest, blob) = (path.split_once("/manifests/"), path.split_once("/blobs/"));
-    let name = manifest.or(blob).map(|(name, _)| name);
+    let list = path.split_once("/tags/list");
+    let name = manifest.or(blob).or(list).map(|(name, _)| name);
     if let Some(challenge) = challenge(request, name, state) {
         let is_anonymous = !request.headers.contains_key("authorization");
         return match state.hides_repositories && is_anonymous && name.is_some() {
             true => Response::missing("NAME_UNKNOWN"),
             false => Response::challenge(&challenge),
         };
+    }
+    if let Some((name, query)) = list {
+        return serve_tags(name, query, state);
     }
     match (manifest, blob) {
         (Some((name, reference)), _) => serve_manifest(request, name, reference, state),
@@ -153,6 +157,25 @@ fn serve_manifest(
         (_, Head::WithoutDigest) => found.body(bytes.clone()),
         _ => (found.header("Docker-Content-Digest", &digest(bytes))).body(bytes.clone()),
     }
+}
+
+/// Lists the tags of a repository in pages of two.
+fn serve_tags(name: &str, query: &str, state: &RegistryState) -> Response {
+    let prefix = format!("{name}:");
+    let keys = state.manifests.keys();
+    let mut tags: Vec<&str> = keys.filter_map(|key| key.strip_prefix(&prefix)).collect();
+    if tags.is_empty() {
+        return Response::missing("NAME_UNKNOWN");
+    }
+    tags.retain(|tag| *tag > query.trim_start_matches("?last="));
+    tags.sort_unstable();
+    let mut response = Response::new("200 OK");
+    if tags.len() > 2 {
+        tags.truncate(2);
+        let next = format!("</v2/{name}/tags/list?last={}>; rel=\"next\"", tags[1]);
+        response = response.header("Link", &next);
+    }
+    response.body(json!({ "name": name, "tags": tags }).to_string())
 }
 
 fn serve_blob(request: &Request, name: &str, wanted: &str, state: &mut RegistryState) -> Response {

@@ -93,14 +93,16 @@ impl FetchedImage {
             variant: self.image.variant.clone().unwrap_or_default(),
         }
     }
+}
 
+impl ImageConfig {
     /// Returns whether `machine` can run the image. An image without an architecture is assumed to
     /// be compatible.
     pub(super) fn runs_on(&self, machine: &Platforms) -> bool {
-        let it = self.platform();
-        it.architecture.is_empty()
+        let variant = self.variant.as_deref().unwrap_or_default();
+        self.architecture.is_empty()
             || machine
-                .rank(&it.os, &it.architecture, &it.variant)
+                .rank(&self.os, &self.architecture, variant)
                 .is_some()
     }
 }

@@ -45,7 +45,7 @@ impl Remote<'_> {
                 waiting.extend(fitting.into_iter().rev().map(|(_, entry)| entry));
             } else {
                 match self.image(manifest, body, digest).await? {
-                    Ok(found) if known || found.runs_on(machine) => {
+                    Ok(found) if known || found.image.runs_on(machine) => {
                         return Ok(FetchedImage { indexes, ..found });
                     }
                     Ok(found) => drop(others.insert(found.platform().to_string())),

@@ -1,71 +1,102 @@
-//! Pulls an image for a client.
+//! Pulls images for a client.
+
+use std::sync::Arc;
 
 use swarm_proto::v1::RegistryAuth;
-use tokio::sync::mpsc;
 
 use super::ImageService;
 use crate::error::{ImageError, blocking};
 use crate::platform::Platforms;
 use crate::progress::{ProgressSender, ProgressStream};
-use crate::reference::{familiar, parse};
-
-/// Channel capacity for progress messages.
-const QUEUE: usize = 64;
+use crate::pull::Puller;
+use crate::reference::{familiar, parse, repository_of};
+use crate::store::ImageStore;
 
 impl ImageService {
-    /// Pulls an image from its registry or a mirror. `platform` is a value such as "linux/arm64",
-    /// or empty for this machine's platform. Dropping the stream cancels the pull.
+    /// Pulls an image from its registry or a mirror. As in Docker's API, a name without a tag or
+    /// digest means every tag of the repository. `platform` is a value such as "linux/arm64", or
+    /// empty for this machine's platform. Dropping the stream cancels the pull.
     pub fn fetch(
         &self,
         image: &str,
         platform: &str,
         auth: Option<RegistryAuth>,
     ) -> Result<ProgressStream, ImageError> {
-        let reference = parse(image)?;
-        let other = match platform {
+        parse(image)?;
+        let platform = match platform {
             "" => None,
             platform => Some(Platforms::only(platform).map_err(ImageError::Invalid)?),
         };
-        let (sender, receiver) = mpsc::channel(QUEUE);
-        let (lock, puller, store) = (self.lock.clone(), self.puller.clone(), self.store.clone());
-        let image = image.to_owned();
-        // The pull is cancelled when the client disconnects.
+        let (progress, stream) = ProgressSender::channel();
+        let fetch = Fetch {
+            puller: self.puller.clone(),
+            store: self.store.clone(),
+            platform,
+            auth,
+            progress,
+        };
+        let (lock, image) = (self.lock.clone(), image.to_owned());
         tokio::spawn(async move {
-            let progress = ProgressSender(Some(sender.clone()));
             let pull = async {
                 let _hold = lock.read().await;
-                let (known, name) = (store.clone(), reference.whole());
-                let before = blocking(move || Ok(known.find(&name))).await?;
-                let machine = other.as_ref().unwrap_or(Platforms::this());
-                let mut record = puller
-                    .pull_for(&image, auth.as_ref(), machine, &progress)
-                    .await?;
-                let is_new = before.is_none_or(|before| before.config != record.config);
-                record.reference = reference.whole();
-                record.kept = true;
-                let digest = record.digests.last().cloned().unwrap_or_default();
-                blocking(move || store.put_record(&record)).await?;
-                let whole = reference.whole();
-                progress.status("", &format!("Digest: {digest}")).await;
-                let status = match is_new {
-                    true => "Downloaded newer image for",
-                    false => "Image is up to date for",
-                };
-                progress
-                    .status("", &format!("Status: {status} {}", familiar(&whole)))
-                    .await;
-                Ok::<_, ImageError>(())
+                fetch.run(&image).await
             };
             let pulled = tokio::select! {
-                () = sender.closed() => return,
+                () = fetch.progress.closed() => return,
                 pulled = pull => pulled,
             };
-            if let Err(err) = pulled {
-                let _ = sender.send(Err(err)).await;
+            if let Err(error) = pulled {
+                fetch.progress.fail(error).await;
             }
         });
-        Ok(Box::pin(tokio_stream::wrappers::ReceiverStream::new(
-            receiver,
-        )))
+        Ok(stream)
+    }
+}
+
+/// One client's pull. The caller holds the store lock.
+struct Fetch {
+    puller: Arc<Puller>,
+    store: ImageStore,
+    platform: Option<Platforms>,
+    auth: Option<RegistryAuth>,
+    progress: ProgressSender,
+}
+
+impl Fetch {
+    async fn run(&self, name: &str) -> Result<(), ImageError> {
+        let whole = parse(name)?.whole();
+        let (images, shown) = match repository_of(name) == name {
+            true => {
+                let images = self.puller.all_tags(name, self.auth.as_ref()).await?;
+                (images, repository_of(&whole))
+            }
+            false => (vec![name.to_owned()], whole.as_str()),
+        };
+        let mut status = "Image is up to date for";
+        for image in images {
+            if self.pull(&image).await? {
+                status = "Downloaded newer image for";
+            }
+        }
+        let status = format!("Status: {status} {}", familiar(shown));
+        self.progress.status("", &status).await;
+        Ok(())
+    }
+
+    /// Pulls one image, and exempts it from garbage collection. Returns whether it is new under
+    /// this name.
+    async fn pull(&self, image: &str) -> Result<bool, ImageError> {
+        let (store, name) = (self.store.clone(), parse(image)?.whole());
+        let before = blocking(move || Ok(store.find(&name))).await?;
+        let machine = self.platform.as_ref().unwrap_or(Platforms::this());
+        let auth = self.auth.as_ref();
+        let mut record = (self.puller.pull_for(image, auth, machine, &self.progress)).await?;
+        let is_new = before.is_none_or(|before| before.config != record.config);
+        record.kept = true;
+        let digest = record.digests.last().cloned().unwrap_or_default();
+        let store = self.store.clone();
+        blocking(move || store.put_record(&record)).await?;
+        self.progress.status("", &format!("Digest: {digest}")).await;
+        Ok(is_new)
     }
 }

@@ -6,6 +6,7 @@
 
 mod access;
 mod fallback;
+mod names;
 mod requests;
 mod tls;
 
