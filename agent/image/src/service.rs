@@ -5,6 +5,7 @@ mod loading;
 mod lookup;
 mod removal;
 mod transfer;
+mod untag;
 
 use std::io;
 use std::path::Path;

@@ -69,7 +69,8 @@ async fn an_image_pulled_by_a_user_stays_until_it_is_removed() {
         "{refused}"
     );
     let removed = Images::remove(&runtime, &busybox, false).await.unwrap();
-    assert_eq!(removed.len(), 1);
+    let untagged = [&busybox, &image.digests[0]].map(|name| Removed::Untagged(name.clone()));
+    assert_eq!(removed, untagged);
     assert_eq!(names(&runtime).await, [["mine:latest"]]);
 
     let mut config = host.container("mine", &["true"]);

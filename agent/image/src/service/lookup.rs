@@ -21,14 +21,6 @@ pub(super) struct NamedImage {
 }
 
 impl NamedImage {
-    /// Returns the fully qualified references under which the image is stored.
-    pub(super) fn references(&self) -> Vec<String> {
-        self.records
-            .iter()
-            .map(|record| record.reference.clone())
-            .collect()
-    }
-
     /// Returns the digests of the image's unpacked layers.
     pub(super) fn layers(&self) -> &[String] {
         self.records.first().map_or(&[], |record| &record.layers)

@@ -10,17 +10,17 @@ use super::ImageService;
 use super::lookup::{NamedImage, all, chain, describe, raw_config};
 use crate::error::{ImageError, blocking};
 use crate::model::{ImageUsers, PruneOptions, Removed};
-use crate::reference::{familiar, parse, short};
-use crate::store::{ImageStore, parse_digest};
+use crate::reference::{parse, short};
+use crate::store::{ImageRecord, ImageStore};
 use crate::timing::GC_RETRY;
 
 /// Fraction of free disk space below which unused images are deleted immediately.
 const FREE_DISK_MIN: f64 = 0.15;
 
 impl ImageService {
-    /// Removes a tag, and deletes the image if that was its last tag. Fails if `users` lists a
-    /// container that uses the image. `force` also allows removing an image by ID when it has
-    /// several tags, and removing an image that only stopped containers use.
+    /// Removes a tag or a digest, and deletes the image if that was its last name. Fails if `users`
+    /// lists a container that uses the image. `force` also allows removing an image by ID when it
+    /// has several tags, and removing an image that only stopped containers use.
     pub async fn remove(
         &self,
         wanted: &str,
@@ -29,29 +29,22 @@ impl ImageService {
     ) -> Result<Vec<Removed>, ImageError> {
         let (image, by_id) = self.lookup(wanted).await?;
         let users = users.get(&image.id).map(Vec::as_slice).unwrap_or_default();
-        let names = image.references();
-        let tags = image.tags().len();
         let (id, conflict) = (short(&image.id), |why: String| {
             Err(ImageError::Conflict(why))
         });
         if !by_id {
-            let reference = parse(wanted)?;
-            let whole = reference.whole();
-            if let (false, true, Some(user)) = (force, tags <= 1, users.first()) {
+            let Some(rest) = image.without(&parse(wanted)?) else {
+                let image = wanted.to_owned();
+                return Err(ImageError::NoSuchImage { image });
+            };
+            if let (false, true, Some(user)) = (force, image.has_single_reference(), users.first())
+            {
                 return conflict(format!(
                     "conflict: unable to remove repository reference {wanted:?} (must force) - container {} is using its referenced image {id}",
                     &user.id[..12]
                 ));
             }
-            return match (tags > 1, names.contains(&whole)) {
-                (true, true) => self.remove_references(image, vec![whole]).await,
-                // The user gave a digest, so the removal would delete all of the image's tags.
-                (true, false) if !force => conflict(format!(
-                    "conflict: unable to delete {id} (must be forced) - image is referenced in multiple repositories"
-                )),
-                // Removing the last tag also removes the digest references.
-                _ => self.remove_references(image, names).await,
-            };
+            return self.reduce(image, rest).await;
         }
         if let Some(user) = users.iter().find(|user| user.running) {
             return conflict(format!(
@@ -59,7 +52,7 @@ impl ImageService {
                 &user.id[..12]
             ));
         }
-        if tags > 1 && !force {
+        if image.tags().len() > 1 && !force {
             return conflict(format!(
                 "conflict: unable to delete {id} (must be forced) - image is referenced in multiple repositories"
             ));
@@ -70,7 +63,7 @@ impl ImageService {
                 &user.id[..12]
             ));
         }
-        self.remove_references(image, names).await
+        self.reduce(image, Vec::new()).await
     }
 
     /// Removes the images that match `options` and that no container uses. Returns the removed tags
@@ -104,8 +97,7 @@ impl ImageService {
         .await?;
         let mut removed = Vec::new();
         for image in selected {
-            let names = image.references();
-            removed.extend(self.remove_references(image, names).await?);
+            removed.extend(self.reduce(image, Vec::new()).await?);
         }
         Ok((removed, freed))
     }
@@ -161,24 +153,30 @@ impl ImageService {
         .await
     }
 
-    /// Removes the image references listed in `names`, and deletes the image if it has none left.
-    /// Returns what was removed.
-    async fn remove_references(
+    /// Leaves the image with the records `rest`, and deletes it if there are none. Returns what was
+    /// removed.
+    async fn reduce(
         &self,
         image: NamedImage,
-        names: Vec<String>,
+        rest: Vec<ImageRecord>,
     ) -> Result<Vec<Removed>, ImageError> {
         let store = self.store.clone();
         let removed = blocking(move || {
-            let last = names.len() == image.records.len();
-            let mut removed = Vec::new();
-            for name in &names {
-                store.remove_record(name)?;
-                if parse_digest(name).is_none() {
-                    removed.push(Removed::Untagged(familiar(name).to_owned()));
+            for record in &image.records {
+                match rest.iter().find(|it| it.reference == record.reference) {
+                    Some(changed) => store.update_record(record, |it| it.clone_from(changed))?,
+                    None => store.remove_record(&record.reference)?,
                 }
             }
-            if last {
+            let after = NamedImage {
+                id: image.id.clone(),
+                records: rest,
+            };
+            let names = |image: &NamedImage| [image.tags(), image.digests()].concat();
+            let left = names(&after);
+            let gone = names(&image).into_iter().filter(|it| !left.contains(it));
+            let mut removed: Vec<Removed> = gone.map(Removed::Untagged).collect();
+            if after.records.is_empty() {
                 let others = all(&store)?;
                 let layers = |id: &str| -> Vec<String> {
                     let config = raw_config(&store, id).unwrap_or_default();
@@ -186,9 +184,6 @@ impl ImageService {
                     chain(&serde_json::from_value::<Vec<String>>(layers).unwrap_or_default())
                 };
                 let used: BTreeSet<String> = others.keys().flat_map(|id| layers(id)).collect();
-                for digest in image.digests() {
-                    removed.push(Removed::Untagged(digest));
-                }
                 removed.push(Removed::Deleted(image.id.clone()));
                 let gone = layers(&image.id).into_iter().rev();
                 removed.extend(gone.filter(|one| !used.contains(one)).map(Removed::Deleted));
@@ -228,7 +223,7 @@ mod tests {
     use crate::implicit::ImplicitEntries;
     use crate::model::ImagesInUse;
     use crate::settings::ImageSettings;
-    use crate::store::{ImageRecord, digest_of};
+    use crate::store::digest_of;
 
     fn layer_id(size: usize) -> String {
         digest_of(&size.to_le_bytes())

@@ -1,8 +1,15 @@
 //! The tags and digests that a pull adds and a removal takes away.
 
 use serde_json::json;
+use swarm_image::{ImageError, ImageUsers, Removed};
 
 use crate::{Node, assert_fails, public, put};
+
+impl Node {
+    async fn remove(&self, name: &str) -> Result<Vec<Removed>, ImageError> {
+        self.images.remove(name, false, &ImageUsers::new()).await
+    }
+}
 
 #[tokio::test]
 async fn a_name_without_a_tag_pulls_every_tag() {
@@ -34,4 +41,38 @@ async fn a_pinned_pull_for_another_platform_does_not_take_the_local_image() {
     let steps = node.images.fetch(&pinned, "linux/s390x", None).unwrap();
     let steps = futures::TryStreamExt::try_collect::<Vec<_>>(steps).await;
     assert_fails(steps, "is not available for linux/s390x");
+}
+
+#[tokio::test]
+async fn removing_a_digest_leaves_the_tag() {
+    let (node, registry) = (Node::new(), public());
+    let (name, digest) = put(&registry, "app");
+    let listed = format!("{}/app@{digest}", registry.address);
+    node.pull(&name).await.unwrap();
+    node.task(&format!("{name}@{digest}")).await.unwrap();
+    assert_fails(
+        node.remove(&format!("other@{digest}")).await,
+        "no such image",
+    );
+    let removed = node.remove(&listed).await.unwrap();
+    assert_eq!(removed, [Removed::Untagged(listed.clone())]);
+    assert!(node.images.inspect(&name).await.unwrap().digests.is_empty());
+    assert_fails(node.remove(&listed).await, "no such image");
+}
+
+#[tokio::test]
+async fn an_image_is_deleted_with_its_last_name() {
+    let (node, registry) = (Node::new(), public());
+    let (name, digest) = put(&registry, "app");
+    let listed = format!("{}/app@{digest}", registry.address);
+    let id = node.task(&format!("{name}@{digest}")).await.unwrap();
+    node.images.tag(&id, "mine:1").await.unwrap();
+    let removed = node.remove("mine:1").await.unwrap();
+    assert_eq!(removed, [Removed::Untagged("mine:1".into())]);
+    let removed = node.remove(&listed).await.unwrap();
+    assert_eq!(
+        removed[..2],
+        [Removed::Untagged(listed), Removed::Deleted(id)]
+    );
+    assert!(node.images.list().await.unwrap().is_empty());
 }
