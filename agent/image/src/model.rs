@@ -1,6 +1,7 @@
 //! Images as clients see them, and the parameters and results of operations on them.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::SystemTime;
 
 use serde_json::Value;
 
@@ -18,6 +19,8 @@ pub struct Image {
     pub digests: Vec<String>,
     /// The build time from the image configuration, in RFC 3339 format; may be empty.
     pub created: String,
+    /// When a user last gave the image a tag. As in Docker, a pull or a load does not count.
+    pub last_tagged: Option<SystemTime>,
     /// Unpacked size of all layers, in bytes.
     pub size: u64,
     /// The unpacked size of each layer in bytes, by diff ID.

@@ -10,6 +10,7 @@ mod untag;
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
+use std::time::SystemTime;
 
 use swarm_proto::v1::RegistryAuth;
 use tokio::sync::{RwLock, RwLockReadGuard};
@@ -200,7 +201,16 @@ impl ImageService {
     pub async fn tag(&self, image: &str, name: &str) -> Result<(), ImageError> {
         let reference = parse_tag(name)?.whole();
         let _hold = self.hold().await;
-        let mut record = self.find(image).await?;
+        let (NamedImage { records, .. }, _) = self.lookup(image).await?;
+        let Some(source) = records.first() else {
+            let image = image.to_owned();
+            return Err(ImageError::NoSuchImage { image });
+        };
+        // Repeating a tag keeps the digests that the name already has.
+        let is_same = |it: &&ImageRecord| {
+            it.reference == reference && it.manifest == source.manifest && it.index == source.index
+        };
+        let mut record = records.iter().find(is_same).unwrap_or(source).clone();
         // Repository digests are valid only in their repository. An untagged image passes them on,
         // because its record is removed below.
         let is_untagged = record.reference == record.config;
@@ -209,9 +219,14 @@ impl ImageService {
         }
         record.reference = reference;
         record.kept = true;
+        record.last_tagged = Some(SystemTime::now());
         let store = self.store.clone();
         blocking(move || {
             store.put_record(&record)?;
+            // The time belongs to the image, so it must outlast this tag.
+            for other in &records {
+                store.update_record(other, |it| it.last_tagged = record.last_tagged)?;
+            }
             // Remove the untagged record, now that the image has a name.
             store.remove_record(&record.config)
         })

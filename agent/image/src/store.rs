@@ -77,6 +77,9 @@ pub struct ImageRecord {
     /// Who is known to have access to the image at its registry.
     #[serde(default, skip_serializing_if = "ImageAccess::is_unknown")]
     pub access: ImageAccess,
+    /// When a user last gave the image a tag, under this reference or another.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last_tagged: Option<SystemTime>,
 }
 
 /// The directories that hold a node's images.
@@ -305,6 +308,9 @@ impl ImageStore {
     pub(crate) fn put_record(&self, record: &ImageRecord) -> io::Result<()> {
         let mut record = record.clone();
         let before = read_record(&self.record_path(&record.reference));
+        if let Some(before) = before.as_ref().filter(|it| it.config == record.config) {
+            record.last_tagged = record.last_tagged.max(before.last_tagged);
+        }
         // A pull fetches one platform. Keep the others that a load has brought.
         if let Some(before) = &before
             && before.index == record.index

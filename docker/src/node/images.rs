@@ -75,7 +75,7 @@ pub async fn inspect(req: ApiRequest) -> ApiResult {
             layers: image.layers,
         },
         metadata: ImageMetadata {
-            last_tag_time: time(None),
+            last_tag_time: time(image.last_tagged.map(Into::into).as_ref()),
         },
         container_config,
         virtual_size: (req.version < ApiVersion(1, 44)).then_some(image.size),

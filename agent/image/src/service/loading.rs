@@ -56,13 +56,13 @@ impl ImageService {
         mut config: Value,
         name: &str,
     ) -> Result<String, ImageError> {
+        if !name.is_empty() {
+            parse_tag(name)?;
+        }
         let image = ArchivedImage {
             config: "config".into(),
             layers: vec!["layer".into()],
-            names: match name {
-                "" => Vec::new(),
-                name => vec![parse_tag(name)?.whole()],
-            },
+            names: Vec::new(),
         };
         let (lock, loader) = (self.lock.clone(), self.loader(ProgressSender::default()));
         let max_bytes = self.limits.unpacked_bytes;
@@ -87,7 +87,11 @@ impl ImageService {
             made
         });
         let made = importing.await.expect("an import does not panic");
-        made.map_err(|reason| invalid_archive(&reason))
+        let id = made.map_err(|reason| invalid_archive(&reason))?;
+        if !name.is_empty() {
+            self.tag(&id, name).await?;
+        }
+        Ok(id)
     }
 
     fn loader(&self, progress: ProgressSender) -> Loader {

@@ -115,6 +115,7 @@ pub(super) fn describe(store: &ImageStore, image: &NamedImage) -> io::Result<Ima
         tags: image.tags(),
         digests: image.digests(),
         created: text("created"),
+        last_tagged: image.records.iter().filter_map(|it| it.last_tagged).max(),
         size: layer_sizes.values().sum(),
         layer_sizes,
         blob_sizes,

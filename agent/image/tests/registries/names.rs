@@ -76,3 +76,19 @@ async fn an_image_is_deleted_with_its_last_name() {
     );
     assert!(node.images.list().await.unwrap().is_empty());
 }
+
+#[tokio::test]
+async fn the_time_of_the_last_tag_outlasts_that_tag_and_a_pull() {
+    let (node, registry) = (Node::new(), public());
+    let (name, _) = put(&registry, "app");
+    let last_tagged = async |name: &str| node.images.inspect(name).await.unwrap().last_tagged;
+    node.pull(&name).await.unwrap();
+    assert_eq!(last_tagged(&name).await, None);
+    node.images.tag(&name, "mine").await.unwrap();
+    let tagged = last_tagged("mine").await.unwrap();
+    node.remove("mine").await.unwrap();
+    node.pull(&name).await.unwrap();
+    assert_eq!(last_tagged(&name).await, Some(tagged));
+    node.import("imported").await;
+    assert!(last_tagged("imported").await.is_some());
+}
