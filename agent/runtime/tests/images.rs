@@ -449,9 +449,13 @@ async fn an_index_leads_to_the_best_image_whatever_it_leaves_out() {
                 }
             }
         }
-        let found = runtime
-            .pull(&format!("{}/many:1", registry.address), None)
-            .await;
+        // Do not fall back to the image of the previous case.
+        let always = PullRules {
+            policy: PullPolicy::Always,
+            restricted: false,
+        };
+        let image = format!("{}/many:1", registry.address);
+        let found = runtime.pull_with(&image, None, always).await;
         match expected {
             Some(expected) => {
                 found.unwrap();

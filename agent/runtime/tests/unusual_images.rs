@@ -12,7 +12,8 @@ use std::process::Command;
 use futures::StreamExt;
 use serde_json::json;
 use support::{Host, Layer, Tar, busybox, digest};
-use swarm_runtime::{LogOptions, OciRuntime, Runtime, RuntimeError};
+use swarm_proto::v1::PullPolicy;
+use swarm_runtime::{LogOptions, OciRuntime, PullRules, Runtime, RuntimeError};
 use tar::EntryType;
 
 /// Runs a script in a container of busybox plus the layers `above`, and returns its output.
@@ -43,7 +44,12 @@ async fn run_script_in(
     script: &str,
 ) -> Result<String, RuntimeError> {
     let (image, _) = host.registry.put_image("odd", json!({}), layers);
-    runtime.pull(&image, None).await?;
+    // Do not fall back to the image of the previous call.
+    let always = PullRules {
+        policy: PullPolicy::Always,
+        restricted: false,
+    };
+    runtime.pull_with(&image, None, always).await?;
     let mut config = host.container(&image, &["sh", "-c", script]);
     config.spec.user = user.to_owned();
     runtime.create(&config).await?;
