@@ -4,10 +4,11 @@ use http::StatusCode;
 use swarm_docker_api::swarm::node::{self, Node};
 use swarm_proto::keyword::Keyword as _;
 use swarm_proto::v1::{
-    Filters as Common, GetClusterRequest, GetNodeRequest, ListNodesRequest, NodeAvailability,
-    NodeRole, NodeSpec, RemoveNodeRequest, UpdateNodeRequest,
+    self, Filters as Common, GetClusterRequest, GetNodeRequest, ListNodesRequest, NodeAvailability,
+    NodeRole, NodeSpec, ObjectKind, RemoveNodeRequest, UpdateNodeRequest, WatchRequest, object,
 };
 
+use crate::api::Api;
 use crate::request::ApiRequest;
 use crate::response::{ApiError, ApiResult, empty, ok};
 
@@ -76,6 +77,10 @@ pub async fn update(mut req: ApiRequest) -> ApiResult {
     let mut control = req.api.control();
     let node = control.get_node(GetNodeRequest { r#ref }).await?;
     let node = node.into_inner();
+    let version = match earlier_version(&req.api, &node, version).await {
+        Some(seen) if looks_unchanged(&seen, &node) => node.version(),
+        _ => version,
+    };
     let old = node.spec.unwrap_or_default();
     // Docker clients send the whole spec. If the labels changed, this is a label update, so a
     // gradual drain in progress stays gradual. Otherwise assume that the user repeated
@@ -92,6 +97,43 @@ pub async fn update(mut req: ApiRequest) -> ApiResult {
     };
     (control.update_node(request).await).map_err(ApiError::from_write_status)?;
     Ok(empty(StatusCode::OK))
+}
+
+/// Returns `node` as it was at `version`, if that is an earlier version that the manager retains.
+async fn earlier_version(api: &Api, node: &v1::Node, version: u64) -> Option<v1::Node> {
+    if !(2..node.version()).contains(&version) {
+        return None;
+    }
+    let request = WatchRequest {
+        kinds: vec![ObjectKind::Node.into()],
+        ids: vec![node.id.clone()],
+        resume_from: version - 1,
+        ..WatchRequest::default()
+    };
+    let mut messages = api.control().watch(request).await.ok()?.into_inner();
+    // The change that made the current version ends this loop at the latest.
+    let first = loop {
+        let message = messages.message().await.ok()??;
+        if let Some(event) = message.events.into_iter().next() {
+            break event.object?.object?;
+        }
+    };
+    match first {
+        object::Object::Node(earlier) if earlier.version() == version => Some(earlier),
+        _ => None,
+    }
+}
+
+/// Returns whether a Docker client sees no difference between two versions of a node. A node also
+/// reports its routes, ports and volumes, and a change of those must not fail a client's update.
+fn looks_unchanged(seen: &v1::Node, current: &v1::Node) -> bool {
+    let shown = |node: &v1::Node| {
+        let mut node = node.clone();
+        // Reachability is not stored, so it has no version.
+        (node.meta, node.manager_status) = (None, None);
+        Node::new(&node, None)
+    };
+    seen.spec == current.spec && shown(seen) == shown(current)
 }
 
 /// `node rm`

@@ -68,3 +68,27 @@ fn services_and_tasks_look_the_same_whichever_program_made_them() -> Result<()> 
     }
     Ok(())
 }
+
+#[test]
+fn a_node_update_is_out_of_sequence_only_after_a_change_that_docker_shows() -> Result<()> {
+    let cluster = Cluster::up(1, 1)?;
+    let version = "docker node inspect -f '{{.Version.Index}}' self";
+    let seen = cluster.script("h1", version)?;
+    // The node reports its routes to the managers.
+    cluster.script("h1", "ip route add 198.51.100.0/24 dev eth0")?;
+    cluster.wait_script("h1", &format!("[ $({version}) != {seen} ]"))?;
+    let update = |value: &str| {
+        let spec =
+            format!(r#"{{"Role":"manager","Availability":"active","Labels":{{"a":"{value}"}}}}"#);
+        let script = format!(
+            "curl -s --unix-socket /run/swarm/docker.sock --json '{spec}' \
+             http://docker/nodes/h1/update?version={seen}"
+        );
+        cluster.script("h1", &script)
+    };
+    assert_eq!(update("first")?, "");
+    ensure!(update("second")?.contains("update out of sequence"));
+    let label = "docker node inspect -f '{{.Spec.Labels.a}}' self";
+    assert_eq!(cluster.script("h1", label)?, "first");
+    Ok(())
+}
