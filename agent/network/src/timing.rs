@@ -68,6 +68,8 @@ pub(crate) const ANNOUNCE_RETRY: Duration = Duration::from_millis(50);
 /// Maximum delay between announcements of failed endpoints. A node that has restarted can send
 /// requests to them for this long.
 pub(crate) const ANNOUNCE_INTERVAL: Duration = Duration::from_secs(1);
+/// Minimum time for which a failed endpoint is announced.
+pub(crate) const ANNOUNCE_DURATION_MIN: Duration = Duration::from_secs(10);
 /// Connect timeout of `swarm net check`. Allows for one SYN retransmission, after a second.
 pub(crate) const TRIAL_TIMEOUT: Duration = Duration::from_millis(1500);
 /// Minimum interval between comparisons of the kernel state with the endpoint tables. With a longer

@@ -4,7 +4,7 @@
 //! message only adds to what the receiver knows, and loss, duplication and reordering are harmless.
 //! The receiver forgets a failure when the managers remove the endpoint.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
 use std::time::Duration;
@@ -14,11 +14,11 @@ use rustix::net::{AddressFamily, SocketFlags, SocketType, socket_with, sockopt};
 use swarm_proto::v1::FailedEndpoints;
 use swarm_proto::{NodeId, TaskId};
 use tokio::net::UdpSocket;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use crate::host::ping::enlarge_buffers;
 use crate::tables::Tables;
-use crate::timing::{ANNOUNCE_INTERVAL, ANNOUNCE_RETRY};
+use crate::timing::{ANNOUNCE_DURATION_MIN, ANNOUNCE_INTERVAL, ANNOUNCE_RETRY};
 
 /// The UDP port inside a mesh's namespace. It is below the range of data-path ports, because the
 /// encrypted mesh also contains VXLAN sockets.
@@ -47,20 +47,33 @@ pub fn bind() -> io::Result<std::net::UdpSocket> {
 /// intervals while there are any. Never returns.
 pub async fn announce(socket: &UdpSocket, tables: &Tables, peers: impl Fn() -> Vec<Ipv4Addr>) {
     let mut failed = tables.failures_to_announce();
+    let mut announced = Announced::default();
+    let mut pause = ANNOUNCE_RETRY;
     loop {
-        let messages = encode(&failed.borrow_and_update());
-        let repeat = async {
-            let mut pause = ANNOUNCE_RETRY;
-            loop {
-                send(socket, &messages, &peers()).await;
-                sleep(pause).await;
-                pause = ANNOUNCE_INTERVAL.min(2 * pause);
-            }
+        let ids = announced.update(&failed.borrow_and_update(), Instant::now());
+        send(socket, &encode(&ids), &peers()).await;
+        pause = tokio::select! {
+            Ok(()) = failed.changed() => ANNOUNCE_RETRY,
+            () = sleep(pause), if !ids.is_empty() => ANNOUNCE_INTERVAL.min(2 * pause),
+            else => std::future::pending().await,
         };
-        tokio::select! {
-            _ = failed.changed() => {}
-            () = repeat, if !messages.is_empty() => {}
+    }
+}
+
+/// The endpoints being announced, each with the time of its first announcement.
+#[derive(Default)]
+struct Announced(BTreeMap<TaskId, Instant>);
+
+impl Announced {
+    /// Returns the endpoints to announce: those in `failed`, and those that were in it recently.
+    /// This node may get the managers' new table at once, while a peer that cannot reach the
+    /// managers has only these messages, and may lose the first.
+    fn update(&mut self, failed: &BTreeSet<TaskId>, now: Instant) -> BTreeSet<TaskId> {
+        for id in failed {
+            self.0.entry(id.clone()).or_insert(now);
         }
+        (self.0).retain(|id, since| failed.contains(id) || now - *since < ANNOUNCE_DURATION_MIN);
+        self.0.keys().cloned().collect()
     }
 }
 
@@ -108,6 +121,17 @@ fn encode(failed: &BTreeSet<TaskId>) -> Vec<Vec<u8>> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_failure_is_repeated_for_a_while_after_the_managers_have_learned_of_it() {
+        let (failed, none) = (BTreeSet::from(["t1".into()]), BTreeSet::new());
+        let (mut announced, start) = (Announced::default(), Instant::now());
+        assert_eq!(announced.update(&failed, start), failed);
+        assert_eq!(announced.update(&none, start + ANNOUNCE_INTERVAL), failed);
+        let later = start + ANNOUNCE_DURATION_MIN;
+        assert_eq!(announced.update(&failed, later), failed);
+        assert_eq!(announced.update(&none, later), none);
+    }
 
     #[test]
     fn a_large_set_is_split_into_small_messages() {
