@@ -50,7 +50,8 @@ pub fn snapshot(cluster: &Cluster, host: &str) -> Result<Resources> {
                 .any(|line| line.contains(&format!("{group}/")));
         if here {
             let pid = path.file_name().unwrap_or_default().to_string_lossy();
-            resources.insert(format!("process {pid} {}", read("comm").trim_end()));
+            let (name, arguments) = (read("comm"), read("cmdline").replace('\0', " "));
+            resources.insert(format!("process {pid} {}: {arguments}", name.trim_end()));
         }
     }
     let groups = std::process::Command::new("find")
