@@ -16,6 +16,7 @@ pub mod down;
 pub mod environment;
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;
+mod grpc_routes;
 pub mod host;
 mod init;
 mod local_connector;
@@ -31,76 +32,14 @@ mod raft_dir;
 mod recovery_service;
 pub mod router;
 pub mod settings;
+pub mod startup;
 pub mod timing;
 pub mod upgrade;
 pub mod usage;
 pub mod volume_backup;
 
-use std::sync::Arc;
-
-use anyhow::Result;
-use swarm_docker_http::nodes::Nodes;
-use swarm_insight::InsightService;
-use swarm_manager::clock::system_clock;
-use swarm_proto::defaults::MESSAGE_MAX;
-use swarm_proto::v1::insight_server::InsightServer;
-use swarm_proto::v1::node_local_server::NodeLocalServer;
-use tonic::service::Routes;
-use tonic_health::pb::health_server::HealthServer;
-use tonic_health::server::{HealthReporter, HealthService};
-
 pub use crate::environment::{Environment, Tune};
+pub use crate::grpc_routes::local_services;
 pub use crate::host::{Host, SystemHost};
-use crate::local_service::LocalService;
 pub use crate::node::Node;
-use crate::query_context::NodeQueryContext;
 pub use crate::router::{LocalRouter, ManagerSlot};
-
-/// Services that every node has on its local socket.
-const OWN_SERVICES: &[&str] = &[
-    "/swarm.v1.NodeLocal/",
-    "/swarm.v1.Insight/",
-    "/swarm.v1.Recovery/",
-    "/swarm.v1.Upgrade/",
-    "/swarm.v1.VolumeBackups/",
-    "/swarm.v1.DockerImport/",
-    "/grpc.health.v1.Health/",
-    "/grpc.reflection.v1.ServerReflection/",
-    "/grpc.reflection.v1alpha.ServerReflection/",
-];
-
-/// Builds the gRPC services of the local socket: those that every node has, plus the manager's
-/// services while this node runs a manager. `nodes` connects to the other nodes.
-///
-/// # Errors
-/// Fails if the embedded protobuf descriptors cannot be decoded.
-pub fn local_services(
-    node: &Arc<Node>,
-    slot: ManagerSlot,
-    nodes: Arc<dyn Nodes>,
-) -> Result<LocalRouter> {
-    let local = LocalService::new(Arc::clone(node));
-    let local = NodeLocalServer::new(local).max_decoding_message_size(MESSAGE_MAX);
-    let context = NodeQueryContext::new(node, slot.clone(), nodes);
-    let insight = InsightServer::new(InsightService::new(context, system_clock()));
-    let routes = Routes::new(local)
-        .add_service(insight)
-        .add_service(recovery_service::service(node));
-    // The default reporter marks the server as a whole (the empty service name) as serving.
-    let routes = with_reflection(routes, HealthReporter::new())?;
-    Ok(LocalRouter::new(routes, OWN_SERVICES, slot))
-}
-
-/// Adds the gRPC health and reflection services. With reflection, clients need no .proto files.
-pub(crate) fn with_reflection(routes: Routes, health: HealthReporter) -> Result<Routes> {
-    let reflection = || {
-        tonic_reflection::server::Builder::configure()
-            .register_encoded_file_descriptor_set(swarm_proto::FILE_DESCRIPTOR_SET)
-    };
-    Ok(routes
-        .add_service(reflection().build_v1()?)
-        .add_service(reflection().build_v1alpha()?)
-        .add_service(HealthServer::new(HealthService::from_health_reporter(
-            health,
-        ))))
-}

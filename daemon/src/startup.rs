@@ -1,0 +1,126 @@
+//! Assembles a node on the real host, and runs it.
+
+mod components;
+mod configure;
+mod listeners;
+mod servers;
+
+use std::fs::DirBuilder;
+use std::os::linux::net::SocketAddrExt as _;
+use std::os::unix::ffi::OsStrExt as _;
+use std::os::unix::fs::DirBuilderExt as _;
+use std::os::unix::net::{SocketAddr, UnixDatagram};
+
+use anyhow::{Context as _, Result};
+use swarm_identity::UnlockKey;
+use swarm_network::config::DataplaneConfig;
+use swarm_network::host::changes::HostChanges;
+use swarm_network::kernel::KernelDataplane;
+use swarm_runtime::OciRuntime;
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::sync::mpsc;
+
+use self::components::Components;
+pub use self::configure::current_binary;
+use self::configure::{docker_link, runtime_config};
+use self::listeners::Listeners;
+use self::servers::Servers;
+use crate::config::{Args, File};
+use crate::docker_socket;
+use crate::docker_tls::DockerTls;
+use crate::down::take_down;
+use crate::timing::SHUTDOWN_TIMEOUT;
+use crate::upgrade::process::{Handover, ProcessRole, reap_inherited};
+
+/// Runs the node until a signal, a fatal error or an upgrade stops it.
+///
+/// # Errors
+/// Fails if the node cannot start, or after a fatal error.
+pub async fn serve(args: Args, file: File, mut process: Handover) -> Result<()> {
+    tokio::spawn(reap_inherited());
+    for dir in [&args.data_dir, &args.run_dir] {
+        // Create with mode 0700 to exclude other users. An existing directory keeps its mode, since
+        // it may contain unrelated files.
+        let made = DirBuilder::new().recursive(true).mode(0o700).create(dir);
+        made.with_context(|| format!("cannot create directory {}", dir.display()))?;
+    }
+    if args.down {
+        docker_link(&args).apply(docker_socket::Mode::Off);
+        let runtime = OciRuntime::new(runtime_config(&args, &file))?;
+        let config = DataplaneConfig::new(args.run_dir, current_binary());
+        return take_down(&runtime, &KernelDataplane::new(config)?, &args.data_dir).await;
+    }
+    let listeners = Listeners::bind(&args.run_dir, &file).await?;
+    let docker_tls = match listeners.remote_docker.is_some() || listeners.remote_cluster.is_some() {
+        true => DockerTls::new(file.docker_names.clone()),
+        false => DockerTls::default(),
+    };
+    let (fatal, mut fatal_reason) = mpsc::channel(1);
+    let (local, tunnels) = Components::open(&args, &file, &process, docker_tls, fatal).await?;
+    let node = &local.node;
+    if let Some(key) = process
+        .unlock_key
+        .take()
+        .and_then(|key| UnlockKey::parse(&key))
+        && let Err(error) = node.keys().unlock(key)
+    {
+        tracing::warn!(%error, "cannot unlock the manager with the key passed by the previous swarmd process");
+    }
+
+    // Hold the lock until the swarm membership is restored from disk, so that early requests wait.
+    let guard = node.lock().await;
+    let (restart, mut restarts) = mpsc::channel(1);
+    let servers = Servers::start(&local, listeners, tunnels, args, file, &process, restart).await?;
+    if let Err(error) = notify_ready() {
+        tracing::warn!(%error, "cannot notify systemd that swarmd is ready");
+    }
+    let mut terminate = signal(SignalKind::terminate())?;
+    let mut interrupt = signal(SignalKind::interrupt())?;
+    // Subscribe before `resume` reads the addresses, so that no change is missed.
+    let mut changes = HostChanges::watch().context("cannot watch this host's IP addresses")?;
+    node.resume(guard).await?;
+    let following = async {
+        while changes.next().await.is_ok() {
+            local.docker_tls.addresses_changed();
+            node.follow_addresses().await?;
+        }
+        tracing::warn!(
+            "the netlink address watch stopped; IP address changes will not be detected"
+        );
+        std::future::pending().await
+    };
+
+    let ended = tokio::select! {
+        failed = following => failed,
+        _ = terminate.recv() => Ok(None),
+        _ = interrupt.recv() => Ok(None),
+        Some(trial) = restarts.recv() => Ok(trial),
+        Some(reason) = fatal_reason.recv() => Err(anyhow::anyhow!("{reason}")),
+    };
+    tracing::info!("shutting down; containers keep running");
+    tokio::select! {
+        () = servers.stop(&local) => {}
+        () = tokio::time::sleep(SHUTDOWN_TIMEOUT) => tracing::warn!("graceful shutdown timed out after {SHUTDOWN_TIMEOUT:?}"),
+        _ = terminate.recv() => {
+            tracing::warn!("received SIGTERM during shutdown; exiting immediately");
+            return ended.map(drop);
+        }
+    }
+    let Some(trial) = ended? else { return Ok(()) };
+    process.role = ProcessRole::Supervisor(trial);
+    process.unlock_key = node.keys().unlock_key().as_ref().map(UnlockKey::text);
+    Err(process.exec())
+}
+
+/// Notifies systemd (`Type=notify`) that the sockets accept requests, if `NOTIFY_SOCKET` is set.
+fn notify_ready() -> std::io::Result<()> {
+    let Some(path) = std::env::var_os("NOTIFY_SOCKET") else {
+        return Ok(());
+    };
+    let address = match path.as_bytes() {
+        [b'@', name @ ..] => SocketAddr::from_abstract_name(name)?,
+        _ => SocketAddr::from_pathname(&path)?,
+    };
+    UnixDatagram::unbound()?.send_to_addr(b"READY=1", &address)?;
+    Ok(())
+}
