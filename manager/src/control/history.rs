@@ -47,7 +47,7 @@ impl Control {
             rolled_back: true,
             // Omit the spec history from the transaction: the state machine maintains it.
             previous_spec: None,
-            history: history_mark(&state, &old),
+            history: history_mark(&state, &old, (self.clock)()),
             meta: expecting(old.version()),
             // The rollback starts with a fresh update status.
             update_status: None,

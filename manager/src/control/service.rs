@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 use swarm_proto::defaults::FILE_MODE;
 use swarm_proto::id::random_id;
@@ -131,7 +132,7 @@ impl Control {
         warnings.extend(pull_rules::warnings(&state, &spec));
         pull_rules::assign(&state, self.is_limited(), Some(&old), &mut spec);
         dual_stack::assign(&state, Some(&old), &mut spec);
-        let (new, network) = change(&state, old, spec, &mut Budget::default())?;
+        let (new, network) = change(&state, old, spec, (self.clock)(), &mut Budget::default())?;
         let action = update(object::Object::Service(new));
         self.check_volume_options(&state, std::slice::from_ref(&action))?;
         let state = self.write_published(network, action).await?;
@@ -200,6 +201,7 @@ pub(super) fn change(
     state: &State,
     old: Service,
     mut spec: ServiceSpec,
+    now: Duration,
     budget: &mut Budget,
 ) -> Result<(Service, Option<StoreAction>), Status> {
     if spec.name() != old.name() {
@@ -230,7 +232,7 @@ pub(super) fn change(
         previous_spec: None,
         history: match revision == old.revision {
             true => Vec::new(),
-            false => history_mark(state, &old),
+            false => history_mark(state, &old, now),
         },
         meta: expecting(old.version()),
         // Any change except scaling clears the status of a paused rolling update, so that the

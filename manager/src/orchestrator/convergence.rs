@@ -3,19 +3,23 @@
 //! The result is stored with the revision, so an automatic rollback finds its target after any
 //! number of further updates and on any leader.
 
+use std::time::Duration;
+
+use prost_types::Timestamp;
 use swarm_proto::defaults::UPDATE_MONITOR;
 use swarm_proto::level::PULL_POLICY;
+use swarm_proto::replace::same_container;
 use swarm_proto::v1::{FailureAction, Service, ServiceRevision, Task, TaskState, UpdateState};
 use swarm_store::State;
 
 use super::dirty::{SpecCache, config, is_dirty};
 use super::view::{is_good, is_live, ran_for};
-use crate::clock::span;
+use crate::clock::{since_epoch, span};
 
 /// Returns the `history` of an update that replaces the spec of `old` with a new revision. The state
 /// machine maintains the history; the update only marks the replaced revision if it did not converge.
-pub(crate) fn history_mark(state: &State, old: &Service) -> Vec<ServiceRevision> {
-    if state.feature_level() < PULL_POLICY || has_converged(state, old) {
+pub(crate) fn history_mark(state: &State, old: &Service, now: Duration) -> Vec<ServiceRevision> {
+    if state.feature_level() < PULL_POLICY || has_converged(state, old, now) {
         return Vec::new();
     }
     vec![ServiceRevision {
@@ -25,44 +29,65 @@ pub(crate) fn history_mark(state: &State, old: &Service) -> Vec<ServiceRevision>
     }]
 }
 
-fn has_converged(state: &State, service: &Service) -> bool {
+fn has_converged(state: &State, service: &Service, now: Duration) -> bool {
     // A job has no rolling updates.
-    if service.spec.as_ref().is_none_or(|spec| spec.is_job()) {
+    if service.spec.as_ref().is_none_or(|spec| spec.is_job()) || has_completed_cleanly(service) {
         return true;
     }
     let compared = SpecCache::default();
     let tasks = state.tasks_of_service(&service.id).map(|task| &**task);
-    let (outdated, current): (Vec<&Task>, Vec<&Task>) =
+    let (dirty, current): (Vec<&Task>, Vec<&Task>) =
         tasks.partition(|task| is_dirty(task, service, &compared));
-    let is_rolled_out = !outdated.into_iter().any(is_live);
-    let config = config(service);
-    let tolerates_failures =
-        config.failure_action() == FailureAction::Continue || config.max_failure_ratio > 0.0;
+    let (forced_out, outdated): (Vec<&Task>, Vec<&Task>) =
+        (dirty.into_iter()).partition(|task| differs_only_by_force(task, service));
+    if outdated.into_iter().any(is_live) {
+        return false;
+    }
+    let monitor = span(config(service).monitor.as_ref(), UPDATE_MONITOR);
+    let has_worked = |task: &&Task| match is_good(task) {
+        true => (task.running_since.iter()).any(|at| since_epoch(at) + monitor <= now),
+        false => ran_for(task).is_some_and(|ran| ran >= monitor),
+    };
+    if forced_out.iter().any(has_worked) {
+        return true;
+    }
     let status = service.update_status.as_ref();
-    let is_current = status.is_some_and(|status| status.spec_version == service.spec_version);
     match status.map_or(UpdateState::Unspecified, |status| status.state()) {
-        UpdateState::Completed | UpdateState::RollbackCompleted
-            if is_current && !tolerates_failures =>
-        {
-            true
-        }
         // This includes a service's first spec. It counts while its tasks are still starting.
         UpdateState::Unspecified | UpdateState::Completed | UpdateState::RollbackCompleted => {
-            let monitor = span(config.monitor.as_ref(), UPDATE_MONITOR);
-            let has_worked =
-                |task: &&Task| is_good(task) || ran_for(task).is_some_and(|ran| ran >= monitor);
             let has_failed =
                 |task: &&Task| matches!(task.state(), TaskState::Failed | TaskState::Rejected);
-            is_rolled_out && (current.iter().any(has_worked) || !current.iter().any(has_failed))
+            current.iter().any(has_worked) || !current.iter().any(has_failed)
         }
-        _ if is_current => false,
-        // An update was unfinished when a change came that replaces no task.
+        // A paused update keeps its status, even if its tasks then run for months.
         _ => {
-            is_rolled_out
-                && current
-                    .into_iter()
-                    .filter(|task| is_live(task))
-                    .all(is_good)
+            let mut live = current.into_iter().filter(|task| is_live(task)).peekable();
+            live.peek().is_some() && live.all(|task| has_worked(&task))
         }
     }
+}
+
+/// Whether the update to the current revision completed under rules that tolerate no failure.
+fn has_completed_cleanly(service: &Service) -> bool {
+    let config = config(service);
+    let is_strict =
+        config.failure_action() != FailureAction::Continue && config.max_failure_ratio <= 0.0;
+    let time = |at: &Option<Timestamp>| at.as_ref().map(since_epoch);
+    is_strict
+        && service.update_status.as_ref().is_some_and(|status| {
+            status.spec_version == service.spec_version
+                && status.completed_at.is_some()
+                // A later revision that replaced no task may have changed the rules.
+                && time(&status.completed_at) >= time(&service.revised_at)
+        })
+}
+
+/// Whether `task` is outdated only by a forced update, such as the one for a changed secret.
+fn differs_only_by_force(task: &Task, service: &Service) -> bool {
+    let new = service.spec.as_ref().and_then(|spec| spec.task.as_deref());
+    (task.spec.as_deref().zip(new)).is_some_and(|(old, new)| {
+        let mut forced = old.clone();
+        forced.force_update = new.force_update;
+        old.force_update != new.force_update && same_container(&forced, new)
+    })
 }

@@ -11,9 +11,10 @@ use std::time::Duration;
 use swarm_proto::defaults::UPDATE_MONITOR;
 use swarm_proto::privileges::check_allowed;
 use swarm_proto::v1::{
-    FailureAction, RestartCondition, Service, ServiceRevision, ServiceSpec, Task, TaskState,
-    Transaction, UpdateConfig, UpdateState, UpdateStatus, object,
+    FailureAction, ObjectKind, RestartCondition, Service, ServiceRevision, ServiceSpec, Task,
+    TaskState, Transaction, UpdateConfig, UpdateState, UpdateStatus, object,
 };
+use swarm_store::{State, files_of};
 
 use super::convergence::history_mark;
 use super::dirty::config;
@@ -183,13 +184,14 @@ fn roll_back(
     if let Some(spec) = &spec {
         let cluster = pass.state.cluster().map(|cluster| &**cluster);
         check_allowed(cluster, service.spec.as_ref(), spec)?;
+        check_files_exist(pass.state, spec)?;
     }
     let service = Service {
         spec,
         revision: service.revision + 1,
         rolled_back: true,
         previous_spec: None,
-        history: history_mark(pass.state, service),
+        history: history_mark(pass.state, service, pass.now),
         update_status: Some(UpdateStatus {
             state: UpdateState::RollbackStarted.into(),
             message,
@@ -207,6 +209,19 @@ fn roll_back(
     let tried = pass.state.apply(pass.state.index() + 1, &trial);
     tried.map_err(|rejection| rejection.message)?;
     pass.decision.push(actions);
+    Ok(())
+}
+
+/// Fails if a secret or config of `spec` has been removed, so that its tasks could not start.
+fn check_files_exist(state: &State, spec: &ServiceSpec) -> Result<(), String> {
+    for container in spec.task.iter().flat_map(|task| &task.container) {
+        for kind in [ObjectKind::Secret, ObjectKind::Config] {
+            let mut files = files_of(container, kind).iter();
+            if let Some(gone) = files.find(|file| state.file(kind, &file.id).is_none()) {
+                return Err(format!("{} {} has been removed", kind.word(), gone.name));
+            }
+        }
+    }
     Ok(())
 }
 

@@ -27,7 +27,7 @@ use super::super::{
     create, dual_stack, error, expecting, ignored, network, pull_rules, remove, service, update,
     validate,
 };
-use crate::clock::timestamp;
+use crate::clock::{since_epoch, timestamp};
 
 /// Docker's label for the stack that an object belongs to.
 const NAMESPACE: &str = "com.docker.stack.namespace";
@@ -472,8 +472,14 @@ impl Planner<'_> {
         {
             task.force_update = forced + u64::from(is_renewed);
         }
-        let (mut new, network) =
-            service::change(&self.state, Service::clone(&old), spec, self.budget).map_err(named)?;
+        let (mut new, network) = service::change(
+            &self.state,
+            Service::clone(&old),
+            spec,
+            since_epoch(&self.at),
+            self.budget,
+        )
+        .map_err(named)?;
         for claim in claims {
             if !new
                 .volume_claims

@@ -1,10 +1,15 @@
 //! Tests of the revision that an automatic rollback restores.
 
 use swarm_proto::defaults::REVISIONS;
-use swarm_proto::v1::{FailureAction, PullPolicy, Service, UpdateConfig, UpdateState};
+use swarm_proto::level::LEVEL;
+use swarm_proto::v1::{
+    Annotations, Config, FailureAction, FileReference, FileSpec, ObjectKind, PullPolicy, Service,
+    TaskState, UpdateConfig, UpdateState, UpdateStatus,
+};
+use swarm_store::testing::{create, remove};
 
 use crate::orchestrator::convergence::history_mark;
-use crate::test_cluster::{BAD_IMAGE, TestCluster, container};
+use crate::test_cluster::{BAD_IMAGE, TestCluster, container, task_spec};
 
 /// Creates a cluster with a service of two replicas, before any task exists.
 fn cluster(image: &str) -> TestCluster {
@@ -22,13 +27,43 @@ fn cluster(image: &str) -> TestCluster {
 
 /// Writes a new revision as the Control API does.
 fn update(world: &mut TestCluster, image: &str) {
-    let history = history_mark(&world.state, world.state.service("s").unwrap());
+    revise(world, |service| container(service).image = image.to_owned());
+}
+
+fn revise(world: &mut TestCluster, change: impl FnOnce(&mut Service)) {
+    let history = history_mark(&world.state, world.state.service("s").unwrap(), world.now);
     world.change_service("s", |service| {
         service.history = history;
         service.revision = service.revision.max(1) + 1;
         service.rolled_back = false;
-        container(service).image = image.to_owned();
+        change(service);
     });
+}
+
+fn on_failure(world: &mut TestCluster, action: FailureAction) {
+    revise(world, |service| {
+        let config = service.spec.as_mut().unwrap().update.as_mut().unwrap();
+        config.set_failure_action(action);
+        config.parallelism = 0;
+    });
+}
+
+fn status(world: &TestCluster) -> UpdateStatus {
+    let service = world.state.service("s").unwrap();
+    service.update_status.clone().unwrap()
+}
+
+fn has_converged(world: &TestCluster) -> bool {
+    history_mark(&world.state, world.state.service("s").unwrap(), world.now).is_empty()
+}
+
+/// Fails one of the tasks that an update has just started.
+fn fail_once(world: &mut TestCluster) {
+    world.settle();
+    let task = world.running("s").pop().unwrap();
+    world.report(&task.id, TaskState::Failed);
+    world.settle();
+    assert_eq!(status(world).state(), UpdateState::Paused);
 }
 
 /// Makes an update fail, and returns the image that the service then runs.
@@ -93,4 +128,84 @@ fn a_change_of_the_pull_rules_replaces_no_task() {
     });
     world.settle_for(100);
     assert_eq!(world.tasks("s"), before);
+}
+
+#[test]
+fn a_paused_update_converges_once_all_its_tasks_keep_running() {
+    let mut world = cluster("v1");
+    on_failure(&mut world, FailureAction::Pause);
+    world.settle_for(100);
+    update(&mut world, "v2");
+    fail_once(&mut world);
+    while world.running("s").len() < 2 {
+        world.settle_for(1);
+    }
+    assert!(!has_converged(&world));
+    world.settle_for(100);
+    assert_eq!(status(&world).state(), UpdateState::Paused);
+    assert!(has_converged(&world));
+}
+
+#[test]
+fn an_unfinished_forced_update_does_not_undo_convergence() {
+    let mut world = cluster("v1");
+    on_failure(&mut world, FailureAction::Pause);
+    world.settle_for(100);
+    world.change_service("s", |service| task_spec(service).force_update += 1);
+    world.managers();
+    assert!(has_converged(&world));
+    fail_once(&mut world);
+    assert!(has_converged(&world));
+}
+
+#[test]
+fn stricter_rules_do_not_make_a_broken_version_converge() {
+    let mut world = cluster("v1");
+    on_failure(&mut world, FailureAction::Continue);
+    world.settle_for(100);
+    update(&mut world, BAD_IMAGE);
+    world.settle_for(200);
+    assert_eq!(status(&world).state(), UpdateState::Completed);
+    on_failure(&mut world, FailureAction::Rollback);
+    assert!(!has_converged(&world));
+}
+
+#[test]
+fn an_update_pauses_if_the_version_to_restore_has_lost_its_config() {
+    let mut world = cluster("v1");
+    for id in ["n0", "n1"] {
+        world.change_node(id, |node| {
+            node.description.get_or_insert_default().feature_level = LEVEL;
+        });
+    }
+    let annotations = Some(Annotations {
+        name: "conf_1".to_owned(),
+        ..Annotations::default()
+    });
+    world.write([create(Config {
+        id: "f".to_owned(),
+        spec: Some(FileSpec {
+            annotations,
+            ..FileSpec::default()
+        }),
+        ..Config::default()
+    })]);
+    revise(&mut world, |service| {
+        container(service).configs = vec![FileReference {
+            id: "f".to_owned(),
+            name: "conf_1".to_owned(),
+            ..FileReference::default()
+        }];
+    });
+    world.settle_for(100);
+    revise(&mut world, |service| {
+        container(service).configs.clear();
+        container(service).image = BAD_IMAGE.to_owned();
+    });
+    world.write([remove(ObjectKind::Config, "f")]);
+    world.settle_for(200);
+    let status = status(&world);
+    assert_eq!(status.state(), UpdateState::Paused);
+    assert!(status.message.ends_with("config conf_1 has been removed"));
+    assert_eq!(world.running("s").len(), 1);
 }
