@@ -159,8 +159,8 @@ pub(super) fn find<'a>(
 
 /// Returns the CDI name of the device that the generic resource `kind`=`name` stands for.
 ///
-/// That is the device called `name`. If several device classes have one, `kind` must select the
-/// class: "gpu" and "nvidia.com/gpu" both select "nvidia.com/gpu". A GPU's UUID may be cut short
+/// That is the device called `name` in the class that `kind` selects: "gpu" and "nvidia.com/gpu" both
+/// select "nvidia.com/gpu". A GPU's UUID selects its device under any kind, and may be cut short
 /// after its first group of digits, as is usual in Docker's `node-generic-resources`.
 pub(super) fn of_resource(descriptions: &[Description], kind: &str, name: &str) -> Option<String> {
     let is_named = |device: &&Device| match device.name.strip_prefix(name) {
@@ -176,8 +176,7 @@ pub(super) fn of_resource(descriptions: &[Description], kind: &str, name: &str) 
         let devices = description.devices.iter().filter(is_named);
         found.extend(devices.map(|device| (&description.kind, &device.name)));
     }
-    // Most classes have a device "all", so that name alone does not identify one.
-    if found.len() > 1 || name == "all" {
+    if !name.starts_with("GPU-") {
         found.retain(|(class, _)| is_kind(class));
     }
     let (class, device) = found.first().filter(|_| found.len() == 1)?;
@@ -375,7 +374,7 @@ containerEdits:
             ("gpu", "GPU-45cb-01", Some("nvidia.com/gpu=GPU-45cb-01")),
             ("NVIDIA-GPU", "GPU-45cb", Some("nvidia.com/gpu=GPU-45cb-01")),
             ("gpu", "GPU-45", None),
-            ("card", "b", Some("example.com/fpga=b")),
+            ("licence", "b", None),
             ("fpga", "a", Some("example.com/fpga=a")),
             ("nvidia.com/gpu", "a", Some("nvidia.com/gpu=a")),
             ("card", "a", None),
