@@ -55,16 +55,24 @@ impl OciRuntime {
         for path in sockets {
             located.extend(Socket::locate(path.canonicalize()?, &mounts));
         }
-        for entry in fs::read_dir(&self.config.run)? {
-            let id = entry?.file_name().to_string_lossy().into_owned();
-            if let Some(init) = self.init(&Owner::Task(id.as_str().into()))
-                && let Err(error) = rebind(init.pid, &located)
-                && init.is_alive()
-            {
-                tracing::warn!(container = id, %error, "cannot mount swarmd's new socket in the container; restart the container");
+        let located = &located;
+        // Each container gets a thread, so that a hung mount in one does not delay the others.
+        std::thread::scope(|scope| {
+            for entry in fs::read_dir(&self.config.run)? {
+                let id = entry?.file_name().to_string_lossy().into_owned();
+                let Some(init) = self.init(&Owner::Task(id.as_str().into())) else {
+                    continue;
+                };
+                std::thread::Builder::new().spawn_scoped(scope, move || {
+                    if let Err(error) = rebind(init.pid, located)
+                        && init.is_alive()
+                    {
+                        tracing::warn!(container = id, %error, "cannot mount swarmd's new socket in the container; restart the container");
+                    }
+                })?;
             }
-        }
-        Ok(())
+            Ok(())
+        })
     }
 }
 
