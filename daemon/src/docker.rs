@@ -44,6 +44,9 @@ pub async fn listen(path: &Path) -> io::Result<LocalListener> {
     let listener = LocalListener::bind(path).await?;
     if let Ok(Some(group)) = Group::from_name(GROUP) {
         chown(path, None, Some(group.gid))?;
+        if let Some(dir) = path.parent() {
+            crate::run_dir::admit(dir, group.gid)?;
+        }
     }
     Ok(listener)
 }

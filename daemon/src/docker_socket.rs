@@ -7,6 +7,8 @@ use std::{fs, io};
 
 use serde::Deserialize;
 
+use crate::run_dir::GRPC_SOCKET;
+
 /// Where packages install Docker's daemon.
 const DOCKERD: [&str; 4] = [
     "/usr/bin/dockerd",
@@ -14,6 +16,8 @@ const DOCKERD: [&str; 4] = [
     "/usr/local/bin/dockerd",
     "/snap/bin/docker",
 ];
+/// Exists if systemd runs this host; see `sd_booted(3)`.
+const SYSTEMD_MARKER: &str = "/run/systemd/system";
 
 /// The setting `docker-socket`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
@@ -28,13 +32,37 @@ pub enum Mode {
     Off,
 }
 
+/// Whether this host has Docker Engine.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Docker {
+    Absent,
+    /// Only its program is there.
+    Installed,
+    /// systemd can start it at any time, and commands that use its path are meant for it.
+    Service,
+}
+
+impl Docker {
+    pub(crate) fn on_this_host() -> Self {
+        let exists = |path: &&str| Path::new(path).exists();
+        match (DOCKERD.iter().any(exists), exists(&SYSTEMD_MARKER)) {
+            (false, _) => Self::Absent,
+            (true, false) => Self::Installed,
+            (true, true) => Self::Service,
+        }
+    }
+}
+
 /// What is at Docker's path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Found {
     Nothing,
     OwnLink,
-    /// The socket of a Docker that has been uninstalled.
+    /// The socket of a Docker that has been uninstalled, or the link of a stopped swarmd with another
+    /// run directory.
     Abandoned,
+    /// What `run -v` creates if the path does not exist.
+    EmptyDirectory,
     Foreign,
 }
 
@@ -62,12 +90,13 @@ impl Link {
     /// Creates or removes the link as `mode` asks. Returns whether containers that bind the path get
     /// our socket.
     pub fn apply(&self, mode: Mode) -> bool {
-        let is_installed = DOCKERD.iter().any(|program| Path::new(program).exists());
         let path = self.path.display();
-        let is_linked = self.update(mode, is_installed).unwrap_or_else(|error| {
-            tracing::warn!(%error, %path, "cannot update the link to the Docker API");
-            false
-        });
+        let is_linked = self
+            .update(mode, Docker::on_this_host())
+            .unwrap_or_else(|error| {
+                tracing::warn!(%error, %path, "cannot update the link to the Docker API");
+                false
+            });
         if mode == Mode::Auto && !is_linked {
             tracing::warn!(
                 "{path} is not swarmd's socket, so `docker` needs DOCKER_HOST, and containers that bind the path do not see this cluster; set `docker-socket = \"tasks\"` to give them swarmd's socket"
@@ -77,40 +106,57 @@ impl Link {
     }
 
     /// Returns whether the link exists afterwards.
-    fn update(&self, mode: Mode, is_docker_installed: bool) -> io::Result<bool> {
-        match (mode, self.find(is_docker_installed)?) {
-            (Mode::Off, Found::OwnLink) => fs::remove_file(&self.path).map(|()| false),
-            (Mode::Off, _) | (_, Found::Foreign) => Ok(false),
-            (_, Found::OwnLink) => Ok(true),
-            (_, found) => {
-                if found == Found::Abandoned {
-                    fs::remove_file(&self.path)?;
-                }
-                symlink(&self.target, &self.path).map(|()| true)
+    fn update(&self, mode: Mode, docker: Docker) -> io::Result<bool> {
+        match (mode, self.find(docker)?) {
+            (Mode::Off, Found::OwnLink) => return fs::remove_file(&self.path).map(|()| false),
+            (Mode::Off, _) | (_, Found::Foreign) => return Ok(false),
+            (_, Found::OwnLink) => return Ok(true),
+            (_, Found::Nothing) if docker == Docker::Service => return Ok(false),
+            (_, Found::Nothing) => {}
+            (_, Found::Abandoned) => fs::remove_file(&self.path)?,
+            (_, Found::EmptyDirectory) => {
+                fs::remove_dir(&self.path)?;
+                return self.update(mode, docker);
             }
         }
+        symlink(&self.target, &self.path).map(|()| true)
     }
 
-    fn find(&self, is_docker_installed: bool) -> io::Result<Found> {
+    fn find(&self, docker: Docker) -> io::Result<Found> {
         let kind = match fs::symlink_metadata(&self.path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Found::Nothing),
             metadata => metadata?.file_type(),
         };
+        Ok(if kind.is_symlink() {
+            self.follow(&fs::read_link(&self.path)?)
+        } else if kind.is_dir() && fs::read_dir(&self.path)?.next().is_none() {
+            Found::EmptyDirectory
         // Connecting would start a Docker that systemd activates by its socket, so it comes last.
-        let is_refused = || {
-            UnixStream::connect(&self.path)
-                .is_err_and(|error| error.kind() == io::ErrorKind::ConnectionRefused)
-        };
-        Ok(
-            if kind.is_symlink() && fs::read_link(&self.path)? == self.target {
-                Found::OwnLink
-            } else if kind.is_socket() && !is_docker_installed && is_refused() {
-                Found::Abandoned
-            } else {
-                Found::Foreign
-            },
-        )
+        } else if kind.is_socket() && docker == Docker::Absent && is_refused(&self.path) {
+            Found::Abandoned
+        } else {
+            Found::Foreign
+        })
     }
+
+    /// Classifies a link to `target`.
+    fn follow(&self, target: &Path) -> Found {
+        let beside = |name: &Path| self.path.parent().unwrap_or(&self.path).join(name);
+        let resolved = |target: &Path| beside(target).canonicalize().ok();
+        let is_same = resolved(target).is_some_and(|file| Some(file) == resolved(&self.target));
+        if target == self.target || is_same {
+            Found::OwnLink
+        } else if is_refused(&beside(target).with_file_name(GRPC_SOCKET)) {
+            Found::Abandoned
+        } else {
+            Found::Foreign
+        }
+    }
+}
+
+/// Whether `socket` exists, and nothing listens on it.
+fn is_refused(socket: &Path) -> bool {
+    UnixStream::connect(socket).is_err_and(|error| error.kind() == io::ErrorKind::ConnectionRefused)
 }
 
 #[cfg(test)]
@@ -118,6 +164,43 @@ mod tests {
     use std::os::unix::net::UnixListener;
 
     use super::*;
+
+    /// Creates a socket file that nobody listens on.
+    fn dead_socket(path: &Path) {
+        use nix::sys::stat;
+        stat::mknod(path, stat::SFlag::S_IFSOCK, stat::Mode::S_IRWXU, 0).unwrap();
+    }
+
+    #[test]
+    fn a_stopped_docker_keeps_its_path_and_leftovers_do_not() {
+        let dir = tempfile::tempdir().unwrap();
+        let (path, run) = (dir.path().join("docker.sock"), dir.path().join("swarm"));
+        fs::create_dir(&run).unwrap();
+        dead_socket(&run.join("docker.sock"));
+        let link = Link::new(&path, &run.join("docker.sock"));
+        assert!(!link.update(Mode::Auto, Docker::Service).unwrap());
+        assert!(!path.is_symlink());
+
+        fs::create_dir(&path).unwrap();
+        assert!(link.update(Mode::Auto, Docker::Absent).unwrap());
+
+        // A link that the user made, in another spelling.
+        fs::remove_file(&path).unwrap();
+        symlink(run.join("docker.sock"), &path).unwrap();
+        assert!(link.update(Mode::Auto, Docker::Service).unwrap());
+
+        let moved = Link::new(&path, &dir.path().join("other/docker.sock"));
+        let running = UnixListener::bind(run.join(GRPC_SOCKET)).unwrap();
+        assert!(!moved.update(Mode::Auto, Docker::Absent).unwrap());
+        drop(running);
+        fs::remove_file(run.join(GRPC_SOCKET)).unwrap();
+        dead_socket(&run.join(GRPC_SOCKET));
+        assert!(moved.update(Mode::Auto, Docker::Absent).unwrap());
+        assert_eq!(
+            fs::read_link(&path).unwrap(),
+            Path::new("other/docker.sock")
+        );
+    }
 
     #[test]
     fn the_path_is_taken_only_if_no_other_engine_has_it() {
@@ -127,31 +210,24 @@ mod tests {
 
         let docker = UnixListener::bind(&path).unwrap();
         for mode in [Mode::Auto, Mode::Tasks, Mode::Off] {
-            assert!(!link.update(mode, false).unwrap());
+            assert!(!link.update(mode, Docker::Absent).unwrap());
             UnixStream::connect(&path).unwrap();
         }
-        // A socket file that nobody listens on.
         drop(docker);
         fs::remove_file(&path).unwrap();
-        nix::sys::stat::mknod(
-            &path,
-            nix::sys::stat::SFlag::S_IFSOCK,
-            nix::sys::stat::Mode::S_IRWXU,
-            0,
-        )
-        .unwrap();
-        assert!(!link.update(Mode::Auto, true).unwrap());
-        assert!(link.update(Mode::Auto, false).unwrap());
+        dead_socket(&path);
+        assert!(!link.update(Mode::Auto, Docker::Installed).unwrap());
+        assert!(link.update(Mode::Auto, Docker::Absent).unwrap());
         assert_eq!(
             fs::read_link(&path).unwrap(),
             Path::new("swarm/docker.sock")
         );
-        assert!(link.update(Mode::Auto, true).unwrap());
+        assert!(link.update(Mode::Auto, Docker::Installed).unwrap());
 
-        assert!(!link.update(Mode::Off, true).unwrap());
+        assert!(!link.update(Mode::Off, Docker::Installed).unwrap());
         symlink("podman/podman.sock", &path).unwrap();
-        assert!(!link.update(Mode::Auto, false).unwrap());
-        assert!(!link.update(Mode::Off, false).unwrap());
+        assert!(!link.update(Mode::Auto, Docker::Absent).unwrap());
+        assert!(!link.update(Mode::Off, Docker::Absent).unwrap());
         assert!(path.is_symlink());
     }
 }

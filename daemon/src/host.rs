@@ -11,6 +11,7 @@ use swarm_network::Dataplane;
 use swarm_proto::v1::{DiskUse, PortProtocol};
 
 use crate::address::{self, LocalAddress};
+use crate::docker_socket::Docker;
 
 /// Information about the host that a node runs on.
 #[async_trait::async_trait]
@@ -28,6 +29,11 @@ pub trait Host: Send + Sync + 'static {
 
     /// Returns whether a program listens on this port.
     fn is_port_taken(&self, _protocol: PortProtocol, _port: u16) -> bool {
+        false
+    }
+
+    /// Returns whether Docker Engine is installed.
+    fn has_docker(&self) -> bool {
         false
     }
 
@@ -86,6 +92,10 @@ impl Host for SystemHost {
             _ => TcpListener::bind(any).map(drop),
         };
         bound.is_err_and(|error| error.kind() == io::ErrorKind::AddrInUse)
+    }
+
+    fn has_docker(&self) -> bool {
+        Docker::on_this_host() != Docker::Absent
     }
 
     fn disk_use(&self, dir: &Path) -> Option<DiskUse> {

@@ -31,6 +31,7 @@ mod quorum_recovery;
 mod raft_dir;
 mod recovery_service;
 pub mod router;
+mod run_dir;
 pub mod settings;
 pub mod startup;
 pub mod timing;

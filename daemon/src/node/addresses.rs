@@ -42,7 +42,7 @@ impl Node {
         let is_taken = |protocol, port| self.env.host.is_port_taken(protocol, port);
         if !address::has_port(&flags.advertise_addr)
             && !address::has_port(&flags.listen_addr)
-            && let Some(port) = crate::beside_docker::api_port(is_taken)
+            && let Some(port) = crate::beside_docker::api_port(self.env.host.has_docker(), is_taken)
         {
             settings.advertise_addr.set_port(port);
             settings.listen_addr.set_port(port);

@@ -60,7 +60,7 @@ impl Node {
         let is_taken = |protocol, port| self.env.host.is_port_taken(protocol, port);
         if request.data_path_port == 0
             && !gathering
-            && let Some(port) = beside_docker::data_path_port(is_taken)
+            && let Some(port) = beside_docker::data_path_port(self.env.host.has_docker(), is_taken)
         {
             params.data_path_port = port.into();
         }

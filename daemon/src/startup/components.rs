@@ -17,7 +17,6 @@ use swarm_runtime::OciRuntime;
 use tokio::sync::mpsc;
 
 use super::configure::{current_binary, docker_link, runtime_config};
-use super::listeners::GRPC_SOCKET;
 use crate::config::{Args, File, generic_resources};
 use crate::docker;
 use crate::docker_tls::DockerTls;
@@ -25,6 +24,7 @@ use crate::environment::Environment;
 use crate::host::SystemHost;
 use crate::node::Node;
 use crate::router::ManagerSlot;
+use crate::run_dir::GRPC_SOCKET;
 use crate::upgrade::process::Handover;
 use crate::volume_backup::{Interrupted, LocalVolumes};
 
@@ -146,6 +146,7 @@ async fn rebind_sockets(runtime: Arc<OciRuntime>, run_dir: &Path) {
             tracing::warn!(%error, "cannot mount the new sockets in the containers that bind them");
         }
     });
-    // After a timeout, it continues in the background.
-    let _ = tokio::time::timeout(REBIND_WAIT, rebinding).await;
+    if tokio::time::timeout(REBIND_WAIT, rebinding).await.is_err() {
+        tracing::warn!("a container's mount does not respond; it gets the new socket when it does");
+    }
 }

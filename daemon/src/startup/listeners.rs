@@ -8,9 +8,7 @@ use tokio::net::TcpListener;
 
 use crate::config::File;
 use crate::docker;
-
-/// Name of the gRPC socket, in the run directory.
-pub(super) const GRPC_SOCKET: &str = "swarm.sock";
+use crate::run_dir::GRPC_SOCKET;
 
 /// The sockets that swarmd listens on. The TCP listeners exist only if they are configured.
 pub(super) struct Listeners {

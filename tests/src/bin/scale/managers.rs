@@ -128,6 +128,9 @@ impl Managers {
             .create(true)
             .append(true)
             .open(dir.join("log"))?;
+        // These managers share the machine's /run.
+        let config = dir.join("swarmd.toml");
+        fs::write(&config, "docker-socket = \"off\"\n")?;
         let level = std::env::var("SWARM_LAB_LOG").unwrap_or_else(|_| "warn".into());
         let child = Command::new(self.bin.join("swarmd"))
             .arg("--data-dir")
@@ -135,7 +138,7 @@ impl Managers {
             .arg("--run-dir")
             .arg(dir.join("run"))
             .arg("--config")
-            .arg(dir.join("none.toml"))
+            .arg(config)
             .env("RUST_LOG", level)
             .stdin(Stdio::null())
             .stdout(log.try_clone()?)
