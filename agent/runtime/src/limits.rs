@@ -27,8 +27,8 @@ pub(super) fn update(group: &str, resources: &LinuxResources, swap: Option<i64>)
         }
     }
     if memory_limit(resources).is_some() {
-        let swap = swap.map_or(Ok(()), |bytes| cgroup::limit_swap(group, bytes));
-        swap.map_err(io::Error::other)?;
+        // The kernel reads the largest value as unlimited, which lifts an earlier limit.
+        cgroup::limit_swap(group, swap.unwrap_or(i64::MAX)).map_err(io::Error::other)?;
     }
     Ok(())
 }
