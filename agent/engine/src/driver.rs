@@ -234,13 +234,14 @@ impl Driver {
             snapshot.ends += u64::from(ended);
             snapshot.gone = self.machine.is_gone();
         });
-        // As in Docker, "disconnect" events directly follow the "die" event.
+        // As in Docker, "disconnect" and "unmount" events directly follow the "die" event.
         let mut left = Some(&before);
         for action in actions {
             let died = matches!(action, Action::Emit(LifecycleEvent::Die { .. }));
             self.perform(action, unsaved.as_ref());
             if let Some(before) = left.take_if(|_| died) {
                 emit_endpoint_events(&self.shared, before, container, "disconnect");
+                self.shared.emit_unmount_events(container);
             }
         }
         if let Some(before) = left {
@@ -403,7 +404,10 @@ fn emit_endpoint_events(shared: &Shared, before: &Container, now: &Container, ac
 fn emit(shared: &Shared, container: &Container, event: LifecycleEvent) {
     let seconds = |ran: Duration| ran.as_secs().to_string();
     match event {
-        LifecycleEvent::Start => shared.emit(container, "start", &[]),
+        LifecycleEvent::Start => {
+            shared.emit_mount_events(container);
+            shared.emit(container, "start", &[]);
+        }
         LifecycleEvent::Restart => shared.emit(container, "restart", &[]),
         LifecycleEvent::Kill(signal) => {
             shared.emit(container, "kill", &[("signal", signal.to_string())])

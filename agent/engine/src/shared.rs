@@ -7,7 +7,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use swarm_network::Dataplane;
 use swarm_proto::id::docker_id;
-use swarm_proto::v1::{BridgeNetwork, Container, ContainerEndpoint, MountType};
+use swarm_proto::v1::{BridgeNetwork, Container, ContainerEndpoint, Mount, MountType};
 use swarm_runtime::image_service::Images;
 use swarm_runtime::standalone::StandaloneRuntime;
 use tokio_util::sync::CancellationToken;
@@ -83,9 +83,7 @@ impl Shared {
 
     /// Emits a volume's "create" or "destroy" event.
     pub fn emit_volume_event(&self, name: &str, action: &str) {
-        let volume = self.volumes.get(name);
-        let driver = volume.as_ref().map_or(LOCAL, |volume| &volume.driver);
-        self.emit_driver_event(name, driver, action);
+        self.emit_driver_event(name, &self.driver_of(name), action);
     }
 
     /// Like [`Self::emit_volume_event`], for a volume that has no record any more.
@@ -93,6 +91,42 @@ impl Shared {
         let attributes = BTreeMap::from([("driver".to_owned(), driver.to_owned())]);
         self.events
             .emit(EventKind::Volume, action, name, attributes);
+    }
+
+    /// Emits a "mount" event for each volume of a container that is starting.
+    pub fn emit_mount_events(&self, container: &Container) {
+        for mount in volume_mounts(container) {
+            let mut attributes = self.mount_attributes(container, mount);
+            attributes.extend([
+                ("destination".to_owned(), mount.target.clone()),
+                ("propagation".to_owned(), String::new()),
+                ("read/write".to_owned(), (!mount.read_only).to_string()),
+            ]);
+            self.events
+                .emit(EventKind::Volume, "mount", &mount.source, attributes);
+        }
+    }
+
+    /// Emits an "unmount" event for each volume of a container that has exited.
+    pub fn emit_unmount_events(&self, container: &Container) {
+        for mount in volume_mounts(container) {
+            let attributes = self.mount_attributes(container, mount);
+            self.events
+                .emit(EventKind::Volume, "unmount", &mount.source, attributes);
+        }
+    }
+
+    fn mount_attributes(&self, container: &Container, mount: &Mount) -> BTreeMap<String, String> {
+        BTreeMap::from([
+            ("container".to_owned(), docker_id(&container.id)),
+            ("driver".to_owned(), self.driver_of(&mount.source)),
+        ])
+    }
+
+    fn driver_of(&self, volume: &str) -> String {
+        let volume = self.volumes.get(volume);
+        let driver = volume.as_ref().map_or(LOCAL, |volume| &volume.driver);
+        driver.to_owned()
     }
 
     /// Emits a network's "create" or "destroy" event.
@@ -112,9 +146,10 @@ impl Shared {
 
 /// Returns the names of the container's volumes.
 pub(crate) fn volumes_of(container: &Container) -> impl Iterator<Item = &str> {
-    let mounts = container.spec.as_ref().map_or(&[][..], |spec| &spec.mounts);
-    let volumes = mounts
-        .iter()
-        .filter(|mount| mount.r#type() == MountType::Volume);
-    volumes.map(|mount| mount.source.as_str())
+    volume_mounts(container).map(|mount| mount.source.as_str())
+}
+
+fn volume_mounts(container: &Container) -> impl Iterator<Item = &Mount> {
+    let mounts = container.spec.iter().flat_map(|spec| &spec.mounts);
+    mounts.filter(|mount| mount.r#type() == MountType::Volume)
 }

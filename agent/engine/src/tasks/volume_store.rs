@@ -121,11 +121,21 @@ impl TaskVolumes for Containers {
         let Some(view) = view.or_else(|| before.and_then(view_of_task)) else {
             return;
         };
-        let progress = view.container.progress.clone().unwrap_or_default();
+        let (shared, container) = (self.shared(), &view.container);
+        let progress = container.progress.clone().unwrap_or_default();
         for action in actions {
-            let code = [("exitCode", progress.exit_code.to_string())];
-            let more = if *action == "die" { &code[..] } else { &[] };
-            self.shared().emit(&view.container, *action, more);
+            match *action {
+                "start" => {
+                    shared.emit_mount_events(container);
+                    shared.emit(container, "start", &[]);
+                }
+                "die" => {
+                    let code = progress.exit_code.to_string();
+                    shared.emit(container, "die", &[("exitCode", code)]);
+                    shared.emit_unmount_events(container);
+                }
+                action => shared.emit(container, action, &[]),
+            }
         }
     }
 }

@@ -170,3 +170,26 @@ async fn containers_share_a_port_range_until_it_is_exhausted() {
     let error = containers.start("three").await.unwrap_err();
     assert!(error.message.contains("all ports are allocated"), "{error}");
 }
+
+#[tokio::test]
+async fn a_volume_has_events_for_each_run_of_a_container() {
+    let host = Host::new();
+    let containers = host.open().await;
+    let new = with_mount("web", MountType::Volume, "data");
+    let id = containers.create(new).await.unwrap().docker_id;
+    containers.start("web").await.unwrap();
+    containers.remove("web", FORCE).await.unwrap();
+    let mut events = containers.events().past;
+    events.retain(|event| {
+        event.actor == "data" || matches!(event.action.as_str(), "start" | "die")
+    });
+    let actions: Vec<_> = events.iter().map(|event| event.action.as_str()).collect();
+    assert_eq!(actions, ["create", "mount", "start", "die", "unmount"]);
+    assert_eq!(
+        json!(events[1].attributes),
+        json!({
+            "container": id, "destination": "/data", "driver": "local", "propagation": "",
+            "read/write": "true",
+        })
+    );
+}
