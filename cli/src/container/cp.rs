@@ -146,6 +146,12 @@ async fn stat(container: &str, path: &str, engine: &Engine) -> Result<Option<Pat
             engine.container(container).await?;
             return Ok(None);
         }
+        // A response to HEAD has no message. This status means that the path uses a file as a
+        // directory.
+        Err(Failure::Engine {
+            status: http::StatusCode::BAD_REQUEST,
+            ..
+        }) if !path.is_empty() => return Err(format!("{path}: not a directory").into()),
         Err(failure) => return Err(failure),
     };
     let text = response

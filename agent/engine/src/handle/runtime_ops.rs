@@ -1,10 +1,11 @@
 //! Operations on a container's processes, logs and files: exec, attach, stats, top, cp and export.
 
+use std::path::Path;
 use std::sync::Arc;
 
 use futures::StreamExt as _;
 use swarm_proto::ContainerId;
-use swarm_proto::v1::{ContainerPhase, MountType};
+use swarm_proto::v1::{Container, ContainerPhase, MountType};
 use swarm_runtime::image_service::Images;
 use swarm_runtime::standalone::{
     ByteStream, Change, ContainerStats, PathStat, ProcessTable, UnpackOptions,
@@ -235,6 +236,9 @@ impl Containers {
         let view = self.find(reference)?;
         let _lease = self.lease_volumes(&view, false).await?;
         let found = self.0.runtime.stat(&view.owner, path).await;
+        if matches!(found, Err(RuntimeError::NoSuchPath(_))) {
+            self.reject_file_as_directory(&view, path).await?;
+        }
         found.map_err(|error| error_with_reference(&view, reference, error))
     }
 
@@ -281,27 +285,30 @@ impl Containers {
             .runtime
             .write_archive(&view.owner, path, options, archive)
             .await;
-        if matches!(written, Err(RuntimeError::NoSuchPath(_))) {
-            self.reject_file_as_directory(&view, path).await?;
+        match written {
+            Err(RuntimeError::NoSuchPath(_)) => self.reject_file_as_directory(&view, path).await?,
+            Err(RuntimeError::Failed { .. }) if is_in_read_only_mount(&view.container, path) => {
+                return Err(ContainerError::invalid("mounted volume is marked read-only"));
+            }
+            _ => {}
         }
         written.map_err(|error| error_with_reference(&view, reference, error))?;
         self.0.emit(&view.container, "extract-to-dir", &[]);
         Ok(())
     }
 
-    /// Fails if `path` ends in a slash but names a file. The runtime reports such a path as missing.
+    /// Fails if `path` uses a file as a directory, as "file/" and "file/name" do. The runtime reports
+    /// such a path as missing.
     async fn reject_file_as_directory(&self, view: &ContainerView, path: &str) -> Result<()> {
-        let Some(file) = path.strip_suffix("/.").or(path.strip_suffix('/')) else {
+        let parent = path.rsplit_once('/').map_or("", |(parent, _)| parent);
+        let parent = parent.trim_end_matches('/');
+        if parent.is_empty() {
             return Ok(());
-        };
-        let found = self
-            .0
-            .runtime
-            .stat(&view.owner, file.trim_end_matches('/'))
-            .await;
-        match found.is_ok_and(|stat| stat.link_target.is_empty()) {
-            true => Err(ContainerError::invalid(format!("{path}: not a directory"))),
-            false => Ok(()),
+        }
+        let found = self.0.runtime.stat(&view.owner, parent).await;
+        match found.map(|stat| stat.mode & libc::S_IFMT) {
+            Ok(libc::S_IFDIR | libc::S_IFLNK) | Err(_) => Ok(()),
+            Ok(_) => Err(ContainerError::invalid(format!("{path}: not a directory"))),
         }
     }
 
@@ -365,5 +372,36 @@ impl Containers {
     #[must_use]
     pub fn images(&self) -> &Arc<dyn Images> {
         &self.0.images
+    }
+}
+
+/// Whether the innermost mount that contains `path` is read-only.
+fn is_in_read_only_mount(container: &Container, path: &str) -> bool {
+    let path = Path::new("/").join(path);
+    let mounts = container.spec.iter().flat_map(|spec| &spec.mounts);
+    mounts
+        .filter(|mount| path.starts_with(&mount.target))
+        .max_by_key(|mount| mount.target.len())
+        .is_some_and(|mount| mount.read_only)
+}
+
+#[cfg(test)]
+mod tests {
+    use swarm_proto::v1::Mount;
+
+    use super::*;
+
+    #[test]
+    fn the_innermost_mount_decides_whether_a_path_is_read_only() {
+        let mounts = [("/a", true), ("/a/b", false)].map(|(target, read_only)| Mount {
+            target: target.to_owned(),
+            read_only,
+            ..Mount::default()
+        });
+        let mut container = Container::default();
+        container.spec.get_or_insert_default().mounts = mounts.into();
+        for (path, expected) in [("/a", true), ("a/x/", true), ("/a/b/c", false), ("/ab", false)] {
+            assert_eq!(is_in_read_only_mount(&container, path), expected, "{path}");
+        }
     }
 }
