@@ -1,6 +1,8 @@
 //! Resolves and checks the network endpoints that a client requests for a container.
 
-use swarm_network::bridges;
+use std::net::{Ipv4Addr, Ipv6Addr};
+
+use swarm_network::{bridges, parse_mac};
 use swarm_proto::v1::{ContainerEndpoint, ContainerNetworking, Network};
 
 use crate::error::{ContainerError, ErrorKind};
@@ -151,8 +153,24 @@ pub(crate) fn not_attached(network: &str, reason: &str) -> ContainerError {
     ContainerError::forbidden(format!("Could not attach to network {network}: {reason}"))
 }
 
-/// Rejects endpoint options that the default bridge does not support.
+/// Rejects malformed addresses, with Docker's messages.
+fn check_addresses(endpoint: &ContainerEndpoint) -> Result<(), String> {
+    let (ipv4, ipv6) = (&endpoint.wanted_address, &endpoint.wanted_address6);
+    if !ipv4.is_empty() && ipv4.parse::<Ipv4Addr>().is_err() {
+        return Err(format!("invalid IPv4 address: {ipv4}"));
+    }
+    if !ipv6.is_empty() && ipv6.parse::<Ipv6Addr>().is_err() {
+        return Err(format!("invalid IPv6 address: {ipv6}"));
+    }
+    let mac = &endpoint.wanted_mac;
+    parse_mac(mac).map(drop).map_err(|_| {
+        format!("invalid MAC address {mac}: expected a unicast address such as 02:42:ac:11:00:02")
+    })
+}
+
+/// Rejects malformed addresses, and options that the default bridge does not support.
 pub(crate) fn check_endpoint(endpoint: &ContainerEndpoint) -> Result<(), ContainerError> {
+    check_addresses(endpoint).map_err(ContainerError::invalid)?;
     let default = endpoint.network_id == bridges::DEFAULT;
     if default && !endpoint.wanted_address.is_empty() {
         let text = "user specified IP address is supported on user defined networks only";

@@ -74,6 +74,7 @@ use tokio::sync::watch;
 pub use self::error::NetworkError;
 pub use self::model::{Endpoint, NetworkView, Sandbox, SandboxAttachment, SandboxSpec};
 pub use self::naming::mac_of;
+pub use self::sandbox::parse_mac;
 
 /// Host interfaces that the data plane creates under the same name on every node.
 const OWN_LINKS: [&str; 2] = [BRIDGE, ingress::LINK];

@@ -28,6 +28,7 @@ use swarm_sys::owner::Owner;
 pub use self::builder::SandboxBuilder;
 pub use self::drain::Drains;
 pub use self::live::LiveSandbox;
+pub use self::plan::parse_mac;
 pub use self::plan::SandboxPlan;
 use crate::dns::upstream::ResolvConfCache;
 use crate::dns::wire::SandboxDns;

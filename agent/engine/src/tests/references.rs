@@ -193,3 +193,19 @@ async fn a_volume_has_events_for_each_run_of_a_container() {
         })
     );
 }
+
+#[tokio::test]
+async fn malformed_addresses_are_rejected_at_creation() {
+    let host = Host::new();
+    let containers = host.open().await;
+    for [ipv4, ipv6, mac] in [["x", "", ""], ["", "10.0.0.1", ""], ["", "", "zz"]] {
+        let wanted = ContainerEndpoint {
+            wanted_address: ipv4.to_owned(),
+            wanted_address6: ipv6.to_owned(),
+            wanted_mac: mac.to_owned(),
+            ..endpoint("back")
+        };
+        let error = containers.create(on("web", wanted)).await.unwrap_err();
+        assert_eq!(error.kind, ErrorKind::Invalid, "{error}");
+    }
+}

@@ -195,7 +195,10 @@ fn parse_bridge(
 }
 
 /// Parses a unicast MAC address; `None` for an empty string.
-fn parse_mac(text: &str) -> Result<Option<Mac>, NetworkError> {
+///
+/// # Errors
+/// Fails if the text is not such an address.
+pub fn parse_mac(text: &str) -> Result<Option<Mac>, NetworkError> {
     if text.is_empty() {
         return Ok(None);
     }

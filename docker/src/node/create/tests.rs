@@ -160,6 +160,16 @@ fn invalid_and_unsupported_options_are_rejected() {
 fn invalid_values_get_dockers_messages() {
     for (host, expected) in [
         (json!({"Annotations": {"": "a"}}), "invalid Annotations"),
+        (json!({"ExtraHosts": ["db"]}), "bad format for add-host"),
+        (json!({"ExtraHosts": ["db:x"]}), "invalid IP address in add-host"),
+        (
+            json!({"Mounts": [{"Type": "tmpfs", "Source": "x", "Target": "/t"}]}),
+            "field Source must not be specified",
+        ),
+        (
+            json!({"Mounts": [{"Type": "image", "Source": "x", "Target": "/t"}]}),
+            "not supported",
+        ),
         (json!({"CpuShares": -1}), "invalid CPU shares (-1)"),
         (json!({"Tmpfs": {"foo": ""}}), "mount path must be absolute"),
         (json!({"Tmpfs": {"//": ""}}), "destination can't be '/'"),

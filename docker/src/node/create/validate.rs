@@ -4,6 +4,7 @@ use swarm_docker_api::common::{ConvertError, reject_if_set};
 use swarm_docker_api::engine::create::CreateRequest;
 use swarm_docker_api::engine::host_config::DeviceRequest;
 use swarm_docker_api::engine::stored::clean_path;
+use swarm_proto::extra_host;
 
 /// Rejects unsupported or invalid options, with an error that names the option.
 pub fn request(create: &CreateRequest) -> Result<(), ConvertError> {
@@ -48,6 +49,10 @@ pub fn request(create: &CreateRequest) -> Result<(), ConvertError> {
             format!("user namespace {:?}", host.userns_mode),
         ),
         (!host.cgroup_parent.is_empty(), "--cgroup-parent".to_owned()),
+        (
+            (host.mounts.iter().flatten()).any(|mount| mount.r#type == "image"),
+            "a mount of type \"image\"".to_owned(),
+        ),
     ];
     match unsupported.into_iter().find(|(requested, _)| *requested) {
         Some((_, feature)) => Err(ConvertError::Unsupported(feature)),
@@ -73,6 +78,15 @@ fn check_values(create: &CreateRequest) -> Result<(), String> {
             "invalid CPU shares ({shares}): value must be a positive integer"
         ));
     }
+    let mut hosts = host.extra_hosts.iter().flatten();
+    if let Some(entry) = hosts.find(|entry| extra_host::parse(entry).is_none()) {
+        return Err(match entry.split_once(':') {
+            Some((name, address)) if extra_host::Address::parse(address).is_none() && !name.is_empty() => {
+                format!("invalid IP address in add-host: {address:?}")
+            }
+            _ => format!("bad format for add-host: {entry:?}"),
+        });
+    }
     if has_items(host.links.as_deref()) {
         let kind = host.network_mode().split(':').next().unwrap_or_default();
         if kind == "host" {
@@ -89,8 +103,11 @@ fn check_values(create: &CreateRequest) -> Result<(), String> {
     }
     for mount in host.mounts.iter().flatten() {
         let kind = &mount.r#type;
-        check_target(&mount.target)
-            .map_err(|reason| format!("invalid mount config for type {kind:?}: {reason}"))?;
+        let invalid = |reason: &str| format!("invalid mount config for type {kind:?}: {reason}");
+        check_target(&mount.target).map_err(|reason| invalid(&reason))?;
+        if kind == "tmpfs" && !mount.source.is_empty() {
+            return Err(invalid("field Source must not be specified"));
+        }
     }
     (host.tmpfs.iter().flatten()).try_for_each(|(target, _)| check_target(target))
 }
