@@ -13,8 +13,10 @@ use swarm_proto::v1::{BridgeNetwork, ContainerEndpoint};
 use crate::error::ContainerError;
 use crate::store::RecordStore;
 
+/// The predefined network that stands for having no network. It has no endpoints.
+pub(crate) const NONE: &str = "none";
 /// The predefined networks that are not bridges.
-pub(crate) const PREDEFINED: [&str; 2] = ["host", "none"];
+pub(crate) const PREDEFINED: [&str; 2] = ["host", NONE];
 
 /// All bridges of this node.
 pub(crate) struct Networks {

@@ -14,8 +14,9 @@ use crate::connect::{endpoints, uses_cluster_networks};
 use crate::endpoints::{check_endpoint, resolve_network, resolve_or_defer};
 use crate::error::{ContainerError, ErrorKind};
 use crate::links;
-use crate::networks::PREDEFINED;
+use crate::networks::{NONE, PREDEFINED};
 use crate::request::Change;
+use crate::sandbox::{Mode, mode};
 use crate::view::{ContainerView, LinkView, NetworkDriver, NetworkView};
 
 impl Containers {
@@ -168,6 +169,16 @@ impl Containers {
     /// Fails if the container is running and already connected, or has no network namespace of its own.
     pub async fn connect(&self, reference: &str, mut endpoint: ContainerEndpoint) -> Result<()> {
         let view = self.standalone(reference, "connect")?;
+        if endpoint.network_id == NONE {
+            let is_isolated = mode(view.container.networking.as_ref()) == Mode::Own
+                && endpoints(&view.container).next().is_none();
+            return match is_isolated {
+                true => Ok(()),
+                false => Err(ContainerError::invalid(
+                    "container cannot be connected to multiple networks with one of the networks in private (none) mode",
+                )),
+            };
+        }
         match view.is_running() {
             true => resolve_network(&self.0, &mut endpoint).await?,
             false => resolve_or_defer(&self.0, &mut endpoint).await?,
@@ -200,6 +211,11 @@ impl Containers {
     pub async fn disconnect(&self, reference: &str, network: &str, force: bool) -> Result<()> {
         let view = self.standalone(reference, "disconnect")?;
         let networking = view.container.networking.clone().unwrap_or_default();
+        // There is nothing to remove, but Docker's users must take this step before they connect
+        // such a container to a network.
+        if network == NONE && networking.endpoints.is_empty() {
+            return Ok(());
+        }
         let mut endpoints = networking.endpoints.into_iter();
         let recorded = endpoints.find(|one| {
             one.network_id == network

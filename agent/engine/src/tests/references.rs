@@ -209,3 +209,18 @@ async fn malformed_addresses_are_rejected_at_creation() {
         assert_eq!(error.kind, ErrorKind::Invalid, "{error}");
     }
 }
+
+#[tokio::test]
+async fn a_container_moves_between_the_none_network_and_a_bridge() {
+    let host = Host::new();
+    let containers = host.open().await;
+    create_bridge(&containers, "back").await;
+    containers.create(on("web", endpoint("back"))).await.unwrap();
+    let refused = containers.connect("web", endpoint("none")).await;
+    assert!(refused.unwrap_err().message.contains("private (none) mode"));
+    containers.disconnect("web", "back", false).await.unwrap();
+    containers.connect("web", endpoint("none")).await.unwrap();
+    containers.disconnect("web", "none", false).await.unwrap();
+    containers.connect("web", endpoint("back")).await.unwrap();
+    assert_eq!(networking(&containers, "web").endpoints.len(), 1);
+}
