@@ -142,5 +142,6 @@ async fn a_task_is_inspected_as_a_task_and_its_container_has_the_services_settin
     assert_eq!(host["Ulimits"][0]["Soft"], 100);
     let network = engine.get("/networks/ov").await;
     assert_eq!(network["Containers"]["lb-ov"]["Name"], "ov-endpoint");
+    assert_eq!(network["Containers"]["lb-ov"]["IPv4Address"], "10.0.0.1/24");
     engine.stop().await;
 }

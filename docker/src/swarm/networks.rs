@@ -5,8 +5,7 @@ pub mod remove;
 
 use std::time::Duration;
 
-use swarm_docker_api::swarm::network::{Network, NetworkContainer};
-use swarm_proto::id::docker_id;
+use swarm_docker_api::swarm::network::Network;
 use swarm_proto::v1::{GetNetworkRequest, ListLocalNetworksRequest, ListNetworksRequest};
 use tokio::time::timeout;
 use tonic::Code;
@@ -164,7 +163,6 @@ pub async fn inspect(req: ApiRequest) -> ApiResult {
         found.containers.append(balancer);
     }
     if found.driver == "overlay" && found.containers.iter().next().is_some() {
-        add_load_balancer(&mut found);
         let request = GetNetworkRequest {
             r#ref: found.id.clone(),
             verbose: true,
@@ -177,23 +175,6 @@ pub async fn inspect(req: ApiRequest) -> ApiResult {
         }
     }
     ok(&found)
-}
-
-/// Adds the entry that Docker has for a node's load balancer, which clients count on. It has no
-/// address, because each container balances its own connections here.
-fn add_load_balancer(network: &mut Network) {
-    let endpoint = NetworkContainer {
-        name: format!("{}-endpoint", network.name),
-        endpoint_id: docker_id(&network.id),
-        ..NetworkContainer::default()
-    };
-    let containers = network
-        .containers
-        .iter()
-        .map(|(id, container)| (id.to_owned(), container.clone()));
-    network.containers = containers
-        .chain([(format!("lb-{}", network.name), endpoint)])
-        .collect();
 }
 
 fn is_host(network: &Network) -> bool {
