@@ -145,3 +145,34 @@ async fn a_task_is_inspected_as_a_task_and_its_container_has_the_services_settin
     assert_eq!(network["Containers"]["lb-ov"]["IPv4Address"], "10.0.0.1/24");
     engine.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn bad_requests_get_dockers_statuses() {
+    let engine = Engine::with_image().await;
+    engine.init().await;
+    engine.line("create --name aa nginx serve").await;
+    let cluster = engine.get("/swarm").await;
+    let version = &cluster["Version"]["Index"];
+    let rotate = format!("POST /swarm/update?version={version}&rotateWorkerToken=x");
+    let secret = json!({"SecretID": "gone", "SecretName": "gone", "File": {"Name": "f"}});
+    let container = json!({"Image": "nginx", "Secrets": [secret]});
+    let service = json!({"Name": "s1", "TaskTemplate": {"ContainerSpec": container}});
+    let network = "POST /networks/create";
+    for (request, body, expected) in [
+        ("GET /networks/", Value::Null, 200),
+        ("GET /networks/bridge?verbose=x", Value::Null, 400),
+        ("GET /services?status=x", Value::Null, 400),
+        ("POST /containers/aa/attach?detachKeys=no-key", Value::Null, 400),
+        (&rotate, cluster["Spec"].clone(), 400),
+        ("POST /services/create", service, 400),
+        (network, json!({"Name": "default"}), 403),
+        (network, json!({"Name": "n1", "Driver": "host"}), 403),
+        (network, json!({"Name": "n1", "EnableIPv4": false}), 400),
+    ] {
+        let (status, response) = engine.request(request, body).await;
+        assert_eq!(status, expected, "{request}: {response}");
+    }
+    let tokens = &engine.get("/swarm").await["JoinTokens"];
+    assert_eq!(*tokens, cluster["JoinTokens"]);
+    engine.stop().await;
+}

@@ -54,6 +54,20 @@ impl Query {
         !matches!(value.as_str(), "" | "0" | "no" | "false" | "none")
     }
 
+    /// Reads one of the boolean parameters that Docker validates; false if it is absent.
+    ///
+    /// # Errors
+    /// Fails if the value is not one of Go's spellings of true or false.
+    pub fn strict_flag(&self, name: &str) -> Result<bool, Status> {
+        match self.get(name) {
+            "1" | "t" | "T" | "true" | "True" | "TRUE" => Ok(true),
+            "" | "0" | "f" | "F" | "false" | "False" | "FALSE" => Ok(false),
+            text => Err(Status::invalid_argument(format!(
+                "invalid value for {name}: {text}"
+            ))),
+        }
+    }
+
     /// Reads an integer parameter; `None` if it is absent.
     ///
     /// # Errors
@@ -90,6 +104,8 @@ mod tests {
         let query = Query::parse("all=1&force=False&x=a%20b&x=c&n=12&since=1.5");
         assert!(query.flag("all"));
         assert!(!query.flag("force") && !query.flag("absent"));
+        assert!(query.strict_flag("all").unwrap() && !query.strict_flag("force").unwrap());
+        assert!(query.strict_flag("x").is_err());
         assert_eq!(query.all("x").collect::<Vec<_>>(), ["a b", "c"]);
         assert_eq!(query.number::<u64>("n").unwrap(), Some(12));
         assert_eq!(query.number::<u64>("absent").unwrap(), None);

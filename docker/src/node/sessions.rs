@@ -42,15 +42,13 @@ impl Attachment {
         let handle = req.api.require_containers()?;
         let view = handle.find(reference)?;
         let tty = (view.container.spec.as_ref()).is_some_and(|spec| spec.tty);
+        let keys = detach_keys(query.get("detachKeys"))?;
         let streams = Streams {
             tty,
             stdin: is_wanted("stdin"),
             stdout: is_wanted("stdout"),
             stderr: is_wanted("stderr"),
-            detach_keys: match tty {
-                true => detach_keys(query.get("detachKeys"))?,
-                false => Vec::new(),
-            },
+            detach_keys: if tty { keys } else { Vec::new() },
         };
         let session = match query.flag("stream") {
             true => Some(handle.attach(reference, streams.stdin).await?),

@@ -241,6 +241,11 @@ pub async fn inspect(req: ApiRequest) -> ApiResult {
 pub async fn update(mut req: ApiRequest) -> ApiResult {
     let (mut spec, root) = spec_from_request(req.value().await?)?;
     let version = req.query.object_version("swarm")?;
+    let wants_new_key = req.query.strict_flag("rotateManagerUnlockKey")?;
+    let wants_new_token = [
+        (NodeRole::Worker, req.query.strict_flag("rotateWorkerToken")?),
+        (NodeRole::Manager, req.query.strict_flag("rotateManagerToken")?),
+    ];
     let mut control = req.api.control();
     // Preserve settings that Docker clients cannot express, such as the allowed privileges.
     let old = control
@@ -250,7 +255,7 @@ pub async fn update(mut req: ApiRequest) -> ApiResult {
     let old = old.spec.unwrap_or_default();
     let rotates = root != RotateRootRequest::default()
         || (!is_unset(&force_rotate(&spec)) && force_rotate(&spec) != force_rotate(&old));
-    let rotates_key = spec.autolock && req.query.flag("rotateManagerUnlockKey");
+    let rotates_key = spec.autolock && wants_new_key;
     spec.rebalance_per_hour = old.rebalance_per_hour;
     spec.allowed = old.allowed;
     // Managers of older releases cannot store `docker_extra`. Clear that field until all managers
@@ -276,11 +281,8 @@ pub async fn update(mut req: ApiRequest) -> ApiResult {
             .await
             .map_err(ApiError::from_write_status)?;
     }
-    for (flag, role) in [
-        ("rotateWorkerToken", NodeRole::Worker),
-        ("rotateManagerToken", NodeRole::Manager),
-    ] {
-        if req.query.flag(flag) {
+    for (role, is_wanted) in wants_new_token {
+        if is_wanted {
             let role = role.into();
             (control
                 .rotate_join_token(RotateJoinTokenRequest { role })

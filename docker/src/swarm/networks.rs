@@ -186,7 +186,7 @@ fn is_host(network: &Network) -> bool {
 /// # Errors
 /// Fails if no network matches, or if several do.
 pub async fn inspected(req: &ApiRequest, mut networks: Vec<Network>) -> Result<Network, ApiError> {
-    let verbose = req.query.flag("verbose");
+    let verbose = req.query.strict_flag("verbose")?;
     match req.query.get("scope") {
         "" => {}
         scope => {

@@ -45,7 +45,7 @@ pub async fn list(req: ApiRequest) -> ApiResult {
             labels: filters.owned("label"),
         }),
         modes: known,
-        with_status: req.query.flag("status"),
+        with_status: req.query.strict_flag("status")?,
         ..ListServicesRequest::default()
     };
     let mut services = req.api.services(request).await?;
@@ -68,7 +68,7 @@ pub async fn inspect(req: ApiRequest) -> ApiResult {
         .await?;
     let mut service = service.into_inner();
     if let Some(spec) = &mut service.spec
-        && req.query.flag("insertDefaults")
+        && req.query.strict_flag("insertDefaults")?
     {
         service_spec::insert_defaults(spec);
     }
@@ -97,7 +97,7 @@ fn networks_of(spec: &ServiceSpec) -> Vec<String> {
 
 /// Converts the error of a failed service create or update. If the service names a node-local
 /// bridge, the managers report it as missing; Docker's error that services need swarm-scoped
-/// networks is returned instead.
+/// networks is returned instead. A missing secret or config makes the request invalid.
 async fn write_error(req: &ApiRequest, networks: &[String], status: Status) -> ApiError {
     let is_missing = |network: &&String| {
         status.code() == Code::NotFound && status.message().contains(network.as_str())
@@ -112,6 +112,11 @@ async fn write_error(req: &ApiRequest, networks: &[String], status: Status) -> A
             bridge.network.name
         );
         return ApiError::new(StatusCode::FORBIDDEN, text);
+    }
+    // Clients take status 404 to mean that the service is missing.
+    let is_of_file = matches!(status.message().split_once(' '), Some(("secret" | "config", _)));
+    if status.code() == Code::NotFound && is_of_file {
+        return ApiError::bad_request(status.message());
     }
     ApiError::from_write_status(status)
 }

@@ -51,7 +51,8 @@ pub async fn create(mut req: ApiRequest) -> ApiResult {
 /// Fails if the request is invalid or the name is in use.
 pub async fn create_from(req: &ApiRequest, given: Value) -> ApiResult {
     let mut given: CreateNetwork = read(given)?;
-    if PREDEFINED.contains(&given.name.as_str()) {
+    // As a network mode, "default" means the default bridge.
+    if PREDEFINED.contains(&given.name.as_str()) || given.name == "default" {
         return Err(ApiError::new(
             StatusCode::FORBIDDEN,
             format!(
@@ -67,8 +68,9 @@ pub async fn create_from(req: &ApiRequest, given: Value) -> ApiResult {
             format!("network with name {} already exists", given.name),
         ));
     }
+    let has_no_family = given.enable_ipv4 == Some(false) && given.enable_ipv6 != Some(true);
     match given.driver.as_str() {
-        "overlay" if given.enable_ipv4 == Some(false) && given.enable_ipv6 != Some(true) => {
+        "overlay" if has_no_family => {
             return Err(ApiError::bad_request(
                 "IPv4 cannot be disabled in a Swarm scoped network unless IPv6 is enabled",
             ));
@@ -78,7 +80,16 @@ pub async fn create_from(req: &ApiRequest, given: Value) -> ApiResult {
         // attachable.
         "macvlan" => given.attachable |= given.scope.is_empty(),
         "" | "bridge" if given.scope == "swarm" => "bridge".clone_into(&mut given.driver),
+        "" | "bridge" if has_no_family => {
+            return Err(ApiError::bad_request("IPv4 or IPv6 must be enabled"));
+        }
         "" | "bridge" => return create_bridge(req, given).await,
+        driver @ ("host" | "null") => {
+            return Err(ApiError::new(
+                StatusCode::FORBIDDEN,
+                format!("only one instance of {driver:?} network is allowed"),
+            ));
+        }
         driver => {
             return Err(ApiError::not_found(format!(
                 "could not find plugin {driver} in v1 plugin registry: plugin not found"
