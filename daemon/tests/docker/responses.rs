@@ -176,3 +176,20 @@ async fn bad_requests_get_dockers_statuses() {
     assert_eq!(*tokens, cluster["JoinTokens"]);
     engine.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn fields_that_docker_always_sends_are_present() {
+    let engine = Engine::with_image().await;
+    let host = json!({"PortBindings": {"80/tcp": [{"HostPort": "8080"}]}});
+    let create = json!({"Image": "nginx", "Cmd": "serve", "HostConfig": host});
+    let created = engine.request("POST /containers/create?name=aa", create);
+    assert_eq!(created.await.0, 201);
+    let container = engine.get("/containers/aa/json").await;
+    assert_eq!(
+        container["HostConfig"]["PortBindings"]["80/tcp"],
+        json!([{"HostIp": "", "HostPort": "8080"}])
+    );
+    let stats = engine.get("/containers/aa/stats?stream=0").await;
+    assert_eq!(stats["blkio_stats"].as_object().unwrap().len(), 8);
+    engine.stop().await;
+}

@@ -106,6 +106,7 @@ fn convert(
         blkio_stats: BlkioStats {
             io_service_bytes_recursive: Some(disk_entries(disks, |disk| (disk.read, disk.written))),
             io_serviced_recursive: Some(disk_entries(disks, |disk| (disk.reads, disk.writes))),
+            ..BlkioStats::default()
         },
         cpu_stats: cpu(&sample.cpu),
         precpu_stats: before.map(|before| cpu(&before.cpu)).unwrap_or_default(),

@@ -35,14 +35,19 @@ pub struct PidsStats {
     pub limit: Option<u64>,
 }
 
-/// Block I/O, in bytes and in operations.
+/// Block I/O, in bytes and in operations. The other counters are always null, as in Docker with
+/// cgroup v2.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct BlkioStats {
-    #[serde(skip_serializing_if = "is_default")]
     pub io_service_bytes_recursive: Option<Vec<BlkioEntry>>,
-    #[serde(skip_serializing_if = "is_default")]
     pub io_serviced_recursive: Option<Vec<BlkioEntry>>,
+    pub io_queue_recursive: Option<Vec<BlkioEntry>>,
+    pub io_service_time_recursive: Option<Vec<BlkioEntry>>,
+    pub io_wait_time_recursive: Option<Vec<BlkioEntry>>,
+    pub io_merged_recursive: Option<Vec<BlkioEntry>>,
+    pub io_time_recursive: Option<Vec<BlkioEntry>>,
+    pub sectors_recursive: Option<Vec<BlkioEntry>>,
 }
 
 /// The reads or the writes of one device.

@@ -4,6 +4,7 @@
 use serde_json::{Map, Value, json};
 use swarm_docker_api::engine::config::Config;
 use swarm_docker_api::engine::host_config::{HostConfig, LogConfig};
+use swarm_docker_api::engine::port::PortBinding;
 use swarm_docker_api::engine::stored::{StoredRequest, overlay};
 use swarm_docker_api::lossless::Lossless;
 use swarm_docker_api::serialize::{non_default, non_default_fields, to_json};
@@ -90,6 +91,10 @@ pub fn host_config(
     }
     json["MaskedPaths"] = system_paths.masked.into();
     json["ReadonlyPaths"] = system_paths.read_only.into();
+    let ports = json["PortBindings"].as_object_mut().into_iter().flatten();
+    for binding in ports.filter_map(|(_, all)| all.as_array_mut()).flatten() {
+        *binding = overlay(to_json(&PortBinding::default()), binding);
+    }
     let log = &mut json["LogConfig"];
     if log["Type"].as_str().is_none_or(str::is_empty) {
         log["Type"] = DEFAULT_LOG_DRIVER.into();
