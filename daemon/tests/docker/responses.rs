@@ -132,6 +132,8 @@ async fn a_task_is_inspected_as_a_task_and_its_container_has_the_services_settin
     let task = engine.line("service ps -q --no-trunc s1").await;
     let state = format!("inspect -f {{{{.DesiredState}}}} {task}");
     assert_eq!(engine.line(&state).await, "running");
+    let spec = &engine.get(&format!("/tasks/{task}")).await["Spec"];
+    assert_eq!(spec["ContainerSpec"]["Init"], false);
     let container = engine.get(&format!("/containers/{task}/json?task=1")).await;
     let host = &container["HostConfig"];
     assert_eq!(host["CapAdd"], json!(["CAP_NET_RAW"]));

@@ -5,12 +5,13 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use serde_json::Value;
 use swarm_docker_api::engine::config::{Config, key_set};
 use swarm_docker_api::engine::host_config::{HostConfig, LogConfig};
 use swarm_docker_api::engine::port::PortBinding;
 use swarm_docker_api::engine::stored::StoredRequest;
 use swarm_docker_api::serialize::{non_default, non_default_fields, to_json};
+use swarm_docker_api::swarm::service::Service;
+use swarm_docker_api::swarm::shown;
 use swarm_engine::{ContainerView, Containers};
 use swarm_proto::v1::{Container, ContainerSpec, GetServiceRequest, PublishedBinding, Task};
 use swarm_runtime::image_service::Image;
@@ -57,17 +58,16 @@ async fn image_reference(handle: &Containers, view: &ContainerView) -> String {
     id.or_else(name).unwrap_or_default()
 }
 
-/// Whether the task's service has `"Init": false`. Only the service's spec tells that apart from an
-/// absent field, so the result is always false on a worker.
+/// Whether the task's service shows `"Init": false`. Only the service's spec tells that apart from
+/// an absent field, so a worker assumes what the `docker` command would have sent.
 async fn has_init_disabled(api: &Api, task: &Task) -> bool {
     let (mut control, r#ref) = (api.control(), task.service_id.clone());
     let request = control.get_service(GetServiceRequest { r#ref });
-    let Ok(Ok(service)) = tokio::time::timeout(SERVICE_TIMEOUT, request).await else {
-        return false;
+    let template = match tokio::time::timeout(SERVICE_TIMEOUT, request).await {
+        Ok(Ok(service)) => to_json(&Service::from(service.get_ref()))["Spec"]["TaskTemplate"].take(),
+        _ => to_json(&shown::task_spec(task)),
     };
-    let extra = service.into_inner().spec.unwrap_or_default().docker_extra;
-    let extra: Value = serde_json::from_str(&extra).unwrap_or_default();
-    extra["TaskTemplate"]["ContainerSpec"]["Init"] == false
+    template["ContainerSpec"]["Init"] == false
 }
 
 /// Fills in the create request, the image's defaults and the health status. `init` is shown unless

@@ -1,7 +1,7 @@
 //! A service's spec as clients get it: with the fields that protobuf cannot represent, and with the
 //! empty fields that the `docker` command sends and its users rely on. Pure.
 
-use swarm_proto::defaults::STACK_LABEL;
+use swarm_proto::defaults::{STACK_LABEL, UPDATE_MONITOR};
 use swarm_proto::v1;
 
 use super::container_spec::host_entries;
@@ -9,6 +9,7 @@ use super::extra::{self, WithExtra};
 use super::service_spec::{ServiceSpec, from_request};
 use super::task_spec::TaskSpec;
 use crate::serialize::to_json;
+use crate::time::std_nanos;
 
 /// What `docker service create` sends for the flags that were not given.
 const OF_SERVICE_CREATE: &str = r#"{"TaskTemplate": {
@@ -34,11 +35,14 @@ fn is_of_stack(annotations: Option<&v1::Annotations>) -> bool {
 /// Completes `converted`, which was converted from `spec`.
 pub(super) fn spec(mut converted: ServiceSpec, spec: &v1::ServiceSpec) -> WithExtra<ServiceSpec> {
     if is_native(spec) {
-        let defaults = match is_of_stack(spec.annotations.as_ref()) {
-            true => OF_STACK_DEPLOY,
-            false => OF_SERVICE_CREATE,
-        };
-        return WithExtra::new(converted, defaults);
+        if is_of_stack(spec.annotations.as_ref()) {
+            return WithExtra::new(converted, OF_STACK_DEPLOY);
+        }
+        let configs = [&mut converted.update_config, &mut converted.rollback_config];
+        for config in configs.into_iter().flatten() {
+            config.monitor.get_or_insert(std_nanos(UPDATE_MONITOR));
+        }
+        return WithExtra::new(converted, OF_SERVICE_CREATE);
     }
     let mut extra = extra::parse(&spec.docker_extra);
     let sent = (extra.pointer_mut("/TaskTemplate/ContainerSpec"))
@@ -56,14 +60,20 @@ pub(super) fn spec(mut converted: ServiceSpec, spec: &v1::ServiceSpec) -> WithEx
     WithExtra::new(converted, &extra.to_string())
 }
 
-/// Converts a task's spec, with the empty fields that its service has.
-pub(super) fn task_spec(task: &v1::Task) -> TaskSpec {
+/// Converts a task's spec, with the empty fields that the `docker` command would have sent for its
+/// service.
+#[must_use]
+pub fn task_spec(task: &v1::Task) -> TaskSpec {
     let mut spec = TaskSpec::from(task.spec.as_deref().unwrap_or(&v1::TaskSpec::default()));
     spec.placement.get_or_insert_default();
     let resources = spec.resources.get_or_insert_default();
     if !is_of_stack(task.service_annotations.as_deref()) {
         resources.limits.get_or_insert_default();
         resources.reservations.get_or_insert_default();
+        if let Some(container) = &mut spec.container_spec {
+            container.init.get_or_insert(false);
+            container.dns_config.get_or_insert_default();
+        }
     }
     spec
 }
@@ -87,6 +97,8 @@ pub fn keep_unchanged(old: &v1::ServiceSpec, new: &mut v1::ServiceSpec) {
         &unchanged.docker_extra,
         &mut new.docker_extra,
     );
+    keep(&old.update, &unchanged.update, &mut new.update);
+    keep(&old.rollback, &unchanged.rollback, &mut new.rollback);
     keep(&old.endpoint, &unchanged.endpoint, &mut new.endpoint);
     if let (Some(old), Some(unchanged), Some(new)) = (&old.task, &unchanged.task, &mut new.task) {
         keep(&old.resources, &unchanged.resources, &mut new.resources);
@@ -132,6 +144,8 @@ mod tests {
             .host
             .get_or_insert_default()
             .shm_size = 1 << 20;
+        stored.update.get_or_insert_default();
+        assert_eq!(shown(&stored)["UpdateConfig"]["Monitor"], 5_000_000_000_i64);
         assert_eq!(shown(&stored)["EndpointSpec"], json!({"Mode": "vip"}));
         let mut updated = from_request(shown(&stored)).unwrap();
         keep_unchanged(&stored, &mut updated);
