@@ -72,10 +72,8 @@ impl DesiredStack {
                 self.prune = head.prune;
                 self.dry_run = head.dry_run;
             }
-            Part::Network(spec) => {
-                self.warnings.extend(ignored::of_network(&spec));
-                self.networks.push(spec);
-            }
+            // The client warns about unknown driver options, with their place in the file.
+            Part::Network(spec) => self.networks.push(spec),
             Part::Secret(spec) => self.files.push((ObjectKind::Secret, spec)),
             Part::Config(spec) => self.files.push((ObjectKind::Config, spec)),
             Part::Service(mut spec) => {
