@@ -125,6 +125,12 @@ impl Engine {
         let (fatal, ended) = mpsc::channel(1);
         let slot = ManagerSlot::default();
         let node = Node::new(environment, slot.clone(), fatal);
+        let weak = Arc::downgrade(&node);
+        containers.show_tasks(move || {
+            let node = weak.upgrade();
+            let tasks = node.and_then(|node| node.with_membership(|member| member.agent.tasks()));
+            tasks.unwrap_or_default()
+        });
         node.resume(node.lock().await).await.unwrap();
         let listener = docker::listen(&dir.path().join(docker::NODE_SOCKET))
             .await

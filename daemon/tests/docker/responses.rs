@@ -113,7 +113,7 @@ async fn containers_show_their_links_ports_and_limits() {
             .0,
         409
     );
-    let unknown = json!({"Image": "nginx", "Cmd": "x", "HostConfig": {"VolumeDriver": "x", "Binds": ["v:/v"]}});
+    let unknown = json!({"Image": "nginx", "Cmd": "x", "HostConfig": {"VolumeDriver": "x", "Binds": ["vol:/v"]}});
     assert_eq!(
         engine.request("POST /containers/create", unknown).await.0,
         404
