@@ -2,32 +2,31 @@
 //! the state.
 
 mod differences;
+mod files;
 pub(super) mod history;
+mod networks;
+mod removals;
+mod services;
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use prost_types::Timestamp;
-use swarm_proto::id::random_id;
 use swarm_proto::metadata::{with_field, with_object};
 use swarm_proto::v1::stack_change::Before;
 use swarm_proto::v1::stack_part::Part;
 use swarm_proto::v1::{
-    Annotations, Config, FileSpec, Network, NetworkSpec, ObjectKind, Secret, Service, ServiceSpec,
-    StackAction, StackChange, StackPlan, StackStep, StoreAction, Transaction, VolumeClaim, object,
+    Annotations, FileSpec, NetworkSpec, ObjectKind, Service, ServiceSpec, StackAction, StackChange,
+    StackPlan, StackStep, StoreAction, Transaction, VolumeClaim,
 };
 use swarm_store::{ProposeError, State};
 use tonic::Status;
 
 pub use self::differences::differences;
-use super::super::files::{content_differs, is_replaced};
 use super::super::references::Budget;
-use super::super::{
-    create, dual_stack, error, expecting, ignored, network, pull_rules, remove, service, update,
-    validate,
-};
-use crate::clock::{since_epoch, timestamp};
+use super::super::{error, ignored, validate};
+use crate::clock::timestamp;
 
 /// Docker's label for the stack that an object belongs to.
 const NAMESPACE: &str = "com.docker.stack.namespace";
@@ -72,8 +71,10 @@ impl DesiredStack {
                 self.prune = head.prune;
                 self.dry_run = head.dry_run;
             }
-            // The client warns about unknown driver options, with their place in the file.
-            Part::Network(spec) => self.networks.push(spec),
+            Part::Network(spec) => {
+                self.warnings.extend(ignored::of_network(&spec));
+                self.networks.push(spec);
+            }
             Part::Secret(spec) => self.files.push((ObjectKind::Secret, spec)),
             Part::Config(spec) => self.files.push((ObjectKind::Config, spec)),
             Part::Service(mut spec) => {
@@ -259,8 +260,7 @@ impl Planner<'_> {
         name: &str,
         annotations: Option<&Annotations>,
     ) -> Result<(), Status> {
-        let owner = annotations.and_then(|known| known.labels.get(NAMESPACE));
-        if owner.is_some_and(|owner| owner == self.stack) {
+        if belongs(annotations, self.stack) {
             return Ok(());
         }
         let kind = kind.word();
@@ -276,367 +276,11 @@ impl Planner<'_> {
         annotations.labels.insert(key, value);
         Some(annotations)
     }
-
-    fn network(&mut self, spec: &NetworkSpec) -> Result<(), Status> {
-        let (kind, name) = (ObjectKind::Network, spec.name());
-        let new = network::creation(
-            &self.state,
-            NetworkSpec {
-                annotations: self.labelled(spec.annotations.clone()),
-                ..spec.clone()
-            },
-        )?;
-        let Some(there) = self.state.network_by_name(name).cloned() else {
-            self.act(vec![create(object::Object::Network(new))])?;
-            self.step(StackAction::Create, kind, name, String::new());
-            self.record_undo(kind, name, None);
-            return Ok(());
-        };
-        let has: Vec<_> = there.cidrs().collect();
-        let (old, spec) = (
-            there.spec.clone().unwrap_or_default(),
-            new.spec.unwrap_or_default(),
-        );
-        self.check_owner(kind, name, old.annotations.as_ref())?;
-        let [first, wanted] = [&old, &spec].map(|spec| {
-            let mut pools = spec.ipam.clone().unwrap_or_default().configs;
-            for pool in &mut pools {
-                pool.auxiliary_addresses
-                    .retain(|name, _| !name.starts_with(network::OF_NODE));
-            }
-            pools
-        });
-        // Ignore labels, which other clients may have written. Treat an unset value as equal to its
-        // default.
-        let settings = [
-            ("driver", "driver", old.kind() != spec.kind()),
-            ("enable_ipv4", "no_ipv4", old.no_ipv4 != spec.no_ipv4),
-            ("enable_ipv6", "ipv6", old.ipv6 != spec.ipv6),
-            (
-                "driver_opts",
-                "driver_opts",
-                old.driver_opts != spec.driver_opts,
-            ),
-            ("internal", "internal", old.internal != spec.internal),
-            (
-                "attachable",
-                "attachable",
-                old.attachable != spec.attachable,
-            ),
-            (
-                "ipam",
-                "ipam",
-                !first.iter().all(|pool| wanted.contains(pool)),
-            ),
-        ];
-        if let Some((setting, field, _)) = settings.iter().find(|(.., differs)| *differs) {
-            let message = format!(
-                "network {name} already exists with a different {setting}, which cannot be changed: give the new one another name, or remove the stack first"
-            );
-            return Err(with_field(Status::failed_precondition(message), field));
-        }
-        // Refuse to add a subnet: a deployment must be undoable, and subnets cannot be removed.
-        if let Some(new) = wanted.iter().find(|pool| {
-            !pool
-                .subnet
-                .parse()
-                .is_ok_and(|subnet| has.contains(&subnet))
-        }) {
-            let message = format!(
-                "network {name} already exists with a different ipam: first run `swarm network update --subnet-add {} {name}`",
-                new.subnet
-            );
-            return Err(with_field(
-                Status::failed_precondition(message),
-                "ipam.configs",
-            ));
-        }
-        // If the Compose file sets no network policy, keep the current one.
-        if spec.policy == old.policy || (spec.policy.is_none() && !self.is_undo) {
-            self.step(StackAction::Keep, kind, name, String::new());
-            return Ok(());
-        }
-        network::check_node_levels(&self.state)?;
-        let mut changed = Network::clone(&there);
-        changed.spec.get_or_insert_default().policy = spec.policy;
-        self.act(vec![update(object::Object::Network(changed))])?;
-        self.step(StackAction::Update, kind, name, "policy".to_owned());
-        self.record_undo(kind, name, Some(Before::Network(old)));
-        Ok(())
-    }
-
-    /// Plans a secret or config. A spec without data keeps the current data.
-    fn file(&mut self, kind: ObjectKind, spec: &FileSpec) -> Result<(), Status> {
-        let name = spec.name();
-        let id = self.state.resolve(kind, name).ok();
-        let old = id
-            .as_ref()
-            .and_then(|id| self.state.file(kind, id).cloned());
-        let old = old.filter(|old| old.name() == name);
-        let mut spec = FileSpec {
-            annotations: self.labelled(spec.annotations.clone()),
-            ..spec.clone()
-        };
-        if spec.data.is_empty() {
-            let Some(old) = &old else {
-                return Err(Status::failed_precondition(format!(
-                    "{} {name} was removed, and its data is not retained: deploy the stack's file again, or create it first",
-                    kind.word()
-                )));
-            };
-            if self.is_undo {
-                self.planned.warnings.push(format!(
-                    "{} {name} keeps its current data: the previous data is not retained",
-                    kind.word()
-                ));
-            }
-            spec.data.clone_from(&old.data);
-            spec.template_driver.clone_from(&old.template_driver);
-        }
-        validate::file(kind, &spec).map_err(error::invalid)?;
-        let (Some(old), Some(id)) = (old, id) else {
-            let id = random_id();
-            self.act(vec![create(file_object(kind, id, 0, spec))])?;
-            self.step(StackAction::Create, kind, name, String::new());
-            self.record_undo(kind, name, None);
-            return Ok(());
-        };
-        self.check_owner(kind, name, old.annotations.as_ref())?;
-        if old == spec {
-            self.step(StackAction::Keep, kind, name, String::new());
-            return Ok(());
-        }
-        let has_new_data = content_differs(&old, &spec);
-        if has_new_data {
-            let users = self.state.services();
-            let users = users.filter(|user| is_replaced(user.spec.as_ref(), kind, &id));
-            let users: Vec<String> = users.map(|user| user.id.clone()).collect();
-            self.renewed.extend(users);
-        }
-        let version = match kind {
-            ObjectKind::Secret => self.state.secret(&id).map(|known| known.version()),
-            _ => self.state.config(&id).map(|known| known.version()),
-        };
-        self.act(vec![update(file_object(
-            kind,
-            id,
-            version.unwrap_or(0),
-            spec,
-        ))])?;
-        let detail = if has_new_data { "data" } else { "labels" };
-        self.step(StackAction::Update, kind, name, detail.to_owned());
-        self.record_undo(kind, name, Some(before_file(kind, old)));
-        Ok(())
-    }
-
-    /// Plans the creation or update of a service. For an undo, `claims` are the volume ownership
-    /// records to restore.
-    fn service(&mut self, spec: &ServiceSpec, claims: &[VolumeClaim]) -> Result<(), Status> {
-        let (kind, name) = (ObjectKind::Service, spec.name());
-        let named = |status| of_service(name, status);
-        let mut spec = ServiceSpec {
-            annotations: self.labelled(spec.annotations.clone()),
-            ..spec.clone()
-        };
-        let old = self.state.service_by_name(name).cloned();
-        // An undo restores the ports and pull rules as they were stored.
-        if !self.is_undo {
-            let warnings = pull_rules::warnings(&self.state, &spec);
-            self.planned.warnings.extend(about_service(name, warnings));
-            pull_rules::assign(&self.state, self.is_limited, old.as_deref(), &mut spec);
-            dual_stack::assign(&self.state, old.as_deref(), &mut spec);
-        }
-        let Some(old) = old else {
-            let (mut new, network) =
-                service::creation(&self.state, spec, self.budget).map_err(named)?;
-            new.volume_claims = claims.to_vec();
-            let actions = network.into_iter();
-            let actions = actions.chain([create(object::Object::Service(new))]);
-            self.act(actions.collect()).map_err(named)?;
-            self.step(StackAction::Create, kind, name, String::new());
-            self.record_undo(kind, name, None);
-            return Ok(());
-        };
-        let old_spec = old.spec.clone().unwrap_or_default();
-        self.check_owner(kind, name, old_spec.annotations.as_ref())?;
-        // Keep the replica count that the autoscaler chose.
-        if let (Some(range), Some(now)) = (spec.autoscale(), old_spec.replicated()) {
-            spec.replicate(now.replicas.unwrap_or(1), Some(range));
-        }
-        let forced = old_spec.task.as_ref().map_or(0, |task| task.force_update);
-        let is_renewed = self.renewed.remove(&old.id);
-        if let Some(task) = &mut spec.task
-            && task.force_update != forced + u64::from(is_renewed)
-        {
-            task.force_update = forced + u64::from(is_renewed);
-        }
-        let (mut new, network) = service::change(
-            &self.state,
-            Service::clone(&old),
-            spec,
-            since_epoch(&self.at),
-            self.budget,
-        )
-        .map_err(named)?;
-        for claim in claims {
-            if !new
-                .volume_claims
-                .iter()
-                .any(|known| known.source == claim.source)
-            {
-                new.volume_claims.push(claim.clone());
-            }
-        }
-        let new_spec = new.spec.clone().unwrap_or_default();
-        if new_spec == old_spec {
-            self.step(StackAction::Keep, kind, name, String::new());
-            return Ok(());
-        }
-        let actions = network.into_iter();
-        let actions = actions.chain([update(object::Object::Service(new))]);
-        self.act(actions.collect()).map_err(named)?;
-        self.step(
-            StackAction::Update,
-            kind,
-            name,
-            differences(&old_spec, &new_spec),
-        );
-        let before = with_names(&self.state, old_spec);
-        self.record_undo(kind, name, Some(Before::Service(before)));
-        self.record_claims(&old);
-        Ok(())
-    }
-
-    /// Replaces the tasks of services outside the stack that use a secret or config changed by this
-    /// deployment.
-    fn renew_others(&mut self) -> Result<(), Status> {
-        for id in std::mem::take(&mut self.renewed) {
-            if let Some(old) = self.state.service(&id) {
-                let new = service::with_new_tasks(old);
-                if let Some(spec) = &new.spec {
-                    let state = &self.state;
-                    let checked = self
-                        .budget
-                        .check_sizes(spec, |kind, id| state.file(kind, id));
-                    checked.map_err(|reason| {
-                        of_service(spec.name(), Status::invalid_argument(reason))
-                    })?;
-                }
-                self.act(vec![update(object::Object::Service(new))])?;
-            }
-        }
-        Ok(())
-    }
-
-    fn remove(
-        &mut self,
-        kind: ObjectKind,
-        id: &str,
-        name: &str,
-        before: Before,
-    ) -> Result<(), Status> {
-        let removed = self.act(vec![remove(kind, id, 0)]);
-        removed.map_err(|status| with_object(status, kind, name))?;
-        self.step(StackAction::Remove, kind, name, String::new());
-        self.record_undo(kind, name, Some(before));
-        Ok(())
-    }
-
-    /// Plans the removal of services. Runs first, because other services may need their ports.
-    fn remove_services(&mut self, wanted: &DesiredStack) -> Result<(), Status> {
-        let all: Vec<Arc<Service>> = self.state.services().cloned().collect();
-        for old in all {
-            let spec = old.spec.clone().unwrap_or_default();
-            let is_ours = belongs(spec.annotations.as_ref(), self.stack);
-            if is_ours && wanted.should_remove(ObjectKind::Service, old.name()) {
-                let before = Before::Service(with_names(&self.state, spec));
-                self.remove(ObjectKind::Service, &old.id, old.name(), before)?;
-                self.record_claims(&old);
-            } else if is_ours
-                && !wanted.is_undo
-                && !wanted.services.iter().any(|spec| spec.name() == old.name())
-            {
-                let detail = "not in the file: --prune removes it".to_owned();
-                self.step(StackAction::Keep, ObjectKind::Service, old.name(), detail);
-            }
-        }
-        Ok(())
-    }
-
-    /// Plans the removal of networks, secrets and configs. Runs last, once no service uses them.
-    fn remove_others(&mut self, wanted: &DesiredStack) -> Result<(), Status> {
-        let networks: Vec<Arc<Network>> = self.state.networks_after("").cloned().collect();
-        for old in networks.iter().filter(|old| !old.removing) {
-            let spec = old.spec.clone().unwrap_or_default();
-            let is_ours = belongs(spec.annotations.as_ref(), self.stack);
-            if is_ours && wanted.should_remove(ObjectKind::Network, old.name()) {
-                let (kind, before) = (ObjectKind::Network, Before::Network(spec));
-                let removed = self.remove(kind, &old.id, old.name(), before);
-                if wanted.services.is_empty() {
-                    removed?;
-                } else if removed.is_err() {
-                    // The network is still used by tasks that this deployment is about to replace.
-                    let detail = "still in use: the next deployment can remove it".to_owned();
-                    self.step(StackAction::Keep, kind, old.name(), detail);
-                }
-            }
-        }
-        let secrets = self.state.secrets_after("");
-        let secrets = secrets.map(|old| (ObjectKind::Secret, old.id.clone(), old.spec.clone()));
-        let configs = self.state.configs_after("");
-        let configs = configs.map(|old| (ObjectKind::Config, old.id.clone(), old.spec.clone()));
-        let files: Vec<_> = secrets.chain(configs).collect();
-        for (kind, id, spec) in files {
-            let spec = spec.unwrap_or_default();
-            let is_ours = belongs(spec.annotations.as_ref(), self.stack);
-            if is_ours && wanted.should_remove(kind, spec.name()) {
-                let name = spec.name().to_owned();
-                self.remove(kind, &id, &name, before_file(kind, spec))?;
-            }
-        }
-        Ok(())
-    }
 }
 
 fn belongs(annotations: Option<&Annotations>, stack: &str) -> bool {
     let owner = annotations.and_then(|known| known.labels.get(NAMESPACE));
     owner.is_some_and(|owner| owner == stack)
-}
-
-fn file_object(kind: ObjectKind, id: String, version: u64, spec: FileSpec) -> object::Object {
-    let (spec, meta) = (Some(spec), expecting(version));
-    match kind {
-        ObjectKind::Secret => object::Object::Secret(Secret { id, meta, spec }),
-        _ => object::Object::Config(Config { id, meta, spec }),
-    }
-}
-
-/// Returns the undo record of a secret or config. The record omits a secret's data.
-fn before_file(kind: ObjectKind, mut spec: FileSpec) -> Before {
-    if kind == ObjectKind::Secret {
-        spec.data.clear();
-        return Before::Secret(spec);
-    }
-    Before::Config(spec)
-}
-
-/// Makes the spec refer to networks, secrets and configs by name, because they may be recreated
-/// with new IDs before the spec is restored.
-fn with_names(state: &State, mut spec: ServiceSpec) -> ServiceSpec {
-    let Some(task) = &mut spec.task else {
-        return spec;
-    };
-    for network in &mut task.networks {
-        if let Some(known) = state.network(&network.target) {
-            known.name().clone_into(&mut network.target);
-        }
-    }
-    if let Some(container) = &mut task.container {
-        for file in container.secrets.iter_mut().chain(&mut container.configs) {
-            file.id.clear();
-        }
-    }
-    spec
 }
 
 impl Plan {

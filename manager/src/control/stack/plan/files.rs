@@ -1,0 +1,93 @@
+//! Plans the secrets and configs of a stack.
+
+use swarm_proto::id::random_id;
+use swarm_proto::v1::stack_change::Before;
+use swarm_proto::v1::{Config, FileSpec, ObjectKind, Secret, StackAction, object};
+use tonic::Status;
+
+use super::Planner;
+use crate::control::files::{content_differs, is_replaced};
+use crate::control::{create, error, expecting, update, validate};
+
+impl Planner<'_> {
+    /// Plans a secret or config. A spec without data keeps the current data.
+    pub(super) fn file(&mut self, kind: ObjectKind, spec: &FileSpec) -> Result<(), Status> {
+        let name = spec.name();
+        let id = self.state.resolve(kind, name).ok();
+        let old = id
+            .as_ref()
+            .and_then(|id| self.state.file(kind, id).cloned());
+        let old = old.filter(|old| old.name() == name);
+        let mut spec = FileSpec {
+            annotations: self.labelled(spec.annotations.clone()),
+            ..spec.clone()
+        };
+        if spec.data.is_empty() {
+            let Some(old) = &old else {
+                return Err(Status::failed_precondition(format!(
+                    "{} {name} was removed, and its data is not retained: deploy the stack's file again, or create it first",
+                    kind.word()
+                )));
+            };
+            if self.is_undo {
+                self.planned.warnings.push(format!(
+                    "{} {name} keeps its current data: the previous data is not retained",
+                    kind.word()
+                ));
+            }
+            spec.data.clone_from(&old.data);
+            spec.template_driver.clone_from(&old.template_driver);
+        }
+        validate::file(kind, &spec).map_err(error::invalid)?;
+        let (Some(old), Some(id)) = (old, id) else {
+            let id = random_id();
+            self.act(vec![create(file_object(kind, id, 0, spec))])?;
+            self.step(StackAction::Create, kind, name, String::new());
+            self.record_undo(kind, name, None);
+            return Ok(());
+        };
+        self.check_owner(kind, name, old.annotations.as_ref())?;
+        if old == spec {
+            self.step(StackAction::Keep, kind, name, String::new());
+            return Ok(());
+        }
+        let has_new_data = content_differs(&old, &spec);
+        if has_new_data {
+            let users = self.state.services();
+            let users = users.filter(|user| is_replaced(user.spec.as_ref(), kind, &id));
+            let users: Vec<String> = users.map(|user| user.id.clone()).collect();
+            self.renewed.extend(users);
+        }
+        let version = match kind {
+            ObjectKind::Secret => self.state.secret(&id).map(|known| known.version()),
+            _ => self.state.config(&id).map(|known| known.version()),
+        };
+        self.act(vec![update(file_object(
+            kind,
+            id,
+            version.unwrap_or(0),
+            spec,
+        ))])?;
+        let detail = if has_new_data { "data" } else { "labels" };
+        self.step(StackAction::Update, kind, name, detail.to_owned());
+        self.record_undo(kind, name, Some(before_file(kind, old)));
+        Ok(())
+    }
+}
+
+fn file_object(kind: ObjectKind, id: String, version: u64, spec: FileSpec) -> object::Object {
+    let (spec, meta) = (Some(spec), expecting(version));
+    match kind {
+        ObjectKind::Secret => object::Object::Secret(Secret { id, meta, spec }),
+        _ => object::Object::Config(Config { id, meta, spec }),
+    }
+}
+
+/// Returns the undo record of a secret or config. The record omits a secret's data.
+pub(super) fn before_file(kind: ObjectKind, mut spec: FileSpec) -> Before {
+    if kind == ObjectKind::Secret {
+        spec.data.clear();
+        return Before::Secret(spec);
+    }
+    Before::Config(spec)
+}

@@ -1,0 +1,99 @@
+//! Plans the networks of a stack.
+
+use swarm_proto::metadata::with_field;
+use swarm_proto::v1::stack_change::Before;
+use swarm_proto::v1::{Network, NetworkSpec, ObjectKind, StackAction, object};
+use tonic::Status;
+
+use super::Planner;
+use crate::control::{create, network, update};
+
+impl Planner<'_> {
+    pub(super) fn network(&mut self, spec: &NetworkSpec) -> Result<(), Status> {
+        let (kind, name) = (ObjectKind::Network, spec.name());
+        let new = network::creation(
+            &self.state,
+            NetworkSpec {
+                annotations: self.labelled(spec.annotations.clone()),
+                ..spec.clone()
+            },
+        )?;
+        let Some(there) = self.state.network_by_name(name).cloned() else {
+            self.act(vec![create(object::Object::Network(new))])?;
+            self.step(StackAction::Create, kind, name, String::new());
+            self.record_undo(kind, name, None);
+            return Ok(());
+        };
+        let has: Vec<_> = there.cidrs().collect();
+        let (old, spec) = (
+            there.spec.clone().unwrap_or_default(),
+            new.spec.unwrap_or_default(),
+        );
+        self.check_owner(kind, name, old.annotations.as_ref())?;
+        let [first, wanted] = [&old, &spec].map(|spec| {
+            let mut pools = spec.ipam.clone().unwrap_or_default().configs;
+            for pool in &mut pools {
+                pool.auxiliary_addresses
+                    .retain(|name, _| !name.starts_with(network::OF_NODE));
+            }
+            pools
+        });
+        // Ignore labels, which other clients may have written. Treat an unset value as equal to its
+        // default.
+        let settings = [
+            ("driver", "driver", old.kind() != spec.kind()),
+            ("enable_ipv4", "no_ipv4", old.no_ipv4 != spec.no_ipv4),
+            ("enable_ipv6", "ipv6", old.ipv6 != spec.ipv6),
+            (
+                "driver_opts",
+                "driver_opts",
+                old.driver_opts != spec.driver_opts,
+            ),
+            ("internal", "internal", old.internal != spec.internal),
+            (
+                "attachable",
+                "attachable",
+                old.attachable != spec.attachable,
+            ),
+            (
+                "ipam",
+                "ipam",
+                !first.iter().all(|pool| wanted.contains(pool)),
+            ),
+        ];
+        if let Some((setting, field, _)) = settings.iter().find(|(.., differs)| *differs) {
+            let message = format!(
+                "network {name} already exists with a different {setting}, which cannot be changed: give the new one another name, or remove the stack first"
+            );
+            return Err(with_field(Status::failed_precondition(message), field));
+        }
+        // Refuse to add a subnet: a deployment must be undoable, and subnets cannot be removed.
+        if let Some(new) = wanted.iter().find(|pool| {
+            !pool
+                .subnet
+                .parse()
+                .is_ok_and(|subnet| has.contains(&subnet))
+        }) {
+            let message = format!(
+                "network {name} already exists with a different ipam: first run `swarm network update --subnet-add {} {name}`",
+                new.subnet
+            );
+            return Err(with_field(
+                Status::failed_precondition(message),
+                "ipam.configs",
+            ));
+        }
+        // If the Compose file sets no network policy, keep the current one.
+        if spec.policy == old.policy || (spec.policy.is_none() && !self.is_undo) {
+            self.step(StackAction::Keep, kind, name, String::new());
+            return Ok(());
+        }
+        network::check_node_levels(&self.state)?;
+        let mut changed = Network::clone(&there);
+        changed.spec.get_or_insert_default().policy = spec.policy;
+        self.act(vec![update(object::Object::Network(changed))])?;
+        self.step(StackAction::Update, kind, name, "policy".to_owned());
+        self.record_undo(kind, name, Some(Before::Network(old)));
+        Ok(())
+    }
+}

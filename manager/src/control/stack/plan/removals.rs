@@ -1,0 +1,84 @@
+//! Plans the removal of the objects that a stack no longer has.
+
+use std::sync::Arc;
+
+use swarm_proto::metadata::with_object;
+use swarm_proto::v1::stack_change::Before;
+use swarm_proto::v1::{Network, ObjectKind, Service, StackAction};
+use tonic::Status;
+
+use super::files::before_file;
+use super::services::with_names;
+use super::{DesiredStack, Planner, belongs};
+use crate::control::remove;
+
+impl Planner<'_> {
+    fn remove(
+        &mut self,
+        kind: ObjectKind,
+        id: &str,
+        name: &str,
+        before: Before,
+    ) -> Result<(), Status> {
+        let removed = self.act(vec![remove(kind, id, 0)]);
+        removed.map_err(|status| with_object(status, kind, name))?;
+        self.step(StackAction::Remove, kind, name, String::new());
+        self.record_undo(kind, name, Some(before));
+        Ok(())
+    }
+
+    /// Plans the removal of services. Runs first, because other services may need their ports.
+    pub(super) fn remove_services(&mut self, wanted: &DesiredStack) -> Result<(), Status> {
+        let all: Vec<Arc<Service>> = self.state.services().cloned().collect();
+        for old in all {
+            let spec = old.spec.clone().unwrap_or_default();
+            let is_ours = belongs(spec.annotations.as_ref(), self.stack);
+            if is_ours && wanted.should_remove(ObjectKind::Service, old.name()) {
+                let before = Before::Service(with_names(&self.state, spec));
+                self.remove(ObjectKind::Service, &old.id, old.name(), before)?;
+                self.record_claims(&old);
+            } else if is_ours
+                && !wanted.is_undo
+                && !wanted.services.iter().any(|spec| spec.name() == old.name())
+            {
+                let detail = "not in the file: --prune removes it".to_owned();
+                self.step(StackAction::Keep, ObjectKind::Service, old.name(), detail);
+            }
+        }
+        Ok(())
+    }
+
+    /// Plans the removal of networks, secrets and configs. Runs last, once no service uses them.
+    pub(super) fn remove_others(&mut self, wanted: &DesiredStack) -> Result<(), Status> {
+        let networks: Vec<Arc<Network>> = self.state.networks_after("").cloned().collect();
+        for old in networks.iter().filter(|old| !old.removing) {
+            let spec = old.spec.clone().unwrap_or_default();
+            let is_ours = belongs(spec.annotations.as_ref(), self.stack);
+            if is_ours && wanted.should_remove(ObjectKind::Network, old.name()) {
+                let (kind, before) = (ObjectKind::Network, Before::Network(spec));
+                let removed = self.remove(kind, &old.id, old.name(), before);
+                if wanted.services.is_empty() {
+                    removed?;
+                } else if removed.is_err() {
+                    // The network is still used by tasks that this deployment is about to replace.
+                    let detail = "still in use: the next deployment can remove it".to_owned();
+                    self.step(StackAction::Keep, kind, old.name(), detail);
+                }
+            }
+        }
+        let secrets = self.state.secrets_after("");
+        let secrets = secrets.map(|old| (ObjectKind::Secret, old.id.clone(), old.spec.clone()));
+        let configs = self.state.configs_after("");
+        let configs = configs.map(|old| (ObjectKind::Config, old.id.clone(), old.spec.clone()));
+        let files: Vec<_> = secrets.chain(configs).collect();
+        for (kind, id, spec) in files {
+            let spec = spec.unwrap_or_default();
+            let is_ours = belongs(spec.annotations.as_ref(), self.stack);
+            if is_ours && wanted.should_remove(kind, spec.name()) {
+                let name = spec.name().to_owned();
+                self.remove(kind, &id, &name, before_file(kind, spec))?;
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,135 @@
+//! Plans the services of a stack.
+
+use swarm_proto::v1::stack_change::Before;
+use swarm_proto::v1::{ObjectKind, Service, ServiceSpec, StackAction, VolumeClaim, object};
+use swarm_store::State;
+use tonic::Status;
+
+use super::differences::differences;
+use super::{Planner, about_service, of_service};
+use crate::clock::since_epoch;
+use crate::control::{create, dual_stack, pull_rules, service, update};
+
+impl Planner<'_> {
+    /// Plans the creation or update of a service. For an undo, `claims` are the volume ownership
+    /// records to restore.
+    pub(super) fn service(
+        &mut self,
+        spec: &ServiceSpec,
+        claims: &[VolumeClaim],
+    ) -> Result<(), Status> {
+        let (kind, name) = (ObjectKind::Service, spec.name());
+        let named = |status| of_service(name, status);
+        let mut spec = ServiceSpec {
+            annotations: self.labelled(spec.annotations.clone()),
+            ..spec.clone()
+        };
+        let old = self.state.service_by_name(name).cloned();
+        // An undo restores the ports and pull rules as they were stored.
+        if !self.is_undo {
+            let warnings = pull_rules::warnings(&self.state, &spec);
+            self.planned.warnings.extend(about_service(name, warnings));
+            pull_rules::assign(&self.state, self.is_limited, old.as_deref(), &mut spec);
+            dual_stack::assign(&self.state, old.as_deref(), &mut spec);
+        }
+        let Some(old) = old else {
+            let (mut new, network) =
+                service::creation(&self.state, spec, self.budget).map_err(named)?;
+            new.volume_claims = claims.to_vec();
+            let actions = network.into_iter();
+            let actions = actions.chain([create(object::Object::Service(new))]);
+            self.act(actions.collect()).map_err(named)?;
+            self.step(StackAction::Create, kind, name, String::new());
+            self.record_undo(kind, name, None);
+            return Ok(());
+        };
+        let old_spec = old.spec.clone().unwrap_or_default();
+        self.check_owner(kind, name, old_spec.annotations.as_ref())?;
+        // Keep the replica count that the autoscaler chose.
+        if let (Some(range), Some(now)) = (spec.autoscale(), old_spec.replicated()) {
+            spec.replicate(now.replicas.unwrap_or(1), Some(range));
+        }
+        let forced = old_spec.task.as_ref().map_or(0, |task| task.force_update);
+        let is_renewed = self.renewed.remove(&old.id);
+        if let Some(task) = &mut spec.task
+            && task.force_update != forced + u64::from(is_renewed)
+        {
+            task.force_update = forced + u64::from(is_renewed);
+        }
+        let (mut new, network) = service::change(
+            &self.state,
+            Service::clone(&old),
+            spec,
+            since_epoch(&self.at),
+            self.budget,
+        )
+        .map_err(named)?;
+        for claim in claims {
+            if !new
+                .volume_claims
+                .iter()
+                .any(|known| known.source == claim.source)
+            {
+                new.volume_claims.push(claim.clone());
+            }
+        }
+        let new_spec = new.spec.clone().unwrap_or_default();
+        if new_spec == old_spec {
+            self.step(StackAction::Keep, kind, name, String::new());
+            return Ok(());
+        }
+        let actions = network.into_iter();
+        let actions = actions.chain([update(object::Object::Service(new))]);
+        self.act(actions.collect()).map_err(named)?;
+        self.step(
+            StackAction::Update,
+            kind,
+            name,
+            differences(&old_spec, &new_spec),
+        );
+        let before = with_names(&self.state, old_spec);
+        self.record_undo(kind, name, Some(Before::Service(before)));
+        self.record_claims(&old);
+        Ok(())
+    }
+
+    /// Replaces the tasks of services outside the stack that use a secret or config changed by this
+    /// deployment.
+    pub(super) fn renew_others(&mut self) -> Result<(), Status> {
+        for id in std::mem::take(&mut self.renewed) {
+            if let Some(old) = self.state.service(&id) {
+                let new = service::with_new_tasks(old);
+                if let Some(spec) = &new.spec {
+                    let state = &self.state;
+                    let checked = self
+                        .budget
+                        .check_sizes(spec, |kind, id| state.file(kind, id));
+                    checked.map_err(|reason| {
+                        of_service(spec.name(), Status::invalid_argument(reason))
+                    })?;
+                }
+                self.act(vec![update(object::Object::Service(new))])?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Makes the spec refer to networks, secrets and configs by name, because they may be recreated
+/// with new IDs before the spec is restored.
+pub(super) fn with_names(state: &State, mut spec: ServiceSpec) -> ServiceSpec {
+    let Some(task) = &mut spec.task else {
+        return spec;
+    };
+    for network in &mut task.networks {
+        if let Some(known) = state.network(&network.target) {
+            known.name().clone_into(&mut network.target);
+        }
+    }
+    if let Some(container) = &mut task.container {
+        for file in container.secrets.iter_mut().chain(&mut container.configs) {
+            file.id.clear();
+        }
+    }
+    spec
+}

@@ -1,0 +1,283 @@
+//! Deployments and undos, through the Control API.
+
+use swarm_proto::v1::{
+    Annotations, FileReference, FileSpec, NetworkAttachmentConfig, NetworkSpec, ServiceSpec,
+    StackAction, StackHead,
+};
+use swarm_store::Consensus as _;
+
+use super::super::testing::{Fixture, service_spec};
+use super::*;
+
+fn named(name: &str) -> Option<Annotations> {
+    Some(Annotations {
+        name: name.to_owned(),
+        ..Annotations::default()
+    })
+}
+
+fn head(prune: bool) -> Part {
+    Part::Head(StackHead {
+        name: "shop".to_owned(),
+        prune,
+        dry_run: false,
+    })
+}
+
+fn network(name: &str) -> Part {
+    Part::Network(NetworkSpec {
+        annotations: named(name),
+        ..NetworkSpec::default()
+    })
+}
+
+fn secret(name: &str, data: &str) -> Part {
+    Part::Secret(FileSpec {
+        annotations: named(name),
+        data: data.as_bytes().to_vec().into(),
+        ..FileSpec::default()
+    })
+}
+
+fn service(name: &str, image: &str) -> ServiceSpec {
+    let mut spec = service_spec(name);
+    let task = spec.task.as_mut().unwrap();
+    task.networks = vec![NetworkAttachmentConfig {
+        target: "shop_default".to_owned(),
+        ..NetworkAttachmentConfig::default()
+    }];
+    let container = task.container.as_mut().unwrap();
+    container.image = image.to_owned();
+    container.secrets = vec![FileReference {
+        name: "shop_password".to_owned(),
+        ..FileReference::default()
+    }];
+    spec
+}
+
+async fn deploy(fixture: &Fixture, parts: Vec<Part>) -> Result<StackPlan, Status> {
+    let mut wanted = DesiredStack::default();
+    parts.into_iter().for_each(|part| wanted.add(part));
+    wanted.check()?;
+    let plan = |state: &Arc<State>, now, budget: &mut Budget| wanted.plan(state, now, budget);
+    fixture.control.execute("shop", false, 0, plan).await
+}
+
+async fn undo(fixture: &Fixture) -> Result<StackPlan, Status> {
+    let request = UndoStackRequest {
+        name: "shop".to_owned(),
+        dry_run: false,
+    };
+    fixture.control.undo_stack(request).await
+}
+
+fn steps(plan: &StackPlan, of: StackAction) -> Vec<&str> {
+    let steps = plan.steps.iter().filter(|step| step.action() == of);
+    steps.map(|step| step.name.as_str()).collect()
+}
+
+fn image(fixture: &Fixture, name: &str) -> Option<String> {
+    let state = fixture.consensus.store().state();
+    let spec = state.service_by_name(name)?.spec.clone()?;
+    Some(spec.task.as_ref()?.container.as_ref()?.image.clone())
+}
+
+#[tokio::test]
+async fn a_stack_is_deployed_changed_and_undone_atomically() {
+    let fixture = Fixture::new();
+    let file = |image: &str| {
+        vec![
+            head(true),
+            network("shop_default"),
+            secret("shop_password", "hunter2"),
+            Part::Service(service("shop_web", image)),
+        ]
+    };
+    let first = deploy(&fixture, file("nginx:1")).await.unwrap();
+    assert_eq!(
+        steps(&first, StackAction::Create),
+        ["shop_default", "shop_password", "shop_web"]
+    );
+    let again = deploy(&fixture, file("nginx:1")).await.unwrap();
+    assert_eq!(
+        (again.revision, steps(&again, StackAction::Keep).len()),
+        (0, 3)
+    );
+
+    // Another image, one more service.
+    let mut changed = file("nginx:2");
+    changed.push(Part::Service(service("shop_db", "postgres")));
+    let second = deploy(&fixture, changed).await.unwrap();
+    assert_eq!(steps(&second, StackAction::Update), ["shop_web"]);
+    assert_eq!(second.revision, 2);
+    let back = undo(&fixture).await.unwrap();
+    assert_eq!(steps(&back, StackAction::Remove), ["shop_db"]);
+    assert_eq!(image(&fixture, "shop_web").as_deref(), Some("nginx:1"));
+    assert_eq!(image(&fixture, "shop_db"), None);
+
+    // Remove the whole stack. The undo fails because the secret's data is not retained.
+    let gone = deploy(&fixture, vec![head(true)]).await.unwrap();
+    assert_eq!(steps(&gone, StackAction::Remove).len(), 3);
+    let refused = undo(&fixture).await.unwrap_err();
+    assert!(refused.message().contains("shop_password"), "{refused}");
+    let before = fixture.objects().len();
+    let missing = vec![head(false), Part::Service(service("shop_web", "nginx:1"))];
+    assert!(deploy(&fixture, missing).await.is_err());
+    assert_eq!(
+        fixture.objects().len(),
+        before,
+        "a rejected deployment changes nothing"
+    );
+}
+
+#[tokio::test]
+async fn a_stack_that_is_larger_than_a_transaction_is_applied_at_once() {
+    let fixture = Fixture::new();
+    let config = |number: usize| {
+        Part::Config(FileSpec {
+            annotations: named(&format!("shop_config{number}")),
+            data: vec![b'x'; 400 << 10].into(),
+            ..FileSpec::default()
+        })
+    };
+    let mut parts = vec![head(false)];
+    parts.extend((0..8).map(config));
+    let index = fixture.consensus.store().state().index();
+    let plan = deploy(&fixture, parts).await.unwrap();
+    assert_eq!(steps(&plan, StackAction::Create).len(), 8);
+    let state = fixture.consensus.store().state();
+    assert!(state.index() > index + 3, "it went in parts");
+    assert_eq!(state.staged_parts().count(), 0);
+    let versions = (0..8).map(|number| {
+        let id = state.resolve(ObjectKind::Config, &format!("shop_config{number}"));
+        state.config(&id.unwrap()).unwrap().version()
+    });
+    let versions: std::collections::BTreeSet<u64> = versions.collect();
+    assert_eq!(versions.len(), 1, "all in one entry");
+}
+
+#[tokio::test]
+async fn an_admins_undo_restores_a_deployers_volume_claims() {
+    use swarm_identity::Principal;
+    use swarm_proto::v1::{Mount, MountType, PersonRole};
+    let mut fixture = Fixture::new();
+    let mut dan = Principal::admin("dan");
+    dan.rights.set_role(PersonRole::Deploy);
+    let mut web = service_spec("shop_web");
+    let container = web.task.as_mut().unwrap().container.as_mut().unwrap();
+    container.mounts = vec![Mount {
+        r#type: MountType::Volume.into(),
+        source: "theirs".to_owned(),
+        target: "/v".to_owned(),
+        ..Mount::default()
+    }];
+    fixture.control.principal = Some(Arc::new(dan));
+    deploy(&fixture, vec![head(true), Part::Service(web)])
+        .await
+        .unwrap();
+    fixture.control.principal = Some(Arc::new(Principal::admin("root")));
+    let without_mount = vec![head(true), Part::Service(service_spec("shop_web"))];
+    for parts in [without_mount, vec![head(true)]] {
+        deploy(&fixture, parts).await.unwrap();
+        undo(&fixture).await.unwrap();
+        let state = fixture.consensus.store().state();
+        assert_eq!(
+            state
+                .service_by_name("shop_web")
+                .unwrap()
+                .task_claims()
+                .len(),
+            1
+        );
+    }
+}
+
+#[tokio::test]
+async fn a_refusal_names_its_object_and_field() {
+    use swarm_proto::metadata::{FIELD, OBJECT, OBJECT_KIND, values};
+    use swarm_proto::v1::{Placement, TaskSpec};
+    let fixture = Fixture::new();
+    let web = |change: fn(&mut TaskSpec)| {
+        let mut spec = service_spec("shop_web");
+        change(spec.task.as_mut().unwrap());
+        Part::Service(spec)
+    };
+    let hostname = web(|task| task.container.as_mut().unwrap().hostname = "a b".to_owned());
+    let template = web(|task| task.container.as_mut().unwrap().env = vec!["A={{.No}}".to_owned()]);
+    let constraint = web(|task| {
+        task.placement = Some(Placement {
+            constraints: vec!["node.role=manager".to_owned()],
+            ..Placement::default()
+        });
+    });
+    let privileged = web(|task| task.host.get_or_insert_default().privileged = true);
+    let weave = Part::Network(NetworkSpec {
+        annotations: named("shop_n"),
+        driver: "weave".to_owned(),
+        ..NetworkSpec::default()
+    });
+    for (part, expected) in [
+        (hostname, "service shop_web task.container.hostname"),
+        (template, "service shop_web task.container.env"),
+        (constraint, "service shop_web task.placement.constraints"),
+        (privileged, "service shop_web task.host.privileged"),
+        (
+            Part::Service(service("shop_web", "nginx")),
+            "service shop_web task.networks",
+        ),
+        (weave, "network shop_n driver"),
+        (secret("shop_key", ""), "secret shop_key"),
+    ] {
+        let refused = deploy(&fixture, vec![head(false), part]).await.unwrap_err();
+        let named = [OBJECT_KIND, OBJECT, FIELD].map(|key| values(refused.metadata(), key));
+        assert_eq!(named.concat().join(" "), expected, "{refused}");
+    }
+}
+
+#[tokio::test]
+async fn an_object_outside_the_stack_is_not_taken_over() {
+    let fixture = Fixture::new();
+    fixture
+        .create_service(service_spec("shop_web"))
+        .await
+        .unwrap();
+    let parts = vec![head(false), Part::Service(service_spec("shop_web"))];
+    let refused = deploy(&fixture, parts).await.unwrap_err();
+    assert!(
+        refused.message().contains("does not belong to stack shop"),
+        "{refused}"
+    );
+}
+
+#[tokio::test]
+async fn the_services_of_a_stack_share_one_budget_for_size_checks() {
+    let fixture = Fixture::new();
+    // Each copy of "large" expands to 4 MB.
+    let user = |name: &str, copies: usize| {
+        let reference = |name: &str, target: String| FileReference {
+            name: name.to_owned(),
+            target,
+            ..FileReference::default()
+        };
+        let mut spec = service_spec(name);
+        let container = spec.task.as_mut().unwrap().container.as_mut().unwrap();
+        container.secrets = vec![reference("big", "big".to_owned())];
+        let copies = (0..copies).map(|copy| reference("large", format!("copy{copy}")));
+        container.secrets.extend(copies);
+        Part::Service(spec)
+    };
+    let stack = |before: usize| {
+        let large = Part::Secret(FileSpec {
+            annotations: named("large"),
+            data: "{{secret \"big\"}}".repeat(8).into(),
+            template_driver: "golang".to_owned(),
+        });
+        let mut parts = vec![head(false), secret("big", &"x".repeat(500_000)), large];
+        parts.extend((0..before).map(|number| user(&format!("shop_{number}"), 1)));
+        parts.push(user("shop_oversized", 3));
+        parts
+    };
+    let refused = deploy(&fixture, stack(1)).await.unwrap_err();
+    assert!(refused.message().contains("more than 8 MiB"), "{refused}");
+    deploy(&fixture, stack(3)).await.unwrap();
+}
