@@ -1,6 +1,7 @@
 //! Plans the changes that bring a stack to its desired state. Pure: each step is tried on a copy of
 //! the state.
 
+mod addresses;
 mod differences;
 mod files;
 pub(super) mod history;
@@ -129,7 +130,7 @@ impl DesiredStack {
         };
         planner.remove_services(self)?;
         for spec in &self.networks {
-            let planned = planner.network(spec);
+            let planned = planner.network(spec, &self.services);
             planned.map_err(|status| with_object(status, ObjectKind::Network, spec.name()))?;
         }
         for (kind, spec) in &self.files {

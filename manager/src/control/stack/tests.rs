@@ -1,8 +1,8 @@
 //! Deployments and undos, through the Control API.
 
 use swarm_proto::v1::{
-    Annotations, FileReference, FileSpec, NetworkAttachmentConfig, NetworkSpec, ServiceSpec,
-    StackAction, StackHead,
+    Annotations, FileReference, FileSpec, IpamOptions, IpamPool, NetworkAttachmentConfig,
+    NetworkSpec, ServiceSpec, StackAction, StackHead,
 };
 use swarm_store::Consensus as _;
 
@@ -280,4 +280,64 @@ async fn the_services_of_a_stack_share_one_budget_for_size_checks() {
     let refused = deploy(&fixture, stack(1)).await.unwrap_err();
     assert!(refused.message().contains("more than 8 MiB"), "{refused}");
     deploy(&fixture, stack(3)).await.unwrap();
+}
+
+/// Returns a stack with one service for each static address; an empty one stands for none.
+fn with_addresses(addresses: &[&str]) -> Vec<Part> {
+    let pool = IpamPool {
+        subnet: "10.99.0.0/24".to_owned(),
+        ..IpamPool::default()
+    };
+    let network = Part::Network(NetworkSpec {
+        annotations: named("shop_default"),
+        ipam: Some(IpamOptions {
+            configs: vec![pool],
+            ..IpamOptions::default()
+        }),
+        ..NetworkSpec::default()
+    });
+    let services = addresses.iter().enumerate().map(|(number, address)| {
+        let mut spec = service(&format!("shop_{number}"), "nginx");
+        if !address.is_empty() {
+            spec.task.as_mut().unwrap().networks[0].add_slot_address(address);
+        }
+        Part::Service(spec)
+    });
+    let others = [head(false), network, secret("shop_password", "hunter2")];
+    others.into_iter().chain(services).collect()
+}
+
+fn static_address(fixture: &Fixture, name: &str) -> Option<String> {
+    let state = fixture.consensus.store().state();
+    let task = state.service_by_name(name)?.spec.as_ref()?.task.as_ref()?;
+    task.networks[0].slot_address(1, false).map(str::to_owned)
+}
+
+#[tokio::test]
+async fn virtual_ips_leave_the_static_addresses_free() {
+    let fixture = Fixture::new();
+    let stack = || with_addresses(&["", "10.99.0.2", "10.99.0.3"]);
+    let first = deploy(&fixture, stack()).await.unwrap();
+    assert_eq!(first.warnings.len(), 1, "{:?}", first.warnings);
+    assert!(first.warnings[0].contains("only from 10.99.0.128/25"));
+    assert_eq!(static_address(&fixture, "shop_1").unwrap(), "10.99.0.2");
+    assert_eq!(static_address(&fixture, "shop_2").unwrap(), "10.99.0.3");
+    let again = deploy(&fixture, stack()).await.unwrap();
+    assert_eq!((again.revision, again.warnings.len()), (0, 0));
+}
+
+#[tokio::test]
+async fn an_unavailable_static_address_is_ignored_with_a_warning() {
+    // Another service's address, the broadcast address, and one outside the subnet.
+    for address in ["10.99.0.50", "10.99.0.255", "10.98.0.5"] {
+        let fixture = Fixture::new();
+        for revision in [1, 0] {
+            let stack = with_addresses(&["10.99.0.50", address]);
+            let plan = deploy(&fixture, stack).await.unwrap();
+            assert_eq!((plan.revision, plan.warnings.len()), (revision, 1));
+            assert!(plan.warnings[0].contains(address), "{:?}", plan.warnings);
+            assert_eq!(static_address(&fixture, "shop_0").unwrap(), "10.99.0.50");
+            assert_eq!(static_address(&fixture, "shop_1"), None);
+        }
+    }
 }

@@ -172,6 +172,12 @@ impl State {
         self.ipam.usage_of(id, false)
     }
 
+    /// Returns whether a replica, given by service ID and number, can have this static address.
+    #[must_use]
+    pub fn can_hold_address(&self, network: &str, address: &str, slot: (&str, u64)) -> bool {
+        self.ipam.clone().hold(network, address, slot).is_some()
+    }
+
     /// Finds a route on any node that overlaps one of the network's subnets. Returns the subnet,
     /// the route and the node's ID.
     #[must_use]

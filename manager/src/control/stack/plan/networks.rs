@@ -2,16 +2,21 @@
 
 use swarm_proto::metadata::with_field;
 use swarm_proto::v1::stack_change::Before;
-use swarm_proto::v1::{Network, NetworkSpec, ObjectKind, StackAction, object};
+use swarm_proto::v1::{Network, NetworkSpec, ObjectKind, ServiceSpec, StackAction, object};
 use tonic::Status;
 
-use super::Planner;
+use super::{Planner, addresses};
 use crate::control::{create, network, update};
 
 impl Planner<'_> {
-    pub(super) fn network(&mut self, spec: &NetworkSpec) -> Result<(), Status> {
+    /// Plans a network that `services` may use.
+    pub(super) fn network(
+        &mut self,
+        spec: &NetworkSpec,
+        services: &[ServiceSpec],
+    ) -> Result<(), Status> {
         let (kind, name) = (ObjectKind::Network, spec.name());
-        let new = network::creation(
+        let mut new = network::creation(
             &self.state,
             NetworkSpec {
                 annotations: self.labelled(spec.annotations.clone()),
@@ -19,6 +24,10 @@ impl Planner<'_> {
             },
         )?;
         let Some(there) = self.state.network_by_name(name).cloned() else {
+            if let Some(spec) = &mut new.spec {
+                let warnings = addresses::keep_clear(spec, services);
+                self.planned.warnings.extend(warnings);
+            }
             self.act(vec![create(object::Object::Network(new))])?;
             self.step(StackAction::Create, kind, name, String::new());
             self.record_undo(kind, name, None);
@@ -38,6 +47,8 @@ impl Planner<'_> {
             }
             pools
         });
+        let narrowed: Vec<_> = wanted.iter().filter_map(addresses::narrowed).collect();
+        let is_kept = |pool| wanted.contains(pool) || narrowed.contains(pool);
         // Ignore labels, which other clients may have written. Treat an unset value as equal to its
         // default.
         let settings = [
@@ -55,11 +66,7 @@ impl Planner<'_> {
                 "attachable",
                 old.attachable != spec.attachable,
             ),
-            (
-                "ipam",
-                "ipam",
-                !first.iter().all(|pool| wanted.contains(pool)),
-            ),
+            ("ipam", "ipam", !first.iter().all(is_kept)),
         ];
         if let Some((setting, field, _)) = settings.iter().find(|(.., differs)| *differs) {
             let message = format!(

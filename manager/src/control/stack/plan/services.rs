@@ -6,8 +6,8 @@ use swarm_store::State;
 use tonic::Status;
 
 use super::differences::differences;
-use super::{Planner, about_service, of_service};
 use crate::clock::since_epoch;
+use super::{Planner, about_service, addresses, of_service};
 use crate::control::{create, dual_stack, pull_rules, service, update};
 
 impl Planner<'_> {
@@ -25,9 +25,11 @@ impl Planner<'_> {
             ..spec.clone()
         };
         let old = self.state.service_by_name(name).cloned();
-        // An undo restores the ports and pull rules as they were stored.
+        // An undo restores the addresses, ports and pull rules as they were stored.
         if !self.is_undo {
-            let warnings = pull_rules::warnings(&self.state, &spec);
+            let id = old.as_ref().map_or("", |old| &old.id);
+            let mut warnings = addresses::drop_unavailable(&self.state, id, &mut spec);
+            warnings.extend(pull_rules::warnings(&self.state, &spec));
             self.planned.warnings.extend(about_service(name, warnings));
             pull_rules::assign(&self.state, self.is_limited, old.as_deref(), &mut spec);
             dual_stack::assign(&self.state, old.as_deref(), &mut spec);
