@@ -2,7 +2,7 @@
 
 use swarm_proto::v1::{
     Annotations, FileReference, FileSpec, IpamOptions, IpamPool, NetworkAttachmentConfig,
-    NetworkSpec, ServiceSpec, StackAction, StackHead,
+    NetworkSpec, Secret, ServiceSpec, StackAction, StackHead,
 };
 use swarm_store::Consensus as _;
 
@@ -338,6 +338,41 @@ async fn an_unavailable_static_address_is_ignored_with_a_warning() {
             assert!(plan.warnings[0].contains(address), "{:?}", plan.warnings);
             assert_eq!(static_address(&fixture, "shop_0").unwrap(), "10.99.0.50");
             assert_eq!(static_address(&fixture, "shop_1"), None);
+        }
+    }
+}
+
+/// Creates the secret `key` outside any stack.
+fn create_key(fixture: &Fixture) {
+    let spec = FileSpec {
+        annotations: named("key"),
+        data: "hunter2".into(),
+        ..FileSpec::default()
+    };
+    fixture.write([create(object::Object::Secret(Secret {
+        id: random_id(),
+        meta: None,
+        spec: Some(spec),
+    }))]);
+}
+
+#[tokio::test]
+async fn a_secret_outside_the_stack_is_shared_if_its_data_is_the_same() {
+    let fixture = Fixture::new();
+    create_key(&fixture);
+    let state = fixture.consensus.store().state();
+    for (data, is_limited, is_shared) in [
+        ("hunter2", false, true),
+        ("other", false, false),
+        ("hunter2", true, false),
+    ] {
+        let mut wanted = DesiredStack::default();
+        wanted.is_limited = is_limited;
+        wanted.add(head(true));
+        wanted.add(secret("key", data));
+        match wanted.plan(&state, Duration::ZERO, &mut Budget::default()) {
+            Ok(plan) => assert!(is_shared && plan.actions.is_empty()),
+            Err(error) => assert!(!is_shared && error.message().contains("does not belong")),
         }
     }
 }

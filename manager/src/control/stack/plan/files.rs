@@ -5,7 +5,7 @@ use swarm_proto::v1::stack_change::Before;
 use swarm_proto::v1::{Config, FileSpec, ObjectKind, Secret, StackAction, object};
 use tonic::Status;
 
-use super::Planner;
+use super::{Planner, belongs};
 use crate::control::files::{content_differs, is_replaced};
 use crate::control::{create, error, expecting, update, validate};
 
@@ -18,6 +18,16 @@ impl Planner<'_> {
             .as_ref()
             .and_then(|id| self.state.file(kind, id).cloned());
         let old = old.filter(|old| old.name() == name);
+        // As in Docker, stacks can share a file by giving it the same name and data. This would
+        // let a user with limits test guesses at the data of other teams' secrets.
+        let is_shared = |old: &FileSpec| {
+            !belongs(old.annotations.as_ref(), self.stack) && !content_differs(old, spec)
+        };
+        if !self.is_limited && old.as_ref().is_some_and(is_shared) {
+            let detail = "exists outside the stack, with the same data".to_owned();
+            self.step(StackAction::Keep, kind, name, detail);
+            return Ok(());
+        }
         let mut spec = FileSpec {
             annotations: self.labelled(spec.annotations.clone()),
             ..spec.clone()
