@@ -159,7 +159,7 @@ impl Control {
             planned.actions.extend(expired);
             let actions = std::mem::take(&mut planned.actions);
             match self.write_all(&state, actions, now).await {
-                Err(status) if status.code() == Code::Aborted && attempt < ATTEMPTS => {}
+                Err(status) if may_be_outdated(&status) && attempt < ATTEMPTS => {}
                 written => return Ok(planned.shown(&*written?, number)),
             }
         }
@@ -218,6 +218,19 @@ impl Control {
                 .await;
         }
     }
+}
+
+/// Returns whether a write was rejected for a reason that a concurrent change can cause. Planning
+/// again either succeeds, or fails with an error that names the object and field.
+fn may_be_outdated(status: &Status) -> bool {
+    matches!(
+        status.code(),
+        Code::Aborted
+            | Code::AlreadyExists
+            | Code::FailedPrecondition
+            | Code::InvalidArgument
+            | Code::NotFound
+    )
 }
 
 fn in_parts(actions: Vec<StoreAction>) -> Vec<Vec<StoreAction>> {

@@ -1,5 +1,6 @@
 //! Deployments and undos, through the Control API.
 
+use swarm_proto::metadata::{FIELD, OBJECT, OBJECT_KIND, values};
 use swarm_proto::v1::{
     Annotations, FileReference, FileSpec, IpamOptions, IpamPool, NetworkAttachmentConfig,
     NetworkSpec, Secret, ServiceSpec, StackAction, StackHead,
@@ -194,7 +195,6 @@ async fn an_admins_undo_restores_a_deployers_volume_claims() {
 
 #[tokio::test]
 async fn a_refusal_names_its_object_and_field() {
-    use swarm_proto::metadata::{FIELD, OBJECT, OBJECT_KIND, values};
     use swarm_proto::v1::{Placement, TaskSpec};
     let fixture = Fixture::new();
     let web = |change: fn(&mut TaskSpec)| {
@@ -375,4 +375,19 @@ async fn a_secret_outside_the_stack_is_shared_if_its_data_is_the_same() {
             Err(error) => assert!(!is_shared && error.message().contains("does not belong")),
         }
     }
+}
+
+#[tokio::test]
+async fn a_conflict_that_arises_after_planning_names_its_object() {
+    let fixture = Fixture::new();
+    let mut wanted = DesiredStack::default();
+    wanted.add(head(false));
+    wanted.add(secret("key", "other"));
+    let once = std::sync::Once::new();
+    let plan = |state: &Arc<State>, now, budget: &mut Budget| {
+        once.call_once(|| create_key(&fixture));
+        wanted.plan(state, now, budget)
+    };
+    let refused = fixture.control.execute("shop", false, 0, plan).await;
+    assert_eq!(values(refused.unwrap_err().metadata(), OBJECT), ["key"]);
 }
