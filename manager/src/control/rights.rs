@@ -18,7 +18,7 @@ use futures::TryStreamExt as _;
 use swarm_identity::Principal;
 use swarm_identity::principal::Permission;
 use swarm_proto::defaults::STACK_LABEL;
-use swarm_proto::metadata::with_object;
+use swarm_proto::metadata::{with_field, with_object};
 use swarm_proto::v1::object::Object as Kind;
 use swarm_proto::v1::store_action::Action;
 use swarm_proto::v1::{Annotations, Object, ObjectKind, Rights, Service, ServiceSpec, StoreAction};
@@ -107,7 +107,7 @@ pub(super) fn check(
         volumes: Volumes::new(state, &principal.rights),
     };
     for action in actions {
-        let Err(why) = deployer.may(action) else {
+        let Err(Denial { why, field }) = deployer.may(action) else {
             continue;
         };
         tracing::warn!(
@@ -116,7 +116,10 @@ pub(super) fn check(
             why,
             "change refused"
         );
-        let denied = Status::permission_denied(principal.denial_message(&why));
+        let mut denied = Status::permission_denied(principal.denial_message(&why));
+        if let Some(field) = field {
+            denied = with_field(denied, field);
+        }
         return Err(match &action.action {
             Some(Action::Create(new) | Action::Update(new)) => {
                 with_object(denied, new.kind(), name_of(new))
@@ -150,7 +153,7 @@ pub(super) fn check_stack(state: &State, principal: &Principal, stack: &str) -> 
     Ok(())
 }
 
-/// The checks for a user with the deploy role. Each error is the reason for a denial.
+/// The checks for a user with the deploy role.
 struct Deployer<'a> {
     state: &'a State,
     rights: &'a Rights,
@@ -158,12 +161,29 @@ struct Deployer<'a> {
     volumes: Volumes<'a>,
 }
 
-fn for_admins<T>(what: &str) -> Result<T, String> {
-    Err(format!("{what} needs the admin role"))
+/// The reason for a denial, and the field of the spec that causes it, if there is one.
+struct Denial {
+    why: String,
+    field: Option<&'static str>,
+}
+
+impl Denial {
+    fn new(why: String) -> Self {
+        Self { why, field: None }
+    }
+
+    fn in_field(self, field: &'static str) -> Self {
+        let field = Some(field);
+        Self { field, ..self }
+    }
+}
+
+fn for_admins<T>(what: &str) -> Result<T, Denial> {
+    Err(Denial::new(format!("{what} needs the admin role")))
 }
 
 impl Deployer<'_> {
-    fn may(&self, action: &StoreAction) -> Result<(), String> {
+    fn may(&self, action: &StoreAction) -> Result<(), Denial> {
         match &action.action {
             // Allow creating the default ingress network, which publishing the first port does
             // implicitly.
@@ -190,7 +210,7 @@ impl Deployer<'_> {
 
     /// Checks that the user may change, remove and use the object with this ID. Returns the object,
     /// if it exists.
-    fn may_touch(&self, kind: ObjectKind, id: &str) -> Result<Option<Object>, String> {
+    fn may_touch(&self, kind: ObjectKind, id: &str) -> Result<Option<Object>, Denial> {
         let old = match kind {
             ObjectKind::Network => self.state.network(id).map(Object::from),
             ObjectKind::Service => self.state.service(id).map(Object::from),
@@ -205,13 +225,13 @@ impl Deployer<'_> {
 
     /// Checks that the object is in the user's access scope, and is not a network that only admins
     /// may use.
-    fn may_have(&self, object: &Object) -> Result<(), String> {
+    fn may_have(&self, object: &Object) -> Result<(), Denial> {
         if !is_within(self.rights, object) {
-            return Err(format!(
+            return Err(Denial::new(format!(
                 "{} {} does not have the labels of your role",
                 object.kind().word(),
                 name_of(object)
-            ));
+            )));
         }
         match &object.object {
             Some(Kind::Network(network)) => admin_network(network).map_or(Ok(()), for_admins),
@@ -219,7 +239,7 @@ impl Deployer<'_> {
         }
     }
 
-    fn may_write(&self, new: &Object) -> Result<(), String> {
+    fn may_write(&self, new: &Object) -> Result<(), Denial> {
         match &new.object {
             Some(Kind::StagedPart(part)) => {
                 part.actions.iter().try_for_each(|action| self.may(action))
@@ -235,19 +255,20 @@ impl Deployer<'_> {
 
     /// Checks the name of a new object, and the stack label if it changed. A user who could set
     /// another team's stack label would receive that stack's secrets at its next deployment.
-    fn may_name(&self, new: &Object, old: Option<&Object>) -> Result<(), String> {
+    fn may_name(&self, new: &Object, old: Option<&Object>) -> Result<(), Denial> {
         if let Some(stack) = stack_of(new).filter(|stack| old.and_then(stack_of) != Some(stack)) {
-            self.names.check_stack(stack)?;
+            self.names.check_stack(stack).map_err(Denial::new)?;
         }
         match old {
             Some(_) => Ok(()),
-            None => self.names.check_object(new.kind(), name_of(new)),
+            None => (self.names.check_object(new.kind(), name_of(new)))
+                .map_err(|why| Denial::new(why).in_field("annotations.name")),
         }
     }
 
     /// Authorizes a change to a secret or config as if it changed each service that uses it,
     /// because the file may contain code that the service runs.
-    fn may_change_file(&self, file: &Object) -> Result<(), String> {
+    fn may_change_file(&self, file: &Object) -> Result<(), Denial> {
         for user in self.state.services() {
             let uses_it = |spec: &&ServiceSpec| uses(Some(spec), file.kind(), file.id());
             if let Some(spec) = user.spec.as_ref().filter(uses_it) {
@@ -266,7 +287,7 @@ impl Deployer<'_> {
     /// Checks the creation or update of a service. A user with the deploy role may scale a service
     /// that an admin made privileged. Other changes are denied, because they could run the user's
     /// own code with those privileges.
-    fn may_run(&self, new: &Service) -> Result<(), String> {
+    fn may_run(&self, new: &Service) -> Result<(), Denial> {
         let old = self.state.service(&new.id).map(|old| &**old);
         let Some(spec) = new.spec.as_ref().filter(|_| !is_only_scaled(old, new)) else {
             return Ok(());
@@ -281,9 +302,13 @@ impl Deployer<'_> {
         self.may_roll_back_to(&new.id, target.filter(|target| Some(*target) != before))
     }
 
-    fn may_roll_back_to(&self, service_id: &str, spec: Option<&ServiceSpec>) -> Result<(), String> {
+    fn may_roll_back_to(&self, service_id: &str, spec: Option<&ServiceSpec>) -> Result<(), Denial> {
         let checked = spec.map_or(Ok(()), |spec| self.may_get(service_id, spec, true));
-        checked.map_err(|why| format!("{why} (in the version that a rollback would restore)"))
+        checked.map_err(|Denial { why, .. }| {
+            Denial::new(format!(
+                "{why} (in the version that a rollback would restore)"
+            ))
+        })
     }
 
     /// Checks that the user may give a service the access that `spec` requests. The service may
@@ -294,7 +319,7 @@ impl Deployer<'_> {
         service_id: &str,
         spec: &ServiceSpec,
         with_files: bool,
-    ) -> Result<(), String> {
+    ) -> Result<(), Denial> {
         let old = self.state.service(service_id).map(|old| &**old);
         let had = Effects::of(
             self.state,
@@ -303,19 +328,28 @@ impl Deployer<'_> {
         );
         let gets = Effects::of(self.state, service_id, Some(spec));
         for network in gets.networks.iter().filter(|id| !had.networks.contains(id)) {
-            self.may_touch(ObjectKind::Network, network)?;
+            let checked = self.may_touch(ObjectKind::Network, network);
+            checked.map_err(|denial| denial.in_field("task.networks"))?;
         }
         check_unprivileged(&gets)?;
         if gets.remote_log.is_some() && gets.remote_log != had.remote_log {
-            return for_admins("a log driver that connects from the node to a network address");
+            return for_admins("a log driver that connects from the node to a network address")
+                .map_err(|denial| denial.in_field("task.log_driver"));
         }
         for (kind, id) in gets.files.iter().filter(|_| with_files) {
-            self.may_touch(*kind, id)?;
+            let field = match kind {
+                ObjectKind::Secret => "task.container.secrets",
+                _ => "task.container.configs",
+            };
+            let checked = self.may_touch(*kind, id);
+            checked.map_err(|denial| denial.in_field(field))?;
         }
         let mut volumes = gets.volumes.iter();
         volumes.try_for_each(|volume| {
-            self.volumes
-                .check(old, volume, had.volumes.contains(volume))
+            let checked = self
+                .volumes
+                .check(old, volume, had.volumes.contains(volume));
+            checked.map_err(|why| Denial::new(why).in_field("task.container.mounts"))
         })
     }
 }
@@ -331,8 +365,8 @@ fn is_only_scaled(old: Option<&Service>, new: &Service) -> bool {
         .is_some_and(|(old, spec)| old.spec == new.spec || revisions::is_scaled(old, spec))
 }
 
-fn check_unprivileged(effects: &Effects<'_>) -> Result<(), String> {
-    (effects.privilege.as_ref()).map_or(Ok(()), |privilege| {
-        for_admins(&format!("a service with {privilege}"))
+fn check_unprivileged(effects: &Effects<'_>) -> Result<(), Denial> {
+    (effects.privilege.as_ref()).map_or(Ok(()), |(privilege, field)| {
+        for_admins(&format!("a service with {privilege}")).map_err(|denial| denial.in_field(field))
     })
 }

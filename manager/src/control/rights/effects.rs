@@ -17,8 +17,9 @@ const SLOT: &str = "#";
 /// must be authorized for.
 #[derive(Debug, Default)]
 pub(super) struct Effects<'a> {
-    /// The first setting that gives the service control over a node or the nodes' LAN.
-    pub(super) privilege: Option<String>,
+    /// The first setting that gives the service control over a node or the nodes' LAN, and the path
+    /// of its field in the spec.
+    pub(super) privilege: Option<(String, &'static str)>,
     /// The service's log driver, if it makes the node send the logs to a network address.
     pub(super) remote_log: Option<&'a LogDriver>,
     /// The IDs of the service's networks.
@@ -39,9 +40,11 @@ impl<'a> Effects<'a> {
             .collect();
         let of_network = |id: &&str| {
             let network = state.network(id)?;
-            Some(format!("{} ({})", admin_network(network)?, network.name()))
+            let privilege = format!("{} ({})", admin_network(network)?, network.name());
+            Some((privilege, "task.networks"))
         };
-        let privilege = privileges::host_privilege(task).map(str::to_owned);
+        let privilege =
+            privileges::host_privilege(task).map(|name| (name.to_owned(), field_of(name)));
         let is_remote = |driver: &&LogDriver| {
             (driver.destination()).is_ok_and(|destination| destination.is_on_the_network())
         };
@@ -59,6 +62,20 @@ impl<'a> Effects<'a> {
                 .map(|source| NamedVolume::new(service_id, spec, source))
                 .collect(),
         }
+    }
+}
+
+/// Returns the field that requests a privilege which [`privileges::host_privilege`] returns.
+fn field_of(privilege: &str) -> &'static str {
+    match privilege {
+        "privileged" => "task.host.privileged",
+        "device" | "gpus" => "task.host.devices",
+        "security-opt" => "task.host.security_options",
+        "host-namespaces" => "task.host",
+        "the host's network" => "task.host.network_mode",
+        "added capabilities" => "task.container.capability_add",
+        "a log option that names a file of the host" => "task.log_driver",
+        _ => "task.container.mounts",
     }
 }
 

@@ -475,3 +475,35 @@ async fn a_service_with_pull_rules_is_created_while_a_manager_is_older() {
     let stored = container(&mut stored);
     assert_eq!((stored.pull_policy, stored.image_restricted), (0, false));
 }
+
+#[tokio::test]
+async fn a_denial_names_its_field() {
+    use swarm_proto::metadata::{FIELD, values};
+    let fixture = Fixture::new();
+    create_program(&admin(&fixture)).await;
+    let edited = |edit: fn(&mut ServiceSpec)| {
+        let mut spec = spec("shop", "shop_web", &[]);
+        edit(&mut spec);
+        spec
+    };
+    let capable = edited(|spec| container(spec).capability_add = vec!["CAP_NET_ADMIN".to_owned()]);
+    let on_host = edited(|spec| {
+        let host = spec.task.as_mut().unwrap().host.get_or_insert_default();
+        host.network_mode = "host".to_owned();
+    });
+    for (spec, field) in [
+        (spec("shop", "shop_web", &["/etc"]), "task.container.mounts"),
+        (
+            spec("shop", "shop_web", &["blog_data"]),
+            "task.container.mounts",
+        ),
+        (spec("shop", "blog_web", &[]), "annotations.name"),
+        (capable, "task.container.capability_add"),
+        (on_host, "task.host.network_mode"),
+        (edited(use_program), "task.container.configs"),
+    ] {
+        let denied = make(&deployer(&fixture, "shop"), spec).await.unwrap_err();
+        assert_eq!(denied.code(), Code::PermissionDenied, "{denied}");
+        assert_eq!(values(denied.metadata(), FIELD), [field], "{denied}");
+    }
+}
