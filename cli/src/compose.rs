@@ -182,6 +182,9 @@ fn stack(model: &Field<'_>) -> Stack {
             continue;
         }
         let (pending, on) = service::service(name, &fields, &objects);
+        for network in on.iter().filter_map(|short| objects.networks.get(short)) {
+            places.add_implied(ObjectKind::Network, &network.name, &field);
+        }
         networks.extend(on);
         places.add(ObjectKind::Service, pending.spec.name(), &field);
         services.insert(name.to_owned(), pending);

@@ -126,6 +126,16 @@ impl Places {
             .insert((kind.word().to_owned(), name.to_owned()), object);
     }
 
+    /// Records an object that the files use without declaring it, such as the default network, at
+    /// the place of its first user.
+    pub(super) fn add_implied(&mut self, kind: ObjectKind, name: &str, user: &Field<'_>) {
+        let entry = self.0.entry((kind.word().to_owned(), name.to_owned()));
+        entry.or_insert_with(|| Object {
+            place: user.place(""),
+            keys: BTreeMap::new(),
+        });
+    }
+
     /// Returns the place of a service's key, such as "deploy.mode", if the file has the key.
     pub fn of_key(&self, service: &str, key: &str) -> Option<&Problem> {
         let object = self.object(ObjectKind::Service.word(), service)?;

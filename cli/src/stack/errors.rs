@@ -141,6 +141,14 @@ networks:
     }
 
     #[test]
+    fn the_undeclared_default_network_is_placed_at_its_first_user() {
+        assert_eq!(
+            shown("no subnet is left", &["network", "shop_default"]),
+            "compose.yaml:14: services.web2: no subnet is left"
+        );
+    }
+
+    #[test]
     fn an_unresolved_image_names_its_line() {
         let places = loaded(FILE, &[], &[]).unwrap().places;
         let failure = of_image("no such image".into(), "shop_web", &places);
