@@ -41,10 +41,17 @@ fn words(field: &Field<'_>) -> Vec<String> {
     let Some(line) = field.node.text() else {
         return field.texts();
     };
-    let Ok(words) = flag_values::words(&line.replace("\\\n", "")) else {
+    let Ok(words) = flag_values::words(line) else {
         field.invalid("the command has an unclosed quote");
         return Vec::new();
     };
+    // Single quotes keep the backslash, for a shell in the container to interpret.
+    let continuations = |text: &str| text.matches("\\\n").count();
+    if continuations(line) > words.iter().map(|word| continuations(word)).sum() {
+        field.warn(
+            "as in Docker, a backslash does not join lines, so the line break becomes part of an argument: remove the backslash, and begin the command with `>`",
+        );
+    }
     let is_comment = |word: &str| word.starts_with('#');
     if line.split_whitespace().any(is_comment) && words.iter().any(|word| is_comment(word)) {
         field.warn(

@@ -20,7 +20,7 @@ pub fn words(text: &str) -> Result<Vec<String>, String> {
                 let escaped = chars.next().ok_or("EOF found after escape character")?;
                 word.get_or_insert_default().push(escaped);
             }
-            (None, space) if space.is_whitespace() => words.extend(word.take()),
+            (None, ' ' | '\t' | '\r' | '\n') => words.extend(word.take()),
             _ => word.get_or_insert_default().push(next),
         }
     }

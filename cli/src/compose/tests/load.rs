@@ -227,7 +227,7 @@ fn jobs_have_a_schedule_and_extend_others() {
     let container = container(&stack, "shop_backup");
     assert_eq!(
         container.args,
-        ["sh", "-c", "tar czf /backup/$(date +%F).tgz   /data"]
+        ["sh", "-c", "tar czf /backup/$(date +%F).tgz \\\n  /data"]
     );
     assert_eq!(container.env, ["FROM=common"]);
     let clean = service(&stack, "shop_clean");

@@ -376,3 +376,17 @@ fn privileges_that_docker_rejects_are_left_to_the_manager() {
     assert_eq!((host.devices.len(), &*host.uts_mode), (1, "host"));
     assert!(host.devices[0].has_name());
 }
+
+#[test]
+fn a_command_is_split_as_by_docker_and_compose() {
+    for (command, args, warnings) in [
+        (r#""a \\\n b""#, &["a", "\n", "b"][..], 1),
+        (r#""a \"b \\\nc\"""#, &["a", "b \nc"], 1),
+        (r#""a 'b \\\nc'""#, &["a", "b \\\nc"], 0),
+        (r#""a\u00a0b\tc""#, &["a\u{a0}b", "c"], 0),
+    ] {
+        let stack = stack(&format!("command: {command}"), "");
+        assert_eq!(container(&stack).args, args);
+        assert_eq!(stack.warnings.len(), warnings, "{command}");
+    }
+}
