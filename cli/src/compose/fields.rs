@@ -349,10 +349,10 @@ impl<'a> Field<'a> {
 
 impl<'a> Pair<'a> {
     fn of_line(field: Field<'a>) -> Option<Self> {
-        // Every byte after the first "=" belongs to the value, including trailing white space.
+        // White space around the name and the value belongs to them.
         let text = field.node.text().unwrap_or_default();
         let (name, value) = match text.split_once('=') {
-            Some((name, value)) => (name.trim_start(), Some(value.to_owned())),
+            Some((name, value)) => (name, Some(value.to_owned())),
             None => (text.trim(), None),
         };
         if name.is_empty() {

@@ -147,9 +147,9 @@ fn sysctls(service: &Fields<'_>) -> BTreeMap<String, String> {
     let pairs = service.get("sysctls").map(|field| field.pairs());
     let mut sysctls = BTreeMap::new();
     for pair in pairs.unwrap_or_default() {
-        let value = pair.value.unwrap_or_default();
-        pair.field.check(validate::sysctl(&pair.name, &value));
-        sysctls.insert(pair.name, value);
+        let (name, value) = (pair.name.trim(), pair.value.unwrap_or_default());
+        pair.field.check(validate::sysctl(name, &value));
+        sysctls.insert(name.to_owned(), value);
     }
     sysctls
 }

@@ -57,7 +57,7 @@ fn what_docker_ignores_is_left_out_with_a_warning() {
         "extra_hosts: {a: ''}",
         "ipc: shareable",
         "isolation: process",
-        "labels: ['a b=c']",
+        "labels: [\"a\\tb=c\"]",
         "links: [db]",
         "mac_address: '02:42:ac:11:65:43'",
         "network_mode: 'service:db'",
@@ -389,4 +389,13 @@ fn a_command_is_split_as_by_docker_and_compose() {
         assert_eq!(container(&stack).args, args);
         assert_eq!(stack.warnings.len(), warnings, "{command}");
     }
+}
+
+#[test]
+fn names_in_pairs_keep_their_spaces() {
+    let stack = stack("labels: ['a b=c', ' d=e'], environment: [' F =g']", "");
+    let labels = &container(&stack).labels;
+    assert_eq!([&labels["a b"], &labels[" d"]], ["c", "e"]);
+    assert_eq!(container(&stack).env, [" F =g"]);
+    assert_warns(&stack, &[]);
 }
