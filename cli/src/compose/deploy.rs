@@ -244,6 +244,10 @@ impl<'a> Deploy<'a> {
                 );
             }
             let count = spec.get("value").map_or(Some(1), |field| field.integer());
+            if count == Some(0) {
+                item.ignore("it reserves nothing: use a constraint to choose the nodes");
+                return None;
+            }
             Some((kind, count?))
         };
         items

@@ -45,6 +45,7 @@ fn what_docker_ignores_is_left_out_with_a_warning() {
         "credential_spec: {file: a.json}",
         "depends_on: [db]",
         "depends_on: [web]",
+        "deploy: {resources: {reservations: {generic_resources: [{discrete_resource_spec: {kind: gpu, value: 0}}]}}}",
         "devices: ['/dev/a:x']",
         "dns: [db]",
         "dns_search: ['']",
