@@ -46,9 +46,9 @@ fn file(field: &Field<'_>, key: &str, declared: &Files<'_>) -> Option<FileRefere
         mode: long.non_empty("mode").and_then(|mode| mode.mode()),
         ..FileReference::default()
     };
-    // Managers accept only normalized paths, while Docker resolves "./key" on the node.
+    // Managers accept only normalized paths, while Docker resolves "./key" or "key/" on the node.
     let path = file_path(file.kind, &reference);
-    if path.split('/').any(|part| matches!(part, "." | "..")) {
+    if path.ends_with('/') || path.split('/').any(|part| matches!(part, "." | "..")) {
         reference.target = clean(Path::new(&path)).display().to_string();
     }
     Some(reference)

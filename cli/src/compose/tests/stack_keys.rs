@@ -400,3 +400,12 @@ fn names_in_pairs_keep_their_spaces() {
     assert_eq!(container(&stack).env, [" F =g"]);
     assert_warns(&stack, &[]);
 }
+
+#[test]
+fn a_target_loses_its_trailing_slash() {
+    let stack = stack(
+        "configs: [{source: a, target: /etc/a/}]",
+        "configs: {a: {external: true}}",
+    );
+    assert_eq!(container(&stack).configs[0].target, "/etc/a");
+}
