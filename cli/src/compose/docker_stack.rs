@@ -4,5 +4,6 @@
 //! over a stack sees which values change. It uses Docker's reading only for input that Compose
 //! rejects. Warnings name keys and variables but never their values, which may be secrets.
 
+pub mod cast;
 pub mod interpolate;
 pub mod merge;

@@ -4,9 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use super::context::{Context, Location, TEXT_UNIT};
+use super::docker_stack::cast;
 use super::interpolate::{self, Interpolator};
 use super::yaml::{Mark, Node, Value, scalar};
-use super::{docker_stack, dotenv};
+use super::{docker_stack, dotenv, mode};
 
 /// The keys of maps whose values are strings, whatever their YAML type.
 const STRING_MAPS: [&str; 6] = [
@@ -93,8 +94,7 @@ impl<'a> Substitution<'a> {
         match &mut node.value {
             Value::Text { text, .. } if text.contains('$') => {
                 node.value = match self.interpolate(text, location) {
-                    // The result is a string, even if it looks like a number.
-                    Ok(filled) => Value::string(filled),
+                    Ok(filled) => self.typed(filled, location),
                     Err(message) => {
                         self.context.problem(location, &self.key(), message);
                         Value::Invalid
@@ -123,6 +123,27 @@ impl<'a> Substitution<'a> {
             }
             _ => {}
         }
+    }
+
+    /// Returns the result of an interpolation as a value. It is a string even if it looks like a
+    /// number, unless its key takes a number or a boolean.
+    fn typed(&self, text: String, location: Location) -> Value {
+        let is_typed = if cast::is_file_mode(&self.path) {
+            // Compose reads an octal number and rejects other digits; Docker reads a decimal one.
+            let octal = mode::parse(&text, true);
+            if (octal.zip(text.parse::<u32>().ok()))
+                .is_some_and(|(octal, decimal)| octal != decimal)
+            {
+                let message = "is an octal mode, as in Compose; `docker stack deploy` reads a mode \
+                               from a variable as a decimal number";
+                self.context.warn(location, &self.key(), message);
+            }
+            octal.is_none()
+        } else {
+            cast::is_typed(&self.path) && !self.is_in_string_map()
+        };
+        let is_quoted = !is_typed || scalar::canonical(&text).as_ref() != Some(&text);
+        Value::Text { text, is_quoted }
     }
 
     fn key(&self) -> String {

@@ -190,3 +190,26 @@ fn the_merged_output_deploys_the_same_stack_without_the_other_files() {
         assert_eq!(specs(again), specs(stack), "{name}");
     }
 }
+
+#[test]
+fn a_mode_from_a_variable_is_octal_if_it_can_be() {
+    let warning = "compose.yaml:4: services.web.secrets.mode: is an octal mode";
+    for (mode, warnings) in [("0440", &[warning][..]), ("440", &[warning]), ("288", &[])] {
+        let text = file(&format!(
+            "secrets: [{{source: a, mode: '${{NONE:-{mode}}}'}}]"
+        ));
+        let stack = loaded(&(text + "\nsecrets: {a: {external: true}}"), &[], &[]).unwrap();
+        assert_eq!(container(&stack).secrets[0].mode, Some(0o440), "{mode}");
+        assert_warnings(&stack, warnings);
+    }
+}
+
+#[test]
+fn the_merged_output_has_numbers_where_docker_requires_them() {
+    let keys = "deploy:\n  replicas: ${NONE:-2}\ntty: ${NONE:-true}\nuser: ${NONE:-3}\n\
+                labels:\n  replicas: ${NONE:-4}";
+    let output = read(&file(keys), &[], &[], merged).unwrap().yaml;
+    for line in ["replicas: 2", "tty: true", "user: \"3\"", "replicas: \"4\""] {
+        assert!(output.contains(line), "{output}");
+    }
+}
