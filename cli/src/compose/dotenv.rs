@@ -22,12 +22,18 @@ pub struct Variable {
 /// A line number and an error message.
 pub type ParseError = (usize, String);
 
-/// Returns the text of a file, with a warning if bytes outside its comments were not valid text.
+/// Returns the text of a file. Warns about invalid text outside comments, and about CR line ends.
 pub fn checked(context: &Context<'_>, source: u32, decoded: Decoded) -> String {
     if let Some(line) = decoded.damaged_line() {
         let message = "the invalid characters in this line are replaced with U+FFFD, as in \
                        Compose: save the file as UTF-8";
         context.warn(Location::new(source, line), "", message);
+    }
+    let text = decoded.text.trim_end();
+    if text.contains('\r') && !text.contains('\n') {
+        let message = "the whole file is one line, as in Docker, because its lines end in CR: save \
+                       it with LF or CRLF";
+        context.warn(Location::new(source, 1), "", message);
     }
     decoded.text
 }

@@ -213,3 +213,15 @@ fn the_merged_output_has_numbers_where_docker_requires_them() {
         assert!(output.contains(line), "{output}");
     }
 }
+
+#[test]
+fn invisible_characters_are_named() {
+    let stack = loaded(&file("env_file: a"), &[("a", "A=1\rB=2\r")], &[]).unwrap();
+    assert_warnings(&stack, &["a:1: the whole file is one line"]);
+    let text = "services:\n  web:\n    image:\u{a0}nginx\n    user: a\n";
+    let problems = loaded(text, &[], &[]).unwrap_err();
+    assert!(
+        problems[0].contains("line 3 has a no-break space"),
+        "{problems:?}"
+    );
+}

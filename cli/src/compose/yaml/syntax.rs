@@ -121,6 +121,14 @@ fn escaped_apostrophe(text: &str) -> Option<usize> {
 pub fn describe(text: &str, error: &ScanError) -> String {
     let line = error.marker().line();
     let content = text.lines().nth(line.saturating_sub(1)).unwrap_or_default();
+    // The parser notices a key without its space only on the next line.
+    let mut near = (1..)
+        .zip(text.lines())
+        .take(line)
+        .skip(line.saturating_sub(2));
+    if let Some((line, _)) = near.find(|(_, text)| has_misplaced_no_break_space(text)) {
+        return format!("line {line} has a no-break space (U+00A0): replace it with a space");
+    }
     let value = content.split_once(": ").map_or(content, |(_, value)| value);
     let value = value.trim_start().trim_start_matches("- ");
     match value.chars().next().unwrap_or(' ') {
@@ -135,4 +143,11 @@ pub fn describe(text: &str, error: &ScanError) -> String {
         }
         _ => format!("invalid YAML: {}", error.info()),
     }
+}
+
+/// Returns whether a no-break space, as text copied from a web page has, indents the line or
+/// follows its key.
+fn has_misplaced_no_break_space(line: &str) -> bool {
+    let after_key = line.split_once(':').map_or("", |(_, rest)| rest);
+    line.trim_start_matches([' ', '-']).starts_with('\u{a0}') || after_key.starts_with('\u{a0}')
 }
