@@ -103,7 +103,9 @@ fn check(project: &Project) -> Result<bool, String> {
     for (name, data) in &project.files {
         std::fs::write(dir.join(name), data).unwrap();
     }
-    let compose = compose(files, dir).ok();
+    // Compose reads a stray "=" or ":" as a variable without a name, which no engine accepts.
+    let is_usable = |output: &Output| !values(output, "$$").contains_key("environment.");
+    let compose = compose(files, dir).ok().filter(is_usable);
     let docker = stack_config(&Path::new(TOOLS).join("docker"), files, dir).ok();
     let ours = match swarm(files, dir) {
         Ok(ours) => ours,
