@@ -4,6 +4,7 @@
 //! a `batch`, without I/O. `execute` carries a batch out, and `revert` undoes it. The nodes do the
 //! copying, and relay all requests to Docker.
 
+mod anonymous;
 mod batch;
 mod copy;
 mod deploy;

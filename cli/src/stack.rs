@@ -1,6 +1,7 @@
 //! `swarm stack …`
 
 mod deploy;
+mod equivalent;
 mod errors;
 mod history;
 mod ls;
@@ -19,6 +20,8 @@ use crate::tasks::{self, TaskList};
 pub(crate) const NAMESPACE: &str = "com.docker.stack.namespace";
 /// The label that records the image reference as written in the Compose file.
 pub(crate) const IMAGE: &str = "com.docker.stack.image";
+/// The label in which `swarm import` tells the scheduler on which node each slot has its data.
+pub(crate) const SLOT_NODES: &str = "swarm.slot-nodes";
 
 /// Manage stacks deployed from Compose files
 #[derive(clap::Subcommand, Debug)]

@@ -8,6 +8,7 @@ use swarm_docker_api::engine::progress::ProgressMessage;
 use swarm_docker_api::engine::system::AuthConfig;
 use swarm_docker_api::serialize::to_json;
 use swarm_proto::image::ImageRef;
+use swarm_proto::v1::RegistryAuth;
 
 use crate::engine::{ApiRequest, Engine, JsonLines};
 use crate::failure::Result;
@@ -71,6 +72,13 @@ fn full(image: &str) -> String {
     }
 }
 
+/// Adds registry credentials to a request, if there are any.
+pub fn with_credentials(call: ApiRequest, auth: Option<RegistryAuth>) -> ApiRequest {
+    let Some(auth) = auth else { return call };
+    let auth = to_json(&AuthConfig::from(auth));
+    call.header("x-registry-auth", URL_SAFE.encode(auth.to_string()))
+}
+
 /// The parameters of an image pull.
 pub struct Fetch<'a> {
     /// The image reference as the user gave it.
@@ -92,14 +100,11 @@ impl Fetch<'_> {
             None => split(&tagged),
         };
         let platform = Some(self.platform).filter(|platform| !platform.is_empty());
-        let mut call = ApiRequest::post(&["images", "create"])
+        let call = ApiRequest::post(&["images", "create"])
             .with("fromImage", name)
             .some("tag", tag)
             .some("platform", platform);
-        if let Some(auth) = auth::for_image(self.image) {
-            let auth = to_json(&AuthConfig::from(auth));
-            call = call.header("x-registry-auth", URL_SAFE.encode(auth.to_string()));
-        }
+        let call = with_credentials(call, auth::for_image(self.image));
         let mut steps = JsonLines::of(engine.stream(call).await?);
         let mut progress = Progress::new(self.quiet, self.to_stderr);
         while let Some(step) = steps.next().await? {

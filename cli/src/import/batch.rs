@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use swarm_proto::v1::{FileSpec, ImportOutcome, NetworkSpec, ServiceSpec};
+use swarm_proto::v1::{FileSpec, ImportOutcome, NetworkSpec, RegistryAuth, ServiceSpec};
 
 use super::docker::Place;
 use super::source::Source;
@@ -20,6 +20,7 @@ pub struct Batch {
     pub secrets: Vec<(String, FileSpec)>,
     /// Each with Docker's name for it.
     pub images: Vec<(Place, String)>,
+    pub pulls: Vec<Pull>,
     pub volumes: Vec<Volume>,
     pub services: Vec<Service>,
     /// What needs no import, because it is here already.
@@ -33,6 +34,14 @@ pub struct Batch {
 pub struct NodeLabels {
     pub place: Place,
     pub added: BTreeMap<String, String>,
+}
+
+/// An image that a node gets from its registry while Docker still runs the tasks.
+#[derive(Debug, PartialEq)]
+pub struct Pull {
+    pub place: Place,
+    pub image: String,
+    pub auth: Option<RegistryAuth>,
 }
 
 /// One node's volume.

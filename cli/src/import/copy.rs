@@ -1,20 +1,52 @@
-//! Has the nodes copy images and volumes from Docker.
+//! Has the nodes copy images and volumes from Docker, and pull the other images.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 
 use futures::future::try_join_all;
+use futures::{StreamExt as _, TryStreamExt as _, stream};
+use swarm_docker_api::engine::progress::ProgressMessage;
 use swarm_proto::v1::{
     ImportImageRequest, ImportOutcome, ImportPass, ImportVolumeProgress, ImportVolumeRequest,
 };
 
-use super::batch::{Batch, Volume};
+use super::batch::{Batch, Pull, Volume};
 use super::docker::{Place, reason};
-use super::report::say;
+use super::report::{say, without_digest};
 use crate::daemon::Daemon;
+use crate::engine::{ApiRequest, JsonLines};
 use crate::failure::Result;
+use crate::image::pull::{tagged, with_credentials};
 use crate::output;
 use crate::volume::meter::Meter;
+
+/// Maximum number of pulls at a time.
+const PULLS_MAX: usize = 8;
+
+/// Pulls the batch's images, so that a slow or failing registry causes no downtime.
+pub async fn pull_images(daemon: &Daemon, batch: &Batch) -> Result {
+    let Some(cluster) = &daemon.engine().whole_cluster() else {
+        return Ok(());
+    };
+    let pull = async |Pull { place, image, auth }: &Pull| {
+        say(&format!(
+            "Pulling image {} on {}",
+            without_digest(image),
+            place.hostname
+        ));
+        let request = ApiRequest::post(&["images", "create"])
+            .with("fromImage", &tagged(image))
+            .with("node", &place.node_id);
+        let response = cluster.stream(with_credentials(request, auth.clone()));
+        let mut messages = JsonLines::of(response.await?);
+        while let Some(message) = messages.next::<ProgressMessage>().await? {
+            message.error.map_or(Ok(()), Err)?;
+        }
+        Ok(())
+    };
+    let pulls = stream::iter(&batch.pulls).map(pull);
+    pulls.buffer_unordered(PULLS_MAX).try_collect().await
+}
 
 /// Copies an image, or only checks that it can be copied. Returns the node's warnings.
 pub async fn image(

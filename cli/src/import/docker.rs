@@ -57,7 +57,8 @@ impl<'a> Docker<'a> {
         Self { place, ..self }
     }
 
-    /// Sends a request. Returns the body of the response, or `None` for status 404.
+    /// Sends a request. Returns the body of the response, or `None` if the object to read or remove
+    /// does not exist.
     pub async fn call(&self, method: &str, path: &str, body: Bytes) -> Result<Option<Bytes>> {
         let request = CallDockerRequest {
             engine: Some(self.place.engine.clone()),
@@ -70,7 +71,7 @@ impl<'a> Docker<'a> {
         let response = response?.into_inner();
         match response.status {
             200..300 => Ok(Some(response.body)),
-            404 => Ok(None),
+            404 if method != "POST" => Ok(None),
             status => {
                 let body: Value = serde_json::from_slice(&response.body).unwrap_or_default();
                 let why = body["message"].as_str().map(str::to_owned);
@@ -95,7 +96,7 @@ impl<'a> Docker<'a> {
 
     pub async fn post(&self, path: &str, body: &Value) -> Result<Bytes> {
         let response = self.call("POST", path, body.to_string().into()).await?;
-        response.ok_or_else(|| self.error("POST", path, "not found"))
+        Ok(response.unwrap_or_default())
     }
 
     /// Removes an object, if it exists.

@@ -4,17 +4,21 @@
 //! so a run that was killed is continued by running it again.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
-use swarm_proto::v1::{FileSpec, ImportPass};
+use swarm_proto::v1::{FileSpec, ImportOutcome, ImportPass};
 
 use super::batch::Batch;
 use super::docker::{Docker, reason};
 use super::interrupt::Interrupts;
 use super::report::{WRITES_ARE_LOST, say};
 use super::snapshot::Snapshot;
-use super::{copy, deploy, handover, secrets};
+use super::{anonymous, copy, deploy, handover, secrets};
 use crate::failure::{Failure, Result};
 use crate::service::{self, progress};
+
+/// Maximum time to wait for the imported services to converge.
+const CONVERGE_TIMEOUT: Duration = Duration::from_secs(300);
 
 pub struct Run<'a> {
     pub docker: Docker<'a>,
@@ -41,11 +45,15 @@ impl Run<'_> {
         }
         let way_back = format!("The way back is `swarm import --revert {arguments}`.");
         say(&format!("Deployed {title}. {way_back} {WRITES_ARE_LOST}"));
-        let converged = self.interrupts.allow(async {
+        let waiting = async {
             for name in batch.services.iter().map(|it| it.spec.name()) {
                 progress::wait(daemon, &service::get(daemon, name).await?, name, false).await?;
             }
             Ok(())
+        };
+        let converged = self.interrupts.allow(async {
+            let waited = tokio::time::timeout(CONVERGE_TIMEOUT, waiting).await;
+            waited.unwrap_or_else(|_| Err("timed out; it keeps trying".into()))
         });
         converged.await.map_err(|failure| {
             let why = format!(
@@ -68,9 +76,11 @@ impl Run<'_> {
                 say(&format!("Copying image {image} on {}", place.hostname));
                 copy::image(daemon, place, image, false).await?;
             }
+            copy::pull_images(daemon, batch).await?;
             copy::volumes(daemon, batch, ImportPass::First).await
         };
         self.interrupts.allow(while_running).await?;
+        anonymous::keep(docker, hosts, batch).await?;
         handover::stop_in_docker(docker, batch).await?;
         let while_stopped = async {
             handover::wait_for_docker(docker, hosts, batch).await?;
@@ -113,17 +123,25 @@ impl Run<'_> {
             services,
             ..
         } = self.batch;
-        let names: BTreeSet<String> = services.iter().map(|it| it.spec.name().into()).collect();
+        let mut names: BTreeSet<String> = services.iter().map(|it| it.spec.name().into()).collect();
         let undone = async {
+            let daemon = self.docker.daemon;
+            let mut volumes = self.batch.volumes.iter();
+            if volumes.any(|it| it.is_resumed && it.outcome == ImportOutcome::KeptUsed) {
+                return Err("the data here is newer than Docker's".into());
+            }
             if was_deploying {
-                handover::stop_here(self.docker.daemon, &names).await?;
+                handover::stop_here(daemon, &names).await?;
+            } else if let Ok(here) = daemon.services(Default::default()).await {
+                // Another import, which ran at the same time, has deployed these.
+                names.retain(|name| here.iter().all(|service| service.name() != name));
             }
             handover::start_in_docker(self.docker, &names).await
         };
         let state = match undone.await {
             Ok(()) => "The services stay in Docker.".to_owned(),
             Err(failure) => format!(
-                "The services may be stopped in Docker, and cannot be started again: {}. Continue with `swarm import {arguments}`, or go back with `swarm import --revert {arguments}`.",
+                "The services may be stopped in Docker, and were not started again: {}. Continue with `swarm import {arguments}`, or go back with `swarm import --revert {arguments}`.",
                 reason(&failure)
             ),
         };

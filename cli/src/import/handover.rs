@@ -3,15 +3,17 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use serde_json::Value;
+use futures::future::join_all;
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
+use serde_json::{Value, json};
 use swarm_docker_api::import::Container;
 use swarm_proto::v1::{NodeState, ObjectKind, RemoveServiceRequest, TaskState};
 use tonic::Code;
 
 use super::batch::Batch;
-use super::docker::{Docker, poll};
+use super::docker::{Docker, poll, reason};
 use super::hosts::Host;
-use super::model::Task;
+use super::model::{Node, Task};
 use super::report::say;
 use super::source::{Phase, Source};
 use super::{mounts, snapshot};
@@ -19,8 +21,8 @@ use crate::daemon::Daemon;
 use crate::failure::Result;
 use crate::output;
 
-/// Maximum time for Docker to stop a task, beyond its grace period.
-const STOP_TIMEOUT: Duration = Duration::from_secs(90);
+/// Maximum time for Docker to assign a task to a node, or to accept an update.
+const SCHEDULE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Updates the batch's services in Docker so that their tasks stop.
 pub async fn stop_in_docker(docker: Docker<'_>, batch: &Batch) -> Result {
@@ -46,17 +48,30 @@ pub async fn stop_in_docker(docker: Docker<'_>, batch: &Batch) -> Result {
 }
 
 async fn update(docker: Docker<'_>, source: &Source, spec: &Value) -> Result {
-    let path = format!("/services/{}/update?version={}", source.id, source.version);
-    docker.post(&path, spec).await.map(drop)
+    let path = format!("/services/{}", source.id);
+    let attempt = async || {
+        let version = &docker.get::<Value>(&path).await?["Version"]["Index"];
+        match docker
+            .post(&format!("{path}/update?version={version}"), spec)
+            .await
+        {
+            // Docker's managers also change a service's version, to record the progress of an update.
+            Err(failure) if reason(&failure).contains("out of sequence") => {
+                Ok(Err(reason(&failure)))
+            }
+            done => done.map(|_| Ok(())),
+        }
+    };
+    poll(SCHEDULE_TIMEOUT, attempt).await
 }
 
 /// Waits until no task of the batch's services runs or is about to start in Docker.
 pub async fn wait_for_docker(manager: Docker<'_>, hosts: &[Host], batch: &Batch) -> Result {
     let sources = || batch.services.iter().map(|service| &service.source);
-    let grace = sources().filter_map(|source| {
-        source.spec["TaskTemplate"]["ContainerSpec"]["StopGracePeriod"].as_u64()
-    });
-    let limit = STOP_TIMEOUT + Duration::from_nanos(grace.max().unwrap_or_default());
+    let limit = sources()
+        .map(Source::stop_timeout)
+        .max()
+        .unwrap_or_default();
     let stopped = async || {
         let tasks: Vec<Task> = manager.get("/tasks").await?;
         for host in hosts.iter().filter(|host| host.docker.is_ready()) {
@@ -121,11 +136,52 @@ pub async fn stop_here(daemon: &Daemon, names: &BTreeSet<String>) -> Result {
 /// Restores the specs that these services had in Docker before an import stopped them.
 pub async fn start_in_docker(docker: Docker<'_>, names: &BTreeSet<String>) -> Result {
     let (sources, _) = snapshot::services(docker).await?;
-    let mut result = Ok(());
-    for source in (sources.iter()).filter(|it| it.is_changed && names.contains(it.name())) {
-        say(&format!("Starting service {} in Docker", source.name()));
-        // One failure must not leave the other services stopped.
-        result = result.and(update(docker, source, &source.spec).await);
+    let nodes: Vec<Node> = docker.get("/nodes").await?;
+    let stopped = (sources.iter()).filter(|it| it.is_changed && names.contains(it.name()));
+    // One failure must not leave the other services stopped.
+    let results = join_all(stopped.map(|source| restart(docker, &nodes, source))).await;
+    results.into_iter().collect()
+}
+
+async fn restart(docker: Docker<'_>, nodes: &[Node], source: &Source) -> Result {
+    let name = source.name();
+    say(&format!("Starting service {name} in Docker"));
+    let filters = json!({"service": [source.id]}).to_string();
+    let path = format!(
+        "/tasks?filters={}",
+        utf8_percent_encode(&filters, NON_ALPHANUMERIC)
+    );
+    let live_tasks = async || {
+        let tasks: Vec<Task> = docker.get(&path).await?;
+        let is_ready = |id: &str| nodes.iter().any(|node| node.id == id && node.is_ready());
+        let live = tasks
+            .iter()
+            .filter(|it| it.is_live() && is_ready(&it.node_id));
+        Result::Ok(live.count() as u64)
+    };
+    if source.phase == Phase::Stopped {
+        // A new task would share its volume with an old one that is still shutting down.
+        let why = format!("Docker has not stopped the old tasks of service {name}");
+        let ended = async || Ok((live_tasks().await? == 0).then_some(()).ok_or(why.clone()));
+        poll(source.stop_timeout(), ended).await?;
     }
-    result
+    let has_data = !mounts::lasting(source).is_empty();
+    let ids: Vec<&str> = nodes.iter().map(|node| node.id.as_str()).collect();
+    for (replicas, spec) in source.return_steps(&ids).filter(|_| has_data) {
+        update(docker, source, &spec).await?;
+        let why = "Docker does not place it on the node that has its volume";
+        let placed = async || {
+            Ok((live_tasks().await? >= replicas)
+                .then_some(())
+                .ok_or(why.to_owned()))
+        };
+        if let Err(failure) = poll(SCHEDULE_TIMEOUT, placed).await {
+            output::warn(&format!(
+                "{name}.{replicas} may start with other data or none: {}",
+                reason(&failure)
+            ));
+            break;
+        }
+    }
+    update(docker, source, &source.restored_spec()).await
 }

@@ -1,7 +1,7 @@
 //! Matches Docker's nodes with ours. Pure.
 
 use swarm_docker_api::import::{Container, Image, Volume};
-use swarm_proto::v1::{DockerEngine, Node};
+use swarm_proto::v1::{DockerEngine, Node, NodeAvailability, NodeState};
 
 use super::docker::Place;
 use super::model;
@@ -25,6 +25,12 @@ pub struct Host {
 impl Host {
     pub fn is_matched(&self) -> bool {
         !self.node.id.is_empty()
+    }
+
+    /// Whether our node on the host is ready and active.
+    pub fn takes_tasks_here(&self) -> bool {
+        (self.node.status.iter()).any(|it| it.state() == NodeState::Ready)
+            && (self.node.spec.iter()).any(|it| it.availability() == NodeAvailability::Active)
     }
 
     pub fn volume(&self, name: &str) -> Option<&Volume> {

@@ -47,7 +47,6 @@ impl Node {
 pub struct Service {
     #[serde(rename = "ID")]
     pub id: String,
-    pub version: Value,
     /// Kept as JSON, so that fields unknown to us survive an update.
     pub spec: Value,
     pub endpoint: Value,

@@ -22,6 +22,11 @@ pub fn lasting(source: &Source) -> Vec<v1::Mount> {
     mounts
 }
 
+/// Whether Docker has generated this volume name.
+pub fn is_anonymous(name: &str) -> bool {
+    name.len() == 64 && name.bytes().all(|byte| byte.is_ascii_hexdigit())
+}
+
 /// Whether each task gets a new volume for this mount.
 pub fn is_per_task(mount: &v1::Mount) -> bool {
     let name = &mount.source;

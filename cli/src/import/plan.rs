@@ -79,7 +79,7 @@ pub fn left_behind(snapshot: &Snapshot, flags: &Import) -> BTreeSet<String> {
                 !used.contains(&(&host.docker.id, name.clone()))
                     && flags.volume.iter().all(|(named, _)| named != name)
             });
-        let (anonymous, named): (Vec<_>, Vec<_>) = unused.partition(|it| volumes::is_anonymous(it));
+        let (anonymous, named): (Vec<_>, Vec<_>) = unused.partition(|it| mounts::is_anonymous(it));
         lines.extend(named.iter().map(|name| {
             format!("volume {name} on {node}: no service uses this copy; to copy it, add --volume {name}@{node}")
         }));

@@ -2,7 +2,7 @@
 
 use swarm_proto::v1::ImportOutcome;
 
-use super::batch::{Batch, Volume};
+use super::batch::{Batch, Pull, Volume};
 use crate::output;
 use crate::output::human::show_bytes;
 
@@ -30,7 +30,11 @@ pub fn lines(batch: &Batch) -> Vec<String> {
     steps.extend((batch.configs.iter()).map(|spec| format!("config {}", spec.name())));
     steps.extend((batch.secrets.iter()).map(|(_, spec)| format!("secret {}", spec.name())));
     for (place, image) in &batch.images {
-        steps.push(format!("image {image} on {}", place.hostname));
+        steps.push(format!("image {image} on {} (copied)", place.hostname));
+    }
+    for Pull { place, image, .. } in &batch.pulls {
+        let image = without_digest(image);
+        steps.push(format!("image {image} on {} (pulled)", place.hostname));
     }
     steps.extend(batch.volumes.iter().map(volume_line));
     for service in &batch.services {
@@ -58,6 +62,11 @@ pub fn lines(batch: &Batch) -> Vec<String> {
         lines.insert(0, format!("Plan for {}", batch.title));
     }
     lines
+}
+
+/// Shortens an image reference for display.
+pub fn without_digest(image: &str) -> &str {
+    image.split_once('@').map_or(image, |(name, _)| name)
 }
 
 /// Returns a heading with its items, or nothing if there are none.

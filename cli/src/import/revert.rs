@@ -3,11 +3,11 @@
 use std::collections::BTreeSet;
 
 use super::docker::Docker;
-use super::handover;
 use super::report::{WRITES_ARE_LOST, section};
 use super::selection::Group;
 use super::snapshot::Snapshot;
 use super::source::Phase;
+use super::{handover, mounts};
 use crate::failure::Result;
 use crate::stack::NAMESPACE;
 
@@ -15,6 +15,7 @@ use crate::stack::NAMESPACE;
 pub struct Revert {
     here: BTreeSet<String>,
     in_docker: BTreeSet<String>,
+    warnings: BTreeSet<String>,
 }
 
 impl Revert {
@@ -38,7 +39,24 @@ impl Revert {
                 here.insert(service.name().to_owned());
             }
         }
-        Self { here, in_docker }
+        let uses: Vec<_> = stopped()
+            .flat_map(|it| mounts::uses(snapshot, it))
+            .collect();
+        let mut warnings = BTreeSet::new();
+        let imported = (snapshot.services.iter()).filter(|it| it.is_changed && snapshot.has(it));
+        for staying in imported.filter(|it| !here.contains(it.name())) {
+            let mut shared = mounts::uses(snapshot, staying);
+            shared.retain(|theirs| uses.iter().any(|it| it.conflicts_with(theirs)));
+            warnings.extend(shared.iter().map(|volume| {
+                let (service, name) = (staying.name(), &volume.name);
+                format!("service {service} stays here and also uses volume {name}; revert it too to keep them on the same data")
+            }));
+        }
+        Self {
+            here,
+            in_docker,
+            warnings,
+        }
     }
 
     pub fn is_empty(&self) -> bool {
@@ -51,6 +69,7 @@ impl Revert {
             "Start in Docker, on the data they had there",
             &self.in_docker,
         ));
+        lines.extend(section("Warnings", &self.warnings));
         lines.push(WRITES_ARE_LOST.to_owned());
         lines
     }

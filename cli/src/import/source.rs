@@ -5,6 +5,7 @@
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -16,6 +17,10 @@ use crate::stack::NAMESPACE;
 const STOPPED: &str = "swarm.import.stopped";
 /// A constraint that no node meets, which stops a global service.
 const NO_NODE: &str = "node.id==swarm-import-stopped";
+/// A constraint that every node meets. It marks the specs from [`Source::return_steps`].
+const RETURNING: &str = "node.id!=swarm-import-returning";
+/// Maximum time for Docker to stop a task, beyond its grace period.
+const STOP_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// What Docker forgets when a service is stopped.
 #[derive(Debug, Serialize, Deserialize)]
@@ -40,7 +45,6 @@ pub enum Phase {
 #[derive(Clone, Debug)]
 pub struct Source {
     pub id: String,
-    pub version: u64,
     /// The spec as it is without the changes of an import.
     pub spec: Value,
     /// The published ports, with the numbers that Docker has assigned.
@@ -51,6 +55,10 @@ pub struct Source {
     pub phase: Phase,
     /// Whether Docker's spec has an import's changes. They outlive a `docker service scale`.
     pub is_changed: bool,
+    /// The slots at the time of the stop, until all have been started again.
+    homes: BTreeMap<u64, Option<String>>,
+    /// How many of those have been started again.
+    returned: u64,
 }
 
 impl Source {
@@ -60,12 +68,13 @@ impl Source {
         let saved: Option<Saved> = label.and_then(|text| serde_json::from_str(text).ok());
         let mut source = Self {
             id: service.id,
-            version: service.version["Index"].as_u64().unwrap_or_default(),
             spec: service.spec,
             ports: service.endpoint["Ports"].clone(),
             slots: BTreeMap::new(),
             phase: Phase::Active,
             is_changed: saved.is_some(),
+            homes: BTreeMap::new(),
+            returned: 0,
         };
         if let Some(saved) = saved {
             source.restore(saved);
@@ -84,13 +93,19 @@ impl Source {
 
     fn restore(&mut self, saved: Saved) {
         let constraints = &self.spec["TaskTemplate"]["Placement"]["Constraints"];
-        let is_excluded = (constraints.as_array()).is_some_and(|all| all.contains(&json!(NO_NODE)));
-        if is_excluded {
+        let has = |text| (constraints.as_array()).is_some_and(|all| all.contains(&json!(text)));
+        let (is_excluded, is_returning) = (has(NO_NODE), has(RETURNING));
+        if is_excluded || is_returning {
             set(&mut self.spec["TaskTemplate"], "Placement", saved.placement);
         }
         if is_excluded || self.replicas() == 0 {
+            (self.phase, self.slots) = (Phase::Stopped, saved.slots.clone());
+        } else {
+            self.returned = self.replicas();
+        }
+        if self.phase == Phase::Stopped || is_returning {
             set(&mut self.spec, "Mode", saved.mode);
-            (self.phase, self.slots) = (Phase::Stopped, saved.slots);
+            self.homes = saved.slots;
         }
         if self.spec["EndpointSpec"]["Ports"].is_null() {
             set(&mut self.spec, "EndpointSpec", saved.endpoint_spec);
@@ -99,17 +114,23 @@ impl Source {
         set(&mut self.spec["Labels"], STOPPED, Value::Null);
     }
 
-    /// Returns the spec that stops the service's tasks and frees its ports.
-    pub fn stopped_spec(&self) -> Value {
+    /// Returns the spec with the label that [`Self::restore`] reads.
+    fn labelled_spec(&self, slots: &BTreeMap<u64, Option<String>>) -> Value {
         let mut spec = self.spec.clone();
         let saved = json!(Saved {
             mode: spec["Mode"].clone(),
             placement: spec["TaskTemplate"]["Placement"].clone(),
             endpoint_spec: spec["EndpointSpec"].clone(),
             ports: self.ports.clone(),
-            slots: self.slots.clone(),
+            slots: slots.clone(),
         });
         spec["Labels"][STOPPED] = saved.to_string().into();
+        spec
+    }
+
+    /// Returns the spec that stops the service's tasks and frees its ports.
+    pub fn stopped_spec(&self) -> Value {
+        let mut spec = self.labelled_spec(&self.slots);
         match self.is_global() {
             true => spec["TaskTemplate"]["Placement"]["Constraints"] = json!([NO_NODE]),
             false => spec["Mode"] = json!({"Replicated": {"Replicas": 0}}),
@@ -118,6 +139,44 @@ impl Source {
             set(endpoint, "Ports", Value::Null);
         }
         spec
+    }
+
+    /// Returns the specs that start the slots one by one where they last ran, each with its number
+    /// of replicas. `nodes` are the IDs of all Docker nodes.
+    ///
+    /// Docker does not return a task to its volume by itself. Each step admits the node of one more
+    /// slot, which Docker prefers because it has no task yet. Running tasks are kept, because their
+    /// nodes still meet the constraints.
+    pub fn return_steps(&self, nodes: &[&str]) -> impl Iterator<Item = (u64, Value)> {
+        let homes: Vec<&str> = self.homes.values().map_while(Option::as_deref).collect();
+        let last = self.replicas().min(homes.len() as u64);
+        (self.returned + 1..=last).map(move |replicas| {
+            let mut spec = self.labelled_spec(&self.homes);
+            spec["Mode"] = json!({"Replicated": {"Replicas": replicas}});
+            let constraints = &mut spec["TaskTemplate"]["Placement"]["Constraints"];
+            let mut all = constraints.as_array().cloned().unwrap_or_default();
+            let others = (nodes.iter()).filter(|id| !homes[..replicas as usize].contains(id));
+            all.extend(others.map(|id| json!(format!("node.id!={id}"))));
+            all.push(RETURNING.into());
+            *constraints = all.into();
+            (replicas, spec)
+        })
+    }
+
+    /// Returns the spec that undoes the changes of an import.
+    pub fn restored_spec(&self) -> Value {
+        let mut spec = self.spec.clone();
+        // Send an empty placement, as Docker's client does, for Docker to compare with the tasks'.
+        if spec["TaskTemplate"]["Placement"].is_null() {
+            spec["TaskTemplate"]["Placement"] = json!({});
+        }
+        spec
+    }
+
+    /// Returns the maximum time for Docker to stop the service's tasks.
+    pub fn stop_timeout(&self) -> Duration {
+        let grace = self.spec["TaskTemplate"]["ContainerSpec"]["StopGracePeriod"].as_u64();
+        STOP_TIMEOUT + Duration::from_nanos(grace.unwrap_or_default())
     }
 
     pub fn name(&self) -> &str {
@@ -253,6 +312,28 @@ mod tests {
                 (running.spec, running.ports, running.slots)
             );
         }
+    }
+
+    #[test]
+    fn slots_return_to_their_nodes_one_by_one_and_after_a_crash() {
+        let tasks = [task(1, "b", 0, "running"), task(3, "a", 0, "running")];
+        let running = source(spec(replicas(2)), Value::Null, &tasks);
+        let steps = |source: &Source| Vec::from_iter(source.return_steps(&["a", "b", "c"]));
+        assert_eq!(steps(&running), []);
+        let all = steps(&source(running.stopped_spec(), Value::Null, &[]));
+        let constraints = all
+            .iter()
+            .map(|(_, spec)| &spec["TaskTemplate"]["Placement"]["Constraints"]);
+        assert_eq!(
+            json!(Vec::from_iter(constraints)),
+            json!([
+                ["node.id!=a", "node.id!=c", RETURNING],
+                ["node.id!=c", RETURNING]
+            ])
+        );
+        let halfway = source(all[0].1.clone(), Value::Null, &tasks[..1]);
+        assert_eq!(steps(&halfway), all[1..]);
+        assert_eq!((halfway.phase, halfway.spec), (Phase::Active, running.spec));
     }
 
     #[test]

@@ -11,7 +11,7 @@ use swarm_proto::v1::{
 };
 use tonic::Code;
 
-use super::{IMAGE, errors, nothing_in, services_of};
+use super::{IMAGE, equivalent, errors, nothing_in, services_of};
 use crate::daemon::Daemon;
 use crate::failure::{Failure, Result};
 use crate::service::{self, image, progress};
@@ -154,11 +154,21 @@ pub async fn run(flags: Deploy, daemon: &Daemon) -> Result {
     warn_about_external_volumes(daemon, &stack.external_volumes).await;
     let known = services_of(daemon, &flags.stack).await?;
     let cluster = daemon.cluster().await?.spec.unwrap_or_default();
+    let networks = match known.is_empty() {
+        true => Vec::new(),
+        false => daemon.networks(Default::default()).await?,
+    };
+    for spec in &mut stack.networks {
+        equivalent::keep_gateways(spec, &networks);
+    }
     for spec in &mut stack.services {
         let old = known.values().find(|old| old.name() == spec.name());
         let old = old.and_then(|old| old.spec.as_ref());
         for warning in compose::restrict(spec, old, &cluster.allowed, &stack.places) {
             output::warn(&warning.to_string());
+        }
+        if let Some(old) = old {
+            equivalent::keep(old, spec, &networks);
         }
         let pinned = pin(daemon, &flags, spec, old).await;
         pinned.map_err(|failure| errors::of_image(failure, spec.name(), &stack.places))?;

@@ -175,7 +175,7 @@ pub async fn fetch(
     Ok(())
 }
 
-/// `docker pull`, on every node
+/// `docker pull`, on every node or on the one whose ID is in the parameter `node`
 pub async fn pull(req: ApiRequest) -> ApiResult {
     let (image, tag) = (req.query.get("fromImage"), req.query.get("tag"));
     if image.is_empty() {
@@ -187,7 +187,9 @@ pub async fn pull(req: ApiRequest) -> ApiResult {
     let members = Members::of(&req.api).await?;
     let mut request = NodeRequest::post("/images/create", None).with(req.query.clone());
     request.headers = credentials(&req);
-    let begun = members.ready().map(|member| {
+    let node = req.query.get("node");
+    let chosen = (members.ready()).filter(|member| node.is_empty() || member.node.id == node);
+    let begun = chosen.map(|member| {
         let request = request.clone();
         let api = &req.api;
         async move {

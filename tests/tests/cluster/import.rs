@@ -22,18 +22,20 @@ services:
     environment: {POSTGRES_PASSWORD_FILE: /run/secrets/password}
     secrets: [password]
     volumes: ['data:/var/lib/postgresql/data']
-    networks: [back]
+    networks: {back: {aliases: [sql]}}
     deploy: {endpoint_mode: dnsrr, placement: {constraints: [node.labels.disk == ssd]}}
   tool:
     image: home-made:1
     command: sleep 10000
     stop_grace_period: 0s
-    environment: {PGPASSWORD: 'pass word'}
+    environment: {PGPASSWORD: 'pass word', A: x, A1: y}
+    secrets: [key]
+    volumes: [/scratch, {type: tmpfs, target: /memory}]
     networks: [back]
     deploy: {endpoint_mode: dnsrr, placement: {constraints: [node.hostname == h2]}}
-networks: {back: {}}
+networks: {back: {ipam: {config: [{subnet: 10.77.0.0/24}]}}}
 volumes: {data: {}}
-secrets: {password: {file: ./password}}
+secrets: {password: {file: ./password}, key: {file: ./key}}
 configs: {page: {file: ./page}}
 ";
 
@@ -88,6 +90,7 @@ fn side_by_side(cluster: &mut Cluster) -> Result<Vec<Engine>> {
         ("stack.yml", &*stack),
         ("password", "pass word"),
         ("page", "hello"),
+        ("key", "\0\x01\r\n\n"),
     ] {
         std::fs::write(host_dir("h1").join("run").join(name), text)?;
     }
@@ -136,30 +139,61 @@ fn a_stack_moves_in_from_docker_swarm_and_back() -> Result<()> {
     )?;
     expect_serving(cluster, "docker", 1000)?;
 
-    sh(cluster, "h1", "swarm import --yes shop")?;
+    let in_tool = |program| format!("{program} exec -u 0 $({program} ps -qf name=shop_tool)");
+    sh(
+        cluster,
+        "h2",
+        &format!("{} touch /scratch/note", in_tool("docker")),
+    )?;
+
+    sh(
+        cluster,
+        "h1",
+        "swarm import --yes shop >said; grep 'Pulling image.*postgres.* on h3' said",
+    )?;
     expect_serving(cluster, "swarm", 1000)?;
+    let key = sh(
+        cluster,
+        "h2",
+        &format!("{} cat /run/secrets/key | od -An -tx1", in_tool("swarm")),
+    )?;
+    assert_eq!(key, "00 01 0d 0a 0a");
+    let notes = "for v in $(docker volume ls -q); do ls $(docker volume inspect -f '{{.Mountpoint}}' $v); done";
+    sh(cluster, "h2", &format!("{notes} | grep -x note"))?;
     for host in HOSTS {
         sh(cluster, host, "[ -z \"$(docker ps -q)\" ]")?;
     }
     sh(cluster, "h3", "swarm ps | grep shop_db")?;
     sh(cluster, "h2", &sql("swarm", "insert into t values (0)"))?;
     sh(cluster, "h1", "swarm import --yes shop")?;
+
+    // The original file replaces no task.
+    let tasks = "swarm stack ps -q -f desired-state=running shop | sort";
+    let before = sh(cluster, "h1", tasks)?;
+    sh(
+        cluster,
+        "h1",
+        "swarm stack deploy --detach=false -c stack.yml shop",
+    )?;
+    assert_eq!(sh(cluster, "h1", tasks)?, before);
     expect_serving(cluster, "swarm", 1001)?;
 
-    // Docker does not return a task to its volume by itself.
-    let label = "docker node update --label-rm disk";
-    sh(cluster, "h1", &format!("{label} h1; {label} h2"))?;
     sh(cluster, "h1", "swarm import --yes --revert shop")?;
     expect_serving(cluster, "docker", 1000)?;
+    let constraints =
+        "docker service inspect -f '{{.Spec.TaskTemplate.Placement.Constraints}}' shop_db";
+    assert_eq!(sh(cluster, "h1", constraints)?, "[node.labels.disk == ssd]");
 
     // The volume here has been used, so a new import leaves it and Docker's services alone.
     let again = "if swarm import --yes shop >said 2>&1; then exit 1; fi; grep keep-volume said";
     sh(cluster, "h1", again)?;
     expect_serving(cluster, "docker", 1000)?;
-    sh(
-        cluster,
-        "h1",
-        "swarm import --yes --keep-volume shop_data shop",
-    )?;
+
+    // A run that is killed while it stops Docker's services is continued by the next.
+    let keep = "swarm import --yes --keep-volume shop_data shop";
+    let kill =
+        format!("mkfifo out; {keep} >out & grep -m1 'Stopping service shop_tool' out; kill -9 $!");
+    sh(cluster, "h1", &kill)?;
+    sh(cluster, "h1", keep)?;
     expect_serving(cluster, "swarm", 1001)
 }

@@ -1,10 +1,10 @@
-//! Decides which images are copied from Docker, and makes the services use the copies.
+//! Decides which images are pulled or copied from Docker, and makes the services use the copies.
 
 use swarm_docker_api::import::{Image, copy_tag};
 use swarm_proto::image::ImageRef;
 use swarm_proto::v1::{ContainerSpec, PullPolicy};
 
-use crate::import::batch::Batch;
+use crate::import::batch::{Batch, Pull};
 use crate::import::hosts::Host;
 use crate::import::snapshot::Snapshot;
 
@@ -27,7 +27,17 @@ fn add_image(snapshot: &Snapshot, service: &str, container: &mut ContainerSpec, 
         Some((host, image))
     });
     let mut copies: Vec<(&Host, &Image)> = holders.collect();
-    copies.retain(|(_, image)| pullable.is_none() || !was_pulled(image));
+    let pulled = copies.extract_if(.., |(_, image)| pullable.is_some() && was_pulled(image));
+    for (host, _) in pulled {
+        let pull = Pull {
+            place: host.place.clone(),
+            image: name.clone(),
+            auth: container.pull_auth.clone(),
+        };
+        if host.takes_tasks_here() && !batch.pulls.contains(&pull) {
+            batch.pulls.push(pull);
+        }
+    }
     let is_from_registry = copies.iter().any(|(_, image)| was_pulled(image));
     if pullable.is_none() && (is_from_registry || copies.is_empty()) {
         let result = match copies.is_empty() {

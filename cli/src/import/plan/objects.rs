@@ -23,6 +23,9 @@ type AddFile = fn(&Snapshot, &File, &mut Batch) -> Result<(), String>;
 
 pub fn add(snapshot: &Snapshot, group: &Group, batch: &mut Batch) {
     add_labels(snapshot, batch);
+    if !batch.services.is_empty() {
+        warn_about_availability(snapshot, batch);
+    }
     let specs: String = snapshot
         .services
         .iter()
@@ -112,6 +115,17 @@ fn add_labels(snapshot: &Snapshot, batch: &mut Batch) {
         }
         let place = host.place.clone();
         (batch.labels).extend((!added.is_empty()).then_some(NodeLabels { place, added }));
+    }
+}
+
+fn warn_about_availability(snapshot: &Snapshot, batch: &mut Batch) {
+    for host in snapshot.hosts.iter().filter(|host| host.takes_tasks_here()) {
+        let (node, availability) = (&host.place.hostname, &host.docker.spec.availability);
+        if matches!(availability.as_str(), "pause" | "drain") {
+            batch.warn(format!(
+                "node {node} takes new tasks here, but not in Docker; to keep them off it, run `swarm node update --availability {availability} {node}`"
+            ));
+        }
     }
 }
 

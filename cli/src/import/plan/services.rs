@@ -19,18 +19,32 @@ const DOCKER_SOCKETS: [&str; 2] = ["/var/run/docker.sock", "/run/docker.sock"];
 
 pub fn add(snapshot: &Snapshot, source: &Source, batch: &mut Batch) {
     let name = source.name();
-    let mut spec = match from_request(with_network_names(snapshot, source.spec.clone())) {
+    let mut request = with_network_names(snapshot, source.spec.clone());
+    // Services have this option, but the Docker API cannot set it.
+    let open_stdin = request.pointer_mut("/TaskTemplate/ContainerSpec/OpenStdin");
+    let open_stdin = open_stdin.is_some_and(|value| value.take() == true);
+    let mut spec = match from_request(request) {
         Ok(spec) => spec,
         Err(error) => return batch.refuse(format!("service {name}: {error}")),
     };
     let task = spec.task.get_or_insert_default();
+    if open_stdin {
+        task.host.get_or_insert_default().open_stdin = true;
+    }
     let container = task.container.get_or_insert_default();
     for file in container.secrets.iter_mut().chain(&mut container.configs) {
         file.id.clone_from(&file.name);
     }
     for constraint in task.placement.iter_mut().flat_map(|it| &mut it.constraints) {
+        let written = constraint.clone();
         translate(snapshot, source, constraint, batch);
+        if *constraint != written && source.stack().is_some() {
+            batch.warn(format!(
+                "service {name}: the constraint {written} becomes {constraint}; change it in the Compose file too"
+            ));
+        }
     }
+    drop_closed_ports(snapshot, source, &mut spec, batch);
     keep_port_numbers(source, &mut spec);
     check_ports(snapshot, &spec, batch);
     warn_about_mounts(source, batch);
@@ -128,6 +142,36 @@ fn difference(host: &Host, key: &str) -> Option<String> {
         .then(|| format!("that label is {theirs:?} on {node} only in Docker: set it {remedy}"))
 }
 
+/// Removes the host-mode ports of a service that has only internal networks. Docker ignores them,
+/// while a task here would not start.
+fn drop_closed_ports(
+    snapshot: &Snapshot,
+    source: &Source,
+    spec: &mut ServiceSpec,
+    batch: &mut Batch,
+) {
+    let is_internal = |id| {
+        snapshot
+            .network(id)
+            .is_some_and(|it| it["Internal"] == true)
+    };
+    let is_closed = source.networks().next().is_some() && source.networks().all(is_internal);
+    let Some(endpoint) = spec
+        .endpoint
+        .as_mut()
+        .filter(|it| is_closed && !it.ports.is_empty())
+    else {
+        return;
+    };
+    if (endpoint.ports.iter()).all(|port| port.publish_mode() == PublishMode::Host) {
+        endpoint.ports.clear();
+        batch.warn(format!(
+            "service {} has only internal networks, so Docker does not open its ports, and they do not come; remove them from its Compose file too",
+            source.name()
+        ));
+    }
+}
+
 /// Gives each port that Docker has assigned dynamically that number.
 fn keep_port_numbers(source: &Source, spec: &mut ServiceSpec) {
     let ports = spec.endpoint.iter_mut().flat_map(|it| &mut it.ports);
@@ -193,7 +237,7 @@ fn warn_about_mounts(source: &Source, batch: &mut Batch) {
             MountType::Bind if !mount.read_only && !is_placed => format!(
                 "service {name} writes to the host's {from} and has no constraint, so its tasks may start on other nodes than in Docker"
             ),
-            MountType::Volume if mounts::is_per_task(&mount) => format!(
+            MountType::Volume if !from.is_empty() && mounts::is_per_task(&mount) => format!(
                 "service {name}: each task has a new volume at {to}, so the data there does not come"
             ),
             _ => continue,

@@ -4,13 +4,13 @@ use serde_json::{Value, json};
 use swarm_docker_api::common::read;
 use swarm_proto::v1::{self, PullPolicy};
 
-use super::volumes::SLOT_NODES;
 use crate::import::batch::Batch;
 use crate::import::model::Task;
 use crate::import::options::Import;
 use crate::import::snapshot::Snapshot;
 use crate::import::source::Source;
 use crate::import::{hosts, selection};
+use crate::stack::SLOT_NODES;
 
 fn parse<T: serde::de::DeserializeOwned>(value: Value) -> T {
     read(value).unwrap()
@@ -263,6 +263,28 @@ fn an_image_is_copied_unless_its_registry_gives_it() {
     swarm.pullable.insert(pinned.clone(), None);
     let batch = plan(&swarm);
     assert_eq!((batch.images.len(), &container(&batch).image), (0, &pinned));
+    let pulls = batch
+        .pulls
+        .iter()
+        .map(|it| (&*it.place.hostname, &it.image));
+    assert_eq!(Vec::from_iter(pulls), [("h2", &pinned)]);
+}
+
+#[test]
+fn what_docker_accepts_does_not_stop_a_task_here() {
+    let mut swarm = swarm([&[]; 3]);
+    swarm
+        .networks
+        .push(json!({"Id": "id1", "Name": "back", "Internal": true}));
+    add(&mut swarm, "shop_web", "data", &[(1, "d1")], |service| {
+        let spec = &mut service["Spec"];
+        spec["EndpointSpec"]["Ports"] = json!([{"TargetPort": 80, "PublishMode": "host"}]);
+        spec["TaskTemplate"]["Networks"] = json!([{"Target": "id1"}]);
+        spec["TaskTemplate"]["ContainerSpec"]["OpenStdin"] = true.into();
+    });
+    let spec = plan(&swarm).services.remove(0).spec;
+    assert_eq!(spec.endpoint.unwrap().ports, []);
+    assert!(spec.task.unwrap().host.as_ref().unwrap().open_stdin);
 }
 
 #[test]

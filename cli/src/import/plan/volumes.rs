@@ -2,23 +2,16 @@
 
 use std::collections::BTreeSet;
 
-use swarm_proto::v1::{ImportOutcome, Mount, NodeAvailability, NodeState, VolumeScope};
+use swarm_proto::v1::{ImportOutcome, Mount, VolumeScope};
 
 use crate::import::batch::{Batch, Volume};
 use crate::import::hosts::Host;
-use crate::import::mounts::{self, name_here, name_in_docker};
+use crate::import::mounts::{self, is_anonymous, name_here, name_in_docker};
 use crate::import::options::Import;
 use crate::import::selection::Group;
 use crate::import::snapshot::Snapshot;
 use crate::import::source::{Phase, Source};
-
-/// The service label from which the scheduler learns each slot's node.
-pub const SLOT_NODES: &str = "swarm.slot-nodes";
-
-/// Whether Docker has generated this volume name.
-pub fn is_anonymous(name: &str) -> bool {
-    name.len() == 64 && name.bytes().all(|byte| byte.is_ascii_hexdigit())
-}
+use crate::stack::SLOT_NODES;
 
 pub fn add(snapshot: &Snapshot, group: &Group, flags: &Import, batch: &mut Batch) {
     let mut services = std::mem::take(&mut batch.services);
@@ -46,8 +39,7 @@ pub fn add(snapshot: &Snapshot, group: &Group, flags: &Import, batch: &mut Batch
             }
         }
     }
-    let moving: BTreeSet<&str> = services.iter().map(|it| it.source.name()).collect();
-    planner.check_other_services(&moving);
+    planner.check_other_services(&group.services);
     planner.check_containers();
     planner.warn_about_stale_copies();
     batch.services = services;
@@ -235,10 +227,7 @@ impl<'a> Planner<'a> {
     }
 
     fn check_can_run(&mut self, source: &Source, host: &Host) {
-        let is_ready = (host.node.status.iter()).any(|it| it.state() == NodeState::Ready);
-        let is_active =
-            (host.node.spec.iter()).any(|it| it.availability() == NodeAvailability::Active);
-        if source.replicas() > 0 && !(is_ready && is_active) {
+        if source.replicas() > 0 && !host.takes_tasks_here() {
             let (service, node) = (source.name(), host.node.hostname());
             self.batch.refuse(format!(
                 "service {service} has its data on {node}, which takes no tasks here: make that node ready and active"
@@ -246,7 +235,7 @@ impl<'a> Planner<'a> {
         }
     }
 
-    fn check_other_services(&mut self, moving: &BTreeSet<&str>) {
+    fn check_other_services(&mut self, moving: &BTreeSet<String>) {
         let staying = self
             .snapshot
             .services
@@ -328,7 +317,7 @@ impl<'a> Planner<'a> {
                 let (name, path, node) = (&mount.name, &mount.destination, &host.place.hostname);
                 if is_anonymous(name) && declared.iter().all(|it| it.source != *name) {
                     self.batch.warn(format!(
-                        "service {service} has the anonymous volume {name} at {path} on {node}: its data does not come, and Docker deletes it with the stopped task; copy out what you need first"
+                        "service {service} has the anonymous volume {name} at {path} on {node}: it stays in Docker, and the new task starts without its data; to copy it, add --volume {name}"
                     ));
                 }
             }

@@ -1,0 +1,58 @@
+//! Keeps Docker from deleting the anonymous volumes of the tasks that an import stops.
+//!
+//! Docker deletes them with their task, unless another container refers to them. So each such task
+//! gets a container that mounts them, and is never started.
+
+use serde_json::{Value, json};
+use swarm_docker_api::import::Container;
+
+use super::batch::Batch;
+use super::docker::Docker;
+use super::hosts::Host;
+use super::mounts::is_anonymous;
+use crate::failure::Result;
+
+/// The start of such a container's name. The name of the task's container follows.
+const PREFIX: &str = "swarm-import-volumes.";
+
+pub async fn keep(manager: Docker<'_>, hosts: &[Host], batch: &Batch) -> Result {
+    let is_moving = |name: &str| batch.services.iter().any(|it| it.source.name() == name);
+    for host in hosts.iter().filter(|host| host.unavailable.is_none()) {
+        let docker = manager.at(&host.place);
+        let containers: Vec<Container> = docker.get("/containers/json").await?;
+        for task in containers
+            .iter()
+            .filter(|it| it.service().is_some_and(is_moving))
+        {
+            keep_those_of(docker, task).await?;
+        }
+    }
+    Ok(())
+}
+
+async fn keep_those_of(docker: Docker<'_>, task: &Container) -> Result {
+    let anonymous = task.mounts.iter().filter(|mount| is_anonymous(&mount.name));
+    let mounts = Vec::from_iter(anonymous.map(|mount| {
+        let options = json!({"NoCopy": true});
+        json!({"Type": "volume", "Source": mount.name, "Target": mount.destination, "VolumeOptions": options})
+    }));
+    let name = format!("{PREFIX}{}", task.name());
+    let inspect = async |name: &str| {
+        docker
+            .find::<Value>(&format!("/containers/{name}/json"))
+            .await
+    };
+    if mounts.is_empty() || inspect(&name).await?.is_some() {
+        return Ok(());
+    }
+    let Some(details) = inspect(task.name()).await? else {
+        return Ok(());
+    };
+    let config = json!({
+        "Image": details["Image"],
+        "Entrypoint": ["true"],
+        "HostConfig": {"Mounts": mounts, "NetworkMode": "none"},
+    });
+    let path = format!("/containers/create?name={name}");
+    docker.post(&path, &config).await.map(drop)
+}
