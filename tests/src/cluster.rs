@@ -59,6 +59,21 @@ impl Cluster {
         })
     }
 
+    /// Restarts `host` with its data directory on a file system of its own, of `size` (such as
+    /// `24m`), so that a test does not depend on how full or fast the machine's disk is.
+    ///
+    /// # Errors
+    /// Fails if the data does not fit, or the node does not stop or start.
+    pub fn use_own_disk(&mut self, host: &str, size: &str) -> Result<()> {
+        self.stop(host)?;
+        let script = format!(
+            "set -e; cp -a /var/lib/swarm /run/kept; mount -t tmpfs -o size={size} own /var/lib/swarm
+            cp -a /run/kept/. /var/lib/swarm/; rm -r /run/kept"
+        );
+        self.host_sh(host, &script)?;
+        self.start(host)
+    }
+
     /// Lists a service's tasks with desired state running, as seen from `host`.
     ///
     /// # Errors

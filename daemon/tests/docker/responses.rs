@@ -164,7 +164,11 @@ async fn bad_requests_get_dockers_statuses() {
         ("GET /networks/", Value::Null, 200),
         ("GET /networks/bridge?verbose=x", Value::Null, 400),
         ("GET /services?status=x", Value::Null, 400),
-        ("POST /containers/aa/attach?detachKeys=no-key", Value::Null, 400),
+        (
+            "POST /containers/aa/attach?detachKeys=no-key",
+            Value::Null,
+            400,
+        ),
         (&rotate, cluster["Spec"].clone(), 400),
         ("POST /services/create", service, 400),
         (network, json!({"Name": "default"}), 403),

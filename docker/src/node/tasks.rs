@@ -64,7 +64,9 @@ async fn has_init_disabled(api: &Api, task: &Task) -> bool {
     let (mut control, r#ref) = (api.control(), task.service_id.clone());
     let request = control.get_service(GetServiceRequest { r#ref });
     let template = match tokio::time::timeout(SERVICE_TIMEOUT, request).await {
-        Ok(Ok(service)) => to_json(&Service::from(service.get_ref()))["Spec"]["TaskTemplate"].take(),
+        Ok(Ok(service)) => {
+            to_json(&Service::from(service.get_ref()))["Spec"]["TaskTemplate"].take()
+        }
         _ => to_json(&shown::task_spec(task)),
     };
     template["ContainerSpec"]["Init"] == false

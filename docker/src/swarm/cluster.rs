@@ -243,8 +243,14 @@ pub async fn update(mut req: ApiRequest) -> ApiResult {
     let version = req.query.object_version("swarm")?;
     let wants_new_key = req.query.strict_flag("rotateManagerUnlockKey")?;
     let wants_new_token = [
-        (NodeRole::Worker, req.query.strict_flag("rotateWorkerToken")?),
-        (NodeRole::Manager, req.query.strict_flag("rotateManagerToken")?),
+        (
+            NodeRole::Worker,
+            req.query.strict_flag("rotateWorkerToken")?,
+        ),
+        (
+            NodeRole::Manager,
+            req.query.strict_flag("rotateManagerToken")?,
+        ),
     ];
     let mut control = req.api.control();
     // Preserve settings that Docker clients cannot express, such as the allowed privileges.

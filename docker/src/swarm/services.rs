@@ -114,7 +114,10 @@ async fn write_error(req: &ApiRequest, networks: &[String], status: Status) -> A
         return ApiError::new(StatusCode::FORBIDDEN, text);
     }
     // Clients take status 404 to mean that the service is missing.
-    let is_of_file = matches!(status.message().split_once(' '), Some(("secret" | "config", _)));
+    let is_of_file = matches!(
+        status.message().split_once(' '),
+        Some(("secret" | "config", _))
+    );
     if status.code() == Code::NotFound && is_of_file {
         return ApiError::bad_request(status.message());
     }

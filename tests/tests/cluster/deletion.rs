@@ -94,9 +94,7 @@ for _ in range(100_000):
 fn a_tree_100_000_levels_deep_is_served_or_refused() -> Result<()> {
     let mut cluster = Cluster::unformed(1)?;
     // In memory: a disk that discards every freed block takes many minutes to delete such trees.
-    cluster.stop("h1")?;
-    cluster.host_sh("h1", "mount -t tmpfs none /var/lib/swarm")?;
-    cluster.start("h1")?;
+    cluster.use_own_disk("h1", "50%")?;
     let daemon = cluster.swarmd("h1")?;
     cluster.host_sh("h1", "swarm run --name deep -v /d busybox true")?;
     let layer = cluster.host_sh("h1", "echo /var/lib/swarm/runtime/containers/*/upper")?;

@@ -186,6 +186,11 @@ fn why_and_the_dashboard_explain_ten_failures() -> Result<()> {
 #[test]
 fn whatif_predicts_changes_and_the_journal_records_them() -> Result<()> {
     let mut cluster = Cluster::up(3, 3)?;
+    // A full disk on the test machine would show in the status.
+    for host in ["h1", "h2", "h3"] {
+        cluster.use_own_disk(host, "2g")?;
+        cluster.wait_ready(WAIT_TIMEOUT)?;
+    }
     let image = nginx();
     cluster.cli(
         "h1",

@@ -14,14 +14,7 @@ fn manager_exits_on_a_full_disk_and_restarts_once_there_is_space() -> Result<()>
         .find(|host| cluster.leader("h1").is_ok_and(|leader| leader != *host))
         .context("no follower")?;
     let other = if full == "h1" { "h2" } else { "h1" };
-    // Give the follower a small disk of its own.
-    cluster.stop(full)?;
-    cluster.host_sh(
-        full,
-        "set -e; cp -a /var/lib/swarm /run/swarm/kept; mount -t tmpfs -o size=24m full /var/lib/swarm; \
-         cp -a /run/swarm/kept/. /var/lib/swarm/; rm -r /run/swarm/kept",
-    )?;
-    cluster.start(full)?;
+    cluster.use_own_disk(full, "24m")?;
     cluster.wait_ready(WAIT_TIMEOUT)?;
     let _ = cluster.host_sh(
         full,

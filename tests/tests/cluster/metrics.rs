@@ -56,8 +56,8 @@ fn prometheus_evaluates_every_alert_and_grafana_query() -> Result<()> {
     let mut cluster = Cluster::up(2, 1)?;
     for host in ["h1", "h2"] {
         cluster.host_sh(host, &format!("echo '{SETTING}' >>/etc/swarm/swarmd.toml"))?;
-        cluster.stop(host)?;
-        cluster.start(host)?;
+        // A full disk on the test machine would raise an alert.
+        cluster.use_own_disk(host, "2g")?;
     }
     cluster.cli("h1", "network create --driver overlay net")?;
     cluster.cli(

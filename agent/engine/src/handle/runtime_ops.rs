@@ -288,7 +288,9 @@ impl Containers {
         match written {
             Err(RuntimeError::NoSuchPath(_)) => self.reject_file_as_directory(&view, path).await?,
             Err(RuntimeError::Failed { .. }) if is_in_read_only_mount(&view.container, path) => {
-                return Err(ContainerError::invalid("mounted volume is marked read-only"));
+                return Err(ContainerError::invalid(
+                    "mounted volume is marked read-only",
+                ));
             }
             _ => {}
         }
@@ -400,7 +402,12 @@ mod tests {
         });
         let mut container = Container::default();
         container.spec.get_or_insert_default().mounts = mounts.into();
-        for (path, expected) in [("/a", true), ("a/x/", true), ("/a/b/c", false), ("/ab", false)] {
+        for (path, expected) in [
+            ("/a", true),
+            ("a/x/", true),
+            ("/a/b/c", false),
+            ("/ab", false),
+        ] {
             assert_eq!(is_in_read_only_mount(&container, path), expected, "{path}");
         }
     }

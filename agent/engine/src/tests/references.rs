@@ -180,9 +180,8 @@ async fn a_volume_has_events_for_each_run_of_a_container() {
     containers.start("web").await.unwrap();
     containers.remove("web", FORCE).await.unwrap();
     let mut events = containers.events().past;
-    events.retain(|event| {
-        event.actor == "data" || matches!(event.action.as_str(), "start" | "die")
-    });
+    events
+        .retain(|event| event.actor == "data" || matches!(event.action.as_str(), "start" | "die"));
     let actions: Vec<_> = events.iter().map(|event| event.action.as_str()).collect();
     assert_eq!(actions, ["create", "mount", "start", "die", "unmount"]);
     assert_eq!(
@@ -215,7 +214,10 @@ async fn a_container_moves_between_the_none_network_and_a_bridge() {
     let host = Host::new();
     let containers = host.open().await;
     create_bridge(&containers, "back").await;
-    containers.create(on("web", endpoint("back"))).await.unwrap();
+    containers
+        .create(on("web", endpoint("back")))
+        .await
+        .unwrap();
     let refused = containers.connect("web", endpoint("none")).await;
     assert!(refused.unwrap_err().message.contains("private (none) mode"));
     containers.disconnect("web", "back", false).await.unwrap();

@@ -161,7 +161,10 @@ fn invalid_values_get_dockers_messages() {
     for (host, expected) in [
         (json!({"Annotations": {"": "a"}}), "invalid Annotations"),
         (json!({"ExtraHosts": ["db"]}), "bad format for add-host"),
-        (json!({"ExtraHosts": ["db:x"]}), "invalid IP address in add-host"),
+        (
+            json!({"ExtraHosts": ["db:x"]}),
+            "invalid IP address in add-host",
+        ),
         (
             json!({"Mounts": [{"Type": "tmpfs", "Source": "x", "Target": "/t"}]}),
             "field Source must not be specified",

@@ -81,7 +81,9 @@ fn check_values(create: &CreateRequest) -> Result<(), String> {
     let mut hosts = host.extra_hosts.iter().flatten();
     if let Some(entry) = hosts.find(|entry| extra_host::parse(entry).is_none()) {
         return Err(match entry.split_once(':') {
-            Some((name, address)) if extra_host::Address::parse(address).is_none() && !name.is_empty() => {
+            Some((name, address))
+                if extra_host::Address::parse(address).is_none() && !name.is_empty() =>
+            {
                 format!("invalid IP address in add-host: {address:?}")
             }
             _ => format!("bad format for add-host: {entry:?}"),

@@ -6,8 +6,8 @@ use swarm_store::State;
 use tonic::Status;
 
 use super::differences::differences;
-use crate::clock::since_epoch;
 use super::{Planner, about_service, addresses, of_service};
+use crate::clock::since_epoch;
 use crate::control::{create, dual_stack, pull_rules, service, update};
 
 impl Planner<'_> {
