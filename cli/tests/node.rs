@@ -16,9 +16,8 @@ use swarm_proto::v1::{
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::UnixListener;
 use tokio::process::Command;
-use tokio_stream::Stream;
-use tokio_stream::iter;
 use tokio_stream::wrappers::UnixListenerStream;
+use tokio_stream::{Stream, iter};
 use tonic::body::Body;
 use tonic::transport::Server;
 use tonic::{Request, Response, Status, Streaming};
@@ -97,6 +96,13 @@ impl NodeLocal for Worker {
         &self,
         _: Request<v1::ListCallsRequest>,
     ) -> Result<Response<v1::ListCallsResponse>, Status> {
+        Ok(Response::new(Default::default()))
+    }
+
+    async fn get_usage_history(
+        &self,
+        _: Request<v1::GetUsageHistoryRequest>,
+    ) -> Result<Response<v1::GetUsageHistoryResponse>, Status> {
         Ok(Response::new(Default::default()))
     }
 

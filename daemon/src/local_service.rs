@@ -89,7 +89,17 @@ impl NodeLocal for LocalService {
         _: Request<ListCallsRequest>,
     ) -> Result<Response<ListCallsResponse>, Status> {
         let tasks = self.node.calls().await;
-        Ok(Response::new(ListCallsResponse { tasks }))
+        Ok(Response::new(ListCallsResponse {
+            tasks,
+            denials: Vec::new(),
+        }))
+    }
+
+    async fn get_usage_history(
+        &self,
+        _: Request<swarm_proto::v1::GetUsageHistoryRequest>,
+    ) -> Result<Response<swarm_proto::v1::GetUsageHistoryResponse>, Status> {
+        Err(Status::unimplemented("this node keeps no usage history"))
     }
 
     async fn check_node(

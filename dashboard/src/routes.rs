@@ -279,6 +279,7 @@ impl Dashboard {
         let request = ExplainRequest {
             kind: kind.into(),
             r#ref: id.to_owned(),
+            stack: false,
         };
         let explanation = self.insight().explain(request).await?.into_inner();
         let parts = explanation.parts.iter().map(|part| {

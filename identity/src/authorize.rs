@@ -296,6 +296,10 @@ pub const TABLE: &[(&str, Allowed)] = &[
     ("/swarm.v1.NodeLocal/Exec", Allowed::Local(Admin)),
     ("/swarm.v1.NodeLocal/Logs", Allowed::Local(ReadAll)),
     ("/swarm.v1.NodeLocal/ListCalls", Allowed::Local(ReadAll)),
+    (
+        "/swarm.v1.NodeLocal/GetUsageHistory",
+        Allowed::Local(ReadAll),
+    ),
     ("/swarm.v1.NodeLocal/OpenDashboard", Allowed::Local(Admin)),
     ("/swarm.v1.NodeLocal/CloseDashboard", Allowed::Local(Admin)),
     ("/swarm.v1.Recovery/Backup", Allowed::Local(Admin)),

@@ -101,6 +101,7 @@ impl Findings {
             subject,
             text: text.into(),
             advice: advice.into(),
+            ..Finding::default()
         });
     }
 }

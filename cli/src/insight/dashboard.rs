@@ -26,6 +26,7 @@ pub async fn run(flags: Dashboard, daemon: &Daemon) -> Result {
     }
     let request = OpenDashboardRequest {
         listen_addr: flags.listen.unwrap_or_default(),
+        ..OpenDashboardRequest::default()
     };
     let opened = local.open_dashboard(request).await?.into_inner();
     output::lines([

@@ -22,7 +22,10 @@ const EXIT_ERROR: u8 = 2;
 
 /// Prints the status report, which has only three lines for a healthy cluster.
 pub async fn run(flags: Status, daemon: &Daemon) -> Result {
-    let report = daemon.insight().get_report(GetReportRequest {}).await?;
+    let report = daemon
+        .insight()
+        .get_report(GetReportRequest::default())
+        .await?;
     let report = report.into_inner();
     match flags.format.as_deref() {
         None => output::print(&text(&report))?,
@@ -140,6 +143,7 @@ mod tests {
             subject: "node h2".to_owned(),
             text: "is down".to_owned(),
             advice: "start it".to_owned(),
+            ..Finding::default()
         };
         let printed = text(&Report {
             findings: vec![finding],

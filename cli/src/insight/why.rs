@@ -29,6 +29,7 @@ pub async fn run(flags: Why, daemon: &Daemon) -> Result {
     let request = ExplainRequest {
         kind: kind.into(),
         r#ref: name.clone(),
+        stack: false,
     };
     let explanation = daemon.insight().explain(request).await?.into_inner();
     match flags.format.as_deref() {

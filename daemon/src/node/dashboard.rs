@@ -54,6 +54,7 @@ impl Node {
         Ok(OpenDashboardResponse {
             url: link.url,
             fingerprint: link.fingerprint,
+            rights: None,
         })
     }
 

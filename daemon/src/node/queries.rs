@@ -40,6 +40,7 @@ impl Node {
                     .into_iter()
                     .map(|(peer, count)| (peer.to_string(), count))
                     .collect(),
+                ..TaskCalls::default()
             });
             read.collect()
         });

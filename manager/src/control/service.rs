@@ -71,6 +71,7 @@ impl Control {
         bounded(ListServicesResponse {
             services,
             next_page_token,
+            outdated: String::new(),
         })
     }
 
