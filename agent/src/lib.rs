@@ -3,6 +3,7 @@
 
 pub mod agent;
 pub mod assignments;
+pub mod calls;
 pub mod description;
 mod error;
 #[cfg(feature = "fuzzing")]
@@ -11,7 +12,6 @@ mod garbage;
 pub mod locked;
 mod manager_link;
 pub mod meter;
-pub mod outbound_connections;
 mod recovery_inventory;
 pub mod relay;
 pub mod session;

@@ -30,6 +30,7 @@
 pub mod bridges;
 mod check;
 pub mod config;
+pub mod connection_rates;
 pub mod dns;
 mod error;
 pub mod failover;

@@ -4,17 +4,15 @@
 //! requests on keep-alive connections count too, whatever the application protocol. Responses to
 //! the container's outbound requests do not count, because they arrive on ephemeral ports.
 
-use std::fs::{self, File};
 use std::io;
 use std::ops::RangeInclusive;
 use std::os::fd::AsFd as _;
-use std::os::unix::fs::MetadataExt as _;
 use std::time::Duration;
 
 use swarm_proto::defaults::INGRESS_LINK;
 
 use crate::host::family::Family;
-use crate::host::netns::run_in;
+use crate::host::netns::{own_namespace_of, run_in};
 use crate::host::nft::{Batch, Hook, Nft, Rule, TYPE_PROTO_PORT};
 
 const TABLE: &str = "swarm-requests";
@@ -75,12 +73,9 @@ fn rules(family: Family) -> Batch {
 /// Returns the number of requests that the network namespace of `pid` has received since the first
 /// call for it. Blocks the thread. The counters are removed with the namespace.
 pub fn count(pid: i32) -> io::Result<u64> {
-    let netns = File::open(format!("/proc/{pid}/ns/net"))?;
-    if netns.metadata()?.ino() == fs::metadata("/proc/self/ns/net")?.ino() {
-        return Err(io::Error::other(
-            "cannot count the requests of a container that uses host networking",
-        ));
-    }
+    let netns = own_namespace_of(pid)?.ok_or_else(|| {
+        io::Error::other("cannot count the requests of a container that uses host networking")
+    })?;
     let nft = run_in(Some(netns.as_fd()), Nft::open)?;
     let of = |family, number| -> io::Result<u64> {
         if nft.rules(number as u8, TABLE)?.len() != RULES {

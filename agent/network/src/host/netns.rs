@@ -38,6 +38,14 @@ pub fn run_in<T: Send>(
     })
 }
 
+/// Opens the network namespace of a process. Returns `None` if that is the namespace of this
+/// process, as with host networking.
+pub fn own_namespace_of(pid: i32) -> io::Result<Option<File>> {
+    let netns = File::open(format!("/proc/{pid}/ns/net"))?;
+    let is_shared = netns.metadata()?.ino() == fs::metadata("/proc/self/ns/net")?.ino();
+    Ok((!is_shared).then_some(netns))
+}
+
 /// Writes a sysctl below `/proc/sys/net` in the calling thread's network namespace.
 pub fn sysctl(path: &str, value: &str) -> io::Result<()> {
     fs::write(Path::new("/proc/sys/net").join(path), value)

@@ -5,6 +5,7 @@
 mod batch;
 mod client;
 mod conntrack;
+mod ended;
 mod forwarded;
 mod protocol;
 mod rule;
@@ -16,6 +17,7 @@ pub use client::Nft;
 pub(crate) use client::parse_elements;
 #[cfg(feature = "fuzzing")]
 pub(crate) use conntrack::parse_connection;
+pub use ended::{EndedFlow, ended_flows};
 pub use forwarded::count_forwarded;
 pub use protocol::{
     TYPE_LINK, TYPE_PORT, TYPE_PROTO_PORT, address_and_port, address_protocol_and_port, link_name,

@@ -1,4 +1,4 @@
-//! Deletes stale connection tracking entries.
+//! Parses connection tracking entries, and deletes stale ones.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -8,26 +8,42 @@ use super::client::Nft;
 use super::protocol::header;
 use crate::host::family::{Family, address};
 use crate::host::netlink::{ACK, DUMP, Request, attribute, ignore_gone};
+use crate::host::netns::read_sysctl;
 
 /// `CTA_TUPLE_ORIG`: the conntrack tuple of the original direction.
 const ORIGINAL: u16 = 1;
 /// `CTA_TUPLE_REPLY`: the conntrack tuple of the reply direction.
 const REPLY: u16 = 2;
-/// `CTA_STATUS`, and its bit `IPS_SEEN_REPLY`.
+/// `CTA_STATUS`, and its bits `IPS_SEEN_REPLY` and `IPS_ASSURED`.
 const STATUS: u16 = 3;
 const SEEN_REPLY: u32 = 1 << 1;
+const ASSURED: u32 = 1 << 2;
+/// `CTA_PROTOINFO`, which holds `CTA_PROTOINFO_TCP` and in that `CTA_PROTOINFO_TCP_STATE`.
+const PROTOCOL_INFO: u16 = 4;
+const TCP_INFO: u16 = 1;
+const TCP_STATE: u16 = 1;
+/// `CTA_TIMEOUT`.
+const TIMEOUT: u16 = 7;
 
 /// A conntrack entry.
 #[derive(Debug)]
 pub(crate) struct Flow<'a> {
     /// The IP protocol number, such as `IPPROTO_TCP`.
     pub protocol: u8,
+    /// The original source address.
+    pub source: IpAddr,
     /// The original destination address, before DNAT.
     pub destination: IpAddr,
     /// The original destination port; 0 if the protocol has none.
     pub port: u16,
     /// The source address of replies: the destination after DNAT.
     pub reply_source: IpAddr,
+    /// Conntrack's state of a TCP connection.
+    pub tcp_state: Option<u8>,
+    /// The time until the entry expires, unless another packet arrives.
+    pub seconds_left: Option<u32>,
+    /// Whether the flow is established; for UDP, whether it has the longer timeout of a stream.
+    pub is_assured: bool,
     /// Whether a packet has been seen in the reply direction.
     has_reply: bool,
     /// The reply tuple, which identifies the entry to delete. The original tuple could match the
@@ -55,15 +71,27 @@ pub(crate) fn parse_connection(payload: &[u8]) -> Option<Flow<'_>> {
     };
     let above = attribute(original, 2)?;
     let port = attribute(above, 3).and_then(|port| port.try_into().ok());
-    let status = attribute(body, STATUS).and_then(|status| status.try_into().ok());
+    let number = |which| Some(u32::from_be_bytes(attribute(body, which)?.try_into().ok()?));
+    let status = number(STATUS);
+    let tcp = attribute(body, PROTOCOL_INFO).and_then(|info| attribute(info, TCP_INFO));
     Some(Flow {
         protocol: *attribute(above, 1)?.first()?,
+        source: addr(original, 1)?,
         destination: addr(original, 2)?,
         port: port.map_or(0, u16::from_be_bytes),
         reply_source: addr(answer, 1)?,
-        has_reply: status.is_none_or(|status| u32::from_be_bytes(status) & SEEN_REPLY != 0),
+        tcp_state: tcp.and_then(|tcp| attribute(tcp, TCP_STATE)?.first().copied()),
+        seconds_left: number(TIMEOUT),
+        is_assured: status.is_some_and(|status| status & ASSURED != 0),
+        has_reply: status.is_none_or(|status| status & SEEN_REPLY != 0),
         tuple: answer,
     })
+}
+
+/// Reads a conntrack timeout of the calling thread's namespace, such as `udp_timeout`, in seconds.
+pub(super) fn read_timeout(name: &str) -> io::Result<u32> {
+    let seconds = read_sysctl(&format!("netfilter/nf_conntrack_{name}"))?;
+    seconds.parse().map_err(io::Error::other)
 }
 
 impl Nft {

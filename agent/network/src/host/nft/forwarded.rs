@@ -7,10 +7,9 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use super::client::Nft;
-use super::conntrack::parse_connection;
+use super::conntrack::{parse_connection, read_timeout};
 use super::protocol::header;
-use crate::host::netlink::{DUMP, Request, attribute};
-use crate::host::netns::read_sysctl;
+use crate::host::netlink::{DUMP, Request};
 use crate::host::route::Route;
 
 /// Conntrack's TCP states from SYN_RECV to CLOSE_WAIT, in which a side can still send data.
@@ -33,7 +32,11 @@ pub fn count_forwarded(idle_max: Duration) -> io::Result<usize> {
     let mut request = Request::default();
     request.message(GET, DUMP, &header(0, 0));
     let found = nft.socket.dump(&request, |payload| {
-        let (flow, (state, left)) = (parse_connection(payload)?, parse_tcp(payload)?);
+        let flow = parse_connection(payload)?;
+        let (state, left) = (
+            flow.tcp_state?,
+            Duration::from_secs(flow.seconds_left?.into()),
+        );
         let is_open = OPEN.contains(&state) && !(state == ESTABLISHED && idle.contains(&left));
         (is_open && is_own(flow.destination) && !is_own(flow.reply_source)).then_some(())
     })?;
@@ -42,24 +45,6 @@ pub fn count_forwarded(idle_max: Duration) -> io::Result<usize> {
 
 /// Reads the namespace's conntrack timeout for a TCP state.
 fn timeout(state: &str) -> io::Result<Duration> {
-    let seconds = read_sysctl(&format!("netfilter/nf_conntrack_tcp_timeout_{state}"))?;
-    seconds
-        .parse()
-        .map(Duration::from_secs)
-        .map_err(io::Error::other)
-}
-
-/// Parses the state and the remaining lifetime of a conntrack entry; `None` unless it is TCP.
-fn parse_tcp(payload: &[u8]) -> Option<(u8, Duration)> {
-    const PROTOCOL_INFO: u16 = 4;
-    const TCP: u16 = 1;
-    const STATE: u16 = 1;
-    const TIMEOUT: u16 = 7;
-    let body = payload.get(4..)?;
-    let tcp = attribute(attribute(body, PROTOCOL_INFO)?, TCP)?;
-    let left = u32::from_be_bytes(attribute(body, TIMEOUT)?.try_into().ok()?);
-    Some((
-        *attribute(tcp, STATE)?.first()?,
-        Duration::from_secs(left.into()),
-    ))
+    let seconds = read_timeout(&format!("tcp_timeout_{state}"))?;
+    Ok(Duration::from_secs(seconds.into()))
 }

@@ -1,4 +1,4 @@
-//! Lists a container's outbound TCP connections from `/proc/PID/net`.
+//! Lists a container's open outbound TCP connections from `/proc/PID/net`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -8,8 +8,7 @@ const LISTENING: &str = "0A";
 
 /// Counts the outbound connections in the process's network namespace, by destination. Blocks.
 /// Returns an empty map if the process has exited.
-#[must_use]
-pub fn of_process(pid: i32) -> BTreeMap<SocketAddr, u32> {
+pub(super) fn of_process(pid: i32) -> BTreeMap<SocketAddr, u32> {
     let read =
         |file: &str| std::fs::read_to_string(format!("/proc/{pid}/net/{file}")).unwrap_or_default();
     opened(&[read("tcp"), read("tcp6")])
