@@ -1,80 +1,123 @@
-//! Measures the CPU, memory and request rate of this node's containers between two readings.
+//! Measures the resource usage of this host and its containers between two readings.
+
+mod counters;
+pub mod history;
+mod host;
 
 use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use swarm_engine::{ContainerView, Containers};
 use swarm_network::request_counter;
 use swarm_proto::v1::{ServiceUsage, Usage};
-use swarm_runtime::standalone::MemoryStats;
+use swarm_runtime::standalone::{ContainerStats, MemoryStats};
 
+use self::counters::{Counters, per_second};
+use self::history::{Load, TaskLoad};
+use crate::tasks::spec::in_host_network;
+
+/// One reading of a container.
 #[derive(Clone, Copy, Debug)]
 struct Reading {
-    at: Instant,
-    cpu_nanos: u64,
+    counters: Counters,
     requests: Option<u64>,
 }
 
-/// The last reading of each container.
+impl Reading {
+    fn usage_since(&self, before: &Self) -> Usage {
+        let (from, to) = (before.counters, self.counters);
+        let span = to.at - from.at;
+        let requests = before.requests.zip(self.requests);
+        Usage {
+            nano_cpus: per_second(from.cpu_nanos, to.cpu_nanos, span),
+            memory_bytes: to.memory_bytes,
+            requests: requests.map_or(0, |(from, to)| per_second(from, to, span)),
+        }
+    }
+}
+
+/// The usage between two calls of [`Meter::read`].
 #[derive(Debug, Default)]
-pub struct Meter(BTreeMap<String, Reading>);
+pub struct Measurement {
+    /// The usage of the whole host.
+    pub host: Option<Load>,
+    /// The usage of each task.
+    pub tasks: Vec<TaskLoad>,
+    /// The usage by service ID ("" for standalone containers), as the managers need it.
+    pub services: BTreeMap<String, ServiceUsage>,
+}
+
+/// The last reading of the host and of each container.
+#[derive(Debug, Default)]
+pub struct Meter {
+    host: Option<Counters>,
+    containers: BTreeMap<String, Reading>,
+}
 
 impl Meter {
-    /// Returns the usage since the last call, keyed by service ID ("" for standalone containers).
+    /// Returns the usage since the last call.
     ///
-    /// A container is included from its second reading on. Requests are counted only for the
-    /// services in `count_requests`.
+    /// The host and each container are included from their second reading on. Requests are counted
+    /// only for the services in `count_requests`.
     pub async fn read(
         &mut self,
         containers: &Containers,
         count_requests: &[String],
-    ) -> BTreeMap<String, ServiceUsage> {
-        let last = std::mem::take(&mut self.0);
-        let mut used: BTreeMap<String, ServiceUsage> = BTreeMap::new();
-        for view in containers
-            .list()
-            .into_iter()
-            .filter(ContainerView::is_running)
-        {
+    ) -> Measurement {
+        let mut measured = Measurement {
+            host: self.read_host().await,
+            ..Measurement::default()
+        };
+        let last = std::mem::take(&mut self.containers);
+        let running = containers.list().into_iter();
+        for view in running.filter(ContainerView::is_running) {
             let Ok(stats) = containers.stats_of(&view.owner).await else {
                 continue;
             };
-            let service = view
-                .task
-                .as_ref()
-                .map(|task| task.service_id.clone())
-                .unwrap_or_default();
-            let requests = match view
-                .container
-                .progress
-                .as_ref()
-                .filter(|_| count_requests.contains(&service))
-            {
+            let service = view.task.as_ref().map(|task| task.service_id.clone());
+            let service = service.unwrap_or_default();
+            let progress = view.container.progress.as_ref();
+            let requests = match progress.filter(|_| count_requests.contains(&service)) {
                 Some(progress) => requests_of(progress.pid).await,
                 None => None,
             };
-            let now = Reading {
-                at: Instant::now(),
-                cpu_nanos: stats.cpu.total,
-                requests,
-            };
+            let counters = counters_of(&view, &stats);
+            let now = Reading { counters, requests };
             if let Some(before) = last.get(&view.docker_id) {
-                let span = now.at - before.at;
-                let sum = Some(Usage {
-                    nano_cpus: per_second(before.cpu_nanos, now.cpu_nanos, span),
-                    memory_bytes: working_set(&stats.memory),
-                    requests: before
-                        .requests
-                        .zip(requests)
-                        .map_or(0, |(before, now)| per_second(before, now, span)),
-                });
-                used.entry(service)
-                    .or_default()
-                    .include(&ServiceUsage { containers: 1, sum });
+                measured.tasks.extend(view.task.iter().map(|task| TaskLoad {
+                    task_id: task.id.clone(),
+                    service_id: service.clone(),
+                    load: counters.load_since(&before.counters),
+                }));
+                let sum = Some(now.usage_since(before));
+                let total = measured.services.entry(service).or_default();
+                total.include(&ServiceUsage { containers: 1, sum });
             }
-            self.0.insert(view.docker_id, now);
+            self.containers.insert(view.docker_id, now);
         }
-        used
+        measured
+    }
+
+    async fn read_host(&mut self) -> Option<Load> {
+        let read = tokio::task::spawn_blocking(host::read).await.ok()?;
+        let now = read
+            .inspect_err(|error| tracing::debug!(%error, "cannot read the host's resource usage"))
+            .ok()?;
+        let before = self.host.replace(now)?;
+        Some(now.load_since(&before))
+    }
+}
+
+fn counters_of(view: &ContainerView, stats: &ContainerStats) -> Counters {
+    // With host networking, the interfaces carry the traffic of the whole host.
+    let has_own_links = !view.task.as_deref().is_some_and(in_host_network);
+    let links = stats.links.values().filter(|_| has_own_links);
+    Counters {
+        at: Instant::now(),
+        cpu_nanos: stats.cpu.total,
+        memory_bytes: working_set(&stats.memory),
+        received: (links.clone()).fold(0, |sum, link| link.received[0].saturating_add(sum)),
+        sent: links.fold(0, |sum, link| link.sent[0].saturating_add(sum)),
     }
 }
 
@@ -85,12 +128,6 @@ async fn requests_of(pid: i32) -> Option<u64> {
     counted
         .inspect_err(|error| tracing::warn!(pid, %error, "cannot count a task's requests"))
         .ok()
-}
-
-fn per_second(before: u64, now: u64, span: Duration) -> u64 {
-    let millis = span.as_millis().max(1);
-    u64::try_from((u128::from(now.saturating_sub(before)) * 1000 + millis / 2) / millis)
-        .unwrap_or(u64::MAX)
 }
 
 /// Returns memory usage without inactive page cache, as `docker stats` does, for cgroup v1 or v2.

@@ -11,11 +11,12 @@ use swarm_identity::principal_of;
 use swarm_proto::v1::node_local_server::NodeLocal;
 use swarm_proto::v1::{
     self, CheckNodeRequest, CheckNodeResponse, CloseDashboardRequest, CloseDashboardResponse,
-    ExecRequest, ExecResponse, ExecStart, InfoRequest, InfoResponse, InitRequest, InitResponse,
-    JoinClusterRequest, JoinClusterResponse, LeaveClusterRequest, LeaveClusterResponse,
-    ListCallsRequest, ListCallsResponse, ListLocalNetworksRequest, ListLocalNetworksResponse,
-    LogsRequest, LogsResponse, OpenDashboardRequest, OpenDashboardResponse, ResolveImageRequest,
-    ResolveImageResponse, exec_request, exec_response,
+    ExecRequest, ExecResponse, ExecStart, GetUsageHistoryRequest, GetUsageHistoryResponse,
+    InfoRequest, InfoResponse, InitRequest, InitResponse, JoinClusterRequest, JoinClusterResponse,
+    LeaveClusterRequest, LeaveClusterResponse, ListCallsRequest, ListCallsResponse,
+    ListLocalNetworksRequest, ListLocalNetworksResponse, LogsRequest, LogsResponse,
+    OpenDashboardRequest, OpenDashboardResponse, ResolveImageRequest, ResolveImageResponse,
+    exec_request, exec_response,
 };
 use swarm_runtime::{ExecConfig, ExecInput, ExecOutput, LogLine, LogOptions, ResolvedImage};
 use tokio::sync::mpsc;
@@ -88,18 +89,15 @@ impl NodeLocal for LocalService {
         &self,
         _: Request<ListCallsRequest>,
     ) -> Result<Response<ListCallsResponse>, Status> {
-        let tasks = self.node.calls().await;
-        Ok(Response::new(ListCallsResponse {
-            tasks,
-            denials: Vec::new(),
-        }))
+        Ok(Response::new(self.node.calls().await))
     }
 
     async fn get_usage_history(
         &self,
-        _: Request<swarm_proto::v1::GetUsageHistoryRequest>,
-    ) -> Result<Response<swarm_proto::v1::GetUsageHistoryResponse>, Status> {
-        Err(Status::unimplemented("this node keeps no usage history"))
+        request: Request<GetUsageHistoryRequest>,
+    ) -> Result<Response<GetUsageHistoryResponse>, Status> {
+        let samples = self.node.usage_history(request.get_ref());
+        Ok(Response::new(GetUsageHistoryResponse { samples }))
     }
 
     async fn check_node(

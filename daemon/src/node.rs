@@ -11,6 +11,7 @@ mod dashboard;
 mod join;
 mod kept_log;
 mod leave;
+mod measurements;
 mod queries;
 mod recovery;
 mod restore;
@@ -20,6 +21,8 @@ use std::sync::{Arc, OnceLock, Weak};
 
 use anyhow::Context as _;
 use parking_lot::Mutex;
+use swarm_agent::calls::CallReader;
+use swarm_agent::meter::history::UsageHistory;
 use swarm_agent::session::SessionState;
 use swarm_dashboard::Dashboard;
 use swarm_identity::{DataKey, Identity, KeyStore, KeyStoreError, UnlockKey};
@@ -58,6 +61,8 @@ pub struct Node {
     /// The dashboard, if this node has one. Owned by `main`.
     dashboard: OnceLock<Weak<Dashboard>>,
     member: Arc<RwLock<Option<Membership>>>,
+    usage_history: Mutex<UsageHistory>,
+    call_reader: Arc<tokio::sync::Mutex<CallReader>>,
 }
 
 impl Node {
@@ -81,6 +86,8 @@ impl Node {
             fatal,
             dashboard: OnceLock::new(),
             member: Arc::default(),
+            usage_history: Mutex::default(),
+            call_reader: Arc::default(),
         })
     }
 

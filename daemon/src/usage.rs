@@ -1,5 +1,5 @@
-//! Reports to a manager the resource usage of this node's containers, and the volumes that are
-//! reserved for admins or were assigned by one.
+//! Measures this node's resource usage, and keeps its history. Reports the usage to a manager,
+//! along with the volumes that are reserved for admins or were assigned by one.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -7,30 +7,62 @@ use std::sync::Arc;
 use swarm_agent::meter::Meter;
 use swarm_engine::Containers;
 use swarm_proto::defaults::USAGE_INTERVAL;
-use swarm_proto::v1::UsageReport;
 use swarm_proto::v1::tasks_client::TasksClient;
-use tokio::time::Instant;
+use swarm_proto::v1::{ServiceUsage, UsageReport};
+use tokio::sync::watch;
 
 use crate::node::Node;
 
-/// Sends usage reports until the future is dropped. A failed report is not retried; the next one
-/// supersedes it.
-pub async fn report(node: Arc<Node>, containers: Containers) {
+/// The latest usage by service ID.
+type Usage = BTreeMap<String, ServiceUsage>;
+
+/// Measures and reports until the future is dropped. The two run side by side, so that an
+/// unresponsive manager leaves no gap in the history.
+pub async fn run(node: Arc<Node>, containers: Containers) {
+    let (measured, usage) = watch::channel(Usage::new());
+    let (requested, count_requests) = watch::channel(Vec::new());
+    tokio::join!(
+        measure(&node, &containers, count_requests, measured),
+        report(&node, &containers, usage, requested),
+    );
+}
+
+/// Takes a reading at every interval while the node is in a swarm. `count_requests` has the
+/// services whose requests the managers want counted.
+async fn measure(
+    node: &Node,
+    containers: &Containers,
+    count_requests: watch::Receiver<Vec<String>>,
+    usage: watch::Sender<Usage>,
+) {
     let mut meter = Meter::default();
-    let mut count_requests = Vec::new();
+    loop {
+        tokio::time::sleep(USAGE_INTERVAL).await;
+        if node.with_membership(|_| ()).is_none() {
+            continue;
+        }
+        let services = count_requests.borrow().clone();
+        let measured = meter.read(containers, &services).await;
+        node.record_usage(&measured);
+        usage.send_replace(measured.services);
+    }
+}
+
+/// Sends a report after each reading, and at once when the restricted volumes change. A failed
+/// report is not retried; the next one supersedes it.
+async fn report(
+    node: &Node,
+    containers: &Containers,
+    mut usage: watch::Receiver<Usage>,
+    count_requests: watch::Sender<Vec<String>>,
+) {
     // The client for the current session's manager, reused while the session lasts.
     let mut connected = None;
-    let mut usage = BTreeMap::new();
-    let mut next_reading = Instant::now() + USAGE_INTERVAL;
     loop {
-        // When the restricted volumes change, report at once and reuse the last usage measurement.
-        let is_due = tokio::select! {
+        tokio::select! {
             biased;
-            () = tokio::time::sleep_until(next_reading) => true,
-            () = containers.restricted_volumes_changed() => false,
-        };
-        if is_due {
-            next_reading = Instant::now() + USAGE_INTERVAL;
+            Ok(()) = usage.changed() => {}
+            () = containers.restricted_volumes_changed() => {}
         }
         let Some((identity, session)) =
             node.with_membership(|member| (Arc::clone(&member.identity), member.agent.session()))
@@ -44,22 +76,18 @@ pub async fn report(node: Arc<Node>, containers: Containers) {
         connected = connected
             .filter(|(of, _)| *of == id)
             .or_else(|| Some((id, TasksClient::new(identity.channel(&addr?).ok()?))));
-        if is_due {
-            usage = meter.read(&containers, &count_requests).await;
-            next_reading = Instant::now() + USAGE_INTERVAL;
-        }
         let Some((_, client)) = &mut connected else {
             continue;
         };
-        match client
-            .report_usage(UsageReport {
-                usage: usage.clone(),
-                restricted_volumes: containers.restricted_volumes(),
-                ..UsageReport::default()
-            })
-            .await
-        {
-            Ok(response) => count_requests = response.into_inner().count_requests,
+        let report = UsageReport {
+            usage: usage.borrow().clone(),
+            restricted_volumes: containers.restricted_volumes(),
+            ..UsageReport::default()
+        };
+        match client.report_usage(report).await {
+            Ok(response) => {
+                count_requests.send_replace(response.into_inner().count_requests);
+            }
             Err(status) => tracing::debug!(%status, "cannot report resource usage"),
         }
     }

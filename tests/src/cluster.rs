@@ -6,6 +6,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use swarm_proto::v1::control_client::ControlClient;
 use swarm_proto::v1::{GetClusterRequest, UpdateClusterRequest};
+use tonic::transport::{Channel, Endpoint};
 
 use crate::lab::{Lab, LabConfig, REGISTRY, host_dir, wait_until};
 
@@ -182,20 +183,8 @@ impl Cluster {
         host: &str,
         intervals: impl IntoIterator<Item = u64>,
     ) -> Result<()> {
-        let socket = host_dir(host).join("run/swarm.sock");
-        let connector = tower::service_fn(move |_| {
-            let socket = socket.clone();
-            async move {
-                let stream = tokio::net::UnixStream::connect(socket).await?;
-                std::io::Result::Ok(hyper_util::rt::TokioIo::new(stream))
-            }
-        });
-        let runtime = tokio::runtime::Builder::new_current_thread()
-            .enable_all()
-            .build()?;
-        runtime.block_on(async {
-            let endpoint = tonic::transport::Endpoint::from_static("http://localhost");
-            let mut control = ControlClient::new(endpoint.connect_with_connector(connector).await?);
+        with_socket(host, async |channel| {
+            let mut control = ControlClient::new(channel);
             let cluster = control.get_cluster(GetClusterRequest {}).await?;
             let mut cluster = cluster.into_inner();
             for interval in intervals {
@@ -384,4 +373,26 @@ impl Drop for Cluster {
             eprintln!("removing the lab: {error:#}");
         }
     }
+}
+
+/// Runs `calls` with a gRPC channel to the local socket of `host`.
+///
+/// # Errors
+/// Fails if the daemon is unreachable, or `calls` fails.
+pub fn with_socket<T>(host: &str, calls: impl AsyncFnOnce(Channel) -> Result<T>) -> Result<T> {
+    let socket = host_dir(host).join("run/swarm.sock");
+    let connector = tower::service_fn(move |_| {
+        let socket = socket.clone();
+        async move {
+            let stream = tokio::net::UnixStream::connect(socket).await?;
+            std::io::Result::Ok(hyper_util::rt::TokioIo::new(stream))
+        }
+    });
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()?;
+    runtime.block_on(async {
+        let endpoint = Endpoint::from_static("http://localhost");
+        calls(endpoint.connect_with_connector(connector).await?).await
+    })
 }

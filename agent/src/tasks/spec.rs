@@ -18,6 +18,12 @@ use swarm_sys::owner::Owner;
 
 use crate::assignments::state::AssignmentState;
 
+/// Whether the task uses host networking.
+pub(crate) fn in_host_network(task: &Task) -> bool {
+    let host = task.spec.as_ref().and_then(|spec| spec.host.as_ref());
+    host.is_some_and(|host| host.network_mode == "host")
+}
+
 /// The sandbox that the task needs.
 ///
 /// # Errors

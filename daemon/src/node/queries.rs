@@ -4,15 +4,11 @@ use std::collections::BTreeMap;
 use std::time::SystemTime;
 
 use sha2::{Digest as _, Sha256};
-use swarm_agent::outbound_connections::of_process;
 use swarm_agent::{Agent, AgentError};
 use swarm_proto::defaults::GATEWAY_BRIDGE;
-use swarm_proto::v1::{InfoResponse, LocalNetwork, LocalState, ResolveImageRequest, TaskCalls};
+use swarm_proto::v1::{InfoResponse, LocalNetwork, LocalState, ResolveImageRequest};
 use swarm_proto::{NetworkId, NodeId};
-use swarm_runtime::{
-    ContainerState, ExecConfig, ExecSession, LogOptions, LogStream, ResolvedImage, RuntimeError,
-};
-use swarm_sys::owner::Owner;
+use swarm_runtime::{ExecConfig, ExecSession, LogOptions, LogStream, ResolvedImage, RuntimeError};
 use tonic::Status;
 
 use super::{Node, is_disconnected, not_in_swarm, runtime_status};
@@ -21,32 +17,6 @@ use crate::member::Membership;
 use crate::timing::LOCK_TIMEOUT;
 
 impl Node {
-    /// Lists the outbound connections of each running task.
-    pub async fn calls(&self) -> Vec<TaskCalls> {
-        let Ok(containers) = self.env.runtime.list().await else {
-            return Vec::new();
-        };
-        let running = containers.into_iter().filter_map(|container| {
-            match (container.owner, container.state) {
-                (Owner::Task(task), ContainerState::Running { pid }) => Some((task, pid)),
-                _ => None,
-            }
-        });
-        let running: Vec<_> = running.collect();
-        let read = tokio::task::spawn_blocking(move || {
-            let read = running.into_iter().map(|(task, pid)| TaskCalls {
-                task_id: task.to_string(),
-                connections: of_process(pid)
-                    .into_iter()
-                    .map(|(peer, count)| (peer.to_string(), count))
-                    .collect(),
-                ..TaskCalls::default()
-            });
-            read.collect()
-        });
-        read.await.unwrap_or_default()
-    }
-
     /// Returns the names of the cluster networks present on this node, by ID.
     pub async fn networks_by_id(&self) -> Option<BTreeMap<NetworkId, String>> {
         let member = tokio::time::timeout(LOCK_TIMEOUT, self.member.read())

@@ -107,7 +107,7 @@ impl Servers {
                 tokio::spawn(serve_cluster(cluster_clients, api)),
                 tokio::spawn(metrics.serve(listeners.metrics)),
             ],
-            usage_reporter: tokio::spawn(usage::report(Arc::clone(node), containers.clone())),
+            usage_reporter: tokio::spawn(usage::run(Arc::clone(node), containers.clone())),
             _dashboard: dashboard,
         })
     }

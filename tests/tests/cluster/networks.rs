@@ -8,6 +8,7 @@ mod failover;
 mod host_routing;
 mod inside_task;
 mod ipv6;
+mod measurements;
 mod policy;
 
 use std::io::{BufRead as _, BufReader};

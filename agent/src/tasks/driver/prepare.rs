@@ -19,7 +19,7 @@ use super::mount::Mounted;
 use super::{Deps, invalid, runtime_failure};
 use crate::assignments::state::networks_of;
 use crate::tasks::machine::StepFailure;
-use crate::tasks::spec::{container_config, sandbox_spec};
+use crate::tasks::spec::{container_config, in_host_network, sandbox_spec};
 use crate::tasks::warnings;
 
 /// Number of attempts at a step that fails with a transient error.
@@ -103,12 +103,6 @@ pub(super) async fn sandbox(
         tracing::warn!(%error, "cannot create the network sandbox; retrying");
     }
     None
-}
-
-/// Whether the task uses host networking.
-fn in_host_network(task: &Task) -> bool {
-    let host = task.spec.as_ref().and_then(|spec| spec.host.as_ref());
-    host.is_some_and(|host| host.network_mode == "host")
 }
 
 /// Fetches the task's secrets and configs from a manager. The node keeps them only in memory, for

@@ -1,0 +1,50 @@
+//! What this node measures about itself and its tasks: resource usage and connections.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use swarm_agent::meter::Measurement;
+use swarm_manager::clock::{since_epoch, system_clock};
+use swarm_proto::v1::{GetUsageHistoryRequest, ListCallsResponse, TaskCalls, UsageSample};
+use swarm_runtime::ContainerState;
+use swarm_sys::owner::Owner;
+
+use super::Node;
+
+impl Node {
+    /// Adds a measurement that has just been taken to the usage history.
+    pub(crate) fn record_usage(&self, measured: &Measurement) {
+        let mut history = self.usage_history.lock();
+        history.record(system_clock()(), measured.host, &measured.tasks);
+    }
+
+    /// Returns the requested samples from the last hour.
+    pub fn usage_history(&self, request: &GetUsageHistoryRequest) -> Vec<UsageSample> {
+        let since = request.since.as_ref().map_or(Duration::ZERO, since_epoch);
+        let history = self.usage_history.lock();
+        history.samples(request.subject.as_ref(), since, system_clock()())
+    }
+
+    /// Lists the outbound connections of each running task, and the denied inbound ones.
+    pub async fn calls(&self) -> ListCallsResponse {
+        let (tasks, denials) = tokio::join!(self.task_calls(), self.env.dataplane.denials());
+        let denials = denials
+            .inspect_err(|error| tracing::debug!(%error, "cannot list the denied connections"))
+            .unwrap_or_default();
+        ListCallsResponse { tasks, denials }
+    }
+
+    async fn task_calls(&self) -> Vec<TaskCalls> {
+        let containers = self.env.runtime.list().await.unwrap_or_default();
+        let running = containers.into_iter().filter_map(|container| {
+            match (container.owner, container.state) {
+                (Owner::Task(task), ContainerState::Running { pid }) => Some((task, pid)),
+                _ => None,
+            }
+        });
+        let running = running.collect();
+        let mut reader = Arc::clone(&self.call_reader).lock_owned().await;
+        let listed = tokio::task::spawn_blocking(move || reader.list(&running));
+        listed.await.unwrap_or_default()
+    }
+}
