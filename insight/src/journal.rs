@@ -7,7 +7,13 @@
 
 pub mod entry;
 mod file;
+pub(crate) mod filter;
+mod nodes;
+mod objects;
 pub mod past;
+mod service_spec;
+mod services;
+mod settings;
 mod volumes;
 
 use std::collections::BTreeMap;

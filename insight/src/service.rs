@@ -19,6 +19,7 @@ use tokio::time::timeout;
 use tonic::{Request, Response, Status};
 
 use crate::forecast::{self, Change};
+use crate::journal::filter::EventFilter;
 use crate::journal::{entry, past};
 use crate::paths::Plan;
 use crate::report::{Facts, HostFacts, Hosts, report};
@@ -262,29 +263,6 @@ fn changes(state: &State, request: &ForecastRequest) -> Result<Vec<Change>, Stat
 /// The response stream of the `Events` method.
 type Events = Pin<Box<dyn Stream<Item = Result<EventsResponse, Status>> + Send>>;
 
-/// The filters of an `Events` request.
-#[derive(Clone)]
-struct EventFilter {
-    since: Duration,
-    until: Option<Duration>,
-    kinds: Vec<i32>,
-    refs: Vec<String>,
-    actions: Vec<String>,
-    by_users: bool,
-}
-
-impl EventFilter {
-    fn has(&self, event: &Happening) -> bool {
-        let at = event.at.as_ref().map_or(Duration::ZERO, since_epoch);
-        at >= self.since
-            && self.until.is_none_or(|until| at <= until)
-            && (self.kinds.is_empty() || self.kinds.contains(&event.kind))
-            && (self.actions.is_empty() || self.actions.contains(&event.action))
-            && (!self.by_users || event.author.is_some())
-            && entry::is_about(event, &self.refs)
-    }
-}
-
 fn in_messages(events: Vec<Happening>) -> impl Iterator<Item = Result<EventsResponse, Status>> {
     let mut events = events.into_iter();
     std::iter::from_fn(move || {
@@ -315,8 +293,8 @@ fn live(
                     Err(WatchError::Closed) => return None,
                 };
                 let entries = entry::entries(&change, clock());
-                let events = entries.filter_map(|entry| entry.event);
-                let events: Vec<Happening> = events.filter(|event| wanted.has(event)).collect();
+                let events: Vec<Happening> =
+                    entries.filter_map(|entry| wanted.select(entry)).collect();
                 if !events.is_empty() {
                     return Some((Ok(EventsResponse { events }), Some(watch)));
                 }
@@ -431,15 +409,7 @@ impl<P: ClusterAccess> Insight for InsightService<P> {
         let request = request.into_inner();
         let context = self.access.context().await?;
         let now = (self.clock)();
-        let time = |at: &Option<prost_types::Timestamp>| at.as_ref().map(since_epoch);
-        let wanted = EventFilter {
-            since: time(&request.since).unwrap_or(Duration::ZERO),
-            until: time(&request.until),
-            kinds: request.kinds,
-            refs: request.refs,
-            actions: request.actions,
-            by_users: request.by_people,
-        };
+        let wanted = EventFilter::new(&request);
         let store = context.consensus.store();
         let (past, from) = match (&request.since, &context.journal) {
             (Some(_), Some(journal)) => {
@@ -447,8 +417,8 @@ impl<P: ClusterAccess> Insight for InsightService<P> {
                 let (sink, filter) = (Arc::clone(&found), wanted.clone());
                 let read = journal.read(wanted.since, move |page| {
                     let mut found = sink.lock();
-                    let events = page.entries.into_iter().filter_map(|entry| entry.event);
-                    found.extend(events.filter(|event| filter.has(event)));
+                    let entries = page.entries.into_iter();
+                    found.extend(entries.filter_map(|entry| filter.select(entry)));
                     found.len() <= PAST_MAX
                 });
                 let from = read.await.map_err(|error| {

@@ -63,7 +63,6 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Request, Status};
 
 pub(crate) use self::node_volumes::NodeVolumes;
-pub use self::stack::differences;
 use self::transfers::Transfers;
 pub use self::watch::shown;
 use crate::clock::{Clock, timestamp};

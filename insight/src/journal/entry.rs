@@ -3,22 +3,20 @@
 use std::time::Duration;
 
 use swarm_manager::clock::{since_epoch, timestamp};
-use swarm_manager::control::{differences, shown};
-use swarm_manager::orchestrator::view::{availability, is_wanted};
+use swarm_manager::control::shown;
+use swarm_manager::orchestrator::view::is_wanted;
 use swarm_proto::task_state;
-use swarm_proto::v1::service_mode::Mode;
-use swarm_proto::v1::{
-    Cluster, Happening, JournalEntry, Meta, Node, NodeAvailability, NodeRole, NodeState, Object,
-    ObjectKind, Service, Task, UpdateState, object,
-};
+use swarm_proto::v1::{Happening, JournalEntry, Meta, Object, ObjectKind, Service, Task, object};
 use swarm_store::{AnyObject, Change, Event, State};
 
-use super::volumes;
+use super::{nodes, objects, services, volumes};
 use crate::display;
 use crate::why::ending;
 
 /// Internal object kinds, which are not journalled.
 const INTERNAL_KINDS: [ObjectKind; 2] = [ObjectKind::StackRevision, ObjectKind::StagedPart];
+/// Maximum number of changed settings that one entry lists.
+const CHANGES_SHOWN: usize = 50;
 
 /// Returns one entry for each object in `change`. `now` is used if the change has no timestamp.
 pub fn entries(change: &Change, now: Duration) -> impl Iterator<Item = JournalEntry> + '_ {
@@ -53,28 +51,7 @@ fn entry(event: &Event, change: &Change, now: Duration) -> Option<JournalEntry> 
             },
             ..,
         ) => of_task(state, old, new)?,
-        (
-            Event::Node {
-                old: Some(old),
-                new: Some(new),
-            },
-            ..,
-        ) => of_node(old, new),
-        (
-            Event::Service {
-                old: Some(old),
-                new: Some(new),
-            },
-            ..,
-        ) => ("update".to_owned(), of_service(old, new)),
-        (
-            Event::Cluster {
-                old: Some(old),
-                new: Some(new),
-            },
-            ..,
-        ) => ("update".to_owned(), of_cluster(old, new)),
-        _ => ("update".to_owned(), String::new()),
+        _ => of_update(event, change)?,
     };
     let subject = after.as_ref().or(before.as_ref())?;
     let mut happening = Happening {
@@ -117,6 +94,35 @@ fn entry(event: &Event, change: &Change, now: Duration) -> Option<JournalEntry> 
         event: Some(happening),
         before,
     })
+}
+
+/// Returns the action and detail text for the update of an object with settings. The text is empty
+/// if the cluster has changed only its own bookkeeping.
+fn of_update(event: &Event, change: &Change) -> Option<(String, String)> {
+    let mut action = "update";
+    let parts = match event {
+        Event::Node { old, new } => {
+            let parts;
+            (action, parts) = nodes::update(old.as_ref()?, new.as_ref()?);
+            parts
+        }
+        Event::Service { old, new } => services::changes(old.as_ref()?, new.as_ref()?, change),
+        Event::Cluster { old, new } => objects::cluster(old.as_ref()?, new.as_ref()?),
+        Event::Network { old, new } => objects::network(old.as_ref()?, new.as_ref()?),
+        Event::ClusterContainer { old, new } => objects::container(old.as_ref()?, new.as_ref()?),
+        Event::Secret { old, new } => {
+            objects::file(old.as_ref()?.spec.as_ref(), new.as_ref()?.spec.as_ref())
+        }
+        Event::Config { old, new } => {
+            objects::file(old.as_ref()?.spec.as_ref(), new.as_ref()?.spec.as_ref())
+        }
+        _ => Vec::new(),
+    };
+    let detail = match parts.is_empty() && action == "update" && change.author.is_some() {
+        true => "no settings changed".to_owned(),
+        false => display::short_list(&parts, CHANGES_SHOWN),
+    };
+    Some((action.to_owned(), detail))
 }
 
 /// Returns an object's display name.
@@ -162,6 +168,12 @@ fn time(after: Option<&AnyObject>, now: Duration) -> prost_types::Timestamp {
 fn made(event: &Event, state: &State) -> String {
     match event {
         Event::Service { new: Some(new), .. } => image(new).to_owned(),
+        Event::Network { new: Some(new), .. } => {
+            let policy = new.spec.as_ref().and_then(|spec| spec.policy.as_ref());
+            let rules = policy.iter().flat_map(|policy| &policy.allow);
+            let rules: Vec<String> = rules.map(|rule| format!("rule {rule}")).collect();
+            display::short_list(&rules, CHANGES_SHOWN)
+        }
         Event::Task { new: Some(new), .. } if !new.node_id.is_empty() => {
             format!("for {}", display::host(state, &new.node_id))
         }
@@ -178,10 +190,16 @@ fn image(service: &Service) -> &str {
 /// Returns the action and detail text for a task update, or `None` if the update changes nothing
 /// that users need to see.
 fn of_task(state: &State, old: &Task, new: &Task) -> Option<(String, String)> {
+    let err = |task: &Task| {
+        task.status
+            .as_ref()
+            .map_or_else(String::new, |status| status.err.clone())
+    };
     if old.state() != new.state() {
         let word = task_state::name(new.state()).to_owned();
         let detail = match task_state::is_terminal(new.state()) {
             true if new.state() != swarm_proto::v1::TaskState::Shutdown => ending(new).1,
+            false if err(old) != err(new) && !err(new).is_empty() => err(new),
             _ if old.node_id.is_empty() && !new.node_id.is_empty() => {
                 format!("on {}", display::host(state, &new.node_id))
             }
@@ -189,11 +207,6 @@ fn of_task(state: &State, old: &Task, new: &Task) -> Option<(String, String)> {
         };
         return Some((word, detail));
     }
-    let err = |task: &Task| {
-        task.status
-            .as_ref()
-            .map_or_else(String::new, |status| status.err.clone())
-    };
     let health = |task: &Task| task.status.as_ref().is_some_and(|status| status.healthy);
     if err(old) != err(new) {
         return Some(("update".to_owned(), err(new)));
@@ -220,195 +233,11 @@ fn new_volume_warning(old: &Task, new: &Task) -> Option<String> {
     new.filter(|_| old != new).map(str::to_owned)
 }
 
-fn of_node(old: &Node, new: &Node) -> (String, String) {
-    let state = |node: &Node| node.status.as_ref().map(|status| status.state());
-    if state(old) != state(new) {
-        let word = match state(new) {
-            Some(NodeState::Ready) => "ready",
-            Some(NodeState::Down) => "down",
-            Some(NodeState::Disconnected) => "disconnected",
-            _ => "unknown",
-        };
-        let why = new
-            .status
-            .as_ref()
-            .map_or("", |status| status.message.as_str());
-        return (word.to_owned(), why.to_owned());
-    }
-    let mut parts = Vec::new();
-    if availability(old) != availability(new) {
-        parts.push(match availability(new) {
-            NodeAvailability::Active => "availability active",
-            NodeAvailability::Pause => "availability pause",
-            NodeAvailability::Drain => "availability drain",
-        });
-    }
-    if old.role() != new.role() {
-        parts.push(match new.role() {
-            NodeRole::Manager => "is now a manager",
-            NodeRole::Worker => "is now a worker",
-        });
-    }
-    let spec = |node: &Node| node.spec.clone().unwrap_or_default();
-    if spec(old).desired_role != spec(new).desired_role {
-        parts.push(if spec(new).desired_role() == NodeRole::Manager {
-            "promoted"
-        } else {
-            "demoted"
-        });
-    }
-    if spec(old).excused_until != spec(new).excused_until {
-        parts.push(if spec(new).excused_until.is_some() {
-            "swarmd upgrade started"
-        } else {
-            "swarmd upgrade ended"
-        });
-    }
-    let labels = |node: &Node| node.spec.as_ref().and_then(|spec| spec.annotations.clone());
-    if labels(old) != labels(new) {
-        parts.push("labels");
-    }
-    if old.ingress != new.ingress {
-        parts.push("ingress address");
-    }
-    if parts.is_empty() && old.description != new.description {
-        parts.extend(changed_description_fields(old, new));
-    }
-    ("update".to_owned(), parts.join(", "))
-}
-
-/// Returns the names of the `NodeDescription` fields that differ between `old` and `new`.
-fn changed_description_fields(old: &Node, new: &Node) -> Vec<&'static str> {
-    let [old, new] = [old, new].map(|node| node.description.clone().unwrap_or_default());
-    let fields = [
-        (old.hostname != new.hostname, "hostname"),
-        (old.resources != new.resources, "resources"),
-        (old.engine_labels != new.engine_labels, "engine labels"),
-        (old.engine_version != new.engine_version, "swarmd version"),
-        (old.routes != new.routes, "routes"),
-        (old.problems != new.problems, "problems"),
-        (old.taken_ports != new.taken_ports, "ports in use"),
-    ];
-    let changed = fields.into_iter().filter(|(differs, _)| *differs);
-    let mut names: Vec<&'static str> = changed.map(|(_, name)| name).collect();
-    if names.is_empty() {
-        names.push("description");
-    }
-    names
-}
-
-fn of_cluster(old: &Cluster, new: &Cluster) -> String {
-    let [before, after] = [old, new].map(|cluster| cluster.root_ca.clone().unwrap_or_default());
-    let changed = [
-        (old.spec != new.spec, "settings"),
-        (
-            old.unlock_key != new.unlock_key,
-            match (old.unlock_key.is_empty(), new.unlock_key.is_empty()) {
-                (true, _) => "autolock on",
-                (_, true) => "autolock off",
-                _ => "new unlock key",
-            },
-        ),
-        (
-            old.backup_schedule != new.backup_schedule,
-            if new.backup_schedule.is_some() {
-                "scheduled backups on"
-            } else {
-                "scheduled backups off"
-            },
-        ),
-        (
-            after.next.is_some() && before.next != after.next,
-            "root CA rotation started",
-        ),
-        (before.digest != after.digest, "new root CA"),
-        (before.join_tokens != after.join_tokens, "join tokens"),
-    ];
-    let mut parts: Vec<String> = changed
-        .iter()
-        .filter(|(is, _)| *is)
-        .map(|(_, what)| (*what).to_owned())
-        .collect();
-    for (has, has_not, word) in [(new, old, "issued"), (old, new, "revoked")] {
-        for one in has
-            .client_certificates
-            .iter()
-            .filter(|one| !has_not.client_certificates.contains(one))
-        {
-            parts.push(format!(
-                "certificate of {} ({}) {word}",
-                one.name,
-                one.rights.clone().unwrap_or_default()
-            ));
-        }
-    }
-    parts.join(", ")
-}
-
-fn of_service(old: &Service, new: &Service) -> String {
-    let mut parts = Vec::new();
-    if image(old) != image(new) {
-        parts.push(format!("image {} → {}", image(old), image(new)));
-    }
-    let replicas = |service: &Service| match service.spec.as_ref()?.mode?.mode? {
-        Mode::Replicated(mode) => Some(mode.replicas.unwrap_or(1)),
-        _ => None,
-    };
-    if let (Some(before), Some(after)) = (replicas(old), replicas(new))
-        && before != after
-    {
-        parts.push(format!("replicas {before} → {after}"));
-    }
-    if let (Some(before), Some(after)) = (&old.spec, &new.spec)
-        && before != after
-    {
-        if before.autoscale() != after.autoscale() {
-            parts.push(after.autoscale().map_or_else(
-                || "autoscaling off".to_owned(),
-                |range| format!("autoscaling {}..{}", range.min, range.max),
-            ));
-        }
-        let subject = differences(before, after);
-        let rest = subject
-            .split(", ")
-            .filter(|part| !["image", "replicas", "other settings"].contains(part));
-        parts.extend(rest.map(str::to_owned));
-    }
-    let update = |service: &Service| service.update_status.as_ref().map(|status| status.state());
-    if update(old) != update(new) {
-        parts.push(match update(new) {
-            Some(UpdateState::Updating) => "update started".to_owned(),
-            Some(UpdateState::Paused | UpdateState::RollbackPaused) => "update paused".to_owned(),
-            Some(UpdateState::Completed) => "update completed".to_owned(),
-            Some(UpdateState::RollbackStarted) => "rollback started".to_owned(),
-            Some(UpdateState::RollbackCompleted) => "rollback completed".to_owned(),
-            Some(UpdateState::Unspecified) | None => String::new(),
-        });
-    }
-    parts.retain(|part| !part.is_empty());
-    parts.join(", ")
-}
-
-/// Returns whether `event` matches one of the names or IDs in `refs`. An empty list matches all.
-pub(crate) fn is_about(event: &Happening, refs: &[String]) -> bool {
-    let mut refs = refs.iter();
-    refs.len() == 0
-        || refs.any(|wanted| {
-            event.id.starts_with(wanted.as_str())
-                // A move is named after all its volumes.
-                || event.name.split(", ").any(|name| name == wanted)
-                || event.node == *wanted
-                || event.service_id == *wanted
-                || event.node_id == *wanted
-                || event
-                    .name
-                    .strip_prefix(wanted.as_str())
-                    .is_some_and(|rest| rest.starts_with('.'))
-        })
-}
-
 /// Returns an object's creation time since the Unix epoch.
 pub(crate) fn created_at(subject: &AnyObject) -> Duration {
     let at = meta(subject).and_then(|meta| meta.created_at.as_ref());
     at.map_or(Duration::ZERO, since_epoch)
 }
+
+#[cfg(test)]
+mod tests;

@@ -3,12 +3,15 @@
 //! Measurements, such as a volume's size and a move's progress, get no entries. Neither do anonymous
 //! volumes, which come and go with containers.
 
-use swarm_proto::v1::{ClusterVolume, MovePhase, VolumeBinding, VolumeMove, VolumeScope};
+use swarm_proto::v1::{
+    ClusterVolume, MovePhase, VolumeAccess, VolumeBinding, VolumeDetails, VolumeMove, VolumeScope,
+};
 use swarm_store::State;
 
+use super::settings::Settings;
 use crate::display;
 
-/// Maximum number of slots named in an entry.
+/// Maximum number of slots or settings named in an entry.
 const SLOTS_SHOWN: usize = 5;
 
 /// An entry's action, and its detail text.
@@ -85,8 +88,30 @@ fn of_use(
         let detail = format!("the superseded copy on {} is gone", copy.hostname);
         return Some(("update", detail));
     }
-    let owners = |volume: &ClusterVolume| volume.details.as_ref()?.ownership.clone();
-    (owners(old) != owners(new)).then(|| ("update", "owners".to_owned()))
+    let parts = Settings::changes(old.details.as_ref()?, new.details.as_ref()?, settings);
+    (!parts.is_empty()).then(|| ("update", display::short_list(&parts, SLOTS_SHOWN)))
+}
+
+fn settings(settings: &mut Settings, details: &VolumeDetails) {
+    let ownership = details.ownership.clone().unwrap_or_default();
+    let access = match ownership.access() {
+        VolumeAccess::Owners => "owners",
+        VolumeAccess::Admins => "admins",
+        VolumeAccess::Assigned => "assigned owners",
+    };
+    settings.value("access", access);
+    let owners = ownership.owners.iter().map(|owner| {
+        let labels = owner
+            .labels
+            .iter()
+            .map(|(key, value)| format!("{key}={value}"));
+        match owner.labels.is_empty() {
+            true => format!("service {}", owner.service_id),
+            false => Vec::from_iter(labels).join(" "),
+        }
+    });
+    settings.items("owner", owners);
+    settings.map("label", &details.labels);
 }
 
 /// Describes that the slots in `lost` no longer return to the volume; `None` if there are none.

@@ -10,7 +10,6 @@ mod tests;
 use std::sync::Arc;
 use std::time::Duration;
 
-pub use plan::differences;
 use prost::Message as _;
 use swarm_proto::defaults::TRANSACTION_MAX;
 use swarm_proto::id::random_id;

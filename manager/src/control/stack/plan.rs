@@ -24,7 +24,6 @@ use swarm_proto::v1::{
 use swarm_store::{ProposeError, State};
 use tonic::Status;
 
-pub use self::differences::differences;
 use super::super::references::Budget;
 use super::super::{error, ignored, validate};
 use crate::clock::timestamp;

@@ -3,8 +3,7 @@
 use swarm_proto::v1::ServiceSpec;
 
 /// Summarizes the differences between two specs for display: "image, env".
-#[must_use]
-pub fn differences(old: &ServiceSpec, new: &ServiceSpec) -> String {
+pub(super) fn differences(old: &ServiceSpec, new: &ServiceSpec) -> String {
     let (old_task, new_task) = (
         old.task.as_deref().cloned().unwrap_or_default(),
         new.task.as_deref().cloned().unwrap_or_default(),

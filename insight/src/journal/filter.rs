@@ -1,0 +1,95 @@
+//! Selects the journal entries that a request for events asks for. Pure.
+//!
+//! The journal holds every change, because past versions of objects are rebuilt from it. Noise is
+//! left out on reading, which also covers the entries that earlier releases wrote.
+
+use std::time::Duration;
+
+use swarm_manager::clock::since_epoch;
+use swarm_proto::v1::{EventsRequest, Happening, JournalEntry, ObjectKind, object};
+
+/// The actions that every task goes through, apart from running and ending.
+const ROUTINE_STEPS: [&str; 10] = [
+    "create",
+    "new",
+    "pending",
+    "assigned",
+    "accepted",
+    "preparing",
+    "ready",
+    "starting",
+    "update",
+    "remove",
+];
+/// Further routine actions of a job's task, for which only the outcome matters.
+const ROUTINE_JOB_STEPS: [&str; 3] = ["running", "healthy", "stopping"];
+
+/// The filters of an `Events` request.
+#[derive(Clone)]
+pub(crate) struct EventFilter {
+    pub since: Duration,
+    pub until: Option<Duration>,
+    kinds: Vec<i32>,
+    refs: Vec<String>,
+    actions: Vec<String>,
+    by_users: bool,
+}
+
+impl EventFilter {
+    pub fn new(request: &EventsRequest) -> Self {
+        Self {
+            since: request.since.as_ref().map_or(Duration::ZERO, since_epoch),
+            until: request.until.as_ref().map(since_epoch),
+            kinds: request.kinds.clone(),
+            refs: request.refs.clone(),
+            actions: request.actions.clone(),
+            by_users: request.by_people,
+        }
+    }
+
+    /// Returns the entry's event if the request asks for it.
+    pub fn select(&self, entry: JournalEntry) -> Option<Happening> {
+        let before = entry.before.and_then(|before| before.object);
+        let is_job = matches!(before, Some(object::Object::Task(task)) if task.run > 0);
+        let event = entry.event.filter(|event| self.matches(event))?;
+        let is_noise = match event.kind() {
+            ObjectKind::Task => is_routine_step(&event, is_job) && !self.asks_for_steps(&event),
+            // The cluster has updated its own bookkeeping.
+            _ => event.action == "update" && event.detail.is_empty() && event.author.is_none(),
+        };
+        (!is_noise).then_some(event)
+    }
+
+    fn matches(&self, event: &Happening) -> bool {
+        let at = event.at.as_ref().map_or(Duration::ZERO, since_epoch);
+        at >= self.since
+            && self.until.is_none_or(|until| at <= until)
+            && (self.kinds.is_empty() || self.kinds.contains(&event.kind))
+            && (self.actions.is_empty() || self.actions.contains(&event.action))
+            && (!self.by_users || event.author.is_some())
+            && (self.refs.is_empty() || self.refs.iter().any(|wanted| is_about(event, wanted)))
+    }
+
+    /// Whether the request names the kind or action of a task's event, or the task itself.
+    fn asks_for_steps(&self, event: &Happening) -> bool {
+        let is_task = |wanted: &String| event.name == *wanted || event.id.starts_with(wanted);
+        !self.kinds.is_empty() || !self.actions.is_empty() || self.refs.iter().any(is_task)
+    }
+}
+
+/// Whether a task's event is an expected step without an error or a warning.
+fn is_routine_step(event: &Happening, is_job: bool) -> bool {
+    let (action, detail) = (event.action.as_str(), event.detail.as_str());
+    let place = detail.strip_prefix("on ").or(detail.strip_prefix("for "));
+    (detail.is_empty() || place == Some(&event.node))
+        && (ROUTINE_STEPS.contains(&action) || (is_job && ROUTINE_JOB_STEPS.contains(&action)))
+}
+
+/// Whether `wanted` is the name or ID of the event's object, or of its service or node.
+fn is_about(event: &Happening, wanted: &str) -> bool {
+    event.id.starts_with(wanted)
+        // A move is named after all its volumes.
+        || event.name.split(", ").any(|name| name == wanted)
+        || [&event.node, &event.service_id, &event.node_id].iter().any(|of| *of == wanted)
+        || (event.name.strip_prefix(wanted)).is_some_and(|rest| rest.starts_with('.'))
+}
