@@ -3,6 +3,7 @@
 mod dashboard;
 mod diff;
 mod events;
+mod period;
 mod show;
 mod status;
 mod whatif;

@@ -1,14 +1,16 @@
 //! `swarm diff`
 
-use serde_json::Value;
+use serde_json::{Value, json};
 use swarm_proto::v1::{GetChangesRequest, Object, ObjectChange, ObjectKind, object};
 
+use super::events::is_json;
+use super::period;
 use super::show::as_json;
 use crate::container::changes;
 use crate::daemon::Daemon;
 use crate::failure::Result;
-use crate::output::difference::differences;
-use crate::output::human::{now, parse_time};
+use crate::output::difference::{Difference, differences};
+use crate::output::human::now;
 use crate::output::{self, Text};
 
 /// Inspect changes to a container's filesystem or, with --from, to the objects of the swarm
@@ -24,21 +26,35 @@ pub struct Diff {
     /// Only show objects of this type (default all except tasks)
     #[arg(long = "type", requires = "from")]
     kinds: Vec<String>,
+    /// Format output: 'json'
+    #[arg(long, requires = "from")]
+    format: Option<String>,
     /// Name or ID of a container on this node
     #[arg(required_unless_present = "from")]
     container: Option<String>,
 }
 
-/// Bookkeeping fields and measurements that are excluded from the comparison.
-const IGNORED_FIELDS: [&str; 8] = [
+/// Bookkeeping fields, measurements and copies of the spec, which are not compared.
+const IGNORED_FIELDS: [&str; 11] = [
     "Version",
     "UpdatedAt",
     "CreatedAt",
     "PreviousSpec",
+    "Endpoint",
+    "JobStatus",
+    "ServiceStatus",
     "Size",
     "InUse",
     "LastUsedAt",
     "Progress",
+];
+/// Nested fields that are not compared, as a JSON pointer to their object and their name.
+const IGNORED_DETAILS: [(&str, &str); 5] = [
+    ("/Description", "TLSInfo"),
+    ("/Description", "TakenPorts"),
+    ("/UpdateStatus", "StartedAt"),
+    ("/UpdateStatus", "CompletedAt"),
+    ("/UpdateStatus", "Message"),
 ];
 
 /// Prints each object that was created, removed or changed, with its changed fields.
@@ -46,29 +62,41 @@ pub async fn run(flags: Diff, daemon: &Daemon) -> Result {
     if let Some(container) = &flags.container {
         return changes(container, &daemon.engine()).await;
     }
-    let from = flags.from.as_deref().unwrap_or_default();
-    let time = |flag: &str, text: &str| {
-        parse_time(text, now()).map_err(|error| format!("invalid value for {flag:?}: {error}"))
-    };
+    let (is_json, now) = (is_json(flags.format.as_deref())?, now());
+    let from = period::start("from", flags.from.as_deref().unwrap_or_default(), now)?;
+    let to = flags.to.as_deref();
+    let to = to
+        .map(|text| period::end("to", text, Some(&from), now))
+        .transpose()?;
     let kinds: std::result::Result<Vec<_>, _> =
         flags.kinds.iter().map(|word| super::kind(word)).collect();
     let request = GetChangesRequest {
-        from: Some(time("from", from)?),
-        to: flags.to.as_deref().map(|to| time("to", to)).transpose()?,
+        from: Some(from),
+        to,
         kinds: kinds?.into_iter().map(Into::into).collect(),
     };
     let mut stream = daemon.insight().get_changes(request).await?.into_inner();
+    let mut is_empty = true;
     while let Some(message) = stream.message().await? {
-        for change in &message.changes {
-            output::print(&text(change))?;
+        for change in message.changes.iter().filter_map(Change::of) {
+            is_empty = false;
+            match is_json {
+                true => output::line(&change.as_json().to_string())?,
+                false => output::print(&change.text())?,
+            }
         }
     }
+    let what = if is_empty { "No changes" } else { "Changes" };
+    let to = to.as_ref().map_or_else(|| "now".to_owned(), period::local);
+    period::note(&format!(
+        "{what} between {} and {to}.",
+        period::local(&from)
+    ));
     Ok(())
 }
 
-/// Returns an object's kind and name, e.g. "service web".
-fn title(object: &Object) -> String {
-    let name = match &object.object {
+fn name(object: &Object) -> String {
+    match &object.object {
         Some(object::Object::Service(service)) => service.name().to_owned(),
         Some(object::Object::Network(network)) => network.name().to_owned(),
         Some(object::Object::Secret(secret)) => secret.name().to_owned(),
@@ -84,35 +112,97 @@ fn title(object: &Object) -> String {
         }
         Some(object::Object::VolumeMove(moving)) => moving.names(),
         _ => String::new(),
-    };
-    match object.kind() {
-        ObjectKind::Cluster => "the cluster".to_owned(),
-        kind => format!("{} {name}", super::word(kind)),
     }
 }
 
-/// Formats a change: "+" for a created object, "-" for a removed one, or else the changed fields.
-fn text(change: &ObjectChange) -> Text {
-    let (before, after) = match (&change.before, &change.after) {
-        (None, None) => return Text::new(),
-        (None, Some(new)) => return Text::from_iter([format!("+ {}", title(new))]),
-        (Some(old), None) => return Text::from_iter([format!("- {}", title(old))]),
-        (Some(before), Some(after)) => (before, after),
-    };
-    let shown = |object: &Object| {
-        let mut shown = as_json(object);
-        if let Value::Object(fields) = &mut shown {
-            fields.retain(|name, _| !IGNORED_FIELDS.contains(&name.as_str()));
-        }
-        shown
-    };
-    let mut found = Vec::new();
-    differences(&shown(before), &shown(after), "", &mut found);
-    if found.is_empty() {
-        return Text::new();
+/// The change of one object.
+struct Change<'a> {
+    object: &'a Object,
+    /// "create", "remove" or "update".
+    action: &'static str,
+    fields: Vec<Difference>,
+}
+
+impl<'a> Change<'a> {
+    /// Returns `None` if only ignored fields have changed.
+    fn of(change: &'a ObjectChange) -> Option<Self> {
+        let (object, action, fields) = match (&change.before, &change.after) {
+            (None, None) => return None,
+            (None, Some(new)) => (new, "create", Vec::new()),
+            (Some(old), None) => (old, "remove", Vec::new()),
+            (Some(old), Some(new)) => (new, "update", differences(&compared(old), &compared(new))),
+        };
+        // A secret's data is never returned, so any update of it may have changed that.
+        let is_shown =
+            action != "update" || !fields.is_empty() || object.kind() == ObjectKind::Secret;
+        is_shown.then_some(Self {
+            object,
+            action,
+            fields,
+        })
     }
-    let lines = found.iter().map(|line| format!("    {line}"));
-    std::iter::once(format!("  {}", title(after)))
-        .chain(lines)
-        .collect()
+
+    /// Formats "+" for a created object, "-" for a removed one, or else the changed fields.
+    fn text(&self) -> Text {
+        let title = match self.object.kind() {
+            ObjectKind::Cluster => "the cluster".to_owned(),
+            kind => format!("{} {}", super::word(kind), name(self.object)),
+        };
+        let title = match self.action {
+            "create" => format!("+ {title}"),
+            "remove" => format!("- {title}"),
+            _ if self.fields.is_empty() => format!("  {title}: updated; its data is not shown"),
+            _ => format!("  {title}"),
+        };
+        let lines = self
+            .fields
+            .iter()
+            .map(|field| format!("    {}", field.line()));
+        std::iter::once(title).chain(lines).collect()
+    }
+
+    fn as_json(&self) -> Value {
+        let fields = self.fields.iter();
+        let fields = fields.map(|one| json!({"Field": one.field, "Old": one.old, "New": one.new}));
+        json!({
+            "Type": super::word(self.object.kind()),
+            "ID": self.object.id(),
+            "Name": name(self.object),
+            "Action": self.action,
+            "Changes": fields.collect::<Value>(),
+        })
+    }
+}
+
+/// Returns the JSON of an object without the fields that are not compared.
+fn compared(object: &Object) -> Value {
+    let mut json = as_json(object);
+    let ignored = IGNORED_FIELDS.map(|name| ("", name));
+    for (parent, name) in ignored.into_iter().chain(IGNORED_DETAILS) {
+        if let Some(Value::Object(fields)) = json.pointer_mut(parent) {
+            fields.retain(|field, _| field != name);
+        }
+    }
+    json
+}
+
+#[cfg(test)]
+mod tests {
+    use swarm_proto::v1::service_mode::Mode;
+    use swarm_proto::v1::{ReplicatedJob, Service, ServiceMode};
+
+    use super::*;
+
+    #[test]
+    fn another_run_of_a_job_is_no_change() {
+        let mut job = Service::default();
+        job.spec.get_or_insert_default().mode = Some(ServiceMode {
+            mode: Some(Mode::ReplicatedJob(ReplicatedJob::default())),
+        });
+        let [before, after] = [(); 2].map(|()| {
+            job.begin_run(None, None);
+            Some(Object::from(job.clone()))
+        });
+        assert!(Change::of(&ObjectChange { before, after }).is_none());
+    }
 }

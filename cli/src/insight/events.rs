@@ -3,11 +3,12 @@
 use serde_json::json;
 use swarm_proto::v1::{EventsRequest, Happening, ObjectKind};
 
+use super::period;
 use crate::daemon::Daemon;
 use crate::failure::Result;
 use crate::filter::ParsedFilters;
 use crate::output;
-use crate::output::human::{now, parse_time, rfc3339};
+use crate::output::human::{now, rfc3339};
 
 /// The period shown when neither `--since` nor `--follow` is given.
 const DEFAULT_SINCE: &str = "1h";
@@ -40,24 +41,19 @@ const FILTERS: &[&str] = &[
 /// Prints one line per event. If `by_users` is set, prints only the changes that users made, each
 /// with the user's name.
 pub async fn run(flags: Events, by_users: bool, daemon: &Daemon) -> Result {
-    let is_json = match flags.format.as_deref() {
-        None => false,
-        Some("json") => true,
-        Some(other) => {
-            return Err(format!("unknown format {other:?}: only json is supported").into());
-        }
-    };
+    let is_json = is_json(flags.format.as_deref())?;
     let given = ParsedFilters::parse(&flags.filter, FILTERS)?;
-    let time = |flag: &str, text: Option<&str>| {
-        let time = text.map(|text| parse_time(text, now())).transpose();
-        time.map_err(|error| format!("invalid value for {flag:?}: {error}"))
-    };
+    let now = now();
     let since = flags.since.as_deref();
     let since = since.or(Some(DEFAULT_SINCE).filter(|_| !flags.follow));
-    let mut until = time("until", flags.until.as_deref())?;
-    if !flags.follow && until.is_none() {
-        until = time("until", Some("0"))?;
-    }
+    let since = since
+        .map(|text| period::start("since", text, now))
+        .transpose()?;
+    let until = flags.until.as_deref();
+    let until = until.or(Some("0").filter(|_| !flags.follow));
+    let until = until
+        .map(|text| period::end("until", text, since.as_ref(), now))
+        .transpose()?;
     let kinds: std::result::Result<Vec<_>, _> = given
         .values("type")
         .iter()
@@ -65,7 +61,7 @@ pub async fn run(flags: Events, by_users: bool, daemon: &Daemon) -> Result {
         .collect();
     let refs = ["service", "node", "network", "task", "volume", "name"];
     let request = EventsRequest {
-        since: time("since", since)?,
+        since,
         until,
         kinds: kinds?.into_iter().map(Into::into).collect(),
         refs: refs.iter().flat_map(|key| given.values(key)).collect(),
@@ -80,6 +76,15 @@ pub async fn run(flags: Events, by_users: bool, daemon: &Daemon) -> Result {
         }))?;
     }
     Ok(())
+}
+
+/// Parses a `--format` flag whose only value is "json".
+pub(super) fn is_json(format: Option<&str>) -> Result<bool> {
+    match format {
+        None => Ok(false),
+        Some("json") => Ok(true),
+        Some(other) => Err(format!("unknown format {other:?}: only json is supported").into()),
+    }
 }
 
 fn as_json(event: &Happening) -> serde_json::Value {
@@ -104,23 +109,18 @@ fn line(event: &Happening, with_author: bool) -> String {
     let author = author
         .map(|author| format!("{} from {}  ", author.name, author.from))
         .unwrap_or_default();
-    let at = event.at.unwrap_or_default();
-    let at = jiff::Timestamp::new(at.seconds, 0).unwrap_or_default();
-    let at = at.to_zoned(jiff::tz::TimeZone::system());
+    let at = period::local(&event.at.unwrap_or_default());
     let subject = match event.kind() {
         ObjectKind::Cluster => "cluster".to_owned(),
         kind => format!("{} {}", super::word(kind), event.name),
     };
-    let mut text = format!(
-        "{}  {author}{subject} {}",
-        at.strftime("%F %T"),
-        event.action
-    );
+    let mut text = format!("{at}  {author}{subject} {}", event.action);
     if !event.node.is_empty() {
         text.push_str(&format!(" on {}", event.node));
     }
     // Skip the detail text if it only repeats the node's name, which is already shown.
-    if !event.detail.is_empty() && event.detail != format!("on {}", event.node) {
+    let place = ["on ", "for "].map(|word| format!("{word}{}", event.node));
+    if !event.detail.is_empty() && !place.contains(&event.detail) {
         text.push_str(&format!(": {}", event.detail));
     }
     text

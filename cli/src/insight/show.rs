@@ -1,16 +1,19 @@
 //! `swarm show`
 
+use std::time::Duration;
+
 use serde_json::{Value, json};
 use swarm_docker_api::swarm::file::File;
 use swarm_docker_api::swarm::network::Network;
 use swarm_docker_api::swarm::node::Node;
 use swarm_docker_api::swarm::service::Service;
 use swarm_proto::task_state;
-use swarm_proto::v1::{GetPastRequest, Object, Task, object};
+use swarm_proto::v1::{Cluster, GetPastRequest, Object, Task, object};
 
+use super::period;
 use crate::daemon::Daemon;
 use crate::failure::Result;
-use crate::output::human::{now, parse_time};
+use crate::output::human::now;
 use crate::output::list;
 use crate::volume;
 
@@ -33,8 +36,7 @@ pub struct Show {
 
 /// Prints the earlier state of the object in the format of `inspect`.
 pub async fn run(flags: Show, daemon: &Daemon) -> Result {
-    let at = parse_time(&flags.at, now())
-        .map_err(|error| format!("invalid value for \"at\": {error}"))?;
+    let at = period::start("at", &flags.at, now())?;
     let request = GetPastRequest {
         kind: super::kind(&flags.kind)?.into(),
         r#ref: flags.name,
@@ -59,25 +61,44 @@ pub fn as_json(object: &Object) -> Value {
             "Image": container.image,
             "NodeID": container.node_id,
         }),
-        Some(object::Object::Cluster(cluster)) => {
-            let spec = cluster.spec.clone().unwrap_or_default();
-            let users = cluster
-                .client_certificates
-                .iter()
-                .map(|known| known.name.as_str());
-            json!({
-                "ID": cluster.id,
-                "TaskHistoryRetentionLimit": spec.task_history_limit,
-                "Allowed": spec.allowed,
-                "Certificates": users.collect::<Vec<_>>(),
-            })
-        }
+        Some(object::Object::Cluster(found)) => cluster(found),
         Some(object::Object::ClusterVolume(found)) => volume::json::volume(found),
         Some(object::Object::VolumeMove(found)) => volume::json::volume_move(found),
         Some(object::Object::StackRevision(_) | object::Object::StagedPart(_)) | None => {
             Value::Null
         }
     }
+}
+
+fn cluster(cluster: &Cluster) -> Value {
+    let spec = cluster.spec.clone().unwrap_or_default();
+    let nanos = |span: Option<prost_types::Duration>| {
+        u64::try_from(Duration::try_from(span?).ok()?.as_nanos()).ok()
+    };
+    let users = cluster.client_certificates.iter().map(|known| &known.name);
+    let backups = cluster.backup_schedule.as_ref().map(|schedule| {
+        json!({
+            "Dir": schedule.dir,
+            "Every": nanos(schedule.every),
+            "Keep": schedule.keep,
+            "Volumes": schedule.volumes.as_ref().map(|volumes| &volumes.names),
+        })
+    });
+    json!({
+        "ID": cluster.id,
+        "TaskHistoryRetentionLimit": spec.task_history_limit,
+        "Allowed": spec.allowed,
+        "Certificates": users.collect::<Vec<_>>(),
+        "Labels": spec.annotations.unwrap_or_default().labels,
+        "HeartbeatPeriod": nanos(spec.heartbeat_period),
+        "NodeCertExpiry": nanos(spec.node_cert_expiry),
+        "SnapshotInterval": spec.snapshot_interval,
+        "AutoLockManagers": spec.autolock,
+        "RebalancePerHour": spec.rebalance_per_hour,
+        "DefaultAddrPool": cluster.default_addr_pool,
+        "RootCA": cluster.root_ca.as_ref().map(|root| &root.digest),
+        "BackupSchedule": backups,
+    })
 }
 
 fn task(task: &Task) -> Value {

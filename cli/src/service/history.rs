@@ -6,7 +6,7 @@ use swarm_proto::v1::{GetServiceRequest, ServiceRevision};
 
 use crate::daemon::Daemon;
 use crate::failure::Result;
-use crate::output::difference::differences;
+use crate::output::difference::{Difference, differences};
 use crate::output::human;
 use crate::output::list::{self, Columns, Format, Row};
 use crate::tasks::shown_image;
@@ -84,8 +84,10 @@ fn rows(revisions: &[ServiceRevision]) -> Vec<Row> {
 
 /// Summarises the first few differences between two specs.
 fn named(old: &Value, new: &Value) -> String {
-    let mut found = Vec::new();
-    differences(old, new, "", &mut found);
+    let mut found: Vec<String> = differences(old, new)
+        .iter()
+        .map(Difference::summary)
+        .collect();
     let more = found.len() > NAMED_MAX;
     found.truncate(NAMED_MAX);
     let named = found.join(", ");
