@@ -50,6 +50,7 @@ pub struct Service {
     /// Kept as JSON, so that fields unknown to us survive an update.
     pub spec: Value,
     pub endpoint: Value,
+    pub update_status: Value,
 }
 
 #[derive(Clone, Debug, Default, Deserialize)]
@@ -60,6 +61,7 @@ pub struct Task {
     #[serde(rename = "NodeID")]
     pub node_id: String,
     pub slot: u64,
+    pub spec: Value,
     pub created_at: String,
     pub desired_state: String,
     pub status: Value,
@@ -77,6 +79,11 @@ impl Task {
             self.state(),
             "complete" | "shutdown" | "failed" | "rejected" | "remove" | "orphaned"
         )
+    }
+
+    /// Whether the task runs, and Docker does not mean to stop it.
+    pub fn is_serving(&self) -> bool {
+        self.state() == "running" && self.desired_state == "running"
     }
 
     /// Returns the ID of the task's container, if its node has created one.

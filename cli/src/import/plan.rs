@@ -47,6 +47,9 @@ fn is_due(snapshot: &Snapshot, source: &Source, flags: &Import, batch: &mut Batc
         (Phase::Active, false) if source.is_job() => batch.refuse(format!(
             "job {name} is running in Docker: wait until it has finished, or remove it"
         )),
+        (Phase::Active, false) if source.is_half_updated => batch.refuse(format!(
+            "service {name} has an unfinished update in Docker, and neither the import nor the way back would keep the version that still runs: complete the update, or run `docker service rollback {name}`"
+        )),
         (Phase::Finished, false) if flags.service.iter().all(|named| named != name) => {
             batch.warn(format!(
                 "service {name} has finished, and stays in Docker; `swarm import --service {name}` imports it and runs it again"

@@ -55,6 +55,8 @@ pub struct Source {
     pub phase: Phase,
     /// Whether Docker's spec has an import's changes. They outlive a `docker service scale`.
     pub is_changed: bool,
+    /// Whether an update or a rollback has not completed, and tasks still run another version.
+    pub is_half_updated: bool,
     /// The slots at the time of the stop, until all have been started again.
     homes: BTreeMap<u64, Option<String>>,
     /// How many of those have been started again.
@@ -67,6 +69,7 @@ impl Source {
         let label = service.spec["Labels"][STOPPED].as_str();
         let saved: Option<Saved> = label.and_then(|text| serde_json::from_str(text).ok());
         let mut source = Self {
+            is_half_updated: is_half_updated(&service, tasks),
             id: service.id,
             spec: service.spec,
             ports: service.endpoint["Ports"].clone(),
@@ -230,6 +233,17 @@ impl Source {
     }
 }
 
+/// Looks at the tasks too, because a paused update keeps its status after they have been replaced.
+fn is_half_updated(service: &Service, tasks: &[&Task]) -> bool {
+    let is_unfinished = matches!(
+        service.update_status["State"].as_str(),
+        Some("updating" | "paused" | "rollback_started" | "rollback_paused")
+    );
+    let wanted = &service.spec["TaskTemplate"]["ContainerSpec"];
+    let is_outdated = |task: &&Task| task.is_serving() && task.spec["ContainerSpec"] != *wanted;
+    is_unfinished && tasks.iter().any(is_outdated)
+}
+
 /// Sets a field of an object; `null` removes it.
 fn set(object: &mut Value, key: &str, value: Value) {
     match (object.as_object_mut(), value) {
@@ -248,8 +262,8 @@ fn slots(tasks: &[&Task], count: u64) -> BTreeMap<u64, Option<String>> {
     let last_node = |slot: u64| {
         let ran = (tasks.iter()).filter(|task| task.slot == slot && task.has_run());
         // After a failed start-first update, the older task is the one that still runs.
-        let is_serving = |task: &Task| task.state() == "running" && task.desired_state == "running";
-        (ran.max_by_key(|task| (is_serving(task), task.created()))).map(|task| task.node_id.clone())
+        (ran.max_by_key(|task| (task.is_serving(), task.created())))
+            .map(|task| task.node_id.clone())
     };
     let mut slots = BTreeMap::new();
     for slot in tasks.iter().map(|task| task.slot).chain(1..=count) {

@@ -319,3 +319,23 @@ fn a_second_run_continues_or_skips_a_stopped_service() {
     swarm.services = vec![first.source];
     assert_refused(&plan(&swarm), "exists here");
 }
+
+#[test]
+fn a_service_whose_tasks_run_another_version_is_refused() {
+    let mut swarm = swarm([&[]; 3]);
+    for (state, running, is_refused) in [
+        ("paused", "app:1", true),
+        ("updating", "app:1", true),
+        ("paused", "app:2", false),
+    ] {
+        let template = |image| json!({"ContainerSpec": {"Image": image}});
+        let spec = json!({"Name": "web", "TaskTemplate": template("app:2")});
+        let service = parse(json!({"Spec": spec, "UpdateStatus": {"State": state}}));
+        let task = parse(json!({"Slot": 1, "Spec": template(running),
+            "DesiredState": "running", "Status": {"State": "running"}}));
+        swarm.services = vec![Source::new(service, &[&task])];
+        let problems = plan(&swarm).problems;
+        let found = problems.iter().any(|it| it.contains("unfinished update"));
+        assert_eq!(found, is_refused, "{state} with {running}");
+    }
+}
