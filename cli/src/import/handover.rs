@@ -40,9 +40,11 @@ pub async fn stop_in_docker(docker: Docker<'_>, batch: &Batch) -> Result {
         ))?;
         running.extend((same.phase != Phase::Stopped && !same.is_job()).then_some(same));
     }
+    let deployments = snapshot::deployments(docker.daemon, running.clone()).await?;
     for source in running {
+        let deployment = source.stack().and_then(|it| deployments.get(it)).copied();
         say(&format!("Stopping service {} in Docker", source.name()));
-        update(docker, source, &source.stopped_spec()).await?;
+        update(docker, source, &source.stopped_spec(deployment)).await?;
     }
     Ok(())
 }

@@ -39,6 +39,7 @@ pub fn batch(snapshot: &Snapshot, group: &Group, flags: &Import) -> Batch {
 /// Whether the service is to be imported. If not, records why.
 fn is_due(snapshot: &Snapshot, source: &Source, flags: &Import, batch: &mut Batch) -> bool {
     let name = source.name();
+    let is_named = flags.service.iter().any(|named| named == name);
     match (source.phase, snapshot.has(source)) {
         (Phase::Active, true) => batch.refuse(format!(
             "service {name} exists here, and no import has stopped it in Docker: remove or rename one of the two"
@@ -50,14 +51,31 @@ fn is_due(snapshot: &Snapshot, source: &Source, flags: &Import, batch: &mut Batc
         (Phase::Active, false) if source.is_half_updated => batch.refuse(format!(
             "service {name} has an unfinished update in Docker, and neither the import nor the way back would keep the version that still runs: complete the update, or run `docker service rollback {name}`"
         )),
-        (Phase::Finished, false) if flags.service.iter().all(|named| named != name) => {
+        (Phase::Finished, false) if !is_named => {
             batch.warn(format!(
                 "service {name} has finished, and stays in Docker; `swarm import --service {name}` imports it and runs it again"
+            ));
+        }
+        (Phase::Stopped, false) if !is_named && stays_removed(snapshot, source, flags) => {
+            batch.warn(format!(
+                "service {name} has been removed here since its import; `swarm import --service {name}` imports it again"
             ));
         }
         (_, false) => return true,
     }
     false
+}
+
+/// Whether a stopped service is missing here because the user removed it, and not because its import
+/// was cut short. It might otherwise start on a volume that its successor uses. Only a stack that is
+/// named, and has no services left here, is imported again.
+fn stays_removed(snapshot: &Snapshot, source: &Source, flags: &Import) -> bool {
+    let (Some(stack), Some(before)) = (source.stack(), source.stopped_after) else {
+        return false;
+    };
+    let here = &snapshot.here;
+    here.deployments.get(stack).is_some_and(|it| *it > before)
+        && (flags.takes_all() || here.services_of(stack).next().is_some())
 }
 
 /// Lists what stays in Docker whichever services move.

@@ -9,7 +9,6 @@ use super::snapshot::Snapshot;
 use super::source::Phase;
 use super::{handover, mounts};
 use crate::failure::Result;
-use crate::stack::NAMESPACE;
 
 /// The services to remove here, and those to start in Docker.
 pub struct Revert {
@@ -32,13 +31,8 @@ impl Revert {
         let stacks: BTreeSet<&str> = (stopped().filter_map(|source| source.stack()))
             .filter(|stack| groups.iter().any(|group| group.stacks.contains(*stack)))
             .collect();
-        for service in &snapshot.here.services {
-            let annotations = service.spec.as_ref().and_then(|it| it.annotations.as_ref());
-            let stack = annotations.and_then(|it| it.labels.get(NAMESPACE));
-            if stack.is_some_and(|stack| stacks.contains(stack.as_str())) {
-                here.insert(service.name().to_owned());
-            }
-        }
+        let further = stacks.iter().flat_map(|it| snapshot.here.services_of(it));
+        here.extend(further.map(|service| service.name().to_owned()));
         let uses: Vec<_> = stopped()
             .flat_map(|it| mounts::uses(snapshot, it))
             .collect();

@@ -7,7 +7,9 @@ use futures::{StreamExt as _, stream};
 use serde::Deserialize;
 use serde_json::Value;
 use swarm_docker_api::import::Volume;
-use swarm_proto::v1::{self, DockerEngine, RegistryAuth, ResolveImageRequest};
+use swarm_proto::v1::{
+    self, DockerEngine, GetStackHistoryRequest, RegistryAuth, ResolveImageRequest,
+};
 
 use super::docker::{Docker, Place, reason};
 use super::hosts::{self, Host};
@@ -17,6 +19,7 @@ use super::source::Source;
 use crate::auth;
 use crate::daemon::Daemon;
 use crate::failure::Result;
+use crate::stack::NAMESPACE;
 use crate::volume::inventory;
 
 /// The name of the service that reads secrets, and of its image. It is never imported.
@@ -48,6 +51,18 @@ pub struct Here {
     pub secrets: Vec<v1::Secret>,
     pub configs: Vec<v1::Config>,
     pub volumes: Vec<v1::ClusterVolume>,
+    /// The result of [`deployments`] for the services that an import has stopped.
+    pub deployments: BTreeMap<String, u64>,
+}
+
+impl Here {
+    pub fn services_of(&self, stack: &str) -> impl Iterator<Item = &v1::Service> {
+        self.services.iter().filter(move |service| {
+            let annotations = service.spec.as_ref().and_then(|it| it.annotations.as_ref());
+            let own = annotations.and_then(|it| it.labels.get(NAMESPACE));
+            own.is_some_and(|own| own == stack)
+        })
+    }
 }
 
 /// Returns the Docker Engine on this host, if it is a Docker Swarm manager that can be read.
@@ -99,17 +114,33 @@ pub async fn services(docker: Docker<'_>) -> Result<(Vec<Source>, Vec<Task>)> {
     Ok((sources, tasks))
 }
 
+/// Returns the number of the latest deployment in this cluster for each stack of `sources`, or 0 if
+/// there was none.
+pub async fn deployments(daemon: &Daemon, sources: Vec<&Source>) -> Result<BTreeMap<String, u64>> {
+    let stacks: BTreeSet<&str> = sources.into_iter().filter_map(Source::stack).collect();
+    let mut numbers = BTreeMap::new();
+    for stack in stacks {
+        let name = stack.to_owned();
+        let request = GetStackHistoryRequest { name: name.clone() };
+        let history = daemon.control().get_stack_history(request).await?;
+        let latest = history.get_ref().deployments.last();
+        numbers.insert(name, latest.map_or(0, |it| it.number));
+    }
+    Ok(numbers)
+}
+
 impl Snapshot {
     /// Reads everything but [`Self::pullable`].
     pub async fn read(docker: Docker<'_>, flags: &Import) -> Result<Self> {
         let daemon = docker.daemon;
-        let here = Here {
+        let mut here = Here {
             nodes: daemon.nodes(Default::default()).await?,
             services: daemon.services(Default::default()).await?,
             networks: daemon.networks(Default::default()).await?,
             secrets: daemon.secrets(Default::default()).await?,
             configs: daemon.configs(Default::default()).await?,
             volumes: inventory::volumes(daemon, Default::default()).await?,
+            deployments: BTreeMap::new(),
         };
         let nodes = docker.get("/nodes").await?;
         let mut hosts = hosts::pair(nodes, &here.nodes, &docker.place.node_id, flags)?;
@@ -119,6 +150,8 @@ impl Snapshot {
         });
         reading.await;
         let (services, tasks) = services(docker).await?;
+        let stopped = services.iter().filter(|it| it.stopped_after.is_some());
+        here.deployments = deployments(daemon, stopped.collect()).await?;
         Ok(Self {
             networks: networks(docker, &services).await?,
             secrets: docker.get("/secrets").await?,

@@ -30,6 +30,8 @@ struct Saved {
     endpoint_spec: Value,
     ports: Value,
     slots: BTreeMap<u64, Option<String>>,
+    /// See [`Source::stopped_after`].
+    deployment: Option<u64>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -57,6 +59,9 @@ pub struct Source {
     pub is_changed: bool,
     /// Whether an update or a rollback has not completed, and tasks still run another version.
     pub is_half_updated: bool,
+    /// The number of the stack's latest deployment in this cluster when an import stopped the
+    /// service, or 0 if there was none. A later deployment shows that the import got to its end.
+    pub stopped_after: Option<u64>,
     /// The slots at the time of the stop, until all have been started again.
     homes: BTreeMap<u64, Option<String>>,
     /// How many of those have been started again.
@@ -76,6 +81,7 @@ impl Source {
             slots: BTreeMap::new(),
             phase: Phase::Active,
             is_changed: saved.is_some(),
+            stopped_after: None,
             homes: BTreeMap::new(),
             returned: 0,
         };
@@ -103,6 +109,7 @@ impl Source {
         }
         if is_excluded || self.replicas() == 0 {
             (self.phase, self.slots) = (Phase::Stopped, saved.slots.clone());
+            self.stopped_after = saved.deployment;
         } else {
             self.returned = self.replicas();
         }
@@ -118,7 +125,11 @@ impl Source {
     }
 
     /// Returns the spec with the label that [`Self::restore`] reads.
-    fn labelled_spec(&self, slots: &BTreeMap<u64, Option<String>>) -> Value {
+    fn labelled_spec(
+        &self,
+        slots: &BTreeMap<u64, Option<String>>,
+        deployment: Option<u64>,
+    ) -> Value {
         let mut spec = self.spec.clone();
         let saved = json!(Saved {
             mode: spec["Mode"].clone(),
@@ -126,14 +137,16 @@ impl Source {
             endpoint_spec: spec["EndpointSpec"].clone(),
             ports: self.ports.clone(),
             slots: slots.clone(),
+            deployment,
         });
         spec["Labels"][STOPPED] = saved.to_string().into();
         spec
     }
 
-    /// Returns the spec that stops the service's tasks and frees its ports.
-    pub fn stopped_spec(&self) -> Value {
-        let mut spec = self.labelled_spec(&self.slots);
+    /// Returns the spec that stops the service's tasks and frees its ports. `deployment` becomes
+    /// [`Self::stopped_after`].
+    pub fn stopped_spec(&self, deployment: Option<u64>) -> Value {
+        let mut spec = self.labelled_spec(&self.slots, deployment);
         match self.is_global() {
             true => spec["TaskTemplate"]["Placement"]["Constraints"] = json!([NO_NODE]),
             false => spec["Mode"] = json!({"Replicated": {"Replicas": 0}}),
@@ -154,7 +167,7 @@ impl Source {
         let homes: Vec<&str> = self.homes.values().map_while(Option::as_deref).collect();
         let last = self.replicas().min(homes.len() as u64);
         (self.returned + 1..=last).map(move |replicas| {
-            let mut spec = self.labelled_spec(&self.homes);
+            let mut spec = self.labelled_spec(&self.homes, None);
             spec["Mode"] = json!({"Replicated": {"Replicas": replicas}});
             let constraints = &mut spec["TaskTemplate"]["Placement"]["Constraints"];
             let mut all = constraints.as_array().cloned().unwrap_or_default();
@@ -318,8 +331,8 @@ mod tests {
         for mode in [json!({"Global": {}}), replicas(2)] {
             let ports = json!({"Ports": [{"TargetPort": 80, "PublishedPort": 30001}]});
             let running = source(spec(mode), ports, &[task(1, "a", 0, "running")]);
-            assert!(running.stopped_spec()["EndpointSpec"]["Ports"].is_null());
-            let stopped = source(running.stopped_spec(), Value::Null, &[]);
+            assert!(running.stopped_spec(None)["EndpointSpec"]["Ports"].is_null());
+            let stopped = source(running.stopped_spec(None), Value::Null, &[]);
             assert_eq!(stopped.phase, Phase::Stopped);
             assert_eq!(
                 (stopped.spec, stopped.ports, stopped.slots),
@@ -334,7 +347,7 @@ mod tests {
         let running = source(spec(replicas(2)), Value::Null, &tasks);
         let steps = |source: &Source| Vec::from_iter(source.return_steps(&["a", "b", "c"]));
         assert_eq!(steps(&running), []);
-        let all = steps(&source(running.stopped_spec(), Value::Null, &[]));
+        let all = steps(&source(running.stopped_spec(None), Value::Null, &[]));
         let constraints = all
             .iter()
             .map(|(_, spec)| &spec["TaskTemplate"]["Placement"]["Constraints"]);
@@ -352,7 +365,7 @@ mod tests {
 
     #[test]
     fn a_stopped_service_that_a_user_scaled_up_is_active() {
-        let mut scaled = source(spec(replicas(2)), Value::Null, &[]).stopped_spec();
+        let mut scaled = source(spec(replicas(2)), Value::Null, &[]).stopped_spec(None);
         scaled["Mode"] = replicas(3);
         let found = source(scaled, Value::Null, &[]);
         assert_eq!(

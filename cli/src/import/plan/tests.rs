@@ -307,7 +307,7 @@ fn a_second_run_continues_or_skips_a_stopped_service() {
     add(&mut swarm, "shop_db", "data", &[(1, "d2")], |_| {});
     let first = plan(&swarm).services.remove(0);
     swarm.services = vec![Source::new(
-        parse(json!({"Spec": first.source.stopped_spec()})),
+        parse(json!({"Spec": first.source.stopped_spec(None)})),
         &[],
     )];
     assert_eq!(plan(&swarm).services[0].spec, first.spec);
@@ -338,4 +338,43 @@ fn a_service_whose_tasks_run_another_version_is_refused() {
         let found = problems.iter().any(|it| it.contains("unfinished update"));
         assert_eq!(found, is_refused, "{state} with {running}");
     }
+}
+
+/// Stops Docker's services as an import does that begins after this deployment here.
+fn stop_all(swarm: &mut Snapshot, deployment: u64) {
+    for source in &mut swarm.services {
+        let spec = source.stopped_spec(Some(deployment));
+        *source = Source::new(parse(json!({"Spec": spec})), &[]);
+    }
+}
+
+#[test]
+fn a_service_that_was_removed_here_does_not_come_back_unasked() {
+    let mut swarm = swarm([&["data"]; 3]);
+    add(&mut swarm, "shop_db", "data", &[(1, "d2")], |_| {});
+    let mut renamed = plan(&swarm).services.remove(0).spec;
+    renamed.annotations.get_or_insert_default().name = "shop_postgres".into();
+    stop_all(&mut swarm, 3);
+    let stack = Import {
+        stacks: vec!["shop".into()],
+        ..Import::default()
+    };
+    let service = Import {
+        service: vec!["shop_db".into()],
+        ..Import::default()
+    };
+    let comes = |swarm: &Snapshot| {
+        [&Import::default(), &stack, &service].map(|flags| !plan_with(swarm, flags).is_empty())
+    };
+    // The import was cut short.
+    swarm.here.deployments.insert("shop".into(), 3);
+    assert_eq!(comes(&swarm), [true, true, true]);
+    // The whole stack was removed.
+    swarm.here.deployments.insert("shop".into(), 5);
+    assert_eq!(comes(&swarm), [false, true, true]);
+    swarm.here.services.push(v1::Service {
+        spec: Some(renamed),
+        ..v1::Service::default()
+    });
+    assert_eq!(comes(&swarm), [false, false, true]);
 }
