@@ -181,6 +181,7 @@ async fn revert(
     if flags.dry_run {
         return Ok(());
     }
+    revert.check()?;
     confirm(
         flags,
         "The services are down until Docker has started them.",

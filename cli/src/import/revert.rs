@@ -2,19 +2,23 @@
 
 use std::collections::BTreeSet;
 
+use swarm_proto::volume_record::is_built_in;
+
 use super::docker::Docker;
 use super::report::{WRITES_ARE_LOST, section};
 use super::selection::Group;
 use super::snapshot::Snapshot;
-use super::source::Phase;
+use super::source::{Phase, Source};
 use super::{handover, mounts};
-use crate::failure::Result;
+use crate::failure::{Failure, Result};
 
 /// The services to remove here, and those to start in Docker.
 pub struct Revert {
     here: BTreeSet<String>,
     in_docker: BTreeSet<String>,
     warnings: BTreeSet<String>,
+    /// What prevents the way back, each with its remedy.
+    problems: BTreeSet<String>,
 }
 
 impl Revert {
@@ -46,10 +50,66 @@ impl Revert {
                 format!("service {service} stays here and also uses volume {name}; revert it too to keep them on the same data")
             }));
         }
-        Self {
+        let mut revert = Self {
             here,
             in_docker,
             warnings,
+            problems: BTreeSet::new(),
+        };
+        for source in stopped().filter(|it| it.phase == Phase::Stopped && it.replicas() > 0) {
+            revert.check_volumes(snapshot, source);
+        }
+        revert
+    }
+
+    /// Reports each slot that Docker would start on a new, empty volume.
+    fn check_volumes(&mut self, snapshot: &Snapshot, source: &Source) {
+        let mut local = mounts::lasting(source);
+        local.retain(|it| is_built_in(&it.volume_driver) && it.volume_options.is_empty());
+        let homes = (source.slots.iter()).filter_map(|(slot, id)| Some((*slot, id.as_ref()?)));
+        for (slot, id) in homes.filter(|_| !local.is_empty()) {
+            let user = format!("{}.{slot}", source.name());
+            let Some(host) = snapshot.host(id) else {
+                self.warnings.insert(format!(
+                    "{user} starts without its data, because Docker no longer has its node {id}"
+                ));
+                continue;
+            };
+            let (node, availability) = (host.docker.hostname(), &host.docker.spec.availability);
+            for mount in &local {
+                let name = mounts::name_in_docker(source, mount, slot, host);
+                let volume = host.volume(&name);
+                let why = if volume.is_some_and(|it| !it.is_plain()) {
+                    continue;
+                } else if !host.docker.is_ready() {
+                    format!(
+                        "that Docker node is down: start it, or give up its data with `docker node rm {id}`"
+                    )
+                } else if matches!(availability.as_str(), "pause" | "drain") {
+                    format!(
+                        "Docker starts no tasks there: run `docker node update --availability active {node}`"
+                    )
+                } else if volume.is_none() && host.unavailable.is_none() {
+                    format!(
+                        "Docker no longer has it: restore it, or run `docker volume create {name}` there to start empty"
+                    )
+                } else {
+                    continue;
+                };
+                (self.problems).insert(format!("{user} needs volume {name} on {node}, but {why}"));
+            }
+        }
+    }
+
+    /// Fails if something prevents the way back.
+    pub fn check(&self) -> Result {
+        let lines = self
+            .problems
+            .iter()
+            .map(|why| format!("cannot revert: {why}"));
+        match self.problems.is_empty() {
+            true => Ok(()),
+            false => Err(Failure::Lines(lines.collect())),
         }
     }
 
@@ -64,6 +124,7 @@ impl Revert {
             &self.in_docker,
         ));
         lines.extend(section("Warnings", &self.warnings));
+        lines.extend(section("Cannot revert", &self.problems));
         lines.push(WRITES_ARE_LOST.to_owned());
         lines
     }

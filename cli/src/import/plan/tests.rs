@@ -7,6 +7,7 @@ use swarm_proto::v1::{self, PullPolicy};
 use crate::import::batch::Batch;
 use crate::import::model::Task;
 use crate::import::options::Import;
+use crate::import::revert::Revert;
 use crate::import::snapshot::Snapshot;
 use crate::import::source::Source;
 use crate::import::{hosts, selection};
@@ -377,4 +378,41 @@ fn a_service_that_was_removed_here_does_not_come_back_unasked() {
         ..v1::Service::default()
     });
     assert_eq!(comes(&swarm), [false, false, true]);
+}
+
+/// Returns the plan for the way back as text, and whether it may be carried out.
+fn way_back(swarm: &Snapshot) -> (String, bool) {
+    let groups = selection::groups(swarm, &Import::default()).unwrap();
+    let revert = Revert::plan(swarm, &groups);
+    (revert.lines().join("\n"), revert.check().is_ok())
+}
+
+#[test]
+fn the_way_back_does_not_start_a_slot_empty_without_notice() {
+    let check = |edit: fn(&mut Snapshot), fragment: &str, is_allowed: bool| {
+        let mut swarm = swarm([&["data"]; 3]);
+        add(&mut swarm, "shop_db", "data", &[(1, "d2")], |_| {});
+        stop_all(&mut swarm, 0);
+        edit(&mut swarm);
+        let (text, found) = way_back(&swarm);
+        assert!(text.contains(fragment) && found == is_allowed, "{text}");
+    };
+    check(|_| {}, "shop_db", true);
+    check(|it| it.hosts[1].volumes.clear(), "no longer has it", false);
+    check(
+        |it| it.hosts[1].docker.spec.availability = "drain".into(),
+        "--availability active h2",
+        false,
+    );
+    check(
+        |it| it.hosts[1].docker.status.state = "down".into(),
+        "is down",
+        false,
+    );
+    check(|it| drop(it.hosts.remove(1)), "without its data", true);
+    let without_swarmd = |it: &mut Snapshot| {
+        it.hosts[1].volumes.clear();
+        it.hosts[1].unavailable = Some("swarmd does not answer".into());
+    };
+    check(without_swarmd, "shop_db", true);
 }
