@@ -22,6 +22,18 @@ pub fn lasting(source: &Source) -> Vec<v1::Mount> {
     mounts
 }
 
+/// Returns a warning if the way back may start a slot on another node than its own volume.
+pub fn way_back_warning(source: &Source) -> Option<String> {
+    let mut mounts = lasting(source).into_iter();
+    let own = mounts.find(|mount| mount.source.contains(".Task.Slot"))?;
+    Some(format!(
+        "service {}: on the way back, Docker may start slot {} and later ones on other nodes, where their volumes {} are empty; check with `docker service ps`",
+        source.name(),
+        source.first_unsteerable_slot()?,
+        own.source
+    ))
+}
+
 /// Whether Docker has generated this volume name.
 pub fn is_anonymous(name: &str) -> bool {
     name.len() == 64 && name.bytes().all(|byte| byte.is_ascii_hexdigit())

@@ -58,6 +58,7 @@ impl Revert {
         };
         for source in stopped().filter(|it| it.phase == Phase::Stopped && it.replicas() > 0) {
             revert.check_volumes(snapshot, source);
+            revert.warnings.extend(mounts::way_back_warning(source));
         }
         revert
     }

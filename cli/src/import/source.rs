@@ -164,7 +164,7 @@ impl Source {
     /// slot, which Docker prefers because it has no task yet. Running tasks are kept, because their
     /// nodes still meet the constraints.
     pub fn return_steps(&self, nodes: &[&str]) -> impl Iterator<Item = (u64, Value)> {
-        let homes: Vec<&str> = self.homes.values().map_while(Option::as_deref).collect();
+        let homes: Vec<&str> = self.homes.values().filter_map(Option::as_deref).collect();
         let last = self.replicas().min(homes.len() as u64);
         (self.returned + 1..=last).map(move |replicas| {
             let mut spec = self.labelled_spec(&self.homes, None);
@@ -177,6 +177,21 @@ impl Source {
             *constraints = all.into();
             (replicas, spec)
         })
+    }
+
+    /// Returns the first slot that [`Self::return_steps`] cannot give the same number and node.
+    /// Docker numbers the slots in order, and picks any admitted node with the fewest tasks.
+    pub fn first_unsteerable_slot(&self) -> Option<u64> {
+        let mut tasks: BTreeMap<&str, u64> = BTreeMap::new();
+        let homes = (self.slots.iter()).filter_map(|(slot, home)| Some((*slot, home.as_deref()?)));
+        for (number, (slot, home)) in (1..).zip(homes) {
+            let before = tasks.remove(home).unwrap_or_default();
+            if slot != number || tasks.values().any(|other| *other <= before) {
+                return Some(slot);
+            }
+            tasks.insert(home, before + 1);
+        }
+        None
     }
 
     /// Returns the spec that undoes the changes of an import.
@@ -361,6 +376,18 @@ mod tests {
         let halfway = source(all[0].1.clone(), Value::Null, &tasks[..1]);
         assert_eq!(steps(&halfway), all[1..]);
         assert_eq!((halfway.phase, halfway.spec), (Phase::Active, running.spec));
+    }
+
+    #[test]
+    fn a_slot_that_never_ran_does_not_keep_the_others_from_their_nodes() {
+        let tasks = [task(1, "a", 0, "rejected"), task(2, "b", 0, "running")];
+        let running = source(spec(replicas(2)), Value::Null, &tasks);
+        let stopped = source(running.stopped_spec(None), Value::Null, &[]);
+        let (_, first) = stopped.return_steps(&["a", "b"]).next().unwrap();
+        assert_eq!(
+            first["TaskTemplate"]["Placement"]["Constraints"],
+            json!(["node.id!=a", RETURNING])
+        );
     }
 
     #[test]

@@ -48,6 +48,7 @@ pub fn add(snapshot: &Snapshot, source: &Source, batch: &mut Batch) {
     keep_port_numbers(source, &mut spec);
     check_ports(snapshot, &spec, batch);
     warn_about_mounts(source, batch);
+    batch.warnings.extend(mounts::way_back_warning(source));
     let source = source.clone();
     batch.services.push(Service { source, spec });
 }

@@ -416,3 +416,19 @@ fn the_way_back_does_not_start_a_slot_empty_without_notice() {
     };
     check(without_swarmd, "shop_db", true);
 }
+
+#[test]
+fn both_plans_warn_if_docker_may_return_a_slot_to_another_node() {
+    for (third, fourth, is_certain) in
+        [("d3", "d1", false), ("d2", "d3", false), ("d3", "d4", true)]
+    {
+        let mut swarm = swarm([&[]; 3]);
+        let slots = [(1, "d1"), (2, "d2"), (3, third), (4, fourth)];
+        add(&mut swarm, "shop_db", "v{{.Task.Slot}}", &slots, |_| {});
+        let before = Vec::from_iter(plan(&swarm).warnings).join("\n");
+        stop_all(&mut swarm, 0);
+        for text in [before, way_back(&swarm).0] {
+            assert_eq!(text.contains("on the way back"), !is_certain, "{text}");
+        }
+    }
+}
