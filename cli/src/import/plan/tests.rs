@@ -432,3 +432,17 @@ fn both_plans_warn_if_docker_may_return_a_slot_to_another_node() {
         }
     }
 }
+
+#[test]
+fn volumes_come_only_if_every_manager_can_place_their_slots() {
+    let mut swarm = swarm([&["data"]; 3]);
+    add(&mut swarm, "shop_db", "data", &[(1, "d2")], |_| {});
+    let mut manager = our_node(4);
+    manager.set_role(v1::NodeRole::Manager);
+    manager.description.get_or_insert_default().feature_level = 10;
+    swarm.here.nodes.push(manager);
+    assert_refused(&plan(&swarm), "manager h4 is too old");
+    let description = swarm.here.nodes[0].description.get_or_insert_default();
+    description.feature_level = swarm_proto::level::LEVEL;
+    assert!(plan(&swarm).problems.is_empty());
+}

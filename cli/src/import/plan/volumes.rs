@@ -2,7 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use swarm_proto::v1::{ImportOutcome, Mount, VolumeScope};
+use swarm_proto::level::PULL_POLICY;
+use swarm_proto::v1::{ImportOutcome, Mount, NodeRole, VolumeScope};
 
 use crate::import::batch::{Batch, Volume};
 use crate::import::hosts::Host;
@@ -12,6 +13,9 @@ use crate::import::selection::Group;
 use crate::import::snapshot::Snapshot;
 use crate::import::source::{Phase, Source};
 use crate::stack::SLOT_NODES;
+
+/// The first feature level at which managers read the label [`SLOT_NODES`].
+const SLOT_NODES_LEVEL: u32 = PULL_POLICY;
 
 pub fn add(snapshot: &Snapshot, group: &Group, flags: &Import, batch: &mut Batch) {
     let mut services = std::mem::take(&mut batch.services);
@@ -26,6 +30,7 @@ pub fn add(snapshot: &Snapshot, group: &Group, flags: &Import, batch: &mut Batch
     for service in &mut services {
         let nodes = planner.add_service(&service.source);
         if !nodes.is_empty() {
+            planner.check_managers();
             let labels = &mut service.spec.annotations.get_or_insert_default().labels;
             labels.insert(SLOT_NODES.to_owned(), nodes.join(","));
         }
@@ -91,6 +96,20 @@ impl<'a> Planner<'a> {
             }
         }
         entries
+    }
+
+    /// Refuses while a manager is too old to send a slot to its node, since any may become the leader.
+    fn check_managers(&mut self) {
+        let nodes = self.snapshot.here.nodes.iter();
+        let managers = nodes.filter(|node| node.role() == NodeRole::Manager);
+        for manager in managers.flat_map(|node| &node.description) {
+            if manager.feature_level < SLOT_NODES_LEVEL {
+                self.batch.refuse(format!(
+                    "manager {} is too old to start tasks where their imported volumes are: upgrade its swarmd",
+                    manager.hostname
+                ));
+            }
+        }
     }
 
     /// Refuses a service with volumes while a host that may hold or write them cannot be read.
