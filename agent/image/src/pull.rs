@@ -130,7 +130,7 @@ impl Puller {
             patience: Patience::Full,
             reusable: &Reusable::All,
         };
-        let named = |tags: Vec<String>| tags.iter().map(|tag| format!("{name}:{tag}")).collect();
+        let named = |tags: Vec<String>| tags.iter().filter_map(|it| with_tag(name, it)).collect();
         for mirror in self.registries.mirrored(&reference, pull.patience) {
             if let Ok(tags) = mirror.tags().await {
                 return Ok(named(tags));
@@ -278,6 +278,13 @@ impl Puller {
     }
 }
 
+/// Returns `name:tag`, unless `tag` is not a tag. An entry such as "5000/app" would turn the name
+/// into that of another registry, which would get the credentials.
+fn with_tag(name: &str, tag: &str) -> Option<String> {
+    let image = format!("{name}:{tag}");
+    (parse(&image).ok()?.tag() == Some(tag)).then_some(image)
+}
+
 /// Returns what a failed request for the manifest shows about access. An unexpected response counts
 /// as a denial, because malformed credentials can provoke one.
 fn verdict_of(error: &RegistryError) -> Verdict {
@@ -304,6 +311,14 @@ fn truncated(mut reason: String) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_listed_tag_cannot_name_another_registry_or_a_digest() {
+        assert_eq!(with_tag("app", "1.0").unwrap(), "app:1.0");
+        for tag in ["5000/app", "", &format!("1@sha256:{}", "ab".repeat(32))] {
+            assert_eq!(with_tag("app", tag), None, "{tag}");
+        }
+    }
 
     #[test]
     fn long_reasons_are_cut_between_characters() {
