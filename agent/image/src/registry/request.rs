@@ -5,7 +5,7 @@
 
 use std::sync::atomic::Ordering;
 
-use reqwest::header::LOCATION;
+use reqwest::header::{LOCATION, WWW_AUTHENTICATE};
 use reqwest::{Method, Response, StatusCode, Url};
 
 use super::Repository;
@@ -91,7 +91,12 @@ impl Repository<'_> {
     ) -> Result<Response, RegistryError> {
         let is_registry = self.is_registry(url)?;
         let has_unused_credentials = is_registry && self.auth.is_some() && !reply.was_authorized;
+        let has_challenge = reply.response.headers().contains_key(WWW_AUTHENTICATE);
         let challenge = match reply.response.status() {
+            // Docker takes the challenge from `/v2/`, so some registries send it only there.
+            StatusCode::UNAUTHORIZED if is_registry && !has_challenge => {
+                self.general_challenge(url).await.unwrap_or(reply.response)
+            }
             StatusCode::UNAUTHORIZED => reply.response,
             // Some registries hide a private repository instead of sending a challenge.
             StatusCode::FORBIDDEN | StatusCode::NOT_FOUND if has_unused_credentials => {

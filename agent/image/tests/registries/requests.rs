@@ -224,3 +224,12 @@ async fn a_download_starts_over_if_the_server_cannot_resume_it() {
         node.task(&name).await.unwrap();
     }
 }
+
+#[tokio::test]
+async fn status_401_without_a_challenge_is_answered_with_the_general_one() {
+    let (node, registry) = (Node::new(), public());
+    let (name, _) = put(&registry, "app");
+    let fault = ("/blobs/".to_owned(), Fault::Status("401 Unauthorized"));
+    registry.lock().faults_once.push(fault);
+    node.task(&name).await.unwrap();
+}
