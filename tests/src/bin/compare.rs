@@ -282,7 +282,14 @@ fn compare_shell_scripts(args: &Args, dir: &Path, reasons: &[Reason]) -> Result<
                 }
             }
         }
-        for left in kernel::leaked(&cluster, "h1", &before)? {
+        // `swarm leave` stops the node's DNS server, and the next container starts it for good.
+        let is_dns_server = |line: &String| line.contains("swarmd names ");
+        let may_start = !before.iter().any(is_dns_server);
+        let mut leaked = kernel::leaked(&cluster, "h1", &before)?;
+        if may_start && let Some(at) = leaked.iter().position(is_dns_server) {
+            leaked.remove(at);
+        }
+        for left in leaked {
             answers.fail(&format!("{}: left in the kernel: {left}", script.name));
         }
     }
