@@ -74,7 +74,8 @@ pub struct Revoke {
     names: Vec<String>,
 }
 
-fn role(text: &str) -> std::result::Result<PersonRole, &'static str> {
+/// Parses the name of a role.
+pub fn role(text: &str) -> std::result::Result<PersonRole, &'static str> {
     [PersonRole::Read, PersonRole::Deploy, PersonRole::Admin]
         .into_iter()
         .find(|role| role.word() == text)

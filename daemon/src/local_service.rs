@@ -118,8 +118,9 @@ impl NodeLocal for LocalService {
         &self,
         request: Request<OpenDashboardRequest>,
     ) -> Result<Response<OpenDashboardResponse>, Status> {
-        let listen = request.into_inner().listen_addr;
-        self.node.open_dashboard(&listen).await.map(Response::new)
+        let caller = principal_of(&request);
+        let opened = self.node.open_dashboard(&caller, request.into_inner());
+        opened.await.map(Response::new)
     }
 
     async fn close_dashboard(

@@ -1,13 +1,15 @@
 //! Changes made from the dashboard. They use the same requests and checks as the CLI.
 
+use serde_json::{Value, json};
 use swarm_docker_http::Services;
 use swarm_proto::defaults::MESSAGE_MAX;
 use swarm_proto::v1::control_client::ControlClient;
 use swarm_proto::v1::node_local_client::NodeLocalClient;
 use swarm_proto::v1::service_mode::Mode;
 use swarm_proto::v1::{
-    GetNodeRequest, GetServiceRequest, NodeAvailability, ReplicatedMode, ResolveImageRequest,
-    RollbackServiceRequest, ServiceMode, ServiceSpec, UpdateNodeRequest, UpdateServiceRequest,
+    GetNodeRequest, GetServiceRequest, NodeAvailability, RemoveServiceRequest, ReplicatedMode,
+    ResolveImageRequest, RollbackServiceRequest, ServiceMode, ServiceSpec, UndoStackRequest,
+    UpdateNodeRequest, UpdateServiceRequest,
 };
 use tonic::Status;
 
@@ -98,14 +100,38 @@ pub async fn restart(services: &Services, id: &str) -> Result<(), Status> {
     .await
 }
 
-/// Rolls a service back to its previous version.
-pub async fn roll_back(services: &Services, id: &str) -> Result<(), Status> {
+/// Rolls a service back to revision `to`, or to the previous one if that is 0.
+pub async fn roll_back(services: &Services, id: &str, to: u64) -> Result<(), Status> {
     let request = RollbackServiceRequest {
         r#ref: id.to_owned(),
+        to,
         ..RollbackServiceRequest::default()
     };
     control(services).rollback_service(request).await?;
     Ok(())
+}
+
+/// Removes a service. Its volumes stay.
+pub async fn remove(services: &Services, id: &str) -> Result<(), Status> {
+    let request = RemoveServiceRequest {
+        r#ref: id.to_owned(),
+    };
+    control(services).remove_service(request).await?;
+    Ok(())
+}
+
+/// Reverts a stack's last deployment, and returns the steps. With `dry_run`, changes nothing.
+pub async fn undo_stack(services: &Services, name: &str, dry_run: bool) -> Result<Value, Status> {
+    let request = UndoStackRequest {
+        name: name.to_owned(),
+        dry_run,
+    };
+    let plan = control(services).undo_stack(request).await?.into_inner();
+    let steps = plan.steps.iter().map(|step| {
+        let action = step.action().as_str_name().trim_start_matches("STACK_ACTION_");
+        json!({"action": action.to_lowercase(), "kind": step.kind().word(), "name": step.name, "detail": step.detail})
+    });
+    Ok(json!({"steps": steps.collect::<Value>(), "warnings": plan.warnings}))
 }
 
 /// Sets a node's availability to "active", "pause" or "drain". As with `swarm node drain`, a drain

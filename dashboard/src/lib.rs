@@ -1,20 +1,29 @@
 //! The cluster's web dashboard, served on its own port. Off until `swarm dashboard` enables it.
 //!
 //! The dashboard has no cluster logic: it shows the results of [`swarm_insight`] and sends changes
-//! to the managers as the CLI does. It runs an accept loop while enabled, and a loop that watches
+//! to the managers as the CLI does, with the name and role of the user's [`Login`].
+//! It runs an accept loop while enabled, and a loop that watches
 //! the cluster while a browser is connected.
 
 mod actions;
+mod assets;
 mod auth;
-mod connections;
+mod cache;
+mod details;
+mod diagnostics;
 mod live;
+mod logs;
 mod model;
+mod nodes;
 mod routes;
+mod settings;
 mod terminal;
 mod tls;
+mod traffic;
+mod usage;
 
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
@@ -24,7 +33,6 @@ use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use parking_lot::Mutex;
 use rustls::ServerConfig;
-use serde_json::Value;
 use swarm_docker_http::Services;
 use swarm_docker_http::nodes::Nodes;
 use swarm_identity::admission::{HANDSHAKE_TIMEOUT, Pool, Quota, QuotaPermit, Ticket};
@@ -33,7 +41,8 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::auth::Auth;
-use crate::connections::ConnectionCounts;
+pub use crate::auth::Login;
+use crate::cache::Cached;
 use crate::live::Live;
 use crate::terminal::Terminals;
 
@@ -52,7 +61,7 @@ const HEADERS_MAX: usize = 64 << 10;
 pub struct DashboardConfig {
     /// Access to the local manager and to the nodes.
     pub access: Arc<dyn ClusterAccess>,
-    /// In-process access to the gRPC services of the node and the managers.
+    /// In-process access to the gRPC services of the node and the managers, with full rights.
     pub services: Services,
     /// Connections to each node's API.
     pub nodes: Arc<dyn Nodes>,
@@ -68,9 +77,10 @@ pub struct Dashboard {
     auth: Mutex<Auth>,
     sessions: Quota,
     live: Arc<Live>,
-    connections: ConnectionCounts,
-    /// Cached events of the last hour, shared by all browsers.
-    events: tokio::sync::Mutex<Option<(Instant, Value)>>,
+    /// The traffic between services.
+    traffic: Cached,
+    /// All events of the last hour.
+    events: Cached,
     terminals: Terminals,
     open: tokio::sync::Mutex<Option<Open>>,
 }
@@ -78,6 +88,8 @@ pub struct Dashboard {
 /// Connection-limit accounting for one browser connection. The connection counts against the
 /// listener's limit until a request carries a valid session, then against that session's limit.
 struct Admission {
+    /// The browser's address, for the audit log.
+    peer: IpAddr,
     ticket: Ticket,
     session: OnceLock<QuotaPermit>,
 }
@@ -102,12 +114,12 @@ impl Dashboard {
     #[must_use]
     pub fn new(config: DashboardConfig) -> Arc<Self> {
         Arc::new(Self {
-            live: Live::new(Arc::clone(&config.access)),
+            live: Live::new(Arc::clone(&config.access), config.services.clone()),
             config,
             auth: Mutex::default(),
             sessions: Quota::new(SESSION_CONNECTIONS_MAX, CONNECTIONS_MAX),
-            connections: ConnectionCounts::default(),
-            events: tokio::sync::Mutex::default(),
+            traffic: Cached::default(),
+            events: Cached::default(),
             terminals: Terminals::default(),
             open: tokio::sync::Mutex::default(),
         })
@@ -127,12 +139,17 @@ impl Dashboard {
         }
     }
 
-    /// Serves the dashboard at `listen`, saves that address for restarts, and returns a login link.
-    /// `host` is the name or address at which users reach this node.
+    /// Serves the dashboard at `listen`, saves that address for restarts, and returns a link for
+    /// `login`. `host` is the name or address at which users reach this node.
     ///
     /// # Errors
     /// Fails if the port is in use, the certificate is invalid or the address cannot be saved.
-    pub async fn open(self: &Arc<Self>, listen: SocketAddr, host: &str) -> Result<Link, String> {
+    pub async fn open(
+        self: &Arc<Self>,
+        listen: SocketAddr,
+        host: &str,
+        login: Login,
+    ) -> Result<Link, String> {
         let (addr, fingerprint) = self.serve_at(listen).await?;
         let address_file = self.address_file();
         std::fs::write(&address_file, format!("{addr}\n"))
@@ -141,7 +158,7 @@ impl Dashboard {
             true => format!("[{host}]"),
             false => host.to_owned(),
         };
-        let secret = self.auth.lock().create_link(Instant::now());
+        let secret = self.auth.lock().create_link(login, Instant::now());
         Ok(Link {
             url: format!("https://{host}:{}/login?key={secret}", addr.port()),
             fingerprint,
@@ -220,6 +237,9 @@ impl Dashboard {
         ticket: Ticket,
         config: Arc<ServerConfig>,
     ) {
+        let Ok(peer) = stream.peer_addr() else {
+            return;
+        };
         // Send terminal keystrokes without delay.
         let _ = stream.set_nodelay(true);
         let stream = match ticket.handshake(stream, config, HANDSHAKE_TIMEOUT).await {
@@ -228,6 +248,7 @@ impl Dashboard {
             Err(error) => return tracing::debug!(%error, "dashboard TLS handshake failed"),
         };
         let admission = Arc::new(Admission {
+            peer: peer.ip().to_canonical(),
             ticket,
             session: OnceLock::new(),
         });

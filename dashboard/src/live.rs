@@ -6,14 +6,17 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use swarm_insight::report::{Facts, Hosts};
-use swarm_insight::{ClusterAccess, query_hosts};
+use swarm_docker_http::Services;
+use swarm_insight::ClusterAccess;
 use swarm_manager::clock::system_clock;
+use swarm_proto::v1::{GetReportRequest, Report};
 use swarm_store::WatchError;
-use tokio::sync::broadcast;
+use tokio::sync::{Notify, broadcast, watch};
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::model::{Model, difference, model, whole};
+use crate::diagnostics::insight;
+use crate::model::changes::{Model, difference, whole};
+use crate::model::model;
 
 /// Changes within this window are sent together. A longer window adds lag; a shorter one costs more
 /// CPU during bursts.
@@ -24,6 +27,10 @@ const IDLE_RATIO: u32 = 9;
 /// Refresh interval while the store does not change. The view can still change: it depends on the
 /// current time, and losing the leader produces no store event.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(5);
+/// Minimum pause between two status reports. Each one queries every node.
+const REPORT_PAUSE: Duration = Duration::from_secs(1);
+/// Further wait for the next status report while the store does not change.
+const REPORT_INTERVAL: Duration = Duration::from_secs(2);
 /// Maximum number of messages queued for a slow browser before it must resubscribe.
 const QUEUE_MAX: usize = 64;
 
@@ -31,8 +38,7 @@ const QUEUE_MAX: usize = 64;
 pub struct Live {
     access: Arc<dyn ClusterAccess>,
     running: Mutex<Option<Running>>,
-    /// The latest host information (clock skew, disk usage and so on) reported by each node.
-    hosts: Mutex<Hosts>,
+    services: Services,
 }
 
 struct Running {
@@ -47,11 +53,12 @@ fn event(message: &str) -> Bytes {
 }
 
 impl Live {
-    /// Creates a live view of the cluster state, which it reads through `access`.
-    pub fn new(access: Arc<dyn ClusterAccess>) -> Arc<Self> {
+    /// Creates a live view of the cluster state, which it reads through `access`. The
+    /// status report comes from `services`.
+    pub fn new(access: Arc<dyn ClusterAccess>, services: Services) -> Arc<Self> {
         Arc::new(Self {
             access,
-            hosts: Mutex::default(),
+            services,
             running: Mutex::default(),
         })
     }
@@ -59,7 +66,7 @@ impl Live {
     /// Returns a message with the full cluster view, and a receiver for later changes.
     pub async fn subscribe(self: &Arc<Self>) -> (Bytes, broadcast::Receiver<Bytes>) {
         // Build the model before taking the lock. It is discarded if a watch loop already runs.
-        let first = self.build_model().await.unwrap_or_default();
+        let first = self.build_model(None).await.unwrap_or_default();
         let mut running = self.running.lock();
         let running = running.get_or_insert_with(|| {
             let model = Arc::new(Mutex::new(first));
@@ -76,46 +83,45 @@ impl Live {
         (event(&whole(&model)), running.updates.subscribe())
     }
 
-    async fn build_model(&self) -> Option<Model> {
+    /// Builds the view from the local replica, so that it needs no quorum.
+    async fn build_model(&self, report: Option<Report>) -> Option<Model> {
         let context = self.access.context().await.ok()?;
         let leadership = context.consensus.leadership().borrow().clone();
-        let outdated = match leadership.leader {
-            Some(_) => String::new(),
-            None => {
-                "the managers have no leader: changes are not possible, and this view may be stale"
-                    .to_owned()
-            }
-        };
-        let facts = Facts {
-            members: context.consensus.members(),
-            leader: leadership.leader.map(|leader| leader.node_id),
-            outdated,
-            hosts: self.hosts.lock().clone(),
-        };
+        let leader = leadership.leader.map(|leader| leader.node_id);
         let state = context.consensus.store().state();
-        let built = tokio::task::spawn_blocking(move || model(&state, system_clock()(), &facts));
+        let built = tokio::task::spawn_blocking(move || {
+            model(&state, system_clock()(), leader.as_ref(), report.as_ref())
+        });
         built.await.ok()
     }
 
-    /// Polls the nodes in a separate loop, so that an unreachable node cannot delay updates.
-    async fn poll_hosts(self: Arc<Self>) {
-        self.hosts.lock().clear();
-        while let Ok(context) = self.access.context().await {
-            let mut hosts = query_hosts(
-                &*self.access,
-                &context.consensus.store().state(),
-                &system_clock(),
-            )
-            .await;
-            drop(context);
-            hosts.retain(|_, response| response.is_ok());
-            *self.hosts.lock() = hosts;
-            tokio::time::sleep(REFRESH_INTERVAL).await;
+    /// Fetches the report that `swarm status` prints, again and again; sooner after `changed` is
+    /// notified. It is a separate loop, so that an unreachable node cannot delay other updates.
+    async fn poll_report(
+        services: Services,
+        changed: Arc<Notify>,
+        reports: watch::Sender<Option<Report>>,
+    ) {
+        loop {
+            let begun = tokio::time::Instant::now();
+            let request = GetReportRequest {
+                findings_only: true,
+            };
+            let report = insight(&services).get_report(request).await;
+            let report = report.inspect_err(
+                |status| tracing::debug!(%status, "no status report for the dashboard"),
+            );
+            reports.send_replace(report.ok().map(tonic::Response::into_inner));
+            tokio::time::sleep(REPORT_PAUSE.max(begun.elapsed())).await;
+            let _ = tokio::time::timeout(REPORT_INTERVAL, changed.notified()).await;
         }
     }
 
     async fn follow(self: Arc<Self>, known: Arc<Mutex<Model>>, updates: broadcast::Sender<Bytes>) {
-        let _polling = AbortOnDropHandle::new(tokio::spawn(Arc::clone(&self).poll_hosts()));
+        let changed = Arc::new(Notify::new());
+        let (sender, mut reports) = watch::channel(None);
+        let polling = Self::poll_report(self.services.clone(), Arc::clone(&changed), sender);
+        let _polling = AbortOnDropHandle::new(tokio::spawn(polling));
         loop {
             if self.stop_if_unused(&updates) {
                 return;
@@ -131,7 +137,8 @@ impl Live {
             let (_, mut watch) = context.consensus.store().watch();
             loop {
                 let begun = tokio::time::Instant::now();
-                if let Some(now) = self.build_model().await {
+                let report = reports.borrow_and_update().clone();
+                if let Some(now) = self.build_model(report).await {
                     let mut known = known.lock();
                     if let Some(changes) = difference(&known, &now) {
                         *known = now;
@@ -143,10 +150,16 @@ impl Live {
                     return;
                 }
                 tokio::time::sleep(BATCH_DELAY.max(begun.elapsed() * IDLE_RATIO)).await;
-                match tokio::time::timeout(REFRESH_INTERVAL, watch.next()).await {
-                    Ok(Err(WatchError::Lagged { .. } | WatchError::Closed)) => break,
-                    Ok(Ok(first)) => drop(watch.drain(first, usize::MAX)),
-                    Err(_) => {}
+                tokio::select! {
+                    change = watch.next() => match change {
+                        Err(WatchError::Lagged { .. } | WatchError::Closed) => break,
+                        Ok(first) => {
+                            drop(watch.drain(first, usize::MAX));
+                            changed.notify_one();
+                        }
+                    },
+                    Ok(()) = reports.changed() => {}
+                    () = tokio::time::sleep(REFRESH_INTERVAL) => {}
                 }
             }
         }

@@ -1,252 +1,315 @@
 //! The dashboard's view of the cluster, as small JSON objects that are updated individually. Pure.
+//!
+//! It has what lists and links need; pages request further details. Health is not computed here:
+//! browsers colour each object by the findings of the status report.
 
-use std::collections::{BTreeMap, BTreeSet};
+pub mod changes;
+
 use std::time::Duration;
 
+use prost_types::Timestamp;
 use serde_json::{Value, json};
-use swarm_insight::report::{Facts, report};
-use swarm_insight::why::{View, service_health};
+use swarm_insight::why::{Replica, ServiceHealth, View, service_health};
 use swarm_manager::orchestrator::view::{availability, is_lost, is_wanted};
-use swarm_proto::task_state;
+use swarm_proto::cron::CronSchedule;
+use swarm_proto::defaults::STACK_LABEL;
 use swarm_proto::v1::service_mode::Mode;
 use swarm_proto::v1::{
-    NodeAvailability, Service, ServiceSpec, Severity, Task, TaskState, UpdateState,
+    Annotations, ClusterVolume, FileReference, FileSpec, Finding, JobRun, Meta, Network, Node,
+    Report, RunState, Service, ServiceSpec, ServiceUsage, Severity, Task, TaskState, UpdateState,
 };
+use swarm_proto::{NodeId, task_state};
 use swarm_store::State;
 
-/// JSON text of each object, keyed by section (such as "nodes") and ID. An object is resent to
-/// browsers when its text changes.
-pub type Model = BTreeMap<(&'static str, String), String>;
+use self::changes::Model;
 
-/// Builds the dashboard's view of the cluster. `facts` holds what the replicated state lacks, such
-/// as the current leader and the nodes' host information.
+/// Builds the dashboard's view of the cluster. `report` is `None` until the first one is available.
 #[must_use]
-pub fn model(state: &State, now: Duration, facts: &Facts) -> Model {
+pub fn model(
+    state: &State,
+    now: Duration,
+    leader: Option<&NodeId>,
+    report: Option<&Report>,
+) -> Model {
     let view = View::new(state, now);
+    let findings = report.map_or(&[][..], |report| &report.findings);
     let mut model = Model::new();
     let mut put = |section, id: &str, value: Value| {
         model.insert((section, id.to_owned()), value.to_string());
     };
-    for node in state.nodes() {
-        let known = node.description.clone().unwrap_or_default();
-        let resources = known.resources.unwrap_or_default();
-        put(
-            "nodes",
-            &node.id,
-            json!({
-                "name": if known.hostname.is_empty() { &node.id } else { &known.hostname },
-                "up": !is_lost(node),
-                "availability": match availability(node) {
-                    NodeAvailability::Active => "active",
-                    NodeAvailability::Pause => "pause",
-                    NodeAvailability::Drain => "drain",
-                },
-                "manager": node.manager_status.is_some(),
-                "leader": facts.leader.as_ref().is_some_and(|leader| leader.as_str() == node.id),
-                "cpus": resources.nano_cpus / 1_000_000_000,
-                "memory": resources.memory_bytes,
-                "problems": known.problems,
-            }),
-        );
+    for found in state.nodes() {
+        put("nodes", &found.id, node(found, leader));
     }
-    for service in state.services() {
-        let health = service_health(&view, service);
-        let trouble = health.worst();
-        let reason = service.reason.as_ref().map(|reason| reason.message.clone());
+    for found in state.services() {
+        let health = service_health(&view, found);
         put(
             "services",
-            &service.id,
-            json!({
-                "name": service.name(),
-                "image": image(service.spec.as_ref()),
-                "previousImage": service.history.last().map(|kept| image(kept.spec.as_ref())),
-                "range": range(service),
-                "mode": mode(service),
-                "wanted": health.wanted,
-                "running": health.running,
-                "trouble": reason.or(trouble.map(|replica| format!("{}: {}", replica.name, replica.state.brief))),
-                "waits": trouble.is_some_and(|replica| replica.state.is_transient()),
-                "updating": service.update_status.as_ref().is_some_and(|status| {
-                    matches!(status.state(), UpdateState::Updating | UpdateState::RollbackStarted)
-                }),
-                "ports": service.endpoint.iter().flat_map(|endpoint| &endpoint.ports)
-                    .map(|port| format!("{}:{}/{}", port.published_port, port.target_port, port.protocol().word()))
-                    .collect::<Vec<_>>(),
-                "networks": networks(service),
-            }),
+            &found.id,
+            service(&view, found, &health, findings),
         );
         for replica in &health.replicas {
             // Show the replica's newest task that should be running, or else its most recent task.
             let current = replica.tasks.iter().rev().find(|task| is_wanted(task));
-            if let Some(task) = current.or(replica.tasks.last()) {
-                put(
-                    "tasks",
-                    &task.id,
-                    json!({
-                        "name": replica.name,
-                        "service": task.service_id,
-                        "node": task.node_id,
-                        "state": task_state::name(task.state()),
-                        "well": replica.state.healthy,
-                        "runs": replica.state.runs,
-                        "waits": replica.state.is_transient(),
-                        "text": replica.state.brief,
-                        "since": since(task),
-                    }),
-                );
+            if let Some(current) = current.or(replica.tasks.last()) {
+                put("tasks", &current.id, task(replica, current));
             }
         }
     }
-    for network in state.networks().filter(|network| !network.removing) {
-        let subnets = network
-            .subnets
-            .iter()
-            .filter_map(|subnet| subnet.pool.as_ref());
-        let subnets: Vec<&str> = subnets.map(|pool| pool.subnet.as_str()).collect();
-        put(
-            "networks",
-            &network.id,
-            json!({"name": network.name(), "subnets": subnets}),
-        );
+    for found in state.networks().filter(|network| !network.removing) {
+        put("networks", &found.id, network(found));
     }
-    // Omit the text of findings about services: it contains elapsed times, so it would change and
-    // be resent on every refresh. The service's "trouble" field already gives the cause.
-    let findings = report(&view, facts).findings.into_iter();
-    let findings: Vec<Value> = findings
-        .filter(|finding| finding.severity() != Severity::Note)
-        .map(|finding| {
-            json!({
-                "error": finding.severity() == Severity::Error,
-                "subject": finding.subject,
-                "text": if finding.subject.starts_with("service ") { "" } else { &finding.text },
-                "advice": finding.advice,
-            })
-        })
-        .collect();
-    let findings: BTreeSet<String> = findings.iter().map(Value::to_string).collect();
-    for (at, finding) in findings.into_iter().enumerate() {
-        model.insert(("findings", format!("{at:04}")), finding);
+    for found in state.volumes_after("") {
+        put("volumes", &found.id, volume(state, found));
     }
+    for found in state.secrets_after("") {
+        put("secrets", &found.id, file(found.meta, found.spec.as_ref()));
+    }
+    for found in state.configs_after("") {
+        put("configs", &found.id, file(found.meta, found.spec.as_ref()));
+    }
+    for (at, found) in findings.iter().enumerate() {
+        put("findings", &format!("{at:04}"), finding(found));
+    }
+    let outdated = match (report.map(|report| report.outdated.as_str()), leader) {
+        (Some("") | None, None) => "the managers have no leader",
+        (outdated, _) => outdated.unwrap_or_default(),
+    };
     let about = json!({
         "cluster": state.cluster().map_or("", |cluster| &cluster.id),
-        "outdated": facts.outdated,
+        "outdated": outdated,
+        "checked": report.is_some(),
     });
-    model.insert(("about", String::new()), about.to_string());
+    put("about", "", about);
     model
 }
 
-/// Formats an autoscaled service's minimum and maximum replica counts, such as "2..10".
-fn range(service: &Service) -> Option<String> {
-    let range = service.spec.as_ref()?.autoscale()?;
-    Some(format!("{}..{}", range.min, range.max))
+fn finding(finding: &Finding) -> Value {
+    let affected = finding.affected.iter();
+    let affected = affected
+        .map(|object| json!({"kind": object.kind().word(), "id": object.id, "name": object.name}));
+    json!({
+        "code": finding.code,
+        "severity": match finding.severity() {
+            Severity::Note => "note",
+            Severity::Warning => "warning",
+            Severity::Error => "error",
+        },
+        "error": finding.severity() == Severity::Error,
+        "subject": finding.subject,
+        "text": finding.text,
+        "advice": finding.advice,
+        "details": finding.details,
+        "affected": affected.collect::<Value>(),
+    })
 }
 
-fn image(spec: Option<&ServiceSpec>) -> String {
+fn node(node: &Node, leader: Option<&NodeId>) -> Value {
+    let known = node.description.clone().unwrap_or_default();
+    let resources = known.resources.unwrap_or_default();
+    json!({
+        "name": if known.hostname.is_empty() { &node.id } else { &known.hostname },
+        "up": !is_lost(node),
+        "availability": availability(node).word(),
+        "manager": node.manager_status.is_some(),
+        "leader": leader.is_some_and(|leader| leader.as_str() == node.id),
+        "address": node.status.as_ref().map_or("", |status| &status.addr),
+        "version": known.engine_version,
+        "cpus": resources.nano_cpus / 1_000_000_000,
+        "memory": resources.memory_bytes,
+        "used": total(node.usage.values()),
+        "problems": known.problems,
+    })
+}
+
+/// Adds up measurements as `[billionths of a core, bytes of memory]`.
+fn total<'a>(usage: impl Iterator<Item = &'a ServiceUsage>) -> [u64; 2] {
+    usage
+        .filter_map(|usage| usage.sum)
+        .fold([0, 0], |[cpu, memory], sum| {
+            [
+                cpu.saturating_add(sum.nano_cpus),
+                memory.saturating_add(sum.memory_bytes),
+            ]
+        })
+}
+
+fn service(
+    view: &View<'_>,
+    service: &Service,
+    health: &ServiceHealth<'_>,
+    findings: &[Finding],
+) -> Value {
+    let spec = service.spec.as_ref();
+    let task = spec.and_then(|spec| spec.task.as_ref());
+    let container = task.and_then(|task| task.container.as_ref());
+    let ids =
+        |files: &[FileReference]| -> Value { files.iter().map(|file| file.id.as_str()).collect() };
+    let trouble = findings.iter().find(|finding| {
+        finding.severity() != Severity::Note
+            && finding
+                .affected
+                .iter()
+                .any(|object| object.id == service.id)
+    });
+    let schedule = spec.and_then(|spec| spec.schedule.as_ref());
+    let next_run =
+        schedule.and_then(|schedule| CronSchedule::parse(schedule).ok()?.after(view.now));
+    let ports = service.endpoint.iter().flat_map(|endpoint| &endpoint.ports);
+    let ports = ports.map(|port| {
+        format!(
+            "{}:{}/{}",
+            port.published_port,
+            port.target_port,
+            port.protocol().word()
+        )
+    });
+    let networks = task.into_iter().flat_map(|task| &task.networks);
+    let nodes = view.state.nodes().filter(|node| !is_lost(node));
+    json!({
+        "name": service.name(),
+        "stack": stack(spec.and_then(|spec| spec.annotations.as_ref())),
+        "image": image(spec),
+        "previousImage": service.history.last().map(|kept| image(kept.spec.as_ref())),
+        "revision": service.revision.max(1),
+        "range": spec.and_then(ServiceSpec::autoscale).map(|range| format!("{}..{}", range.min, range.max)),
+        "mode": match spec.and_then(|spec| spec.mode?.mode) {
+            Some(Mode::Global(_)) => "global",
+            Some(Mode::ReplicatedJob(_) | Mode::GlobalJob(_)) => "job",
+            Some(Mode::Replicated(_)) | None => "replicated",
+        },
+        "wanted": health.wanted,
+        "running": health.running,
+        "trouble": trouble.map(|finding| &finding.text),
+        "waits": health.replicas.iter().any(|replica| replica.state.is_transient()),
+        "updating": service.update_status.as_ref().is_some_and(|status| {
+            matches!(status.state(), UpdateState::Updating | UpdateState::RollbackStarted)
+        }),
+        "ports": ports.collect::<Value>(),
+        "networks": networks.map(|network| network.target.as_str()).collect::<Value>(),
+        "secrets": ids(container.map_or(&[], |container| &container.secrets)),
+        "configs": ids(container.map_or(&[], |container| &container.configs)),
+        "schedule": schedule.map(|schedule| format!("{} {}", schedule.cron, schedule.time_zone).trim_end().to_owned()),
+        "nextRun": next_run.map(|at| at.as_secs()),
+        "runs": service.runs.iter().map(run).collect::<Value>(),
+        "used": total(nodes.filter_map(|node| node.usage.get(&service.id))),
+    })
+}
+
+fn run(run: &JobRun) -> Value {
+    json!({
+        "number": run.number,
+        "state": match run.state() {
+            RunState::Running => "running",
+            RunState::Complete => "complete",
+            RunState::Failed => "failed",
+            RunState::Replaced => "replaced",
+            RunState::Skipped => "skipped",
+        },
+        "started": seconds(run.started_at),
+        "ended": seconds(run.ended_at),
+        "scheduled": run.due_at.is_some(),
+    })
+}
+
+fn task(replica: &Replica<'_>, task: &Task) -> Value {
+    json!({
+        "name": replica.name,
+        "service": task.service_id,
+        "node": task.node_id,
+        "state": task_state::name(task.state()),
+        "well": replica.state.healthy,
+        "runs": replica.state.runs,
+        "waits": replica.state.is_transient(),
+        "text": replica.state.brief,
+        "since": since(task),
+    })
+}
+
+fn network(network: &Network) -> Value {
+    let spec = network.spec.clone().unwrap_or_default();
+    let pools = network
+        .subnets
+        .iter()
+        .filter_map(|subnet| subnet.pool.as_ref());
+    let features = [
+        ("encrypted", spec.is_encrypted()),
+        ("policy", spec.policy.is_some()),
+        ("internal", spec.internal),
+        ("attachable", spec.attachable),
+        ("ingress", spec.ingress),
+    ];
+    json!({
+        "name": network.name(),
+        "stack": stack(spec.annotations.as_ref()),
+        "driver": spec.driver,
+        "subnets": pools.map(|pool| pool.subnet.as_str()).collect::<Value>(),
+        "features": features.iter().filter(|(_, has)| *has).map(|(name, _)| *name).collect::<Value>(),
+    })
+}
+
+fn volume(state: &State, volume: &ClusterVolume) -> Value {
+    let node = state.node(&volume.node_id).map(AsRef::as_ref);
+    let details = volume.details.as_ref();
+    let services = volume
+        .bindings
+        .iter()
+        .map(|binding| binding.service_id.as_str());
+    json!({
+        "name": volume.name(),
+        "stack": details.and_then(|details| details.labels.get(STACK_LABEL)),
+        "node": volume.node_id,
+        "hostname": volume.hostname,
+        "scope": volume.scope().word(),
+        "state": volume.state(node, state.active_move_of(&volume.id).is_some()).word(),
+        "size": details.and_then(|details| details.size_bytes),
+        "services": services.collect::<Value>(),
+    })
+}
+
+/// Describes a secret or config, without its data.
+fn file(meta: Option<Meta>, spec: Option<&FileSpec>) -> Value {
+    json!({
+        "name": spec.map_or("", FileSpec::name),
+        "stack": stack(spec.and_then(|spec| spec.annotations.as_ref())),
+        "created": seconds(meta.and_then(|meta| meta.created_at)),
+        "updated": seconds(meta.and_then(|meta| meta.updated_at)),
+    })
+}
+
+/// Returns the name of the stack that an object belongs to.
+fn stack(annotations: Option<&Annotations>) -> Option<&String> {
+    annotations?.labels.get(STACK_LABEL)
+}
+
+/// Returns a service's image without its digest.
+pub fn image(spec: Option<&ServiceSpec>) -> &str {
     let task = spec.and_then(|spec| spec.task.as_ref());
     let container = task.and_then(|task| task.container.as_ref());
     let image = container.map_or("", |container| &container.image);
-    image.split('@').next().unwrap_or_default().to_owned()
+    image.split('@').next().unwrap_or_default()
 }
 
-fn mode(service: &Service) -> &'static str {
-    match service.spec.as_ref().and_then(|spec| spec.mode?.mode) {
-        Some(Mode::Global(_)) => "global",
-        Some(Mode::ReplicatedJob(_) | Mode::GlobalJob(_)) => "job",
-        Some(Mode::Replicated(_)) | None => "replicated",
+/// Returns a task's display name: "web.1", or "web.HOSTNAME" in a global service.
+pub fn task_name(state: &State, task: &Task) -> String {
+    match (
+        task.slot,
+        state.service(&task.service_id),
+        state.node(&task.node_id),
+    ) {
+        (0, Some(service), Some(node)) => format!("{}.{}", service.name(), node.hostname()),
+        _ => swarm_proto::names::task_short_name(task),
     }
 }
 
-fn networks(service: &Service) -> Vec<&str> {
-    let task = service.spec.as_ref().and_then(|spec| spec.task.as_ref());
-    let networks = task.into_iter().flat_map(|task| &task.networks);
-    networks.map(|network| network.target.as_str()).collect()
+/// Converts a time to seconds since the Unix epoch; 0 if it is absent.
+pub fn seconds(at: Option<Timestamp>) -> i64 {
+    at.map_or(0, |at| at.seconds)
 }
 
 /// Returns when the task entered its current state, in seconds since the Unix epoch.
-fn since(task: &Task) -> i64 {
-    let status = task.status.as_ref();
-    let entered = match task.state() {
+pub fn since(task: &Task) -> i64 {
+    seconds(match task.state() {
         TaskState::Running => task.running_since,
-        _ => status.and_then(|status| status.timestamp),
-    };
-    entered.map_or(0, |at| at.seconds)
-}
-
-/// Encodes the full model as one message.
-#[must_use]
-pub fn whole(model: &Model) -> String {
-    message(model.iter().map(|(key, value)| (key, Some(value))), true)
-}
-
-/// Encodes the changes between two models as a message. Returns `None` if they are equal.
-#[must_use]
-pub fn difference(before: &Model, after: &Model) -> Option<String> {
-    let changed = after
-        .iter()
-        .filter(|(key, value)| before.get(*key) != Some(*value));
-    let gone = before.keys().filter(|key| !after.contains_key(*key));
-    let changes: Vec<_> = changed
-        .map(|(key, value)| (key, Some(value)))
-        .chain(gone.map(|key| (key, None)))
-        .collect();
-    (!changes.is_empty()).then(|| message(changes.into_iter(), false))
-}
-
-/// Encodes a message such as `{"whole":true,"tasks":{"id":{…},"gone":null}}`.
-fn message<'a>(
-    changes: impl Iterator<Item = (&'a (&'static str, String), Option<&'a String>)>,
-    is_whole: bool,
-) -> String {
-    let mut sections: BTreeMap<&str, Vec<String>> = BTreeMap::new();
-    for ((section, id), value) in changes {
-        let value = value.map_or("null", String::as_str);
-        sections
-            .entry(section)
-            .or_default()
-            .push(format!("{}:{value}", Value::from(id.as_str())));
-    }
-    let sections = sections.into_iter();
-    let sections =
-        sections.map(|(section, items)| format!("\"{section}\":{{{}}}", items.join(",")));
-    let parts: Vec<String> = std::iter::once(format!("\"whole\":{is_whole}"))
-        .chain(sections)
-        .collect();
-    format!("{{{}}}", parts.join(","))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn of(items: &[(&'static str, &str, &str)]) -> Model {
-        let items = items
-            .iter()
-            .map(|(section, id, value)| ((*section, (*id).to_owned()), (*value).to_owned()));
-        items.collect()
-    }
-
-    #[test]
-    fn only_changes_are_sent() {
-        let before = of(&[
-            ("nodes", "a", "1"),
-            ("tasks", "t", "1"),
-            ("tasks", "u", "1"),
-        ]);
-        let after = of(&[
-            ("nodes", "a", "1"),
-            ("tasks", "t", "2"),
-            ("tasks", "v", "1"),
-        ]);
-        let changes: Value = serde_json::from_str(&difference(&before, &after).unwrap()).unwrap();
-        assert_eq!(
-            changes,
-            json!({"whole": false, "tasks": {"t": 2, "v": 1, "u": null}})
-        );
-        assert_eq!(difference(&after, &after), None);
-        let all: Value = serde_json::from_str(&whole(&before)).unwrap();
-        assert_eq!(
-            all,
-            json!({"whole": true, "nodes": {"a": 1}, "tasks": {"t": 1, "u": 1}})
-        );
-    }
+        _ => task.status.as_ref().and_then(|status| status.timestamp),
+    })
 }

@@ -1,71 +1,39 @@
 //! The dashboard's HTTP routes: static files, queries and actions.
+//!
+//! Requests to the managers run as the user, so the API authorizes them. Routes that read the local
+//! replica or call other nodes check the permission of the equivalent API method themselves.
 
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::sync::Arc;
+use std::time::Instant;
 
 use bytes::{Bytes, BytesMut};
-use futures::{StreamExt as _, stream};
+use futures::{Stream, StreamExt as _, stream};
 use http::header::{CACHE_CONTROL, CONTENT_TYPE, HeaderName, HeaderValue, LOCATION};
 use http::{Method, Request, StatusCode};
 use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
 use serde_json::{Value, json};
 use swarm_docker_http::response::{self, ApiResponse};
-use swarm_docker_http::{Query, Services};
-use swarm_proto::defaults::MESSAGE_MAX;
+use swarm_docker_http::{Query, Services, on_behalf_of};
+use swarm_identity::Principal;
+use swarm_identity::principal::Permission;
+use swarm_proto::v1::ExecResize;
 use swarm_proto::v1::exec_request::Message as Input;
-use swarm_proto::v1::insight_client::InsightClient;
-use swarm_proto::v1::{EventsRequest, ExecResize, ExplainRequest, ObjectKind};
+use swarm_store::{State, Store};
 use tonic::Status;
 
-use crate::{Admission, Dashboard, actions, auth, terminal};
+use crate::{
+    Admission, Dashboard, actions, assets, auth, details, diagnostics, logs, traffic, usage,
+};
 
 /// Header that carries the session secret. A cookie would leak it: browsers send cookies to every
 /// port of a host, including ports that services listen on.
 const SESSION: HeaderName = HeaderName::from_static("x-swarm");
 /// Maximum bytes of terminal input per request.
 const INPUT_MAX: usize = 1 << 20;
-/// Maximum number of past events shown.
-const EVENTS_SHOWN: usize = 300;
-/// How long expensive results are cached for all browsers.
-pub(crate) const CACHE_TTL: Duration = Duration::from_secs(4);
-const HOUR: Duration = Duration::from_secs(3600);
 
 /// Content security policy: same-origin resources only. The terminal needs inline styles.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self' 'unsafe-inline'; connect-src 'self'; img-src 'self' data:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
-
-/// The static files as (path, content type, content).
-const FILES: [(&str, &str, &str); 6] = [
-    (
-        "/",
-        "text/html; charset=utf-8",
-        include_str!("../web/index.html"),
-    ),
-    (
-        "/app.js",
-        "text/javascript; charset=utf-8",
-        include_str!("../web/app.js"),
-    ),
-    (
-        "/style.css",
-        "text/css; charset=utf-8",
-        include_str!("../web/style.css"),
-    ),
-    (
-        "/vendor/preact.js",
-        "text/javascript; charset=utf-8",
-        include_str!("../web/vendor/preact.js"),
-    ),
-    (
-        "/vendor/xterm.js",
-        "text/javascript; charset=utf-8",
-        include_str!("../web/vendor/xterm.js"),
-    ),
-    (
-        "/vendor/xterm.css",
-        "text/css; charset=utf-8",
-        include_str!("../web/vendor/xterm.css"),
-    ),
-];
 
 type ApiResult = Result<ApiResponse, Status>;
 
@@ -73,8 +41,39 @@ fn ok(value: &Value) -> ApiResult {
     Ok(response::json(StatusCode::OK, value))
 }
 
-fn done() -> ApiResult {
-    Ok(response::empty(StatusCode::NO_CONTENT))
+/// The user behind a request.
+struct User {
+    principal: Arc<Principal>,
+    /// The node's gRPC services, with the user's name and rights.
+    services: Services,
+    /// The secret of the user's session.
+    secret: String,
+    expires: Instant,
+}
+
+impl User {
+    fn check(&self, permission: Permission, what: &str) -> Result<(), Status> {
+        self.principal
+            .check(permission, what)
+            .map_err(Status::permission_denied)
+    }
+
+    /// Builds a streaming response that ends when the session expires.
+    fn stream(
+        &self,
+        kind: &'static str,
+        pieces: impl Stream<Item = Bytes> + Send + 'static,
+    ) -> ApiResult {
+        let expiry = tokio::time::sleep_until(self.expires.into());
+        Ok(response::stream(kind, pieces.take_until(expiry)))
+    }
+
+    /// Checks that the user may use terminals, and returns the key of the session's terminal `name`.
+    /// No other session can produce that key.
+    fn terminal(&self, name: &str) -> Result<String, Status> {
+        self.check(Permission::Admin, "a terminal")?;
+        Ok(format!("{}/{name}", auth::session_id(&self.secret)))
+    }
 }
 
 impl Dashboard {
@@ -111,7 +110,7 @@ impl Dashboard {
         if path == "/login" {
             return self.log_in(query.get("key"));
         }
-        if let Some((_, kind, text)) = FILES.iter().find(|(known, ..)| *known == path) {
+        if let Some((kind, text)) = assets::find(&path) {
             let mut response = response::full(StatusCode::OK, Bytes::from_static(text.as_bytes()));
             response
                 .headers_mut()
@@ -119,18 +118,18 @@ impl Dashboard {
             return Ok(response);
         }
         let header = request.headers().get(SESSION);
-        let session = match header.and_then(|value| value.to_str().ok()) {
-            Some(session) => session,
+        let secret = match header.and_then(|value| value.to_str().ok()) {
+            Some(secret) => secret,
             // A browser's EventSource cannot send custom headers, so the secret is in the query.
             None if path == "/api/live" => query.get("session"),
             None => "",
         };
-        if !self.auth.lock().is_valid_session(session, Instant::now()) {
+        let Some(grant) = self.auth.lock().session(secret, Instant::now()) else {
             let message = "not logged in: open the link that `swarm dashboard` prints on this node";
             return Err(Status::unauthenticated(message));
-        }
+        };
         if admission.session.get().is_none() {
-            let permit = match self.sessions.acquire(&auth::session_id(session)) {
+            let permit = match self.sessions.acquire(&auth::session_id(secret)) {
                 Ok(permit) => permit,
                 Err(exceeded) => {
                     let message = format!("too many connections: {exceeded}; close some tabs");
@@ -141,11 +140,25 @@ impl Dashboard {
             let _ = admission.session.set(permit);
             admission.ticket.authenticated();
         }
-        let parts: Vec<&str> = path.trim_start_matches("/api/").split('/').collect();
+        let principal = Arc::new(grant.login.principal(admission.peer));
+        let user = User {
+            services: on_behalf_of(Arc::clone(&principal), self.config.services.clone()),
+            principal,
+            secret: secret.to_owned(),
+            expires: grant.expires,
+        };
+        user.check(Permission::ReadAll, "the dashboard")?;
+        let parts = path.trim_start_matches("/api/").split('/');
+        let parts =
+            parts.map(|part| percent_encoding::percent_decode_str(part).decode_utf8_lossy());
+        let parts: Vec<_> = parts.collect();
+        let parts: Vec<&str> = parts.iter().map(AsRef::as_ref).collect();
         if *request.method() == Method::POST {
-            return self.handle_post(&parts, &query, request.into_body()).await;
+            return self
+                .handle_post(&user, &parts, &query, request.into_body())
+                .await;
         }
-        self.handle_get(&parts, &query).await
+        self.handle_get(&user, &parts, &query).await
     }
 
     fn log_in(&self, key: &str) -> ApiResult {
@@ -163,16 +176,20 @@ impl Dashboard {
         Ok(response)
     }
 
+    /// Returns this manager's replica, which is readable without a quorum.
+    async fn store(&self) -> Result<Arc<Store>, Status> {
+        Ok(Arc::clone(
+            self.config.access.context().await?.consensus.store(),
+        ))
+    }
+
+    async fn state(&self) -> Result<Arc<State>, Status> {
+        Ok(self.store().await?.state())
+    }
+
     /// Returns the ID of the node that a task is assigned to.
     async fn node_of(&self, task: &str) -> Result<String, Status> {
-        let state = self
-            .config
-            .access
-            .context()
-            .await?
-            .consensus
-            .store()
-            .state();
+        let state = self.state().await?;
         let node = state.task(task).map(|task| task.node_id.clone());
         node.filter(|node| !node.is_empty()).ok_or_else(|| {
             Status::not_found(
@@ -181,8 +198,19 @@ impl Dashboard {
         })
     }
 
-    async fn handle_get(&self, parts: &[&str], query: &Query) -> ApiResult {
+    async fn traffic(&self) -> Result<Value, Status> {
+        let state = self.state().await?;
+        let fresh = async { Ok(traffic::between_services(&state, &*self.config.nodes).await) };
+        self.traffic.get(fresh).await
+    }
+
+    async fn handle_get(&self, user: &User, parts: &[&str], query: &Query) -> ApiResult {
+        let (services, nodes) = (&user.services, &self.config.nodes);
         match parts {
+            ["session"] => {
+                let Principal { author, rights } = &*user.principal;
+                ok(&json!({"name": author.name, "role": rights.role().word()}))
+            }
             ["live"] => {
                 self.config.access.context().await?;
                 let (first, updates) = self.live.subscribe().await;
@@ -190,36 +218,58 @@ impl Dashboard {
                 let updates = stream::unfold(updates, |mut updates| async move {
                     Some((updates.recv().await.ok()?, updates))
                 });
-                let all = stream::iter([first]).chain(updates);
-                Ok(response::stream("text/event-stream", all))
+                user.stream("text/event-stream", stream::iter([first]).chain(updates))
             }
-            ["why", kind, id] => ok(&self.why(kind, id).await?),
-            ["events"] => match query.get("ref") {
-                "" => ok(&self.last_hour().await?),
-                reference => ok(&self.events(reference).await?),
-            },
-            ["calls"] => {
-                let state = self
-                    .config
-                    .access
-                    .context()
-                    .await?
-                    .consensus
-                    .store()
-                    .state();
-                ok(&self.connections.get(&state, &self.config.nodes).await)
+            ["why", section, id] => ok(&diagnostics::why(services, section, id).await?),
+            ["details", "stacks", name] => ok(&details::stack(services, name).await?),
+            ["details", section, id] => ok(&details::of(&*self.state().await?, section, id)?),
+            ["usage", section, id] => {
+                let state = self.state().await?;
+                ok(&usage::history(&state, &**nodes, section, id).await?)
+            }
+            ["events"] => {
+                let refs = query.all("ref").filter(|name| !name.is_empty());
+                let refs: Vec<String> = refs.map(str::to_owned).collect();
+                let audit = query.flag("audit");
+                let is_shared = refs.is_empty() && !audit;
+                let events = diagnostics::events(services, refs, audit);
+                match is_shared {
+                    true => ok(&self.events.get(events).await?),
+                    false => ok(&events.await?),
+                }
+            }
+            ["traffic"] => ok(&self.traffic().await?),
+            ["calls"] => ok(&self.traffic().await?["calls"]),
+            ["services", id, "logs"] => {
+                let selection = logs::Selection {
+                    service: (*id).to_owned(),
+                    task: query.get("task").to_owned(),
+                    follow: query.flag("follow"),
+                    tail: query.number("tail")?,
+                    search: query.get("search").to_lowercase(),
+                };
+                let lines = logs::of_service(self.store().await?, Arc::clone(nodes), selection);
+                user.stream("application/x-ndjson", lines)
             }
             ["tasks", task, "log"] => {
                 let node = self.node_of(task).await?;
-                let log = terminal::log(&*self.config.nodes, &node, task).await?;
-                Ok(response::stream("text/plain; charset=utf-8", log))
+                user.stream(
+                    "text/plain; charset=utf-8",
+                    logs::plain(&**nodes, &node, task).await?,
+                )
             }
             _ => Err(Status::not_found("page not found")),
         }
     }
 
-    async fn handle_post(&self, parts: &[&str], query: &Query, body: Incoming) -> ApiResult {
-        let services = &self.config.services;
+    async fn handle_post(
+        &self,
+        user: &User,
+        parts: &[&str],
+        query: &Query,
+        body: Incoming,
+    ) -> ApiResult {
+        let services = &user.services;
         let size = || -> Result<ExecResize, Status> {
             Ok(ExecResize {
                 rows: query.number("rows")?.unwrap_or_default(),
@@ -227,6 +277,7 @@ impl Dashboard {
             })
         };
         match parts {
+            ["logout"] => self.auth.lock().log_out(&user.secret),
             ["services", id, "scale"] => {
                 let replicas = query.number("replicas")?;
                 let replicas = replicas.ok_or_else(|| {
@@ -236,112 +287,41 @@ impl Dashboard {
             }
             ["services", id, "update"] => actions::update(services, id, query.get("image")).await?,
             ["services", id, "restart"] => actions::restart(services, id).await?,
-            ["services", id, "rollback"] => actions::roll_back(services, id).await?,
+            ["services", id, "rollback"] => {
+                actions::roll_back(services, id, query.number("to")?.unwrap_or_default()).await?;
+            }
+            ["services", id, "remove"] => actions::remove(services, id).await?,
+            ["stacks", name, "undo"] => {
+                return ok(&actions::undo_stack(services, name, query.flag("dry-run")).await?);
+            }
             ["nodes", id, "availability"] => {
                 actions::set_availability(services, id, query.get("to")).await?;
             }
             ["tasks", task, "terminal", name] => {
+                let key = user.terminal(name)?;
                 let node = self.node_of(task).await?;
+                user.principal.log(&format!("terminal in task {task}"));
                 let output = self
                     .terminals
-                    .open(&*self.config.nodes, &node, task, name, size()?)
-                    .await?;
-                return Ok(response::stream("application/octet-stream", output));
+                    .open(&*self.config.nodes, &node, task, &key, size()?);
+                return user.stream("application/octet-stream", output.await?);
             }
             ["terminals", name, "keys"] => {
+                let key = user.terminal(name)?;
                 let Some(typed) = read_body(body, INPUT_MAX).await? else {
                     let message = format!("the request body is larger than {INPUT_MAX} bytes");
                     return Ok(response::error(StatusCode::PAYLOAD_TOO_LARGE, &message));
                 };
-                self.terminals.send(name, Input::Stdin(typed)).await?;
+                self.terminals.send(&key, Input::Stdin(typed)).await?;
             }
             ["terminals", name, "size"] => {
-                self.terminals.send(name, Input::Resize(size()?)).await?
+                self.terminals
+                    .send(&user.terminal(name)?, Input::Resize(size()?))
+                    .await?;
             }
             _ => return Err(Status::not_found("page not found")),
         }
-        done()
-    }
-
-    fn insight(&self) -> InsightClient<Services> {
-        InsightClient::new(self.config.services.clone()).max_decoding_message_size(MESSAGE_MAX)
-    }
-
-    /// Returns the explanation that `swarm why` prints.
-    async fn why(&self, kind: &str, id: &str) -> Result<Value, Status> {
-        let kind = match kind {
-            "services" => ObjectKind::Service,
-            "tasks" => ObjectKind::Task,
-            "nodes" => ObjectKind::Node,
-            "networks" => ObjectKind::Network,
-            _ => return Err(Status::not_found("page not found")),
-        };
-        let request = ExplainRequest {
-            kind: kind.into(),
-            r#ref: id.to_owned(),
-            stack: false,
-        };
-        let explanation = self.insight().explain(request).await?.into_inner();
-        let parts = explanation.parts.iter().map(|part| {
-            json!({"subject": part.title(), "well": part.well, "text": part.text, "lines": part.lines})
-        });
-        Ok(json!({
-            "name": explanation.name,
-            "well": explanation.well,
-            "summary": explanation.summary,
-            "parts": parts.collect::<Vec<_>>(),
-            "advice": explanation.advice,
-        }))
-    }
-
-    /// Returns all events of the last hour. Every browser polls this, so it is cached briefly.
-    async fn last_hour(&self) -> Result<Value, Status> {
-        let mut last = self.events.lock().await;
-        if let Some((at, known)) = &*last
-            && at.elapsed() < CACHE_TTL
-        {
-            return Ok(known.clone());
-        }
-        let events = self.events("").await?;
-        *last = Some((Instant::now(), events.clone()));
-        Ok(events)
-    }
-
-    /// Returns the last hour's events, newest first, for the object that `reference` names. An
-    /// empty `reference` selects all objects.
-    async fn events(&self, reference: &str) -> Result<Value, Status> {
-        let now = SystemTime::now()
-            .duration_since(UNIX_EPOCH)
-            .unwrap_or_default();
-        let time = |at: Duration| Some(swarm_manager::clock::timestamp(at));
-        let request = EventsRequest {
-            since: time(now.saturating_sub(HOUR)),
-            until: time(now),
-            refs: Some(reference.to_owned())
-                .filter(|text| !text.is_empty())
-                .into_iter()
-                .collect(),
-            ..EventsRequest::default()
-        };
-        let mut messages = self.insight().events(request).await?.into_inner();
-        let mut events = Vec::new();
-        while let Some(message) = messages.message().await? {
-            events.extend(message.events);
-            let more = events.len().saturating_sub(EVENTS_SHOWN);
-            events.drain(..more);
-        }
-        let shown = events.iter().rev().map(|event| {
-            json!({
-                "at": event.at.as_ref().map_or(0, |at| at.seconds),
-                "kind": event.kind().word(),
-                "id": event.id,
-                "name": event.name,
-                "action": event.action,
-                "detail": event.detail,
-                "node": event.node,
-            })
-        });
-        Ok(shown.collect())
+        Ok(response::empty(StatusCode::NO_CONTENT))
     }
 }
 

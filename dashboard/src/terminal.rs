@@ -1,4 +1,4 @@
-//! Task logs and terminals. A terminal's output streams in one response; its input arrives in
+//! Terminals in tasks. A terminal's output streams in one response; its input arrives in
 //! separate requests.
 
 use std::collections::HashMap;
@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use swarm_docker_http::nodes::{Nodes, local};
 use swarm_proto::v1::exec_request::Message as Input;
 use swarm_proto::v1::exec_response::Message as Output;
-use swarm_proto::v1::{ExecRequest, ExecResize, ExecStart, LogsRequest};
+use swarm_proto::v1::{ExecRequest, ExecResize, ExecStart};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
@@ -19,8 +19,6 @@ use tonic::Status;
 const QUEUE_MAX: usize = 64;
 /// Maximum number of open terminals.
 const TERMINALS_MAX: usize = 200;
-/// Number of past log lines shown.
-const LINES: u64 = 500;
 /// Starts bash if the image has it, and sh otherwise.
 const SHELL: [&str; 3] = [
     "/bin/sh",
@@ -28,7 +26,7 @@ const SHELL: [&str; 3] = [
     "command -v bash >/dev/null && exec bash || exec sh",
 ];
 
-/// The input channel of each open terminal, keyed by the name that the browser chose for it.
+/// The input channel of each open terminal, keyed by a name that is unique to it and its session.
 #[derive(Default)]
 pub struct Terminals(Arc<Mutex<HashMap<String, mpsc::Sender<ExecRequest>>>>);
 
@@ -58,9 +56,9 @@ impl Terminals {
         let (keys, typed) = mpsc::channel(QUEUE_MAX);
         {
             let mut open = self.0.lock();
-            if name.is_empty() || open.contains_key(name) || open.len() >= TERMINALS_MAX {
+            if open.contains_key(name) || open.len() >= TERMINALS_MAX {
                 return Err(Status::invalid_argument(
-                    "cannot open a terminal: the terminal name is empty or in use, or too many terminals are open",
+                    "cannot open a terminal: the terminal name is in use, or too many terminals are open",
                 ));
             }
             open.insert(name.to_owned(), keys.clone());
@@ -104,28 +102,4 @@ impl Terminals {
         };
         keys.send(message).await.map_err(|_| missing())
     }
-}
-
-/// Streams the last lines of a task's log, then follows it.
-pub async fn log(
-    nodes: &dyn Nodes,
-    node: &str,
-    task: &str,
-) -> Result<impl Stream<Item = Bytes> + Send + use<>, Status> {
-    let request = LogsRequest {
-        task: task.to_owned(),
-        follow: true,
-        tail: Some(LINES),
-        ..LogsRequest::default()
-    };
-    let mut node = local(nodes, node).await?;
-    let pieces = node.logs(request).await?.into_inner();
-    Ok(pieces.map(|piece| match piece {
-        Ok(piece) => piece
-            .lines
-            .iter()
-            .flat_map(|line| line.data.iter().copied())
-            .collect(),
-        Err(status) => format!("[{}]\n", status.message()).into(),
-    }))
 }

@@ -1,10 +1,10 @@
 //! `swarm dashboard`
 
-use swarm_proto::v1::{CloseDashboardRequest, OpenDashboardRequest};
+use swarm_proto::v1::{CloseDashboardRequest, OpenDashboardRequest, PersonRole, Rights};
 
 use crate::daemon::Daemon;
 use crate::failure::Result;
-use crate::output;
+use crate::{cert, output};
 
 /// Serve the web dashboard from this manager and print a one-time login link
 #[derive(clap::Args, Debug)]
@@ -12,6 +12,12 @@ pub struct Dashboard {
     /// Listen address (default: the current address, or 0.0.0.0:2378)
     #[arg(long, value_name = "ADDRESS:PORT")]
     listen: Option<String>,
+    /// Role of the login ("read", "deploy", "admin")
+    #[arg(long, default_value = "admin", value_parser = cert::role, conflicts_with = "off")]
+    role: PersonRole,
+    /// Name of the login in the audit log (default: your own)
+    #[arg(long, conflicts_with = "off")]
+    name: Option<String>,
     /// Stop the dashboard and end all its sessions
     #[arg(long)]
     off: bool,
@@ -24,11 +30,20 @@ pub async fn run(flags: Dashboard, daemon: &Daemon) -> Result {
         local.close_dashboard(CloseDashboardRequest {}).await?;
         return output::line("Dashboard stopped.");
     }
+    let needs_roles = flags.role != PersonRole::Admin || flags.name.is_some();
     let request = OpenDashboardRequest {
         listen_addr: flags.listen.unwrap_or_default(),
-        ..OpenDashboardRequest::default()
+        rights: Some(Rights {
+            role: flags.role.into(),
+            ..Rights::default()
+        }),
+        name: flags.name.unwrap_or_default(),
     };
     let opened = local.open_dashboard(request).await?.into_inner();
+    if needs_roles && opened.rights.is_none() {
+        // An older node ignores both fields, so its link is an anonymous admin login.
+        return Err("this manager's swarmd is too old for --role and --name; upgrade it, or use another manager".into());
+    }
     output::lines([
         opened.url.as_str(),
         "",

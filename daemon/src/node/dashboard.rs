@@ -3,9 +3,10 @@
 use std::net::SocketAddr;
 use std::sync::{Arc, Weak};
 
-use swarm_dashboard::Dashboard;
+use swarm_dashboard::{Dashboard, Login};
+use swarm_identity::Principal;
 use swarm_proto::defaults::DASHBOARD_PORT;
-use swarm_proto::v1::OpenDashboardResponse;
+use swarm_proto::v1::{OpenDashboardRequest, OpenDashboardResponse};
 use tonic::Status;
 
 use super::{NOT_A_MEMBER, Node};
@@ -25,12 +26,18 @@ impl Node {
     /// Starts the dashboard and returns a single-use login link.
     ///
     /// # Errors
-    /// Fails if this node is not a manager, or cannot listen on the address.
-    pub async fn open_dashboard(&self, listen: &str) -> Result<OpenDashboardResponse, Status> {
+    /// Fails if this node is not a manager, cannot listen on the address, or may not grant the
+    /// requested login to `caller`.
+    pub async fn open_dashboard(
+        &self,
+        caller: &Principal,
+        request: OpenDashboardRequest,
+    ) -> Result<OpenDashboardResponse, Status> {
         if !self.slot.is_open() {
             return Err(Status::unavailable(self.slot.unavailable_reason()));
         }
-        let listen = match listen {
+        let login = Login::new(caller, &request.name, &request.rights.unwrap_or_default())?;
+        let listen = match request.listen_addr.as_str() {
             "" => (self.dashboard()?.address().await)
                 .unwrap_or_else(|| SocketAddr::from(([0, 0, 0, 0], DASHBOARD_PORT))),
             text => text.parse().map_err(|_| {
@@ -49,12 +56,16 @@ impl Node {
             }
             ip => ip.to_string(),
         };
-        let link = self.dashboard()?.open(listen, &host).await;
+        let link = self.dashboard()?.open(listen, &host, login.clone()).await;
         let link = link.map_err(Status::failed_precondition)?;
+        let (name, rights) = (login.name(), login.rights());
+        caller.log(&format!(
+            "dashboard login for {name} with the role {rights}"
+        ));
         Ok(OpenDashboardResponse {
             url: link.url,
             fingerprint: link.fingerprint,
-            rights: None,
+            rights: Some(rights),
         })
     }
 

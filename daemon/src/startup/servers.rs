@@ -6,8 +6,7 @@ use anyhow::Result;
 use futures::stream::select;
 use swarm_dashboard::{Dashboard, DashboardConfig};
 use swarm_docker::{Api, serve as serve_docker, serve_cluster};
-use swarm_docker_http::on_behalf_of;
-use swarm_identity::{AuthorizeLayer, LocalListener, Principal, Tunnel, grpc_server};
+use swarm_identity::{AuthorizeLayer, LocalListener, Tunnel, grpc_server};
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
@@ -71,11 +70,7 @@ impl Servers {
             .with(|own| own.add_service(import));
         let dashboard = Dashboard::new(DashboardConfig {
             access: Arc::new(NodeQueryContext::new(node, slot.clone(), nodes.clone())),
-            services: on_behalf_of(
-                // Audit logs and change histories are filtered by this name, so it must not change.
-                Arc::new(Principal::admin("the web page")),
-                docker::services(services.clone()),
-            ),
+            services: docker::services(services.clone()),
             nodes: nodes.clone(),
             data_dir: args.data_dir.clone(),
             certificate: file.dashboard_certificate.zip(file.dashboard_key),

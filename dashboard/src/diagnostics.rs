@@ -1,0 +1,86 @@
+//! Explanations and events from the `Insight` API, as JSON.
+
+use std::time::Duration;
+
+use serde_json::{Value, json};
+use swarm_docker_http::Services;
+use swarm_manager::clock::{system_clock, timestamp};
+use swarm_proto::defaults::MESSAGE_MAX;
+use swarm_proto::v1::insight_client::InsightClient;
+use swarm_proto::v1::{EventsRequest, ExplainRequest, ObjectKind};
+use tonic::Status;
+
+/// Maximum number of past events shown.
+const EVENTS_SHOWN: usize = 300;
+/// How far back the events go.
+const EVENTS_SPAN: Duration = Duration::from_secs(3600);
+/// How far back the audit log goes.
+const AUDIT_SPAN: Duration = Duration::from_secs(7 * 24 * 3600);
+
+/// Returns a client of this manager's Insight API.
+pub fn insight(services: &Services) -> InsightClient<Services> {
+    InsightClient::new(services.clone()).max_decoding_message_size(MESSAGE_MAX)
+}
+
+/// Returns the explanation that `swarm why` prints.
+pub async fn why(services: &Services, section: &str, id: &str) -> Result<Value, Status> {
+    let kind = match section {
+        "services" => ObjectKind::Service,
+        "tasks" => ObjectKind::Task,
+        "nodes" => ObjectKind::Node,
+        "networks" => ObjectKind::Network,
+        "volumes" => ObjectKind::ClusterVolume,
+        _ => return Err(Status::not_found("page not found")),
+    };
+    let request = ExplainRequest {
+        kind: kind.into(),
+        r#ref: id.to_owned(),
+        stack: false,
+    };
+    let explanation = insight(services).explain(request).await?.into_inner();
+    let parts = explanation.parts.iter().map(|part| {
+        json!({"subject": part.title(), "well": part.well, "text": part.text, "lines": part.lines})
+    });
+    Ok(json!({
+        "name": explanation.name,
+        "well": explanation.well,
+        "summary": explanation.summary,
+        "parts": parts.collect::<Vec<_>>(),
+        "advice": explanation.advice,
+    }))
+}
+
+/// Returns recent events, newest first, of the objects that `refs` name, or of all objects if it is
+/// empty. With `audit`, returns only the changes that users requested.
+pub async fn events(services: &Services, refs: Vec<String>, audit: bool) -> Result<Value, Status> {
+    let now = system_clock()();
+    let span = if audit { AUDIT_SPAN } else { EVENTS_SPAN };
+    let request = EventsRequest {
+        since: Some(timestamp(now.saturating_sub(span))),
+        until: Some(timestamp(now)),
+        refs,
+        by_people: audit,
+        ..EventsRequest::default()
+    };
+    let mut messages = insight(services).events(request).await?.into_inner();
+    let mut events = Vec::new();
+    while let Some(message) = messages.message().await? {
+        events.extend(message.events);
+        let more = events.len().saturating_sub(EVENTS_SHOWN);
+        events.drain(..more);
+    }
+    let shown = events.iter().rev().map(|event| {
+        json!({
+            "at": event.at.as_ref().map_or(0, |at| at.seconds),
+            "kind": event.kind().word(),
+            "id": event.id,
+            "name": event.name,
+            "action": event.action,
+            "detail": event.detail,
+            "node": event.node,
+            "author": event.author.as_ref().map(|author| &author.name),
+            "from": event.author.as_ref().map(|author| &author.from),
+        })
+    });
+    Ok(shown.collect())
+}

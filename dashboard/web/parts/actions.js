@@ -1,0 +1,200 @@
+// Changes to the cluster. Each one that stops a task or ends autoscaling first says so and asks for confirmation.
+import { messageOf, post, url } from "/core/api.js";
+import { all, changed, may, status } from "/core/cluster.js";
+import { capitalized, counted } from "/core/format.js";
+import { html, useLayoutEffect, useRef, useState } from "/core/preact.js";
+import { prose } from "/parts/basics.js";
+import { differences } from "/parts/settings.js";
+
+/** @import { Node, Service } from "/core/cluster.js" */
+/** @import { Content, FieldEvent } from "/core/preact.js" */
+/** @import { Revision } from "/parts/settings.js" */
+/**
+ * @typedef {object} Action A dialog and the request that it confirms. The functions get the text of the dialog's field.
+ * @property {string} title
+ * @property {string} verb
+ * @property {{label: string, value: string, type: string}} [field]
+ * @property {(value: string) => Content[]} effects
+ * @property {(value: string) => string} path
+ * @property {string} done
+ */
+
+const LOST_FILES = "Files that a stopped task wrote outside a volume are lost.";
+const NAMES_SHOWN = 24;
+const TOAST_MS = 5000;
+
+/** @type {Action | null} */
+let open = null;
+/** @type {{text: string, failed: boolean} | null} */
+let toast = null;
+
+/** @param {Action | null} action */
+function confirm(action) {
+  open = action;
+  changed();
+}
+
+/** Shows a message. An error stays until it is dismissed. @param {string} text @param {boolean} [failed] */
+export function notify(text, failed = false) {
+  const shown = (toast = text ? { text, failed } : null);
+  if (shown && !failed) setTimeout(() => toast === shown && notify(""), TOAST_MS);
+  changed();
+}
+
+/** @param {Service} service */
+const replaces = (service) => `This stops and replaces its tasks (${service.running} running).`;
+
+/** @param {Service} service @param {number} replicas */
+function scaleEffects({ wanted, range }, replicas) {
+  const stopped = wanted - replicas;
+  return [
+    `The service goes from ${wanted} to ${counted(replicas, "replica")}.`,
+    range && `This ends autoscaling (${range} replicas): the service stays at ${replicas}.`,
+    stopped > 0 && (replicas === 0 ? "This stops all its tasks: the service becomes unavailable." : `This stops ${counted(stopped, "task")}.`),
+    stopped > 0 && LOST_FILES,
+  ];
+}
+
+/** @param {Service} service */
+export const scale = (service) => confirm({
+  title: `Scale ${service.name}`,
+  verb: "Scale",
+  field: { label: "Replicas", value: String(service.wanted), type: "number" },
+  effects: (value) => (value ? scaleEffects(service, Number(value)) : []),
+  path: (value) => url`services/${service.id}/scale?replicas=${value}`,
+  done: `Scaling ${service.name}.`,
+});
+
+/** @param {Service} service */
+export const update = (service) => confirm({
+  title: `Update the image of ${service.name}`,
+  verb: "Update",
+  field: { label: "Image", value: service.image, type: "text" },
+  effects: () => [replaces(service), LOST_FILES],
+  path: (value) => url`services/${service.id}/update?image=${value.trim()}`,
+  done: `Updating ${service.name}.`,
+});
+
+/** @param {Service} service */
+export const restart = (service) => confirm({
+  title: service.mode === "job" ? `Run ${service.name} now?` : `Restart the tasks of ${service.name}?`,
+  verb: service.mode === "job" ? "Run" : "Restart",
+  effects: () => (service.mode === "job" ? ["This starts a new run, which can replace a run in progress."] : [replaces(service), LOST_FILES]),
+  path: () => url`services/${service.id}/restart`,
+  done: `Starting new tasks of ${service.name}.`,
+});
+
+/** @param {Service} service @param {Revision} current @param {Revision} target */
+export const rollBack = (service, current, target) => confirm({
+  title: `Roll back ${service.name} to version ${target.number}?`,
+  verb: "Roll back",
+  effects: () => [
+    `This restores version ${target.number}, with the image ${target.image}, and stops the tasks that do not match it (${service.running} running).`,
+    differences(current, target),
+    LOST_FILES,
+  ],
+  path: () => url`services/${service.id}/rollback?to=${target.number}`,
+  done: `Rolling back ${service.name} to version ${target.number}.`,
+});
+
+/** @param {Service} service */
+export const remove = (service) => confirm({
+  title: `Remove ${service.name}?`,
+  verb: "Remove",
+  effects: () => [`This stops its tasks (${service.running} running) and deletes their logs and its versions. Named volumes are kept.`, LOST_FILES],
+  path: () => url`services/${service.id}/remove`,
+  done: `Removed ${service.name}.`,
+});
+
+/** Shows the plan for undoing a stack's last deployment. @param {string} stack */
+export async function undo(stack) {
+  try {
+    /** @type {{steps: {action: string, kind: string, name: string, detail: string}[], warnings: string[]}} */
+    const plan = await (await post(url`stacks/${stack}/undo?dry-run=1`)).json();
+    const steps = plan.steps.filter((step) => step.action !== "keep");
+    const lines = steps.map((step) => `${capitalized(step.action)} ${step.kind} ${step.name}${step.detail && ` (${step.detail})`}`);
+    confirm({
+      title: `Undo the last deployment of ${stack}?`,
+      verb: "Undo",
+      effects: () => [html`<ul>${lines.map((line) => html`<li>${line}</li>`)}</ul>`, ...plan.warnings.map(prose), LOST_FILES],
+      path: () => url`stacks/${stack}/undo`,
+      done: `Undoing the last deployment of ${stack}.`,
+    });
+  } catch (error) {
+    notify(messageOf(error), true);
+  }
+}
+
+/** @param {Node} node @param {"active" | "pause"} availability */
+export function setAvailability(node, availability) {
+  const done = availability === "active" ? `${node.name} accepts new tasks.` : `${node.name} accepts no new tasks.`;
+  post(url`nodes/${node.id}/availability?to=${availability}`).then(() => notify(done), (error) => notify(messageOf(error), true));
+}
+
+/** @param {Node} node */
+export function drain(node) {
+  const names = all("tasks").filter((task) => task.node === node.id && task.runs).map((task) => task.name);
+  const listed = names.slice(0, NAMES_SHOWN).join(", ") + (names.length > NAMES_SHOWN ? ", …" : "");
+  confirm({
+    title: `Drain ${node.name}?`,
+    verb: "Drain",
+    effects: () => [
+      names.length ? `This stops its ${counted(names.length, "task")} (${listed}).` : "The node has no running tasks.",
+      "No new tasks are scheduled on it. Replicas move one at a time, and one that fits on no other node keeps running. Tasks of global services and jobs stop immediately.",
+      LOST_FILES,
+    ],
+    path: () => url`nodes/${node.id}/availability?to=drain`,
+    done: `Draining ${node.name}.`,
+  });
+}
+
+/**
+ * A button for logins with at least `role`. It is disabled while the managers cannot commit changes.
+ * @param {"deploy" | "admin"} role @param {string} label @param {() => unknown} action
+ */
+export function actionButton(role, label, action) {
+  return may(role) && html`<button key=${label} disabled=${Boolean(status.outdated || status.disconnected)} onClick=${action}>${label}</button>`;
+}
+
+/** @param {{action: Action}} props */
+function Dialog({ action }) {
+  const { title, verb, field, effects, path, done } = action;
+  /** @type {{current: HTMLDialogElement}} */
+  const dialog = useRef();
+  const [value, setValue] = useState(field?.value ?? "");
+  const [progress, setProgress] = useState({ busy: false, error: "" });
+  useLayoutEffect(() => dialog.current.showModal(), []);
+  const close = () => dialog.current?.close();
+  const submit = async (/** @type {Event} */ event) => {
+    event.preventDefault();
+    setProgress({ busy: true, error: "" });
+    try {
+      await post(path(value));
+      close();
+      notify(done);
+    } catch (error) {
+      if (open === action) setProgress({ busy: false, error: messageOf(error) });
+      else notify(messageOf(error), true);
+    }
+  };
+  // The field or else Cancel has the focus, so a stray Enter confirms nothing.
+  return html`<dialog ref=${dialog} role="alertdialog" aria-labelledby="question" aria-describedby="effects" onclose=${() => confirm(null)}>
+    <form class="stack" onSubmit=${submit}>
+      <h2 id="question">${title}</h2>
+      ${field && html`<label>${field.label}<input type=${field.type} min="0" required value=${value}
+        onInput=${(/** @type {FieldEvent} */ event) => setValue(event.currentTarget.value)} /></label>`}
+      <div id="effects">${effects(value).filter(Boolean).map((effect) => html`<div>${effect}</div>`)}</div>
+      ${progress.error && html`<p class="notice error" role="alert">${prose(progress.error)}</p>`}
+      <div class="row end">
+        <button type="button" onClick=${close}>Cancel</button>
+        <button class=${field ? "primary" : "danger"} disabled=${progress.busy || (field?.type === "number" && value === field.value)}>${verb}</button>
+      </div>
+    </form>
+  </dialog>`;
+}
+
+/** Shows the open dialog and the result of the last action. */
+export const overlays = () => html`
+  ${open && html`<${Dialog} key=${open.title} action=${open} />`}
+  <div class="toast" role="status">${toast && html`<p class="notice ${toast.failed ? "error" : ""}">
+    <span>${prose(toast.text)}</span><button onClick=${() => notify("")}>Dismiss</button></p>`}</div>`;

@@ -1,0 +1,76 @@
+// Shows health. Every verdict comes from the findings of the status report.
+import { url } from "/core/api.js";
+import { findingsOf, sectionOf, status } from "/core/cluster.js";
+import { capitalized } from "/core/format.js";
+import { html } from "/core/preact.js";
+import { href } from "/core/router.js";
+import { Card, joined, link, pending, prose, usePolled } from "/parts/basics.js";
+
+/** @import { Finding, Named, Section, Task } from "/core/cluster.js" */
+/** @typedef {"error" | "warning" | "ok" | "idle"} Tone */
+/** @typedef {{summary: string, advice: string[], parts: {subject: string, well: boolean, text: string, lines: string[]}[]}} Explanation */
+
+/** Maximum number of affected objects that a finding links to. */
+const AFFECTED_SHOWN = 8;
+const LABELS = { error: "Error", warning: "Warning", ok: "Healthy", idle: "Unknown" };
+
+/** @param {Finding[]} findings Most severe first. @returns {Tone} */
+export function toneOf(findings) {
+  const severity = findings[0]?.severity;
+  if (severity === "error" || severity === "warning") return severity;
+  return status.checked && !status.outdated && !status.disconnected ? "ok" : "idle";
+}
+
+/** Returns the tone of the worst finding that affects these objects. @param {string[]} ids */
+export const tone = (...ids) => toneOf(findingsOf(...ids));
+
+/** A task that has failed or cannot start takes the tone of its service. @param {Task} task @returns {Tone} */
+export function taskTone(task) {
+  const own = tone(task.id);
+  if (own === "error" || own === "warning" || task.runs) return own;
+  const inherited = task.waits || ["complete", "shutdown"].includes(task.state) ? "idle" : tone(task.service);
+  return inherited === "ok" ? "idle" : inherited;
+}
+
+/** @param {Tone} tone @param {string} [label] */
+export const badge = (tone, label = LABELS[tone]) => html`<span class="badge ${tone}">${label}</span>`;
+
+/** Links to an object, with a mark for its health. @param {Section} section @param {Named} object @param {Tone} [shown] */
+export function marked(section, object, shown = tone(object.id)) {
+  return html`<a class="marked" href=${href(section, object)}><span class="dot ${shown}" role="img" aria-label=${LABELS[shown]}></span>${object.name}</a>`;
+}
+
+/** @param {Finding} finding */
+function findingItem({ id, code, severity, subject, text, advice, details, affected }) {
+  const links = affected.slice(0, AFFECTED_SHOWN).map((object) => link(sectionOf(object.kind), object.id, object.name));
+  const more = affected.length - links.length;
+  return html`<li key=${id} class=${severity} data-code=${code} data-severity=${severity}>
+    <div class="row"><span class="badge ${severity}">${capitalized(severity)}</span><h3>${subject}</h3><code class="code">${code}</code></div>
+    <p>${prose(text)}</p>
+    ${details.length > 0 && html`<pre>${details.join("\n")}</pre>`}
+    ${advice && html`<p class="soft"><b>Next step:</b> ${prose(advice)}</p>`}
+    ${links.length > 0 && html`<p class="soft"><b>Affects:</b> ${joined(links)}${more > 0 && ` and ${more} more`}</p>`}
+  </li>`;
+}
+
+/** @param {Finding[]} findings */
+export function findingList(findings) {
+  const title = findings.some((finding) => finding.severity !== "note") ? "Problems" : "Notes";
+  return findings.length > 0 && html`<${Card} title=${title}><ul class="findings">${findings.map(findingItem)}</ul><//>`;
+}
+
+/** The explanation that `swarm why` prints. @param {{section: Section, id: string}} props */
+export function Diagnosis({ section, id }) {
+  /** @type {import("/parts/basics.js").Polled<Explanation>} */
+  const polled = usePolled(url`why/${section}/${id}`, 3);
+  const why = polled.data;
+  // The findings above the explanation already give their next steps.
+  const advice = why?.advice.filter((step) => !findingsOf(id).some((finding) => finding.advice === step)) ?? [];
+  return html`<${Card} title="Diagnosis">${!why ? pending(polled) : html`<div class="body diagnosis">
+    <p class="summary">${prose(why.summary)}</p>
+    ${advice.map((step) => html`<p class="soft"><b>Next step:</b> ${prose(step)}</p>`)}
+    <dl class="pairs">${why.parts.map((part) => html`
+      <dt class=${part.well ? undefined : "flagged"}>${part.subject}</dt>
+      <dd>${prose(part.text)}${part.lines.length > 0 && html`<pre>${part.lines.join("\n")}</pre>`}</dd>`)}</dl>
+  </div>`}<//>`;
+}

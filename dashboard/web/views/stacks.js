@@ -1,0 +1,77 @@
+// The list of stacks, and the page of one.
+import { url } from "/core/api.js";
+import { all, find, findingsOf, status } from "/core/cluster.js";
+import { bytes, cpu } from "/core/format.js";
+import { html } from "/core/preact.js";
+import { actionButton, undo } from "/parts/actions.js";
+import { Card, Page, empty, joined, link, notFound, pending, time, usePolled } from "/parts/basics.js";
+import { eventsTab } from "/parts/events.js";
+import { badge, findingList, marked, tone } from "/parts/health.js";
+import { filterField, filtered, table, unlessFiltered } from "/parts/table.js";
+import { fileTable, networkTable, volumeTable } from "/views/resources.js";
+import { isJob, jobTable, serviceTable } from "/views/services.js";
+
+/** @import { Named, Section, Service } from "/core/cluster.js" */
+/** @typedef {{number: number, at: number, undoes: number, objects: string[]}} Deployment */
+
+/** @template {Section} S @param {Named} stack @param {S} section */
+const members = (stack, section) => all(section).filter((object) => object.stack === stack.name);
+
+/** Returns the IDs of the objects whose findings count as the stack's. @param {Named} stack */
+export const memberIds = (stack) => [...members(stack, "services"), ...members(stack, "networks"), ...members(stack, "volumes")].map(({ id }) => id);
+
+/** Adds up a figure over a stack's services, without its jobs. @param {Named} stack @param {(service: Service) => number} figure */
+const sum = (stack, figure) => members(stack, "services").reduce((total, service) => total + (isJob(service) ? 0 : figure(service)), 0);
+
+export function StacksPage() {
+  const stacks = filtered(all("stacks"), (stack) => [stack.name]);
+  return html`<${Page} title="Stacks" actions=${filterField("Filter stacks")}><div class="card">${table(stacks, [
+    { title: "Stack", order: (stack) => stack.name, cell: (stack) => marked("stacks", stack, tone(...memberIds(stack))) },
+    { title: "Running", cell: (stack) => `${sum(stack, (service) => service.running)} / ${sum(stack, (service) => service.wanted)}` },
+    { title: "Services", wide: true, cell: (stack) => joined(members(stack, "services").map(({ id }) => link("services", id))) },
+    { title: "CPU", cell: (stack) => cpu(sum(stack, (service) => service.used[0])) },
+    { title: "Memory", cell: (stack) => bytes(sum(stack, (service) => service.used[1])) },
+  ], unlessFiltered("No stacks. Deploy one with `swarm stack deploy -c compose.yaml NAME`."))}</div><//>`;
+}
+
+/** @param {{stack: Named}} props */
+function Deployments({ stack }) {
+  /** @type {import("/parts/basics.js").Polled<{deployments: Deployment[]}>} */
+  const polled = usePolled(url`details/stacks/${stack.name}`, 5);
+  if (!polled.data) return status.outdated ? empty("The deployments cannot be read without a quorum.") : pending(polled);
+  return html`<div class="card">${table(polled.data.deployments.map((row) => ({ id: String(row.number), ...row })), [
+    { title: "Deployment", cell: (row) => html`#${row.number}${row.undoes > 0 && html` <span class="soft">undoes #${row.undoes}</span>`}` },
+    { title: "Time", cell: (row) => time(row.at) },
+    { title: "Changed", wide: true, cell: (row) => row.objects.join(", ") },
+  ], "No recorded deployments.")}</div>`;
+}
+
+/** @param {Named} stack */
+function overview(stack) {
+  /** @type {<T>(title: string, rows: T[], list: (rows: T[], none: string) => unknown) => unknown} */
+  const card = (title, rows, list) => rows.length > 0 && html`<${Card} key=${title} title=${title}>${list(rows, "")}<//>`;
+  const services = members(stack, "services");
+  return [
+    findingList(findingsOf(...memberIds(stack))),
+    card("Services", services.filter((service) => !isJob(service)), serviceTable),
+    card("Jobs", services.filter(isJob), jobTable),
+    card("Networks", members(stack, "networks"), networkTable),
+    card("Volumes", members(stack, "volumes"), volumeTable),
+    card("Secrets", members(stack, "secrets"), (rows) => fileTable("secrets", rows, "")),
+    card("Configs", members(stack, "configs"), (rows) => fileTable("configs", rows, "")),
+  ];
+}
+
+/** @param {{name: string}} props */
+export function StackPage({ name }) {
+  const stack = find("stacks", name);
+  if (!stack) return notFound(`The stack ${name}`);
+  const ids = memberIds(stack);
+  const tabs = {
+    overview: ["Overview", () => overview(stack)],
+    deployments: ["Deployments", () => html`<${Deployments} stack=${stack} />`],
+    ...(ids.length > 0 && { events: eventsTab(...ids) }),
+  };
+  return html`<${Page} title=${stack.name} parent=${html`<a href="/stacks">Stacks</a>`} badge=${badge(tone(...ids))} tabs=${tabs}
+    actions=${actionButton("deploy", "Undo last deployment", () => undo(stack.name))} />`;
+}
