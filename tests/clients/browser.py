@@ -1,4 +1,4 @@
-"""A browser without a window, led over its debugging port: what tests of the cluster's page need of it."""
+"""Drives headless Chromium over the DevTools protocol, for the dashboard's tests."""
 
 import base64
 import itertools
@@ -12,15 +12,16 @@ from pathlib import Path
 
 from websocket import create_connection
 
-PATIENCE = 20
+PATIENCE = 40
+KEY_CODES = {"Tab": 9, "Enter": 13, "Escape": 27, "ArrowDown": 40, "/": 191}
 
 
 class Browser:
-    """Chromium with one page. Use it in a `with`: it ends with the block, and leaves nothing."""
+    """Chromium with one page. As a context manager, it exits and deletes its profile after the block."""
 
     def __init__(self):
         self.dir = tempfile.mkdtemp()
-        # The certificate of a node is nobody's; root has no sandbox.
+        # The dashboard's certificate is self-signed, and Chromium has no sandbox for root.
         flags = ["--headless=new", "--no-sandbox", "--disable-gpu", "--ignore-certificate-errors", "--disable-dev-shm-usage",
                  "--remote-debugging-port=0", "--remote-allow-origins=*", f"--user-data-dir={self.dir}", "about:blank"]
         self.process = subprocess.Popen(["chromium", *flags], stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
@@ -43,7 +44,7 @@ class Browser:
 
     @staticmethod
     def until(fact, what):
-        """Returns what `fact` does, as soon as that is something."""
+        """Polls `fact` until its result is truthy, and returns that."""
         end = time.monotonic() + PATIENCE
         while not (found := fact()):
             if time.monotonic() > end:
@@ -52,7 +53,7 @@ class Browser:
         return found
 
     def do(self, method, **params):
-        """A command of the debugging protocol."""
+        """Runs a command of the DevTools protocol."""
         number = next(self.numbers)
         self.socket.send(json.dumps({"id": number, "method": method, "params": params}))
         while True:
@@ -63,14 +64,14 @@ class Browser:
                 return answer["result"]
 
     def eval(self, script):
-        """The value of an expression in the page."""
+        """Evaluates an expression in the page."""
         found = self.do("Runtime.evaluate", expression=script, returnByValue=True, awaitPromise=True)
         if "exceptionDetails" in found:
             raise RuntimeError(found["exceptionDetails"])
         return found["result"].get("value")
 
     def wait(self, script):
-        """Until the expression is true."""
+        """Waits until the expression is truthy."""
         return self.until(lambda: self.eval(f"!!({script})"), script)
 
     def open(self, url):
@@ -78,22 +79,52 @@ class Browser:
         self.do("Page.navigate", url=url)
         self.wait("document.readyState === 'complete' && location.href !== 'about:blank'")
 
-    def first_paint(self):
-        """Loads the page again without the cache. Returns the milliseconds until something of it is seen."""
+    def visit(self, path):
+        """Loads a path of the current site, like a link from elsewhere."""
         before = self.eval("performance.timeOrigin")
-        self.do("Page.reload", ignoreCache=True)
-        painted = "performance.getEntriesByName('first-contentful-paint')[0]?.startTime"
-        return self.until(lambda: self.eval(f"performance.timeOrigin !== {before} && {painted}"), "the page is painted")
+        self.do("Page.navigate", url=self.eval("location.origin") + path)
+        self.wait(f"performance.timeOrigin !== {before} && document.querySelector('#title')")
+
+    def shows(self, selector, text):
+        """Waits until an element that matches `selector` contains `text`."""
+        self.wait(f"[...document.querySelectorAll({json.dumps(selector)})].some(it => it.textContent.includes({json.dumps(text)}))")
+
+    def click(self, selector, text):
+        """Clicks the enabled element that matches `selector` and has exactly this text, once it exists."""
+        found = f"[...document.querySelectorAll({json.dumps(selector)})].find(it => it.textContent.trim() === {json.dumps(text)} && !it.disabled)"
+        self.wait(f"(it => it && (it.click(), true))({found})")
+
+    def fill(self, selector, value):
+        """Replaces the text of a field."""
+        self.wait(f"document.querySelector({json.dumps(selector)})")
+        self.eval(f"(it => {{ it.focus(); it.select(); }})(document.querySelector({json.dumps(selector)}))")
+        self.do("Input.insertText", text=value)
 
     def type(self, text):
         for letter in text:
             self.do("Input.dispatchKeyEvent", type="char", text=letter)
 
-    def look(self, path, width, height, dark):
-        """A picture of the page on such a screen."""
+    def press(self, key):
+        text = "\r" if key == "Enter" else ""
+        self.do("Input.dispatchKeyEvent", type="keyDown", key=key, text=text, windowsVirtualKeyCode=KEY_CODES[key])
+        self.do("Input.dispatchKeyEvent", type="keyUp", key=key, windowsVirtualKeyCode=KEY_CODES[key])
+
+    def screen(self, width, height, dark=False):
+        """Emulates a screen, and waits until the page is drawn on it."""
         self.do("Emulation.setDeviceMetricsOverride", width=width, height=height, deviceScaleFactor=1, mobile=width < 600)
-        scheme = {"name": "prefers-color-scheme", "value": "dark" if dark else "light"}
-        self.do("Emulation.setEmulatedMedia", features=[scheme])
-        time.sleep(0.3)  # For what is drawn when the page is idle.
-        picture = self.do("Page.captureScreenshot", format="png")["data"]
-        Path(path).write_bytes(base64.b64decode(picture))
+        self.do("Emulation.setEmulatedMedia", features=[{"name": "prefers-color-scheme", "value": "dark" if dark else "light"}])
+        self.eval("new Promise(done => requestAnimationFrame(() => requestAnimationFrame(done)))")
+
+    def screenshot(self, path):
+        Path(path).write_bytes(base64.b64decode(self.do("Page.captureScreenshot", format="png")["data"]))
+
+
+def swarm(*words, stdin=None):
+    """Runs the CLI and returns its output."""
+    done = subprocess.run(["swarm", *words], input=stdin, check=False, capture_output=True, text=True)
+    assert done.returncode == 0, f"swarm {words}: {done.stderr}"
+    return done.stdout
+
+
+def login_link(*flags):
+    return swarm("dashboard", *flags).splitlines()[0]

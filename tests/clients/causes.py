@@ -1,18 +1,17 @@
-"""Looks for causes on the page of a cluster. For each line "NAME CAUSE" that it reads, it clicks on the name and prints "shown"."""
+"""Looks for causes on the dashboard. For each line "NAME CAUSE" that it reads, it opens that object's page and prints "shown"."""
 
-import json
-import subprocess
 import sys
 
-from browser import Browser
+from browser import Browser, login_link
 
-link = subprocess.run(["swarm", "dashboard"], check=True, capture_output=True, text=True).stdout.splitlines()[0]
 with Browser() as page:
-    page.open(link)
+    page.open(login_link())
+    page.wait("document.querySelector('#title')")
     for line in sys.stdin:
-        name, cause = map(json.dumps, line.strip().split(" ", 1))
-        button = f"[...document.querySelectorAll('main h3 button')].find(button => button.textContent === {name})"
-        page.wait(button)
-        page.eval(f"{button}.click()")
-        page.wait(f"document.querySelector('#title')?.textContent === {name} && document.querySelector('aside p.bad')?.textContent.includes({cause})")
+        name, cause = line.strip().split(" ", 1)
+        page.fill(".search input", name)
+        page.shows("[aria-selected=true]", name)
+        page.press("Enter")
+        page.shows("#title", name)
+        page.shows(".diagnosis .summary", cause)
         print("shown", flush=True)

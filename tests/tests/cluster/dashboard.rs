@@ -1,23 +1,46 @@
-//! The dashboard, in a real browser.
-
-use std::path::Path;
+//! The dashboard, in a real browser. The checks are in the scripts of `tests/clients/`.
 
 use anyhow::Result;
-use swarm_tests::cluster::{Cluster, nginx};
+use swarm_tests::cluster::{Cluster, busybox, nginx};
 
 use crate::support::Commands as _;
 
+/// Runs a script, followed by its arguments, on h2.
+fn run(cluster: &Cluster, script: &str) -> Result<()> {
+    let clients = concat!(env!("CARGO_MANIFEST_DIR"), "/clients");
+    let command = format!("/var/cache/swarm-lab/venv/bin/python -B {clients}/{script}");
+    cluster.host_sh("h2", &command).map(drop)
+}
+
+/// Starts three managers with a service "web" of three replicas.
+fn cluster_with_web() -> Result<Cluster> {
+    let cluster = Cluster::up(3, 3)?;
+    let create = format!("service create --quiet --name web --replicas 3 {}", nginx());
+    cluster.cli("h2", &create)?;
+    Ok(cluster)
+}
+
 #[test]
 fn a_browser_shows_the_cluster_and_changes_it() -> Result<()> {
-    let cluster = Cluster::up(3, 3)?;
-    let image = nginx();
-    let create = format!("service create --quiet --name web --replicas 3 {image}");
-    cluster.cli("h2", &create)?;
-    let clients = Path::new(env!("CARGO_MANIFEST_DIR")).join("clients");
+    run(&cluster_with_web()?, &format!("page.py web {}", nginx()))
+}
+
+#[test]
+fn every_view_has_a_url_and_shows_a_stack() -> Result<()> {
     let pictures = std::env::var("SWARM_PICTURES").unwrap_or_default();
-    let script = format!(
-        "PYTHONDONTWRITEBYTECODE=1 /var/cache/swarm-lab/venv/bin/python {}/page.py web {image} {pictures}",
-        clients.display()
-    );
-    cluster.host_sh("h2", &script).map(drop)
+    let script = format!("views.py {} {} {pictures}", nginx(), busybox());
+    run(&Cluster::up(3, 3)?, &script)
+}
+
+#[test]
+fn a_login_is_limited_to_its_role_and_named_in_the_audit_log() -> Result<()> {
+    run(&cluster_with_web()?, &format!("roles.py web {}", nginx()))
+}
+
+#[test]
+fn without_a_quorum_the_dashboard_shows_the_last_known_state() -> Result<()> {
+    let mut cluster = cluster_with_web()?;
+    cluster.stop("h1")?;
+    cluster.stop("h3")?;
+    run(&cluster, "stale.py web")
 }

@@ -1,0 +1,163 @@
+"""Deploys a stack and checks every view of the dashboard, on a manager of the lab: views.py NGINX BUSYBOX [DIRECTORY FOR SCREENSHOTS]."""
+
+import json
+import sys
+import tempfile
+from pathlib import Path
+
+from browser import Browser, login_link, swarm
+
+SECRET = "correct-horse-battery"
+MARKUP = "<img src=x onerror=alert(1)>"
+
+
+def deploy(nginx, busybox):
+    """Deploys "shop": web calls api, which the policy allows, and db, which it denies."""
+    calls = "while sleep 0.5; do wget -qO/dev/null -T1 http://api/; nc -w1 db 5432 </dev/null; done"
+    services = {
+        "web": {"image": busybox, "command": ["sh", "-c", f"echo '{MARKUP}'; {calls}"], "deploy": {"replicas": 2}},
+        "api": {"image": nginx, "ports": ["8080:80"], "environment": {"MODE": "old"}, "configs": ["site"], "deploy": {"replicas": 3}},
+        "db": {"image": busybox, "command": ["httpd", "-f", "-p", "5432"], "secrets": ["password"], "volumes": ["data:/data"]},
+        "backup": {"image": busybox, "command": ["echo", "saved"], "deploy": {"mode": "replicated-job", "schedule": "0 3 * * *"}},
+    }
+    with tempfile.TemporaryDirectory() as directory:
+        Path(directory, "password").write_text(SECRET)
+        Path(directory, "site").write_text(MARKUP)
+        file = Path(directory, "compose.yaml")
+        file.write_text(json.dumps({
+            "services": {name: {"init": True, **service} for name, service in services.items()},
+            "networks": {"default": {"driver_opts": {"swarm.allow": "shop_web->shop_api:80"}}},
+            "secrets": {"password": {"file": "./password"}},
+            "configs": {"site": {"file": "./site"}},
+            "volumes": {"data": {}},
+        }))
+        swarm("stack", "deploy", "--detach=false", "-c", str(file), "shop")
+    swarm("service", "update", "--quiet", "--env-add", "MODE=new", "--update-parallelism", "0", "shop_api")
+    swarm("service", "update", "--detach", "--force", "shop_backup")
+
+
+# Each view's URL, with an element and a text that it must show.
+VIEWS = [
+    ("/", ".tile.ok", "shop_api.3"),
+    ("/stacks", "td", "shop_web"),
+    ("/stacks/shop", "td", "shop_password"),
+    ("/stacks/shop/deployments", "td", "service shop_api"),
+    ("/services", "td", "8080:80/tcp"),
+    ("/services/shop_api", "details", "Earlier tasks (3)"),
+    ("/services/shop_api/settings", "dd", "config shop_site"),
+    ("/services/shop_api/versions", "del", "old"),
+    ("/services/shop_api/events", "td", "update"),
+    ("/services/shop_web/logs", ".log span", MARKUP),
+    ("/jobs", "td", "0 3 * * *"),
+    ("/jobs/shop_backup", "[aria-label=Runs] td", "Complete"),
+    ("/jobs/shop_backup/logs", ".log span", "saved"),
+    ("/tasks", "td", "shop_db.1"),
+    ("/tasks/shop_db.1", ".diagnosis", "shop_db.1"),
+    ("/nodes", "td", "Leader"),
+    ("/nodes/h1", ".facts", "Active"),
+    ("/nodes/h1/settings", "dd", "linux/"),
+    ("/networks", "td", "policy"),
+    ("/networks/shop_default", "dd", "shop_web->shop_api:80"),
+    ("/volumes", "td", "shop_data"),
+    ("/volumes/shop_data", "dd", "shop_db.1"),
+    ("/secrets", "td", "shop_db"),
+    ("/secrets/shop_password", "dt", "ID"),
+    ("/configs", "td", "shop_api"),
+    ("/configs/shop_site", "pre", MARKUP),
+    ("/traffic", ".map .allowed text", "/s"),
+    ("/traffic?q=db", ".map .denied text", "denied"),
+    ("/events", "td", "shop_api"),
+    ("/audit", "td", "root"),
+    ("/services/absent", "#title", "Not found"),
+]
+
+
+def every_view(page, pictures):
+    """Each view loads from its URL, fits a phone, treats users' text as text and requests nothing elsewhere."""
+    for path, selector, text in VIEWS:
+        page.visit(path)
+        page.shows(selector, text)
+        assert page.eval("document.images.length") == 0, path
+        origins = page.eval("performance.getEntriesByType('resource').map(entry => new URL(entry.name).origin)")
+        assert set(origins) == {page.eval("location.origin")}, f"{path} requested {origins}"
+        for name, width, height, dark in [("phone", 390, 844, True), ("desktop", 1400, 900, False)]:
+            page.screen(width, height, dark)
+            assert page.eval("document.documentElement.scrollWidth") <= width, f"{path} is wider than a {name}"
+            if pictures:
+                page.screenshot(f"{pictures}/{name}{path.replace('/', '-')}.png")
+
+
+def secret_data_is_never_sent(page):
+    secret = swarm("secret", "inspect", "--format", "{{.ID}}", "shop_password").strip()
+    for path in ["live", f"details/secrets/{secret}"]:
+        body = page.eval(f"""fetch('/api/{path}', {{headers: {{'x-swarm': localStorage.session}}}})
+            .then(response => response.body.getReader().read()).then(({{value}}) => new TextDecoder().decode(value))""")
+        assert secret in body and SECRET not in body, body
+
+
+def keyboard_and_back_button(page):
+    page.visit("/")
+    page.press("/")
+    page.type("shop_ap")
+    page.shows("[aria-selected=true]", "shop_api")
+    page.press("Enter")
+    page.click(".tabs a", "Versions")
+    page.wait("location.pathname === '/services/shop_api/versions'")
+    for selector, text in [(".tabs [aria-current]", "Overview"), ("#title", "Overview")]:
+        page.eval("history.back()")
+        page.shows(selector, text)
+
+
+def graphs(page):
+    for path in ["/nodes/h1", "/services/shop_api", "/tasks/shop_db.1"]:
+        page.visit(path)
+        page.wait("document.querySelectorAll('.chart:has(.line)').length === 3")
+        page.shows(".chart figcaption", "iB")
+
+
+def logs(page):
+    """The log follows new tasks, keeps earlier ones, and can be searched and downloaded."""
+    page.visit("/services/shop_web/logs")
+    greetings = "[...document.querySelectorAll('.log span')].filter(line => line.textContent.includes('<img')).length"
+    page.wait(f"{greetings} === 2")
+    swarm("service", "update", "--quiet", "--force", "--update-parallelism", "0", "shop_web")
+    page.wait(f"{greetings} === 4")
+    page.fill("[aria-label='Search the log']", "ONERROR")
+    page.press("Enter")
+    page.wait("location.search === '?search=ONERROR' && document.querySelectorAll('.log mark').length === 4")
+    with tempfile.TemporaryDirectory() as directory:
+        page.do("Page.setDownloadBehavior", behavior="allow", downloadPath=directory)
+        page.click("button", "Download")
+        file = Path(directory, "shop_web.log")
+        page.until(lambda: file.exists() and file.read_text().count(MARKUP) == 4, "the log is saved")
+
+
+def findings(page, nginx):
+    """A finding has the code that `swarm status` gives it, and marks the service that it affects."""
+    page.visit("/")
+    page.shows(".headline", "Healthy")
+    swarm("service", "create", "--detach", "--quiet", "--name", "fat", "--reserve-memory", "900g", nginx)
+    page.shows(".findings [data-severity=error]", "insufficient memory")
+    page.shows(".marked:has(.dot.error)", "fat")
+    page.click(".findings a", "fat")
+    page.shows(".diagnosis", "each task reserves 900GiB")
+    page.wait("document.querySelector('.findings [data-code]').dataset.code")
+    swarm("service", "rm", "fat")
+    page.shows(".headline", "Healthy")
+
+
+def main():
+    nginx, busybox, *pictures = sys.argv[1:]
+    deploy(nginx, busybox)
+    with Browser() as page:
+        page.open(login_link())
+        every_view(page, "".join(pictures))
+        secret_data_is_never_sent(page)
+        keyboard_and_back_button(page)
+        logs(page)
+        graphs(page)
+        findings(page, nginx)
+
+
+if __name__ == "__main__":
+    main()
