@@ -13,7 +13,7 @@ MARKUP = "<img src=x onerror=alert(1)>"
 
 def deploy(nginx, busybox):
     """Deploys "shop": web calls api, which the policy allows, and db, which it denies."""
-    calls = "while sleep 0.5; do wget -qO/dev/null -T1 http://api/; nc -w1 db 5432 </dev/null; done"
+    calls = "while sleep 1; do wget -qO/dev/null http://api/; nc -w1 db 5432 </dev/null; done 2>/dev/null"
     services = {
         "web": {"image": busybox, "command": ["sh", "-c", f"echo '{MARKUP}'; {calls}"], "deploy": {"replicas": 2}},
         "api": {"image": nginx, "ports": ["8080:80"], "environment": {"MODE": "old"}, "configs": ["site"], "deploy": {"replicas": 3}},
