@@ -89,6 +89,10 @@ class Browser:
         """Waits until an element that matches `selector` contains `text`."""
         self.wait(f"[...document.querySelectorAll({json.dumps(selector)})].some(it => it.textContent.includes({json.dumps(text)}))")
 
+    def shows_no_error(self):
+        """Waits until the cluster has no error. A warning is allowed, because the machine's disk may be nearly full."""
+        self.wait("document.querySelector('.headline :is(.ok, .warning)')")
+
     def click(self, selector, text):
         """Clicks the enabled element that matches `selector` and has exactly this text, once it exists."""
         found = f"[...document.querySelectorAll({json.dumps(selector)})].find(it => it.textContent.trim() === {json.dumps(text)} && !it.disabled)"

@@ -69,7 +69,7 @@ def main():
     tiles = f"[...document.querySelectorAll('.tile.ok')].filter(tile => tile.textContent.startsWith('{service}.')).length"
     with Browser() as page:
         page.open(link)
-        page.shows(".headline", "Healthy")
+        page.shows_no_error()
         page.wait(f"{tiles} === 3")
         # A change by the CLI appears without a reload.
         swarm("service", "scale", f"{service}=5")

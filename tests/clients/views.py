@@ -135,7 +135,7 @@ def logs(page):
 def findings(page, nginx):
     """A finding has the code that `swarm status` gives it, and marks the service that it affects."""
     page.visit("/")
-    page.shows(".headline", "Healthy")
+    page.shows_no_error()
     swarm("service", "create", "--detach", "--quiet", "--name", "fat", "--reserve-memory", "900g", nginx)
     page.shows(".findings [data-severity=error]", "insufficient memory")
     page.shows(".marked:has(.dot.error)", "fat")
@@ -143,7 +143,7 @@ def findings(page, nginx):
     page.shows(".diagnosis", "each task reserves 900GiB")
     page.wait("document.querySelector('.findings [data-code]').dataset.code")
     swarm("service", "rm", "fat")
-    page.shows(".headline", "Healthy")
+    page.shows_no_error()
 
 
 def main():

@@ -16,6 +16,7 @@ const LINES_MAX = 2000;
 /** Maximum size of a download, which is sorted in memory. */
 const DOWNLOAD_MAX = 64 << 20;
 const REDRAW_MS = 100;
+const RETRY_MS = 2000;
 const COLOURS = 6;
 // eslint-disable-next-line no-control-regex -- A terminal's control sequences start with the escape character.
 const CONTROL_SEQUENCE = /\x1b\[[0-?]*[ -/]*[@-~]/g;
@@ -38,7 +39,7 @@ async function* read(path, signal) {
   }
 }
 
-/** Streams a log, and returns its newest lines in order. @param {string} path */
+/** Streams a log, and returns its newest lines in order. Reads it again after an interruption. @param {string} path */
 function useLog(path) {
   const [log, setLog] = useState({ lines: /** @type {Line[]} */ ([]), notices: /** @type {string[]} */ ([]), ended: false });
   useEffect(() => {
@@ -55,14 +56,26 @@ function useLog(path) {
       if (!end.signal.aborted) setLog({ lines: [...lines], notices: [...notices].slice(-3), ended });
     };
     const follow = async () => {
-      for await (const batch of read(path, end.signal)) {
-        for (const line of batch.lines) lines.push(line);
-        if (batch.notice) notices.add(batch.notice);
-        timer ||= setTimeout(() => show(), REDRAW_MS);
+      /** @type {Line[]} */
+      const previous = lines;
+      lines = [];
+      notices.clear();
+      try {
+        for await (const batch of read(path, end.signal)) {
+          for (const line of batch.lines) lines.push(line);
+          if (batch.notice) notices.add(batch.notice);
+          timer ||= setTimeout(() => show(), REDRAW_MS);
+        }
+      } catch (error) {
+        if (end.signal.aborted) return;
+        if (!lines.length) lines = previous;
+        notices.add(`the log was interrupted: ${messageOf(error)}; retrying …`);
+        setTimeout(follow, RETRY_MS);
       }
+      show(true);
     };
     show();
-    follow().catch((error) => notices.add(`the log was interrupted: ${messageOf(error)}`)).then(() => show(true));
+    follow();
     return () => end.abort();
   }, [path]);
   return log;

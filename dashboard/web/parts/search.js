@@ -1,6 +1,6 @@
 // The search field, which goes to any object by name.
 import { SECTIONS, all } from "/core/cluster.js";
-import { html, useEffect, useRef, useState } from "/core/preact.js";
+import { html, useLayoutEffect, useRef, useState } from "/core/preact.js";
 import { go, href } from "/core/router.js";
 
 /** @import { FieldEvent } from "/core/preact.js" */
@@ -22,7 +22,7 @@ export function Search() {
   const field = useRef();
   const [text, setText] = useState("");
   const [selected, select] = useState(0);
-  useEffect(() => addEventListener("keydown", (event) => {
+  useLayoutEffect(() => addEventListener("keydown", (event) => {
     const typing = event.target instanceof Element && event.target.closest("input, textarea, select, dialog");
     if (event.key !== "/" || typing) return;
     event.preventDefault();

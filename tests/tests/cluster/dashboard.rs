@@ -12,9 +12,17 @@ fn run(cluster: &Cluster, script: &str) -> Result<()> {
     cluster.host_sh("h2", &command).map(drop)
 }
 
+/// Starts three managers. h2 takes no tasks, because Chromium aborts its requests whenever its
+/// host's network interfaces change.
+fn three_managers() -> Result<Cluster> {
+    let cluster = Cluster::up(3, 3)?;
+    cluster.cli("h2", "node update --availability pause h2")?;
+    Ok(cluster)
+}
+
 /// Starts three managers with a service "web" of three replicas.
 fn cluster_with_web() -> Result<Cluster> {
-    let cluster = Cluster::up(3, 3)?;
+    let cluster = three_managers()?;
     let create = format!("service create --quiet --name web --replicas 3 {}", nginx());
     cluster.cli("h2", &create)?;
     Ok(cluster)
@@ -29,7 +37,7 @@ fn a_browser_shows_the_cluster_and_changes_it() -> Result<()> {
 fn every_view_has_a_url_and_shows_a_stack() -> Result<()> {
     let pictures = std::env::var("SWARM_PICTURES").unwrap_or_default();
     let script = format!("views.py {} {} {pictures}", nginx(), busybox());
-    run(&Cluster::up(3, 3)?, &script)
+    run(&three_managers()?, &script)
 }
 
 #[test]
