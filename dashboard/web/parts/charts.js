@@ -1,6 +1,6 @@
 // Graphs of the last hour's CPU, memory and network usage.
 import { url } from "/core/api.js";
-import { bytes, clock, cpu } from "/core/format.js";
+import { bytes, clock, cpu, duration } from "/core/format.js";
 import { html, useState } from "/core/preact.js";
 import { usePolled } from "/parts/basics.js";
 
@@ -8,6 +8,8 @@ import { usePolled } from "/parts/basics.js";
 /** @typedef {{title: string, series: {label: string, column: number}[], format: (value: number) => string, least: number}} Metric */
 
 const HOUR = 3600;
+/** The time axis has the shortest of these lengths that holds all samples. */
+const SPANS = [600, 1800, HOUR];
 const POLL_SECONDS = 10;
 
 /** `least` is the smallest top of the scale, so that noise looks flat. Doubling it gives round numbers. @type {Metric[]} */
@@ -31,13 +33,13 @@ function contiguous(samples) {
 
 /**
  * One graph. `cursor` is the sample under the pointer, which all graphs share.
- * @param {{metric: Metric, samples: Sample[], end: number, cursor?: Sample, point: (at: number) => void, note: string}} props
+ * @param {{metric: Metric, samples: Sample[], end: number, span: number, cursor?: Sample, point: (at: number) => void, note: string}} props
  */
-function Chart({ metric, samples, end, cursor, point, note }) {
+function Chart({ metric, samples, end, span, cursor, point, note }) {
   const { title, series, format, least } = metric;
   const peak = Math.max(least, ...samples.flatMap((sample) => series.map(({ column }) => sample[column])));
   const top = least * 2 ** Math.ceil(Math.log2(peak / least));
-  const x = (/** @type {Sample} */ sample) => (100 * (1 - (end - sample[0]) / HOUR)).toFixed(2);
+  const x = (/** @type {Sample} */ sample) => (100 * (1 - (end - sample[0]) / span)).toFixed(2);
   const shown = cursor ?? samples.at(-1);
   const paths = series.map(({ column }, index) => contiguous(samples).map((run) => {
     const line = run.map((sample) => `${x(sample)} ${(100 - (100 * sample[column]) / top).toFixed(1)}`).join("L");
@@ -45,7 +47,7 @@ function Chart({ metric, samples, end, cursor, point, note }) {
   }));
   const hover = (/** @type {PointerEvent & {currentTarget: Element}} */ event) => {
     const box = event.currentTarget.getBoundingClientRect();
-    point(end - HOUR * (1 - (event.clientX - box.left) / box.width));
+    point(end - span * (1 - (event.clientX - box.left) / box.width));
   };
   const step = (/** @type {KeyboardEvent} */ event) => {
     const by = { ArrowLeft: -1, ArrowRight: 1 }[event.key];
@@ -60,7 +62,7 @@ function Chart({ metric, samples, end, cursor, point, note }) {
       ${shown ? html`<small>${format(top)}</small>` : html`<p class="empty">${note}</p>`}
       <svg viewBox="0 0 100 100" preserveAspectRatio="none">${paths}${cursor && html`<path class="cursor" d="M${x(cursor)} 0V100" />`}</svg>
     </div>
-    <div class="axis"><small>1 h ago</small><small>${cursor ? clock(cursor[0]) : "30 min"}</small><small>now</small></div>
+    <div class="axis"><small>${duration(span)} ago</small><small>${cursor && clock(cursor[0])}</small><small>now</small></div>
   </figure>`;
 }
 
@@ -71,10 +73,11 @@ export function Usage({ section, id }) {
   const [pointed, point] = useState(0);
   const end = Math.max(Date.now() / 1000, data?.samples.at(-1)?.[0] ?? 0);
   const samples = data?.samples.filter(([at]) => at >= end - HOUR) ?? [];
+  const span = SPANS.find((length) => samples[0]?.[0] >= end - length) ?? HOUR;
   const cursor = pointed ? samples.toSorted((a, b) => Math.abs(a[0] - pointed) - Math.abs(b[0] - pointed))[0] : undefined;
   const note = error ?? (data ? "No measurements" : "Loading …");
   return html`<div>
-    <div class="charts">${METRICS.map((metric) => html`<${Chart} ...${{ metric, samples, end, cursor, point, note }} />`)}</div>
+    <div class="charts">${METRICS.map((metric) => html`<${Chart} ...${{ metric, samples, end, span, cursor, point, note }} />`)}</div>
     ${Boolean(data?.missing.length) && html`<p class="soft footnote">No measurements from ${data?.missing.join(", ")}.</p>`}
   </div>`;
 }

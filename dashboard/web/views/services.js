@@ -104,7 +104,7 @@ function overview(service, tasks, attempts) {
     ])}
     ${job && html`<${Card} title="Runs">${runTable(service, attempts)}<//>`}
     <${Usage} section="services" id=${service.id} />
-    <${Card} title="Tasks">${taskTable(tasks, "No tasks.")}<//>
+    ${(!job || tasks.length > 0) && html`<${Card} title="Tasks">${taskTable(tasks, "No tasks.")}<//>`}
     ${!job && attempts.length > 0 && html`<details class="card"><summary>Earlier tasks (${attempts.length})</summary>${taskTable(attempts, "")}</details>`}
     <${Diagnosis} section="services" id=${service.id} />`;
 }
