@@ -40,8 +40,10 @@ fn changes(old: &Node, new: &Node) -> Vec<String> {
             None => "swarmd upgrade ended".to_owned(),
         });
     }
-    // The first description of a node is not a change.
-    if let (Some(before), Some(after)) = (&old.description, &new.description) {
+    // A node joins with only its hostname, and its first full description is not a change.
+    if let (Some(before), Some(after)) = (&old.description, &new.description)
+        && before.platform.is_some()
+    {
         parts.extend(Settings::changes(before, after, description));
     }
     if let (Some(before), Some(after)) = (&old.manager_status, &new.manager_status)

@@ -175,6 +175,7 @@ fn credentials_and_tokens_are_never_shown() {
 #[test]
 fn a_node_update_names_only_what_changed() {
     let mut drained = node("h1", "10.0.0.1");
+    drained.description.get_or_insert_default().platform = Some(Default::default());
     let spec = drained.spec.get_or_insert_default();
     spec.set_availability(NodeAvailability::Drain);
     spec.rolling_drain = true;
@@ -190,6 +191,22 @@ fn a_node_update_names_only_what_changed() {
     assert_eq!(
         lines([activated, routine]),
         ["update: availability drain (rolling) → active"]
+    );
+}
+
+#[test]
+fn a_new_description_is_an_event_except_after_joining() {
+    let upgrade = |platform| {
+        let mut old = node("h1", "10.0.0.1");
+        old.description.get_or_insert_default().platform = platform;
+        lines([updated!(Node, old, |new| {
+            "2.0".clone_into(&mut new.description.get_or_insert_default().engine_version);
+        })])
+    };
+    assert_eq!(upgrade(None), [""; 0]);
+    assert_eq!(
+        upgrade(Some(Default::default())),
+        ["update: swarmd version none → 2.0"]
     );
 }
 
