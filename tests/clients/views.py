@@ -146,6 +146,15 @@ def findings(page, nginx):
     page.shows_no_error()
 
 
+def undo(page):
+    """Undoing a deployment first lists its steps."""
+    page.visit("/stacks/shop")
+    page.click("button", "Undo last deployment")
+    page.shows("dialog li", "Remove service shop_web")
+    page.click("dialog button", "Undo")
+    page.until(lambda: "shop_web" not in swarm("service", "ls"), "the stack is removed")
+
+
 def main():
     nginx, busybox, *pictures = sys.argv[1:]
     deploy(nginx, busybox)
@@ -157,6 +166,7 @@ def main():
         logs(page)
         graphs(page)
         findings(page, nginx)
+        undo(page)
 
 
 if __name__ == "__main__":
