@@ -19,4 +19,5 @@ pub mod placement;
 pub mod progress;
 pub mod rules;
 pub mod system;
+pub mod tasks;
 pub mod volumes;

@@ -1,6 +1,7 @@
 //! The route tables, with one line per endpoint. The first match wins.
 
 use crate::cluster::containers::{forward_container, forward_exec};
+use crate::cluster::tasks::{connect_exec, forward_task};
 use crate::node::{
     self, containers, files as archive, images, sessions, stats, volume_owners, volumes,
 };
@@ -75,7 +76,25 @@ pub fn of_node() -> Vec<Route> {
         get("/volume-owners", volume_owners::list),
         post("/volumes/{name}/owners", volume_owners::assign),
     ];
-    common().chain(routes).collect()
+    common().chain(routes).chain(of_tasks()).collect()
+}
+
+/// Returns the routes to the container of a task on any node. Each requires the same permission as
+/// its counterpart in [`of_cluster`].
+fn of_tasks() -> Vec<Route> {
+    vec![
+        get("/swarm/containers/{task}/json", forward_task),
+        get("/swarm/containers/{task}/stats", forward_task),
+        get("/swarm/containers/{task}/top", forward_task).for_admins(),
+        get("/swarm/containers/{task}/archive", forward_task).for_admins(),
+        head("/swarm/containers/{task}/archive", forward_task).for_admins(),
+        put("/swarm/containers/{task}/archive", forward_task),
+        post("/swarm/containers/{task}/attach", forward_task),
+        post("/swarm/containers/{task}/resize", forward_task),
+        post("/swarm/containers/{task}/wait", forward_task),
+        post("/swarm/containers/{task}/kill", forward_task),
+        post("/swarm/containers/{task}/exec", connect_exec),
+    ]
 }
 
 /// Returns the routes of `cluster.sock`.
@@ -140,7 +159,7 @@ pub fn of_cluster() -> Vec<Route> {
         get("/volumes/{name*}", cluster::volumes::inspect),
         delete("/volumes/{name*}", cluster::volumes::remove),
     ];
-    common().chain(routes).collect()
+    common().chain(routes).chain(of_tasks()).collect()
 }
 
 /// Returns the routes common to both sockets: system, swarm and unsupported endpoints.
@@ -202,4 +221,27 @@ fn common() -> impl Iterator<Item = Route> {
         post("/commit", unsupported::commit),
     ];
     routes.into_iter().map(Route::authorized_by_grpc)
+}
+
+#[cfg(test)]
+mod tests {
+    use http::Method;
+
+    use super::*;
+    use crate::router::find;
+
+    #[test]
+    fn a_task_on_another_node_needs_the_permissions_of_the_cluster_api() {
+        let (tasks, cluster) = (of_tasks(), of_cluster());
+        let mut compared = 0;
+        for action in "json stats top archive attach resize wait kill exec".split(' ') {
+            for method in [Method::GET, Method::HEAD, Method::PUT, Method::POST] {
+                let need = |routes, path: &str| Some(find(routes, &method, path)?.0.need);
+                let own = need(&tasks, &format!("swarm/containers/t/{action}"));
+                assert_eq!(own, need(&cluster, &format!("containers/t/{action}")));
+                compared += usize::from(own.is_some());
+            }
+        }
+        assert_eq!(compared, tasks.len());
+    }
 }
