@@ -330,6 +330,7 @@ impl Rollout<'_> {
                 build: build.to_owned(),
                 within: within.try_into().ok(),
             };
+            output::warn(&format!("{}: restarting", node.hostname()));
             request_restart(self.daemon.upgrade().begin_trial(begin)).await?;
             let verdict = self.monitor_trial(node, &before, &broken).await;
             let end = EndTrialRequest {
