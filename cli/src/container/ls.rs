@@ -114,6 +114,10 @@ impl Ps {
                 human::show_bytes(whole)
             )
         });
+        let image = match one.image.split_once('@') {
+            Some((name, _)) if !self.no_trunc => name.to_owned(),
+            _ => one.image.clone(),
+        };
         Row::new([
             ("ID", id.to_owned()),
             ("Image", one.image),
@@ -128,6 +132,7 @@ impl Ps {
             ("Mounts", mounts.collect::<Vec<_>>().join(",")),
             ("Size", size),
         ])
+        .displayed_as("Image", image)
         .with_labels(one.labels)
     }
 }
