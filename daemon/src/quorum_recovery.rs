@@ -43,6 +43,19 @@ pub(crate) fn counts(state: &State) -> BTreeMap<String, u64> {
         .collect()
 }
 
+/// Says how old the state of a backup is. The file itself does not record when it was written.
+pub(crate) fn age_notice(state: &State) -> Option<String> {
+    let times = (state.services().map(|service| &service.meta))
+        .chain(state.tasks().map(|task| &task.meta))
+        .chain(state.nodes().map(|node| &node.meta))
+        .filter_map(|meta| meta.as_ref()?.updated_at);
+    let latest = times.max_by_key(|at| at.seconds)?;
+    let latest = jiff::Timestamp::from_second(latest.seconds).ok()?;
+    Some(format!(
+        "The latest change to a service, task or node in the backup is from {latest}."
+    ))
+}
+
 /// Returns the Raft members and the recovery epoch (a number that increases with each recovery),
 /// according to this manager's latest log entry.
 pub(crate) fn known(raft: &RaftNode) -> Known {

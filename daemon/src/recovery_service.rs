@@ -7,6 +7,7 @@ use futures::StreamExt as _;
 use futures::stream::{self, BoxStream};
 use swarm_identity::backup::{self, BackupKey};
 use swarm_manager::ca::GATHERING;
+use swarm_proto::metadata::with_warnings;
 use swarm_proto::v1::recovery_server::{Recovery, RecoveryServer};
 use swarm_proto::v1::{
     AcceptRequest, AdoptRequest, Adopted, BackupChunk, BackupRequest, NodeAddresses, Nothing,
@@ -18,7 +19,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use crate::local_service::finish;
 use crate::node::{Node, failed};
-use crate::quorum_recovery::{counts, objection};
+use crate::quorum_recovery::{age_notice, counts, objection};
 
 /// Size of one backup chunk, in bytes.
 const CHUNK: usize = 256 << 10;
@@ -104,11 +105,12 @@ impl Recovery for Service {
                 .nodes()
                 .map(|node| node.hostname().to_owned())
                 .collect();
-            return Ok(Response::new(Recovered {
+            let contents = Recovered {
                 objects: counts(&state),
                 nodes,
                 ..Recovered::default()
-            }));
+            };
+            return Ok(with_warnings(contents, age_notice(&state).as_slice()));
         }
         finish(async move { node.restore(state, first).await }).await
     }

@@ -52,8 +52,8 @@ pub async fn run(flags: Restore, daemon: &Daemon) -> Result {
     let done = daemon
         .recovery()
         .restore(tokio_stream::iter([first].into_iter().chain(rest)))
-        .await?
-        .into_inner();
+        .await?;
+    let done = output::warned(done);
     let (objects, nodes) = (counted(&done.objects), done.nodes.join(" "));
     if flags.dry_run {
         return output::line(&format!(
