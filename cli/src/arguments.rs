@@ -1,6 +1,8 @@
 //! Parses the command line as the `docker` CLI does, which is more lenient than `clap`. No I/O.
 
+mod examples;
 mod help;
+mod invocation;
 
 use std::ffi::OsString;
 
@@ -8,7 +10,8 @@ use clap::builder::BoolishValueParser;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{Arg, ArgAction, Command, CommandFactory as _, FromArgMatches as _};
 
-use crate::Cli;
+pub use self::invocation::Invocation;
+use crate::{Cli, spelling};
 
 /// The hint shown when a service command is given `-v` or `--volume`, which only `run` accepts.
 const MOUNT: &str =
@@ -55,11 +58,26 @@ pub fn parse(words: impl IntoIterator<Item = OsString>) -> Result<Cli, clap::Err
         let adapt = |arg| allow_explicit_bool(next_word_is_the_value(arg));
         adapted(program(), &adapt).try_get_matches_from(&words)
     })?;
-    Cli::from_arg_matches(&matches)
+    Ok(Cli {
+        invocation: Invocation::of(&matches),
+        ..Cli::from_arg_matches(&matches)?
+    })
 }
 
-fn program() -> Command {
-    help::grouped(Cli::command())
+/// Returns the definition of the command line with its complete help.
+pub fn program() -> Command {
+    help::grouped(examples::added(Cli::command(), ""))
+}
+
+/// Returns a command and all commands below it, each with its path, such as "service ls".
+#[cfg(test)]
+pub fn all_commands(command: &Command) -> Vec<(String, &Command)> {
+    let mut all = vec![(String::new(), command)];
+    for inner in command.get_subcommands() {
+        let path = |rest| format!("{} {rest}", inner.get_name()).trim_end().to_owned();
+        all.extend((all_commands(inner).into_iter()).map(|(rest, one)| (path(rest), one)));
+    }
+    all
 }
 
 fn adapted(command: Command, adapt: &dyn Fn(Arg) -> Arg) -> Command {
@@ -119,7 +137,15 @@ pub fn usage(error: &clap::Error) -> String {
         }
         (ErrorKind::InvalidSubcommand, _) => match error.get(ContextKind::InvalidSubcommand) {
             Some(ContextValue::String(word)) => {
-                unknown_command(&format!("{} {word}", path.join(" ")))
+                let similar = match error.get(ContextKind::SuggestedSubcommand) {
+                    Some(ContextValue::Strings(similar)) => similar.last(),
+                    _ => None,
+                };
+                let is_near = |one: &&String| spelling::nearest(word, &[one]).is_some();
+                unknown_command(
+                    &format!("{} {word}", path.join(" ")),
+                    similar.filter(is_near),
+                )
             }
             _ => what.to_owned(),
         },
@@ -142,10 +168,15 @@ pub fn usage(error: &clap::Error) -> String {
     }
 }
 
-fn unknown_command(command: &str) -> String {
-    match COMMANDS.iter().find(|(known, _)| *known == command) {
-        Some((_, what)) => format!("unknown command: {command}: {what}"),
-        None => format!("unknown command: {command}"),
+/// Formats the error for an unknown command. `similar` is a command with almost the same spelling.
+fn unknown_command(command: &str, similar: Option<&String>) -> String {
+    match (
+        COMMANDS.iter().find(|(known, _)| *known == command),
+        similar,
+    ) {
+        (Some((_, what)), _) => format!("unknown command: {command}: {what}"),
+        (None, Some(meant)) => format!("unknown command: {command}; did you mean {meant}?"),
+        (None, None) => format!("unknown command: {command}"),
     }
 }
 

@@ -1,8 +1,10 @@
 //! Registry credentials as the `docker` command finds them: through the credential helpers that the
 //! user's `config.json` names, or in that file.
 
+pub mod store;
+
 use std::io::{self, Write as _};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 
 use base64::Engine as _;
@@ -15,40 +17,57 @@ use crate::output;
 
 /// Returns the credentials for an image's registry, if the user has logged in to it.
 pub fn for_image(image: &str) -> Option<RegistryAuth> {
+    for_server(&registry(image))
+}
+
+/// Returns the stored credentials for a [`server`].
+pub fn for_server(server: &str) -> Option<RegistryAuth> {
     let config = config()?;
-    let server = registry(image);
-    let from_helper = helper(&config, &server).and_then(|name| {
-        let program = format!("docker-credential-{name}");
-        let output = run(&program, &server).map_err(|error| error.to_string());
+    let from_helper = helper(&config, server).and_then(|name| {
+        let output = run_helper(name, "get", server).map_err(|error| error.to_string());
         output
             .and_then(|output| credential_helper::parse(&output))
             .unwrap_or_else(|reason| {
                 output::warn_once(&format!(
-                    "cannot get the credentials for {server} from {program}: {reason}"
+                    "cannot get the credentials for {server} from docker-credential-{name}: {reason}"
                 ));
                 None
             })
     });
-    from_helper.or_else(|| find(&config, image))
+    from_helper.or_else(|| find(&config, server))
+}
+
+/// Returns the hosts of the registries that the user has logged in to.
+pub fn registries() -> Vec<String> {
+    let config = config().unwrap_or_default();
+    let servers = config["auths"].as_object().into_iter().flatten();
+    servers.map(|(name, _)| host(name).to_owned()).collect()
 }
 
 fn config() -> Option<Value> {
+    let path = config_path()?;
+    let warn =
+        |reason: &String| output::warn_once(&format!("cannot read {}: {reason}", path.display()));
+    read_config(&path).inspect_err(warn).ok()?
+}
+
+fn config_path() -> Option<PathBuf> {
     let directory = match std::env::var_os("DOCKER_CONFIG").filter(|path| !path.is_empty()) {
         Some(directory) => PathBuf::from(directory),
         None => std::env::home_dir()?.join(".docker"),
     };
-    let path = directory.join("config.json");
-    let text = match std::fs::read_to_string(&path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return None,
-        Ok(text) if text.trim().is_empty() => return None,
-        text => text.map_err(|error| error.to_string()),
-    };
-    let parse = |text: String| {
-        serde_json::from_str(text.trim_start_matches('\u{feff}')).map_err(|error| error.to_string())
-    };
-    let warn =
-        |reason: &String| output::warn_once(&format!("cannot read {}: {reason}", path.display()));
-    text.and_then(parse).inspect_err(warn).ok()
+    Some(directory.join("config.json"))
+}
+
+/// Parses `config.json`. Returns `None` if it is missing or empty.
+fn read_config(path: &Path) -> Result<Option<Value>, String> {
+    match std::fs::read_to_string(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(error.to_string()),
+        Ok(text) if text.trim().is_empty() => Ok(None),
+        Ok(text) => serde_json::from_str(text.trim_start_matches('\u{feff}'))
+            .map_err(|error| error.to_string()),
+    }
 }
 
 /// Returns the name of the credential helper for a server: its own, or else the default one. An
@@ -62,15 +81,16 @@ fn helper<'a>(config: &'a Value, server: &str) -> Option<&'a str> {
 }
 
 /// Runs a credential helper. There is no timeout, because it may prompt the user for a passphrase.
-fn run(program: &str, server: &str) -> io::Result<Output> {
-    let mut child = Command::new(program)
-        .arg("get")
+fn run_helper(name: &str, action: &str, input: &str) -> io::Result<Output> {
+    output::activity::erase();
+    let mut child = Command::new(format!("docker-credential-{name}"))
+        .arg(action)
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .spawn()?;
     if let Some(mut stdin) = child.stdin.take() {
         // Ignore a write error, because the helper may exit without reading its input.
-        let _ = stdin.write_all(server.as_bytes());
+        let _ = stdin.write_all(input.as_bytes());
     }
     child.wait_with_output()
 }
@@ -82,23 +102,42 @@ pub(crate) fn registry(image: &str) -> String {
     credential_helper::server(registry).to_owned()
 }
 
+/// Returns the name under which the credentials for a registry are stored, given its host or URL.
+/// An empty name means Docker Hub.
+pub fn server(given: &str) -> Result<String, String> {
+    let host = if given.is_empty() {
+        "docker.io"
+    } else {
+        host(given)
+    };
+    // Any other host would be taken for a user of Docker Hub, which would then get the password.
+    match ImageRef::parse(&format!("{host}/image")) {
+        Ok(image) if image.registry() == host => Ok(credential_helper::server(host).to_owned()),
+        _ => Err(format!(
+            "invalid registry {given:?}: expected a host with a dot or a port, such as registry.example.com"
+        )),
+    }
+}
+
+/// Returns the host of a registry's name or URL.
+fn host(name: &str) -> &str {
+    let name = name.split_once("://").map_or(name, |(_, rest)| rest);
+    match name.split('/').next().unwrap_or(name) {
+        "index.docker.io" | "registry-1.docker.io" => "docker.io",
+        host => host,
+    }
+}
+
 /// Returns the value for a server in a JSON object whose keys are host names or URLs.
 fn entry_of<'a>(entries: &'a Value, server: &str) -> Option<&'a Value> {
-    fn host(name: &str) -> &str {
-        let name = name.split_once("://").map_or(name, |(_, rest)| rest);
-        match name.split('/').next().unwrap_or(name) {
-            "index.docker.io" | "registry-1.docker.io" => "docker.io",
-            host => host,
-        }
-    }
     let entries = entries.as_object()?;
     let similar = || entries.iter().find(|(name, _)| host(name) == host(server));
     entries.get(server).or_else(|| Some(similar()?.1))
 }
 
-/// Returns the credentials for an image's registry that are stored in `config` itself.
-pub(crate) fn find(config: &Value, image: &str) -> Option<RegistryAuth> {
-    let entry = entry_of(config.get("auths")?, &registry(image))?;
+/// Returns the credentials for a server that are stored in `config` itself.
+pub(crate) fn find(config: &Value, server: &str) -> Option<RegistryAuth> {
+    let entry = entry_of(config.get("auths")?, server)?;
     let text = |key: &str| {
         entry
             .get(key)
@@ -145,6 +184,21 @@ mod tests {
     }
 
     #[test]
+    fn a_login_is_stored_where_the_registry_s_images_find_it() {
+        for (given, image) in [
+            ("", "nginx"),
+            ("index.docker.io", "nginx"),
+            ("https://r.example:5000/v2/", "r.example:5000/a"),
+            ("localhost", "localhost/a"),
+        ] {
+            assert_eq!(server(given), Ok(registry(image)));
+        }
+        for invalid in ["myregistry", "https://", "a b.example"] {
+            assert!(server(invalid).is_err(), "{invalid}");
+        }
+    }
+
+    #[test]
     fn credentials_are_found_by_the_image_s_registry() {
         let config = json!({"auths": {
             "https://index.docker.io/v1/": {"auth": "aHViOnNlY3JldA=="},
@@ -152,7 +206,7 @@ mod tests {
             "token.example": {"identitytoken": "t"},
             "empty.example": {},
         }});
-        let of = |image: &str| find(&config, image);
+        let of = |image: &str| find(&config, &registry(image));
         assert_eq!(of("nginx").unwrap().username, "hub");
         assert_eq!(of("library/nginx:1").unwrap().password, "secret");
         // Also when the reference names Docker Hub explicitly.

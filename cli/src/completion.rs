@@ -1,33 +1,24 @@
 //! `swarm completion` and `swarm man`: shell completion of commands, flags and object names, and
 //! manual pages.
 
-use std::collections::BTreeSet;
-use std::ffi::OsStr;
+mod values;
+
+use std::ffi::{OsStr, OsString};
 use std::path::PathBuf;
 use std::process::Command as Process;
-use std::time::Duration;
 
-use clap::builder::ValueParser;
-use clap::{Arg, Command, CommandFactory as _};
+use clap::{Arg, Command, CommandFactory as _, FromArgMatches as _, ValueHint};
 use clap_complete::CompleteEnv;
-use clap_complete::engine::{ArgValueCompleter, CompletionCandidate};
-use swarm_docker_api::engine::container::ContainerSummary;
-use swarm_docker_api::engine::volume::VolumeList;
-use swarm_proto::names::task_short_name;
-use swarm_proto::v1::{
-    ListFilesRequest, ListNetworksRequest, ListNodesRequest, ListServicesRequest, ListTasksRequest,
-    ListVolumesRequest,
+use clap_complete::engine::{
+    ArgValueCompleter, CompletionCandidate, PathCompleter, ValueCompleter,
 };
 
-use crate::Cli;
-use crate::daemon::Daemon;
-use crate::engine::{ApiRequest, Target};
+use crate::engine::Target;
 use crate::failure::{Failure, Result};
+use crate::names::{self, Kind};
 use crate::output::{self, Text};
-use crate::volume::inventory;
+use crate::{Cli, arguments};
 
-/// Timeout for looking up names. It is short because the user is typing.
-const LOOKUP_TIMEOUT: Duration = Duration::from_millis(700);
 /// The environment variable that a shell sets to request completions.
 const COMPLETE_VAR: &str = "COMPLETE";
 
@@ -64,152 +55,83 @@ pub fn complete_if_requested() {
     }
 }
 
-/// The kind of object that an argument names.
-#[derive(Clone, Copy, Debug)]
-enum NameKind {
-    Service,
-    Node,
-    Network,
-    Container,
-    Volume,
-    /// A volume on any node.
-    ClusterVolume,
-    File,
-    Any,
-}
-
-/// Returns the kind of object that an argument names, given the argument's clap ID. The ID alone
-/// is enough, because all commands use the same ID for the same kind.
-fn name_kind(argument: &str) -> Option<NameKind> {
-    Some(match argument {
-        "service" | "services" => NameKind::Service,
-        "node" | "nodes" | "down" | "from_node" => NameKind::Node,
-        "network" | "networks" => NameKind::Network,
-        "container" | "containers" | "task" => NameKind::Container,
-        "volume" | "volumes" => NameKind::Volume,
-        "cluster_volume" => NameKind::ClusterVolume,
-        "file" | "files" | "secret" | "config" => NameKind::File,
-        "what" => NameKind::Any,
-        _ => return None,
-    })
-}
-
+/// Returns the command line with a completer on each argument that needs one.
 fn command() -> Command {
-    fn adapted(command: Command) -> Command {
-        command.mut_args(completed).mut_subcommands(adapted)
+    fn adapted(command: Command, path: &str) -> Command {
+        let command = command.mut_args(|argument| completed(path, argument));
+        command.mut_subcommands(|inner| {
+            let path = format!("{path} {}", inner.get_name());
+            adapted(inner, path.trim_start())
+        })
     }
-    adapted(Cli::command())
+    adapted(Cli::command(), "")
 }
 
-fn completed(argument: Arg) -> Arg {
-    let plain = argument.get_value_parser().type_id() == ValueParser::string().type_id();
-    match name_kind(argument.get_id().as_str()) {
-        Some(kind) if plain => argument.add(ArgValueCompleter::new(move |prefix: &OsStr| {
-            candidates(kind, prefix)
-        })),
-        _ => argument,
+fn completed(command: &str, argument: Arg) -> Arg {
+    if !argument.get_action().takes_values() || !argument.get_possible_values().is_empty() {
+        return argument;
+    }
+    let id = argument.get_id().as_str();
+    if let "file" | "env_file" | "label_file" | "cidfile" | "input" | "output" = id {
+        return argument.value_hint(ValueHint::AnyPath);
+    }
+    let completer = Completer {
+        values: values::of(command, &argument),
+        kinds: names::kinds(command, id),
+        suffix: match command {
+            "cp" => ":",
+            "service scale" => "=",
+            "whatif" if id != "down" => "=",
+            _ => "",
+        },
+        has_paths: command == "cp",
+    };
+    match completer.values.is_empty() && completer.kinds.is_empty() {
+        true => argument,
+        false => argument.add(ArgValueCompleter::new(completer)),
     }
 }
 
-fn candidates(kind: NameKind, prefix: &OsStr) -> Vec<CompletionCandidate> {
-    let prefix = prefix.to_string_lossy();
-    let names = fetch_names(kind).unwrap_or_default().into_iter();
-    // Skip names with control characters: the shell would print them raw, and an escaped name
-    // would match no object.
-    let names = names.filter(|name| !name.contains(swarm_text::is_control));
-    let matching = names.filter(|name| name.starts_with(&*prefix));
-    matching.map(CompletionCandidate::new).collect()
+/// The candidates for one argument.
+struct Completer {
+    values: Vec<String>,
+    kinds: &'static [Kind],
+    /// The separator that follows a name, as in "web=3".
+    suffix: &'static str,
+    has_paths: bool,
 }
 
-/// Fetches the names of existing objects. Returns `None` on an error or a timeout.
-fn fetch_names(kind: NameKind) -> Option<Vec<String>> {
-    let socket = std::env::var_os("SWARM_SOCKET").map(PathBuf::from);
-    let socket = socket.unwrap_or_else(|| PathBuf::from("/run/swarm/swarm.sock"));
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()
-        .ok()?;
-    runtime.block_on(async {
-        let lookup = async {
-            names(
-                kind,
-                &Daemon::connect(&Target {
-                    socket,
-                    ..Target::default()
-                })
-                .await
-                .ok()?,
-            )
-            .await
-            .ok()
-        };
-        tokio::time::timeout(LOOKUP_TIMEOUT, lookup).await.ok()?
-    })
+impl ValueCompleter for Completer {
+    fn complete(&self, current: &OsStr) -> Vec<CompletionCandidate> {
+        let names = existing(self.kinds).into_iter().flatten();
+        let names = names.map(|name| name + self.suffix);
+        let all = self.values.iter().cloned().chain(names);
+        let matching = all.filter(|one| one.starts_with(&*current.to_string_lossy()));
+        let mut candidates: Vec<_> = matching.map(CompletionCandidate::new).collect();
+        if self.has_paths {
+            candidates.extend(PathCompleter::any().complete(current));
+        }
+        candidates
+    }
 }
 
-async fn names(kind: NameKind, daemon: &Daemon) -> Result<Vec<String>> {
-    let services = async || -> Result<Vec<String>> {
-        let all = daemon.services(ListServicesRequest::default()).await?;
-        Ok(all
-            .iter()
-            .map(|service| service.name().to_owned())
-            .collect())
-    };
-    let nodes = async || -> Result<Vec<String>> {
-        let all = daemon.nodes(ListNodesRequest::default()).await?;
-        Ok(all
-            .into_iter()
-            .filter_map(|node| Some(node.description?.hostname))
-            .collect())
-    };
-    let networks = async || -> Result<Vec<String>> {
-        let all = daemon.networks(ListNetworksRequest::default()).await?;
-        Ok(all
-            .iter()
-            .map(|network| network.name().to_owned())
-            .collect())
-    };
-    Ok(match kind {
-        NameKind::Service => services().await?,
-        NameKind::Node => nodes().await?,
-        NameKind::Network => networks().await?,
-        NameKind::Container => {
-            let request = ApiRequest::get(&["containers", "json"]).with("all", "1");
-            let all: Vec<ContainerSummary> = daemon.engine().fetch(request).await?;
-            let names = all.iter().filter_map(|one| one.bare_names().next());
-            names.map(str::to_owned).collect()
-        }
-        NameKind::Volume => {
-            let all: VolumeList = daemon.engine().fetch(ApiRequest::get(&["volumes"])).await?;
-            all.volumes.iter().map(|one| one.name.clone()).collect()
-        }
-        NameKind::ClusterVolume => {
-            let all = inventory::volumes(daemon, ListVolumesRequest::default()).await?;
-            let names: BTreeSet<&str> = all.iter().map(|volume| volume.name()).collect();
-            names.into_iter().map(str::to_owned).collect()
-        }
-        NameKind::File => {
-            let secrets = daemon.secrets(ListFilesRequest::default()).await?;
-            let configs = daemon.configs(ListFilesRequest::default()).await?;
-            let names = secrets.iter().map(|secret| secret.name().to_owned());
-            names
-                .chain(configs.iter().map(|config| config.name().to_owned()))
-                .collect()
-        }
-        NameKind::Any => {
-            let mut all: Vec<String> = ["service", "task", "node", "network", "volume"]
-                .map(str::to_owned)
-                .to_vec();
-            all.extend(services().await?);
-            all.extend(nodes().await?);
-            all.extend(networks().await?);
-            let tasks = daemon.tasks(ListTasksRequest::default()).await?;
-            all.extend(tasks.iter().map(task_short_name));
-            all.sort();
-            all.dedup();
-            all
-        }
-    })
+/// Fetches the names of existing objects, if that is possible.
+fn existing(kinds: &[Kind]) -> Option<impl IntoIterator<Item = String>> {
+    kinds.first()?;
+    // The completion script passes the line after "--".
+    let target = target(std::env::args_os().skip_while(|word| word != "--").skip(1))?;
+    let mut runtime = tokio::runtime::Builder::new_current_thread();
+    let runtime = runtime.enable_all().build().ok()?;
+    let names = runtime.block_on(names::existing(kinds, &target));
+    // Do not wait for a DNS lookup that has timed out.
+    runtime.shutdown_background();
+    Some(names)
+}
+
+/// Reads the global options from an unfinished command line and the environment.
+fn target(words: impl Iterator<Item = OsString>) -> Option<Target> {
+    let program = Cli::command().ignore_errors(true);
+    Target::from_arg_matches(&program.try_get_matches_from(words).ok()?).ok()
 }
 
 /// Generate the manual pages of all commands
@@ -222,27 +144,10 @@ pub struct Man {
 /// Writes one page per command: swarm.1, swarm-service-create.1 and so on.
 pub fn man(flags: &Man) -> Result {
     let written = std::fs::create_dir_all(&flags.directory)
-        .and_then(|()| clap_mangen::generate_to(Cli::command(), &flags.directory));
+        .and_then(|()| clap_mangen::generate_to(arguments::program(), &flags.directory));
     let directory = flags.directory.display();
     written.map_err(|error| Failure::Plain(format!("cannot write to {directory}: {error}")))
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn object_name_arguments_have_completers() {
-        fn walk(command: &Command, seen: &mut usize) {
-            for argument in command.get_arguments() {
-                *seen += usize::from(argument.get::<ArgValueCompleter>().is_some());
-            }
-            command
-                .get_subcommands()
-                .for_each(|inner| walk(inner, seen));
-        }
-        let mut seen = 0;
-        walk(&command(), &mut seen);
-        assert!(seen > 30, "{seen}");
-    }
-}
+mod tests;

@@ -117,6 +117,8 @@ pub fn load(name: &str, input: &Input<'_>) -> Result<Stack, Vec<Problem>> {
 pub struct Merged {
     /// One YAML document that deploys the same stack as the files.
     pub yaml: String,
+    /// The same document as JSON.
+    pub json: serde_json::Value,
     /// The warnings and errors that deploying the files would give.
     pub warnings: Vec<String>,
 }
@@ -157,8 +159,12 @@ pub fn merged(input: &Input<'_>) -> Result<Merged, Vec<Problem>> {
             context.warnings().into_iter().chain(problems).collect()
         }
     };
-    let yaml = write::yaml(&model);
-    Ok(Merged { yaml, warnings })
+    let (yaml, json) = (write::yaml(&model), write::json(&model));
+    Ok(Merged {
+        yaml,
+        json,
+        warnings,
+    })
 }
 
 fn stack(model: &Field<'_>) -> Stack {

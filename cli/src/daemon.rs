@@ -183,9 +183,9 @@ pub fn chunks(file: &Bytes) -> std::vec::IntoIter<Bytes> {
 }
 
 async fn open(target: &Target) -> Result<Either<UnixStream, TokioIo<Upgraded>>> {
-    match target.remote() {
-        Some(_) => Engine::of(target).grpc().await.map(Either::Right),
-        None => UnixStream::connect(&target.socket)
+    match target.remote().is_some() || target.task.is_some() {
+        true => Engine::of(target).grpc().await.map(Either::Right),
+        false => UnixStream::connect(&target.socket)
             .await
             .map(Either::Left)
             .map_err(|error| Failure::connect_failed(&target.socket, &error)),

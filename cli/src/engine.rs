@@ -26,17 +26,6 @@ pub use self::body::{BodyReader, JsonLines, upload};
 pub use self::target::Target;
 use crate::failure::{Failure, Result};
 
-/// The length of the container IDs that `ps` prints.
-const SHORT_ID: usize = 12;
-
-/// The result of resolving a container or task reference.
-pub enum Resolved {
-    /// A standalone container, with its `inspect` response.
-    Standalone(Box<ContainerInspect>),
-    /// A reference that may name a task; the caller must look it up.
-    Task(String),
-}
-
 /// Maximum size of a response that is buffered in memory, in bytes.
 const RESPONSE_MAX: usize = 256 << 20;
 /// Characters to percent-encode in a path. Excludes "/" and ":", which image names contain.
@@ -159,26 +148,9 @@ impl Engine {
         self.target.remote().is_none().then_some(self)
     }
 
-    /// Resolves the argument of `exec` or `logs`.
-    pub async fn resolve(&self, reference: &str) -> Result<Resolved> {
-        let as_given = Resolved::Task(reference.to_owned());
-        if self.target.remote().is_none() && !self.target.docker_socket().exists() {
-            // There is no Docker API socket (an older swarmd), so assume that this names a task.
-            return Ok(as_given);
-        }
-        let found = match self.container(reference).await {
-            Ok(found) => found,
-            Err(failure) if failure.is_missing() => return Ok(as_given),
-            Err(failure) => return Err(failure),
-        };
-        let task = found.config.label("com.docker.swarm.task.id");
-        Ok(match task {
-            None => Resolved::Standalone(Box::new(found)),
-            // Use the container's task only if the reference is at least as long as a short ID. A
-            // shorter reference might match this container by accident and mean a different task.
-            Some(task) if reference.len() >= SHORT_ID => Resolved::Task(task.to_owned()),
-            Some(_) => as_given,
-        })
+    /// Returns the node that this client connects to.
+    pub fn target(&self) -> &Target {
+        &self.target
     }
 
     /// Inspects a container, which may be given by the ID of its task.
@@ -189,7 +161,11 @@ impl Engine {
     }
 
     /// Sends a request. A response with status 400 or above becomes an error.
-    async fn send(&self, request: Request<Body>) -> Result<Response<Incoming>> {
+    async fn send(&self, mut request: Request<Body>) -> Result<Response<Incoming>> {
+        if self.target.task.is_some() {
+            let forwarded = format!("/swarm{}", request.uri()).parse();
+            *request.uri_mut() = forwarded.map_err(|error| format!("invalid argument: {error}"))?;
+        }
         let stream = self.target.connect().await?;
         let hint = self.target.remote().map_or(
             "",
@@ -206,10 +182,13 @@ impl Engine {
         }
         let status = response.status();
         let text = whole(response).await.unwrap_or_default();
-        Err(Failure::Engine {
-            status,
-            message: message(status, &text),
-        })
+        match message(status, &text) {
+            message if self.target.task.is_some() && message == "page not found" => Err(
+                "this manager is too old to reach the tasks of other nodes: upgrade its swarmd"
+                    .into(),
+            ),
+            message => Err(Failure::Engine { status, message }),
+        }
     }
 
     /// Sends a request without a body, and decodes the response.
@@ -256,10 +235,13 @@ impl Engine {
         self.upgraded(json_request(call, value)?).await
     }
 
-    /// Opens a tunnel to the node's gRPC services.
+    /// Opens a tunnel to the gRPC services of the node, or of the node of the target's task.
     pub async fn grpc(&self) -> Result<TokioIo<Upgraded>> {
-        self.upgraded(ApiRequest::post(&["swarm", "grpc"]).request(body::empty())?)
-            .await
+        let call = match &self.target.task {
+            Some(task) => ApiRequest::post(&["containers", task, "exec"]),
+            None => ApiRequest::post(&["swarm", "grpc"]),
+        };
+        self.upgraded(call.request(body::empty())?).await
     }
 
     async fn upgraded(&self, mut request: Request<Body>) -> Result<TokioIo<Upgraded>> {

@@ -1,4 +1,4 @@
-//! `swarm exec`: runs a process in a standalone container or a task on this node.
+//! `swarm exec`: runs a process in a standalone container or in a task on any node.
 //!
 //! An interactive session with a TTY puts the local terminal into raw mode, and restores it
 //! however the command ends.
@@ -15,15 +15,15 @@ use tokio_stream::wrappers::ReceiverStream;
 
 use crate::daemon::Daemon;
 use crate::engine::session::{self, End, SessionOptions};
-use crate::engine::{ApiRequest, Engine, Resolved, Target};
+use crate::engine::{ApiRequest, Engine, Target};
 use crate::failure::{Failure, Result};
-use crate::task_hint;
+use crate::locate::{self, Location, Unknown};
 use crate::terminal::{self, Chunk, Raw, Writer};
 
 /// Number of input messages buffered for a task.
 const QUEUE: usize = 4;
 
-/// Execute a command in a running container or task on this node
+/// Execute a command in a running container, or in a task on any node
 #[derive(clap::Args, Debug)]
 pub struct Exec {
     /// Detached mode: run command in the background
@@ -53,7 +53,7 @@ pub struct Exec {
     /// Working directory inside the container
     #[arg(short, long, default_value = "")]
     workdir: String,
-    /// Container or task (ID, ID prefix, or name such as "web.1"), followed by the command and its
+    /// Container, task (ID, or name such as "web.1") or service, followed by the command and its
     /// arguments
     #[arg(
         required = true,
@@ -78,9 +78,13 @@ pub async fn run(flags: Exec, target: &Target) -> Result {
         env.extend(crate::flag_values::env_file(file)?);
     }
     env.extend(environment(&flags.env, |name| std::env::var(name).ok()));
-    let engine = Engine::of(target);
-    let Resolved::Task(task) = engine.resolve(reference).await? else {
-        return in_container(&flags, reference, command, env, &engine).await;
+    let (task, target, unknown) = match locate::one(reference, target).await? {
+        Location::Standalone(_) => {
+            return in_container(&flags, reference, command, env, &Engine::of(target)).await;
+        }
+        Location::Local(task) => (task, target.clone(), None),
+        Location::Remote(task) => (task.id.clone(), target.for_task(&task.id), None),
+        Location::Unknown(unknown) => (reference.clone(), target.clone(), Some(unknown)),
     };
     if let Some(flag) = standalone_flag(&flags) {
         return Err(format!("{flag} requires a standalone container, and there is none named {reference:?} on this node").into());
@@ -90,8 +94,8 @@ pub async fn run(flags: Exec, target: &Target) -> Result {
             "WARNING: --detach-keys is ignored, because an exec process in a task exits when the client disconnects",
         );
     }
-    let daemon = Daemon::connect(target).await?;
-    in_task(&flags, &task, command, env, &daemon).await
+    let daemon = Daemon::connect(&target).await?;
+    in_task(&flags, &task, command, env, &daemon, unknown).await
 }
 
 /// Returns the first given flag that works only with standalone containers. `--detach` is one,
@@ -184,6 +188,7 @@ async fn in_task(
     command: &[String],
     env: Vec<String>,
     daemon: &Daemon,
+    unknown: Option<Unknown>,
 ) -> Result {
     let start = ExecStart {
         task: task.to_owned(),
@@ -215,9 +220,9 @@ async fn in_task(
     }
     // Start sending input before awaiting the response: the daemon may wait for input first.
     let response = daemon.local().exec(ReceiverStream::new(requests)).await;
-    let mut output = match response {
-        Ok(response) => response.into_inner(),
-        Err(status) => return Err(task_hint::add_to_error(status, task, daemon).await),
+    let mut output = match (response, unknown) {
+        (Err(status), Some(unknown)) => return Err(unknown.explain(status, task)),
+        (response, _) => response?.into_inner(),
     };
     let watch = |kind| signal(kind).map_err(|error| format!("cannot watch for signals: {error}"));
     let mut resized = watch(SignalKind::window_change())?;

@@ -25,6 +25,8 @@ pub enum Failure {
     Plain(String),
     /// An error of several lines: either several problems, or a problem and its remedy.
     Lines(Vec<String>),
+    /// An error with an exit status other than 1.
+    WithCode(String, u8),
     /// Only an exit status; any message has already been printed.
     Exit(u8),
 }
@@ -62,9 +64,17 @@ impl Failure {
                 Some(format!("Error response from daemon: {}", status.message()))
             }
             Self::Engine { message, .. } => Some(format!("Error response from daemon: {message}")),
-            Self::Plain(text) => Some(text.clone()),
+            Self::Plain(text) | Self::WithCode(text, _) => Some(text.clone()),
             Self::Lines(lines) => Some(lines.join("; ")),
             Self::Exit(_) => None,
+        }
+    }
+
+    /// Returns the lines of the message.
+    pub fn lines(&self) -> Vec<String> {
+        match self {
+            Self::Lines(lines) => lines.clone(),
+            other => other.text().into_iter().collect(),
         }
     }
 
@@ -72,7 +82,7 @@ impl Failure {
     pub fn code(&self) -> u8 {
         match self {
             Self::Daemon(_) | Self::Engine { .. } | Self::Plain(_) | Self::Lines(_) => 1,
-            Self::Exit(code) => *code,
+            Self::WithCode(_, code) | Self::Exit(code) => *code,
         }
     }
 
@@ -108,7 +118,12 @@ impl Failure {
 
     /// Returns whether the Docker API responded with 404 Not Found.
     pub fn is_missing(&self) -> bool {
-        matches!(self, Self::Engine { status, .. } if *status == StatusCode::NOT_FOUND)
+        self.has_status(StatusCode::NOT_FOUND)
+    }
+
+    /// Returns whether the Docker API responded with this status.
+    pub fn has_status(&self, expected: StatusCode) -> bool {
+        matches!(self, Self::Engine { status, .. } if *status == expected)
     }
 }
 

@@ -24,7 +24,10 @@ pub mod fuzzing;
 mod image;
 mod import;
 mod insight;
+mod locate;
+mod login;
 mod logs;
+mod names;
 mod network;
 mod node;
 mod output;
@@ -35,10 +38,12 @@ mod removal;
 mod retry;
 mod secret_config;
 mod service;
+mod spelling;
 mod stack;
-mod task_hint;
+mod suggestion;
 mod tasks;
 mod terminal;
+mod version;
 mod volume;
 mod volume_warnings;
 
@@ -67,6 +72,8 @@ struct Cli {
     target: Target,
     #[command(subcommand)]
     command: Command,
+    #[arg(skip)]
+    invocation: arguments::Invocation,
 }
 
 #[derive(clap::Subcommand, Debug)]
@@ -82,6 +89,9 @@ enum Command {
     /// Manage volumes
     #[command(subcommand)]
     Volume(volume::Command),
+    Login(login::Login),
+    Logout(login::Logout),
+    Version(version::Version),
     Completion(completion::Completion),
     #[command(hide = true)]
     Man(completion::Man),
@@ -170,24 +180,34 @@ pub fn main() -> ExitCode {
             return ExitCode::FAILURE;
         }
     };
-    match runtime.block_on(run(cli)) {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(failure) => {
-            output::report(&failure);
-            ExitCode::from(failure.code())
-        }
-    }
+    runtime.block_on(run_and_report(cli))
 }
 
-async fn run(cli: Cli) -> Result {
-    let target = &cli.target;
+async fn run_and_report(cli: Cli) -> ExitCode {
+    let running = Box::pin(run(cli.command, &cli.target));
+    let result = match cli.invocation.activity() {
+        Some(label) => output::activity::during(label, running).await,
+        None => running.await,
+    };
+    let Err(failure) = result else {
+        return ExitCode::SUCCESS;
+    };
+    let lines = suggestion::annotated(&failure, &cli.invocation, &cli.target).await;
+    output::eprint(&lines.iter().collect());
+    ExitCode::from(failure.code())
+}
+
+async fn run(command: Command, target: &Target) -> Result {
     let engine = || Engine::of(target);
-    match cli.command {
+    match command {
         Command::Exec(flags) => exec::run(flags, target).await,
         Command::Logs(flags) => logs::run(flags, target).await,
         Command::Container(command) => container::run(command, &engine()).await,
         Command::Image(command) => image::run(command, &engine()).await,
         Command::Volume(command) => volume::run(command, target).await,
+        Command::Login(flags) => login::login(flags, &engine()).await,
+        Command::Logout(flags) => login::logout(&flags),
+        Command::Version(flags) => version::run(flags, &engine()).await,
         Command::Completion(flags) => completion::run(&flags),
         Command::Man(flags) => completion::man(&flags),
         // Only reads files, so it works without a daemon.

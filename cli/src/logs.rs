@@ -1,9 +1,12 @@
-//! `swarm logs`: prints the output of a standalone container or a task on this node.
+//! `swarm logs`: prints the output of a standalone container or of a task on any node.
+
+pub mod json;
 
 use std::io::Write as _;
 use std::os::fd::AsFd as _;
 use std::pin::pin;
 
+use bytes::BytesMut;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use http_body_util::BodyExt as _;
@@ -16,13 +19,17 @@ use tokio::sync::oneshot;
 
 use crate::daemon::Daemon;
 use crate::engine::session::Frames;
-use crate::engine::{ApiRequest, Engine, Resolved, Target};
+use crate::engine::{ApiRequest, Engine, Target};
 use crate::failure::Result;
+use crate::locate::{self, Location, Unknown};
 use crate::output::human::{now, parse_time};
+use crate::output::{self, JsonFlag};
 use crate::terminal::{Chunk, write};
-use crate::{output, task_hint};
 
-/// Fetch the logs of a container or task on this node, including stopped tasks
+/// Length in bytes at which an unfinished line of a terminal becomes an entry.
+const ENTRY_MAX: usize = 1 << 20;
+
+/// Fetch the logs of a container, or of a task on any node, including stopped tasks
 #[derive(clap::Args, Debug)]
 pub struct Logs {
     /// Follow log output
@@ -45,8 +52,10 @@ pub struct Logs {
     /// Show extra details provided to logs
     #[arg(long)]
     details: bool,
-    /// Container, task (ID, ID prefix, or name such as "web.1"), or service with one task on this
-    /// node
+    #[command(flatten)]
+    json: JsonFlag,
+    /// Container, task (ID, or name such as "web.1") or service; `swarm service logs` shows all
+    /// tasks of a service
     #[arg(value_name = "CONTAINER")]
     task: String,
 }
@@ -81,25 +90,40 @@ pub async fn run(flags: Logs, target: &Target) -> Result {
         since: time("since", &flags.since)?,
         until: time("until", &flags.until)?,
     };
-    let engine = Engine::of(target);
-    let request = match engine.resolve(&flags.task).await? {
-        Resolved::Standalone(container) => {
-            let tty = container.config.tty;
-            return of_container(&flags, &request, tty, &engine).await;
+    match locate::one(&flags.task, target).await? {
+        Location::Standalone(container) => {
+            let call = ApiRequest::get(&["containers", &flags.task, "logs"]);
+            let call = call.flag("details", flags.details && !flags.json.is_set());
+            from_docker_api(call, &flags, &request, container.config.tty, target).await
         }
-        Resolved::Task(task) => LogsRequest { task, ..request },
-    };
-    let daemon = &Daemon::connect(target).await?;
-    let mut stream = match daemon.local().logs(request).await {
-        Ok(stream) => stream.into_inner(),
-        Err(status) => return Err(task_hint::add_to_error(status, &flags.task, daemon).await),
+        Location::Remote(task) => {
+            let call = ApiRequest::get(&["tasks", &task.id, "logs"]);
+            from_docker_api(call, &flags, &request, task.tty, target).await
+        }
+        Location::Local(task) => {
+            from_agent(&flags, LogsRequest { task, ..request }, None, target).await
+        }
+        Location::Unknown(unknown) => from_agent(&flags, request, Some(unknown), target).await,
+    }
+}
+
+/// Prints the log of a task on this node. Needs no manager.
+async fn from_agent(
+    flags: &Logs,
+    request: LogsRequest,
+    unknown: Option<Unknown>,
+    target: &Target,
+) -> Result {
+    let response = Daemon::connect(target).await?.local().logs(request).await;
+    let mut stream = match (response, unknown) {
+        (Err(status), Some(unknown)) => return Err(unknown.explain(status, &flags.task)),
+        (response, _) => response?.into_inner(),
     };
     let mut printer = Printer {
         timestamps: flags.timestamps,
         mid_line: [false; 2],
     };
     let mut closed = pin!(stdout_closed());
-    let mut any = false;
     loop {
         let message = tokio::select! {
             message = stream.message() => message?,
@@ -108,12 +132,13 @@ pub async fn run(flags: Logs, target: &Target) -> Result {
             () = &mut closed, if flags.follow => None,
         };
         let Some(message) = message else {
-            if !any && let Some(hint) = task_hint::if_remote(&flags.task, daemon).await {
-                output::warn(&format!("{} has no logs on this node: {hint}", flags.task));
-            }
             return Ok(());
         };
-        any |= !message.lines.is_empty();
+        if flags.json.is_set() {
+            let entry = |line: &LogLine| json::entry(&time_of(line), line.stderr, &line.data);
+            output::lines(message.lines.iter().map(|line| entry(line).to_string()))?;
+            continue;
+        }
         // Batch consecutive lines of the same stream into one write.
         for run in message.lines.chunk_by(|a, b| a.stderr == b.stderr) {
             let text = printer.text(run);
@@ -122,19 +147,31 @@ pub async fn run(flags: Logs, target: &Target) -> Result {
     }
 }
 
-async fn of_container(flags: &Logs, request: &LogsRequest, tty: bool, engine: &Engine) -> Result {
+async fn from_docker_api(
+    call: ApiRequest,
+    flags: &Logs,
+    request: &LogsRequest,
+    tty: bool,
+    target: &Target,
+) -> Result {
     let tail = request.tail.map(|lines| lines.to_string());
     let time = |at: Option<&prost_types::Timestamp>| at.map(in_seconds);
-    let call = ApiRequest::get(&["containers", &flags.task, "logs"])
+    let call = call
         .with("stdout", "1")
         .with("stderr", "1")
         .flag("follow", flags.follow)
-        .flag("timestamps", flags.timestamps)
-        .flag("details", flags.details)
+        .flag("timestamps", flags.timestamps || flags.json.is_set())
         .some("tail", tail.as_deref())
         .some("since", time(request.since.as_ref()).as_deref())
         .some("until", time(request.until.as_ref()).as_deref());
-    let mut log = Log::open(engine, call, flags.follow, tty).await?;
+    let mut log = Log::open(&Engine::of(target), call, flags.follow, tty).await?;
+    if flags.json.is_set() {
+        while let Some(entry) = log.next_entry().await? {
+            let (time, data) = json::first_word(&entry.data);
+            output::json(&json::entry(&time, entry.stderr, data))?;
+        }
+        return Ok(());
+    }
     while let Some(chunk) = log.next().await? {
         show(chunk.stderr, &chunk.data)?;
     }
@@ -154,6 +191,9 @@ pub fn show(stderr: bool, text: &[u8]) -> Result {
 pub struct Log {
     body: Incoming,
     frames: Frames,
+    tty: bool,
+    /// The start of the next entry.
+    entry: BytesMut,
     /// Completes when standard output is closed, so that `swarm logs -f web | grep -m 1 ready`
     /// exits without waiting for another line.
     closed: BoxFuture<'static, ()>,
@@ -165,6 +205,8 @@ impl Log {
         Ok(Self {
             body: engine.stream(call).await?.into_body(),
             frames: Frames::new(!tty),
+            tty,
+            entry: BytesMut::new(),
             closed: match follow {
                 true => stdout_closed().boxed(),
                 false => std::future::pending().boxed(),
@@ -183,6 +225,8 @@ impl Log {
                 () = &mut self.closed => None,
             };
             let Some(frame) = frame else {
+                // A future must not be polled again once it has completed.
+                self.closed = std::future::ready(()).boxed();
                 return Ok(None);
             };
             let frame = frame.map_err(|error| format!("cannot read the log stream: {error}"))?;
@@ -191,9 +235,28 @@ impl Log {
         }
     }
 
-    /// Returns whether the last chunk completed its line.
-    pub fn at_frame_boundary(&self) -> bool {
-        self.frames.at_frame_boundary()
+    /// Returns the next whole entry: a frame or, if the stream has no frames, a line.
+    pub async fn next_entry(&mut self) -> Result<Option<Chunk>> {
+        let mut stderr = false;
+        loop {
+            let buffered = self.entry.len();
+            let length = match self.entry.iter().position(|byte| *byte == b'\n') {
+                Some(end) if self.tty => end + 1,
+                _ if self.tty && buffered < ENTRY_MAX => 0,
+                _ if self.frames.at_frame_boundary() => buffered,
+                _ => 0,
+            };
+            if length > 0 {
+                let data = self.entry.split_to(length).freeze();
+                return Ok(Some(Chunk { stderr, data }));
+            }
+            let Some(chunk) = self.next().await? else {
+                let data = self.entry.split().freeze();
+                return Ok((!data.is_empty()).then_some(Chunk { stderr, data }));
+            };
+            stderr = chunk.stderr;
+            self.entry.extend_from_slice(&chunk.data);
+        }
     }
 }
 
@@ -215,6 +278,13 @@ async fn stdout_closed() {
     let _ = receiver.await;
 }
 
+/// Formats a line's timestamp with a fixed width, so that lines align.
+fn time_of(line: &LogLine) -> String {
+    let at = line.timestamp.unwrap_or_default();
+    let at = Timestamp::new(at.seconds, at.nanos).unwrap_or_default();
+    format!("{at:.9}")
+}
+
 struct Printer {
     timestamps: bool,
     /// For stdout and stderr: whether the last chunk ended in the middle of a line.
@@ -227,10 +297,8 @@ impl Printer {
         for line in lines {
             let mid_line = &mut self.mid_line[usize::from(line.stderr)];
             if self.timestamps && !*mid_line {
-                let at = line.timestamp.unwrap_or_default();
-                let at = Timestamp::new(at.seconds, at.nanos).unwrap_or_default();
-                // Use a fixed-width timestamp, so that lines align. Writing to a `Vec` cannot fail.
-                let _ = write!(text, "{at:.9} ");
+                text.extend_from_slice(time_of(line).as_bytes());
+                text.push(b' ');
             }
             text.extend_from_slice(&line.data);
             *mid_line = !line.data.ends_with(b"\n");

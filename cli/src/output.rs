@@ -3,9 +3,11 @@
 //! All output except container streams and archives goes through this module, which escapes control
 //! characters. Multi-line output is built line by line as a [`Text`].
 
+pub mod activity;
 pub mod difference;
 pub mod human;
 pub mod list;
+pub mod meter;
 pub mod screen;
 pub mod template;
 mod text;
@@ -18,12 +20,33 @@ pub use text::Text;
 
 use crate::failure::{Failure, Result};
 
+/// The `--format` flag of a command that offers JSON but no templates.
+#[derive(clap::Args, Clone, Debug, Default)]
+pub struct JsonFlag {
+    /// Format output
+    #[arg(long, value_parser = ["json"])]
+    format: Option<String>,
+}
+
+impl JsonFlag {
+    /// Returns whether the output is to be JSON.
+    pub fn is_set(&self) -> bool {
+        self.format.is_some()
+    }
+}
+
+/// Writes a JSON value as one line to standard output.
+pub fn json(value: &serde_json::Value) -> Result {
+    line(&value.to_string())
+}
+
 /// Writes to standard output. A closed pipe (`| head`) ends the command without an error.
 pub fn print(text: &Text) -> Result {
     write(text)
 }
 
 fn write(text: &str) -> Result {
+    activity::erase();
     let mut out = std::io::stdout().lock();
     match out.write_all(text.as_bytes()).and_then(|()| out.flush()) {
         Ok(()) => Ok(()),
@@ -53,15 +76,8 @@ pub fn value(text: &str) -> Result {
 
 /// Writes to standard error. Ignores write errors, since there is nowhere to report them.
 pub fn eprint(text: &Text) {
+    activity::erase();
     let _ = std::io::stderr().lock().write_all(text.as_bytes());
-}
-
-/// Writes the message of a failed command to standard error.
-pub fn report(failure: &Failure) {
-    eprint(&match failure {
-        Failure::Lines(lines) => lines.iter().collect(),
-        other => other.text().into_iter().collect(),
-    });
 }
 
 /// Writes exactly one line to standard error.

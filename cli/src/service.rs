@@ -25,12 +25,14 @@ use swarm_proto::v1::{GetServiceRequest, Service, ServiceSpec, UpdateServiceRequ
 use tonic::Code;
 
 use crate::daemon::Daemon;
+use crate::engine::Target;
 use crate::failure::Result;
 use crate::output;
 
 /// Manage services
 #[derive(clap::Subcommand, Debug)]
 pub enum Command {
+    #[command(arg = Target::short_host_flag())]
     Create(Box<create::Create>),
     History(history::History),
     Inspect(inspect::Inspect),

@@ -8,6 +8,7 @@ use nix::sys::termios::{self, SetArg, Termios};
 use tokio::sync::{mpsc, oneshot};
 
 use crate::failure::{Failure, Result};
+use crate::output::activity;
 
 /// Number of chunks buffered in each direction.
 const QUEUE: usize = 4;
@@ -143,6 +144,7 @@ impl Writer {
 
 /// Writes and flushes bytes to standard output. A closed pipe ends the command without an error.
 pub fn write(bytes: &[u8]) -> Result {
+    activity::erase();
     let mut out = std::io::stdout().lock();
     let written = out.write_all(bytes).and_then(|()| out.flush());
     written.map_err(|error| match error.kind() {
@@ -153,6 +155,7 @@ pub fn write(bytes: &[u8]) -> Result {
 
 /// Prompts for a line without echoing it, or reads a line from stdin if that is not a terminal.
 pub fn prompt_secret(prompt: &str) -> Result<String> {
+    activity::erase();
     let read = match std::io::stdin().is_terminal() {
         true => rpassword::prompt_password(prompt),
         false => std::io::stdin()

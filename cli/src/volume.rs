@@ -7,7 +7,6 @@ mod bindings;
 pub mod inventory;
 pub mod json;
 mod locations;
-pub mod meter;
 pub mod moves;
 mod owners;
 mod restore;
@@ -43,7 +42,7 @@ pub enum Command {
     Ls(Ls),
     Move(moves::Move),
     /// List which deployers may mount each volume on this node
-    Owners,
+    Owners(output::JsonFlag),
     Prune(Prune),
     Restore(restore::Restore),
     Revive(revive::Revive),
@@ -69,7 +68,6 @@ pub struct Create {
 
 /// Display detailed information on one or more volumes
 #[derive(clap::Args, Clone, Debug)]
-#[command(after_help = "Example:\n  swarm volume inspect --node h2 db_data")]
 pub struct Inspect {
     #[command(flatten)]
     nodes: all_nodes::Nodes,
@@ -84,9 +82,8 @@ pub struct Inspect {
 /// List volumes
 #[derive(clap::Args, Clone, Debug)]
 #[command(
-    after_help = "Examples:\n  swarm volume ls --all-nodes\n  swarm volume ls --node h2 --filter state=superseded\n\n\
-        With --all-nodes or --node, the filters are dangling, driver, id, label, name, node, scope,\n\
-        service and state."
+    after_help = "With --all-nodes or --node, the filters are dangling, driver, id, label, name, node, scope,\n\
+    service and state."
 )]
 pub struct Ls {
     #[command(flatten)]
@@ -143,7 +140,7 @@ pub async fn run(command: Command, target: &Target) -> Result {
         }
         Command::Ls(flags) => ls(flags, engine).await,
         Command::Move(flags) => moves::run(flags, &daemon().await?).await,
-        Command::Owners => owners::list(engine).await,
+        Command::Owners(json) => owners::list(&json, engine).await,
         Command::Prune(flags) => prune(flags, engine).await,
         Command::Restore(flags) => restore::run(flags, &daemon().await?).await,
         Command::Revive(flags) => revive::run(flags, target).await,

@@ -328,7 +328,7 @@ async fn a_worker_serves_local_commands_but_not_cluster_commands() {
     assert_eq!(result.code, Some(1));
     assert_eq!(
         result.err,
-        "Error response from daemon: task web.7 not found (`swarm service ps SERVICE` on a manager shows the node of each task)\n"
+        "Error response from daemon: task web.7 not found (only a manager reaches the tasks of other nodes)\n"
     );
 
     let result = run(&["logs", "--tail", "5", "web.1"]).await;

@@ -6,60 +6,37 @@ use std::fmt::Write as _;
 use clap::Command;
 use clap::builder::StyledStr;
 
-/// The headings, each with its commands.
-const GROUPS: [(&str, &[&str]); 7] = [
+/// The headings, each with the names of its commands.
+const GROUPS: [(&str, &str); 8] = [
     (
         "Common Commands",
-        &[
-            "run", "exec", "ps", "logs", "pull", "images", "inspect", "info",
-        ],
+        "stack service node status why logs exec dashboard",
     ),
     (
-        "Management Commands",
-        &[
-            "service", "stack", "node", "network", "volume", "secret", "config", "cert", "cluster",
-        ],
-    ),
-    (
-        "Swarm Commands",
-        &[
-            "init",
-            "join",
-            "join-token",
-            "leave",
-            "ca",
-            "unlock",
-            "unlock-key",
-            "backup",
-            "restore",
-            "recover",
-            "import",
-            "upgrade",
-            "rebalance",
-        ],
+        "Application Commands",
+        "network volume secret config login logout",
     ),
     (
         "Diagnostic Commands",
-        &[
-            "status",
-            "why",
-            "whatif",
-            "events",
-            "audit",
-            "diff",
-            "show",
-            "dashboard",
-        ],
+        "events audit diff show whatif inspect stats top attach cp",
     ),
     (
-        "Container Commands",
-        &[
-            "attach", "cp", "create", "kill", "pause", "port", "rename", "restart", "rm", "start",
-            "stats", "stop", "top", "unpause", "update", "wait",
-        ],
+        "Cluster Commands",
+        "init join join-token leave info cluster cert ca upgrade rebalance import",
     ),
-    ("Image Commands", &["load", "rmi", "save", "tag"]),
-    ("Other Commands", &["completion"]),
+    (
+        "Recovery Commands",
+        "backup restore recover unlock unlock-key",
+    ),
+    (
+        "Container Commands (this node)",
+        "run ps create start stop restart kill rm pause unpause port rename update wait",
+    ),
+    (
+        "Image Commands (this node)",
+        "images pull load save tag rmi",
+    ),
+    ("Other Commands", "version completion"),
 ];
 
 /// Replaces the program's list of commands in its help with one list for each group.
@@ -68,13 +45,13 @@ pub(super) fn grouped(program: Command) -> Command {
         program.get_styles().get_header(),
         program.get_styles().get_literal(),
     );
-    let names = GROUPS.iter().flat_map(|(_, names)| *names);
-    let width = names.map(|name| name.len()).max().unwrap_or_default();
+    let names = GROUPS.iter().flat_map(|(_, names)| names.split(' '));
+    let width = names.map(str::len).max().unwrap_or_default();
     let mut template = StyledStr::from("{about-with-newline}\n{usage-heading} {usage}\n");
     for (heading, names) in GROUPS {
         let _ = writeln!(template, "\n{header}{heading}:{header:#}");
         for command in names
-            .iter()
+            .split(' ')
             .filter_map(|name| program.find_subcommand(name))
         {
             let (name, summary) = (command.get_name(), summary(command));
@@ -83,7 +60,7 @@ pub(super) fn grouped(program: Command) -> Command {
     }
     let _ = write!(
         template,
-        "\n{header}Global Options:{header:#}\n{{options}}\n\nRun `swarm COMMAND --help` for more information on a command."
+        "\n{header}Global Options:{header:#}\n{{options}}{{after-help}}\n\nRun `swarm COMMAND --help` for more information on a command."
     );
     program.help_template(template)
 }
@@ -109,7 +86,10 @@ mod tests {
         let program = Cli::command();
         let visible = program.get_subcommands().filter(|one| !one.is_hide_set());
         let mut commands: Vec<&str> = visible.map(Command::get_name).collect();
-        let mut listed = GROUPS.map(|(_, names)| names).concat();
+        let mut listed: Vec<_> = GROUPS
+            .iter()
+            .flat_map(|(_, names)| names.split(' '))
+            .collect();
         commands.sort_unstable();
         listed.sort_unstable();
         assert_eq!(listed, commands);
@@ -125,7 +105,7 @@ mod tests {
             let help = help(line);
             for part in [
                 "Usage: swarm ",
-                "\nSwarm Commands:\n  init ",
+                "\nCluster Commands:\n  init ",
                 "[aliases: net]",
                 "--version",
             ] {
@@ -134,7 +114,7 @@ mod tests {
         }
         let help = help("swarm service --help");
         assert!(
-            help.contains("\nCommands:\n") && !help.contains("Swarm Commands"),
+            help.contains("\nCommands:\n") && !help.contains("Cluster Commands"),
             "{help}"
         );
     }

@@ -1,6 +1,7 @@
 //! Tests of `arguments.rs`.
 
 mod compat;
+mod conventions;
 mod reference;
 
 use super::*;
@@ -92,6 +93,7 @@ fn an_unknown_flag_is_named() {
 fn unsupported_docker_commands_suggest_an_alternative() {
     for (words, expected) in [
         (&["image", "ls"][..], "`swarm images`"),
+        (&["serivce"], "did you mean service?"),
         (&["nonsense"], "unknown command: swarm nonsense\n"),
     ] {
         let error = read(words).unwrap_err();

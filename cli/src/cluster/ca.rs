@@ -3,12 +3,13 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use serde_json::json;
 use swarm_proto::v1::{ListNodesRequest, NodeState, ObjectKind, RotateRootRequest};
 
 use crate::daemon::Daemon;
 use crate::failure::Result;
-use crate::output;
 use crate::output::human::parse_duration;
+use crate::output::{self, JsonFlag};
 
 /// Display and rotate the root CA
 #[derive(clap::Args, Debug)]
@@ -31,10 +32,13 @@ pub struct Ca {
     /// Suppress progress output
     #[arg(short, long)]
     quiet: bool,
+    #[command(flatten)]
+    json: JsonFlag,
 }
 
 /// Prints the root CA certificate, after rotating it if `--rotate` is given.
 pub async fn run(flags: Ca, daemon: &Daemon) -> Result {
+    let quiet = flags.quiet || flags.json.is_set();
     if flags.rotate {
         let read = |path: Option<PathBuf>| {
             path.map_or(Ok(Vec::new()), |path| {
@@ -55,16 +59,20 @@ pub async fn run(flags: Ca, daemon: &Daemon) -> Result {
         daemon
             .follow(
                 &[ObjectKind::Cluster, ObjectKind::Node],
-                flags.quiet,
+                quiet,
                 async || progress(daemon).await,
             )
             .await?;
-        if !flags.quiet {
+        if !quiet {
             output::line("All nodes trust the new root CA. The join tokens were rotated as well.")?;
         }
     }
     let root = daemon.cluster().await?.root_ca.unwrap_or_default();
-    output::lines(String::from_utf8_lossy(&root.cert_pem).trim().lines())
+    let pem = String::from_utf8_lossy(&root.cert_pem);
+    match flags.json.is_set() {
+        true => output::json(&json!({"Certificate": pem, "Digest": root.digest})),
+        false => output::lines(pem.trim().lines()),
+    }
 }
 
 /// Returns the progress lines of a root CA rotation, or no lines once all nodes trust the new CA.

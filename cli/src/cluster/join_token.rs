@@ -1,10 +1,11 @@
 //! `swarm join-token`
 
+use serde_json::json;
 use swarm_proto::v1::{GetJoinTokensRequest, NodeRole, RotateJoinTokenRequest};
 
 use crate::daemon::Daemon;
 use crate::failure::Result;
-use crate::output;
+use crate::output::{self, JsonFlag};
 
 /// Manage join tokens
 #[derive(clap::Args, Debug)]
@@ -15,6 +16,8 @@ pub struct JoinToken {
     /// Rotate join token
     #[arg(long)]
     rotate: bool,
+    #[command(flatten)]
+    json: JsonFlag,
     /// Role of the nodes that join with the token
     #[arg(value_name = "worker|manager")]
     role: String,
@@ -39,6 +42,10 @@ pub async fn run(flags: JoinToken, daemon: &Daemon) -> Result {
         NodeRole::Worker => tokens.worker,
         NodeRole::Manager => tokens.manager,
     };
+    if flags.json.is_set() {
+        let address = daemon.info().await?.advertise_addr;
+        return output::json(&json!({"Role": flags.role, "Token": token, "Address": address}));
+    }
     if flags.quiet {
         return output::line(&token);
     }

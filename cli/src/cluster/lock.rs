@@ -1,10 +1,11 @@
 //! `swarm unlock` and `swarm unlock-key`
 
+use serde_json::json;
 use swarm_proto::v1::{GetUnlockKeyRequest, LocalState, UnlockRequest};
 
 use crate::daemon::Daemon;
 use crate::failure::Result;
-use crate::output;
+use crate::output::{self, JsonFlag};
 use crate::terminal::prompt_secret;
 
 /// Unlock an autolocked manager, reading the key from the terminal or STDIN
@@ -20,6 +21,8 @@ pub struct UnlockKey {
     /// Rotate the unlock key
     #[arg(long)]
     rotate: bool,
+    #[command(flatten)]
+    json: JsonFlag,
 }
 
 pub async fn unlock(_: Unlock, daemon: &Daemon) -> Result {
@@ -47,6 +50,9 @@ pub async fn key(flags: UnlockKey, daemon: &Daemon) -> Result {
         return Err(
             "no unlock key is set: run `swarm cluster update --autolock` to create one".into(),
         );
+    }
+    if flags.json.is_set() {
+        return output::json(&json!({"UnlockKey": key}));
     }
     if flags.quiet {
         return output::line(&key);

@@ -306,7 +306,7 @@ impl<'a> Field<'a> {
     fn unknown(&self, name: &str, known: &[&str]) {
         let near = match self.context.is_full() {
             true => None,
-            false => nearest(name, known),
+            false => crate::spelling::nearest(name, known),
         };
         self.problem(match near {
             Some(near) => format!("unknown key: did you mean `{near}`?"),
@@ -443,28 +443,4 @@ impl<'a> Fields<'a> {
         let items = self.get(name).map(|field| field.items());
         items.unwrap_or_default()
     }
-}
-
-/// Returns the known name with the smallest edit distance, if it is close enough to suggest.
-pub fn nearest<'k>(name: &str, known: &[&'k str]) -> Option<&'k str> {
-    if name.len() > 40 {
-        return None;
-    }
-    let far = 1 + name.len() / 4;
-    let distances = known.iter().map(|known| (distance(name, known), *known));
-    let (least, near) = distances.min()?;
-    (least <= far).then_some(near)
-}
-
-fn distance(a: &str, b: &str) -> usize {
-    let mut row: Vec<usize> = (0..=b.len()).collect();
-    for (i, x) in a.bytes().enumerate() {
-        let mut diagonal = std::mem::replace(&mut row[0], i + 1);
-        for (j, y) in b.bytes().enumerate() {
-            let changed = diagonal + usize::from(x != y);
-            diagonal = row[j + 1];
-            row[j + 1] = changed.min(diagonal + 1).min(row[j] + 1);
-        }
-    }
-    row[b.len()]
 }

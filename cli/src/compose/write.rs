@@ -1,4 +1,4 @@
-//! Serialises a merged Compose model as YAML, for `swarm stack config`.
+//! Serialises a merged Compose model as YAML or JSON, for `swarm stack config`.
 
 use std::fmt::Write as _;
 
@@ -15,6 +15,26 @@ pub fn yaml(node: &Node) -> String {
     text.trim_start().to_owned() + "\n"
 }
 
+/// Converts a document to JSON.
+pub fn json(node: &Node) -> serde_json::Value {
+    match &node.value {
+        Value::Null | Value::Invalid => serde_json::Value::Null,
+        Value::Text { text, is_quoted } => {
+            let typed = scalar::canonical(text).filter(|_| !is_quoted);
+            let typed = typed.and_then(|text| serde_json::from_str(&text).ok());
+            typed.unwrap_or_else(|| escaped(text).into())
+        }
+        Value::List(items) => items.iter().map(json).collect(),
+        Value::Map(map) => (map.iter().map(|(key, item)| (key.to_string(), json(item)))).collect(),
+    }
+}
+
+/// Writes "$" as "$$", so that the value survives interpolation when it is deployed.
+fn escaped(text: &str) -> String {
+    let text = text.replace('$', "$$");
+    text.replace(STACK_PLACEHOLDER, &format!("${{{PROJECT_NAME}}}"))
+}
+
 /// Appends the value that follows a map key or a list item's "-".
 fn value(text: &mut String, node: &Node, depth: usize) {
     let indent = |text: &mut String| {
@@ -28,10 +48,7 @@ fn value(text: &mut String, node: &Node, depth: usize) {
             is_quoted,
         } => {
             text.push(' ');
-            // Write "$" as "$$", so that the value survives interpolation when it is deployed.
-            let given = given.replace('$', "$$");
-            let given = given.replace(STACK_PLACEHOLDER, &format!("${{{PROJECT_NAME}}}"));
-            text.push_str(&format_scalar(&given, *is_quoted));
+            text.push_str(&format_scalar(&escaped(given), *is_quoted));
         }
         Value::List(items) if items.is_empty() => text.push_str(" []"),
         Value::Map(map) if map.is_empty() => text.push_str(" {}"),

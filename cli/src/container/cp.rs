@@ -13,8 +13,12 @@ use swarm_docker_api::engine::container::PathStat;
 use self::pack::pack;
 use crate::engine::{ApiRequest, BodyReader, Engine, upload};
 use crate::failure::{Failure, Result};
+use crate::locate;
+use crate::output::meter::Metered;
 
-/// Copy files/folders between a container on this node and the local filesystem
+/// Copy files/folders between a container or task and the local filesystem
+///
+/// CONTAINER is a container on this node, a task on any node, or a service.
 ///
 /// Use "-" as the source to read a tar archive from STDIN, or as the destination to write a tar
 /// archive to STDOUT.
@@ -26,7 +30,7 @@ pub struct Cp {
     /// Always follow symbol link in SRC_PATH
     #[arg(short = 'L', long)]
     follow_link: bool,
-    /// Suppress progress output (accepted for compatibility; no progress is shown)
+    /// Suppress progress output
     #[arg(short, long)]
     quiet: bool,
     /// Source: CONTAINER:PATH, a local path, or "-"
@@ -46,8 +50,14 @@ impl Cp {
     /// Copies to or from the container.
     pub async fn run(self, engine: &Engine) -> Result {
         match (in_container(&self.source), in_container(&self.destination)) {
-            (Some((container, path)), None) => self.fetch(container, path, engine).await,
-            (None, Some((container, path))) => self.send(container, path, engine).await,
+            (Some((container, path)), None) => {
+                let found = locate::container(container, engine.target()).await?;
+                self.fetch(&found.reference, path, &found.engine).await
+            }
+            (None, Some((container, path))) => {
+                let found = locate::container(container, engine.target()).await?;
+                self.send(&found.reference, path, &found.engine).await
+            }
             (Some(_), Some(_)) => Err("copying between containers is not supported".into()),
             (None, None) => Err("must specify at least one container source".into()),
         }
@@ -66,7 +76,7 @@ impl Cp {
         }
         let archive = engine
             .stream(ApiRequest::get(&["containers", container, "archive"]).with("path", &path));
-        let mut reader = BodyReader::of(archive.await?);
+        let mut reader = Metered::new(BodyReader::of(archive.await?), "Copied", self.quiet);
         let destination = self.destination.clone();
         blocking(move || {
             if destination == "-" {
@@ -89,8 +99,10 @@ impl Cp {
                 .with("noOverwriteDirNonDir", "true")
                 .flag("copyUIDGID", self.archive)
         };
+        let quiet = self.quiet;
         if self.source == "-" {
-            let (body, _) = upload(|out| io::copy(&mut io::stdin().lock(), out).map(drop));
+            let mut input = Metered::new(io::stdin(), "Copied", quiet);
+            let (body, _) = upload(move |out| io::copy(&mut input, out).map(drop));
             return engine.send_bytes(put(path), body).await.map(drop);
         }
         let source = PathBuf::from(&self.source);
@@ -116,7 +128,10 @@ impl Cp {
             path,
             there,
         )?;
-        let (body, writing) = upload(move |out| pack(&source, &target.name, follow, out));
+        let (body, writing) = upload(move |out| {
+            let mut out = Metered::new(out, "Copied", quiet);
+            pack(&source, &target.name, follow, &mut out)
+        });
         let sent = engine.send_bytes(put(&target.directory), body).await;
         if let Ok(Err(error)) = writing.await
             && error.kind() != io::ErrorKind::BrokenPipe
@@ -145,6 +160,11 @@ async fn stat(container: &str, path: &str, engine: &Engine) -> Result<Option<Pat
             // The 404 may mean that the container is missing, which is an error. Check for that.
             engine.container(container).await?;
             return Ok(None);
+        }
+        // A response to HEAD has no message, so repeat the request to learn the reason.
+        Err(failure) if failure.has_status(http::StatusCode::FORBIDDEN) => {
+            let call = ApiRequest::get(&["containers", container, "archive"]).with("path", path);
+            return Err(engine.stream(call).await.err().unwrap_or(failure));
         }
         // A response to HEAD has no message. This status means that the path uses a file as a
         // directory.

@@ -1,5 +1,6 @@
 //! `swarm diff CONTAINER`. The command's flags are in `insight::diff`.
 
+use serde_json::json;
 use swarm_docker_api::engine::container::FilesystemChange;
 
 use crate::engine::{ApiRequest, Engine};
@@ -7,7 +8,7 @@ use crate::failure::Result;
 use crate::output;
 
 /// Prints the files of a container that differ from its image.
-pub async fn changes(container: &str, engine: &Engine) -> Result {
+pub async fn changes(container: &str, is_json: bool, engine: &Engine) -> Result {
     let found: Vec<FilesystemChange> = engine
         .fetch(ApiRequest::get(&["containers", container, "changes"]))
         .await?;
@@ -17,7 +18,10 @@ pub async fn changes(container: &str, engine: &Engine) -> Result {
             FilesystemChange::ADDED => 'A',
             _ => 'D',
         };
-        format!("{kind} {}", change.path)
+        match is_json {
+            true => json!({"Kind": kind, "Path": change.path}).to_string(),
+            false => format!("{kind} {}", change.path),
+        }
     });
     output::lines(lines)
 }

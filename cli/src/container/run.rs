@@ -13,6 +13,7 @@ use crate::engine::{ApiRequest, Engine, JsonLines};
 use crate::exec::exit;
 use crate::failure::{Failure, Result};
 use crate::image::pull;
+use crate::locate::{self, Container};
 use crate::{output, terminal};
 
 /// Exit status when the CLI or the daemon fails, as with `docker run`.
@@ -55,7 +56,7 @@ pub struct Start {
     containers: Vec<String>,
 }
 
-/// Attach local standard input, output, and error streams to a running container on this node
+/// Attach local standard input, output, and error streams to a running container or task
 #[derive(clap::Args, Clone, Debug)]
 pub struct Attach {
     /// Override the key sequence for detaching a container
@@ -67,7 +68,7 @@ pub struct Attach {
     /// Proxy received signals to the process
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value = "true")]
     sig_proxy: std::primitive::bool,
-    /// Container name or ID
+    /// Container, task on any node, or service
     container: String,
 }
 
@@ -145,12 +146,15 @@ pub async fn start(flags: Start, engine: &Engine) -> Result {
 
 /// Attaches to a running container.
 pub async fn attach(flags: Attach, engine: &Engine) -> Result {
-    let found = engine.container(&flags.container).await?;
+    let Container { engine, reference } =
+        &locate::container(&flags.container, engine.target()).await?;
+    let found = engine.container(reference).await?;
     if !found.state.running {
         return Err("You cannot attach to a stopped container, start it first".into());
     }
     let attachment = Attachment {
-        id: &found.id,
+        // The manager forwards requests by the ID of the task.
+        id: engine.target().task.as_ref().unwrap_or(&found.id),
         tty: found.config.tty,
         input: !flags.no_stdin && found.config.open_stdin,
         output: [true, true],
@@ -234,7 +238,7 @@ impl Attachment<'_> {
     }
 }
 
-/// Prints a start failure, and maps it to the exit status that a shell would use.
+/// Maps a start failure to the exit status that a shell would use.
 fn not_started(failure: Failure) -> Failure {
     let text = failure.text().unwrap_or_default();
     let has = |parts: &[&str]| parts.iter().any(|part| text.contains(part));
@@ -246,15 +250,12 @@ fn not_started(failure: Failure) -> Failure {
     with_code(failure, code)
 }
 
-/// Prints a failure and replaces its exit status with `code`.
+/// Replaces the exit status of a failure that has a message.
 fn with_code(failure: Failure, code: u8) -> Failure {
-    if let Failure::Exit(_) = failure {
-        return failure;
+    match failure {
+        Failure::Exit(_) | Failure::WithCode(..) => failure,
+        _ => Failure::WithCode(failure.text().unwrap_or_default(), code),
     }
-    if let Some(text) = failure.text() {
-        output::warn(&text);
-    }
-    Failure::Exit(code)
 }
 
 /// Creates a container, pulling its image if needed. Returns the container's ID.

@@ -2,16 +2,20 @@
 
 use std::io::IsTerminal as _;
 
-use futures::future::join_all;
+use futures::{StreamExt as _, stream};
 use serde::de::IgnoredAny;
 use swarm_docker_api::engine::container::ContainerSummary;
 use swarm_docker_api::engine::stats::{self, CpuStats, MemoryStats};
 
 use crate::engine::{ApiRequest, Engine};
 use crate::failure::Result;
+use crate::locate::{self, Container};
 use crate::output;
 use crate::output::list::{self, Columns, Format, Row};
 use crate::output::{human, short};
+
+/// Maximum number of concurrent requests, each of which needs a file descriptor.
+const REQUESTS_MAX: usize = 512;
 
 const COLUMNS: Columns = &[
     ("ID", "CONTAINER ID"),
@@ -24,7 +28,7 @@ const COLUMNS: Columns = &[
     ("PIDs", "PIDS"),
 ];
 
-/// Display a live stream of resource usage statistics for containers on this node
+/// Display a live stream of resource usage statistics for containers or tasks
 #[derive(clap::Args, Clone, Debug)]
 pub struct Stats {
     /// Show all containers (default shows just running)
@@ -39,7 +43,7 @@ pub struct Stats {
     /// Format output: 'table', 'table TEMPLATE', 'json', or a Go template
     #[arg(long)]
     format: Option<String>,
-    /// Container names or IDs (default all running containers)
+    /// Containers, tasks on any node, or services (default all running containers on this node)
     #[arg(value_name = "CONTAINER")]
     containers: Vec<String>,
 }
@@ -53,25 +57,25 @@ impl Stats {
         };
         let terminal = std::io::stdout().is_terminal();
         loop {
-            let names = match self.containers.is_empty() {
-                true => {
-                    let call = ApiRequest::get(&["containers", "json"]).flag("all", self.all);
-                    let found: Vec<ContainerSummary> = engine.fetch(call).await?;
-                    found.into_iter().map(|one| one.id).collect()
-                }
-                false => self.containers.clone(),
-            };
+            let containers = self.select(engine).await?;
             // Send the requests in parallel: each takes a second, because the daemon waits that
             // long between two samples.
-            let readings = names.iter().map(|name| {
-                engine.fetch(ApiRequest::get(&["containers", name, "stats"]).with("stream", "0"))
+            let readings = containers.iter().map(|one| {
+                let call = ApiRequest::get(&["containers", &one.reference, "stats"]);
+                one.engine.fetch(call.with("stream", "0"))
             });
+            let readings: Vec<_> = stream::iter(readings)
+                .buffered(REQUESTS_MAX)
+                .collect()
+                .await;
             let mut rows = Vec::new();
-            for reading in join_all(readings).await {
+            for (container, reading) in containers.iter().zip(readings) {
+                let may_vanish = self.containers.is_empty()
+                    || (containers.len() > 1 && !self.containers.contains(&container.reference));
                 match reading {
                     Ok(reading) => rows.push(self.row(&reading)),
                     // The container was removed in the meantime.
-                    Err(failure) if failure.is_missing() && self.containers.is_empty() => {}
+                    Err(failure) if failure.is_missing() && may_vanish => {}
                     Err(failure) => return Err(failure),
                 }
             }
@@ -84,10 +88,27 @@ impl Stats {
             if self.no_stream {
                 return Ok(());
             }
-            if names.is_empty() {
+            if containers.is_empty() {
                 self.wait_for_one(engine).await?;
             }
         }
+    }
+
+    /// Returns the containers to show. The tasks of a service change over time.
+    async fn select(&self, engine: &Engine) -> Result<Vec<Container>> {
+        let mut selected = Vec::new();
+        if self.containers.is_empty() {
+            let call = ApiRequest::get(&["containers", "json"]).flag("all", self.all);
+            let found: Vec<ContainerSummary> = engine.fetch(call).await?;
+            selected.extend(found.into_iter().map(|one| Container {
+                engine: engine.clone(),
+                reference: one.id,
+            }));
+        }
+        for reference in &self.containers {
+            selected.extend(locate::containers(reference, engine.target()).await?);
+        }
+        Ok(selected)
     }
 
     /// Waits until a container starts.

@@ -20,36 +20,75 @@ const CONNECT_MAX: Duration = Duration::from_secs(15);
 
 type Any = Box<dyn std::error::Error + Send + Sync>;
 
+/// The clap ID of `-H`.
+const HOST_ID: &str = "remote_host";
+const HEADING: &str = "Global Options";
+
 #[derive(clap::Args, Clone, Debug, Default)]
 pub struct Target {
     /// Path to the swarmd socket
     #[arg(
         long,
         global = true,
+        help_heading = HEADING,
         env = "SWARM_SOCKET",
         default_value = "/run/swarm/swarm.sock"
     )]
     pub socket: PathBuf,
     /// Remote node to connect to ("tcp://HOST:2376"); it must have docker-listen set
-    #[arg(short = 'H', long, env = "SWARM_HOST")]
+    #[arg(
+        id = HOST_ID,
+        short = 'H',
+        long = "host",
+        value_name = "HOST",
+        global = true,
+        help_heading = HEADING,
+        env = "SWARM_HOST"
+    )]
     pub host: Option<String>,
-    /// Directory with the client certificate for --host, from `swarm cert create`
+    /// Directory with the client certificate for -H, from `swarm cert create`
     /// (default $DOCKER_CERT_PATH)
-    #[arg(long, env = "SWARM_CERT_PATH")]
+    #[arg(long, global = true, help_heading = HEADING, env = "SWARM_CERT_PATH")]
     pub cert_path: Option<PathBuf>,
     /// Whether to use the socket that serves the cluster as one engine.
     #[arg(skip)]
     pub whole_cluster: bool,
+    /// The ID of a task to whose node the manager forwards all requests.
+    #[arg(skip)]
+    pub task: Option<String>,
 }
 
 impl Target {
+    /// Returns `-H` without its long form, for a command that has a `--host` of its own.
+    pub fn short_host_flag() -> clap::Arg {
+        clap::Arg::new(HOST_ID)
+            .short('H')
+            .value_name("HOST")
+            .global(true)
+            .help_heading(HEADING)
+            .help("Remote node to connect to (\"tcp://HOST:2376\")")
+    }
+
+    /// Returns the target for a task on any node, by way of this manager.
+    pub fn for_task(&self, id: &str) -> Self {
+        Self {
+            task: Some(id.to_owned()),
+            ..self.clone()
+        }
+    }
+
+    /// Returns whether the node may serve the Docker API. An older swarmd has no socket for it.
+    pub fn has_docker_api(&self) -> bool {
+        self.remote().is_some() || self.docker_socket().exists()
+    }
+
     /// Returns the address of the remote node, if one is given.
     pub fn remote(&self) -> Option<&str> {
         self.host.as_deref().filter(|host| !host.is_empty())
     }
 
     /// Returns the path of the local Docker API socket.
-    pub(super) fn docker_socket(&self) -> PathBuf {
+    fn docker_socket(&self) -> PathBuf {
         let name = if self.whole_cluster {
             "cluster.sock"
         } else {

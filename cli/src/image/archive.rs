@@ -8,6 +8,7 @@ use swarm_docker_api::engine::image::WARNING_HEADER;
 use super::pull::Progress;
 use crate::engine::{ApiRequest, BodyReader, Engine, JsonLines, upload};
 use crate::failure::{Failure, Result};
+use crate::output::meter::Metered;
 
 /// Load an image from a tar archive or STDIN
 #[derive(clap::Args, Clone, Debug)]
@@ -34,7 +35,7 @@ pub struct Save {
 impl Load {
     /// Uploads the archive and prints the progress.
     pub async fn run(self, engine: &Engine) -> Result {
-        let mut source: Box<dyn io::Read + Send> = match &self.input {
+        let source: Box<dyn io::Read + Send> = match &self.input {
             Some(path) => {
                 Box::new(File::open(path).map_err(|error| format!("open {path}: {error}"))?)
             }
@@ -43,6 +44,7 @@ impl Load {
             }
             None => Box::new(io::stdin()),
         };
+        let mut source = Metered::new(source, "Sent", self.quiet);
         let (body, _) = upload(move |out| io::copy(&mut source, out).map(drop));
         let quiet = if self.quiet { "1" } else { "0" };
         let call = ApiRequest::post(&["images", "load"]).with("quiet", quiet);
@@ -72,7 +74,7 @@ impl Save {
             let warning = String::from_utf8_lossy(warning.as_bytes());
             crate::output::warn(&format!("WARNING: {warning}"));
         }
-        let mut reader = BodyReader::of(response);
+        let mut reader = Metered::new(BodyReader::of(response), "Saved", false);
         let output = self.output.clone();
         let written = tokio::task::spawn_blocking(move || match output {
             None => io::copy(&mut reader, &mut io::stdout().lock()).map(drop),

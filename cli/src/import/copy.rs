@@ -18,7 +18,7 @@ use crate::engine::{ApiRequest, JsonLines};
 use crate::failure::Result;
 use crate::image::pull::{tagged, with_credentials};
 use crate::output;
-use crate::volume::meter::Meter;
+use crate::output::meter::Meter;
 
 /// Maximum number of pulls at a time.
 const PULLS_MAX: usize = 8;

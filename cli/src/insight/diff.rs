@@ -27,7 +27,7 @@ pub struct Diff {
     #[arg(long = "type", requires = "from")]
     kinds: Vec<String>,
     /// Format output: 'json'
-    #[arg(long, requires = "from")]
+    #[arg(long)]
     format: Option<String>,
     /// Name or ID of a container on this node
     #[arg(required_unless_present = "from")]
@@ -59,10 +59,10 @@ const IGNORED_DETAILS: [(&str, &str); 5] = [
 
 /// Prints each object that was created, removed or changed, with its changed fields.
 pub async fn run(flags: Diff, daemon: &Daemon) -> Result {
-    if let Some(container) = &flags.container {
-        return changes(container, &daemon.engine()).await;
-    }
     let (is_json, now) = (is_json(flags.format.as_deref())?, now());
+    if let Some(container) = &flags.container {
+        return changes(container, is_json, &daemon.engine()).await;
+    }
     let from = period::start("from", flags.from.as_deref().unwrap_or_default(), now)?;
     let to = flags.to.as_deref();
     let to = to

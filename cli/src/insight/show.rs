@@ -30,7 +30,7 @@ pub struct Show {
     /// "volume_move")
     kind: String,
     /// ID of the object, or its name at that time
-    #[arg(id = "what", value_name = "NAME")]
+    #[arg(value_name = "NAME")]
     name: String,
 }
 

@@ -1,5 +1,6 @@
 //! `swarm whatif`
 
+use serde_json::{Value, json};
 use swarm_proto::v1::{
     ForecastRequest, ForecastResponse, NewNodes, Resources, ServiceChange, TaskForecast,
 };
@@ -7,7 +8,7 @@ use swarm_proto::v1::{
 use crate::daemon::Daemon;
 use crate::failure::Result;
 use crate::output::human::{parse_cpus, parse_size};
-use crate::output::{self, Text};
+use crate::output::{self, JsonFlag, Text};
 
 /// CPU capacity of a simulated node, in nano-CPUs, if `--add` specifies none. It is large enough
 /// that it never limits scheduling.
@@ -30,12 +31,17 @@ pub struct Whatif {
     /// Simulate scaling a service (e.g. "web=10")
     #[arg(long, value_name = "SERVICE=REPLICAS")]
     scale: Vec<String>,
+    #[command(flatten)]
+    json: JsonFlag,
 }
 
 /// Prints the predicted placement of the affected tasks.
 pub async fn run(flags: Whatif, daemon: &Daemon) -> Result {
     let request = request(&flags)?;
     let response = daemon.insight().forecast(request).await?;
+    if flags.json.is_set() {
+        return output::json(&as_json(response.get_ref()));
+    }
     output::print(&text(&response.into_inner()))?;
     match flags.image.is_empty() {
         true => Ok(()),
@@ -95,6 +101,19 @@ fn new_nodes(text: &str) -> std::result::Result<NewNodes, String> {
             memory_bytes: parse_size(memory).map_err(|_| invalid())?,
         }),
     })
+}
+
+fn as_json(response: &ForecastResponse) -> Value {
+    let task = |task: &TaskForecast| json!({"Name": task.name, "From": task.from, "To": task.to, "PendingReason": task.waits});
+    let services = response.services.iter().map(|service| {
+        json!({
+            "Name": service.name,
+            "RunningBefore": service.running_before,
+            "RunningAfter": service.running_after,
+            "Tasks": Value::from_iter(service.tasks.iter().map(task)),
+        })
+    });
+    json!({"Quorum": response.quorum, "Services": Value::from_iter(services)})
 }
 
 fn line(task: &TaskForecast) -> String {

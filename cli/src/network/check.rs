@@ -14,10 +14,7 @@ const DENIALS_SHOWN: usize = 10;
 
 /// Check connectivity between two services or between all nodes, and report the first broken hop
 #[derive(clap::Args, Debug)]
-#[command(
-    after_help = "Examples:\n  swarm net check\n  swarm net check web db:5432\n\nThe exit status \
-                  is 2 if a path is broken."
-)]
+#[command(after_help = "The exit status is 2 if a path is broken.")]
 pub struct Check {
     /// Show every hop of every path
     #[arg(short, long)]

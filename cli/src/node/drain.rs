@@ -16,10 +16,7 @@ use crate::{output, retry};
 
 /// Move tasks off a node one at a time, and stop scheduling new tasks on it
 #[derive(clap::Args, Debug)]
-#[command(
-    group = clap::ArgGroup::new("waiting").multiple(true),
-    after_help = "Examples:\n  swarm node drain --wait h2\n  swarm node drain --move-volumes h2"
-)]
+#[command(group = clap::ArgGroup::new("waiting").multiple(true))]
 pub struct Drain {
     /// Wait until all tasks have left the node and their replacements are running; fail if
     /// only tasks that their volumes hold are left

@@ -220,15 +220,11 @@ pub fn inspected(format: Option<&str>, found: &[impl Serialize], missing: &[Stri
     finish(missing)
 }
 
-/// Prints the errors, and fails with exit status 1 if there are any.
+/// Fails with one line for each error, if there are any.
 pub fn finish(errors: &[String]) -> Result {
-    for error in errors {
-        super::warn(error);
-    }
-    if errors.is_empty() {
-        Ok(())
-    } else {
-        Err(Failure::Exit(1))
+    match errors.is_empty() {
+        true => Ok(()),
+        false => Err(Failure::Lines(errors.to_vec())),
     }
 }
 

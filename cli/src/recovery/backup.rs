@@ -6,6 +6,7 @@ use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use serde_json::{Value, json};
 use swarm_backup::encryption::ScheduleKey;
 use swarm_backup::file::NewFile;
 use swarm_proto::defaults::BACKUP_MAGIC;
@@ -49,6 +50,9 @@ pub struct Backup {
     /// Disable scheduled backups; existing files are kept
     #[arg(long, conflicts_with = "path")]
     off: bool,
+    /// Format the schedule
+    #[arg(long, value_parser = ["json"], conflicts_with_all = ["path", "off"])]
+    format: Option<String>,
     #[command(flatten)]
     passphrase: Passphrase,
     /// Output file, "-" for STDOUT, or a directory with --every or --volumes
@@ -83,6 +87,10 @@ pub async fn run(flags: Backup, daemon: &Daemon) -> Result {
             }
         }
         (None, _) if flags.off => ScheduleBackupsRequest::default(),
+        (None, _) if flags.format.is_some() => {
+            let schedule = daemon.cluster().await?.backup_schedule;
+            return output::json(&json!({"Schedule": schedule.map(as_json)}));
+        }
         (None, _) => return show(daemon.cluster().await?.backup_schedule),
     };
     show(
@@ -109,6 +117,15 @@ async fn volume_schedule(
         names,
         recipient: key.recipient,
         key_file: key.key_file.into(),
+    })
+}
+
+fn as_json(schedule: BackupSchedule) -> Value {
+    json!({
+        "Directory": schedule.dir,
+        "EverySeconds": schedule.every.map(|every| every.seconds),
+        "Keep": schedule.keep,
+        "Volumes": schedule.volumes.map(|volumes| json!({"Names": volumes.names})),
     })
 }
 

@@ -12,6 +12,8 @@ use crate::output;
 use crate::output::list::table;
 use crate::terminal::prompt_secret;
 
+/// The heading of the flags for a recovery from the agents.
+const WITHOUT_MANAGERS: &str = "Options when no manager is left";
 const SOLE_MANAGER_WARNING: &str = "WARNING! This node will become the only manager, and the other managers will become workers. If they still have a quorum elsewhere, their changes will be lost.
 A locked manager also appears unreachable: run `swarm unlock` on it instead.";
 const RETAINED_LOG_WARNING: &str = "WARNING! This node will become the only manager, with the state in the retained log. Nodes that join it will lose all changes made after that log ends.";
@@ -24,19 +26,19 @@ A recreated service can start on any node: if its volumes still exist, constrain
 #[derive(clap::Args, Debug)]
 pub struct Recover {
     /// Rebuild the swarm from the tasks running on its nodes, when no manager or backup is left
-    #[arg(long, group = "way")]
+    #[arg(long, group = "way", help_heading = WITHOUT_MANAGERS)]
     from_agents: bool,
     /// Step 2 of --from-agents, on each node: trust the new manager and send it this node's state
-    #[arg(long, group = "way", num_args = 2, value_names = ["TOKEN", "HOST:PORT"], conflicts_with = "dry_run")]
+    #[arg(long, group = "way", num_args = 2, value_names = ["TOKEN", "HOST:PORT"], conflicts_with = "dry_run", help_heading = WITHOUT_MANAGERS)]
     accept: Vec<String>,
     /// Step 3 of --from-agents, on the new manager: adopt the state that the nodes have sent
-    #[arg(long, group = "way")]
+    #[arg(long, group = "way", help_heading = WITHOUT_MANAGERS)]
     finish: bool,
     /// Do not adopt this service (name or ID)
-    #[arg(long, value_name = "SERVICE", requires = "finish")]
+    #[arg(long, value_name = "SERVICE", requires = "finish", help_heading = WITHOUT_MANAGERS)]
     exclude_service: Vec<String>,
     /// Ignore all state sent by this node (hostname or ID)
-    #[arg(long, value_name = "NODE", requires = "finish")]
+    #[arg(long, value_name = "NODE", requires = "finish", help_heading = WITHOUT_MANAGERS)]
     exclude_node: Vec<String>,
     /// Restore from a Raft log that this node retained when a later recovery expelled it
     /// (`swarm recover --dry-run` lists them)

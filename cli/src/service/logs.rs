@@ -2,13 +2,15 @@
 
 use std::collections::HashMap;
 
-use bytes::BytesMut;
+use serde_json::Value;
 
 use crate::daemon::Daemon;
 use crate::engine::{ApiRequest, Engine};
 use crate::failure::Result;
+use crate::logs::json::{self, first_word};
 use crate::logs::{Log, in_seconds, show, tail};
 use crate::output::human::{now, parse_time};
+use crate::output::{self, JsonFlag};
 
 /// Length of a truncated ID, in characters.
 const SHORT_ID: usize = 12;
@@ -44,6 +46,8 @@ pub struct Logs {
     /// Show timestamps
     #[arg(short, long)]
     timestamps: bool,
+    #[command(flatten)]
+    json: JsonFlag,
     /// Service or task (name or ID)
     #[arg(value_name = "SERVICE|TASK")]
     service: String,
@@ -79,18 +83,21 @@ pub async fn run(flags: Logs, daemon: &Daemon) -> Result {
         .with("stderr", "1")
         .with("details", "1")
         .flag("follow", flags.follow)
-        .flag("timestamps", flags.timestamps)
+        .flag("timestamps", flags.timestamps || flags.json.is_set())
         .some("tail", tail.as_deref())
         .some("since", since.as_ref().map(in_seconds).as_deref());
     let mut log = Log::open(&engine, call, flags.follow, tty).await?;
     let mut names = Names::new(engine, &flags);
-    // The incomplete current line of stdout and of stderr.
-    let mut lines: [BytesMut; 2] = Default::default();
-    while let Some(chunk) = log.next().await? {
-        let line = &mut lines[usize::from(chunk.stderr)];
-        line.extend_from_slice(&chunk.data);
-        if log.at_frame_boundary() {
-            show(chunk.stderr, &names.shown(&line.split(), tty).await)?;
+    if tty && !flags.json.is_set() {
+        while let Some(chunk) = log.next().await? {
+            show(chunk.stderr, &chunk.data)?;
+        }
+        return Ok(());
+    }
+    while let Some(entry) = log.next_entry().await? {
+        match flags.json.is_set() {
+            true => output::json(&names.as_json(&entry.data, entry.stderr).await)?,
+            false => show(entry.stderr, &names.shown(&entry.data).await)?,
         }
     }
     Ok(())
@@ -115,19 +122,15 @@ impl<'a> Names<'a> {
 
     /// Formats a log line for display. In `line`, the daemon has put the timestamp (if requested)
     /// and the task details before the message.
-    async fn shown(&mut self, line: &[u8], tty: bool) -> Vec<u8> {
-        if tty {
-            return line.to_vec();
-        }
+    async fn shown(&mut self, line: &[u8]) -> Vec<u8> {
         let (time, rest) = match self.flags.timestamps {
             true => first_word(line),
-            false => (&b""[..], line),
+            false => (String::new(), line),
         };
         let (details, text) = first_word(rest);
-        let details = String::from_utf8_lossy(details).into_owned();
         let mut shown = Vec::with_capacity(line.len() + 64);
         if !time.is_empty() {
-            shown.extend_from_slice(time);
+            shown.extend_from_slice(time.as_bytes());
             shown.push(b' ');
         }
         if !self.flags.raw {
@@ -139,6 +142,15 @@ impl<'a> Names<'a> {
         }
         shown.extend_from_slice(text);
         shown
+    }
+
+    /// Describes a log line that has a timestamp and details.
+    async fn as_json(&mut self, line: &[u8], stderr: bool) -> Value {
+        let (time, rest) = first_word(line);
+        let (details, text) = first_word(rest);
+        let mut entry = json::entry(&time, stderr, text);
+        entry["Task"] = self.task(&details).await.into();
+        entry
     }
 
     /// Returns the prefix for the task in `details`, e.g. "web.1.ljtaig2nvh8v@h1".
@@ -191,13 +203,5 @@ impl<'a> Names<'a> {
         name = format!("{name}@{host}");
         self.known.insert(task, name.clone());
         name
-    }
-}
-
-/// Splits a line at its first space.
-fn first_word(line: &[u8]) -> (&[u8], &[u8]) {
-    match line.iter().position(|byte| *byte == b' ') {
-        Some(at) => (&line[..at], &line[at + 1..]),
-        None => (line, &[]),
     }
 }

@@ -37,6 +37,9 @@ pub struct Files {
 pub struct Config {
     #[command(flatten)]
     files: Files,
+    /// Format output
+    #[arg(long, value_parser = ["yaml", "json"], default_value = "yaml")]
+    format: String,
 }
 
 /// Deploy a new stack or update an existing stack
@@ -121,7 +124,10 @@ fn to_failure(problems: &[compose::Problem]) -> Failure {
 pub fn config(flags: &Config) -> Result {
     let merged = flags.files.load(compose::merged)?;
     merged.warnings.iter().for_each(|text| output::warn(text));
-    output::print(&output::Text::document(&merged.yaml))
+    match flags.format.as_str() {
+        "json" => output::json(&merged.json),
+        _ => output::print(&output::Text::document(&merged.yaml)),
+    }
 }
 
 /// Loads the Compose files and sends the stack to the managers, which apply it.

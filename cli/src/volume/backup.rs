@@ -19,18 +19,16 @@ use tonic::Request;
 
 use super::inventory;
 use super::locations::{Locations, hostnames};
-use super::meter::Meter;
 use crate::daemon::Daemon;
 use crate::failure::{Failure, Result};
 use crate::output;
+use crate::output::meter::Meter;
 use crate::passphrase::Passphrase;
 
 /// Back up a volume to an encrypted file; its containers are paused while it is read
 #[derive(clap::Args, Debug)]
 #[command(
-    after_help = "Examples:\n  swarm volume backup db_data -o db.tar.zst.age\n  \
-    swarm volume backup cache -o cache.tar.zst.age --before 'redis-cli save'\n\n\
-    To back up volumes on a schedule, see `swarm backup --every 6h --volumes DIR`."
+    after_help = "To back up volumes on a schedule, see `swarm backup --every 6h --volumes DIR`."
 )]
 pub struct Backup {
     /// Output file, or "-" for STDOUT (default: STDOUT)

@@ -15,13 +15,11 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Make tasks use a node's volume instead of another one of the same name; deletes no data
 #[derive(clap::Args, Clone, Debug)]
-#[command(after_help = "Example:\n  swarm volume adopt db_data h3 --from h2")]
 pub struct Adopt {
     /// Node whose volume is replaced; required if tasks use several other volumes of that name
-    #[arg(long, id = "from_node", value_name = "NODE")]
+    #[arg(long, value_name = "NODE")]
     from: Option<String>,
     /// Volume name or ID
-    #[arg(id = "cluster_volume", value_name = "VOLUME")]
     volume: String,
     /// Node whose volume the tasks use from now on
     node: String,
@@ -29,7 +27,6 @@ pub struct Adopt {
 
 /// Stop waiting for a volume, so that its tasks may start with an empty one; deletes no data
 #[derive(clap::Args, Clone, Debug)]
-#[command(after_help = "Example:\n  swarm volume forget db_data --node h2")]
 pub struct Forget {
     /// Node of the volume; required if several nodes have a volume of that name
     #[arg(long)]
@@ -38,7 +35,6 @@ pub struct Forget {
     #[arg(short, long)]
     force: bool,
     /// Volume name or ID
-    #[arg(id = "cluster_volume", value_name = "VOLUME")]
     volume: String,
 }
 

@@ -27,13 +27,12 @@ const EXIT_INTERRUPTED: u8 = 130;
 /// Move a volume, and the tasks that use it, to another node
 #[derive(clap::Args, Clone, Debug)]
 #[command(
-    after_help = "Examples:\n  swarm volume move db_data h2\n  swarm volume move --cancel db_data\n\n\
-        The tasks keep running while the data is copied, and stop only for the last changes.\n\
-        Run the command again to follow a move that is in progress."
+    after_help = "The tasks keep running while the data is copied, and stop only for the last changes.\n\
+    Run the command again to follow a move that is in progress."
 )]
 pub struct Move {
     /// Node that has the volume; required if several nodes have a volume of that name
-    #[arg(long, id = "from_node", value_name = "NODE")]
+    #[arg(long, value_name = "NODE")]
     from: Option<String>,
     /// Exit immediately instead of waiting for the move to complete
     #[arg(short, long)]
@@ -45,7 +44,6 @@ pub struct Move {
     #[arg(long, conflicts_with_all = ["node", "detach"])]
     cancel: bool,
     /// Volume name or ID
-    #[arg(id = "cluster_volume", value_name = "VOLUME")]
     volume: String,
     /// Node to move the volume to
     #[arg(required_unless_present = "cancel")]

@@ -2,13 +2,14 @@
 
 use std::collections::BTreeMap;
 
+use serde_json::json;
 use swarm_docker_api::engine::volume::{VolumeAssignment, VolumeOwners};
 
 use super::all_nodes::with_location;
 use crate::engine::{ApiRequest, Engine, Target};
 use crate::failure::Result;
-use crate::output;
 use crate::output::list::table;
+use crate::output::{self, JsonFlag};
 
 /// Set which deployers (users with the "deploy" role) may mount a volume on this node
 #[derive(clap::Args, Clone, Debug)]
@@ -60,8 +61,11 @@ pub async fn assign(flags: Assign, target: &Target) -> Result {
 }
 
 /// Prints a row for each owner of each volume.
-pub async fn list(engine: &Engine) -> Result {
+pub async fn list(json: &JsonFlag, engine: &Engine) -> Result {
     let volumes: Vec<VolumeOwners> = engine.fetch(ApiRequest::get(&["volume-owners"])).await?;
+    if json.is_set() {
+        return output::lines(volumes.iter().map(|volume| json!(volume).to_string()));
+    }
     let mut rows = vec![
         ["VOLUME NAME", "ACCESS", "OWNER"]
             .map(str::to_owned)

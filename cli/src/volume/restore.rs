@@ -24,10 +24,6 @@ const RECORD_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Restore a volume from a backup; slots that wait for a lost volume of that name then use it
 #[derive(clap::Args, Debug)]
-#[command(
-    after_help = "Examples:\n  swarm volume restore db_data db.tar.zst.age --node h2\n  \
-    swarm volume restore --all /var/backups/swarm"
-)]
 pub struct Restore {
     /// Restore the newest backup of each lost volume in a directory that `swarm backup --volumes`
     /// has written

@@ -95,14 +95,8 @@ fn following_a_log_handles_binary_data_long_lines_and_rotation() -> Result<()> {
     let stamped = cluster.host_sh("h2", "swarm logs -t -n 1 loud.1")?;
     let (time, rest) = stamped.split_once(' ').context("a time")?;
     ensure!(time.len() == 30 && rest == "done\n", "{stamped}");
-    // On another node, the error names the right node.
-    for verb in [&["logs", "loud.1"][..], &["exec", "loud.1", "true"]] {
-        let (code, output) = cluster.attempt("h1", &[&["swarm"][..], verb].concat())?;
-        ensure!(
-            code == Some(1) && output.contains("run this on node h2"),
-            "{output}"
-        );
-    }
+    // A manager on another node gets the same bytes.
+    ensure!(cluster.host_sh("h1", "swarm logs -t -n 1 loud.1")? == stamped);
     // A task ends while it is followed: all of its output arrives.
     let mut follower = cluster
         .command("h2", "timeout")?

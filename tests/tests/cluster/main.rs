@@ -39,6 +39,7 @@ mod overlay;
 mod ports;
 mod pull_policy;
 mod registries;
+mod remote_tasks;
 mod resource_limits;
 mod restart_policy;
 mod runtime_options;

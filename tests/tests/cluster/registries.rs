@@ -47,6 +47,40 @@ fn a_loaded_image_runs_although_its_registry_answers_401() -> Result<()> {
 }
 
 #[test]
+fn swarm_and_docker_share_their_logins() -> Result<()> {
+    let cluster = Cluster::up(1, 1)?;
+    let registry = public_registry(&cluster)?;
+    let (source, address) = (busybox(), &registry.address);
+    let script = format!(
+        r#"export DOCKER_CONFIG=$(mktemp -d); trap 'rm -r $DOCKER_CONFIG' EXIT
+        cd $DOCKER_CONFIG; PATH=$PWD:$PATH; set -x
+        fails() {{ if "$@"; then exit 1; fi; }}
+        docker pull {source}; docker tag {source} {address}/app:1
+        echo '{{"detachKeys": "ctrl-a"}}' >config.json
+        echo wrong | fails swarm login -u ann --password-stdin {address}
+        fails grep auth config.json
+        echo secret | swarm login -u ann --password-stdin https://{address}/v2/
+        docker push {address}/app:1
+        swarm logout {address}
+        fails docker push {address}/app:1
+        grep ctrl-a config.json
+
+        printf '%s\n' '#!/bin/sh' 'cd $DOCKER_CONFIG' \
+            'case $1 in store) cat >stored;; get) cat stored;; erase) rm stored;; list) echo {{}};; esac' \
+            >docker-credential-test
+        chmod +x docker-credential-test
+        echo '{{"credsStore": "test"}}' >config.json
+        echo secret | swarm login -u ann --password-stdin {address}
+        fails grep '"auth"' config.json
+        docker push {address}/app:1
+        swarm login {address}
+        swarm logout {address}
+        fails test -e stored"#
+    );
+    cluster.script("h1", &script).map(drop)
+}
+
+#[test]
 fn twelve_replicas_make_one_pull() -> Result<()> {
     let cluster = Cluster::up(1, 1)?;
     let registry = public_registry(&cluster)?;

@@ -3,9 +3,9 @@
 use std::fs;
 use std::path::Path;
 
-use clap::{Arg, Command, CommandFactory as _};
+use clap::{Arg, Command};
 
-use crate::Cli;
+use crate::arguments::program;
 
 const PAGE: &str = "docs/reference/cli.md";
 const UPDATE: &str = "SWARM_UPDATE_DOCS=1 cargo test -p swarm cli_reference";
@@ -27,7 +27,7 @@ fn markdown_is_escaped_outside_code_spans_only() {
 }
 
 fn render_page() -> String {
-    let mut program = Cli::command();
+    let mut program = program();
     program.build();
     let mut lines = vec![
         "# Command line".to_owned(),
@@ -35,6 +35,11 @@ fn render_page() -> String {
         format!("This page is generated from the definitions of `swarm` by `{UPDATE}`."),
         "Every command also accepts `--help` and the global options of `swarm`.".to_owned(),
         "[Settings](settings.md) lists the options of `swarmd`.".to_owned(),
+        String::new(),
+        "- Every command that only reads accepts `--format json`. Lists and logs print one object per line.".to_owned(),
+        "- Global options may follow the command's name. After an image or an `exec` target, all words belong to the container's command.".to_owned(),
+        "- Shell completion offers fixed values and the names of objects, also from the node given with `-H`.".to_owned(),
+        "- If standard error is a terminal, a command that is silent for two seconds shows what it is waiting for.".to_owned(),
     ];
     render_command(&mut lines, &program, "swarm");
     lines.join("\n") + "\n"

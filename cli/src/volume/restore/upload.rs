@@ -12,7 +12,7 @@ use tokio_stream::wrappers::ReceiverStream;
 
 use crate::daemon::Daemon;
 use crate::failure::Result;
-use crate::volume::meter::Meter;
+use crate::output::meter::Meter;
 
 /// Size of one message's data, in bytes.
 const CHUNK: usize = 256 << 10;

@@ -1,0 +1,283 @@
+//! Finds the container that `exec`, `logs`, `cp`, `attach`, `stats` or `top` refers to.
+//!
+//! The order is: a container of this node, a running task of this node, and then a task of any
+//! node. The first two steps need no manager, so they also work on a worker and without a quorum.
+
+mod select;
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use http::StatusCode;
+use swarm_docker_api::engine::container::{ContainerInspect, ContainerSummary};
+use swarm_proto::v1::{Filters, ListNodesRequest, ListTasksRequest, Node, NodeRole};
+use tonic::{Code, Status};
+
+use self::select::{Candidate, TASK_ID_LABEL};
+use crate::daemon::Daemon;
+use crate::engine::{ApiRequest, Engine, Target};
+use crate::failure::{Failure, Result};
+use crate::output;
+
+/// Length of the container IDs that `ps` prints. A shorter prefix may match by accident: "db" is
+/// more likely a service than the start of an ID.
+const SHORT_ID: usize = 12;
+/// How long to wait for the managers if this node has a weaker match, such as a stopped task.
+const FALLBACK_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Where a reference leads.
+pub enum Location {
+    /// A standalone container of this node.
+    Standalone(Box<ContainerInspect>),
+    /// A task of this node, by ID.
+    Local(String),
+    /// A task that the manager forwards requests to.
+    Remote(Candidate),
+    /// Nothing matches, but the node may still have the log of a removed task.
+    Unknown(Unknown),
+}
+
+/// The reason that a reference was not found on other nodes.
+pub enum Unknown {
+    /// The cluster has no such task.
+    Absent,
+    /// This node is not a manager.
+    NotAManager,
+    /// The managers could not be asked.
+    Unavailable(String),
+}
+
+impl Unknown {
+    /// Warns if another node might have a better match.
+    fn warn(&self) {
+        if let Self::Unavailable(why) = self {
+            output::warn_once(&format!("WARNING: cannot search other nodes: {why}"));
+        }
+    }
+
+    /// Completes the node's error for `reference`.
+    pub fn explain(&self, status: Status, reference: &str) -> Failure {
+        if status.code() != Code::NotFound {
+            return status.into();
+        }
+        let message = status.message();
+        Failure::from(Status::not_found(match self {
+            Self::Absent => format!("no such task, service or container: {reference}"),
+            Self::NotAManager => {
+                format!("{message} (only a manager reaches the tasks of other nodes)")
+            }
+            Self::Unavailable(why) => format!("{message} (cannot search other nodes: {why})"),
+        }))
+    }
+}
+
+/// A container, and a client for the Docker API of its node.
+pub struct Container {
+    /// The client, which accepts only requests for this container.
+    pub engine: Engine,
+    /// The container's name or ID for that client.
+    pub reference: String,
+}
+
+impl Location {
+    fn into_container(self, given: &str, target: &Target) -> Container {
+        let (engine, reference) = match self {
+            Self::Remote(task) => (Engine::of(&target.for_task(&task.id)), task.id),
+            Self::Local(id) => (Engine::of(target), id),
+            Self::Standalone(_) => (Engine::of(target), given.to_owned()),
+            Self::Unknown(unknown) => {
+                unknown.warn();
+                // The node's response is Docker's own error.
+                (Engine::of(target), given.to_owned())
+            }
+        };
+        Container { engine, reference }
+    }
+}
+
+/// Finds one container. If a service has several tasks, says which one is used.
+pub async fn one(reference: &str, target: &Target) -> Result<Location> {
+    let search = search(reference, target, Scope::Nearest);
+    let mut found = output::activity::during("Looking for the container", search).await?;
+    let count = found.len();
+    let (name, location) = found.swap_remove(0);
+    if count > 1 {
+        output::warn(&format!(
+            "Using {name}, one of several tasks of service {reference}."
+        ));
+    }
+    Ok(location)
+}
+
+/// Like [`one`], for a command that uses only the Docker API.
+pub async fn container(reference: &str, target: &Target) -> Result<Container> {
+    let location = one(reference, target).await?;
+    Ok(location.into_container(reference, target))
+}
+
+/// Like [`container`], but a service yields all its running tasks.
+pub async fn containers(reference: &str, target: &Target) -> Result<Vec<Container>> {
+    let found = search(reference, target, Scope::All).await?.into_iter();
+    Ok(found
+        .map(|(_, location)| location.into_container(reference, target))
+        .collect())
+}
+
+/// Which tasks of a service are wanted.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Scope {
+    /// Those of this node if it runs any.
+    Nearest,
+    /// Those of all nodes.
+    All,
+}
+
+/// Matches with their names, best first.
+type Matches = Vec<(String, Location)>;
+
+/// What this node knows about a reference.
+#[derive(Default)]
+struct LocalMatches {
+    found: Matches,
+    /// Whether no task on another node can be a better match.
+    is_final: bool,
+    /// The node's refusal, such as for a user with limits. The cluster may still have a match.
+    refusal: Option<Failure>,
+}
+
+/// Returns at least one match.
+async fn search(reference: &str, target: &Target, scope: Scope) -> Result<Matches> {
+    let local = search_node(reference, target, scope).await?;
+    if local.is_final {
+        return Ok(local.found);
+    }
+    let cluster = search_cluster(reference, target, local.refusal.is_none());
+    let cluster = match local.found.is_empty() {
+        true => cluster.await,
+        false => (tokio::time::timeout(FALLBACK_TIMEOUT, cluster).await)
+            .unwrap_or_else(|_| Err("the managers do not respond".into())),
+    };
+    let unknown = match cluster {
+        Ok(Some(tasks)) if !tasks.is_empty() => return reachable(tasks),
+        Ok(Some(_)) => Unknown::Absent,
+        Ok(None) => Unknown::NotAManager,
+        Err(failure) if failure.has_code(Code::InvalidArgument) => return Err(failure),
+        Err(Failure::Daemon(status)) => Unknown::Unavailable(status.message().to_owned()),
+        Err(failure) => Unknown::Unavailable(failure.text().unwrap_or_default()),
+    };
+    if !local.found.is_empty() {
+        unknown.warn();
+        return Ok(local.found);
+    }
+    match local.refusal {
+        Some(failure) => Err(failure),
+        None => Ok(vec![(reference.to_owned(), Location::Unknown(unknown))]),
+    }
+}
+
+async fn search_node(reference: &str, target: &Target, scope: Scope) -> Result<LocalMatches> {
+    let mut local = LocalMatches::default();
+    if !target.has_docker_api() {
+        return Ok(local);
+    }
+    let engine = Engine::of(target);
+    match engine.container(reference).await {
+        Ok(container) => {
+            local.is_final = reference.len() >= SHORT_ID
+                || !container.id.starts_with(reference)
+                || container.name.trim_start_matches('/') == reference;
+            let location = match container.config.label(TASK_ID_LABEL) {
+                Some(task) => Location::Local(task.to_owned()),
+                None => Location::Standalone(Box::new(container)),
+            };
+            local.found.push((reference.to_owned(), location));
+            if local.is_final {
+                return Ok(local);
+            }
+        }
+        Err(failure) if failure.is_missing() => {}
+        // The reference is a prefix of several container IDs.
+        Err(failure) if failure.has_status(StatusCode::BAD_REQUEST) => {
+            local.refusal = Some(failure);
+        }
+        Err(failure) if failure.has_status(StatusCode::FORBIDDEN) => {
+            local.refusal = Some(failure);
+            return Ok(local);
+        }
+        Err(failure) => return Err(failure),
+    }
+    let list = ApiRequest::get(&["containers", "json"]).flag("all", true);
+    let containers: Vec<ContainerSummary> = engine.fetch(list).await?;
+    let tasks: Vec<_> = (containers.iter().filter_map(Candidate::of_container)).collect();
+    let mut matching = select::by_name(&tasks, reference);
+    match matching.first() {
+        Some(best) => {
+            let is_enough = scope == Scope::Nearest || best.service != reference;
+            local.is_final = best.is_running && is_enough;
+        }
+        None if local.found.is_empty() => {
+            matching = select::by_name_or_id(&tasks, reference).unwrap_or_default();
+        }
+        None => return Ok(local),
+    }
+    local.found = matching.into_iter().map(named).collect();
+    Ok(local)
+}
+
+/// Returns the matching tasks of all nodes, or `None` if this node is not a manager. Unless
+/// `has_local_access` is set, this node's tasks are also reached through the manager.
+async fn search_cluster(
+    reference: &str,
+    target: &Target,
+    has_local_access: bool,
+) -> Result<Option<Vec<Candidate>>> {
+    // Members of the `docker` group may use only the Docker API's socket.
+    let Ok(daemon) = Daemon::connect(target).await else {
+        return Ok(None);
+    };
+    let info = daemon.info().await?;
+    if info.role() != NodeRole::Manager {
+        return Ok(None);
+    }
+    let list = |filters| {
+        daemon.tasks(ListTasksRequest {
+            filters: Some(filters),
+            ..ListTasksRequest::default()
+        })
+    };
+    let (of_name, of_id, nodes) = tokio::try_join!(
+        list(Filters {
+            names: vec![reference.to_owned()],
+            ..Filters::default()
+        }),
+        list(Filters {
+            ids: vec![reference.to_owned()],
+            ..Filters::default()
+        }),
+        daemon.nodes(ListNodesRequest::default()),
+    )?;
+    let nodes: BTreeMap<&str, &Node> = nodes.iter().map(|node| (&*node.id, node)).collect();
+    let tasks = of_name.iter().chain(&of_id).map(|task| Candidate {
+        is_local: has_local_access && task.node_id == info.node_id,
+        ..Candidate::of_task(task, nodes.get(&*task.node_id).copied())
+    });
+    let tasks = select::by_name_or_id(&tasks.collect::<Vec<_>>(), reference);
+    Ok(Some(tasks.map_err(Status::invalid_argument)?))
+}
+
+/// Fails if the best match is on another node and cannot be reached.
+fn reachable(tasks: Vec<Candidate>) -> Result<Matches> {
+    let best = tasks.first().filter(|task| !task.is_local);
+    match best.and_then(Candidate::obstacle) {
+        Some(obstacle) => Err(obstacle.into()),
+        None => Ok(tasks.into_iter().map(named).collect()),
+    }
+}
+
+fn named(task: Candidate) -> (String, Location) {
+    let name = task.name.clone();
+    match task.is_local {
+        true => (name, Location::Local(task.id)),
+        false => (name, Location::Remote(task)),
+    }
+}
