@@ -137,7 +137,9 @@ fn matching_of<K: Kind>(state: &State, reference: &str) -> Vec<String> {
     if all.contains_key(reference) {
         return vec![reference.into()];
     }
-    let found = K::named(state, reference);
+    let mut found = K::named(state, reference);
+    // A view from `State::only` keeps the names of the objects that it hides.
+    found.retain(|id| all.contains_key(id.as_str()));
     if !found.is_empty() || reference.is_empty() {
         return found;
     }

@@ -572,6 +572,8 @@ fn references_are_ids_names_or_unique_prefixes_in_this_order() {
         Ok("t1")
     );
     assert!(state.resolve(ObjectKind::Task, "web.2").is_err());
+    let hidden = state.only(|_| false).resolve(ObjectKind::Service, "web");
+    assert_eq!(hidden.unwrap_err().to_string(), "service web not found");
 }
 
 #[test]
