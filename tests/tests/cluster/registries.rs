@@ -50,19 +50,18 @@ fn a_loaded_image_runs_although_its_registry_answers_401() -> Result<()> {
 fn swarm_and_docker_share_their_logins() -> Result<()> {
     let cluster = Cluster::up(1, 1)?;
     let registry = public_registry(&cluster)?;
-    let (source, address) = (busybox(), &registry.address);
+    let address = &registry.address;
     let script = format!(
         r#"export DOCKER_CONFIG=$(mktemp -d); trap 'rm -r $DOCKER_CONFIG' EXIT
         cd $DOCKER_CONFIG; PATH=$PWD:$PATH; set -x
         fails() {{ if "$@"; then exit 1; fi; }}
-        docker pull {source}; docker tag {source} {address}/app:1
         echo '{{"detachKeys": "ctrl-a"}}' >config.json
         echo wrong | fails swarm login -u ann --password-stdin {address}
         fails grep auth config.json
         echo secret | swarm login -u ann --password-stdin https://{address}/v2/
-        docker push {address}/app:1
+        docker login {address} </dev/null
         swarm logout {address}
-        fails docker push {address}/app:1
+        fails docker login {address} </dev/null
         grep ctrl-a config.json
 
         printf '%s\n' '#!/bin/sh' 'cd $DOCKER_CONFIG' \
@@ -72,7 +71,7 @@ fn swarm_and_docker_share_their_logins() -> Result<()> {
         echo '{{"credsStore": "test"}}' >config.json
         echo secret | swarm login -u ann --password-stdin {address}
         fails grep '"auth"' config.json
-        docker push {address}/app:1
+        docker login {address} </dev/null
         swarm login {address}
         swarm logout {address}
         fails test -e stored"#

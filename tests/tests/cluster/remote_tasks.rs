@@ -17,7 +17,7 @@ fn cluster_with_far_tasks() -> Result<Cluster> {
     cluster.wait_ready_nodes("h1", 2)?;
     let script = "trap 'echo signalled' USR1; echo slot $SLOT; while :; do sleep 1 & wait; done";
     let flags = "--init --label team=a --constraint node.hostname==h2 --env SLOT={{.Task.Slot}}";
-    let line = format!("{flags} {} sh -c {}", busybox(), quote(script));
+    let line = format!("--replicas 2 {flags} {} sh -c {}", busybox(), quote(script));
     cluster.create_service("h1", "far", 2, &line)?;
     Ok(cluster)
 }
@@ -25,14 +25,14 @@ fn cluster_with_far_tasks() -> Result<Cluster> {
 /// Scripts for a manager, with the expected exit code and last line of output.
 const ON_A_MANAGER: &[(&str, i32, &str)] = &[
     ("swarm exec far.2 sh -c 'echo $SLOT; exit 5'", 5, "2"),
-    ("swarm exec far printenv SLOT", 0, "1"),
+    ("swarm exec far sh -c 'echo $SLOT'", 0, "1"),
     (
         "swarm exec far true 2>&1",
         0,
         "Using far.1, one of several tasks of service far.",
     ),
     (
-        "swarm exec $(swarm service ps -q -f name=far.2 far) printenv SLOT",
+        "swarm exec $(swarm service ps -q -f name=far.2 far) sh -c 'echo $SLOT'",
         0,
         "2",
     ),
@@ -128,7 +128,7 @@ fn a_manager_reaches_the_tasks_of_other_nodes() -> Result<()> {
         busybox()
     );
     cluster.cli("h1", &run)?;
-    ensure!(cluster.cli("h1", "exec far printenv SLOT")? == "own\n");
+    ensure!(cluster.cli("h1", "exec far sh -c 'echo $SLOT'")? == "own\n");
     cluster.cli("h1", "rm -f far")?;
 
     // A task that has ended has logs, and one that never ran has a reason.
@@ -147,7 +147,7 @@ fn a_manager_reaches_the_tasks_of_other_nodes() -> Result<()> {
 
     // A node reaches its own tasks without a manager, but no others.
     cluster.stop("h1")?;
-    ensure!(cluster.cli("h2", "exec far.2 printenv SLOT")? == "2\n");
+    ensure!(cluster.cli("h2", "exec far.2 sh -c 'echo $SLOT'")? == "2\n");
     ensure!(cluster.cli("h2", "top far.2")?.contains("signalled"));
     cluster.cli_fails("h2", "logs no.1", "only a manager reaches")?;
     cluster.start("h1")?;
