@@ -41,7 +41,10 @@ impl Group {
                 Err(self.not_leader(forward))
             }
             Ok(Err(RaftError::APIError(LinearizableReadError::QuorumNotEnough(error)))) => {
-                no_leader(error.to_string())
+                let reached = error.got.len();
+                no_leader(format!(
+                    "only {reached} of the managers responded, which is no quorum"
+                ))
             }
             Ok(Err(RaftError::Fatal(_))) if self.stop.is_cancelled() => {
                 Err(LocalError::Failed(ReadError::Stopping))
