@@ -45,6 +45,7 @@ mod watch;
 pub(crate) mod testing;
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use prost::Message;
 use swarm_identity::{Principal, principal_of};
@@ -67,6 +68,10 @@ use self::transfers::Transfers;
 pub use self::watch::shown;
 use crate::clock::{Clock, timestamp};
 use crate::timing::APPLY_MAX;
+
+/// How long a request that accepts stale data waits for a leader before it is answered from the
+/// local replica. It leaves the client enough time to print the response within two seconds.
+pub const STALE_READ_AFTER: Duration = Duration::from_millis(1400);
 
 /// Maximum number of concurrent watches on one manager.
 const WATCHES_MAX: usize = 1024;
@@ -159,10 +164,27 @@ impl Control {
     /// Reads the state linearizably: it includes everything committed before this call.
     async fn state(&self) -> Result<Arc<State>, Status> {
         let state = self.consensus.read().await.map_err(error::read)?;
-        Ok(match self.principal.as_ref().filter(|_| self.hides) {
+        Ok(self.visible(state))
+    }
+
+    /// Like [`Self::state`], but falls back to the local replica if no leader confirms the read
+    /// within `patience`. Also returns why the state may be stale, or an empty string.
+    async fn state_or_stale(&self, patience: Duration) -> (Arc<State>, String) {
+        match tokio::time::timeout(patience, self.consensus.read()).await {
+            Ok(Ok(state)) => (self.visible(state), String::new()),
+            Ok(Err(_)) | Err(_) => (
+                self.visible(self.consensus.store().state()),
+                "the managers have no leader or have lost their quorum".to_owned(),
+            ),
+        }
+    }
+
+    /// Removes the objects that the caller may not see.
+    fn visible(&self, state: Arc<State>) -> Arc<State> {
+        match self.principal.as_ref().filter(|_| self.hides) {
             Some(principal) => rights::seen(state, &principal.rights),
             None => state,
-        })
+        }
     }
 
     /// Returns a state on which to base a conditional update. If `has` returns true for the local

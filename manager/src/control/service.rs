@@ -24,10 +24,11 @@ use super::ignored::{self, HOST_NETWORK};
 use super::page::Page;
 use super::references::Budget;
 use super::{
-    Control, bounded, create, dual_stack, error, expecting, found, ports, privileges, pull_rules,
-    redact, references, remove, revisions, update, validate, written,
+    Control, STALE_READ_AFTER, bounded, create, dual_stack, error, expecting, found, ports,
+    privileges, pull_rules, redact, references, remove, revisions, update, validate, written,
 };
 use crate::orchestrator::convergence::history_mark;
+use crate::orchestrator::view::is_lost;
 
 /// The valid values of the `mode` filter.
 const MODES: [&str; 4] = ["replicated", "global", "replicated-job", "global-job"];
@@ -55,7 +56,19 @@ impl Control {
             )));
         }
         let page = Page::of(request.page_size, &request.page_token)?;
-        let state = self.state().await?;
+        let (state, outdated) = if request.allow_stale {
+            // The first page has already waited for an election.
+            let gives_up = !request.page_token.is_empty()
+                && self.consensus.leadership().borrow().leader.is_none();
+            let patience = if gives_up {
+                Duration::ZERO
+            } else {
+                STALE_READ_AFTER
+            };
+            self.state_or_stale(patience).await
+        } else {
+            (self.state().await?, String::new())
+        };
         let found = state.services_after(page.after());
         let found = found.filter(|service| listed(service, &request));
         let shown = found.map(|service| {
@@ -71,7 +84,7 @@ impl Control {
         bounded(ListServicesResponse {
             services,
             next_page_token,
-            outdated: String::new(),
+            outdated,
         })
     }
 
@@ -360,8 +373,12 @@ fn status(state: &State, service: &Arc<Service>) -> ServiceStatus {
         // A task that waits for its restart delay counts as desired.
         desired += u64::from(task.desired_state() <= TaskState::Running);
         let observed = task.status.as_ref().map(TaskStatus::state);
+        // The last status of a task on a down node says nothing about the present.
+        let is_down = state.node(&task.node_id).is_some_and(|node| is_lost(node));
         running += u64::from(
-            task.desired_state() == TaskState::Running && observed == Some(TaskState::Running),
+            task.desired_state() == TaskState::Running
+                && observed == Some(TaskState::Running)
+                && !is_down,
         );
         completed += u64::from(run > 0 && observed == Some(TaskState::Complete));
         nodes.insert(&task.node_id);
