@@ -4,6 +4,7 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, TcpListener, UdpSocket};
 use std::path::Path;
 use std::sync::Arc;
+use std::time::{Duration, SystemTime};
 
 use nix::sys::statvfs::statvfs;
 use swarm_agent::description::{DescriptionConfig, DescriptionError, HostDescription};
@@ -12,6 +13,9 @@ use swarm_proto::v1::{DiskUse, PortProtocol};
 
 use crate::address::{self, LocalAddress};
 use crate::docker_socket::Docker;
+
+/// swarmd's runtime directory, which does not outlive a boot.
+const RUN_DIR: &str = "/run/swarm";
 
 /// Information about the host that a node runs on.
 #[async_trait::async_trait]
@@ -39,6 +43,11 @@ pub trait Host: Send + Sync + 'static {
 
     /// Returns the size and free space of the file system that holds a directory, if known.
     fn disk_use(&self, _dir: &Path) -> Option<DiskUse> {
+        None
+    }
+
+    /// Returns when the host was started, if known.
+    fn booted_at(&self) -> Option<SystemTime> {
         None
     }
 
@@ -96,6 +105,15 @@ impl Host for SystemHost {
 
     fn has_docker(&self) -> bool {
         Docker::on_this_host() != Docker::Absent
+    }
+
+    fn booted_at(&self) -> Option<SystemTime> {
+        let uptime = std::fs::read_to_string("/proc/uptime").ok()?;
+        let uptime = Duration::try_from_secs_f64(uptime.split(' ').next()?.parse().ok()?).ok()?;
+        let kernel = SystemTime::now().checked_sub(uptime)?;
+        // A host that is itself a container restarts without its kernel, but with an empty /run.
+        let run_dir = std::fs::metadata(RUN_DIR).and_then(|dir| dir.created());
+        Some(run_dir.map_or(kernel, |created| created.max(kernel)))
     }
 
     fn disk_use(&self, dir: &Path) -> Option<DiskUse> {

@@ -7,7 +7,7 @@
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use futures::future::join_all;
 use http::header::CONTENT_TYPE;
@@ -26,7 +26,8 @@ use swarm_engine::{ContainerView, Containers};
 use swarm_identity::admission::{Pool, Ticket};
 use swarm_insight::journal::Journal;
 use swarm_insight::metrics::{Cluster, cluster};
-use swarm_manager::clock::since_epoch;
+use swarm_insight::{ClusterAccess, Observation, observe};
+use swarm_manager::clock::{since_epoch, system_clock};
 use swarm_proto::names::task_short_name;
 use swarm_proto::v1::{HopState, LocalState, NodeRole};
 use swarm_runtime::standalone::ContainerStats;
@@ -100,16 +101,19 @@ impl AsRef<[u8]> for Exposition {
 pub struct MetricsServer {
     node: Arc<Node>,
     containers: Containers,
+    access: Box<dyn ClusterAccess>,
     scrapes: Arc<Semaphore>,
 }
 
 impl MetricsServer {
-    /// Creates a server for this node and its containers.
+    /// Creates a server for this node and its containers. A manager queries the other nodes
+    /// through `access`.
     #[must_use]
-    pub fn new(node: Arc<Node>, containers: Containers) -> Self {
+    pub fn new(node: Arc<Node>, containers: Containers, access: impl ClusterAccess) -> Self {
         Self {
             node,
             containers,
+            access: Box::new(access),
             scrapes: Arc::new(Semaphore::new(SCRAPES_MAX)),
         }
     }
@@ -211,6 +215,9 @@ impl MetricsServer {
         self.collect_containers(&mut scrape).await;
         self.collect_networks(&mut scrape).await;
         self.collect_manager(&mut scrape).await;
+        if let Some(cluster) = self.cluster().await {
+            collect_cluster(&mut scrape, &cluster);
+        }
         scrape.text()
     }
 
@@ -448,10 +455,14 @@ impl MetricsServer {
         for (service, count) in failures {
             add(&failed, &vec![("service", service)], count);
         }
-        let (state, now) = (raft.store().state(), SystemTime::now());
-        let now = now.duration_since(UNIX_EPOCH).unwrap_or_default();
-        let counted = tokio::task::spawn_blocking(move || cluster(&state, now)).await;
-        collect_cluster(scrape, &counted.unwrap_or_default());
+    }
+
+    /// Computes the cluster-wide metrics. Returns `None` unless this node is a manager.
+    async fn cluster(&self) -> Option<Cluster> {
+        let clock = system_clock();
+        let Observation { state, facts } = observe(&*self.access, &clock).await.ok()?;
+        let counted = tokio::task::spawn_blocking(move || cluster(&state, clock(), &facts));
+        counted.await.ok()
     }
 }
 
@@ -502,4 +513,15 @@ fn collect_cluster(scrape: &mut Scrape, cluster: &Cluster) {
     }
     let moves = scrape.gauge("swarm_volume_moves", "Moves of volumes in progress");
     set(&moves, &Vec::new(), cluster.volume_moves);
+    let findings = scrape.gauge(
+        "swarm_health_findings",
+        "Findings of swarm status by code and severity",
+    );
+    for ([code, severity], count) in &cluster.findings {
+        set(
+            &findings,
+            &[by("code", code), by("severity", severity)].concat(),
+            *count,
+        );
+    }
 }

@@ -1,6 +1,16 @@
 groups:
   - name: swarm
     rules:
+      - alert: SwarmHealthError
+        expr: max by (code) (swarm_health_findings{severity="error"}) > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations: {summary: "`swarm status` reports {{ $labels.code }}"}
+      - alert: SwarmHealthWarning
+        expr: max by (code) (swarm_health_findings{severity="warning"}) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations: {summary: "`swarm status` reports {{ $labels.code }}"}
       - alert: SwarmNodeSilent
         expr: up{job="swarm"} == 0
         for: 1m

@@ -37,6 +37,12 @@ pub(crate) fn ago(at: &Timestamp, now: Duration) -> String {
     )
 }
 
+/// Formats a Unix time as "02:30 UTC". Unlike "4 min ago", the text does not change over time.
+pub(crate) fn time_of_day(at: Duration) -> String {
+    let minutes = at.as_secs() / 60;
+    format!("{:02}:{:02} UTC", minutes / 60 % 24, minutes % 60)
+}
+
 /// Formats a count with a singular or plural noun: "1 task", "3 tasks".
 pub(crate) fn count(number: usize, one: &str) -> String {
     match number {

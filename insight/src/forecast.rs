@@ -1,6 +1,7 @@
 //! `swarm whatif`: runs the real orchestrator and scheduler on a copy of the state. Pure.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use swarm_manager::dry_run::{DryRun, healthy_agent};
@@ -9,7 +10,7 @@ use swarm_proto::level::LEVEL;
 use swarm_proto::v1::service_mode::Mode;
 use swarm_proto::v1::{
     ForecastResponse, Node, NodeDescription, NodeObservation, NodeSpec, NodeState, NodeStatus,
-    Object, ReplicatedMode, Resources, Service, ServiceForecast, ServiceMode, StoreAction, Task,
+    Object, ReplicatedMode, Resources, Service, ServiceForecast, ServiceMode, StoreAction,
     TaskForecast, TaskState, store_action,
 };
 use swarm_store::State;
@@ -272,53 +273,85 @@ fn action(state: &State, change: &Change, at: usize) -> Result<StoreAction, Stri
     })
 }
 
+/// Why the cluster would not survive the loss of some node.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct Weakness {
+    /// The most important reason, as a sentence.
+    pub because: String,
+    /// Each node that is a single point of failure: "h4 (volume of shop_db)".
+    pub points: Vec<String>,
+}
+
 /// Checks that the cluster keeps quorum and that all running tasks recover after the loss of any
-/// one node. Returns the reason as an error if the check fails.
-pub fn survives_any_node(state: &State, now: Duration) -> Result<(), String> {
+/// one node.
+///
+/// # Errors
+/// Fails if it would not, or if the cluster is too large to tell.
+pub fn survives_any_node(state: &State, now: Duration) -> Result<(), Weakness> {
     let ready: Vec<_> = state.nodes().filter(|node| !is_lost(node)).collect();
-    if ready.len() < 2 {
-        return Err("there is only one node".to_owned());
-    }
-    for node in &ready {
-        if node.manager_status.is_some() && quorum(state, &[&node.id]).is_some() {
-            let managers = state.nodes().filter(|node| node.manager_status.is_some());
-            return Err(match managers.count() {
-                1 => format!(
-                    "{} is the only manager: add two more with `swarm node promote`",
-                    node.hostname()
-                ),
-                2 => "with two managers, losing either breaks quorum: add a third with `swarm node promote`".to_owned(),
-                _ => format!(
-                    "without {} the managers would lose their quorum",
-                    node.hostname()
-                ),
-            });
-        }
-    }
+    let (critical, others): (Vec<&&Arc<Node>>, Vec<_>) = (ready.iter())
+        .partition(|node| node.manager_status.is_some() && quorum(state, &[&node.id]).is_some());
+    let points = critical
+        .iter()
+        .map(|node| format!("{} (quorum)", node.hostname()));
+    let mut points: Vec<String> = points.collect();
     let tasks = state.tasks().count();
-    if tasks * ready.len() > SURVIVAL_CHECK_MAX {
-        return Err(format!(
+    let managers = state.nodes().filter(|node| node.manager_status.is_some());
+    let is_too_large = tasks * ready.len() > SURVIVAL_CHECK_MAX;
+    let mut because = match (critical.first().map(|node| node.hostname()), managers.count()) {
+        _ if ready.len() < 2 => Some("there is only one node".to_owned()),
+        (Some(name), 1) => Some(format!(
+            "{name} is the only manager: add two more with `swarm node promote`"
+        )),
+        (Some(_), 2) => Some(
+            "with two managers, losing either breaks quorum: add a third with `swarm node promote`".to_owned(),
+        ),
+        (Some(name), _) => Some(format!("without {name} the managers would lose their quorum")),
+        (None, _) => is_too_large.then(|| format!(
             "the swarm is too large ({tasks} tasks on {} nodes) to simulate the loss of each node: use `swarm whatif --down NODE`",
             ready.len()
-        ));
-    }
-    let holds = |node: &&&std::sync::Arc<Node>| {
-        let mut tasks = state.tasks_on_node(&node.id);
-        tasks.any(|task: &std::sync::Arc<Task>| is_wanted(task))
+        )),
     };
     let mut reasons = Vec::new();
-    for node in ready.iter().filter(holds) {
-        let result = forecast(state, now, &[Change::Down(node.id.clone())])?;
-        let tasks = result.services.iter().flat_map(|service| &service.tasks);
-        let stuck: Vec<&TaskForecast> = tasks
-            .filter(|task| !task.waits.is_empty() && !task.from.is_empty())
-            .collect();
-        reasons.extend(single_point_of_failure(node.hostname(), &stuck));
+    for node in others {
+        if is_too_large || !state.tasks_on_node(&node.id).any(|task| is_wanted(task)) {
+            continue;
+        }
+        let result = match forecast(state, now, &[Change::Down(node.id.clone())]) {
+            Ok(result) => result,
+            Err(error) => {
+                because.get_or_insert(error);
+                break;
+            }
+        };
+        let (mut stuck, mut causes) = (Vec::new(), Vec::new());
+        for service in &result.services {
+            let tasks = service.tasks.iter();
+            let mut tasks = tasks
+                .filter(|task| !task.waits.is_empty() && !task.from.is_empty())
+                .peekable();
+            causes.extend(tasks.peek().map(|task| match is_pinned(task) {
+                true => format!("volume of {}", service.name),
+                false => format!("only place for {}", service.name),
+            }));
+            stuck.extend(tasks);
+        }
+        if let Some(reason) = single_point_of_failure(node.hostname(), &stuck) {
+            reasons.push(reason);
+            let causes = display::short_list(&causes, NAMES_SHOWN);
+            points.push(format!("{} ({causes})", node.hostname()));
+        }
     }
-    match reasons.is_empty() {
-        true => Ok(()),
-        false => Err(display::short_list(&reasons, NAMES_SHOWN)),
+    let simulated = (!reasons.is_empty()).then(|| display::short_list(&reasons, NAMES_SHOWN));
+    match because.or(simulated) {
+        Some(because) => Err(Weakness { because, points }),
+        None => Ok(()),
     }
+}
+
+/// Whether the task would wait because its volumes are on the lost node.
+fn is_pinned(task: &TaskForecast) -> bool {
+    task.waits.contains("its volumes are on")
 }
 
 /// Describes why the `stuck` tasks would not recover from the loss of `host`. Returns `None` if
@@ -326,10 +359,8 @@ pub fn survives_any_node(state: &State, now: Duration) -> Result<(), String> {
 fn single_point_of_failure(host: &str, stuck: &[&TaskForecast]) -> Option<String> {
     // Use a separate message for tasks that cannot move because their volumes are on this node. The
     // scheduler's message suggests removing the node, which is wrong for a simulated failure.
-    let (pinned, others): (Vec<&TaskForecast>, Vec<&TaskForecast>) = stuck
-        .iter()
-        .copied()
-        .partition(|task| task.waits.contains("its volumes are on"));
+    let (pinned, others): (Vec<&TaskForecast>, Vec<&TaskForecast>) =
+        stuck.iter().copied().partition(|task| is_pinned(task));
     let names = |tasks: &[&TaskForecast]| {
         let names: Vec<String> = tasks.iter().map(|task| task.name.clone()).collect();
         display::short_list(&names, NAMES_SHOWN)

@@ -1,18 +1,23 @@
 //! Cluster diagnosis: the logic behind `swarm why`, `status`, `whatif`, `events` and `net check`.
 //!
-//! This crate never changes the cluster, and writes only its [`journal`]. The functions in [`why`],
-//! [`report`] and [`forecast`] are pure. [`InsightService`] implements the `Insight` API, and
-//! queries managers and nodes through [`ClusterAccess`].
+//! This crate never changes the cluster, and writes only its [`journal`]. [`report`] is the health
+//! model; it, [`why`], [`metrics`] and [`forecast`] are pure.
+//! [`InsightService`] implements the `Insight` API, and queries managers and nodes through
+//! [`ClusterAccess`].
 
 mod display;
 pub mod forecast;
+mod gather;
 pub mod journal;
 pub mod metrics;
 mod paths;
+mod replica;
 pub mod report;
 mod service;
+mod service_health;
 #[cfg(test)]
 mod testing;
+mod view;
 pub mod why;
 
 use std::sync::Arc;
@@ -21,8 +26,9 @@ use swarm_proto::v1::{CheckNodeResponse, InfoResponse, Trial};
 use swarm_store::Consensus;
 use tonic::Status;
 
+pub use crate::gather::{Observation, observe, query_hosts};
 use crate::journal::Journal;
-pub use crate::service::{InsightService, query_hosts};
+pub use crate::service::InsightService;
 
 /// Handles to the local manager's Raft state and event journal, for serving one request.
 pub struct QueryContext {

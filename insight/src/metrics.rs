@@ -1,14 +1,16 @@
-//! Cluster-wide metrics for Prometheus, counted from the replicated state. Pure.
+//! Cluster-wide metrics for Prometheus, from the replicated state and the health model. Pure.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use swarm_proto::task_state;
-use swarm_proto::v1::{NodeState, ObjectKind, VolumeScope};
+use swarm_proto::v1::{NodeState, ObjectKind, Severity, VolumeScope};
 use swarm_proto::volume_state::VolumeState;
 use swarm_store::State;
 
-use crate::why::{View, service_health, volume_state};
+use crate::report::{Code, Facts, report, volume_state};
+use crate::service_health::service_health;
+use crate::view::View;
 
 /// Cluster-wide counts, which are the same on every manager.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -29,11 +31,13 @@ pub struct Cluster {
     pub volumes: BTreeMap<[&'static str; 2], [u64; 2]>,
     /// Number of active moves of volumes.
     pub volume_moves: u64,
+    /// Number of findings of the health model, by code and severity.
+    pub findings: BTreeMap<[&'static str; 2], u64>,
 }
 
-/// Computes the counts from `state`.
+/// Computes the counts from `state` and the nodes' reports.
 #[must_use]
-pub fn cluster(state: &State, now: Duration) -> Cluster {
+pub fn cluster(state: &State, now: Duration, facts: &Facts) -> Cluster {
     let view = View::new(state, now);
     let mut counted = Cluster::default();
     for word in ["ready", "down"] {
@@ -84,7 +88,27 @@ pub fn cluster(state: &State, now: Duration) -> Cluster {
     }
     counted.volumes = volumes(state);
     counted.volume_moves = state.volume_moves().filter(|one| one.is_active()).count() as u64;
+    counted.findings = findings(&view, facts);
     counted
+}
+
+fn findings(view: &View<'_>, facts: &Facts) -> BTreeMap<[&'static str; 2], u64> {
+    let labels = |code: Code, severity| match severity {
+        Severity::Note => [code.as_str(), "note"],
+        Severity::Warning => [code.as_str(), "warning"],
+        Severity::Error => [code.as_str(), "error"],
+    };
+    // Start the usual series of each code at zero, so that it exists before the first finding.
+    let usual = Code::ALL
+        .iter()
+        .map(|code| (labels(*code, code.severity()), 0));
+    let mut counts: BTreeMap<_, u64> = usual.collect();
+    for finding in report(view, facts).findings {
+        if let Some(code) = Code::of(&finding) {
+            *counts.entry(labels(code, finding.severity())).or_default() += 1;
+        }
+    }
+    counts
 }
 
 fn volumes(state: &State) -> BTreeMap<[&'static str; 2], [u64; 2]> {
@@ -123,7 +147,7 @@ mod tests {
             size_bytes: Some(5),
             ..SupersededCopy::default()
         });
-        let volumes = cluster(&state_with([data]), NOW).volumes;
+        let volumes = cluster(&state_with([data]), NOW, &Facts::default()).volumes;
         assert_eq!(volumes[&["local", "unused"]], [1, 7]);
         assert_eq!(volumes[&["local", "superseded"]], [1, 5]);
         assert_eq!(volumes[&["shared", "missing"]], [0, 0]);

@@ -1,5 +1,4 @@
-//! The `Insight` gRPC service. It gathers input from managers and nodes, with timeouts, and passes
-//! that input to this crate's pure analysis functions.
+//! The `Insight` gRPC service, which passes the gathered input to this crate's pure functions.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -14,31 +13,24 @@ use swarm_proto::v1::{
     Explanation, ForecastRequest, ForecastResponse, GetChangesRequest, GetChangesResponse,
     GetPastRequest, GetReportRequest, Happening, Object, ObjectChange, ObjectKind, Report,
 };
-use swarm_store::{Member, State, Watch, WatchError};
+use swarm_store::{Member, ResolveError, State, Watch, WatchError};
 use tokio::time::timeout;
 use tonic::{Request, Response, Status};
 
 use crate::forecast::{self, Change};
+use crate::gather::{CONCURRENCY_MAX, Observation, last_lines, no_response, observe};
 use crate::journal::filter::EventFilter;
 use crate::journal::{entry, past};
 use crate::paths::Plan;
-use crate::report::{Facts, HostFacts, Hosts, report};
+use crate::report::{Facts, Hosts, report};
 use crate::why::{self, Explained, View};
-use crate::{ClusterAccess, QueryContext, display};
+use crate::{ClusterAccess, display};
 
-/// Timeout for reaching the leader. On timeout, the response uses this manager's local state.
+/// Timeout for reaching the leader before a network check or a forecast.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(2);
-/// Timeout for querying one node.
-const NODE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for a node's network checks. It is long because on a broken network, each probe packet
 /// waits for its own timeout.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(20);
-/// Maximum number of nodes queried concurrently.
-const CONCURRENCY_MAX: usize = 64;
-/// Number of log lines included in an explanation.
-const LINES: u64 = 5;
-/// Maximum number of characters per included log line.
-const LINE_MAX: usize = 200;
 /// Maximum number of events per message.
 const EVENTS_MAX: usize = 1000;
 /// Maximum number of past events in one response.
@@ -48,15 +40,6 @@ const PAST_MAX: usize = 200_000;
 pub struct InsightService<P> {
     access: Arc<P>,
     clock: Clock,
-}
-
-/// The view of the cluster that a response is based on.
-struct Snapshot {
-    context: QueryContext,
-    state: Arc<State>,
-    members: Vec<Member>,
-    /// The reason why the managers cannot commit changes; empty if they can.
-    outdated: String,
 }
 
 impl<P: ClusterAccess> InsightService<P> {
@@ -69,110 +52,62 @@ impl<P: ClusterAccess> InsightService<P> {
         }
     }
 
-    async fn snapshot(&self) -> Result<Snapshot, Status> {
-        let context = self.access.context().await?;
-        let consensus = &context.consensus;
-        if let Ok(Ok(state)) = timeout(LEADER_TIMEOUT, consensus.read()).await
-            && let Ok(Ok(members)) = timeout(LEADER_TIMEOUT, consensus.members_from_leader()).await
-        {
-            return Ok(Snapshot {
-                state,
-                members,
-                outdated: String::new(),
-                context,
-            });
-        }
-        let state = consensus.store().state();
-        let mut members = consensus.members();
-        let queries = members
-            .iter()
-            .map(|member| self.access.is_reachable(&member.addr));
-        let results = futures::future::join_all(queries).await;
-        for (member, reachable) in members.iter_mut().zip(results) {
-            member.reachable = reachable;
-        }
-        let outdated = without_leader(&state, &members);
-        Ok(Snapshot {
-            state,
-            members,
-            outdated,
-            context,
-        })
+    /// Returns the state after a linearizable read, or else the local replica as the error.
+    async fn read(&self) -> Result<Result<Arc<State>, Arc<State>>, Status> {
+        let consensus = self.access.context().await?.consensus;
+        let read = timeout(LEADER_TIMEOUT, consensus.read()).await;
+        let current = read.ok().and_then(Result::ok);
+        Ok(current.ok_or_else(|| consensus.store().state()))
     }
 
     /// Adds the failed task's last log lines to the explanation.
-    async fn add_lines(&self, explained: &mut Explained) {
-        let Some(log_source) = &explained.log_source else {
+    async fn add_lines(&self, explained: &mut Explained, hosts: &Hosts) {
+        let Some(source) = &explained.log_source else {
             return;
         };
-        let queries = self
-            .access
-            .last_lines(&log_source.node_id, &log_source.task_id, LINES);
-        let lines = match timeout(NODE_TIMEOUT, queries).await {
-            Ok(Ok(lines)) => lines,
-            // The log is unavailable if the task's node is down. Return the explanation without it.
-            Ok(Err(_)) | Err(_) => return,
+        let Some(Ok(host)) = hosts.get(&source.node_id) else {
+            return;
         };
-        if let Some(part) = explained.explanation.parts.get_mut(log_source.part) {
-            let cut = |line: String| {
-                let line: String = line.trim_end().chars().take(LINE_MAX).collect();
-                format!("| {line}")
-            };
-            part.lines.extend(lines.into_iter().map(cut));
-        }
-    }
-
-    async fn facts(&self, snapshot: &Snapshot) -> Facts {
-        let leadership = snapshot.context.consensus.leadership().borrow().clone();
-        Facts {
-            members: snapshot.members.clone(),
-            leader: leadership.leader.map(|leader| leader.node_id),
-            hosts: query_hosts(&*self.access, &snapshot.state, &self.clock).await,
-            outdated: snapshot.outdated.clone(),
+        let lines = match host.logs.get(&source.task_id) {
+            Some(lines) => lines.clone(),
+            // Without a quorum, the time for the response is used up.
+            None if !explained.explanation.outdated.is_empty() => return,
+            None => last_lines(&*self.access, &source.node_id, &source.task_id).await,
+        };
+        if let Some(part) = explained.explanation.parts.get_mut(source.part) {
+            part.lines
+                .extend(lines.iter().map(|line| format!("| {line}")));
         }
     }
 }
 
-/// Fetches host information ([`Facts::hosts`]) from every node that is not down.
-pub async fn query_hosts(access: &dyn ClusterAccess, state: &State, clock: &Clock) -> Hosts {
-    let ready = state
-        .nodes()
-        .filter(|node| !swarm_manager::orchestrator::view::is_lost(node));
-    let ready: Vec<String> = ready.map(|node| node.id.clone()).collect();
-    let queries = stream::iter(ready).map(|id| async move {
-        let begun = clock();
-        let result = match timeout(NODE_TIMEOUT, access.info(&id)).await {
-            Ok(Ok(info)) => Ok(HostFacts::of(info, begun, clock())),
-            Ok(Err(reason)) => Err(reason),
-            Err(_) => Err(format!(
-                "no response within {}",
-                display::format_duration(NODE_TIMEOUT)
-            )),
-        };
-        (id, result)
-    });
-    queries.buffer_unordered(CONCURRENCY_MAX).collect().await
-}
-
-/// Explains a missing leader: either quorum is lost or an election is in progress.
-fn without_leader(state: &State, members: &[Member]) -> String {
-    let voters: Vec<&Member> = members.iter().filter(|member| member.voter).collect();
-    let names = |reachable: bool| -> Vec<String> {
-        let which = voters.iter().filter(|member| member.reachable == reachable);
-        which
-            .map(|member| display::host(state, &member.node_id).to_owned())
-            .collect()
+/// Finds and explains the object or stack that a request names.
+fn explain(view: &View<'_>, facts: &Facts, request: &ExplainRequest) -> Result<Explained, Status> {
+    let (state, name) = (view.state, request.r#ref.as_str());
+    let report = report(view, facts);
+    let not_found = |error: String| Status::not_found(error + &why::suggestion(state, name));
+    let stack = || why::explain_stack(view, &report, name);
+    if request.stack {
+        return stack().ok_or_else(|| not_found(format!("stack {name} not found")));
+    }
+    let error = match why::resolve(state, request.kind(), name) {
+        Ok((kind, id)) => {
+            return why::explain(view, &report, kind, &id).ok_or_else(|| {
+                let kinds =
+                    "only stacks, services, tasks, nodes, networks and volumes are supported";
+                Status::invalid_argument(format!("cannot explain a {}: {kinds}", kind.word()))
+            });
+        }
+        Err(error) => error,
     };
-    let (here, unreachable, needed) = (names(true), names(false), voters.len() / 2 + 1);
-    match here.len() < needed {
-        true => format!(
-            "the managers have lost their quorum: {} of {} reachable, {needed} needed; unreachable: {}",
-            here.len(),
-            voters.len(),
-            display::short_list(&unreachable, 5)
-        ),
-        false => "the managers have no leader: an election is in progress".to_owned(),
-    }
+    let explained = match &error {
+        ResolveError::Ambiguous { kind, .. } if *kind == ObjectKind::ClusterVolume.word() => {
+            why::volumes_named(view, &report, name)
+        }
+        _ if request.kind() == ObjectKind::Unspecified => stack(),
+        _ => None,
+    };
+    explained.ok_or_else(|| not_found(error.to_string()))
 }
 
 /// Checks that quorum would survive the loss of one more manager. Returns the reason as an error if
@@ -200,27 +135,6 @@ async fn compute<T: Send + 'static>(
 ) -> Result<T, Status> {
     let done = tokio::task::spawn_blocking(work).await;
     done.map_err(|error| Status::internal(format!("cannot compute the response: {error}")))
-}
-
-/// Suggests the stack services that `reference` may mean ("shop_web" for "web" or "shop"), or how to
-/// choose among several volumes of that name.
-fn suggestion(state: &State, reference: &str) -> String {
-    if state.volumes_named(reference).nth(1).is_some() {
-        return format!(
-            "; `swarm volume inspect --all-nodes {reference}` shows the ID of each volume"
-        );
-    }
-    let (stack, service) = (format!("{reference}_"), format!("_{reference}"));
-    let mut names: Vec<String> = state
-        .services()
-        .map(|candidate| candidate.name().to_owned())
-        .filter(|name| name.starts_with(&stack) || name.ends_with(&service))
-        .collect();
-    names.sort();
-    match names.is_empty() {
-        true => String::new(),
-        false => format!("; did you mean {}?", display::short_list(&names, 5)),
-    }
 }
 
 fn resolved(state: &State, kind: ObjectKind, reference: &str) -> Result<String, Status> {
@@ -310,54 +224,40 @@ impl<P: ClusterAccess> Insight for InsightService<P> {
         request: Request<ExplainRequest>,
     ) -> Result<Response<Explanation>, Status> {
         let request = request.into_inner();
-        let snapshot = self.snapshot().await?;
-        let (state, now) = (Arc::clone(&snapshot.state), (self.clock)());
-        let explained = compute(move || {
-            let (view, name) = (View::new(&state, now), &request.r#ref);
-            let (kind, id) = match why::resolve(&state, request.kind(), name) {
-                Ok(found) => found,
-                Err(error) => {
-                    return why::explain_ambiguous(&view, &error).ok_or_else(|| {
-                        Status::not_found(format!("{error}{}", suggestion(&state, name)))
-                    });
-                }
-            };
-            let refused = || {
-                let kinds = "only services, tasks, nodes, networks and volumes are supported";
-                Status::invalid_argument(format!("cannot explain a {}: {kinds}", kind.word()))
-            };
-            why::explain(&view, kind, &id).ok_or_else(refused)
-        });
-        let mut explained = explained.await??;
-        self.add_lines(&mut explained).await;
-        let explanation = &mut explained.explanation;
-        if !snapshot.outdated.is_empty() {
-            // Report the missing leader first, because no other problem can be fixed without one.
-            explanation.well = false;
-            explanation.code = why::QUORUM_LOST.to_owned();
-            explanation.summary = format!(
-                "{}; last known state: {}",
-                snapshot.outdated, explanation.summary
-            );
-            explanation
-                .advice
-                .insert(0, why::advice_for(why::QUORUM_LOST, "", ""));
-            explanation.outdated = snapshot.outdated;
-        }
+        let Observation { state, facts } = observe(&*self.access, &self.clock).await?;
+        let now = (self.clock)();
+        let work = move || {
+            (
+                explain(&View::new(&state, now), &facts, &request),
+                facts.hosts,
+            )
+        };
+        let (explained, hosts) = compute(work).await?;
+        let mut explained = explained?;
+        self.add_lines(&mut explained, &hosts).await;
         Ok(Response::new(explained.explanation))
     }
 
-    async fn get_report(&self, _: Request<GetReportRequest>) -> Result<Response<Report>, Status> {
-        let snapshot = self.snapshot().await?;
-        let facts = self.facts(&snapshot).await;
-        let (state, now) = (snapshot.state, (self.clock)());
+    async fn get_report(
+        &self,
+        request: Request<GetReportRequest>,
+    ) -> Result<Response<Report>, Status> {
+        let findings_only = request.get_ref().findings_only;
+        let Observation { state, facts } = observe(&*self.access, &self.clock).await?;
+        let now = (self.clock)();
         let report = compute(move || {
             let mut report = report(&View::new(&state, now), &facts);
+            if findings_only {
+                return report;
+            }
             match check_spare_manager(&state, &facts) {
                 Err(because) => report.because = because,
                 Ok(()) => match forecast::survives_any_node(&state, now) {
                     Ok(()) => report.survives_any_node = true,
-                    Err(because) => report.because = because,
+                    Err(weakness) => {
+                        report.because = weakness.because;
+                        report.single_points_of_failure = weakness.points;
+                    }
                 },
             }
             report
@@ -369,18 +269,14 @@ impl<P: ClusterAccess> Insight for InsightService<P> {
         &self,
         request: Request<CheckNetworksRequest>,
     ) -> Result<Response<CheckNetworksResponse>, Status> {
-        let state = self.snapshot().await?.state;
+        // The nodes test the network themselves, which needs no leader.
+        let (Ok(state) | Err(state)) = self.read().await?;
         let plan = Plan::new(&state, request.get_ref())?;
         let queries = stream::iter(plan.nodes.clone()).map(|(node, trials)| async move {
             let result = timeout(CHECK_TIMEOUT, self.access.check(&node, trials)).await;
             (
                 node,
-                result.unwrap_or_else(|_| {
-                    Err(format!(
-                        "no response within {}",
-                        display::format_duration(CHECK_TIMEOUT)
-                    ))
-                }),
+                result.unwrap_or_else(|_| Err(no_response(CHECK_TIMEOUT))),
             )
         });
         let results = queries.buffer_unordered(CONCURRENCY_MAX).collect().await;
@@ -391,12 +287,13 @@ impl<P: ClusterAccess> Insight for InsightService<P> {
         &self,
         request: Request<ForecastRequest>,
     ) -> Result<Response<ForecastResponse>, Status> {
-        let snapshot = self.snapshot().await?;
-        if !snapshot.outdated.is_empty() {
-            return Err(Status::unavailable(snapshot.outdated));
-        }
-        let changes = changes(&snapshot.state, request.get_ref())?;
-        let (state, now) = (snapshot.state, (self.clock)());
+        let state = self.read().await?.map_err(|_| {
+            Status::unavailable(
+                "the managers have no leader or have lost their quorum: see `swarm status`",
+            )
+        })?;
+        let changes = changes(&state, request.get_ref())?;
+        let now = (self.clock)();
         let result = compute(move || forecast::forecast(&state, now, &changes)).await?;
         result
             .map(Response::new)

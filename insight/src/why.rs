@@ -1,69 +1,33 @@
 //! `swarm why`: explains an object's state, from its spec to its current status.
 //!
-//! Explanations are pure functions of the cluster state and the current time. The caller adds
-//! information that only a node has, such as the last lines of a log ([`LogSource`]).
+//! The verdict, the code and the advice come from the findings of the [report](crate::report) that
+//! affect the object; the files below add only descriptions. Everything is pure. The caller adds
+//! the last lines of a log ([`LogSource`]).
 
-mod advice;
+mod details;
+mod lookup;
 mod network;
 mod node;
 mod service;
-mod slot;
 mod spec;
+mod stack;
+mod task;
 mod volume;
 
-use std::cell::OnceCell;
-use std::time::Duration;
+use swarm_proto::v1::{Explanation, ExplanationPart, Finding, ObjectKind, Report, Severity};
 
-use swarm_manager::scheduler::Scheduler;
-use swarm_proto::v1::{Explanation, ExplanationPart, ObjectKind};
-use swarm_store::{ResolveError, State};
+pub use self::lookup::resolve;
+pub(crate) use self::lookup::suggestion;
+pub use crate::replica::ReplicaState;
+pub(crate) use crate::replica::ending;
+use crate::report::{Code, affects};
+pub use crate::service_health::{Replica, ServiceHealth, service_health};
+pub use crate::view::View;
 
-pub(crate) use self::advice::of as advice_for;
-pub(crate) use self::network::overlap;
-pub(crate) use self::node::{draining, why_down};
-pub use self::service::{Replica, ServiceHealth, service_health};
-pub(crate) use self::service::{closed_ports, stopped};
-pub use self::slot::ReplicaState;
-pub(crate) use self::slot::ending;
-pub(crate) use self::volume::{doubtful_copies, state_of as volume_state};
-
-/// Machine-readable reason code for a cluster whose managers cannot commit changes.
-pub const QUORUM_LOST: &str = "quorum-lost";
-
-/// Object kinds that can be explained, in the order in which a name without a kind is looked up.
-const KINDS: [ObjectKind; 5] = [
-    ObjectKind::Service,
-    ObjectKind::Task,
-    ObjectKind::Node,
-    ObjectKind::Network,
-    ObjectKind::ClusterVolume,
-];
-
-/// The cluster's state at one point in time.
-pub struct View<'a> {
-    /// The replicated state.
-    pub state: &'a State,
-    /// The current time, as a duration since the Unix epoch.
-    pub now: Duration,
-    scheduler: OnceCell<Scheduler>,
-}
-
-impl<'a> View<'a> {
-    /// Creates a view of `state` at time `now`.
-    #[must_use]
-    pub fn new(state: &'a State, now: Duration) -> Self {
-        Self {
-            state,
-            now,
-            scheduler: OnceCell::new(),
-        }
-    }
-
-    /// Returns the scheduler's view of the state, built on first use to explain placement.
-    pub(crate) fn scheduler(&self) -> &Scheduler {
-        self.scheduler.get_or_init(|| Scheduler::new(self.state))
-    }
-}
+/// Maximum number of findings that get a section.
+const FINDINGS_SHOWN: usize = 8;
+/// Maximum number of supporting lines in the section of a finding.
+const DETAILS_SHOWN: usize = 6;
 
 /// A task whose last log lines should be added to an explanation.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -85,57 +49,144 @@ pub struct Explained {
     pub log_source: Option<LogSource>,
 }
 
-/// Resolves a name or ID. Without a kind, tries services, tasks, nodes, networks and then volumes.
-///
-/// # Errors
-/// Fails if no object matches, or if several do.
-pub fn resolve(
-    state: &State,
-    kind: ObjectKind,
-    reference: &str,
-) -> Result<(ObjectKind, String), ResolveError> {
-    if kind != ObjectKind::Unspecified {
-        return Ok((kind, state.resolve(kind, reference)?));
-    }
-    let mut refused = None;
-    for kind in KINDS {
-        match state.resolve(kind, reference) {
-            Ok(id) => return Ok((kind, id)),
-            Err(error @ ResolveError::Ambiguous { .. }) => {
-                refused.get_or_insert(error);
-            }
-            Err(ResolveError::NotFound { .. }) => {}
-        }
-    }
-    Err(refused.unwrap_or_else(|| ResolveError::NotFound {
-        kind: "service, task, node or network",
-        reference: reference.to_owned(),
-    }))
-}
-
 /// Explains an object that [`resolve`] has found; `None` for a kind that has nothing to explain.
 #[must_use]
-pub fn explain(view: &View<'_>, kind: ObjectKind, id: &str) -> Option<Explained> {
+pub fn explain(view: &View<'_>, report: &Report, kind: ObjectKind, id: &str) -> Option<Explained> {
+    let state = view.state;
+    // A task that was replaced shares the verdict of its slot.
+    let ids: Vec<&str> = match kind {
+        ObjectKind::Task => {
+            let tasks = task::slot_tasks(view, state.task(id)?);
+            tasks.into_iter().map(|task| task.id.as_str()).collect()
+        }
+        _ => vec![id],
+    };
+    let findings = findings_for(report, &ids);
+    let cause = cause(&findings);
     let mut explained = match kind {
-        ObjectKind::Service => service::explain(view, view.state.service(id)?),
-        ObjectKind::Task => slot::explain(view, view.state.task(id)?),
-        ObjectKind::Node => node::explain(view, view.state.node(id)?),
-        ObjectKind::Network => network::explain(view, view.state.network(id)?),
-        ObjectKind::ClusterVolume => volume::explain(view, view.state.volume(id)?),
+        ObjectKind::Service => service::explain(view, state.service(id)?, cause),
+        ObjectKind::Task => task::explain(view, state.task(id)?, cause),
+        ObjectKind::Node => node::explain(view, state.node(id)?, cause),
+        ObjectKind::Network => network::explain(view, state.network(id)?, cause),
+        ObjectKind::ClusterVolume => volume::explain(view, state.volume(id)?, cause),
         _ => return None,
     };
     explained.explanation.set_kind(kind);
     id.clone_into(&mut explained.explanation.id);
+    conclude(&mut explained.explanation, report, &findings);
     Some(explained)
 }
 
-/// Explains all volumes of a name that [`resolve`] has found ambiguous; `None` for any other error.
-pub(crate) fn explain_ambiguous(view: &View<'_>, error: &ResolveError) -> Option<Explained> {
-    match error {
-        ResolveError::Ambiguous {
-            kind, reference, ..
-        } if *kind == ObjectKind::ClusterVolume.word() => volume::explain_named(view, reference),
-        _ => None,
+/// Explains a stack; `None` if no service belongs to a stack of that name.
+#[must_use]
+pub fn explain_stack(view: &View<'_>, report: &Report, name: &str) -> Option<Explained> {
+    let members = stack::members(view.state, name)?;
+    let findings = findings_for(report, &members.ids());
+    let mut explained = stack::explain(view, name, &members, &findings, cause(&findings));
+    conclude(&mut explained.explanation, report, &findings);
+    Some(explained)
+}
+
+/// Explains all volumes of one name; `None` if there is none.
+pub(crate) fn volumes_named(view: &View<'_>, report: &Report, name: &str) -> Option<Explained> {
+    let each = view.state.volumes_named(name).filter_map(|volume| {
+        let explained = explain(view, report, ObjectKind::ClusterVolume, &volume.id)?;
+        Some((&**volume, explained.explanation))
+    });
+    let mut all = volume::combine(name, each.collect())?;
+    all.explanation.outdated.clone_from(&report.outdated);
+    Some(all)
+}
+
+/// Returns the findings that affect one of the objects, most severe first. A lost quorum affects
+/// every object.
+fn findings_for<'a>(report: &'a Report, ids: &[&str]) -> Vec<&'a Finding> {
+    let applies = |finding: &&Finding| {
+        Code::of(finding) == Some(Code::QuorumLost) || ids.iter().any(|id| affects(finding, id))
+    };
+    report.findings.iter().filter(applies).collect()
+}
+
+/// Returns the finding that decides an object's last known state, if it is not healthy.
+fn cause<'a>(findings: &[&'a Finding]) -> Option<&'a Finding> {
+    let decides = |code: Code| code != Code::QuorumLost && !code.is_informational();
+    let mut findings = findings.iter().copied();
+    findings.find(|finding| Code::of(finding).is_some_and(decides))
+}
+
+/// Sets the verdict and the advice, and adds a section for each finding.
+fn conclude(explanation: &mut Explanation, report: &Report, findings: &[&Finding]) {
+    let mut all = findings.iter().copied();
+    let quorum = all.find(|finding| Code::of(finding) == Some(Code::QuorumLost));
+    // Report a lost quorum first, because no other problem can be fixed without one.
+    let verdict = quorum.or(cause(findings));
+    explanation.well = verdict.is_none();
+    explanation.code = verdict.map_or_else(String::new, |finding| finding.code.clone());
+    if let Some(quorum) = quorum {
+        explanation.summary = format!(
+            "{}; last known state, which may be stale: {}",
+            quorum.text, explanation.summary
+        );
+    }
+    let has_replicas = matches!(explanation.kind(), ObjectKind::Service | ObjectKind::Task);
+    for finding in findings.iter().take(FINDINGS_SHOWN) {
+        let code = Code::of(finding);
+        if !explanation.advice.contains(&finding.advice) {
+            explanation.advice.push(finding.advice.clone());
+        }
+        // The sections about replicas already describe these findings, in more detail.
+        if has_replicas && code.is_some_and(Code::describes_replicas) {
+            continue;
+        }
+        let is_own = is_subject(finding, &explanation.id);
+        explanation.parts.push(ExplanationPart {
+            subject: if is_own {
+                &finding.code
+            } else {
+                &finding.subject
+            }
+            .clone(),
+            well: finding.severity() == Severity::Note && code.is_some_and(Code::is_informational),
+            text: finding.text.clone(),
+            lines: finding
+                .details
+                .iter()
+                .take(DETAILS_SHOWN)
+                .cloned()
+                .collect(),
+        });
+    }
+    explanation.findings = findings.iter().copied().cloned().collect();
+    explanation.outdated.clone_from(&report.outdated);
+}
+
+/// Whether the object has the root cause of the finding.
+fn is_subject(finding: &Finding, id: &str) -> bool {
+    finding.affected.first().is_some_and(|first| {
+        first.id == id && finding.subject == format!("{} {}", first.kind().word(), first.name)
+    })
+}
+
+/// Words a finding as the summary of the object with this name and ID.
+fn headline(name: &str, id: &str, cause: &Finding) -> String {
+    let Finding { subject, text, .. } = cause;
+    match Code::of(cause) {
+        _ if !is_subject(cause, id) => format!("{name} is affected by {subject}: {text}"),
+        Some(
+            Code::NodeDown
+            | Code::NodeUnreachable
+            | Code::ManagerUnreachable
+            | Code::Paused
+            | Code::Drained,
+        ) => format!("{name} is {text}"),
+        Some(
+            Code::AddressPoolExhausted
+            | Code::Removing
+            | Code::Missing
+            | Code::Diverged
+            | Code::EmptyCopy,
+        ) => format!("{name} {text}"),
+        _ => format!("{name}: {text}"),
     }
 }
 

@@ -18,7 +18,7 @@ use swarm_store::State;
 
 use crate::leader::ActionGroup;
 
-pub(crate) mod autoscale;
+pub mod autoscale;
 pub(crate) mod convergence;
 mod dependencies;
 mod dirty;

@@ -56,6 +56,7 @@ impl Servers {
             docker_tls,
         } = local;
         let (nodes, own) = docker::NodeConnector::new(node, slot.clone());
+        let metrics_access = NodeQueryContext::new(node, slot.clone(), nodes.clone());
         let upgrade = Upgrade::server(
             Arc::clone(node),
             nodes.clone(),
@@ -92,7 +93,7 @@ impl Servers {
             docker::local(listeners.cluster),
             docker_tls.clone().incoming(listeners.remote_cluster),
         );
-        let metrics = MetricsServer::new(Arc::clone(node), containers.clone());
+        let metrics = MetricsServer::new(Arc::clone(node), containers.clone(), metrics_access);
         let stop_grpc = CancellationToken::new();
         tokio::spawn(serve_grpc(listeners.grpc, services, stop_grpc.clone()));
         Ok(Self {

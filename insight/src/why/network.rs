@@ -2,32 +2,19 @@
 //! removal.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 
 use swarm_manager::orchestrator::view::has_ended;
-use swarm_proto::v1::Network;
+use swarm_proto::v1::{Finding, Network};
 
-use super::{Explained, View, advice_for, bad, good};
-use crate::display::{self, count};
+use super::{Explained, bad, good, headline};
+use crate::display;
+use crate::view::View;
 
 /// Maximum number of names per line.
 const SHOWN: usize = 8;
 
-/// Returns a message and advice if a node has a route that overlaps one of the network's subnets.
-pub(crate) fn overlap(view: &View<'_>, network: &Network) -> Option<(String, &'static str)> {
-    let (subnet, route, node) = view.state.overlapping_route(network)?;
-    let text = format!(
-        "subnet {subnet} overlaps the route {route} of node {}: containers on this network cannot reach external hosts in that range",
-        display::host(view.state, node)
-    );
-    Some((
-        text,
-        "if the containers need those hosts, move the services to a new network, which gets a non-overlapping subnet",
-    ))
-}
-
 /// Explains a network.
-pub(super) fn explain(view: &View<'_>, network: &Arc<Network>) -> Explained {
+pub(super) fn explain(view: &View<'_>, network: &Network, cause: Option<&Finding>) -> Explained {
     let name = network.name().to_owned();
     let state = view.state;
     let mut explained = Explained::default();
@@ -97,33 +84,10 @@ pub(super) fn explain(view: &View<'_>, network: &Arc<Network>) -> Explained {
         ),
         false => good("nodes", display::short_list(&hosts, SHOWN)),
     });
-    if network.removing {
-        let left: Vec<String> = tasks
-            .iter()
-            .map(|task| display::task(state, task))
-            .collect();
-        explanation.summary = format!(
-            "{name} is being removed: waiting for {} to stop",
-            display::short_list(&left, SHOWN)
-        );
-        explanation.code = "removing".to_owned();
-    } else if !waiting.is_empty() {
-        explanation.code = "address-pool-exhausted".to_owned();
-        explanation.summary = format!(
-            "{name} has no address left: {} waiting for an address",
-            count(waiting.len(), "task")
-        );
-        explanation
-            .advice
-            .push(advice_for(&explanation.code, "", ""));
-    } else if let Some((text, advice)) = overlap(view, network) {
-        explanation.code = "subnet-overlap".to_owned();
-        explanation.summary = format!("{name}: {text}");
-        explanation.advice.push(advice.to_owned());
-    } else {
-        explanation.summary = format!("{name} is healthy: {text}");
-        explanation.well = true;
-    }
+    explanation.summary = match cause {
+        Some(cause) => headline(&name, &network.id, cause),
+        None => format!("{name} is healthy: {text}"),
+    };
     explanation.name = name;
     explained
 }

@@ -1,65 +1,19 @@
-//! Explains a node: reachability, availability, problems, reservations and tasks.
+//! Explains a node: reachability, reservations, tasks and volumes.
 
-use std::sync::Arc;
-
-use swarm_manager::orchestrator::view::{availability, is_lost};
-use swarm_manager::scheduler::volume_affinity::{Affinity, affinity};
-use swarm_proto::names::is_attachment;
+use swarm_manager::orchestrator::view::is_lost;
 use swarm_proto::size;
-use swarm_proto::v1::{Node, NodeAvailability, NodeState, TaskState, VolumeScope};
+use swarm_proto::v1::{Finding, Node, NodeState, VolumeScope};
 
-use super::service::is_running;
-use super::{Explained, View, advice_for, bad, good};
+use super::{Explained, bad, good, headline};
 use crate::display::{self, count, for_duration};
+use crate::replica::is_running;
+use crate::view::View;
 
 /// Maximum number of task or volume names per line.
 const TASKS_SHOWN: usize = 8;
 
-/// Returns a readable reason why a node is down.
-pub(crate) fn why_down(node: &Node) -> &'static str {
-    let status = node.status.as_ref();
-    match status.map_or("", |status| status.message.as_str()) {
-        "left" => "the node has left the swarm",
-        _ => "no heartbeat: the host or its swarmd is stopped, or it cannot reach the managers",
-    }
-}
-
-/// The tasks that a drained node still runs.
-pub(crate) struct Draining {
-    /// Such as "draining, but still runs db.1".
-    pub text: String,
-    /// How to move the tasks that volumes tie to the node; `None` if there are none.
-    pub advice: Option<String>,
-}
-
-/// Describes the tasks on a drained node. Returns `None` if the node is not drained or runs none.
-pub(crate) fn draining(view: &View<'_>, node: &Node) -> Option<Draining> {
-    if availability(node) != NodeAvailability::Drain {
-        return None;
-    }
-    let tasks: Vec<_> = (view.state.tasks_on_node(&node.id))
-        .filter(|task| task.state() == TaskState::Running && !is_attachment(task))
-        .collect();
-    let names: Vec<String> = (tasks.iter())
-        .map(|task| display::task(view.state, task))
-        .collect();
-    let mut staying = tasks
-        .iter()
-        .filter(|task| is_running(task) && task.slot != 0);
-    let is_held = staying.any(|task| matches!(affinity(view.state, task), Affinity::Node(_)));
-    (!names.is_empty()).then(|| Draining {
-        text: format!("draining, but still runs {}", display::short_list(&names, TASKS_SHOWN)),
-        advice: is_held.then(|| {
-            format!(
-                "run `swarm node drain --move-volumes {}` to move the remaining tasks with their volumes",
-                node.hostname()
-            )
-        }),
-    })
-}
-
 /// Explains a node.
-pub(super) fn explain(view: &View<'_>, node: &Arc<Node>) -> Explained {
+pub(super) fn explain(view: &View<'_>, node: &Node, cause: Option<&Finding>) -> Explained {
     let name = node.hostname().to_owned();
     let mut explained = Explained::default();
     let explanation = &mut explained.explanation;
@@ -69,70 +23,25 @@ pub(super) fn explain(view: &View<'_>, node: &Arc<Node>) -> Explained {
         .map(|task| display::task(view.state, task))
         .collect();
     let state = node.status.as_ref().map(|status| status.state());
-    let desired = availability(node);
-    if is_lost(node) {
-        let text = format!(
-            "is down{}: {}",
-            for_duration(since, view.now),
-            why_down(node)
-        );
-        explanation.summary = format!("{name} {text}");
-        explanation.code = "node-down".to_owned();
-        explanation.advice.push(advice_for("node-down", "", ""));
-        explanation.parts.push(bad("state", text, Vec::new()));
-    } else if state == Some(NodeState::Ready) {
-        let tasks = count(tasks.len(), "task");
-        explanation
-            .parts
-            .push(good("state", "ready: the managers receive its heartbeats"));
-        (explanation.summary, explanation.code) = match desired {
-            NodeAvailability::Active => {
-                (format!("{name} is ready, and runs {tasks}"), String::new())
-            }
-            NodeAvailability::Pause => (
-                format!("{name} is paused: it keeps its {tasks}, and gets no new ones"),
-                "paused".to_owned(),
-            ),
-            NodeAvailability::Drain => {
-                let text = match draining(view, node) {
-                    Some(Draining { text, advice }) => {
-                        explanation.advice.extend(advice);
-                        text
-                    }
-                    None => "drained: it runs no tasks".to_owned(),
-                };
-                (format!("{name} is {text}"), "drained".to_owned())
-            }
-        };
-    } else {
-        explanation.summary = format!("{name} has never connected");
-        explanation.code = "node-down".to_owned();
-        explanation.parts.push(bad(
-            "state",
-            "the node's agent has never sent a heartbeat",
-            Vec::new(),
-        ));
-    }
-    if desired != NodeAvailability::Active {
-        let text = match desired {
-            NodeAvailability::Pause => "pause: no new tasks",
-            _ => "drain: no new tasks, and running ones leave if they can",
-        };
-        explanation
-            .parts
-            .push(bad("availability", text, Vec::new()));
-        explanation.advice.push(format!(
-            "run `swarm node update --availability active {name}` to let the node accept tasks again"
-        ));
-    }
-    let problems = node.description.iter().flat_map(|known| &known.problems);
-    for problem in problems {
-        if explanation.code.is_empty() {
-            explanation.code = "node-problem".to_owned();
-            explanation.summary = format!("{name} is ready, but {problem}");
+    let (state, word) = match state {
+        _ if is_lost(node) => {
+            let text = format!("down{}", for_duration(since, view.now));
+            (bad("state", text, Vec::new()), "down")
         }
-        explanation.parts.push(bad("problem", problem, Vec::new()));
-    }
+        Some(NodeState::Ready) => (
+            good("state", "ready: the managers receive its heartbeats"),
+            "ready",
+        ),
+        _ => (
+            bad("state", "the managers have no heartbeat yet", Vec::new()),
+            "not connected yet",
+        ),
+    };
+    explanation.parts.push(state);
+    explanation.summary = match cause {
+        Some(cause) => headline(&name, &node.id, cause),
+        None => format!("{name} is {word}, and runs {}", count(tasks.len(), "task")),
+    };
     let description = node.description.clone().unwrap_or_default();
     if let Some(all) = description.resources {
         let (mut cpus, mut memory) = (0, 0);
@@ -171,7 +80,6 @@ pub(super) fn explain(view: &View<'_>, node: &Arc<Node>) -> Explained {
         let text = display::short_list(&volumes, TASKS_SHOWN);
         explanation.parts.push(good("volumes", text));
     }
-    explanation.well = explanation.code.is_empty();
     explanation.name = name;
     explained
 }

@@ -3,8 +3,9 @@
 use swarm_proto::v1::service_mode::Mode;
 use swarm_proto::v1::{ExplanationPart, Service};
 
-use super::{View, good};
+use super::good;
 use crate::display::{self, count};
+use crate::view::View;
 
 /// Builds the "desired" section of an explanation, which summarises a service's spec.
 pub(super) fn summary(view: &View<'_>, service: &Service) -> ExplanationPart {

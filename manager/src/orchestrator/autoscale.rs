@@ -1,4 +1,4 @@
-//! Scales replicas by the tasks' resource usage. [`Autoscaler`] is pure; [`run`] is the leader
+//! Scales replicas by the tasks' resource usage. `Autoscaler` is pure; `run` is the leader
 //! loop.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -19,7 +19,8 @@ const CPU_PERCENT: u64 = 70;
 const ONE_CORE: u64 = 1_000_000_000;
 
 /// Returns the target usage per task.
-fn target(spec: &ServiceSpec, range: Autoscale) -> Usage {
+#[must_use]
+pub fn target(spec: &ServiceSpec, range: Autoscale) -> Usage {
     range
         .target
         .filter(|given| *given != Usage::default())
@@ -40,6 +41,17 @@ fn target(spec: &ServiceSpec, range: Autoscale) -> Usage {
                 ..Usage::default()
             }
         })
+}
+
+/// Returns a service's total usage on the nodes that are not down.
+#[must_use]
+pub fn measured(state: &State, service_id: &str) -> ServiceUsage {
+    let mut used = ServiceUsage::default();
+    let nodes = state.nodes().filter(|node| !is_lost(node));
+    for there in nodes.filter_map(|node| node.usage.get(service_id)) {
+        used.include(there);
+    }
+    used
 }
 
 /// Returns the number of tasks needed to keep each task's usage at or below the target. Usage up to
@@ -83,14 +95,7 @@ impl Autoscaler {
         let changes = state.services().filter_map(|service| {
             let spec = service.spec.as_ref()?;
             let (range, replicas) = (spec.autoscale()?, spec.replicated()?.replicas.unwrap_or(1));
-            let mut used = ServiceUsage::default();
-            for there in state
-                .nodes()
-                .filter(|node| !is_lost(node))
-                .filter_map(|node| node.usage.get(&service.id))
-            {
-                used.include(there);
-            }
+            let used = measured(state, &service.id);
             let placed = state.tasks_of_service(&service.id).filter(|task| {
                 is_live(task) && state.node(&task.node_id).is_some_and(|node| !is_lost(node))
             });

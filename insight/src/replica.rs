@@ -1,4 +1,4 @@
-//! Explains one slot of a service: its current task and the earlier tasks that failed.
+//! The state of one replica, derived from the current and earlier tasks of its slot.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -6,25 +6,20 @@ use std::time::Duration;
 use swarm_manager::clock::since_epoch;
 use swarm_manager::orchestrator::node_down::kept_until;
 use swarm_manager::orchestrator::view::{
-    created_at, ended_by_itself, has_ended, is_good, is_lost, is_wanted, updated_at,
+    created_at, ended_by_itself, has_ended, is_good, is_lost, is_wanted,
 };
-use swarm_manager::scheduler::volume_affinity::{Affinity, affinity};
 use swarm_proto::defaults::{RESTART_DELAYED, WAITS_FOR_SERVICE};
-use swarm_proto::v1::{RestartCondition, RestartPolicy, Service, Task, TaskState, TaskStatus};
+use swarm_proto::v1::{RestartCondition, RestartPolicy, Task, TaskState, TaskStatus};
 use swarm_proto::volume_state::WAITS_FOR_VOLUME;
 
-use super::{Explained, LogSource, View, advice_for, bad, good, spec};
 use crate::display::{self, count, for_duration, format_duration};
+use crate::view::View;
 
 /// Uptime after which a restarted task counts as healthy.
 const STABLE_AFTER: Duration = Duration::from_secs(60);
-/// Maximum number of failed attempts shown.
-const ATTEMPTS_SHOWN: usize = 3;
-/// Maximum number of lines about nodes in a placement explanation.
-const NODES_SHOWN: usize = 12;
 
 /// Reason code for a service whose program exits successfully instead of staying up.
-pub(super) const ENDED: &str = "ended";
+const ENDED: &str = "ended";
 
 /// The state of one replica.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -33,6 +28,8 @@ pub struct ReplicaState {
     pub healthy: bool,
     /// Whether a task is running, healthy or not.
     pub runs: bool,
+    /// Whether the problem is that a task has failed.
+    pub failed: bool,
     /// The reason code; empty if healthy.
     pub code: String,
     /// A short description of the problem, such as "exit code 1"; empty if healthy. It omits
@@ -46,7 +43,14 @@ impl ReplicaState {
     /// Returns whether the state resolves without user action.
     #[must_use]
     pub fn is_transient(&self) -> bool {
-        ["starting", "replacing", "stopping", "pending"].contains(&self.code.as_str())
+        let codes = [
+            "starting",
+            "replacing",
+            "stopping",
+            "pending",
+            WAITS_FOR_SERVICE,
+        ];
+        !self.failed && codes.contains(&self.code.as_str())
     }
 
     fn healthy(text: String) -> Self {
@@ -54,6 +58,13 @@ impl ReplicaState {
             healthy: true,
             text,
             ..Self::default()
+        }
+    }
+
+    fn failure(code: &str, brief: &str, text: String) -> Self {
+        Self {
+            failed: true,
+            ..Self::problem(code, brief, text)
         }
     }
 
@@ -75,7 +86,7 @@ pub(crate) fn by_age<'a>(tasks: impl IntoIterator<Item = &'a Arc<Task>>) -> Vec<
 }
 
 /// Returns the slot's current task.
-fn current<'a>(tasks: &[&'a Arc<Task>]) -> Option<&'a Arc<Task>> {
+pub(crate) fn current<'a>(tasks: &[&'a Arc<Task>]) -> Option<&'a Arc<Task>> {
     let mut newest_first = tasks.iter().rev();
     newest_first
         .find(|task| is_wanted(task) && !has_ended(task))
@@ -83,7 +94,7 @@ fn current<'a>(tasks: &[&'a Arc<Task>]) -> Option<&'a Arc<Task>> {
 }
 
 /// Returns the slot's failed tasks, newest first.
-fn failures<'a>(tasks: &[&'a Arc<Task>]) -> Vec<&'a Arc<Task>> {
+pub(crate) fn failures<'a>(tasks: &[&'a Arc<Task>]) -> Vec<&'a Arc<Task>> {
     // Completion is not a failure for a job's task (`run > 0`), only for a service's task.
     let is_right = |task: &Task| task.state() == TaskState::Complete && task.run > 0;
     let failed = |task: &&&Arc<Task>| ended_by_itself(task) && !is_right(task);
@@ -170,7 +181,7 @@ fn running(view: &View<'_>, task: &Task, host: &str, failed: &[&Arc<Task>]) -> R
 fn restarted(task: &Task, last: &Task, text: &str) -> ReplicaState {
     let (code, how) = ending(last);
     let text = format!("{text}, after {}: {how}", in_a_row(task));
-    ReplicaState::problem(&code, &how, text)
+    ReplicaState::failure(&code, &how, text)
 }
 
 /// Describes a task that has no node yet.
@@ -179,6 +190,7 @@ fn waiting(view: &View<'_>, task: &Task, failed: &[&Arc<Task>]) -> ReplicaState 
     let Some(reason) = status.and_then(|status| status.reason.as_ref()) else {
         return match failed.first() {
             Some(last) if restart_delay_left(view, task).is_some() => delayed(view, task, last),
+            Some(last) if task.restarts > 0 => restarted(task, last, "is waiting to be scheduled"),
             _ => {
                 let text = "is waiting to be scheduled".to_owned();
                 ReplicaState::problem("pending", "waiting for a node", text)
@@ -210,7 +222,10 @@ fn starting(view: &View<'_>, task: &Task, host: &str, failed: &[&Arc<Task>]) -> 
     let status = task.status.clone().unwrap_or_default();
     if task.desired_state() < TaskState::Running && status.state() >= TaskState::Ready {
         let text = format!("is ready on {host}, waiting for the previous task to stop");
-        return ReplicaState::problem("replacing", "waiting for the previous task", text);
+        return match failed.first().filter(|_| task.restarts > 0) {
+            Some(last) => restarted(task, last, &text),
+            None => ReplicaState::problem("replacing", "waiting for the previous task", text),
+        };
     }
     if let Some(reason) = (status.reason.as_ref()).filter(|it| it.code == WAITS_FOR_VOLUME) {
         let text = format!("cannot start on {host} yet: {}", reason.message);
@@ -243,7 +258,7 @@ fn delayed(view: &View<'_>, task: &Task, last: &Task) -> ReplicaState {
         false => "could not be started",
     };
     let text = format!("{verb}: {how}; retrying {when}, after {}", in_a_row(task));
-    ReplicaState::problem(&code, &how, text)
+    ReplicaState::failure(&code, &how, text)
 }
 
 /// Describes a slot that has no current task.
@@ -262,12 +277,16 @@ fn without_task(view: &View<'_>, tasks: &[&Arc<Task>]) -> ReplicaState {
     }
     let (code, how) = ending(last);
     let policy = last.spec.as_ref().and_then(|spec| spec.restart);
+    let policy = policy.unwrap_or_default();
+    let may_complete = last.run > 0 || policy.condition() != RestartCondition::Any;
     match last.state() {
-        TaskState::Complete => ReplicaState::healthy("completed successfully".to_owned()),
-        TaskState::Failed | TaskState::Rejected => {
-            let why = gave_up(&policy.unwrap_or_default());
+        TaskState::Complete if may_complete => {
+            ReplicaState::healthy("completed successfully".to_owned())
+        }
+        TaskState::Complete | TaskState::Failed | TaskState::Rejected => {
+            let why = gave_up(&policy);
             let text = format!("ended: {how}; will not be restarted: {why}");
-            ReplicaState::problem(&code, &how, text)
+            ReplicaState::failure(&code, &how, text)
         }
         _ => {
             let text = "is waiting to be restarted".to_owned();
@@ -302,7 +321,7 @@ fn restart_delay_left(view: &View<'_>, task: &Task) -> Option<Duration> {
     (task.desired_state() < TaskState::Running && !left.is_zero()).then_some(left)
 }
 
-fn exit_code(task: &Task) -> Option<i32> {
+pub(crate) fn exit_code(task: &Task) -> Option<i32> {
     let status = task.status.as_ref()?;
     let container = status.container.as_ref()?;
     (container.exit_code != 0).then_some(container.exit_code)
@@ -332,188 +351,7 @@ pub(crate) fn ending(task: &Task) -> (String, String) {
     (code.to_owned(), how)
 }
 
-/// Returns the detail lines for an unhealthy replica: why nodes are ineligible, or its failed
-/// health checks and attempts. Also returns the node and task IDs of a log that may show the cause.
-pub(crate) fn details(
-    view: &View<'_>,
-    tasks: &[&Arc<Task>],
-    replica_state: &ReplicaState,
-) -> (Vec<String>, Option<(String, String)>) {
-    if replica_state.healthy {
-        return Default::default();
-    }
-    let task = current(tasks);
-    if let Some(task) = task.filter(|_| replica_state.code == "no-suitable-node") {
-        // If the task's volumes leave it no choice of nodes, its message says all there is to say.
-        return match affinity(view.state, task) {
-            Affinity::Node(_) | Affinity::Waits(_) => Default::default(),
-            Affinity::Free | Affinity::Shared(_) => (nodes(view, task), None),
-        };
-    }
-    let mut lines = Vec::new();
-    let results = task.and_then(|task| Some(&task.status.as_ref()?.health_results));
-    let checks = results.into_iter().flatten().rev().take(ATTEMPTS_SHOWN);
-    lines.extend(checks.map(|check| {
-        let output = check.output.lines().rfind(|line| !line.trim().is_empty());
-        format!(
-            "health check exited with code {}: {}",
-            check.exit_code,
-            output.unwrap_or("no output")
-        )
-    }));
-    let failed = failures(tasks);
-    lines.extend(failed.iter().take(ATTEMPTS_SHOWN).map(|task| {
-        let ago = format_duration(view.now.saturating_sub(updated_at(task)));
-        let on = match task.node_id.as_str() {
-            "" => String::new(),
-            node => format!(" on {}", display::host(view.state, node)),
-        };
-        format!("{ago} ago{on}: {}", ending(task).1)
-    }));
-    // Use the log of a task whose container exited with an error, as it may show the cause.
-    let ran = failed.iter().find(|task| exit_code(task).is_some());
-    let log_source = ran.map(|task| (task.node_id.clone(), task.id.clone()));
-    (lines, log_source)
-}
-
-/// Builds a dummy task of `service`, used to ask the scheduler where a new task could run.
-pub(super) fn next_task(service: &Service) -> Task {
-    Task {
-        service_id: service.id.clone(),
-        spec: service.spec.as_ref().and_then(|spec| spec.task.clone()),
-        ..Task::default()
-    }
-}
-
-/// Lists why each node cannot run `task`, grouping nodes with the same reason.
-pub(super) fn nodes(view: &View<'_>, task: &Task) -> Vec<String> {
-    let mut by_reason: Vec<(String, Vec<String>)> = Vec::new();
-    let mut obstacles = view.scheduler().obstacles(task);
-    obstacles.sort_by_key(|(node, _)| node.hostname());
-    for (node, reason) in obstacles {
-        let reason = reason.unwrap_or_else(|| "eligible".to_owned());
-        let host = node.hostname().to_owned();
-        match by_reason.iter_mut().find(|(known, _)| *known == reason) {
-            Some((_, hosts)) => hosts.push(host),
-            None => by_reason.push((reason, vec![host])),
-        }
-    }
-    let more = by_reason.len().saturating_sub(NODES_SHOWN);
-    let mut lines: Vec<String> = (by_reason.iter().take(NODES_SHOWN))
-        .map(|(reason, hosts)| format!("{}: {reason}", display::short_list(hosts, 4)))
-        .collect();
-    if more > 0 {
-        lines.push(format!("and {more} more reasons"));
-    }
-    lines
-}
-
-/// Returns all tasks in the same slot as `task`, oldest first.
-fn slot_tasks<'a>(view: &View<'a>, task: &Task) -> Vec<&'a Arc<Task>> {
-    let same = |other: &&Arc<Task>| {
-        other.slot == task.slot
-            && other.run == task.run
-            && (task.slot != 0 || other.node_id == task.node_id)
-    };
-    by_age(view.state.tasks_of_service(&task.service_id).filter(same))
-}
-
-/// Explains one task.
-pub(super) fn explain(view: &View<'_>, task: &Arc<Task>) -> Explained {
-    let mut explained = Explained::default();
-    let name = display::task(view.state, task);
-    let service = view.state.service(&task.service_id);
-    let parts = &mut explained.explanation.parts;
-    if let Some(service) = service {
-        parts.push(spec::summary(view, service));
-        if task.spec_version != service.spec_version {
-            let text = "the task was created from an earlier version of the service";
-            parts.push(good("version", text));
-        }
-    }
-    let tasks = match service {
-        Some(_) => slot_tasks(view, task),
-        None => vec![task],
-    };
-    let is_current = current(&tasks).is_none_or(|current| current.id == task.id);
-    if !is_current {
-        let (_, how) = ending(task);
-        let ago = format_duration(view.now.saturating_sub(updated_at(task)));
-        let host = display::host(view.state, &task.node_id);
-        let summary = match ended_by_itself(task) {
-            true => format!("{name} on {host} ended {ago} ago: {how}"),
-            false => format!("{name} on {host} was stopped {ago} ago: another task replaced it"),
-        };
-        let current_state = replica_state(view, &tasks);
-        let (lines, _) = details(view, &tasks, &current_state);
-        parts.push(good("then", summary.clone()));
-        parts.push(match current_state.healthy {
-            true => good("now", format!("{name} {}", current_state.text)),
-            false => bad("now", format!("{name} {}", current_state.text), lines),
-        });
-        explained.explanation.well = current_state.healthy;
-        explained.explanation.summary = summary;
-        explained.explanation.name = name;
-        explained.log_source = exit_code(task).map(|_| LogSource {
-            node_id: task.node_id.clone(),
-            task_id: task.id.clone(),
-            part: explained.explanation.parts.len() - 2,
-        });
-        return explained;
-    }
-    let current_state = replica_state(view, &tasks);
-    if !task.node_id.is_empty() {
-        let ago = for_duration(
-            task.meta.as_ref().and_then(|meta| meta.created_at.as_ref()),
-            view.now,
-        );
-        let host = display::host(view.state, &task.node_id);
-        let mut placed = good("node", format!("{host}{ago}"));
-        // Show whether each other node could run the task now. Why a node was passed over at
-        // scheduling time is not recorded. Use the service's newest spec, because its placement
-        // constraints may have changed without the task being replaced.
-        let newest = service.and_then(|service| next_task(service).spec);
-        let probe = Task {
-            spec: newest.or_else(|| task.spec.clone()),
-            ..Task::clone(task)
-        };
-        let others = view.scheduler().obstacles(&probe).into_iter();
-        let others = others.filter(|(node, _)| node.id != task.node_id);
-        let otherwise = match affinity(view.state, &probe) {
-            Affinity::Node(_) | Affinity::Waits(_) => "does not have the task's volumes",
-            Affinity::Free | Affinity::Shared(_) => "also eligible",
-        };
-        placed.lines = others
-            .take(NODES_SHOWN)
-            .map(|(node, reason)| {
-                let reason = reason.unwrap_or_else(|| otherwise.to_owned());
-                format!("{}: {reason}", node.hostname())
-            })
-            .collect();
-        parts.push(placed);
-    }
-    let warning = task.status.as_ref().and_then(TaskStatus::volume_warning);
-    parts.extend(warning.map(|text| bad("volume", text, Vec::new())));
-    let (lines, log_source) = details(view, &tasks, &current_state);
-    parts.push(match current_state.healthy {
-        true => good("state", current_state.text.clone()),
-        false => bad("state", current_state.text.clone(), lines),
-    });
-    let part = parts.len() - 1;
-    explained.log_source = log_source.map(|(node_id, task_id)| LogSource {
-        node_id,
-        task_id,
-        part,
-    });
-    let of = service.map_or("SERVICE", |service| service.name());
-    let advice = advice_for(&current_state.code, of, &current_state.text);
-    explained
-        .explanation
-        .advice
-        .extend(Some(advice).filter(|advice| !advice.is_empty()));
-    explained.explanation.summary = format!("{name} {}", current_state.text);
-    explained.explanation.well = current_state.healthy;
-    explained.explanation.code = current_state.code;
-    explained.explanation.name = name;
-    explained
+/// Returns whether a task is running and should keep running.
+pub(crate) fn is_running(task: &Task) -> bool {
+    task.state() == TaskState::Running && is_wanted(task)
 }

@@ -1,0 +1,222 @@
+//! The stable codes of findings. Scripts and alerts match on them, so a code never changes.
+
+use swarm_proto::v1::{Finding, Severity};
+
+/// Defines [`Code`] from each variant's string and usual severity.
+macro_rules! codes {
+    ($($(#[$doc:meta])* $variant:ident = $text:literal, $severity:ident;)*) => {
+        /// The kind of a finding's root cause. docs/troubleshooting.md has an entry for each.
+        #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+        pub enum Code {
+            $($(#[$doc])* $variant,)*
+        }
+
+        impl Code {
+            /// All codes.
+            pub const ALL: &[Self] = &[$(Self::$variant),*];
+
+            /// Returns the code as clients see it, such as "node-down".
+            #[must_use]
+            pub fn as_str(self) -> &'static str {
+                match self {
+                    $(Self::$variant => $text,)*
+                }
+            }
+
+            /// Returns the usual severity. A finding may differ, depending on its effects.
+            #[must_use]
+            pub fn severity(self) -> Severity {
+                match self {
+                    $(Self::$variant => Severity::$severity,)*
+                }
+            }
+        }
+    };
+}
+
+codes! {
+    /// The managers have no quorum or no leader, so no change is possible.
+    QuorumLost = "quorum-lost", Error;
+    /// The leader cannot reach a manager whose node is not down.
+    ManagerUnreachable = "manager-unreachable", Error;
+    /// A recovery is collecting the state from the agents.
+    Recovering = "recovering", Error;
+    /// A scheduled backup of the cluster or of a volume was not written.
+    BackupFailed = "backup-failed", Error;
+    /// A node sends no heartbeats, or has left.
+    NodeDown = "node-down", Error;
+    /// A node does not respond, but is not marked down yet.
+    NodeUnreachable = "node-unreachable", Warning;
+    /// A reboot has ended the tasks of a node.
+    NodeRestarted = "node-restarted", Warning;
+    /// A node is drained or draining. The severity rises if tasks cannot leave it.
+    Drained = "drained", Note;
+    /// A node accepts no new tasks.
+    Paused = "paused", Note;
+    /// A node reports a problem of its host, such as another program's firewall.
+    NodeProblem = "node-problem", Warning;
+    /// Several nodes have the same hostname.
+    DuplicateHostname = "duplicate-hostname", Warning;
+    /// A node runs an older `swarmd` than the others.
+    OlderVersion = "older-version", Note;
+    /// A node's clock is more than 2 s off.
+    ClockSkew = "clock-skew", Warning;
+    /// A node's data disk is 80 % full; an error from 95 %.
+    DiskFull = "disk-full", Warning;
+    /// A node's certificate was not renewed in time.
+    NodeCertificateExpiring = "node-certificate-expiring", Error;
+    /// A user's certificate expires within 14 days.
+    ClientCertificateExpiring = "client-certificate-expiring", Warning;
+    /// The root certificate expires within 90 days.
+    RootCertificateExpiring = "root-certificate-expiring", Error;
+    /// A rotation of the root certificate is waiting for nodes.
+    RootRotation = "root-rotation", Warning;
+    /// Overlay traffic does not pass between nodes that are running.
+    PathBroken = "path-broken", Error;
+    /// A path loses large packets, so the containers use a lower MTU.
+    MtuLowered = "mtu-lowered", Note;
+    /// A link, address, route or DNS server on a node is broken.
+    NetworkFault = "network-fault", Error;
+    /// A node has repaired its network setup in the last ten minutes.
+    NetworkRepaired = "network-repaired", Note;
+    /// 80 % of a network's addresses are in use.
+    AddressPoolLow = "address-pool-low", Warning;
+    /// A network has no free address.
+    AddressPoolExhausted = "address-pool-exhausted", Error;
+    /// A network's subnet overlaps a route of a node.
+    SubnetOverlap = "subnet-overlap", Warning;
+    /// A network policy names a service that is not attached.
+    PolicyUnknownService = "policy-unknown-service", Note;
+    /// A removed network is waiting for its tasks to stop.
+    Removing = "removing", Note;
+    /// Volumes are on a node that is no longer in the cluster; an error if a task needs one.
+    NodeRemoved = "node-removed", Note;
+    /// A node no longer reports a volume; an error if a task needs it.
+    Missing = "missing", Note;
+    /// A service uses a new, empty volume while another node has the data.
+    EmptyCopy = "empty-volume-copy", Warning;
+    /// A volume has returned after its slots went to a copy of it.
+    Diverged = "diverged", Warning;
+    /// A task is stopped while its volume moves; a warning after 5 s.
+    VolumeMoving = "volume-moving", Note;
+    /// Tasks are being scheduled, pulled or started, or are in their start period.
+    Starting = "starting", Note;
+    /// An update or a rollback is in progress.
+    Updating = "updating", Note;
+    /// A service is waiting for one that it depends on.
+    WaitsForService = "waits-for-service", Note;
+    /// A task has not been scheduled for 5 s, or has been in one step of starting or stopping for 5
+    /// min.
+    Stalled = "stalled", Warning;
+    /// No node meets a task's constraints, reservations, ports or volumes.
+    NoSuitableNode = "no-suitable-node", Error;
+    /// Mounting a volume does not finish.
+    WaitingForVolume = "waiting-for-volume", Error;
+    /// A volume cannot be created or mounted.
+    VolumeUnavailable = "volume-unavailable", Error;
+    /// The image does not exist.
+    ImageNotFound = "image-not-found", Error;
+    /// The registry is unreachable or denies access.
+    ImagePullFailed = "image-pull-failed", Error;
+    /// The container cannot be started.
+    StartFailed = "start-failed", Error;
+    /// The program exits with an error.
+    NonZeroExit = "non-zero-exit", Error;
+    /// The program exceeds its memory limit.
+    OutOfMemory = "out-of-memory", Error;
+    /// The health check fails.
+    Unhealthy = "unhealthy", Error;
+    /// The program of a service exits successfully instead of staying up.
+    Ended = "ended", Error;
+    /// A task fails for another reason.
+    TaskFailed = "task-failed", Error;
+    /// A run of a job has failed, and no later run has succeeded.
+    JobFailed = "job-failed", Error;
+    /// An update or a rollback was paused after a failure.
+    UpdateStopped = "update-stopped", Warning;
+    /// The last update was rolled back within the past day.
+    RolledBack = "rolled-back", Note;
+    /// Another program uses a published port on a node.
+    PortTaken = "port-taken", Warning;
+}
+
+impl Code {
+    /// The ways in which a task fails, whose codes the agents report.
+    const FAILURES: [Self; 9] = [
+        Self::VolumeUnavailable,
+        Self::ImageNotFound,
+        Self::ImagePullFailed,
+        Self::StartFailed,
+        Self::NonZeroExit,
+        Self::OutOfMemory,
+        Self::Unhealthy,
+        Self::Ended,
+        Self::TaskFailed,
+    ];
+
+    /// Returns the code of a finding.
+    #[must_use]
+    pub fn of(finding: &Finding) -> Option<Self> {
+        let mut all = Self::ALL.iter().copied();
+        all.find(|code| code.as_str() == finding.code)
+    }
+
+    /// Returns the code for a task that has failed with the reason code `reason`.
+    pub(super) fn of_failure(reason: &str) -> Self {
+        let known = Self::FAILURES
+            .into_iter()
+            .find(|code| code.as_str() == reason);
+        known.unwrap_or(Self::TaskFailed)
+    }
+
+    /// Whether the code describes a way in which tasks fail.
+    pub(super) fn is_failure(self) -> bool {
+        Self::FAILURES.contains(&self)
+    }
+
+    /// Whether the affected objects are in their desired state despite the finding.
+    pub(crate) fn is_informational(self) -> bool {
+        matches!(
+            self,
+            Self::OlderVersion
+                | Self::MtuLowered
+                | Self::NetworkRepaired
+                | Self::PolicyUnknownService
+                | Self::RolledBack
+        )
+    }
+
+    /// Whether the finding says no more than the state of a service's replicas.
+    pub(crate) fn describes_replicas(self) -> bool {
+        self.is_failure()
+            || matches!(
+                self,
+                Self::Starting
+                    | Self::WaitsForService
+                    | Self::Stalled
+                    | Self::NoSuitableNode
+                    | Self::WaitingForVolume
+                    | Self::VolumeMoving
+            )
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_manual_has_exactly_one_entry_for_each_code() {
+        let manual = include_str!("../../../docs/troubleshooting.md");
+        let (_, section) = manual.split_once("\n## Finding codes\n").unwrap();
+        let section = section.split("\n## ").next().unwrap();
+        let entries = section.lines().filter_map(|line| line.strip_prefix("| `"));
+        let entries: Vec<String> = entries
+            .map(|line| line.split(" | ").take(2).collect::<Vec<_>>().join(" "))
+            .collect();
+        let expected: Vec<String> = (Code::ALL.iter())
+            .map(|code| format!("{}` {:?}", code.as_str(), code.severity()).to_lowercase())
+            .collect();
+        assert_eq!(entries, expected);
+    }
+}

@@ -1,0 +1,52 @@
+//! Findings about the managers as a group: quorum, reachability and recovery.
+
+use swarm_manager::orchestrator::view::is_lost;
+use swarm_store::{Member, State};
+
+use super::code::Code;
+use super::facts::Facts;
+use super::findings::Findings;
+use super::nodes;
+
+pub(super) fn check(state: &State, facts: &Facts, found: &mut Findings) {
+    let voters: Vec<&Member> = facts.members.iter().filter(|member| member.voter).collect();
+    let unreachable = voters.iter().filter(|member| !member.reachable);
+    let reachable = voters.len() - unreachable.clone().count();
+    let unreachable = unreachable.filter_map(|member| state.node(&member.node_id));
+    let needed = voters.len() / 2 + 1;
+    if !facts.outdated.is_empty() {
+        let advice = match reachable < needed {
+            true => {
+                "start swarmd on the unreachable managers and unlock any that are locked. Until then containers keep running, but no changes are possible. If the managers are permanently lost, run `swarm recover`"
+            }
+            false => {
+                "try again in a few seconds; if this persists, check that the managers are running and unlocked, and reach each other on TCP port 2377"
+            }
+        };
+        let finding = found.add_general(Code::QuorumLost, "managers", &facts.outdated, advice);
+        for node in unreachable {
+            nodes::record_outage(state, node, finding, found);
+        }
+    } else {
+        let margin = match reachable.saturating_sub(needed) {
+            0 => "losing one more manager would break quorum".to_owned(),
+            spare => format!("the swarm can lose {spare} more of its managers and keep its quorum"),
+        };
+        for node in unreachable {
+            if is_lost(node) {
+                let finding = nodes::down(state, node, found);
+                found[finding].detail(format!("it is a manager: {margin}"));
+                continue;
+            }
+            let text = format!("unreachable from the leader: {margin}");
+            let advice = "start swarmd on that manager (with autolock also `swarm unlock`), and check that the other managers reach it on TCP port 2377";
+            let subject = format!("manager {}", node.hostname());
+            let finding = found.add_general(Code::ManagerUnreachable, subject, text, advice);
+            nodes::record_outage(state, node, finding, found);
+        }
+    }
+    if state.is_gathering() {
+        let (text, advice) = (swarm_manager::ca::GATHERING, "run `swarm recover`");
+        found.add_general(Code::Recovering, "swarm", text, advice);
+    }
+}

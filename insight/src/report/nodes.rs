@@ -1,0 +1,193 @@
+//! Findings about the membership and availability of nodes.
+
+use std::collections::BTreeMap;
+
+use swarm_manager::orchestrator::view::{availability, is_lost};
+use swarm_manager::scheduler::volume_affinity::{Affinity, affinity};
+use swarm_proto::names::is_attachment;
+use swarm_proto::v1::{HopState, Node, NodeAvailability, Severity, TaskState};
+use swarm_store::{State, is_older_than};
+
+use super::code::Code;
+use super::facts::Facts;
+use super::findings::{Findings, Handle};
+use super::objects;
+use crate::display;
+use crate::replica::is_running;
+
+/// Maximum number of task names in a message.
+const TASKS_SHOWN: usize = 8;
+
+pub(super) fn check(state: &State, facts: &Facts, found: &mut Findings) {
+    let descriptions = state.nodes().filter_map(|node| node.description.as_ref());
+    let newest = descriptions.map(|known| known.feature_level).max();
+    for node in state.nodes() {
+        if found.node_cause(&node.id).is_none() {
+            if is_lost(node) {
+                down(state, node, found);
+            } else if let Some(error) = facts.query_error(&node.id) {
+                unreachable(state, facts, node, error, found);
+            }
+        }
+        if is_lost(node) {
+            continue;
+        }
+        match availability(node) {
+            NodeAvailability::Active => {}
+            NodeAvailability::Pause => paused(node, found),
+            NodeAvailability::Drain => drained(state, node, found),
+        }
+        let Some(known) = &node.description else {
+            continue;
+        };
+        for problem in &known.problems {
+            let advice = "fix this on the node's host; swarmd notices the change by itself";
+            found.add(Code::NodeProblem, objects::node(node), problem, advice);
+        }
+        if is_older_than(known, newest.unwrap_or(0)) {
+            let text = format!("runs an older swarmd ({})", known.engine_version);
+            let advice = "upgrade swarmd on this node: new features are unavailable until all nodes support them";
+            found.add(Code::OlderVersion, objects::node(node), text, advice);
+        }
+    }
+    shared_hostnames(state, found);
+}
+
+/// Makes `finding` the cause of a node's outage, which affects the node's tasks and volumes.
+pub(super) fn record_outage(state: &State, node: &Node, finding: Handle, found: &mut Findings) {
+    found.set_node_cause(&node.id, finding);
+    let draft = &mut found[finding];
+    draft.affects(objects::node(node));
+    for task in state
+        .tasks_on_node(&node.id)
+        .filter(|task| is_running(task))
+    {
+        draft.affects_task(state, task);
+    }
+    for volume in state.volumes_on_node(&node.id) {
+        draft.affects(objects::volume(volume));
+    }
+}
+
+/// Reports a node that the managers have marked as down.
+pub(super) fn down(state: &State, node: &Node, found: &mut Findings) -> Handle {
+    let text = match node.status.as_ref().map(|status| status.message.as_str()) {
+        Some("left") => "down: the node has left the swarm",
+        _ => {
+            "down: no heartbeat: the host or its swarmd is stopped, or it cannot reach the managers"
+        }
+    };
+    let namesakes = state
+        .nodes()
+        .filter(|other| other.hostname() == node.hostname());
+    let reference = match namesakes.count() {
+        1 => node.hostname(),
+        _ => &node.id,
+    };
+    let advice = format!(
+        "start swarmd on that node (`systemctl start swarmd`; with autolock also `swarm unlock`), or restore its connection to the managers; if the host is permanently lost, remove it with `swarm node rm --force {reference}`"
+    );
+    let finding = found.add(Code::NodeDown, objects::node(node), text, advice);
+    record_outage(state, node, finding, found);
+    finding
+}
+
+/// Reports a node that has not responded, although the managers have not marked it as down.
+fn unreachable(state: &State, facts: &Facts, node: &Node, error: &str, found: &mut Findings) {
+    let reports = facts.hosts.values().flatten();
+    let mut faults = reports.flat_map(|host| &host.network_faults);
+    let fails_probes = faults.any(|hop| hop.peer_id == node.id && hop.state() == HopState::Broken);
+    // Without a quorum a healthy node may have no session, so only the probes of its peers count.
+    if !facts.outdated.is_empty() && !fails_probes {
+        return;
+    }
+    let text = format!("unreachable: {error}");
+    let advice = "check that the host and its swarmd are running, and read swarmd's log there";
+    let finding = found.add(Code::NodeUnreachable, objects::node(node), text, advice);
+    if fails_probes {
+        found[finding].raise(Severity::Error);
+        found[finding].detail("it does not respond to the other nodes either");
+    }
+    record_outage(state, node, finding, found);
+}
+
+fn activation_advice(node: &Node) -> String {
+    let name = node.hostname();
+    format!(
+        "run `swarm node update --availability active {name}` to let the node accept tasks again"
+    )
+}
+
+fn paused(node: &Node, found: &mut Findings) {
+    let text = "paused: no new tasks are scheduled on this node";
+    let finding = found.add(
+        Code::Paused,
+        objects::node(node),
+        text,
+        activation_advice(node),
+    );
+    found.set_node_cause(&node.id, finding);
+}
+
+fn drained(state: &State, node: &Node, found: &mut Findings) {
+    let tasks: Vec<_> = (state.tasks_on_node(&node.id))
+        .filter(|task| task.state() == TaskState::Running && !is_attachment(task))
+        .collect();
+    let names: Vec<String> = tasks
+        .iter()
+        .map(|task| display::task(state, task))
+        .collect();
+    let text = match names.is_empty() {
+        true => "drained: it runs no tasks".to_owned(),
+        false => format!(
+            "draining, but still runs {}",
+            display::short_list(&names, TASKS_SHOWN)
+        ),
+    };
+    let finding = found.add(
+        Code::Drained,
+        objects::node(node),
+        text,
+        activation_advice(node),
+    );
+    found.set_node_cause(&node.id, finding);
+    let staying = tasks
+        .iter()
+        .filter(|task| is_running(task) && task.slot != 0);
+    for task in staying.filter(|task| matches!(affinity(state, task), Affinity::Node(_))) {
+        found[finding].raise(Severity::Warning);
+        found[finding].affects_task(state, task);
+        found[finding].advise(move_advice(node));
+    }
+}
+
+/// Returns the advice for a drained node whose volumes hold tasks back.
+pub(super) fn move_advice(node: &Node) -> String {
+    let name = node.hostname();
+    format!(
+        "run `swarm node drain --move-volumes {name}` to move the remaining tasks with their volumes, or `swarm node update --availability active {name}` to keep them there"
+    )
+}
+
+/// Reports nodes that share a hostname. The comparison ignores case, as placement constraints do.
+fn shared_hostnames(state: &State, found: &mut Findings) {
+    let mut by_name: BTreeMap<String, Vec<&Node>> = BTreeMap::new();
+    for node in state.nodes() {
+        let name = node.hostname().to_lowercase();
+        by_name.entry(name).or_default().push(node);
+    }
+    for (name, nodes) in by_name.into_iter().filter(|(_, nodes)| nodes.len() > 1) {
+        let ids: Vec<&str> = nodes.iter().map(|node| node.id.as_str()).collect();
+        let text = format!(
+            "{} nodes have the same hostname, and a `node.hostname` constraint matches all of them: {}",
+            ids.len(),
+            ids.join(", ")
+        );
+        let advice = "rename one host and restart its swarmd, or remove a stale node by ID with `swarm node rm`";
+        let subject = format!("node {name}");
+        let finding = found.add_general(Code::DuplicateHostname, subject, text, advice);
+        for node in nodes {
+            found[finding].affects(objects::node(node));
+        }
+    }
+}

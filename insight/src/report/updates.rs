@@ -1,0 +1,95 @@
+//! Findings about updates that were paused or rolled back.
+
+use std::time::Duration;
+
+use swarm_manager::clock::since_epoch;
+use swarm_manager::orchestrator::view::{created_at, ended_by_itself};
+use swarm_proto::v1::{Service, Task, TaskState, UpdateState, UpdateStatus};
+
+use super::code::Code;
+use super::findings::{Findings, Handle};
+use super::objects;
+use crate::display;
+use crate::replica::ending;
+use crate::view::View;
+
+/// How long a completed rollback is reported.
+const ROLLBACK_NOTICE: Duration = Duration::from_secs(24 * 3600);
+
+/// Whether an update or a rollback is replacing the service's tasks.
+pub(super) fn is_in_progress(service: &Service) -> bool {
+    service.update_status.as_ref().is_some_and(|status| {
+        status.spec_version == service.spec_version
+            && matches!(
+                status.state(),
+                UpdateState::Updating | UpdateState::RollbackStarted
+            )
+    })
+}
+
+/// Reports a paused or rolled-back update. If the service's tasks are still failing, that `failure`
+/// is the cause, and the pause becomes a part of it.
+pub(super) fn check(
+    view: &View<'_>,
+    service: &Service,
+    failure: Option<Handle>,
+    found: &mut Findings,
+) {
+    let Some(status) = &service.update_status else {
+        return;
+    };
+    let name = service.name();
+    let what = match status.state() {
+        UpdateState::Paused => "the update was paused",
+        UpdateState::RollbackPaused => "the rollback was paused",
+        UpdateState::RollbackCompleted if service.rolled_back => {
+            let at = status.completed_at.as_ref().map_or(view.now, since_epoch);
+            if view.now.saturating_sub(at) < ROLLBACK_NOTICE {
+                let (cause, at) = (cause(view, service, status), display::time_of_day(at));
+                let text = format!("the last update was rolled back{cause} (at {at})");
+                let advice = format!(
+                    "fix the cause and update again; `swarm service ps --no-trunc {name}` lists the failed tasks"
+                );
+                found.add(Code::RolledBack, objects::service(service), text, advice);
+            }
+            return;
+        }
+        _ => return,
+    };
+    let advice = format!(
+        "run `swarm service rollback {name}` to restore the previous version, or update the service again"
+    );
+    if let Some(failure) = failure {
+        found[failure].detail(what);
+        found[failure].advise(advice);
+    } else {
+        let text = format!("{what}{}", cause(view, service, status));
+        found.add(Code::UpdateStopped, objects::service(service), text, advice);
+    }
+}
+
+/// Returns why an update failed, as ": exit code 1". Returns an empty string if that is unknown.
+fn cause(view: &View<'_>, service: &Service, status: &UpdateStatus) -> String {
+    let rolled_back = status.state() == UpdateState::RollbackCompleted;
+    // The status message names the failed task but not the cause, so find that task's error.
+    let is_named =
+        |task: &Task| status.message.contains(&task.id) && task.state() > TaskState::Running;
+    // After a rollback, the status message names no task. Look instead for a task that was created
+    // after the rolled-back update began and has failed.
+    let before = service.history.last().filter(|_| rolled_back);
+    let began = before
+        .and_then(|before| before.since.as_ref())
+        .map(since_epoch);
+    let was_rolled_back = |task: &Task| {
+        began.is_some_and(|began| created_at(task) >= began)
+            && task.spec_version != service.spec_version
+            && ended_by_itself(task)
+    };
+    let mut tasks = view.state.tasks_of_service(&service.id);
+    let failed = tasks.find(|task| is_named(task) || was_rolled_back(task));
+    match failed {
+        Some(task) => format!(": {}", ending(task).1),
+        None if ["", "rollback completed"].contains(&status.message.as_str()) => String::new(),
+        None => format!(": {}", status.message),
+    }
+}

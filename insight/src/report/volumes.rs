@@ -1,0 +1,171 @@
+//! Findings about volumes: data that is out of reach, and tasks that may run on the wrong copy.
+
+use swarm_manager::scheduler::volume_affinity::{Affinity, affinity, has_departed, next_task};
+use swarm_proto::v1::service_mode::Mode;
+use swarm_proto::v1::{ClusterVolume, Service, Severity, Task, VolumeScope};
+use swarm_proto::volume_state::VolumeState;
+use swarm_store::State;
+
+use super::code::Code;
+use super::findings::{Findings, Handle};
+use super::objects;
+
+/// Returns the state of a volume's authoritative copy.
+pub(crate) fn state_of(state: &State, volume: &ClusterVolume) -> VolumeState {
+    let node = state.node(&volume.node_id).map(|node| &**node);
+    volume.state(node, state.active_move_of(&volume.id).is_some())
+}
+
+/// Reports the volumes that are out of reach or in doubt. Volumes on a down node belong to that
+/// node's finding.
+pub(super) fn check(state: &State, found: &mut Findings) {
+    for volume in state.volumes_after("") {
+        out_of_reach(state, volume, found);
+    }
+    for service in state.services() {
+        empty_copies(state, service, found);
+        diverged_copies(state, service, found);
+    }
+}
+
+/// Returns the finding for a volume that is missing or whose node was removed, and adds it if
+/// necessary. It stays a note, without advice to give up the data, until a task needs the volume.
+fn out_of_reach(state: &State, volume: &ClusterVolume, found: &mut Findings) -> Option<Handle> {
+    let (name, host) = (volume.name(), &volume.hostname);
+    let finding = match state_of(state, volume) {
+        VolumeState::NodeRemoved => {
+            let key = (Code::NodeRemoved, volume.node_id.clone());
+            let text = format!("there are volumes on {host}, which is no longer in the cluster");
+            let advice = format!(
+                "restore the volumes that you need with `swarm volume restore`, or join {host} again"
+            );
+            found.get_or_add(key, |found| {
+                found.add_general(Code::NodeRemoved, format!("node {host}"), text, advice)
+            })
+        }
+        VolumeState::Missing => {
+            let text = match has_departed(volume) {
+                true => format!(
+                    "may have moved from {host} to a node that the restored state does not show"
+                ),
+                false => format!("is missing on {host}: the node no longer reports it"),
+            };
+            let advice = match has_departed(volume) {
+                true => format!(
+                    "start or join the node with the newer copy; if there is none, run `swarm volume revive {name}` on {host}, then `swarm volume adopt {name} {host}`"
+                ),
+                false => format!(
+                    "check the data disk of {host}, or restore the volume with `swarm volume restore`"
+                ),
+            };
+            found.get_or_add((Code::Missing, volume.id.clone()), |found| {
+                found.add(Code::Missing, objects::volume(volume), text, advice)
+            })
+        }
+        _ => return None,
+    };
+    found[finding].affects(objects::volume(volume));
+    Some(finding)
+}
+
+/// Returns the finding for the volume that `task` is waiting for, raised to an error. Returns
+/// `None` if no volume of the task's slot is out of reach.
+pub(super) fn awaited_by(state: &State, task: &Task, found: &mut Findings) -> Option<Handle> {
+    let volumes = state.volumes_of_service(task.service_name());
+    let mut volumes = volumes.filter(|volume| {
+        let mut bindings = volume.bindings.iter();
+        bindings.any(|one| one.service_name == task.service_name() && one.slot == task.slot)
+    });
+    let (volume, finding) =
+        volumes.find_map(|volume| Some((volume, out_of_reach(state, volume, found)?)))?;
+    let (name, host) = (volume.name(), &volume.hostname);
+    let forget = format!("start empty with `swarm volume forget {name} --node {host}`");
+    let draft = &mut found[finding];
+    draft.raise(Severity::Error);
+    match state_of(state, volume) {
+        VolumeState::NodeRemoved => draft.advise(format!(
+            "restore the volume with `swarm volume restore`, join {host} to the cluster again if it still has the data, or {forget}"
+        )),
+        _ if has_departed(volume) => {}
+        _ => draft.advise(format!(
+            "check the data disk of {host}; if the data is lost, restore it with `swarm volume restore`, or {forget}"
+        )),
+    }
+    Some(finding)
+}
+
+/// Reports each volume of a service that has a diverged copy on another node.
+fn diverged_copies(state: &State, service: &Service, found: &mut Findings) {
+    for used in state.volumes_of_service(service.name()) {
+        let mut copies = state.volumes_named(used.name());
+        let Some(idle) = copies.find(|one| has_diverged(state, one, used)) else {
+            continue;
+        };
+        let (name, host, there) = (used.name(), &used.hostname, &idle.hostname);
+        let text = format!("uses {name} on {host}, but {there} has a diverged copy of that volume");
+        let advice = format!(
+            "each copy may have changes that the other lacks; to use the one on {there}, run `swarm volume adopt {name} {there} --from {host}`; otherwise save what you need from it, and run `swarm volume rm {name}` on {there}"
+        );
+        let finding = found.add(Code::Diverged, objects::service(service), text, advice);
+        found[finding].affects(objects::volume(idle));
+    }
+}
+
+/// Whether `idle` is available and without slots, while slots use a restored or revived copy of it.
+fn has_diverged(state: &State, idle: &ClusterVolume, used: &ClusterVolume) -> bool {
+    let (Some(old), Some(new)) = (&idle.details, &used.details) else {
+        return false;
+    };
+    // Moving and reviving a volume keep its time of creation.
+    let is_related = new.restored_from == idle.id
+        || (old.created_at.is_some() && old.created_at == new.created_at);
+    is_related
+        && idle.bindings.is_empty()
+        && !used.bindings.is_empty()
+        && idle.scope() == VolumeScope::Local
+        && matches!(
+            state_of(state, idle),
+            VolumeState::InUse | VolumeState::Unused
+        )
+}
+
+/// Reports each volume of a job or single-replica service that was created empty while another
+/// node had, and still has, a volume of that name. With several replicas, such copies are expected.
+fn empty_copies(state: &State, service: &Service, found: &mut Findings) {
+    let mode = service.spec.as_ref().and_then(|spec| spec.mode?.mode);
+    let is_single = match mode {
+        Some(Mode::Replicated(mode)) => mode.replicas.unwrap_or(1) == 1 && mode.autoscale.is_none(),
+        Some(Mode::ReplicatedJob(job)) => job.at_once() == 1,
+        Some(Mode::Global(_) | Mode::GlobalJob(_)) => false,
+        None => true,
+    };
+    let is_suspect = |volume: &&ClusterVolume| !volume.created_beside.is_empty();
+    let mut volumes = state.volumes_of_service(service.name());
+    if !is_single || !volumes.any(|volume| is_suspect(&&**volume)) {
+        return;
+    }
+    let task = next_task(service, 1);
+    let Affinity::Node(holder) = affinity(state, &task) else {
+        return;
+    };
+    for volume in holder.volumes.into_iter().filter(is_suspect) {
+        let (name, host) = (volume.name(), &volume.hostname);
+        let original = state.volumes_named(name).find(|other| {
+            other.id != volume.id
+                && other.scope() == VolumeScope::Local
+                && !other.missing
+                && (other.created_beside.is_empty()
+                    || volume.created_beside.contains(&other.hostname))
+        });
+        let Some(there) = original.map(|original| &original.hostname) else {
+            continue;
+        };
+        let text =
+            format!("uses a further, empty copy of {name} on {host}; the data is on {there}");
+        let advice = format!(
+            "to use that data, run `swarm volume adopt {name} {there} --from {host}`; if the empty start was intended and {there}'s volume is obsolete, remove it on that node"
+        );
+        let finding = found.add(Code::EmptyCopy, objects::service(service), text, advice);
+        found[finding].affects(objects::volume(volume));
+    }
+}

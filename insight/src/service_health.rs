@@ -1,0 +1,120 @@
+//! Groups a service's tasks into replicas, and counts those that run.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use swarm_manager::orchestrator::view::is_wanted;
+use swarm_proto::v1::service_mode::Mode;
+use swarm_proto::v1::{Service, Task};
+
+use crate::display;
+use crate::replica::{ReplicaState, by_age, replica_state};
+use crate::view::View;
+
+/// The health of a service's replicas.
+#[derive(Debug, Default)]
+pub struct ServiceHealth<'a> {
+    /// Number of replicas that should run at the same time.
+    pub wanted: usize,
+    /// Number of replicas that have a running task.
+    pub running: usize,
+    /// All replicas, ordered by slot.
+    pub replicas: Vec<Replica<'a>>,
+}
+
+/// One replica: a slot of a service, or a node's instance of a global service.
+#[derive(Debug)]
+pub struct Replica<'a> {
+    /// The display name, such as "web.1".
+    pub name: String,
+    /// The replica's current state.
+    pub state: ReplicaState,
+    /// The replica's current and past tasks, oldest first.
+    pub tasks: Vec<&'a Arc<Task>>,
+}
+
+impl<'a> Replica<'a> {
+    /// Returns the task that represents the replica: the newest one that should run, or else the
+    /// last one.
+    pub(crate) fn task(&self) -> Option<&'a Arc<Task>> {
+        let wanted = self.tasks.iter().rev().find(|task| is_wanted(task));
+        wanted.or(self.tasks.last()).copied()
+    }
+}
+
+impl<'a> ServiceHealth<'a> {
+    /// Formats the counts: "1 of 2 running".
+    pub(crate) fn counts(&self) -> String {
+        format!("{} of {} running", self.running, self.wanted)
+    }
+
+    /// Returns the unhealthy replicas.
+    pub(crate) fn problems(&self) -> impl Iterator<Item = &Replica<'a>> {
+        self.replicas
+            .iter()
+            .filter(|replica| !replica.state.healthy)
+    }
+
+    /// Returns the worst unhealthy replica, preferring one that is not running.
+    #[must_use]
+    pub fn worst(&self) -> Option<&Replica<'a>> {
+        let not_running = self.problems().find(|replica| !replica.state.runs);
+        not_running.or(self.problems().next())
+    }
+}
+
+/// Computes the state of each of a service's replicas.
+#[must_use]
+pub fn service_health<'a>(view: &View<'a>, service: &'a Service) -> ServiceHealth<'a> {
+    let mode = service.spec.as_ref().and_then(|spec| spec.mode);
+    let run = service.current_run().map_or(0, |run| run.number);
+    let mut replicas: BTreeMap<(u64, &str), Vec<&Arc<Task>>> = BTreeMap::new();
+    let is_global = matches!(
+        mode.and_then(|mode| mode.mode),
+        Some(Mode::Global(_) | Mode::GlobalJob(_))
+    );
+    let wanted = match mode.and_then(|mode| mode.mode) {
+        Some(Mode::Replicated(mode)) => mode.replicas.unwrap_or(1),
+        Some(Mode::ReplicatedJob(job)) => job.at_once(),
+        Some(Mode::Global(_) | Mode::GlobalJob(_)) => 0,
+        None => 1,
+    };
+    for task in view.state.tasks_of_service(&service.id) {
+        let node = if task.slot == 0 { &*task.node_id } else { "" };
+        if task.run == run && (task.slot == 0) == is_global {
+            replicas.entry((task.slot, node)).or_default().push(task);
+        }
+    }
+    let is_job = service.spec.as_ref().is_some_and(|spec| spec.is_job());
+    if is_global || is_job {
+        // For global services and jobs, ignore slots in which no task is meant to run any more.
+        replicas.retain(|_, tasks| tasks.iter().any(|task| is_wanted(task)));
+    } else {
+        replicas.retain(|(slot, _), _| *slot <= wanted);
+        for slot in 1..=wanted.min(10_000) {
+            replicas.entry((slot, "")).or_default();
+        }
+    }
+    let mut health = ServiceHealth {
+        wanted: match is_global {
+            true => replicas.len(),
+            false => usize::try_from(wanted).unwrap_or(usize::MAX),
+        },
+        ..ServiceHealth::default()
+    };
+    for ((slot, node), tasks) in replicas {
+        let tasks = by_age(tasks);
+        let current_state = replica_state(view, &tasks);
+        let name = match slot {
+            0 => format!("{}.{}", service.name(), display::host(view.state, node)),
+            slot => format!("{}.{slot}", service.name()),
+        };
+        health.running += usize::from(current_state.runs);
+        health.replicas.push(Replica {
+            name,
+            state: current_state,
+            tasks,
+        });
+    }
+    health
+}

@@ -1,0 +1,83 @@
+//! The cluster's state at one point in time, with lazily built schedulers to explain placement.
+
+use std::cell::OnceCell;
+use std::time::Duration;
+
+use swarm_manager::orchestrator::view::{availability, is_lost};
+use swarm_manager::scheduler::Scheduler;
+use swarm_proto::v1::store_action::Action;
+use swarm_proto::v1::{
+    Node, NodeAvailability, NodeObservation, NodeState, NodeStatus, StoreAction, Transaction,
+};
+use swarm_store::State;
+
+/// The cluster's state at one point in time.
+pub struct View<'a> {
+    /// The replicated state.
+    pub state: &'a State,
+    /// The current time, as a duration since the Unix epoch.
+    pub now: Duration,
+    scheduler: OnceCell<Scheduler>,
+    with_all_nodes: OnceCell<Option<Scheduler>>,
+}
+
+impl<'a> View<'a> {
+    /// Creates a view of `state` at time `now`.
+    #[must_use]
+    pub fn new(state: &'a State, now: Duration) -> Self {
+        Self {
+            state,
+            now,
+            scheduler: OnceCell::new(),
+            with_all_nodes: OnceCell::new(),
+        }
+    }
+
+    /// Returns the scheduler's view of the state.
+    pub(crate) fn scheduler(&self) -> &Scheduler {
+        self.scheduler.get_or_init(|| Scheduler::new(self.state))
+    }
+
+    /// Returns the scheduler's view of a copy of the state in which every node is ready and active.
+    /// Returns `None` if every node already is.
+    pub(crate) fn scheduler_with_all_nodes(&self) -> Option<&Scheduler> {
+        let build = || {
+            let actions = self.state.nodes().flat_map(|node| make_available(node));
+            let transaction = Transaction {
+                actions: actions
+                    .map(|one| StoreAction { action: Some(one) })
+                    .collect(),
+                ..Transaction::default()
+            };
+            if transaction.actions.is_empty() {
+                return None;
+            }
+            let applied = self.state.apply(self.state.index() + 1, &transaction);
+            Some(Scheduler::new(&applied.ok()?.state))
+        };
+        self.with_all_nodes.get_or_init(build).as_ref()
+    }
+}
+
+/// Returns the actions that make a node active and ready.
+fn make_available(node: &Node) -> Vec<Action> {
+    let mut actions = Vec::new();
+    if availability(node) != NodeAvailability::Active {
+        let mut active = node.clone();
+        let spec = active.spec.get_or_insert_default();
+        spec.set_availability(NodeAvailability::Active);
+        spec.rolling_drain = false;
+        actions.push(Action::Update(active.into()));
+    }
+    if is_lost(node) {
+        actions.push(Action::NodeObservation(NodeObservation {
+            node_id: node.id.clone(),
+            status: Some(NodeStatus {
+                state: NodeState::Ready.into(),
+                ..NodeStatus::default()
+            }),
+            description: None,
+        }));
+    }
+    actions
+}
