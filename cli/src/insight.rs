@@ -3,6 +3,7 @@
 mod dashboard;
 mod diff;
 mod events;
+pub mod findings;
 mod period;
 mod show;
 mod status;

@@ -1,8 +1,9 @@
 //! `swarm status`
 
 use serde_json::json;
-use swarm_proto::v1::{GetReportRequest, Report, Severity};
+use swarm_proto::v1::{Finding, GetReportRequest, ObjectKind, Report, Severity};
 
+use super::findings::{self, word};
 use crate::daemon::Daemon;
 use crate::failure::{Failure, Result};
 use crate::output::{self, Text};
@@ -15,18 +16,14 @@ pub struct Status {
     format: Option<String>,
 }
 
-/// Advice that starts with this text only refers the user to `swarm why`.
-const WHY_HINT_PREFIX: &str = "`swarm why";
+/// Maximum number of affected services named for one finding.
+const SERVICES_SHOWN: usize = 8;
 /// Exit status when the report contains an error.
 const EXIT_ERROR: u8 = 2;
 
 /// Prints the status report, which has only three lines for a healthy cluster.
 pub async fn run(flags: Status, daemon: &Daemon) -> Result {
-    let report = daemon
-        .insight()
-        .get_report(GetReportRequest::default())
-        .await?;
-    let report = report.into_inner();
+    let report = findings::fetch(daemon, GetReportRequest::default()).await?;
     match flags.format.as_deref() {
         None => output::print(&text(&report))?,
         Some("json") => output::line(&as_json(&report).to_string())?,
@@ -34,32 +31,19 @@ pub async fn run(flags: Status, daemon: &Daemon) -> Result {
             return Err(format!("unknown format {other:?}: only json is supported").into());
         }
     }
-    let is_error = |finding: &swarm_proto::v1::Finding| finding.severity() == Severity::Error;
+    let is_error = |finding: &Finding| finding.severity() == Severity::Error;
     match report.findings.iter().any(is_error) {
         true => Err(Failure::Exit(EXIT_ERROR)),
         false => Ok(()),
     }
 }
 
-fn word(severity: Severity) -> &'static str {
-    match severity {
-        Severity::Note => "note",
-        Severity::Warning => "warning",
-        Severity::Error => "error",
-    }
-}
-
 fn as_json(report: &Report) -> serde_json::Value {
-    let findings = report.findings.iter().map(|finding| {
-        json!({
-            "Severity": word(finding.severity()),
-            "Subject": finding.subject,
-            "Text": finding.text,
-            "Advice": finding.advice,
-        })
-    });
+    let mut severities = report.findings.iter().map(Finding::severity);
     json!({
-        "Findings": findings.collect::<Vec<_>>(),
+        "Healthy": severities.all(|severity| severity == Severity::Note),
+        "Findings": findings::as_json(&report.findings),
+        "Outdated": report.outdated,
         "Nodes": report.nodes,
         "Managers": report.managers,
         "Leader": report.leader,
@@ -67,6 +51,7 @@ fn as_json(report: &Report) -> serde_json::Value {
         "TasksRunning": report.tasks_running,
         "SurvivesAnyNode": report.survives_any_node,
         "Because": report.because,
+        "SinglePointsOfFailure": report.single_points_of_failure,
     })
 }
 
@@ -87,27 +72,17 @@ fn text(report: &Report) -> Text {
         count(report.services, "service"),
         count(report.tasks_running, "task"),
     ));
+    if !report.outdated.is_empty() {
+        text.line("This is the last known state, and may be stale.");
+    }
     for finding in &report.findings {
-        let severity = word(finding.severity());
         text.line("");
-        text.line(&format!(
-            "{severity}  {}: {}",
-            finding.subject, finding.text
-        ));
-        // The `swarm why` hint applies to many findings, so it is printed once, below.
-        if !finding.advice.is_empty() && !finding.advice.starts_with(WHY_HINT_PREFIX) {
-            text.line(&format!("    {}", finding.advice));
-        }
+        add_finding(&mut text, finding);
     }
-    if report.findings.is_empty() {
-        text.line("No problems found.");
-    } else if (report.findings.iter()).any(|finding| finding.advice.starts_with(WHY_HINT_PREFIX)) {
-        text.line("");
-        text.line("Run `swarm why service NAME` for details and advice.");
-        text.line("");
-    } else {
-        text.line("");
-    }
+    text.line(match report.findings.is_empty() {
+        true => "No problems found.",
+        false => "",
+    });
     let survives = match report.survives_any_node {
         true => "yes".to_owned(),
         false => format!("no, because {}", report.because),
@@ -116,10 +91,42 @@ fn text(report: &Report) -> Text {
     text
 }
 
+fn add_finding(text: &mut Text, finding: &Finding) {
+    let (severity, subject) = (word(finding.severity()), &finding.subject);
+    // A manager of an older release sends no code.
+    let code = match finding.code.as_str() {
+        "" => String::new(),
+        code => format!(" [{code}]"),
+    };
+    text.line(&format!("{severity}  {subject}: {}{code}", finding.text));
+    for line in &finding.details {
+        text.line(&format!("      {line}"));
+    }
+    let services: Vec<&str> = (finding.affected.iter())
+        .filter(|object| object.kind() == ObjectKind::Service)
+        .map(|service| service.name.as_str())
+        .filter(|name| subject.strip_prefix("service ") != Some(name))
+        .collect();
+    match services.split_at_checked(SERVICES_SHOWN) {
+        Some((shown, more)) if !more.is_empty() => {
+            text.line(&format!(
+                "    Affects {} and {} more",
+                shown.join(", "),
+                more.len()
+            ));
+        }
+        _ if services.is_empty() => {}
+        _ => {
+            text.line(&format!("    Affects {}", services.join(", ")));
+        }
+    }
+    if !finding.advice.is_empty() {
+        text.line(&format!("    {}", finding.advice));
+    }
+}
+
 #[cfg(test)]
 mod tests {
-    use swarm_proto::v1::Finding;
-
     use super::*;
 
     #[test]

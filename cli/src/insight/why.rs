@@ -8,30 +8,32 @@ use crate::daemon::Daemon;
 use crate::failure::Result;
 use crate::output::{self, Text};
 
-/// Explain the state of a service, task, node, network or volume
+/// Explain the state of a stack, service, task, node, network or volume
 #[derive(clap::Args, Debug)]
 pub struct Why {
     /// Format output: 'json'
     #[arg(long)]
     format: Option<String>,
-    /// Optional object type ("service", "task", "node", "network", "volume"), then the name or ID
+    /// Optional object type ("stack", "service", "task", "node", "network", "volume"), then the name or ID
     #[arg(value_names = ["KIND", "NAME"], num_args = 1..=2, required = true)]
     what: Vec<String>,
 }
 
 /// Prints the root cause, then the details that support it.
 pub async fn run(flags: Why, daemon: &Daemon) -> Result {
-    let (kind, name) = match &flags.what[..] {
-        [kind, name] => (super::kind(kind)?, name),
-        [name, ..] => (ObjectKind::Unspecified, name),
+    let (kind, stack, name) = match &flags.what[..] {
+        [kind, name] if kind == "stack" => (ObjectKind::Unspecified, true, name),
+        [kind, name] => (super::kind(kind)?, false, name),
+        [name, ..] => (ObjectKind::Unspecified, false, name),
         [] => return Err("specify the object to explain".into()),
     };
     let request = ExplainRequest {
         kind: kind.into(),
         r#ref: name.clone(),
-        stack: false,
+        stack,
     };
-    let explanation = daemon.insight().explain(request).await?.into_inner();
+    let mut insight = daemon.insight().max_decoding_message_size(usize::MAX);
+    let explanation = insight.explain(request).await?.into_inner();
     match flags.format.as_deref() {
         None => output::print(&text(&explanation)),
         Some("json") => output::line(&as_json(&explanation).to_string()),
@@ -43,8 +45,12 @@ fn as_json(explanation: &Explanation) -> serde_json::Value {
     let parts = explanation.parts.iter().map(|part| {
         json!({"Subject": part.subject, "Well": part.well, "Text": part.text, "Lines": part.lines})
     });
+    let kind = match explanation.kind() {
+        ObjectKind::Unspecified => "stack",
+        kind => super::word(kind),
+    };
     json!({
-        "Kind": super::word(explanation.kind()),
+        "Kind": kind,
         "ID": explanation.id,
         "Name": explanation.name,
         "Well": explanation.well,
@@ -52,6 +58,8 @@ fn as_json(explanation: &Explanation) -> serde_json::Value {
         "Code": explanation.code,
         "Parts": parts.collect::<Vec<_>>(),
         "Advice": explanation.advice,
+        "Findings": super::findings::as_json(&explanation.findings),
+        "Outdated": explanation.outdated,
     })
 }
 

@@ -1,13 +1,20 @@
 //! `swarm service ls`
 
-use swarm_proto::v1::{ListServicesRequest, PortConfig, PublishMode, Service};
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use swarm_proto::v1::{
+    Finding, GetReportRequest, ListServicesRequest, ObjectKind, PortConfig, PublishMode, Service,
+    Severity,
+};
 
 use super::common;
-use crate::daemon::Daemon;
+use crate::daemon::{Daemon, PAGE_SIZE};
 use crate::failure::Result;
 use crate::filter::ParsedFilters;
+use crate::insight::findings;
 use crate::output::list::{self, Columns, Format, Row};
-use crate::output::short;
+use crate::output::{self, short};
 use crate::tasks::shown_image;
 
 /// List services
@@ -30,7 +37,11 @@ const COLUMNS: Columns = &[
     ("Replicas", "REPLICAS"),
     ("Image", "IMAGE"),
     ("Ports", "PORTS"),
+    ("Problems", "PROBLEMS"),
 ];
+
+/// How long to wait for the findings. The list is printed without them after that.
+const FINDINGS_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Prints the list of services.
 pub async fn run(flags: Ls, daemon: &Daemon) -> Result {
@@ -48,15 +59,97 @@ pub async fn run(flags: Ls, daemon: &Daemon) -> Result {
         filters: Some(given.common()),
         modes: modes.into_iter().map(str::to_owned).collect(),
         with_status: true,
+        allow_stale: true,
+        page_size: PAGE_SIZE,
         ..ListServicesRequest::default()
     };
-    let mut services = daemon.services(request).await?;
+    let (listed, findings) =
+        tokio::join!(services(daemon, request), findings(daemon, &flags.format));
+    let (mut services, outdated) = listed?;
+    if !outdated.is_empty() {
+        output::warn(&format!(
+            "{outdated}: this is the last known state, and may be stale"
+        ));
+    }
     services.sort_by_key(super::name);
-    let rows: Vec<_> = services
-        .iter()
-        .map(|service| row(service, flags.no_trunc))
+    let problems = problems(&findings);
+    let rows: Vec<_> = (services.iter())
+        .map(|service| {
+            let codes = problems
+                .get(service.id.as_str())
+                .map(|codes| codes.join(", "));
+            row(service, flags.no_trunc).with("Problems", codes.unwrap_or_default().into())
+        })
         .collect();
-    list::show(&flags.format, COLUMNS, &rows)
+    // Without a problem, the table has only Docker's columns.
+    let has_problems = services
+        .iter()
+        .any(|one| problems.contains_key(one.id.as_str()));
+    let columns = &COLUMNS[..COLUMNS.len() - usize::from(!has_problems)];
+    list::show(&flags.format, columns, &rows)
+}
+
+/// Lists the services. Also returns why the list may be stale, or an empty string.
+async fn services(
+    daemon: &Daemon,
+    mut request: ListServicesRequest,
+) -> Result<(Vec<Service>, String)> {
+    let (mut all, mut outdated) = (Vec::new(), String::new());
+    loop {
+        let page = daemon
+            .control()
+            .list_services(request.clone())
+            .await?
+            .into_inner();
+        all.extend(page.services);
+        if outdated.is_empty() {
+            outdated = page.outdated;
+        }
+        if page.next_page_token.is_empty() {
+            return Ok((all, outdated));
+        }
+        request.page_token = page.next_page_token;
+    }
+}
+
+/// Fetches the findings if `format` shows them. Returns none if the request fails, as it does for a
+/// role that is limited to some objects.
+async fn findings(daemon: &Daemon, format: &Format) -> Vec<Finding> {
+    let is_shown = match format.format.as_deref() {
+        None | Some("" | "table" | "json") => true,
+        Some(template) => template.contains("Problems") || template.contains("json ."),
+    };
+    if format.quiet || !is_shown {
+        return Vec::new();
+    }
+    let request = GetReportRequest {
+        findings_only: true,
+    };
+    match tokio::time::timeout(FINDINGS_TIMEOUT, findings::fetch(daemon, request)).await {
+        Ok(Ok(report)) => report.findings,
+        Ok(Err(_)) | Err(_) => Vec::new(),
+    }
+}
+
+/// Returns the codes of the errors and warnings that affect each service, by service ID.
+fn problems(findings: &[Finding]) -> BTreeMap<&str, Vec<&str>> {
+    let mut problems: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+    for finding in findings
+        .iter()
+        .filter(|one| one.severity() > Severity::Note)
+    {
+        for service in finding
+            .affected
+            .iter()
+            .filter(|one| one.kind() == ObjectKind::Service)
+        {
+            let codes = problems.entry(&service.id).or_default();
+            if !codes.contains(&finding.code.as_str()) {
+                codes.push(&finding.code);
+            }
+        }
+    }
+    problems
 }
 
 fn row(service: &Service, no_trunc: bool) -> Row {
