@@ -2,11 +2,13 @@
 //! volumes, and checks after each step that no slot has lost an acknowledged record.
 //!
 //! `step` draws the operations, `actions` performs them, and `ledger` holds the acknowledged
-//! records. Hosts have disks of their own, so a power cut loses what was not synced.
+//! records. Hosts have disks of their own, so a power cut loses what was not synced. Meanwhile,
+//! `status_check` verifies that `swarm status` is never healthy while a slot stays silent.
 
 mod actions;
 mod ledger;
 mod stack;
+mod status_check;
 mod step;
 mod world;
 
@@ -16,6 +18,7 @@ use std::time::Instant;
 
 use anyhow::{Context as _, Result};
 
+use self::status_check::StatusCheck;
 use self::step::Steps;
 use self::world::World;
 
@@ -47,15 +50,18 @@ impl fmt::Display for Summary {
 /// Creates a lab and runs `count` steps. The first steps are one of each kind.
 ///
 /// # Errors
-/// Fails if a record is lost, an operation fails, or the services do not run again after a step.
+/// Fails if a record is lost, an operation fails, the services do not run again after a step, or
+/// `swarm status` overlooks a failing service.
 pub fn run(seed: u64, count: usize) -> Result<Summary> {
     let mut world = World::start()?;
+    let status = StatusCheck::start(&world.ledger.0)?;
     let mut moves = 0;
     let mut steps = BTreeMap::new();
     for (number, step) in (1..=count).zip(Steps::new(seed)) {
         let begin = Instant::now();
         let has_moved = actions::perform(&mut world, &step)
             .and_then(|has_moved| world.check().map(|_| has_moved))
+            .and_then(|has_moved| status.verdict().map(|()| has_moved))
             .with_context(|| world.diagnosis())
             .with_context(|| format!("seed {seed}, step {number}: {step:?}"))?;
         eprintln!("{number:5} {:5.1?} {step:?}", begin.elapsed());

@@ -46,6 +46,7 @@ mod runtime_options;
 mod scheduling;
 mod secrets;
 mod service_parity;
+mod situations;
 mod stack_files;
 mod stacks;
 mod standalone_containers;
