@@ -26,6 +26,8 @@ const SPAN: Duration = Duration::from_secs(15 * 60);
 const SURVIVAL_CHECK_MAX: usize = 100_000;
 /// Maximum number of nodes, and of tasks per node, listed in a single-point-of-failure message.
 const NAMES_SHOWN: usize = 3;
+/// Why a task waits that stays on its lost node.
+const KEPT: &str = "its node is down";
 
 /// A hypothetical change to the cluster.
 #[derive(Clone, Debug, PartialEq)]
@@ -177,7 +179,7 @@ fn compare(state: &State, before: &Slots, after: &Slots) -> Vec<ServiceForecast>
                 },
                 waits: match (now.runs, now.waits.as_str()) {
                     (true, _) => String::new(),
-                    (false, "") => "its node is down".to_owned(),
+                    (false, "") => KEPT.to_owned(),
                     (false, waits) => waits.to_owned(),
                 },
             });
@@ -368,6 +370,10 @@ fn single_point_of_failure(host: &str, stuck: &[&TaskForecast]) -> Option<String
     let mut causes = Vec::new();
     if !pinned.is_empty() {
         causes.push(format!("it stores the volumes of {}", names(&pinned)));
+    }
+    let (kept, others): (Vec<_>, Vec<_>) = others.into_iter().partition(|task| task.waits == KEPT);
+    if !kept.is_empty() {
+        causes.push(format!("{} would not be replaced", names(&kept)));
     }
     if let Some(first) = others.first() {
         causes.push(format!(

@@ -57,6 +57,7 @@ pub(super) fn for_replicas(code: Code, service: &str, text: &str) -> String {
         Code::Ended => format!(
             "a service's program must keep running: give it another command (`swarm service update --args … {service}`), or make it a job (`--mode replicated-job`)"
         ),
+        Code::CreateFailed if has("exec:") => for_replicas(Code::StartFailed, service, text),
         Code::StartFailed => format!(
             "check the command, or use the image's default: `swarm service update --args … {service}`"
         ),

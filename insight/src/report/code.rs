@@ -118,6 +118,10 @@ codes! {
     ImageNotFound = "image-not-found", Error;
     /// The registry is unreachable or denies access.
     ImagePullFailed = "image-pull-failed", Error;
+    /// The task's networks cannot be set up on its node.
+    NetworkFailed = "network-failed", Error;
+    /// The container cannot be created, for example because its program does not exist.
+    CreateFailed = "create-failed", Error;
     /// The container cannot be started.
     StartFailed = "start-failed", Error;
     /// The program exits with an error.
@@ -142,10 +146,12 @@ codes! {
 
 impl Code {
     /// The ways in which a task fails, whose codes the agents report.
-    const FAILURES: [Self; 9] = [
+    const FAILURES: [Self; 11] = [
         Self::VolumeUnavailable,
         Self::ImageNotFound,
         Self::ImagePullFailed,
+        Self::NetworkFailed,
+        Self::CreateFailed,
         Self::StartFailed,
         Self::NonZeroExit,
         Self::OutOfMemory,

@@ -155,7 +155,7 @@ fn each_fault_of_a_service_is_one_finding() -> Result<()> {
     let sick = format!("{once} --health-cmd false --health-interval 200ms --health-retries 1");
     for (code, flags, command) in [
         ("non-zero-exit", once, "busybox false"),
-        ("start-failed", once, "busybox /no-such-program"),
+        ("create-failed", once, "busybox /no-such-program"),
         ("image-not-found", "--no-resolve-image", missing.as_str()),
         ("no-suitable-node", "--reserve-memory 900g", IDLE),
         ("unhealthy", sick.as_str(), IDLE),
