@@ -91,9 +91,13 @@ fn check_metrics(cluster: &Cluster, expected: &[&str]) -> Result<()> {
     Ok(())
 }
 
-/// The place for a check of the dashboard, which `expect` calls in every situation.
-fn check_page(_: &Cluster, _expected: &[&str]) -> Result<()> {
-    Ok(())
+/// Checks the findings on h1's dashboard, in Chromium.
+fn check_page(cluster: &Cluster, expected: &[&str]) -> Result<()> {
+    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/clients/codes.py");
+    let findings: Vec<String> = expected.iter().map(|one| format!("'{one}'")).collect();
+    let python = "/var/cache/swarm-lab/venv/bin/python -B";
+    let command = format!("{python} {script} {}", findings.join(" "));
+    cluster.host_sh("h1", &command).map(drop)
 }
 
 fn create(cluster: &Cluster, name: &str, line: &str) -> Result<()> {
