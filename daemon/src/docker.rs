@@ -1,5 +1,7 @@
 //! Connects the Docker API to this node: unix sockets, gRPC backend and access to other nodes.
 
+mod hijack_gate;
+
 use std::io;
 use std::path::Path;
 use std::sync::{Arc, Weak};
@@ -19,6 +21,7 @@ use tonic::Status;
 use tower::Layer as _;
 use tower::util::BoxCloneSyncService;
 
+use self::hijack_gate::HijackGate;
 use crate::Node;
 use crate::router::{LocalRouter, ManagerSlot};
 use crate::timing::LOCAL_CONNECT_TIMEOUT;
@@ -119,7 +122,9 @@ impl Nodes for NodeConnector {
 pub fn local(socket: LocalListener) -> impl Stream<Item = io::Result<Client>> {
     let client = |connection: Connection| {
         let principal = connection.info().principal.clone();
-        let client = match connection.hung_up() {
+        let gone = connection.hung_up();
+        let connection = HijackGate::new(connection, Connection::as_unix);
+        let client = match gone {
             Some(gone) => Client::with_disconnect_signal(connection, gone),
             None => Client::new(connection),
         };

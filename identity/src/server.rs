@@ -399,6 +399,15 @@ impl Connection {
         &self.info
     }
 
+    /// Returns the socket of a local connection.
+    #[must_use]
+    pub fn as_unix(&self) -> Option<&UnixStream> {
+        match &self.stream {
+            Either::Unix(stream) => Some(stream),
+            Either::Tls(_) => None,
+        }
+    }
+
     /// Fails if this unauthenticated connection has been evicted from the listener's pool.
     /// Otherwise registers `cx` to be woken on eviction.
     fn check_bounds(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
@@ -425,10 +434,7 @@ impl Connection {
     /// opposed to a half-close. Returns `None` for TCP, where the two cannot be distinguished.
     #[must_use]
     pub fn hung_up(&self) -> Option<impl Future<Output = ()> + Send + 'static> {
-        let Either::Unix(stream) = &self.stream else {
-            return None;
-        };
-        let same = stream.as_fd().try_clone_to_owned().ok()?;
+        let same = self.as_unix()?.as_fd().try_clone_to_owned().ok()?;
         // Use `PRIORITY` interest, so that only a hang-up wakes the future and normal I/O does not.
         // SAFETY: the `AsyncFd` owns this descriptor, so nothing replaces or closes it while the
         // `AsyncFd` exists.
