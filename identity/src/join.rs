@@ -59,6 +59,14 @@ pub enum JoinError {
         /// The gRPC error.
         status: Box<tonic::Status>,
     },
+    /// A gRPC server without the CA service answered, as Docker Swarm does.
+    #[error(
+        "{addr} is another program, such as Docker Swarm: use the address and port that `swarm join-token worker` prints on a manager"
+    )]
+    OtherProgram {
+        /// The server's address.
+        addr: String,
+    },
     /// The request timed out.
     #[error("manager {addr} did not respond within {CALL_TIMEOUT:?}")]
     Timeout {
@@ -141,7 +149,12 @@ pub async fn is_manager(net: &Arc<dyn Net>, addr: &str) -> bool {
 async fn unchecked_root(net: &Arc<dyn Net>, addr: &str) -> Result<GetRootCaResponse, JoinError> {
     let config = client_builder(Arc::new(NotYetVerified(provider())))?.with_no_client_auth();
     let mut client = ca_client(net, addr, config)?;
-    call(addr, client.get_root_ca(GetRootCaRequest {})).await
+    match call(addr, client.get_root_ca(GetRootCaRequest {})).await {
+        Err(JoinError::Call { addr, status }) if status.code() == tonic::Code::Unimplemented => {
+            Err(JoinError::OtherProgram { addr })
+        }
+        result => result,
+    }
 }
 
 /// Requests a new node's certificate from the manager at `addr`, which is verified against

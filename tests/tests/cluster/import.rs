@@ -113,6 +113,12 @@ fn side_by_side(cluster: &mut Cluster) -> Result<Vec<Engine>> {
     HOSTS.iter().try_for_each(|host| cluster.start(host))?;
     let init = format!("swarm init --advertise-addr {first} | grep 'swarm join --token.*:2477'");
     let join = sh(cluster, "h1", &init)?;
+    let at_docker = join.replace(":2477", ":2377");
+    sh(
+        cluster,
+        "h2",
+        &format!("{at_docker} 2>&1 | grep 'such as Docker Swarm'"),
+    )?;
     sh(cluster, "h2", &join)?;
     sh(cluster, "h3", &join)?;
     cluster.wait_ready_nodes("h1", 3)?;
