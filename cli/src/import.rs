@@ -25,7 +25,6 @@ mod snapshot;
 mod source;
 
 use std::collections::BTreeSet;
-use std::io::IsTerminal as _;
 
 use self::batch::Batch;
 use self::docker::Docker;
@@ -142,12 +141,6 @@ fn approve<'a>(
         let what = format!(
             "the one-off Docker service {SECRET_READER}, which mounts these secrets: {list}"
         );
-        if !flags.yes && !std::io::stdin().is_terminal() {
-            return Err(format!(
-                "the import needs your consent to start {what}; run it in a terminal, or use --yes"
-            )
-            .into());
-        }
         confirm(
             flags,
             &format!("Docker does not reveal secrets, so the import starts {what}."),
@@ -156,11 +149,11 @@ fn approve<'a>(
     Ok(secrets)
 }
 
-/// Prompts if there is a terminal, and fails unless the user agrees.
+/// Fails unless the user agrees. The end of standard input is a refusal.
 fn confirm(flags: &Import, warning: &str) -> Result {
-    match flags.yes || !std::io::stdin().is_terminal() || output::confirmed(warning)? {
+    match flags.yes || output::confirmed(warning)? {
         true => Ok(()),
-        false => Err("cancelled; nothing was changed".into()),
+        false => Err("cancelled; nothing was changed. To skip the question, use --yes".into()),
     }
 }
 

@@ -184,6 +184,10 @@ fn a_stack_moves_in_from_docker_swarm_and_back() -> Result<()> {
     assert_eq!(sh(cluster, "h1", tasks)?, before);
     expect_serving(cluster, "swarm", 1001)?;
 
+    let refused = "if echo n | swarm import --revert shop || swarm import --revert shop </dev/null";
+    sh(cluster, "h1", &format!("{refused}; then exit 1; fi"))?;
+    assert_eq!(sh(cluster, "h1", tasks)?, before);
+
     sh(cluster, "h1", "swarm import --yes --revert shop")?;
     expect_serving(cluster, "docker", 1000)?;
     let constraints =
