@@ -111,5 +111,6 @@ impl Task {
 pub struct File {
     #[serde(rename = "ID")]
     pub id: String,
+    pub created_at: String,
     pub spec: FileSpec,
 }

@@ -199,8 +199,15 @@ fn warn_if_shared(snapshot: &Snapshot, group: &Group, network: &Value, batch: &m
 
 fn add_secret(snapshot: &Snapshot, secret: &File, batch: &mut Batch) -> Result<(), String> {
     let name = &secret.spec.name;
-    if snapshot.here.secrets.iter().any(|it| it.name() == name) {
-        batch.skip("secret", name);
+    if let Some(ours) = snapshot.here.secrets.iter().find(|it| it.name() == name) {
+        let ours = ours.meta.as_ref().and_then(|meta| meta.updated_at);
+        let theirs = secret.created_at.parse::<prost_types::Timestamp>().ok();
+        match ours.zip(theirs) {
+            Some((ours, theirs)) if ours.seconds < theirs.seconds => batch.warn(format!(
+                "secret {name} is older here than in Docker, and is kept; to get Docker's, first run `swarm secret rm {name}`"
+            )),
+            _ => batch.skip("secret", name),
+        }
     } else if !is_unset(&secret.spec.driver) {
         return Err(format!(
             "secret {name} comes from a driver, which may give each task another value: create it here with `swarm secret create`"

@@ -201,6 +201,30 @@ fn writers_move_together_or_prevent_the_import() {
 }
 
 #[test]
+fn a_secret_that_docker_has_replaced_since_its_import_is_reported() {
+    let mut swarm = swarm([&[]; 3]);
+    add(&mut swarm, "shop_web", "data", &[(1, "d1")], |service| {
+        service["Spec"]["TaskTemplate"]["ContainerSpec"]["Secrets"] =
+            json!([{"SecretID": "id", "SecretName": "key"}]);
+    });
+    let mut ours = v1::Secret::default();
+    let spec = ours.spec.get_or_insert_default();
+    spec.annotations.get_or_insert_default().name = "key".into();
+    ours.meta.get_or_insert_default().updated_at = "2026-02-01T00:00:00Z".parse().ok();
+    swarm.here.secrets.push(ours);
+    for (created, is_newer) in [
+        ("2026-01-01T00:00:00.5Z", false),
+        ("2026-03-01T00:00:00.5Z", true),
+    ] {
+        let theirs = json!({"ID": "id", "CreatedAt": created, "Spec": {"Name": "key"}});
+        swarm.secrets = vec![parse(theirs)];
+        let warnings = plan(&swarm).warnings;
+        let is_reported = warnings.iter().any(|it| it.contains("older here"));
+        assert_eq!(is_reported, is_newer);
+    }
+}
+
+#[test]
 fn references_and_dynamic_ports_are_translated() {
     let mut swarm = swarm([&[]; 3]);
     let options = json!({"com.docker.network.driver.overlay.vxlanid_list": "4097"});
