@@ -42,7 +42,7 @@ fn is_due(snapshot: &Snapshot, source: &Source, flags: &Import, batch: &mut Batc
     let is_named = flags.service.iter().any(|named| named == name);
     match (source.phase, snapshot.has(source)) {
         (Phase::Active, true) => batch.refuse(format!(
-            "service {name} exists here, and no import has stopped it in Docker: remove or rename one of the two"
+            "service {name} exists here, and also runs in Docker: if it was deployed there again after its import, stop it with `docker service rollback {name}`; otherwise remove or rename one of the two"
         )),
         (_, true) => batch.skip("service", name),
         (Phase::Active, false) if source.is_job() => batch.refuse(format!(
@@ -102,7 +102,11 @@ pub fn left_behind(snapshot: &Snapshot, flags: &Import) -> BTreeSet<String> {
             });
         let (anonymous, named): (Vec<_>, Vec<_>) = unused.partition(|it| mounts::is_anonymous(it));
         lines.extend(named.iter().map(|name| {
-            format!("volume {name} on {node}: no service uses this copy; to copy it, add --volume {name}@{node}")
+            let mut ours = snapshot.here.volumes.iter();
+            match ours.any(|it| it.name() == *name && it.node_id == host.node.id) {
+                true => format!("volume {name} on {node}: a volume of that name is already here"),
+                false => format!("volume {name} on {node}: no service uses this copy; to copy it, add --volume {name}@{node}"),
+            }
         }));
         let count = anonymous.len();
         lines.extend((count > 0).then(|| {

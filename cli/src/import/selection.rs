@@ -131,6 +131,11 @@ fn other_volumes(
 ) -> Result<BTreeSet<String>, String> {
     let uses = groups.iter().flat_map(|group| group.uses(snapshot));
     let mounted: BTreeSet<String> = uses.map(|one| one.name).collect();
+    let is_here = |name: &&String| snapshot.here.volumes.iter().any(|it| it.name() == *name);
+    let in_docker = |name: &&String| snapshot.hosts.iter().any(|it| it.volume(name).is_some());
+    if let Some(name) = (flags.keep_volume.iter()).find(|it| !is_here(it) && !in_docker(it)) {
+        return Err(format!("--keep-volume: there is no volume {name}"));
+    }
     let mut others = BTreeSet::new();
     for (name, node) in &flags.volume {
         let mut hosts = snapshot

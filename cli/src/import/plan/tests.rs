@@ -225,6 +225,27 @@ fn a_secret_that_docker_has_replaced_since_its_import_is_reported() {
 }
 
 #[test]
+fn volumes_are_checked_against_those_that_are_here() {
+    let mut swarm = swarm([&["old"], &[], &[]]);
+    let flags = Import {
+        keep_volume: vec!["odl".into()],
+        ..Import::default()
+    };
+    let refusal = selection::groups(&swarm, &flags).err().unwrap();
+    assert_eq!(refusal, "--keep-volume: there is no volume odl");
+
+    let left = |swarm: &Snapshot| super::left_behind(swarm, &flags).pop_first().unwrap();
+    assert!(left(&swarm).ends_with("add --volume old@h1"));
+    let mut ours = v1::ClusterVolume {
+        node_id: "n1".into(),
+        ..v1::ClusterVolume::default()
+    };
+    ours.details.get_or_insert_default().name = "old".into();
+    swarm.here.volumes.push(ours);
+    assert!(left(&swarm).ends_with("is already here"));
+}
+
+#[test]
 fn references_and_dynamic_ports_are_translated() {
     let mut swarm = swarm([&[]; 3]);
     let options = json!({"com.docker.network.driver.overlay.vxlanid_list": "4097"});
