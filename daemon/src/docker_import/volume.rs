@@ -76,16 +76,16 @@ impl Importer {
         if pass == ImportPass::Final {
             check_no_writers(engine, &source).await?;
         }
-        let data = PathBuf::from(&source.mountpoint);
         match (result.outcome(), pass) {
             (ImportOutcome::Created | ImportOutcome::Replaced, ImportPass::Check) => {
-                (result.total_bytes, result.files) = self.check_space(name, data).await?;
+                (result.total_bytes, result.files) =
+                    self.check_space(name, data_dir(&source).await).await?;
             }
             (ImportOutcome::Created | ImportOutcome::Replaced, _) => {
                 let is_final = pass == ImportPass::Final;
                 let mode = if is_final { Mode::Final } else { Mode::Live };
                 let staged = volumes.stage_import(record.clone()).await.map_err(status)?;
-                let done = copy(data, staged, mode, client).await?;
+                let done = copy(data_dir(&source).await, staged, mode, client).await?;
                 (result.total_bytes, result.copied_bytes) = (done.total_bytes, done.sent_bytes);
                 result.files = done.changed_entries;
                 if is_final {
@@ -155,6 +155,14 @@ fn record(source: &DockerVolume, info: &Value) -> Result<Volume, Status> {
     })
 }
 
+/// Returns the volume's directory. Like Docker, follows a symlink with which the host's
+/// administrator has moved it to another disk; no container can create that link.
+async fn data_dir(volume: &DockerVolume) -> PathBuf {
+    let resolved = tokio::fs::canonicalize(&volume.mountpoint).await;
+    // Reading the directory reports the error.
+    resolved.unwrap_or_else(|_| PathBuf::from(&volume.mountpoint))
+}
+
 async fn check_no_writers(engine: &Engine, volume: &DockerVolume) -> Result<(), Status> {
     let running: Vec<Container> = engine.get("/containers/json").await?;
     match running.iter().find(|one| one.writes_to(volume)) {
@@ -207,5 +215,23 @@ async fn copy(
         (Err(error), Ok(_) | Err(swarm_transfer::Error::Connection(_))) | (_, Err(error)) => {
             Err(internal(error))
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_volume_whose_directory_is_a_symlink_can_be_read() {
+        let dir = tempfile::tempdir().unwrap();
+        let link = dir.path().join("_data");
+        std::fs::create_dir(dir.path().join("disk")).unwrap();
+        std::os::unix::fs::symlink("disk", &link).unwrap();
+        let volume = DockerVolume {
+            mountpoint: link.display().to_string(),
+            ..DockerVolume::default()
+        };
+        swarm_transfer::measure(&data_dir(&volume).await).unwrap();
     }
 }
