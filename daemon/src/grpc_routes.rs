@@ -10,13 +10,13 @@ use swarm_proto::defaults::MESSAGE_MAX;
 use swarm_proto::v1::insight_server::InsightServer;
 use swarm_proto::v1::node_local_server::NodeLocalServer;
 use tonic::service::Routes;
-use tonic_health::pb::health_server::HealthServer;
-use tonic_health::server::{HealthReporter, HealthService};
+use tonic_health::server::HealthReporter;
 
 use crate::local_service::LocalService;
 use crate::node::Node;
 use crate::query_context::NodeQueryContext;
 use crate::recovery_service;
+use crate::reflection::with_reflection;
 use crate::router::{LocalRouter, ManagerSlot};
 
 /// Services that every node has on its local socket.
@@ -52,18 +52,4 @@ pub fn local_services(
     // The default reporter marks the server as a whole (the empty service name) as serving.
     let routes = with_reflection(routes, HealthReporter::new())?;
     Ok(LocalRouter::new(routes, OWN_SERVICES, slot))
-}
-
-/// Adds the gRPC health and reflection services. With reflection, clients need no .proto files.
-pub(crate) fn with_reflection(routes: Routes, health: HealthReporter) -> Result<Routes> {
-    let reflection = || {
-        tonic_reflection::server::Builder::configure()
-            .register_encoded_file_descriptor_set(swarm_proto::FILE_DESCRIPTOR_SET)
-    };
-    Ok(routes
-        .add_service(reflection().build_v1()?)
-        .add_service(reflection().build_v1alpha()?)
-        .add_service(HealthServer::new(HealthService::from_health_reporter(
-            health,
-        ))))
 }

@@ -30,6 +30,7 @@ pub mod query_context;
 mod quorum_recovery;
 mod raft_dir;
 mod recovery_service;
+mod reflection;
 pub mod router;
 mod run_dir;
 pub mod settings;

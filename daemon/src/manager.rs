@@ -231,7 +231,7 @@ impl RunningManager {
             .routes()
             .add_service(raft.service())
             .add_service(quorum_recovery::service(&raft, context.inventories()));
-        let routes = crate::grpc_routes::with_reflection(routes, health.clone())?;
+        let routes = crate::reflection::with_reflection(routes, health.clone())?;
         let (urgent, urgent_connections) = mpsc::channel(URGENT_CONNECTIONS);
         let serve = |routes, incoming| {
             let check = ca::admission(Arc::clone(raft.store()));
