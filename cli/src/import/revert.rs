@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use swarm_proto::v1::{Mount, MountType, Node, NodeState};
 use swarm_proto::volume_record::is_built_in;
 
 use super::docker::Docker;
@@ -58,15 +59,36 @@ impl Revert {
         };
         for source in stopped().filter(|it| it.phase == Phase::Stopped && it.replicas() > 0) {
             revert.check_volumes(snapshot, source);
+            revert.check_other_writers(snapshot, source);
             revert.warnings.extend(mounts::way_back_warning(source));
         }
         revert
     }
 
+    /// Reports nodes that are down, if a task that still runs there would write to the same data as
+    /// Docker's. Only plain local volumes are separate copies.
+    fn check_other_writers(&mut self, snapshot: &Snapshot, source: &Source) {
+        let is_shared = |mount: &Mount| match mount.r#type() {
+            MountType::Volume => !is_local(mount),
+            other => other == MountType::Bind,
+        };
+        let mounts = mounts::all(source);
+        let Some(shared) = mounts.iter().find(|it| !it.read_only && is_shared(it)) else {
+            return;
+        };
+        let is_down = |node: &&Node| node.status.iter().any(|it| it.state() == NodeState::Down);
+        for node in (snapshot.here.nodes.iter().filter(is_down)).filter(|_| snapshot.has(source)) {
+            let (name, node, data) = (source.name(), node.hostname(), &shared.source);
+            self.problems.insert(format!(
+                "node {node} is down here, and {name} may still write to {data} there: start its swarmd, or switch the host off and run `swarm node rm {node}`"
+            ));
+        }
+    }
+
     /// Reports each slot that Docker would start on a new, empty volume.
     fn check_volumes(&mut self, snapshot: &Snapshot, source: &Source) {
         let mut local = mounts::lasting(source);
-        local.retain(|it| is_built_in(&it.volume_driver) && it.volume_options.is_empty());
+        local.retain(is_local);
         let homes = (source.slots.iter()).filter_map(|(slot, id)| Some((*slot, id.as_ref()?)));
         for (slot, id) in homes.filter(|_| !local.is_empty()) {
             let user = format!("{}.{slot}", source.name());
@@ -134,4 +156,9 @@ impl Revert {
         handover::stop_here(docker.daemon, &self.here).await?;
         handover::start_in_docker(docker, &self.in_docker).await
     }
+}
+
+/// Whether a volume's data is in its node's own data directory.
+fn is_local(mount: &Mount) -> bool {
+    is_built_in(&mount.volume_driver) && mount.volume_options.is_empty()
 }

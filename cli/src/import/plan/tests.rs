@@ -491,3 +491,23 @@ fn volumes_come_only_if_every_manager_can_place_their_slots() {
     description.feature_level = swarm_proto::level::LEVEL;
     assert!(plan(&swarm).problems.is_empty());
 }
+
+#[test]
+fn the_way_back_starts_no_second_writer_beside_a_node_that_is_down() {
+    for (kind, from, is_allowed) in [("volume", "data", true), ("bind", "/nfs", false)] {
+        let mut swarm = swarm([&["data"]; 3]);
+        add(&mut swarm, "shop_db", from, &[(1, "d2")], |service| {
+            service["Spec"]["TaskTemplate"]["ContainerSpec"]["Mounts"][0]["Type"] = json!(kind);
+        });
+        stop_all(&mut swarm, 0);
+        let mut imported = v1::Service::default();
+        let spec = imported.spec.get_or_insert_default();
+        spec.annotations.get_or_insert_default().name = "shop_db".into();
+        swarm.here.services.push(imported);
+        swarm.here.nodes.push(our_node(2));
+        assert!(way_back(&swarm).1);
+        let status = swarm.here.nodes[0].status.get_or_insert_default();
+        status.set_state(v1::NodeState::Down);
+        assert_eq!(way_back(&swarm).1, is_allowed);
+    }
+}
