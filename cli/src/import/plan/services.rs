@@ -223,9 +223,11 @@ fn check_ports(snapshot: &Snapshot, spec: &ServiceSpec, batch: &mut Batch) {
 
 fn warn_about_mounts(source: &Source, batch: &mut Batch) {
     let name = source.name();
-    let is_placed = source.is_global()
-        || (source.spec["TaskTemplate"]["Placement"]["Constraints"].as_array())
-            .is_some_and(|constraints| !constraints.is_empty());
+    let constraints = source.spec["TaskTemplate"]["Placement"]["Constraints"].as_array();
+    let constraints = constraints.into_iter().flatten().filter_map(Value::as_str);
+    let mut keys = constraints.filter_map(|text| Some(text.split_once("==")?.0.trim()));
+    let is_placed =
+        source.is_global() || keys.any(|key| ["node.id", "node.hostname"].contains(&key));
     for mount in mounts::all(source) {
         let (from, to) = (&mount.source, &mount.target);
         batch.warn(match mount.r#type() {
@@ -236,7 +238,7 @@ fn warn_about_mounts(source: &Source, batch: &mut Batch) {
                 "service {name} binds {from}, which has none of this cluster's containers and volumes"
             ),
             MountType::Bind if !mount.read_only && !is_placed => format!(
-                "service {name} writes to the host's {from} and has no constraint, so its tasks may start on other nodes than in Docker"
+                "service {name} writes to the host's {from} and no constraint names its node, so its tasks may start on other nodes than in Docker"
             ),
             MountType::Volume if !from.is_empty() && mounts::is_per_task(&mount) => format!(
                 "service {name}: each task has a new volume at {to}, so the data there does not come"

@@ -511,3 +511,23 @@ fn the_way_back_starts_no_second_writer_beside_a_node_that_is_down() {
         assert_eq!(way_back(&swarm).1, is_allowed);
     }
 }
+
+#[test]
+fn a_writable_bind_is_reported_unless_a_constraint_names_one_node() {
+    for (constraint, is_reported) in [
+        ("node.role == worker", true),
+        ("node.hostname == h2", false),
+    ] {
+        let mut swarm = swarm([&[]; 3]);
+        add(&mut swarm, "shop_db", "/srv", &[(1, "d2")], |service| {
+            let task = &mut service["Spec"]["TaskTemplate"];
+            task["ContainerSpec"]["Mounts"][0]["Type"] = json!("bind");
+            task["Placement"]["Constraints"] = json!([constraint]);
+        });
+        let warnings = plan(&swarm).warnings;
+        let found = warnings
+            .iter()
+            .any(|it| it.contains("writes to the host's /srv"));
+        assert_eq!(found, is_reported);
+    }
+}
