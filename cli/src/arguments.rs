@@ -51,7 +51,7 @@ pub fn parse(words: impl IntoIterator<Item = OsString>) -> Result<Cli, clap::Err
     let plain = adapted(program(), &next_word_is_the_value);
     let matches = plain.try_get_matches_from(&words).or_else(|error| {
         if error.kind() != ErrorKind::TooManyValues {
-            return Err(error);
+            return with_ps_option(&words).ok_or(error);
         }
         // Retry with boolean flags accepting a value (`--force=true`). The first attempt does not
         // allow this, because `--help` would then show a value for every boolean flag.
@@ -62,6 +62,15 @@ pub fn parse(words: impl IntoIterator<Item = OsString>) -> Result<Cli, clap::Err
         invocation: Invocation::of(&matches),
         ..Cli::from_arg_matches(&matches)?
     })
+}
+
+/// Parses `top CONTAINER -H`, in which `-H` has no value, and so is the option of `ps`.
+fn with_ps_option(words: &[OsString]) -> Option<clap::ArgMatches> {
+    let (last, rest) = words.split_last().filter(|(last, _)| *last == "-H")?;
+    let escaped = rest.iter().cloned().chain(["--".into(), last.clone()]);
+    let matches = program().try_get_matches_from(escaped).ok()?;
+    let has_options = matches.subcommand_matches("top")?.contains_id("ps_options");
+    has_options.then_some(matches)
 }
 
 /// Returns the definition of the command line with its complete help.

@@ -97,8 +97,11 @@ fn the_remote_node_is_not_confused_with_other_arguments() {
         "service create --host a:1.2.3.4 -H h1 nginx",
         "service rm web --host=h1",
         "exec -H h1 web.1 curl -H a:b",
+        "top web -H h1",
+        "-H h1 top web -H",
     ] {
         assert_eq!(remote(line).as_deref(), Some("h1"), "{line}");
     }
     assert_eq!(remote("service create --host a:1.2.3.4 curl -H a:b"), None);
+    assert!(read(&["rm", "web", "-H"]).is_err());
 }
