@@ -111,10 +111,6 @@ async fn probe_managers(
 
 /// Fetches host information ([`Facts::hosts`]) from every node that is not down, with the last log
 /// lines of failing services.
-pub async fn query_hosts(access: &dyn ClusterAccess, state: &State, clock: &Clock) -> Hosts {
-    host_results(access, state, clock).collect().await
-}
-
 fn host_results<'a>(
     access: &'a dyn ClusterAccess,
     state: &State,

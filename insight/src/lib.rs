@@ -26,7 +26,7 @@ use swarm_proto::v1::{CheckNodeResponse, InfoResponse, Trial};
 use swarm_store::Consensus;
 use tonic::Status;
 
-pub use crate::gather::{Observation, observe, query_hosts};
+pub use crate::gather::{Observation, observe};
 use crate::journal::Journal;
 pub use crate::service::InsightService;
 
