@@ -20,6 +20,8 @@ const STABLE_AFTER: Duration = Duration::from_secs(60);
 
 /// Reason code for a service whose program exits successfully instead of staying up.
 const ENDED: &str = "ended";
+/// Reason code for a failure without a more specific code.
+const TASK_FAILED: &str = "task-failed";
 
 /// The state of one replica.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -101,9 +103,35 @@ pub(crate) fn failures<'a>(tasks: &[&'a Arc<Task>]) -> Vec<&'a Arc<Task>> {
     tasks.iter().rev().filter(failed).copied().collect()
 }
 
+/// The failure after which a task was created.
+struct Failure {
+    code: String,
+    /// A description, such as "exit code 1".
+    how: String,
+    /// Whether the program had started.
+    began: bool,
+}
+
+/// Returns the failure that `task` follows, or `None` if it is the first task or replaces one that
+/// the cluster has stopped. The restart count cannot tell, because a task that moves inherits it.
+fn failure_before(task: &Task, tasks: &[&Arc<Task>]) -> Option<Failure> {
+    task.not_before.as_ref()?;
+    let Some(last) = failures(tasks).first().copied() else {
+        return Some(Failure {
+            code: TASK_FAILED.to_owned(),
+            how: "the previous task has failed, and is no longer in the task history".to_owned(),
+            began: true,
+        });
+    };
+    let (code, how) = ending(last);
+    let began = last.running_since.is_some()
+        || exit_code(last).is_some()
+        || [ENDED, "unhealthy"].contains(&code.as_str());
+    Some(Failure { code, how, began })
+}
+
 /// Computes a replica's state from its tasks, which are ordered oldest first.
 pub(crate) fn replica_state(view: &View<'_>, tasks: &[&Arc<Task>]) -> ReplicaState {
-    let failed = failures(tasks);
     let Some(task) = current(tasks) else {
         return without_task(view, tasks);
     };
@@ -127,10 +155,11 @@ pub(crate) fn replica_state(view: &View<'_>, tasks: &[&Arc<Task>]) -> ReplicaSta
         );
         return ReplicaState::problem("node-down", "its node is down", text);
     }
+    let failure = failure_before(task, tasks);
     let current_state = match task.state() {
-        TaskState::Running => return running(view, task, host, &failed),
-        TaskState::New | TaskState::Pending => waiting(view, task, &failed),
-        _ => starting(view, task, host, &failed),
+        TaskState::Running => return running(view, task, host, failure.as_ref()),
+        TaskState::New | TaskState::Pending => waiting(view, task, failure.as_ref()),
+        _ => starting(view, task, host, failure.as_ref()),
     };
     // The task being replaced may still be serving.
     let serves = |old: &&Arc<Task>| {
@@ -147,7 +176,7 @@ pub(crate) fn replica_state(view: &View<'_>, tasks: &[&Arc<Task>]) -> ReplicaSta
     }
 }
 
-fn running(view: &View<'_>, task: &Task, host: &str, failed: &[&Arc<Task>]) -> ReplicaState {
+fn running(view: &View<'_>, task: &Task, host: &str, failure: Option<&Failure>) -> ReplicaState {
     let since = task.running_since.as_ref();
     let elapsed = for_duration(since, view.now);
     if !is_good(task) {
@@ -167,8 +196,8 @@ fn running(view: &View<'_>, task: &Task, host: &str, failed: &[&Arc<Task>]) -> R
         view.now.saturating_sub(since_epoch(since))
     });
     let text = format!("runs on {host}{elapsed}");
-    let current_state = match failed.first() {
-        Some(last) if task.restarts > 0 && ran < STABLE_AFTER => restarted(task, last, &text),
+    let current_state = match failure {
+        Some(last) if ran < STABLE_AFTER => restarted(task, last, &text),
         _ => ReplicaState::healthy(text),
     };
     ReplicaState {
@@ -178,28 +207,31 @@ fn running(view: &View<'_>, task: &Task, host: &str, failed: &[&Arc<Task>]) -> R
 }
 
 /// Describes a recently restarted task as unhealthy, citing the failure of its predecessor `last`.
-fn restarted(task: &Task, last: &Task, text: &str) -> ReplicaState {
-    let (code, how) = ending(last);
-    let text = format!("{text}, after {}: {how}", in_a_row(task));
-    ReplicaState::failure(&code, &how, text)
+fn restarted(task: &Task, last: &Failure, text: &str) -> ReplicaState {
+    let text = format!("{text}, after {}: {}", in_a_row(task), last.how);
+    ReplicaState::failure(&last.code, &last.how, text)
 }
 
 /// Describes a task that has no node yet.
-fn waiting(view: &View<'_>, task: &Task, failed: &[&Arc<Task>]) -> ReplicaState {
+fn waiting(view: &View<'_>, task: &Task, failure: Option<&Failure>) -> ReplicaState {
     let status = task.status.as_ref();
     let Some(reason) = status.and_then(|status| status.reason.as_ref()) else {
-        return match failed.first() {
+        return match failure {
             Some(last) if restart_delay_left(view, task).is_some() => delayed(view, task, last),
-            Some(last) if task.restarts > 0 => restarted(task, last, "is waiting to be scheduled"),
-            _ => {
+            Some(last) => restarted(task, last, "is waiting to be scheduled"),
+            None => {
                 let text = "is waiting to be scheduled".to_owned();
                 ReplicaState::problem("pending", "waiting for a node", text)
             }
         };
     };
     let message = &reason.message;
-    match (reason.code.as_str(), failed.first()) {
+    match (reason.code.as_str(), failure) {
         (RESTART_DELAYED, Some(last)) => delayed(view, task, last),
+        // The previous task still has the slot's fixed address.
+        (RESTART_DELAYED, None) => {
+            ReplicaState::problem("replacing", message, format!("is waiting: {message}"))
+        }
         (WAITS_FOR_SERVICE, _) => ReplicaState::problem(&reason.code, message, message.clone()),
         _ => {
             let elapsed = for_duration(reason.since.as_ref(), view.now);
@@ -213,8 +245,8 @@ fn waiting(view: &View<'_>, task: &Task, failed: &[&Arc<Task>]) -> ReplicaState 
 }
 
 /// Describes a task that is assigned to a node but not running yet.
-fn starting(view: &View<'_>, task: &Task, host: &str, failed: &[&Arc<Task>]) -> ReplicaState {
-    if let Some(last) = failed.first()
+fn starting(view: &View<'_>, task: &Task, host: &str, failure: Option<&Failure>) -> ReplicaState {
+    if let Some(last) = failure
         && restart_delay_left(view, task).is_some()
     {
         return delayed(view, task, last);
@@ -222,7 +254,7 @@ fn starting(view: &View<'_>, task: &Task, host: &str, failed: &[&Arc<Task>]) -> 
     let status = task.status.clone().unwrap_or_default();
     if task.desired_state() < TaskState::Running && status.state() >= TaskState::Ready {
         let text = format!("is ready on {host}, waiting for the previous task to stop");
-        return match failed.first().filter(|_| task.restarts > 0) {
+        return match failure {
             Some(last) => restarted(task, last, &text),
             None => ReplicaState::problem("replacing", "waiting for the previous task", text),
         };
@@ -239,26 +271,25 @@ fn starting(view: &View<'_>, task: &Task, host: &str, failed: &[&Arc<Task>]) -> 
         "is starting on {host}: {doing}{}",
         for_duration(status.timestamp.as_ref(), view.now)
     );
-    match failed.first().filter(|_| task.restarts > 0) {
+    match failure {
         Some(last) => restarted(task, last, &text),
         None => ReplicaState::problem("starting", doing, text),
     }
 }
 
 /// Describes a task that is waiting out the restart delay after a failure.
-fn delayed(view: &View<'_>, task: &Task, last: &Task) -> ReplicaState {
-    let (code, how) = ending(last);
+fn delayed(view: &View<'_>, task: &Task, last: &Failure) -> ReplicaState {
+    let Failure { code, how, began } = last;
     let when = restart_delay_left(view, task).map_or_else(
         || "now".to_owned(),
         |left| format!("in {}", format_duration(left + Duration::from_secs(1))),
     );
-    let began = last.running_since.is_some() || exit_code(last).is_some();
-    let verb = match began || [ENDED, "unhealthy"].contains(&code.as_str()) {
+    let verb = match began {
         true => "ended",
         false => "could not be started",
     };
     let text = format!("{verb}: {how}; retrying {when}, after {}", in_a_row(task));
-    ReplicaState::failure(&code, &how, text)
+    ReplicaState::failure(code, how, text)
 }
 
 /// Describes a slot that has no current task.
@@ -287,6 +318,15 @@ fn without_task(view: &View<'_>, tasks: &[&Arc<Task>]) -> ReplicaState {
             let why = gave_up(&policy);
             let text = format!("ended: {how}; will not be restarted: {why}");
             ReplicaState::failure(&code, &how, text)
+        }
+        _ if policy.condition() == RestartCondition::None
+            && last.desired_state() == TaskState::Shutdown =>
+        {
+            let brief = format!(
+                "was stopped, and will not be restarted: {}",
+                gave_up(&policy)
+            );
+            ReplicaState::failure(TASK_FAILED, &brief, brief.clone())
         }
         _ => {
             let text = "is waiting to be restarted".to_owned();

@@ -41,6 +41,7 @@ use crate::view::View;
 pub fn report(view: &View<'_>, facts: &Facts) -> Report {
     let state = view.state;
     let mut found = Findings::default();
+    nodes::check_upgrades(view, facts, &mut found);
     managers::check(state, facts, &mut found);
     // No agent can have a session with the managers until `swarm recover` has finished.
     if !state.is_gathering() {

@@ -1,11 +1,13 @@
 //! Groups a service's tasks into replicas, and counts those that run.
 
-use std::collections::BTreeMap;
+use std::cell::LazyCell;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use swarm_manager::orchestrator::view::is_wanted;
+use swarm_manager::orchestrator::view::{created_at, is_wanted};
+use swarm_manager::scheduler::volume_affinity::next_task;
 use swarm_proto::v1::service_mode::Mode;
-use swarm_proto::v1::{Service, Task};
+use swarm_proto::v1::{Service, Task, TaskState};
 
 use crate::display;
 use crate::replica::{ReplicaState, by_age, replica_state};
@@ -63,6 +65,21 @@ impl<'a> ServiceHealth<'a> {
     }
 }
 
+/// Whether the newest of the tasks has failed.
+fn has_failed(tasks: &[&Arc<Task>]) -> bool {
+    let newest = tasks
+        .iter()
+        .max_by_key(|task| (created_at(task), task.restarts));
+    newest.is_some_and(|task| matches!(task.state(), TaskState::Failed | TaskState::Rejected))
+}
+
+/// Returns the IDs of the nodes that could run a new task of a global service.
+pub(crate) fn eligible_nodes(view: &View<'_>, service: &Service) -> BTreeSet<String> {
+    let nodes = view.scheduler().obstacles(&next_task(service, 0));
+    let eligible = nodes.into_iter().filter(|(_, obstacle)| obstacle.is_none());
+    eligible.map(|(node, _)| node.id.clone()).collect()
+}
+
 /// Computes the state of each of a service's replicas.
 #[must_use]
 pub fn service_health<'a>(view: &View<'a>, service: &'a Service) -> ServiceHealth<'a> {
@@ -86,9 +103,16 @@ pub fn service_health<'a>(view: &View<'a>, service: &'a Service) -> ServiceHealt
         }
     }
     let is_job = service.spec.as_ref().is_some_and(|spec| spec.is_job());
-    if is_global || is_job {
-        // For global services and jobs, ignore slots in which no task is meant to run any more.
+    if is_job {
+        // The result of a slot that has finished is the result of the run.
         replicas.retain(|_, tasks| tasks.iter().any(|task| is_wanted(task)));
+    } else if is_global {
+        // A node whose task is not restarted after a failure still lacks its replica.
+        let eligible = LazyCell::new(|| eligible_nodes(view, service));
+        replicas.retain(|(_, node), tasks| {
+            tasks.iter().any(|task| is_wanted(task))
+                || (has_failed(tasks) && eligible.contains(*node))
+        });
     } else {
         replicas.retain(|(slot, _), _| *slot <= wanted);
         for slot in 1..=wanted.min(10_000) {

@@ -20,6 +20,7 @@ pub use self::lookup::resolve;
 pub(crate) use self::lookup::suggestion;
 pub use crate::replica::ReplicaState;
 pub(crate) use crate::replica::ending;
+use crate::replica::replica_state;
 use crate::report::{Code, affects};
 pub use crate::service_health::{Replica, ServiceHealth, service_health};
 pub use crate::view::View;
@@ -74,7 +75,25 @@ pub fn explain(view: &View<'_>, report: &Report, kind: ObjectKind, id: &str) -> 
     explained.explanation.set_kind(kind);
     id.clone_into(&mut explained.explanation.id);
     conclude(&mut explained.explanation, report, &findings);
+    let codes = [Code::Starting, Code::Updating].map(Code::as_str);
+    if codes.contains(&explained.explanation.code.as_str()) {
+        explained.explanation.code = step(view, kind, id).unwrap_or_else(|| "replacing".to_owned());
+    }
     Some(explained)
+}
+
+/// Returns the step of a service or task that is being deployed: "pending", "starting", "replacing"
+/// or "stopping". Scripts of release 54d585f compare the code of an explanation with these. Returns
+/// `None` between the steps of an update.
+fn step(view: &View<'_>, kind: ObjectKind, id: &str) -> Option<String> {
+    let state = match kind {
+        ObjectKind::Task => replica_state(view, &task::slot_tasks(view, view.state.task(id)?)),
+        _ => service_health(view, view.state.service(id)?)
+            .worst()?
+            .state
+            .clone(),
+    };
+    state.is_transient().then_some(state.code)
 }
 
 /// Explains a stack; `None` if no service belongs to a stack of that name.

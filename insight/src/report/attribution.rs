@@ -15,7 +15,7 @@ use super::facts::Facts;
 use super::findings::{Findings, Handle};
 use super::{networks, nodes, objects, volumes};
 use crate::display;
-use crate::replica::{current, failures};
+use crate::replica::{current, failures, is_running};
 use crate::service_health::Replica;
 use crate::view::View;
 
@@ -23,6 +23,8 @@ use crate::view::View;
 const OUTAGE_MAX: Duration = Duration::from_secs(5);
 /// How long a task may stay in one step of starting or stopping, such as a pull, without a warning.
 const STEP_MAX: Duration = Duration::from_secs(5 * 60);
+/// Number of restarts in a row from which a replica is in a crash loop.
+const CRASH_LOOP_RESTARTS: u32 = 3;
 
 /// The cause of a replica's problem.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -41,7 +43,10 @@ pub(super) fn of_replica(
     found: &mut Findings,
 ) -> (Cause, Severity) {
     let state = &replica.state;
-    let severity = if state.runs {
+    // A crash loop stays an error while its task runs, or an alert on it would never fire.
+    let is_restarted_often = |task: &Task| is_running(task) && task.restarts >= CRASH_LOOP_RESTARTS;
+    let is_looping = state.failed && replica.task().is_some_and(|task| is_restarted_often(task));
+    let severity = if state.runs && !is_looping {
         Severity::Warning
     } else {
         Severity::Error
@@ -61,7 +66,7 @@ pub(super) fn of_replica(
         );
     }
     let Some(task) = current(&replica.tasks).filter(|_| !state.is_transient()) else {
-        return in_transition(view, replica, found);
+        return in_transition(view, facts, replica, found);
     };
     let reason = task
         .status
@@ -71,6 +76,12 @@ pub(super) fn of_replica(
     let external = (node.and_then(|node| found.outage(&node.id)))
         .or_else(|| address_pool(view.state, reason?, found));
     if let Some(finding) = external {
+        let is_planned = node.is_some_and(|node| nodes::is_upgrading(view, node));
+        let severity = if is_planned {
+            Severity::Warning
+        } else {
+            severity
+        };
         return (Cause::External(finding), severity);
     }
     match state.code.as_str() {
@@ -95,7 +106,12 @@ pub(super) fn dependency<'a>(state: &'a State, replica: &Replica<'_>) -> Option<
 }
 
 /// Attributes a replica that is being created, started, replaced or stopped.
-fn in_transition(view: &View<'_>, replica: &Replica<'_>, found: &Findings) -> (Cause, Severity) {
+fn in_transition(
+    view: &View<'_>,
+    facts: &Facts,
+    replica: &Replica<'_>,
+    found: &Findings,
+) -> (Cause, Severity) {
     let task = replica.task();
     let waited = task.map_or(Duration::ZERO, |task| elapsed(view, task));
     // An outage delays the tasks on its node, and is the reason for their replacements.
@@ -110,10 +126,10 @@ fn in_transition(view: &View<'_>, replica: &Replica<'_>, found: &Findings) -> (C
     }
     let is_unscheduled = replica.state.code == "pending" && !is_replacing(view.state, replica);
     let limit = if is_unscheduled { OUTAGE_MAX } else { STEP_MAX };
+    // Without a quorum no step can be recorded, and that has its own finding.
+    let is_stalled = waited > limit && !replica.state.runs && facts.outdated.is_empty();
     match replica.state.code.as_str() {
-        _ if waited > limit && !replica.state.runs => {
-            (Cause::Own(Code::Stalled), Severity::Warning)
-        }
+        _ if is_stalled => (Cause::Own(Code::Stalled), Severity::Warning),
         WAITS_FOR_SERVICE => (Cause::Own(Code::WaitsForService), Severity::Note),
         _ => (Cause::Own(Code::Starting), Severity::Note),
     }
@@ -166,6 +182,8 @@ fn unplaced(
             cause
         }
         _ if is_replacing(state, replica) => None,
+        // A global service's task has its node, so the other nodes do not matter.
+        _ if task.slot == 0 => found.node_cause(&task.node_id),
         Affinity::Free | Affinity::Shared(_) => unavailable_node(view, task, found),
     };
     match external {

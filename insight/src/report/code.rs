@@ -136,6 +136,8 @@ codes! {
     TaskFailed = "task-failed", Error;
     /// A run of a job has failed, and no later run has succeeded.
     JobFailed = "job-failed", Error;
+    /// Three scheduled runs of a job in a row were skipped or replaced, because a run had not ended.
+    JobOverdue = "job-overdue", Warning;
     /// An update or a rollback was paused after a failure.
     UpdateStopped = "update-stopped", Warning;
     /// The last update was rolled back within the past day.

@@ -1,4 +1,4 @@
-//! The finding for a failed job, which stays until a later run succeeds.
+//! Findings about jobs: a failure, which stays until a later run succeeds, and runs that do not end.
 
 use std::collections::BTreeSet;
 
@@ -11,6 +11,9 @@ use super::facts::Facts;
 use super::findings::{Findings, Handle};
 use super::{advice, objects};
 use crate::replica::ending;
+
+/// Number of scheduled runs in a row that were skipped or replaced, from which a job is overdue.
+const OVERDUE_RUNS: usize = 3;
 
 /// Returns the number of the job's last successful run, or 0.
 fn last_success(service: &Service) -> u64 {
@@ -33,7 +36,10 @@ pub(super) fn failed_task<'a>(state: &'a State, service: &Service) -> Option<&'a
     }
     let since = last_success(service);
     let tasks = state.tasks_of_service(&service.id).map(|task| &**task);
-    let tasks: Vec<&Task> = tasks.filter(|task| task.run > since).collect();
+    // A task may outlive the record of its run, and that of the success which followed it.
+    let is_open =
+        |task: &Task| task.run > since && service.runs.iter().any(|run| run.number == task.run);
+    let tasks: Vec<&Task> = tasks.filter(|task| is_open(task)).collect();
     let complete = tasks
         .iter()
         .filter(|task| task.state() == TaskState::Complete);
@@ -43,6 +49,27 @@ pub(super) fn failed_task<'a>(state: &'a State, service: &Service) -> Option<&'a
             && !complete.contains(&slot(task))
     });
     failed.max_by_key(|task| (task.run, updated_at(task)))
+}
+
+/// Reports a scheduled job whose runs do not end before the next ones are due.
+pub(super) fn overdue(service: &Service, found: &mut Findings) -> Option<Handle> {
+    let (current, earlier) = service.runs.split_last()?;
+    // A run that ends after skipped ones stays behind them in the list, and so ends the count.
+    let missed = earlier.iter().rev().take_while(|run| {
+        run.due_at.is_some() && matches!(run.state(), RunState::Skipped | RunState::Replaced)
+    });
+    if current.state() != RunState::Running || missed.count() < OVERDUE_RUNS {
+        return None;
+    }
+    let text = format!(
+        "job run {} is still running, and at least {OVERDUE_RUNS} scheduled runs in a row were skipped or replaced",
+        current.number
+    );
+    let name = service.name();
+    let advice = format!(
+        "run `swarm service logs {name}` to see whether the job hangs; if it needs this long, schedule it less often"
+    );
+    Some(found.add(Code::JobOverdue, objects::service(service), text, advice))
 }
 
 /// Reports a job that has failed since its last successful run.

@@ -33,8 +33,10 @@ pub(super) fn check(state: &State, facts: &Facts, found: &mut Findings) {
             spare => format!("the swarm can lose {spare} more of its managers and keep its quorum"),
         };
         for node in unreachable {
-            if is_lost(node) {
-                let finding = nodes::down(state, node, found);
+            let known = found.outage(&node.id);
+            if let Some(finding) =
+                known.or_else(|| is_lost(node).then(|| nodes::down(state, node, found)))
+            {
                 found[finding].detail(format!("it is a manager: {margin}"));
                 continue;
             }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use swarm_manager::clock::since_epoch;
 use swarm_manager::orchestrator::view::{availability, is_lost};
 use swarm_manager::scheduler::volume_affinity::{Affinity, affinity};
 use swarm_proto::names::is_attachment;
@@ -14,6 +15,7 @@ use super::findings::{Findings, Handle};
 use super::objects;
 use crate::display;
 use crate::replica::is_running;
+use crate::view::View;
 
 /// Maximum number of task names in a message.
 const TASKS_SHOWN: usize = 8;
@@ -53,6 +55,35 @@ pub(super) fn check(state: &State, facts: &Facts, found: &mut Findings) {
     shared_hostnames(state, found);
 }
 
+/// Whether `swarm upgrade` has announced that it is restarting the node's swarmd.
+pub(super) fn is_upgrading(view: &View<'_>, node: &Node) -> bool {
+    let until = (node.spec.as_ref()).and_then(|spec| spec.excused_until.as_ref());
+    until.is_some_and(|until| since_epoch(until) > view.now)
+}
+
+/// Reports the nodes that are silent because of an upgrade, so that no later check takes them for
+/// lost.
+pub(super) fn check_upgrades(view: &View<'_>, facts: &Facts, found: &mut Findings) {
+    if !facts.outdated.is_empty() {
+        return;
+    }
+    for node in view.state.nodes().filter(|node| is_upgrading(view, node)) {
+        let mut members = facts.members.iter();
+        let is_silent = facts.query_error(&node.id).is_some()
+            || members.any(|member| member.node_id.as_str() == node.id && !member.reachable);
+        let code = match (is_lost(node), is_silent) {
+            (true, _) => Code::NodeDown,
+            (false, true) => Code::NodeUnreachable,
+            (false, false) => continue,
+        };
+        let text = "restarting for an upgrade: its containers keep running";
+        let advice = "wait; `swarm upgrade` shows the progress";
+        let finding = found.add(code, objects::node(node), text, advice);
+        found[finding].set_severity(Severity::Warning);
+        record_outage(view.state, node, finding, found);
+    }
+}
+
 /// Makes `finding` the cause of a node's outage, which affects the node's tasks and volumes.
 pub(super) fn record_outage(state: &State, node: &Node, finding: Handle, found: &mut Findings) {
     found.set_node_cause(&node.id, finding);
@@ -69,25 +100,44 @@ pub(super) fn record_outage(state: &State, node: &Node, finding: Handle, found: 
     }
 }
 
+fn has_left(node: &Node) -> bool {
+    is_lost(node) && node.status.iter().any(|status| status.message == "left")
+}
+
 /// Reports a node that the managers have marked as down.
 pub(super) fn down(state: &State, node: &Node, found: &mut Findings) -> Handle {
-    let text = match node.status.as_ref().map(|status| status.message.as_str()) {
-        Some("left") => "down: the node has left the swarm",
-        _ => {
-            "down: no heartbeat: the host or its swarmd is stopped, or it cannot reach the managers"
-        }
-    };
     let namesakes = state
         .nodes()
         .filter(|other| other.hostname() == node.hostname());
-    let reference = match namesakes.count() {
+    let namesakes: Vec<_> = namesakes.collect();
+    let reference = match namesakes.len() {
         1 => node.hostname(),
         _ => &node.id,
     };
-    let advice = format!(
-        "start swarmd on that node (`systemctl start swarmd`; with autolock also `swarm unlock`), or restore its connection to the managers; if the host is permanently lost, remove it with `swarm node rm --force {reference}`"
-    );
+    let has_rejoined = has_left(node) && namesakes.iter().any(|other| !is_lost(other));
+    let (text, advice) = match has_left(node) {
+        true if has_rejoined => (
+            "down: the node has left the swarm, and its host has joined again as a new node",
+            format!("remove the old node with `swarm node rm {reference}`"),
+        ),
+        true => (
+            "down: the node has left the swarm",
+            format!("join the host again, or remove the node with `swarm node rm {reference}`"),
+        ),
+        false => (
+            "down: no heartbeat: the host or its swarmd is stopped, or it cannot reach the managers",
+            format!(
+                "start swarmd on that node (`systemctl start swarmd`; with autolock also `swarm unlock`), or restore its connection to the managers; if the host is permanently lost, remove it with `swarm node rm --force {reference}`"
+            ),
+        ),
+    };
     let finding = found.add(Code::NodeDown, objects::node(node), text, advice);
+    // A drained worker is usually off for maintenance. A replica that needs the node makes this an
+    // error again.
+    let is_expected = has_rejoined || availability(node) == NodeAvailability::Drain;
+    if is_expected && node.manager_status.is_none() {
+        found[finding].set_severity(Severity::Warning);
+    }
     record_outage(state, node, finding, found);
     finding
 }
@@ -172,7 +222,7 @@ pub(super) fn move_advice(node: &Node) -> String {
 /// Reports nodes that share a hostname. The comparison ignores case, as placement constraints do.
 fn shared_hostnames(state: &State, found: &mut Findings) {
     let mut by_name: BTreeMap<String, Vec<&Node>> = BTreeMap::new();
-    for node in state.nodes() {
+    for node in state.nodes().filter(|node| !has_left(node)) {
         let name = node.hostname().to_lowercase();
         by_name.entry(name).or_default().push(node);
     }

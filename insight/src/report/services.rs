@@ -15,7 +15,7 @@ use super::facts::Facts;
 use super::findings::{Findings, Handle};
 use super::{advice, jobs, objects, updates};
 use crate::replica::{exit_code, failures};
-use crate::service_health::{Replica, ServiceHealth, service_health};
+use crate::service_health::{Replica, ServiceHealth, eligible_nodes, service_health};
 use crate::view::View;
 
 /// Maximum number of logs fetched for one report.
@@ -131,6 +131,9 @@ fn check_service(
         let advice = advice::for_replicas(Code::Updating, service.name(), "");
         found.add(Code::Updating, objects::service(service), text, advice);
     }
+    if causes.is_empty() {
+        causes.extend(jobs::overdue(service, found));
+    }
     let mut own = causes.iter().copied().filter(|one| Some(*one) != inherited);
     let failure = own.find(|one| found[*one].code.is_failure());
     updates::check(view, service, failure, found);
@@ -192,12 +195,10 @@ fn without_replicas(
         let pool = attribution::address_pool(view.state, reason, found);
         (pool, Code::TaskFailed, reason.message.as_str())
     } else if is_global && health.replicas.is_empty() {
-        let task = next_task(service, 0);
-        let nodes = view.scheduler().obstacles(&task);
-        if nodes.iter().any(|(_, obstacle)| obstacle.is_none()) {
+        if !eligible_nodes(view, service).is_empty() {
             return None;
         }
-        let node = attribution::unavailable_node(view, &task, found);
+        let node = attribution::unavailable_node(view, &next_task(service, 0), found);
         (
             node,
             Code::NoSuitableNode,

@@ -1,5 +1,6 @@
 //! Checks that the report, `why` and the metrics agree in each prepared situation.
 
+mod combinations;
 mod situations;
 mod world;
 
@@ -11,6 +12,7 @@ use swarm_proto::v1::{Autoscale, Explanation, ObjectKind, ReplicatedMode, Report
 use swarm_store::State;
 use swarm_store::testing::{cluster, create, node, transaction};
 
+use self::combinations::COMBINATIONS;
 use self::situations::{HEALTHY, ONE_FAULT, Situation, TWO_FAULTS};
 use self::world::{World, set_mode};
 use super::{Facts, logs_needed, report};
@@ -84,6 +86,12 @@ fn differences(situation: &Situation) -> Vec<String> {
 fn status_why_and_the_metrics_give_the_expected_codes_in_thirty_situations() {
     let all = HEALTHY.iter().chain(&ONE_FAULT).chain(&TWO_FAULTS);
     let wrong: Vec<String> = all.flat_map(differences).collect();
+    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+}
+
+#[test]
+fn the_model_is_right_in_combination_with_other_features() {
+    let wrong: Vec<String> = COMBINATIONS.iter().flat_map(differences).collect();
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
 }
 

@@ -56,9 +56,15 @@ pub(super) fn check(
         }
         _ => return,
     };
-    let advice = format!(
-        "run `swarm service rollback {name}` to restore the previous version, or update the service again"
-    );
+    let advice = match status.state() {
+        // Another rollback would return to the version that was just given up.
+        UpdateState::RollbackPaused => format!(
+            "the previous version fails too: see `swarm service ps --no-trunc {name}`, fix the cause, and update the service again"
+        ),
+        _ => format!(
+            "run `swarm service rollback {name}` to restore the previous version, or update the service again"
+        ),
+    };
     if let Some(failure) = failure {
         found[failure].detail(what);
         found[failure].advise(advice);

@@ -93,7 +93,7 @@ pub(super) const HEALTHY: [Situation; 5] = [
             world.wait(30);
         },
         findings: &["note updating service web"],
-        verdicts: &[("web", "updating"), ("db", "")],
+        verdicts: &[("shop", "updating"), ("web", "starting"), ("db", "")],
     },
     Situation {
         name: "a job that has succeeded after a failure",

@@ -9,8 +9,8 @@ use swarm_proto::level::LEVEL;
 use swarm_proto::v1::service_mode::Mode;
 use swarm_proto::v1::{
     ContainerStatus, Hop, HopKind, JobSchedule, Mount, MountType, Node, NodeAvailability,
-    NodeState, Reason, ReplicatedJob, ReplicatedMode, RestartCondition, Service, ServiceMode,
-    ServiceSpec, StoreAction, Task, TaskSpec, TaskState, TaskStatus, TaskStatusUpdate,
+    NodeState, Reason, ReplicatedJob, ReplicatedMode, Resources, RestartCondition, Service,
+    ServiceMode, ServiceSpec, StoreAction, Task, TaskSpec, TaskState, TaskStatus, TaskStatusUpdate,
     store_action,
 };
 use swarm_store::testing::{cluster, create, network, node, observe, service, update};
@@ -21,6 +21,10 @@ use crate::report::{Facts, HostFacts};
 use crate::testing::{NOW, volume};
 
 pub(super) const HOSTS: [&str; 4] = ["h1", "h2", "h3", "h4"];
+pub(super) const NODE_SIZE: Resources = Resources {
+    nano_cpus: 2_000_000_000,
+    memory_bytes: 8 << 30,
+};
 
 /// The managers h1 to h3 and the worker h4, with the stack "shop": "web" has four replicas, and "db"
 /// has one with a volume on h4. Both are on the network "back". IDs equal names.
@@ -30,6 +34,8 @@ pub(super) struct World {
     pub(super) facts: Facts,
     /// Services whose new tasks never finish pulling their image.
     pub(super) pulling: BTreeSet<&'static str>,
+    /// Services whose old tasks never finish stopping.
+    pub(super) stopping: BTreeSet<&'static str>,
 }
 
 pub(super) fn task_spec(spec: &mut ServiceSpec) -> &mut TaskSpec {
@@ -76,11 +82,13 @@ impl World {
                 ..Facts::default()
             },
             pulling: BTreeSet::new(),
+            stopping: BTreeSet::new(),
         };
         world.write(create(cluster("c")));
         for id in HOSTS {
             let mut node = node(id, "192.0.2.1");
             node.description.get_or_insert_default().feature_level = LEVEL;
+            node.description.get_or_insert_default().resources = Some(NODE_SIZE);
             node.volumes_recorded = true;
             world.write(create(node));
         }
@@ -121,7 +129,12 @@ impl World {
     pub(super) fn wait(&mut self, seconds: u64) {
         let agent = |task: &Task| {
             let is_pulling = self.pulling.contains(task.service_id.as_str());
-            healthy_agent(task).filter(|next| !is_pulling || *next != TaskState::Ready)
+            let is_stopping = self.stopping.contains(task.service_id.as_str());
+            healthy_agent(task).filter(|next| match next {
+                TaskState::Ready => !is_pulling,
+                TaskState::Shutdown => !is_stopping,
+                _ => true,
+            })
         };
         let span = Duration::from_secs(seconds);
         self.run.settle_for(span, &agent).unwrap();
@@ -229,6 +242,14 @@ impl World {
         spec.rolling_drain = true;
         self.write(update(node));
         self.wait(60);
+    }
+
+    pub(super) fn set_availability(&mut self, id: &str, availability: NodeAvailability) {
+        let mut node = Node::clone(self.state().node(id).unwrap());
+        node.spec
+            .get_or_insert_default()
+            .set_availability(availability);
+        self.write(update(node));
     }
 
     /// Makes `id` and each other node report `hop` about the path between them.
