@@ -1,17 +1,24 @@
 //! Changes made from the dashboard. They use the same requests and checks as the CLI.
 
+use std::time::Duration;
+
 use serde_json::{Value, json};
 use swarm_docker_http::Services;
 use swarm_proto::defaults::MESSAGE_MAX;
+use swarm_proto::image::ImageRef;
 use swarm_proto::v1::control_client::ControlClient;
 use swarm_proto::v1::node_local_client::NodeLocalClient;
 use swarm_proto::v1::service_mode::Mode;
 use swarm_proto::v1::{
-    GetNodeRequest, GetServiceRequest, NodeAvailability, RemoveServiceRequest, ReplicatedMode,
-    ResolveImageRequest, RollbackServiceRequest, ServiceMode, ServiceSpec, UndoStackRequest,
-    UpdateNodeRequest, UpdateServiceRequest,
+    GetNodeRequest, GetServiceRequest, NodeAvailability, RegistryAuth, RemoveServiceRequest,
+    ReplicatedMode, ResolveImageRequest, RollbackServiceRequest, ServiceMode, ServiceSpec,
+    UndoStackRequest, UpdateNodeRequest, UpdateServiceRequest,
 };
+use swarm_store::State;
 use tonic::Status;
+
+/// Timeout for resolving a tag to a digest.
+const REGISTRY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Returns a client of the managers' Control API.
 pub fn control(services: &Services) -> ControlClient<Services> {
@@ -60,21 +67,38 @@ pub async fn scale(services: &Services, id: &str, replicas: u64) -> Result<(), S
     .await
 }
 
+/// Returns the credentials stored in `spec`, if `image` is in the registry that they are for.
+fn credentials(spec: &ServiceSpec, image: &str) -> Option<RegistryAuth> {
+    let container = spec.task.as_ref()?.container.as_ref()?;
+    let old = ImageRef::parse(&container.image).ok()?;
+    let is_same = old.registry() == ImageRef::parse(image).ok()?.registry();
+    container.pull_auth.clone().filter(|_| is_same)
+}
+
 /// Sets a service's image, pinned to the registry's current digest.
-pub async fn update(services: &Services, id: &str, image: &str) -> Result<(), Status> {
+pub async fn update(
+    services: &Services,
+    state: &State,
+    id: &str,
+    image: &str,
+) -> Result<(), Status> {
     if image.is_empty() {
         return Err(Status::invalid_argument("an image name is required"));
     }
+    // The API never returns a service's credentials, so they come from the replica.
+    let stored = state.service(id).and_then(|service| service.spec.as_ref());
     let request = ResolveImageRequest {
         image: image.to_owned(),
+        auth: stored.and_then(|spec| credentials(spec, image)),
         ..ResolveImageRequest::default()
     };
     let mut local = NodeLocalClient::new(services.clone());
-    let resolved = match local.resolve_image(request).await {
-        Ok(resolved) => resolved.into_inner(),
-        Err(status) if status.code() == tonic::Code::NotFound => return Err(status),
+    let resolved = match tokio::time::timeout(REGISTRY_TIMEOUT, local.resolve_image(request)).await
+    {
+        Ok(Ok(resolved)) => resolved.into_inner(),
+        Ok(Err(status)) if status.code() == tonic::Code::NotFound => return Err(status),
         // The digest lookup failed. As in the CLI, keep the tag: each node resolves it itself.
-        Err(_) => Default::default(),
+        Ok(Err(_)) | Err(_) => Default::default(),
     };
     change(services, id, |spec| {
         let task = spec.task.get_or_insert_default();
@@ -167,4 +191,25 @@ pub async fn set_availability(
     };
     control.update_node(request).await?;
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use swarm_proto::v1::ContainerSpec;
+
+    use super::*;
+
+    #[test]
+    fn stored_credentials_are_used_only_for_their_registry() {
+        let mut spec = ServiceSpec::default();
+        spec.task.get_or_insert_default().container = Some(ContainerSpec {
+            image: "registry.example/shop/web:1".to_owned(),
+            pull_auth: Some(RegistryAuth::default()),
+            ..ContainerSpec::default()
+        });
+        assert!(credentials(&spec, "registry.example/shop/web:2").is_some());
+        for other in ["other.example/shop/web:2", "shop/web:2", "not an image"] {
+            assert_eq!(credentials(&spec, other), None, "{other}");
+        }
+    }
 }

@@ -10,7 +10,6 @@ macro_rules! files {
 }
 
 const FILES: &[(&str, &str)] = files![
-    "/index.html",
     "/style.css",
     "/app.js",
     "/shell.js",
@@ -47,16 +46,26 @@ const VIEWS: [&str; 13] = [
     "configs", "traffic", "events", "audit",
 ];
 
-/// Returns the content type and content of the file at a URL path. Every view is `index.html`.
-pub fn find(path: &str) -> Option<(&'static str, &'static str)> {
+/// A content type and the content.
+pub type File = (&'static str, &'static str);
+
+/// The page that every view loads.
+pub const PAGE: File = (
+    "text/html; charset=utf-8",
+    include_str!("../web/index.html"),
+);
+
+/// Returns the file at a URL path.
+pub fn find(path: &str) -> Option<File> {
     let is_view = path
         .split('/')
         .nth(1)
         .is_some_and(|first| VIEWS.contains(&first));
-    let path = if is_view { "/index.html" } else { path };
+    if is_view {
+        return Some(PAGE);
+    }
     let (_, content) = FILES.iter().find(|(known, _)| *known == path)?;
     let kind = match Path::new(path).extension()?.to_str()? {
-        "html" => "text/html; charset=utf-8",
         "css" => "text/css; charset=utf-8",
         _ => "text/javascript; charset=utf-8",
     };
@@ -77,6 +86,14 @@ mod tests {
                 let module = import.split('"').next().unwrap();
                 assert!(find(module).is_some(), "{path} imports {module}");
             }
+        }
+    }
+
+    /// A module that is only found through an import costs a round trip per level of imports.
+    #[test]
+    fn the_page_names_every_file_except_those_of_the_terminal() {
+        for (path, _) in FILES.iter().filter(|(path, _)| !path.contains("xterm")) {
+            assert!(PAGE.1.contains(&format!("\"{path}\"")), "{path}");
         }
     }
 

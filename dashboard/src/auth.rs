@@ -9,7 +9,7 @@ use base64::Engine as _;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use sha2::{Digest as _, Sha256};
 use swarm_identity::Principal;
-use swarm_proto::v1::{Author, PersonRole, Rights};
+use swarm_proto::v1::{Author, ClientCertificate, PersonRole, Rights};
 use tonic::Status;
 
 /// How long an unused login link stays valid.
@@ -27,6 +27,8 @@ const NAME_MAX: usize = 64;
 pub struct Login {
     name: String,
     role: PersonRole,
+    /// Fingerprint of the client certificate that created the login; `None` for a local user.
+    certificate: Option<Vec<u8>>,
 }
 
 impl Login {
@@ -66,7 +68,30 @@ impl Login {
         Ok(Self {
             name: name.to_owned(),
             role,
+            certificate: None,
         })
+    }
+
+    /// Makes the login depend on the certificate of its creator, if that is a remote user.
+    pub(crate) fn tied_to(
+        mut self,
+        creator: &Author,
+        certificates: &[ClientCertificate],
+    ) -> Result<Self, String> {
+        if !creator.from.is_empty() {
+            let name = &creator.name;
+            let found = certificates.iter().find(|known| known.name == *name);
+            let found = found.ok_or_else(|| {
+                format!("cannot create a login: this manager knows no certificate of {name}")
+            })?;
+            self.certificate = Some(found.fingerprint.to_vec());
+        }
+        Ok(self)
+    }
+
+    /// Returns the fingerprint of the certificate whose revocation ends the login.
+    pub(crate) fn certificate(&self) -> Option<&[u8]> {
+        self.certificate.as_deref()
     }
 
     /// Returns the name under which the audit log records the login's changes.
@@ -97,10 +122,10 @@ impl Login {
 }
 
 /// What a link or a session grants, and until when.
-#[derive(Clone, Debug)]
-pub struct Grant {
-    pub login: Login,
-    pub expires: Instant,
+#[derive(Debug)]
+struct Grant {
+    login: Login,
+    expires: Instant,
 }
 
 /// Maps the SHA-256 digest of each secret to its grant. Storing only digests keeps secrets
@@ -150,10 +175,10 @@ impl Auth {
         (now < link.expires).then(|| add(&mut self.sessions, link.login, now, SESSION_LIFE))
     }
 
-    /// Returns the grant of the session with this secret, unless it has expired.
-    pub fn session(&self, secret: &str, now: Instant) -> Option<Grant> {
+    /// Returns the login of the session with this secret, unless it has expired.
+    pub fn session(&self, secret: &str, now: Instant) -> Option<Login> {
         let grant = self.sessions.get(&digest(secret))?;
-        (now < grant.expires).then(|| grant.clone())
+        (now < grant.expires).then(|| grant.login.clone())
     }
 
     /// Revokes one session.
@@ -208,12 +233,30 @@ mod tests {
     }
 
     #[test]
+    fn only_a_remote_users_login_depends_on_a_certificate() {
+        let known = [ClientCertificate {
+            name: "root".to_owned(),
+            fingerprint: vec![7].into(),
+            ..ClientCertificate::default()
+        }];
+        let local = Principal::admin("root").author;
+        let remote = Author {
+            from: "192.0.2.1".to_owned(),
+            ..local.clone()
+        };
+        let tied = |creator| reader().tied_to(creator, &known).unwrap();
+        assert_eq!(tied(&local).certificate(), None);
+        assert_eq!(tied(&remote).certificate(), Some(&[7][..]));
+        assert!(reader().tied_to(&remote, &[]).is_err());
+    }
+
+    #[test]
     fn a_link_works_once_and_expires() {
         let (mut auth, now) = (Auth::default(), Instant::now());
         let link = auth.create_link(reader(), now);
         let session = auth.redeem(&link, now).unwrap();
         assert_eq!(auth.redeem(&link, now), None, "once");
-        assert_eq!(auth.session(&session, now).unwrap().login, reader());
+        assert_eq!(auth.session(&session, now).unwrap(), reader());
         assert!(auth.session(&link, now).is_none());
         assert!(auth.session(&session, now + SESSION_LIFE).is_none());
         let late = auth.create_link(reader(), now);

@@ -7,7 +7,7 @@ use swarm_docker_http::Services;
 use swarm_manager::clock::{system_clock, timestamp};
 use swarm_proto::defaults::MESSAGE_MAX;
 use swarm_proto::v1::insight_client::InsightClient;
-use swarm_proto::v1::{EventsRequest, ExplainRequest, ObjectKind};
+use swarm_proto::v1::{EventsRequest, ExplainRequest, Happening, ObjectKind};
 use tonic::Status;
 
 /// Maximum number of past events shown.
@@ -50,9 +50,21 @@ pub async fn why(services: &Services, section: &str, id: &str) -> Result<Value, 
     }))
 }
 
+/// Returns whether an event is a normal step in a task's life.
+fn is_routine(event: &Happening) -> bool {
+    let failures = ["failed", "rejected", "orphaned", "unhealthy"];
+    event.kind() == ObjectKind::Task && !failures.contains(&event.action.as_str())
+}
+
 /// Returns recent events, newest first, of the objects that `refs` name, or of all objects if it is
-/// empty. With `audit`, returns only the changes that users requested.
-pub async fn events(services: &Services, refs: Vec<String>, audit: bool) -> Result<Value, Status> {
+/// empty. With `audit`, returns only the changes that users requested. Without `routine`, leaves
+/// out the normal steps of tasks, so that they cannot displace the other events.
+pub async fn events(
+    services: &Services,
+    refs: Vec<String>,
+    audit: bool,
+    routine: bool,
+) -> Result<Value, Status> {
     let now = system_clock()();
     let span = if audit { AUDIT_SPAN } else { EVENTS_SPAN };
     let request = EventsRequest {
@@ -65,7 +77,8 @@ pub async fn events(services: &Services, refs: Vec<String>, audit: bool) -> Resu
     let mut messages = insight(services).events(request).await?.into_inner();
     let mut events = Vec::new();
     while let Some(message) = messages.message().await? {
-        events.extend(message.events);
+        let received = message.events.into_iter();
+        events.extend(received.filter(|event| routine || !is_routine(event)));
         let more = events.len().saturating_sub(EVENTS_SHOWN);
         events.drain(..more);
     }

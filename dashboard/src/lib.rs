@@ -16,6 +16,7 @@ mod logs;
 mod model;
 mod nodes;
 mod routes;
+mod sessions;
 mod settings;
 mod terminal;
 mod tls;
@@ -37,8 +38,11 @@ use swarm_docker_http::Services;
 use swarm_docker_http::nodes::Nodes;
 use swarm_identity::admission::{HANDSHAKE_TIMEOUT, Pool, Quota, QuotaPermit, Ticket};
 use swarm_insight::ClusterAccess;
+use swarm_proto::v1::Author;
+use swarm_store::{State, Store};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_util::task::AbortOnDropHandle;
+use tonic::Status;
 
 use crate::auth::Auth;
 pub use crate::auth::Login;
@@ -79,7 +83,7 @@ pub struct Dashboard {
     live: Arc<Live>,
     /// The traffic between services.
     traffic: Cached,
-    /// All events of the last hour.
+    /// The last hour's events of all objects, without routine ones.
     events: Cached,
     terminals: Terminals,
     open: tokio::sync::Mutex<Option<Open>>,
@@ -140,16 +144,21 @@ impl Dashboard {
     }
 
     /// Serves the dashboard at `listen`, saves that address for restarts, and returns a link for
-    /// `login`. `host` is the name or address at which users reach this node.
+    /// `login`. `host` is the name or address at which users reach this node. The login ends when
+    /// the client certificate of its `creator` is revoked.
     ///
     /// # Errors
-    /// Fails if the port is in use, the certificate is invalid or the address cannot be saved.
+    /// Fails if the port is in use, a certificate is invalid or the address cannot be saved.
     pub async fn open(
         self: &Arc<Self>,
         listen: SocketAddr,
         host: &str,
         login: Login,
+        creator: &Author,
     ) -> Result<Link, String> {
+        let state = self.state().await;
+        let state = state.map_err(|status| status.message().to_owned())?;
+        let login = login.tied_to(creator, sessions::certificates(&state))?;
         let (addr, fingerprint) = self.serve_at(listen).await?;
         let address_file = self.address_file();
         std::fs::write(&address_file, format!("{addr}\n"))
@@ -184,6 +193,16 @@ impl Dashboard {
             }
             _ => Ok(()),
         }
+    }
+
+    /// Returns this manager's replica, which is readable without a quorum.
+    async fn store(&self) -> Result<Arc<Store>, Status> {
+        let context = self.config.access.context().await?;
+        Ok(Arc::clone(context.consensus.store()))
+    }
+
+    async fn state(&self) -> Result<Arc<State>, Status> {
+        Ok(self.store().await?.state())
     }
 
     fn address_file(&self) -> PathBuf {

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::{Stream, StreamExt as _, stream};
 use parking_lot::Mutex;
 use swarm_docker_http::Services;
 use swarm_insight::ClusterAccess;
@@ -31,6 +32,8 @@ const REFRESH_INTERVAL: Duration = Duration::from_secs(5);
 const REPORT_PAUSE: Duration = Duration::from_secs(1);
 /// Further wait for the next status report while the store does not change.
 const REPORT_INTERVAL: Duration = Duration::from_secs(2);
+/// Longest silence on an event stream. A browser that hears nothing marks its view as stale.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(3);
 /// Maximum number of messages queued for a slow browser before it must resubscribe.
 const QUEUE_MAX: usize = 64;
 
@@ -45,6 +48,24 @@ struct Running {
     model: Arc<Mutex<Model>>,
     updates: broadcast::Sender<Bytes>,
     _follow: AbortOnDropHandle<()>,
+}
+
+impl Running {
+    /// Returns a message with the full cluster view, and a receiver for later changes.
+    fn subscribe(&self) -> (Bytes, broadcast::Receiver<Bytes>) {
+        // Subscribe while the model is locked, so that no change is missed or sent twice.
+        let model = self.model.lock();
+        (event(&whole(&model)), self.updates.subscribe())
+    }
+}
+
+/// Streams `updates`, with an empty message during each pause. Ends if the browser falls behind; it
+/// then reconnects and gets the full view.
+fn with_heartbeats(updates: broadcast::Receiver<Bytes>) -> impl Stream<Item = Bytes> {
+    stream::unfold(updates, |mut updates| async move {
+        let next = tokio::time::timeout(HEARTBEAT_INTERVAL, updates.recv()).await;
+        Some((next.unwrap_or_else(|_| Ok(event("{}"))).ok()?, updates))
+    })
 }
 
 /// Formats a message as a server-sent event.
@@ -63,9 +84,19 @@ impl Live {
         })
     }
 
-    /// Returns a message with the full cluster view, and a receiver for later changes.
-    pub async fn subscribe(self: &Arc<Self>) -> (Bytes, broadcast::Receiver<Bytes>) {
-        // Build the model before taking the lock. It is discarded if a watch loop already runs.
+    /// Returns a browser's event stream: the full cluster view, then its changes.
+    pub async fn events(self: &Arc<Self>) -> impl Stream<Item = Bytes> + Send + use<> {
+        let joined = self.running.lock().as_ref().map(Running::subscribe);
+        let (first, updates) = match joined {
+            Some(joined) => joined,
+            None => self.start().await,
+        };
+        stream::iter([first]).chain(with_heartbeats(updates))
+    }
+
+    /// Starts the watch loop and subscribes to it.
+    async fn start(self: &Arc<Self>) -> (Bytes, broadcast::Receiver<Bytes>) {
+        // Build the model before taking the lock. It is discarded if a loop has started meanwhile.
         let first = self.build_model(None).await.unwrap_or_default();
         let mut running = self.running.lock();
         let running = running.get_or_insert_with(|| {
@@ -78,9 +109,7 @@ impl Live {
                 _follow: AbortOnDropHandle::new(tokio::spawn(follow)),
             }
         });
-        // Subscribe while the model is locked, so that no change is missed or sent twice.
-        let model = running.model.lock();
-        (event(&whole(&model)), running.updates.subscribe())
+        running.subscribe()
     }
 
     /// Builds the view from the local replica, so that it needs no quorum.

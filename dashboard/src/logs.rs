@@ -34,7 +34,8 @@ const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 pub struct Selection {
     /// ID of the service.
     pub service: String,
-    /// ID of one of its tasks; empty for all of them.
+    /// ID of one of its tasks; empty for all of them. A task that has not started, such as the
+    /// next attempt in a crash loop, also selects the earlier tasks of its slot.
     pub task: String,
     /// Whether to wait for new lines and new tasks.
     pub follow: bool,
@@ -90,10 +91,17 @@ impl Reader {
             task: only,
             ..
         } = &self.selection;
+        let waiting = state.task(only);
+        let waiting = waiting.filter(|next| next.state() < TaskState::Running);
+        let precedes = |task: &Task| {
+            waiting.is_some_and(|next| {
+                next.slot == task.slot && (next.slot != 0 || next.node_id == task.node_id)
+            })
+        };
         let tasks = state.tasks_of_service(service).filter(|task| {
             task.state() >= TaskState::Running
                 && !task.node_id.is_empty()
-                && (only.is_empty() || task.id == *only)
+                && (only.is_empty() || task.id == *only || precedes(task))
         });
         let mut tasks: Vec<_> = tasks.cloned().collect();
         tasks.sort_by_key(|task| (has_ended(task), Reverse(created_at(task))));

@@ -16,7 +16,8 @@ use swarm_proto::defaults::STACK_LABEL;
 use swarm_proto::v1::service_mode::Mode;
 use swarm_proto::v1::{
     Annotations, ClusterVolume, FileReference, FileSpec, Finding, JobRun, Meta, Network, Node,
-    Report, RunState, Service, ServiceSpec, ServiceUsage, Severity, Task, TaskState, UpdateState,
+    PublishMode, Report, RunState, Service, ServiceSpec, ServiceUsage, Severity, Task, TaskState,
+    UpdateState,
 };
 use swarm_proto::{NodeId, task_state};
 use swarm_store::State;
@@ -155,6 +156,7 @@ fn service(
     let next_run =
         schedule.and_then(|schedule| CronSchedule::parse(schedule).ok()?.after(view.now));
     let ports = service.endpoint.iter().flat_map(|endpoint| &endpoint.ports);
+    let ingress = (ports.clone()).any(|port| port.publish_mode() == PublishMode::Ingress);
     let ports = ports.map(|port| {
         format!(
             "{}:{}/{}",
@@ -185,6 +187,7 @@ fn service(
             matches!(status.state(), UpdateState::Updating | UpdateState::RollbackStarted)
         }),
         "ports": ports.collect::<Value>(),
+        "ingress": ingress,
         "networks": networks.map(|network| network.target.as_str()).collect::<Value>(),
         "secrets": ids(container.map_or(&[], |container| &container.secrets)),
         "configs": ids(container.map_or(&[], |container| &container.configs)),

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use bytes::{Bytes, BytesMut};
-use futures::{Stream, StreamExt as _, stream};
+use futures::{Stream, StreamExt as _};
 use http::header::{CACHE_CONTROL, CONTENT_TYPE, HeaderName, HeaderValue, LOCATION};
 use http::{Method, Request, StatusCode};
 use http_body_util::BodyExt as _;
@@ -19,7 +19,6 @@ use swarm_identity::Principal;
 use swarm_identity::principal::Permission;
 use swarm_proto::v1::ExecResize;
 use swarm_proto::v1::exec_request::Message as Input;
-use swarm_store::{State, Store};
 use tonic::Status;
 
 use crate::{
@@ -41,6 +40,14 @@ fn ok(value: &Value) -> ApiResult {
     Ok(response::json(StatusCode::OK, value))
 }
 
+fn file(status: StatusCode, (kind, text): assets::File) -> ApiResponse {
+    let mut response = response::full(status, text);
+    response
+        .headers_mut()
+        .insert(CONTENT_TYPE, HeaderValue::from_static(kind));
+    response
+}
+
 /// The user behind a request.
 struct User {
     principal: Arc<Principal>,
@@ -48,7 +55,7 @@ struct User {
     services: Services,
     /// The secret of the user's session.
     secret: String,
-    expires: Instant,
+    dashboard: Arc<Dashboard>,
 }
 
 impl User {
@@ -58,14 +65,14 @@ impl User {
             .map_err(Status::permission_denied)
     }
 
-    /// Builds a streaming response that ends when the session expires.
+    /// Builds a streaming response that ends with the session.
     fn stream(
         &self,
         kind: &'static str,
         pieces: impl Stream<Item = Bytes> + Send + 'static,
     ) -> ApiResult {
-        let expiry = tokio::time::sleep_until(self.expires.into());
-        Ok(response::stream(kind, pieces.take_until(expiry)))
+        let ended = Arc::clone(&self.dashboard).session_ended(self.secret.clone());
+        Ok(response::stream(kind, pieces.take_until(ended)))
     }
 
     /// Checks that the user may use terminals, and returns the key of the session's terminal `name`.
@@ -79,7 +86,7 @@ impl User {
 impl Dashboard {
     /// Responds to a request. The first request with a valid session authenticates its connection.
     pub(crate) async fn respond(
-        &self,
+        self: &Arc<Self>,
         request: Request<Incoming>,
         admission: &Admission,
     ) -> ApiResponse {
@@ -104,18 +111,18 @@ impl Dashboard {
         response
     }
 
-    async fn dispatch(&self, request: Request<Incoming>, admission: &Admission) -> ApiResult {
+    async fn dispatch(
+        self: &Arc<Self>,
+        request: Request<Incoming>,
+        admission: &Admission,
+    ) -> ApiResult {
         let path = request.uri().path().to_owned();
         let query = Query::parse(request.uri().query().unwrap_or_default());
         if path == "/login" {
             return self.log_in(query.get("key"));
         }
-        if let Some((kind, text)) = assets::find(&path) {
-            let mut response = response::full(StatusCode::OK, Bytes::from_static(text.as_bytes()));
-            response
-                .headers_mut()
-                .insert(CONTENT_TYPE, HeaderValue::from_static(kind));
-            return Ok(response);
+        if let Some(found) = assets::find(&path) {
+            return Ok(file(StatusCode::OK, found));
         }
         let header = request.headers().get(SESSION);
         let secret = match header.and_then(|value| value.to_str().ok()) {
@@ -124,10 +131,7 @@ impl Dashboard {
             None if path == "/api/live" => query.get("session"),
             None => "",
         };
-        let Some(grant) = self.auth.lock().session(secret, Instant::now()) else {
-            let message = "not logged in: open the link that `swarm dashboard` prints on this node";
-            return Err(Status::unauthenticated(message));
-        };
+        let login = self.login(secret).await?;
         if admission.session.get().is_none() {
             let permit = match self.sessions.acquire(&auth::session_id(secret)) {
                 Ok(permit) => permit,
@@ -140,12 +144,12 @@ impl Dashboard {
             let _ = admission.session.set(permit);
             admission.ticket.authenticated();
         }
-        let principal = Arc::new(grant.login.principal(admission.peer));
+        let principal = Arc::new(login.principal(admission.peer));
         let user = User {
             services: on_behalf_of(Arc::clone(&principal), self.config.services.clone()),
             principal,
             secret: secret.to_owned(),
-            expires: grant.expires,
+            dashboard: Arc::clone(self),
         };
         user.check(Permission::ReadAll, "the dashboard")?;
         let parts = path.trim_start_matches("/api/").split('/');
@@ -163,10 +167,10 @@ impl Dashboard {
 
     fn log_in(&self, key: &str) -> ApiResult {
         let session = self.auth.lock().redeem(key, Instant::now());
-        let session = session.ok_or_else(|| {
-            let message = "this login link has been used or has expired after ten minutes; run `swarm dashboard` for a new one";
-            Status::unauthenticated(message)
-        })?;
+        let Some(session) = session else {
+            // At this path, the page says that the link has been used or has expired.
+            return Ok(file(StatusCode::UNAUTHORIZED, assets::PAGE));
+        };
         // Pass the session secret in the URL fragment, which browsers never send to a server. The
         // page's script reads and stores it.
         let page = HeaderValue::from_str(&format!("/#{session}"));
@@ -174,17 +178,6 @@ impl Dashboard {
         let mut response = response::empty(StatusCode::SEE_OTHER);
         response.headers_mut().insert(LOCATION, page);
         Ok(response)
-    }
-
-    /// Returns this manager's replica, which is readable without a quorum.
-    async fn store(&self) -> Result<Arc<Store>, Status> {
-        Ok(Arc::clone(
-            self.config.access.context().await?.consensus.store(),
-        ))
-    }
-
-    async fn state(&self) -> Result<Arc<State>, Status> {
-        Ok(self.store().await?.state())
     }
 
     /// Returns the ID of the node that a task is assigned to.
@@ -213,12 +206,7 @@ impl Dashboard {
             }
             ["live"] => {
                 self.config.access.context().await?;
-                let (first, updates) = self.live.subscribe().await;
-                // End the stream if the browser falls behind. It reconnects and gets the full view.
-                let updates = stream::unfold(updates, |mut updates| async move {
-                    Some((updates.recv().await.ok()?, updates))
-                });
-                user.stream("text/event-stream", stream::iter([first]).chain(updates))
+                user.stream("text/event-stream", self.live.events().await)
             }
             ["why", section, id] => ok(&diagnostics::why(services, section, id).await?),
             ["details", "stacks", name] => ok(&details::stack(services, name).await?),
@@ -230,9 +218,9 @@ impl Dashboard {
             ["events"] => {
                 let refs = query.all("ref").filter(|name| !name.is_empty());
                 let refs: Vec<String> = refs.map(str::to_owned).collect();
-                let audit = query.flag("audit");
-                let is_shared = refs.is_empty() && !audit;
-                let events = diagnostics::events(services, refs, audit);
+                let (audit, routine) = (query.flag("audit"), query.flag("routine"));
+                let is_shared = refs.is_empty() && !audit && !routine;
+                let events = diagnostics::events(services, refs, audit, routine);
                 match is_shared {
                     true => ok(&self.events.get(events).await?),
                     false => ok(&events.await?),
@@ -285,7 +273,10 @@ impl Dashboard {
                 })?;
                 actions::scale(services, id, replicas).await?;
             }
-            ["services", id, "update"] => actions::update(services, id, query.get("image")).await?,
+            ["services", id, "update"] => {
+                let state = self.state().await?;
+                actions::update(services, &state, id, query.get("image")).await?;
+            }
             ["services", id, "restart"] => actions::restart(services, id).await?,
             ["services", id, "rollback"] => {
                 actions::roll_back(services, id, query.number("to")?.unwrap_or_default()).await?;

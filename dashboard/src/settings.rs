@@ -1,11 +1,12 @@
 //! An object's settings as rows of text, which browsers show and compare between revisions. Pure.
 //!
-//! Unset fields have no row, and registry credentials never have one.
+//! Most unset fields have no row, and registry credentials never have one.
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
 
 use serde_json::{Value, json};
+use swarm_proto::defaults::UPDATE_PARALLELISM;
 use swarm_proto::names::file_path;
 use swarm_proto::size;
 use swarm_proto::v1::placement_preference::Preference;
@@ -147,9 +148,11 @@ pub fn of_service(state: &State, spec: &ServiceSpec) -> Settings {
 }
 
 fn add_update(mut group: Group<'_>, config: Option<&UpdateConfig>) {
-    let Some(config) = config else {
-        return;
-    };
+    // The defaults are listed too, or setting one field would show as a change of all.
+    let config = config.copied().unwrap_or(UpdateConfig {
+        parallelism: UPDATE_PARALLELISM,
+        ..UpdateConfig::default()
+    });
     group.text("Parallelism", config.parallelism.to_string());
     group.text("Order", config.order().word());
     group.text("On failure", config.failure_action().word());
@@ -316,7 +319,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_set_fields_are_listed_and_never_credentials() {
+    fn set_fields_and_update_defaults_are_listed_but_never_credentials() {
         let mut spec = ServiceSpec::default();
         spec.task.get_or_insert_default().container = Some(ContainerSpec {
             image: "nginx:1@sha256:ab".to_owned(),
@@ -336,6 +339,12 @@ mod tests {
                 ["Container", "Command", "-g \"daemon off;\""],
                 ["Environment", "A", "b=c"],
                 ["Environment", "EMPTY", ""],
+                ["Updates", "Parallelism", "1"],
+                ["Updates", "Order", "stop-first"],
+                ["Updates", "On failure", "pause"],
+                ["Rollbacks", "Parallelism", "1"],
+                ["Rollbacks", "Order", "stop-first"],
+                ["Rollbacks", "On failure", "pause"],
             ])
         );
     }

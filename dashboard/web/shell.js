@@ -124,7 +124,7 @@ export function start() {
     });
   });
   root.replaceChildren();
-  startRouter();
+  startRouter(draw);
   draw();
   setInterval(changed, TICK_MS);
 }

@@ -1,5 +1,7 @@
-"""Checks that the dashboard of a manager without a quorum shows the last known state and says so: stale.py SERVICE."""
+"""Checks that the dashboard of a manager without a quorum shows the last known state and says so: stale.py SERVICE PID-OF-SWARMD."""
 
+import os
+import signal
 import sys
 
 from browser import Browser, login_link
@@ -18,3 +20,11 @@ with Browser() as page:
       return performance.now() - begun;
     })()""")
     assert elapsed < 2000, f"the live view took {elapsed} ms"
+
+    # Like a manager that has lost power, a stopped one closes no connection.
+    os.kill(int(sys.argv[2]), signal.SIGSTOP)
+    try:
+        page.shows("[data-stale]", "Cannot connect to the manager")
+    finally:
+        os.kill(int(sys.argv[2]), signal.SIGCONT)
+    page.wait("!document.body.textContent.includes('Cannot connect to the manager')")

@@ -57,6 +57,7 @@ VIEWS = [
     ("/nodes/h1", ".facts", "Active"),
     ("/nodes/h1/settings", "dd", "linux/"),
     ("/networks", "td", "policy"),
+    ("/networks/ingress", ".facts", "shop_api"),
     ("/networks/shop_default", "dd", "shop_web->shop_api:80"),
     ("/volumes", "td", "shop_data"),
     ("/volumes/shop_data", "dd", "shop_db.1"),
@@ -106,6 +107,75 @@ def keyboard_and_back_button(page):
     for selector, text in [(".tabs [aria-current]", "Overview"), ("#title", "Overview")]:
         page.eval("history.back()")
         page.shows(selector, text)
+
+    # Back closes a dialog, and restores a list's order and scroll position.
+    page.screen(1400, 300)
+    page.click(".menu a", "Tasks")
+    page.click("th button", "Node")
+    page.shows("th[aria-sort]", "Node")
+    position = page.eval("scrollTo(0, 1000), scrollY")
+    assert position > 0
+    page.click(".marked", "shop_db.1")
+    page.click(".parent a", "shop_db")
+    page.click(".heading button", "Remove")
+    page.wait("document.querySelector('dialog[open]')")
+    page.eval("history.go(-2)")
+    page.shows("th[aria-sort]", "Node")
+    page.wait(f"!document.querySelector('dialog') && scrollY === {position}")
+    page.screen(1400, 900)
+
+
+def busy_log(page, busybox):
+    """A terminal's long, coloured lines are shown as text, and they stay in place while the user reads."""
+    script = r"i=0; while :; do i=$((i+1)); printf '\033]0;title\007\033[31mline\033(B\033[m %s é %0300d\n' $i 0; [ $i -lt 2100 ] || sleep 0.2; done"
+    swarm("service", "create", "--quiet", "--name", "busy", "--init", "--tty", busybox, "sh", "-c", script)
+    page.visit("/services/busy/logs?search=line")
+    page.shows(".log span", "line 2100 é")
+    assert page.eval("[...document.querySelectorAll('.log span')].every(line => /^line \\d+ é 0{300}$/.test(line.textContent))")
+    log = "document.querySelector('.log')"
+    assert page.eval(f"{log}.scrollWidth === {log}.clientWidth")
+
+    def count():
+        return swarm("service", "logs", "busy").count("\n")
+
+    # Dropping the oldest lines leaves the others alone, and with them the user's selection.
+    selected = page.eval(f"getSelection().selectAllChildren({log}.lastChild), getSelection().toString()")
+    page.shows(".log span", f"line {count() + 3} é")
+    assert page.eval("getSelection().toString()") == selected
+
+    follow = "document.querySelector('.check input')"
+    for pause in [f"{follow}.click()", f"{log}.scrollTop = 100"]:
+        page.eval(pause)
+        page.shows(".toolbar", "Paused")
+        view = f"[{log}.scrollTop, {log}.textContent]"
+        before, later = page.eval(view), count() + 5
+        page.until(lambda later=later: count() > later, "the task writes more")
+        assert page.eval(view) == before, pause
+        page.eval(f"{follow}.click()")
+        page.shows(".log span", f"line {later} é")
+    swarm("service", "rm", "busy")
+
+
+def crash_loop(page, busybox):
+    """The task that waits for its restart shows the log of the attempt that failed, and the finding links to the log."""
+    swarm("service", "create", "--detach", "--quiet", "--name", "crash", "--restart-delay", "1h", busybox, "sh", "-c", "echo fatal; exit 3")
+    page.visit("/services/crash")
+    page.shows("[aria-label=Tasks] td", "exit code 3")
+    page.shows("[aria-label=Tasks] td", "Waiting")
+    page.shows(".findings a", "Open the log")
+    page.click("[aria-label=Tasks] a", "Logs")
+    page.shows(".log span", "fatal")
+    swarm("service", "rm", "crash")
+
+
+def routine_events_displace_no_others(page, nginx):
+    """Creating 400 tasks makes more events than one response holds."""
+    swarm("service", "create", "--detach", "--quiet", "--name", "many", "--replicas", "400", "--constraint", "node.hostname==absent", nginx)
+    page.visit("/events?tasks=all")
+    page.shows(".empty", "of 300 shown")
+    page.visit("/events?q=shop_api")
+    page.shows("td", "shop_api")
+    swarm("service", "rm", "many")
 
 
 def graphs(page):
@@ -164,8 +234,11 @@ def main():
         secret_data_is_never_sent(page)
         keyboard_and_back_button(page)
         logs(page)
+        busy_log(page, busybox)
         graphs(page)
         findings(page, nginx)
+        crash_loop(page, busybox)
+        routine_events_displace_no_others(page, nginx)
         undo(page)
 
 

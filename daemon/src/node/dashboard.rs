@@ -56,8 +56,9 @@ impl Node {
             }
             ip => ip.to_string(),
         };
-        let link = self.dashboard()?.open(listen, &host, login.clone()).await;
-        let link = link.map_err(Status::failed_precondition)?;
+        let dashboard = self.dashboard()?;
+        let link = dashboard.open(listen, &host, login.clone(), &caller.author);
+        let link = link.await.map_err(Status::failed_precondition)?;
         let (name, rights) = (login.name(), login.rights());
         caller.log(&format!(
             "dashboard login for {name} with the role {rights}"

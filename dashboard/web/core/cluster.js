@@ -8,7 +8,7 @@ import { ApiError, get, messageOf, session } from "/core/api.js";
  *   cpus: number, memory: number, used: Used}} Node
  * @typedef {{number: number, state: string, started: number, ended: number, scheduled: boolean}} Run
  * @typedef {Named & {image: string, revision: number, range: string | null, mode: string, wanted: number, running: number,
- *   trouble: string | null, waits: boolean, updating: boolean, ports: string[], networks: string[], secrets: string[],
+ *   trouble: string | null, waits: boolean, updating: boolean, ports: string[], ingress: boolean, networks: string[], secrets: string[],
  *   configs: string[], schedule: string | null, nextRun: number | null, runs: Run[], used: Used}} Service
  * @typedef {Named & {service: string, node: string, state: string, text: string, since: number, runs?: boolean,
  *   waits?: boolean, run?: number}} Task
@@ -25,6 +25,8 @@ import { ApiError, get, messageOf, session } from "/core/api.js";
 /** @type {Section[]} */
 export const SECTIONS = ["stacks", "services", "nodes", "networks", "volumes", "secrets", "configs", "tasks"];
 const RETRY_MS = 2000;
+/** Silence after which the manager counts as lost. It sends a message at least every three seconds. */
+const SILENCE_MS = 10000;
 
 /** The objects of each section by ID. Stacks are derived from the other objects, and their name is their ID. */
 export const cluster = /** @type {{[S in Section]: Map<string, Objects[S]>}} */ (
@@ -55,7 +57,8 @@ const findings = new Map();
 const findingsByObject = new Map();
 /** @type {Map<Section, {sorted: Named[], byName: Map<string, Named | null>}>} */
 const indexes = new Map();
-const collator = new Intl.Collator(undefined, { numeric: true });
+/** Orders names, with "web.2" before "web.10". */
+export const collator = new Intl.Collator(undefined, { numeric: true });
 let listener = () => {};
 
 /** Registers the function that redraws the page. @param {() => void} redraw */
@@ -93,6 +96,7 @@ export const allFindings = () => [...findings.values()].sort((a, b) => collator.
 
 /** Returns the findings that affect any of these objects, most severe first. @param {string[]} ids */
 export function findingsOf(...ids) {
+  if (!ids.some((id) => findingsByObject.has(id))) return [];
   const found = new Set(ids.flatMap((id) => findingsByObject.get(id) ?? []));
   return [...found].sort((a, b) => collator.compare(a.id, b.id));
 }
@@ -128,11 +132,8 @@ function apply(message) {
 /** Follows the event stream, and reconnects until the session ends. */
 export function follow() {
   const events = new EventSource(`/api/live?session=${session}`);
-  events.onmessage = ({ data }) => {
-    apply(JSON.parse(data));
-    changed();
-  };
-  events.onerror = async () => {
+  const reconnect = async () => {
+    clearTimeout(watchdog);
     events.close();
     status.disconnected = "Cannot connect to the manager. Retrying …";
     changed();
@@ -140,6 +141,16 @@ export function follow() {
     const error = await get("calls", AbortSignal.timeout(RETRY_MS)).then(() => null, (error) => error);
     if (error instanceof ApiError) status.disconnected = messageOf(error);
     if (error?.status !== 401) setTimeout(follow, RETRY_MS);
+    changed();
+  };
+  // A manager that loses power or its network closes no connection.
+  let watchdog = setTimeout(reconnect, SILENCE_MS);
+  events.onerror = reconnect;
+  events.onmessage = ({ data }) => {
+    clearTimeout(watchdog);
+    watchdog = setTimeout(reconnect, SILENCE_MS);
+    if (data === "{}") return;
+    apply(JSON.parse(data));
     changed();
   };
 }

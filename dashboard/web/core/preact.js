@@ -18,3 +18,15 @@ export const useRef = preact.useRef;
 export const useEffect = preact.useEffect;
 /** @type {(effect: () => void | (() => void), inputs?: unknown[]) => void} */
 export const useLayoutEffect = preact.useLayoutEffect;
+
+/** @type {WeakMap<object, {variant: string, content: Content}>} */
+const rendered = new WeakMap();
+
+/**
+ * Renders an immutable object again only if `variant` has changed. Preact skips content that it has seen, which keeps long lists fast.
+ * @param {object} object @param {string} variant @param {() => Content} draw
+ */
+export function cached(object, variant, draw) {
+  if (rendered.get(object)?.variant !== variant) rendered.set(object, { variant, content: draw() });
+  return rendered.get(object)?.content;
+}

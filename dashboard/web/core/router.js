@@ -22,7 +22,13 @@ export function setParameter(name, value) {
   const next = new URL(location.href);
   if (value) next.searchParams.set(name, value);
   else next.searchParams.delete(name);
-  history.replaceState(null, "", next);
+  history.replaceState(history.state, "", next);
+  changed();
+}
+
+/** Stores a detail of the view in `history.state`, so that the Back button restores it. @param {string} key @param {unknown} value */
+export function remember(key, value) {
+  history.replaceState({ ...history.state, [key]: value }, "");
   changed();
 }
 
@@ -43,9 +49,16 @@ export function href(section, object) {
   return url`/${view}/${byName ? object.name : object.id}`;
 }
 
-/** Makes links and the Back button change the view without loading the page again. */
-export function startRouter() {
-  addEventListener("popstate", changed);
+/**
+ * Makes links and the Back button change the view without loading the page again.
+ * @param {() => void} draw Draws at once: the browser can restore a scroll position only in a page of that length.
+ */
+export function startRouter(draw) {
+  addEventListener("popstate", () => {
+    // A dialog belongs to the view that opened it.
+    document.querySelector("dialog")?.close();
+    draw();
+  });
   addEventListener("click", (event) => {
     const path = event.target instanceof Element && event.target.closest("a")?.getAttribute("href");
     if (!path || !path.startsWith("/") || event.ctrlKey || event.metaKey || event.shiftKey || event.altKey) return;

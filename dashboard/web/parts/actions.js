@@ -47,6 +47,7 @@ const replaces = (service) => `This stops and replaces its tasks (${service.runn
 /** @param {Service} service @param {number} replicas */
 function scaleEffects({ wanted, range }, replicas) {
   const stopped = wanted - replicas;
+  if (stopped === 0) return [`The service has ${counted(replicas, "replica")}${range ? `, and scales automatically (${range})` : ""}.`];
   return [
     `The service goes from ${wanted} to ${counted(replicas, "replica")}.`,
     range && `This ends autoscaling (${range} replicas): the service stays at ${replicas}.`,
@@ -139,8 +140,8 @@ export function drain(node) {
     title: `Drain ${node.name}?`,
     verb: "Drain",
     effects: () => [
-      names.length ? `This stops its ${counted(names.length, "task")} (${listed}).` : "The node has no running tasks.",
-      "No new tasks are scheduled on it. Replicas move one at a time, and one that fits on no other node keeps running. Tasks of global services and jobs stop immediately.",
+      names.length ? `The node runs ${counted(names.length, "task")}: ${listed}.` : "The node has no running tasks.",
+      "No new tasks are scheduled on it. Its replicas are stopped and replaced one at a time, but one that fits on no other node keeps running. Tasks of global services and jobs stop immediately.",
       LOST_FILES,
     ],
     path: () => url`nodes/${node.id}/availability?to=drain`,

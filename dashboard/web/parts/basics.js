@@ -1,6 +1,6 @@
 // The building blocks of every page.
-import { get, messageOf } from "/core/api.js";
-import { find } from "/core/cluster.js";
+import { get, messageOf, url } from "/core/api.js";
+import { find, sectionOf } from "/core/cluster.js";
 import { date, relative } from "/core/format.js";
 import { html, useEffect, useState } from "/core/preact.js";
 import { href, route } from "/core/router.js";
@@ -63,6 +63,12 @@ export function link(section, reference, fallback = "–") {
   const object = section && reference && find(section, reference);
   return object ? html`<a href=${href(section, object)}>${object.name}</a>` : fallback;
 }
+
+/**
+ * Links to an object that an event or a finding names. An ended task has a page, although the live view lacks it.
+ * @param {{kind: string, id: string, name: string}} object
+ */
+export const mention = ({ kind, id, name }) => (kind === "task" ? html`<a href=${url`/tasks/${id}`}>${name}</a>` : link(sectionOf(kind), id, name));
 
 /** @param {Content[]} items */
 export const joined = (items) => (items.length ? items.map((item, at) => [at > 0 && ", ", item]) : "–");

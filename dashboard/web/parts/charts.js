@@ -2,7 +2,7 @@
 import { url } from "/core/api.js";
 import { bytes, clock, cpu, duration } from "/core/format.js";
 import { html, useState } from "/core/preact.js";
-import { usePolled } from "/parts/basics.js";
+import { empty, pending, usePolled } from "/parts/basics.js";
 
 /** @typedef {[at: number, nanoCpus: number, memory: number, received: number, sent: number]} Sample */
 /** @typedef {{title: string, series: {label: string, column: number}[], format: (value: number) => string, least: number}} Metric */
@@ -14,7 +14,7 @@ const POLL_SECONDS = 10;
 
 /** `least` is the smallest top of the scale, so that noise looks flat. Doubling it gives round numbers. @type {Metric[]} */
 const METRICS = [
-  { title: "CPU", series: [{ label: "", column: 1 }], format: cpu, least: 5e7 },
+  { title: "CPU", series: [{ label: "", column: 1 }], format: cpu, least: 6.25e7 },
   { title: "Memory", series: [{ label: "", column: 2 }], format: bytes, least: 2 ** 20 },
   { title: "Network", series: [{ label: "in", column: 3 }, { label: "out", column: 4 }], format: (rate) => `${bytes(rate)}/s`, least: 1024 },
 ];
@@ -33,9 +33,9 @@ function contiguous(samples) {
 
 /**
  * One graph. `cursor` is the sample under the pointer, which all graphs share.
- * @param {{metric: Metric, samples: Sample[], end: number, span: number, cursor?: Sample, point: (at: number) => void, note: string}} props
+ * @param {{metric: Metric, samples: Sample[], end: number, span: number, cursor?: Sample, point: (at: number) => void}} props
  */
-function Chart({ metric, samples, end, span, cursor, point, note }) {
+function Chart({ metric, samples, end, span, cursor, point }) {
   const { title, series, format, least } = metric;
   const peak = Math.max(least, ...samples.flatMap((sample) => series.map(({ column }) => sample[column])));
   const top = least * 2 ** Math.ceil(Math.log2(peak / least));
@@ -59,7 +59,7 @@ function Chart({ metric, samples, end, span, cursor, point, note }) {
       <span class="series-${index}">${label && html`<small>${label}</small>`} <b>${format(shown[column])}</b></span>`)}</figcaption>
     <div class="plot" tabindex="0" role="img" aria-label="${title} in the last hour" onKeyDown=${step}
       onPointerMove=${hover} onPointerLeave=${() => point(0)} onBlur=${() => point(0)}>
-      ${shown ? html`<small>${format(top)}</small>` : html`<p class="empty">${note}</p>`}
+      ${shown ? html`<small>${format(top)}</small>` : pending({})}
       <svg viewBox="0 0 100 100" preserveAspectRatio="none">${paths}${cursor && html`<path class="cursor" d="M${x(cursor)} 0V100" />`}</svg>
     </div>
     <div class="axis"><small>${duration(span)} ago</small><small>${cursor && clock(cursor[0])}</small><small>now</small></div>
@@ -75,9 +75,11 @@ export function Usage({ section, id }) {
   const samples = data?.samples.filter(([at]) => at >= end - HOUR) ?? [];
   const span = SPANS.find((length) => samples[0]?.[0] >= end - length) ?? HOUR;
   const cursor = pointed ? samples.toSorted((a, b) => Math.abs(a[0] - pointed) - Math.abs(b[0] - pointed))[0] : undefined;
-  const note = error ?? (data ? "No measurements" : "Loading …");
+  const missing = data?.missing.length ? `No measurements from ${data.missing.join(", ")}.` : "";
+  if ((data || error) && !samples.length) return html`<div class="card">${empty(error || missing || "No measurements in the last hour.")}</div>`;
   return html`<div>
-    <div class="charts">${METRICS.map((metric) => html`<${Chart} ...${{ metric, samples, end, span, cursor, point, note }} />`)}</div>
-    ${Boolean(data?.missing.length) && html`<p class="soft footnote">No measurements from ${data?.missing.join(", ")}.</p>`}
+    <div class="charts">${METRICS.map((metric) => html`<${Chart} ...${{ metric, samples, end, span, cursor, point }} />`)}</div>
+    ${section === "nodes" && html`<p class="soft footnote">Usage of the whole host, including processes outside containers.</p>`}
+    ${missing && html`<p class="soft footnote">${missing}</p>`}
   </div>`;
 }

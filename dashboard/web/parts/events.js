@@ -1,10 +1,9 @@
 // Recent events, and the audit log.
 import { url } from "/core/api.js";
-import { sectionOf } from "/core/cluster.js";
 import { clock, date } from "/core/format.js";
 import { html } from "/core/preact.js";
 import { parameter, setParameter } from "/core/router.js";
-import { Page, link, pending, prose, usePolled } from "/parts/basics.js";
+import { Page, mention, pending, prose, usePolled } from "/parts/basics.js";
 import { filterField, filtered, table, unlessFiltered } from "/parts/table.js";
 
 /** @import { FieldEvent } from "/core/preact.js" */
@@ -13,22 +12,19 @@ import { filterField, filtered, table, unlessFiltered } from "/parts/table.js";
  *   author: string | null, from: string | null}} Happening
  */
 
-/** Whether an event is a normal step in a task's life. @param {Happening} event */
-const isRoutine = (event) => event.kind === "task" && !["failed", "rejected", "orphaned", "unhealthy"].includes(event.action);
-
 /**
  * A table of events: of the objects `refs`, or of all. `audit` selects users' changes, and `routine` adds normal task events.
  * @param {{refs?: string[], audit?: boolean, routine?: boolean, limit?: number}} props
  */
 export function Events({ refs = [], audit = false, routine = true, limit }) {
   /** @type {import("/parts/basics.js").Polled<Happening[]>} */
-  const polled = usePolled(`events?audit=${audit}${refs.map((ref) => url`&ref=${ref}`).join("")}`, 5);
+  const polled = usePolled(`events?audit=${audit}&routine=${routine}${refs.map((ref) => url`&ref=${ref}`).join("")}`, 5);
   if (!polled.data) return pending(polled);
-  const events = filtered(polled.data.filter((event) => routine || !isRoutine(event)), Object.values);
+  const events = filtered(polled.data, Object.values);
   const rows = events.slice(0, limit).map((event, at) => ({ id: String(at), event }));
   return table(rows, [
     { title: "Time", cell: ({ event }) => html`<time title=${date(event.at)}>${audit ? date(event.at) : clock(event.at)}</time>` },
-    { title: "Object", cell: ({ event }) => html`<span class="soft">${event.kind}</span> ${link(sectionOf(event.kind), event.id, event.name)}` },
+    { title: "Object", cell: ({ event }) => html`<span class="soft">${event.kind}</span> ${mention(event)}` },
     { title: "Event", wide: true, cell: ({ event: { action, node, detail } }) => html`
       <b>${action}</b>${node && ` on ${node}`}${detail && detail !== `on ${node}` && [": ", prose(detail)]}` },
     { title: "User", cell: ({ event }) => event.author && html`${event.author}${audit && html` <span class="soft">from ${event.from}</span>`}` },

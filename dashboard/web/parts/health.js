@@ -1,10 +1,10 @@
 // Shows health. Every verdict comes from the findings of the status report.
 import { url } from "/core/api.js";
-import { findingsOf, sectionOf, status } from "/core/cluster.js";
+import { cluster, findingsOf, status } from "/core/cluster.js";
 import { capitalized } from "/core/format.js";
 import { html } from "/core/preact.js";
 import { href } from "/core/router.js";
-import { Card, joined, link, pending, prose, usePolled } from "/parts/basics.js";
+import { Card, joined, mention, pending, prose, usePolled } from "/parts/basics.js";
 
 /** @import { Finding, Named, Section, Task } from "/core/cluster.js" */
 /** @typedef {"error" | "warning" | "ok" | "idle"} Tone */
@@ -40,15 +40,20 @@ export function marked(section, object, shown = tone(object.id)) {
   return html`<a class="marked" href=${href(section, object)}><span class="dot ${shown}" role="img" aria-label=${LABELS[shown]}></span>${object.name}</a>`;
 }
 
+/** Shows the lines of a finding or explanation. Those that quote a log start with "|", and stay as they are. @param {string[]} lines */
+const detailLines = (lines) => lines.length > 0 && html`<pre>${lines.map((line) => [/^\s*\|/.test(line) ? line : prose(line), "\n"])}</pre>`;
+
 /** @param {Finding} finding */
 function findingItem({ id, code, severity, subject, text, advice, details, affected }) {
-  const links = affected.slice(0, AFFECTED_SHOWN).map((object) => link(sectionOf(object.kind), object.id, object.name));
+  const links = affected.slice(0, AFFECTED_SHOWN).map(mention);
   const more = affected.length - links.length;
+  const logged = advice.includes("swarm service logs") && affected.map(({ id }) => cluster.services.get(id)).find(Boolean);
   return html`<li key=${id} class=${severity} data-code=${code} data-severity=${severity}>
     <div class="row"><span class="badge ${severity}">${capitalized(severity)}</span><h3>${subject}</h3><code class="code">${code}</code></div>
     <p>${prose(text)}</p>
-    ${details.length > 0 && html`<pre>${details.join("\n")}</pre>`}
-    ${advice && html`<p class="soft"><b>Next step:</b> ${prose(advice)}</p>`}
+    ${detailLines(details)}
+    ${advice && html`<p class="soft"><b>Next step:</b> ${prose(advice)}
+      ${logged && html` · <a class="links" href="${href("services", logged)}/logs">Open the log</a>`}</p>`}
     ${links.length > 0 && html`<p class="soft"><b>Affects:</b> ${joined(links)}${more > 0 && ` and ${more} more`}</p>`}
   </li>`;
 }
@@ -71,6 +76,6 @@ export function Diagnosis({ section, id }) {
     ${advice.map((step) => html`<p class="soft"><b>Next step:</b> ${prose(step)}</p>`)}
     <dl class="pairs">${why.parts.map((part) => html`
       <dt class=${part.well ? undefined : "flagged"}>${part.subject}</dt>
-      <dd>${prose(part.text)}${part.lines.length > 0 && html`<pre>${part.lines.join("\n")}</pre>`}</dd>`)}</dl>
+      <dd>${prose(part.text)}${detailLines(part.lines)}</dd>`)}</dl>
   </div>`}<//>`;
 }

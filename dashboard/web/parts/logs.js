@@ -1,7 +1,7 @@
 // The merged log of a service's current and earlier tasks.
 import { messageOf, stream, url } from "/core/api.js";
-import { clock, counted, date } from "/core/format.js";
-import { html, useEffect, useLayoutEffect, useRef, useState } from "/core/preact.js";
+import { capitalized, clock, counted, date } from "/core/format.js";
+import { cached, html, useEffect, useLayoutEffect, useRef, useState } from "/core/preact.js";
 import { parameter, setParameter } from "/core/router.js";
 import { notify } from "/parts/actions.js";
 import { prose } from "/parts/basics.js";
@@ -15,11 +15,11 @@ const TAIL = 300;
 const LINES_MAX = 2000;
 /** Maximum size of a download, which is sorted in memory. */
 const DOWNLOAD_MAX = 64 << 20;
-const REDRAW_MS = 100;
+const REDRAW_MS = 250;
 const RETRY_MS = 2000;
 const COLOURS = 6;
 // eslint-disable-next-line no-control-regex -- A terminal's control sequences start with the escape character.
-const CONTROL_SEQUENCE = /\x1b\[[0-?]*[ -/]*[@-~]/g;
+const CONTROL_SEQUENCE = /\x1b(\[[0-?]*[ -/]*[@-~]|\][^\x07\x1b]*(\x07|\x1b\\)|\(B)/g;
 
 /** @param {Line} a @param {Line} b */
 const byTime = (a, b) => a.at - b.at || a.key - b.key;
@@ -39,8 +39,11 @@ async function* read(path, signal) {
   }
 }
 
-/** Streams a log, and returns its newest lines in order. Reads it again after an interruption. @param {string} path */
-function useLog(path) {
+/**
+ * Streams a log, and returns its newest lines in order. Reads it again after an interruption, and when `attempt` changes.
+ * @param {string} path @param {number} attempt
+ */
+function useLog(path, attempt) {
   const [log, setLog] = useState({ lines: /** @type {Line[]} */ ([]), notices: /** @type {string[]} */ ([]), ended: false });
   useEffect(() => {
     const end = new AbortController();
@@ -77,7 +80,7 @@ function useLog(path) {
     show();
     follow();
     return () => end.abort();
-  }, [path]);
+  }, [path, attempt]);
   return log;
 }
 
@@ -110,23 +113,14 @@ function highlighted(text, wanted) {
   return at < 0 ? text : [text.slice(0, at), html`<mark>${text.slice(at, at + wanted.length)}</mark>`, text.slice(at + wanted.length)];
 }
 
-/** @param {{line: Line, wanted: string}} props */
-function LogLine({ line, wanted }) {
+/** This is no component, because Preact would move every component in the list when the first is dropped. @param {Line} line @param {string} wanted */
+function logLine(line, wanted) {
   const colour = [...line.name].reduce((sum, letter) => sum + letter.charCodeAt(0), 0) % COLOURS;
-  return html`<div class=${line.stderr ? "stderr" : undefined}>
+  return html`<div key=${line.key} class=${line.stderr ? "stderr" : undefined}>
     <time title=${date(line.at / 1000)}>${clock(line.at / 1000)}</time>
     <a class="source-${colour}" tabindex="-1" href=${url`/tasks/${line.task}`}>${line.name}.${line.task.slice(0, 4)}</a>
     <span>${highlighted(line.text.replace(CONTROL_SEQUENCE, ""), wanted)}</span>
   </div>`;
-}
-
-/** The rendered lines, so that Preact skips those that have not changed. @type {WeakMap<Line, {wanted: string, node: unknown}>} */
-const rendered = new WeakMap();
-
-/** @param {Line} line @param {string} wanted */
-function cachedLine(line, wanted) {
-  if (rendered.get(line)?.wanted !== wanted) rendered.set(line, { wanted, node: html`<${LogLine} key=${line.key} line=${line} wanted=${wanted} />` });
-  return rendered.get(line)?.node;
 }
 
 /**
@@ -136,17 +130,25 @@ function cachedLine(line, wanted) {
 export function Logs({ service, name, task = "", picker }) {
   const search = parameter("search");
   const [typed, setTyped] = useState(search);
-  const [following, setFollowing] = useState(true);
+  const [attempt, setAttempt] = useState(0);
   const path = url`services/${service}/logs?task=${task}&search=${search}`;
-  const { lines, notices, ended } = useLog(`${path}&follow=${following}&tail=${search ? "" : TAIL}`);
+  const { lines: newest, notices, ended } = useLog(`${path}&follow=true&tail=${search ? "" : TAIL}`, attempt);
+  // While the user reads, the page keeps these lines, however many new ones arrive.
+  const [paused, pause] = useState(/** @type {Line[] | null} */ (null));
+  useLayoutEffect(() => pause(null), [path, attempt]);
+  const lines = paused ?? newest;
   const wanted = typed.toLowerCase();
   const shown = wanted ? lines.filter((line) => line.text.toLowerCase().includes(wanted)) : lines;
   const box = useRef();
-  const atEnd = useRef(true);
+  const wasAtEnd = useRef(true);
   useLayoutEffect(() => {
-    if (atEnd.current) box.current.scrollTop = box.current.scrollHeight;
-  }, [lines, typed]);
-  const scrolled = () => (atEnd.current = box.current.scrollTop + box.current.clientHeight > box.current.scrollHeight - 40);
+    if (!paused) box.current.scrollTop = box.current.scrollHeight;
+  }, [lines, typed, paused]);
+  const scrolled = () => {
+    const atEnd = box.current.scrollTop + box.current.clientHeight > box.current.scrollHeight - 40;
+    if (atEnd !== wasAtEnd.current) pause(atEnd ? null : lines);
+    wasAtEnd.current = atEnd;
+  };
   const type = (/** @type {FieldEvent} */ { currentTarget: { value } }) => {
     setTyped(value);
     if (!value.includes(search)) setParameter("search", "");
@@ -161,13 +163,14 @@ export function Logs({ service, name, task = "", picker }) {
     <form class="toolbar" role="search" onSubmit=${submit}>
       <input class="grow" type="search" placeholder="Search the log" aria-label="Search the log" value=${typed} onInput=${type} />
       ${picker}
-      <label class="check"><input type="checkbox" checked=${following} onChange=${() => setFollowing(!following)} />Follow</label>
+      <label class="check"><input type="checkbox" checked=${!paused} onChange=${() => pause(paused ? null : lines)} />Follow</label>
       <button type="button" onClick=${save}>Download</button>
     </form>
-    ${notices.map((notice) => html`<p class="notice warning">${prose(notice)}</p>`)}
+    ${notices.length > 0 && html`<div class="notice warning"><div>${notices.map((notice) => html`<p>${prose(capitalized(notice))}</p>`)}</div>
+      <button onClick=${() => setAttempt(attempt + 1)}>Retry</button></div>`}
     <div class="log" tabindex="0" role="log" aria-live="off" aria-label="Log" ref=${box} onScroll=${scrolled}>
-      ${shown.map((line) => cachedLine(line, wanted))}
+      ${shown.map((line) => cached(line, wanted, () => logLine(line, wanted)))}
     </div>
-    <p class="soft toolbar">${counted(shown.length, "line")}${scope}.${following && !ended && " Waiting for more …"}</p>
+    <p class="soft toolbar">${counted(shown.length, "line")}${scope}.${paused ? " Paused." : !ended && " Waiting for more …"}</p>
   </div>`;
 }

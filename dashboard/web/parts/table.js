@@ -1,6 +1,7 @@
 // A sortable table. On a phone, each row becomes a block.
-import { html, useState } from "/core/preact.js";
-import { parameter, setParameter } from "/core/router.js";
+import { collator } from "/core/cluster.js";
+import { html } from "/core/preact.js";
+import { parameter, remember, setParameter } from "/core/router.js";
 import { empty } from "/parts/basics.js";
 
 /** @import { Content, FieldEvent } from "/core/preact.js" */
@@ -9,16 +10,20 @@ import { empty } from "/parts/basics.js";
 /** Number of rows that are shown at first, and added on request. */
 const PAGE = 100;
 
-/** @template {{id: string}} T @param {{rows: T[], columns: Column<T>[], none: string}} props */
-function Table({ rows, columns, none }) {
-  const [limit, setLimit] = useState(PAGE);
-  const [sort, setSort] = useState({ title: "", direction: 1 });
+/**
+ * @template {{id: string}} T
+ * @param {T[]} rows @param {Column<T>[]} columns @param {string} none The text for a table without rows.
+ */
+export function table(rows, columns, none) {
   if (!rows.length) return empty(none);
+  const key = columns.map((column) => column.title).join();
+  /** @type {{limit?: number, sort?: {title: string, direction: number}}} */
+  const { limit = PAGE, sort = { title: "", direction: 1 } } = history.state?.[key] ?? {};
   const order = columns.find((column) => column.title === sort.title)?.order;
   const sorted = order ? rows.toSorted((a, b) => sort.direction * compare(order(a), order(b))) : rows;
   const heading = (/** @type {Column<T>} */ { title, order }) => {
     const active = title === sort.title;
-    const toggle = () => setSort({ title, direction: active ? -sort.direction : 1 });
+    const toggle = () => remember(key, { limit, sort: { title, direction: active ? -sort.direction : 1 } });
     return html`<th scope="col" aria-sort=${active ? (sort.direction > 0 ? "ascending" : "descending") : undefined}>
       ${order ? html`<button onClick=${toggle}>${title}</button>` : title}</th>`;
   };
@@ -30,19 +35,13 @@ function Table({ rows, columns, none }) {
       <tbody>${sorted.slice(0, limit).map((row) => html`<tr key=${row.id}>${columns.map((column) => cell(column, row))}</tr>`)}</tbody>
     </table></div>
     ${rows.length > limit && html`<p class="empty">${limit} of ${rows.length} shown${" "}
-      <button onClick=${() => setLimit(limit + PAGE)}>Show more</button></p>`}`;
+      <button onClick=${() => remember(key, { sort, limit: limit + PAGE })}>Show more</button></p>`}`;
 }
 
 /** @param {number | string} a @param {number | string} b */
 function compare(a, b) {
-  return typeof a === "number" && typeof b === "number" ? a - b : String(a).localeCompare(String(b), undefined, { numeric: true });
+  return typeof a === "number" && typeof b === "number" ? a - b : collator.compare(String(a), String(b));
 }
-
-/**
- * @template {{id: string}} T
- * @param {T[]} rows @param {Column<T>[]} columns @param {string} none The text for a table without rows.
- */
-export const table = (rows, columns, none) => html`<${Table} rows=${rows} columns=${columns} none=${none} />`;
 
 /** A field that filters the page's list. Its text is part of the URL. @param {string} label */
 export function filterField(label) {

@@ -1,5 +1,5 @@
 // The list of nodes, and the page of one.
-import { all, find, findingsOf } from "/core/cluster.js";
+import { all, find, findingsOf, status } from "/core/cluster.js";
 import { bytes, counted, cpu } from "/core/format.js";
 import { html } from "/core/preact.js";
 import { actionButton, drain, setAvailability } from "/parts/actions.js";
@@ -15,7 +15,7 @@ import { taskTable } from "/views/tasks.js";
 /** @import { Node } from "/core/cluster.js" */
 
 /** @param {Node} node */
-export const role = (node) => (node.leader ? "Leader" : node.manager ? "Manager" : "Worker");
+export const role = (node) => (node.leader && !status.outdated ? "Leader" : node.manager ? "Manager" : "Worker");
 
 /** @param {Node} node */
 export const state = (node) => (!node.up ? "Down" : ({ pause: "Paused", drain: "Drain" }[node.availability] ?? "Active"));

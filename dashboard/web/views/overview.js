@@ -1,7 +1,7 @@
 // The first page: problems, then every task on its node.
 import { all, allFindings } from "/core/cluster.js";
 import { counted } from "/core/format.js";
-import { html } from "/core/preact.js";
+import { cached, html } from "/core/preact.js";
 import { Card, Page } from "/parts/basics.js";
 import { Events } from "/parts/events.js";
 import { findingList, marked, taskTone } from "/parts/health.js";
@@ -15,12 +15,18 @@ const NAMED_MAX = 16;
 /** Number of rows in each of the page's tables. */
 const ROWS = 10;
 
-/** The squares are skipped by the Tab key, because the node's page lists the same tasks. @param {Task[]} tasks */
+/** The squares are skipped by the Tab key, because the node's page lists the same tasks. @param {Task} task @param {boolean} small */
+function tile(task, small) {
+  const tone = taskTone(task);
+  return cached(task, `${tone} ${small}`, () => html`
+    <a key=${task.id} class="tile ${tone}" href="/tasks/${task.id}" tabindex=${small ? -1 : undefined}
+      title="${task.name}: ${task.text || task.state}">${small ? null : task.name}</a>`);
+}
+
+/** @param {Task[]} tasks */
 function tiles(tasks) {
   const small = tasks.length > NAMED_MAX;
-  return html`<div class="tiles ${small ? "small" : ""}">${tasks.map((task) => html`
-    <a key=${task.id} class="tile ${taskTone(task)}" href="/tasks/${task.id}" tabindex=${small ? -1 : undefined}
-      title="${task.name}: ${task.text || task.state}">${small ? null : task.name}</a>`)}</div>`;
+  return html`<div class="tiles ${small ? "small" : ""}">${tasks.map((task) => tile(task, small))}</div>`;
 }
 
 function placement() {

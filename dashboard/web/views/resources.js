@@ -9,14 +9,16 @@ import { Diagnosis, badge, findingList, marked, tone } from "/parts/health.js";
 import { Settings } from "/parts/settings.js";
 import { filterField, filtered, table, unlessFiltered } from "/parts/table.js";
 
-/** @import { File, Named, Network, Volume } from "/core/cluster.js" */
+/** @import { File, Named, Network, Service, Volume } from "/core/cluster.js" */
 /** @import { Content } from "/core/preact.js" */
 /** @typedef {"networks" | "volumes" | "secrets" | "configs"} Resource */
 
-/** Links to the services that use an object. @param {Resource} section @param {Named | Volume} object */
+/** Links to the services that use an object. @param {Resource} section @param {Named | Network | Volume} object */
 function users(section, object) {
   const ids = "services" in object ? object.services : [];
-  const services = all("services").filter((service) => (section === "volumes" ? ids.includes(service.id) : service[section].includes(object.id)));
+  const isIngress = "features" in object && object.features.includes("ingress");
+  const uses = (/** @type {Service} */ service) => (section === "volumes" ? ids.includes(service.id) : service[section].includes(object.id));
+  const services = all("services").filter((service) => (isIngress ? service.ingress : uses(service)));
   return joined(services.map((service) => link("services", service.id)));
 }
 

@@ -22,8 +22,12 @@ import { taskTable } from "/views/tasks.js";
 /** @param {Service} service */
 export const isJob = (service) => service.mode === "job";
 
-/** @param {Service} service */
-const nameCell = (service) => html`${marked("services", service)}${service.trouble && html`<p class="trouble">${prose(service.trouble)}</p>`}`;
+/** Shows a service with its worst problem, and where that lies if it is elsewhere. @param {Service} service */
+function nameCell(service) {
+  const problem = findingsOf(service.id).find((finding) => finding.severity !== "note");
+  const place = problem?.subject === `service ${service.name}` ? "" : `${problem?.subject}: `;
+  return html`${marked("services", service)}${problem && html`<p class="trouble">${prose(place + problem.text)}</p>`}`;
+}
 
 /** @param {Service} service */
 function replicas({ running, wanted, mode, range, updating, waits }) {

@@ -17,19 +17,22 @@ import { Terminal } from "/parts/terminal.js";
 /** @param {Task} task */
 const nodeName = (task) => cluster.nodes.get(task.node)?.name ?? "";
 
+/** A task in the state "ready" waits to be started, for example during a restart delay. @param {Task} task */
+const stateOf = (task) => (task.state === "ready" ? "Waiting" : capitalized(task.state));
+
 /** @param {Task[]} tasks @param {string} none */
 export const taskTable = (tasks, none) => table(tasks, [
   { title: "Task", order: (task) => task.name, cell: (task) => marked("tasks", task, taskTone(task)) },
   { title: "Node", order: nodeName, cell: (task) => link("nodes", task.node) },
-  { title: "State", order: (task) => task.state, wide: true, cell: (task) => html`
-    ${capitalized(task.state)}${task.text && html` <span class="soft">${prose(task.text)}</span>`}` },
+  { title: "State", order: stateOf, wide: true, cell: (task) => html`
+    ${stateOf(task)}${task.text && html` <span class="soft">· ${prose(task.text)}</span>`}` },
   { title: "Since", order: (task) => -task.since, cell: (task) => time(task.since) },
-  { title: "Open", cell: (task) => task.node && html`<span class="links"><a href=${url`/tasks/${task.id}/logs`}>Logs</a>
+  { title: "Links", cell: (task) => task.node && html`<span class="links"><a href=${url`/tasks/${task.id}/logs`}>Logs</a>
     ${task.runs && may("admin") && html`<a href=${url`/tasks/${task.id}/terminal`}>Terminal</a>`}</span>` },
 ], none);
 
 export function TasksPage() {
-  const tasks = filtered(all("tasks"), (task) => [task.name, task.state, nodeName(task)]);
+  const tasks = filtered(all("tasks"), (task) => [task.name, stateOf(task), nodeName(task)]);
   return html`<${Page} title="Tasks" actions=${filterField("Filter tasks")}><div class="card">${taskTable(tasks, unlessFiltered("No tasks."))}</div><//>`;
 }
 
@@ -43,7 +46,7 @@ export function TaskPage({ name }) {
   if (!task) return polled.error ? notFound(`The task ${name}`) : pending(polled);
   const overview = () => html`
     ${findingList(findingsOf(task.id))}
-    ${facts([["Service", link("services", task.service)], ["Node", link("nodes", task.node)], ["State", capitalized(task.state)], ["Since", time(task.since)]])}
+    ${facts([["Service", link("services", task.service)], ["Node", link("nodes", task.node)], ["State", stateOf(task)], ["Since", time(task.since)]])}
     <${Usage} section="tasks" id=${task.id} />
     <${Diagnosis} section="tasks" id=${task.id} />`;
   const tabs = {
@@ -54,5 +57,5 @@ export function TaskPage({ name }) {
     events: eventsTab(task.id),
   };
   return html`<${Page} title=${task.name} parent=${link("services", task.service, "Task")} tabs=${tabs}
-    badge=${badge(taskTone(task), capitalized(task.state))} />`;
+    badge=${badge(taskTone(task), stateOf(task))} />`;
 }

@@ -43,7 +43,8 @@ function rows(edges) {
 function arrow(edge, from, to) {
   const direction = Math.sign(to.y - from.y);
   const isDirect = to.y - from.y === CELL.height;
-  const swing = isDirect ? (edge.denied ? 40 : 0) : CELL.width * (edge.denied ? 0.8 : 0.65) * direction * (from.x + to.x < 0 ? -1 : 1);
+  const outwards = from.x + to.x < 0 ? -1 : 1;
+  const swing = outwards * (isDirect ? (edge.denied ? 70 : 0) : CELL.width * (edge.denied ? 0.8 : 0.65) * direction);
   const offset = Math.sign(swing) * 30;
   const [x1, y1] = [from.x + offset, from.y + (direction * BOX.height) / 2];
   const [x2, y2] = [to.x + offset, to.y - direction * (BOX.height / 2 + 8)];
@@ -51,7 +52,7 @@ function arrow(edge, from, to) {
   const kind = edge.denied ? "denied" : "allowed";
   return html`<g class=${kind}>
     <path d="M${x1} ${y1}C${x1 + swing} ${middle} ${x2 + swing} ${middle} ${x2} ${y2}" stroke-width=${edge.width} marker-end="url(#${kind})" />
-    <text x=${(x1 + x2) / 2 + swing * 0.75} y=${middle + (edge.denied ? 18 : 0)}>${edge.label}</text>
+    <text x=${(x1 + x2) / 2 + swing * 0.75} y=${middle + (edge.denied && !isDirect ? 18 : 0)}>${edge.label}</text>
   </g>`;
 }
 

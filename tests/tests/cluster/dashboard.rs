@@ -42,7 +42,15 @@ fn every_view_has_a_url_and_shows_a_stack() -> Result<()> {
 
 #[test]
 fn a_login_is_limited_to_its_role_and_named_in_the_audit_log() -> Result<()> {
-    run(&cluster_with_web()?, &format!("roles.py web {}", nginx()))
+    let mut cluster = cluster_with_web()?;
+    cluster.stop("h2")?;
+    let setting = "echo 'docker-listen = \"0.0.0.0:2376\"' >>/etc/swarm/swarmd.toml";
+    cluster.host_sh("h2", setting)?;
+    cluster.start("h2")?;
+    cluster.wait_ready_nodes("h2", 3)?;
+    let address = cluster.addr("h2")?;
+    let script = format!("roles.py web {} tcp://{address}:2376", nginx());
+    run(&cluster, &script)
 }
 
 #[test]
@@ -50,5 +58,5 @@ fn without_a_quorum_the_dashboard_shows_the_last_known_state() -> Result<()> {
     let mut cluster = cluster_with_web()?;
     cluster.stop("h1")?;
     cluster.stop("h3")?;
-    run(&cluster, "stale.py web")
+    run(&cluster, &format!("stale.py web {}", cluster.swarmd("h2")?))
 }
