@@ -3,6 +3,8 @@
 //! Each node reads the logs of its own tasks, and all nodes are queried concurrently. A missing or
 //! interrupted log is replaced by a line on stderr that gives the reason.
 
+mod resume;
+
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::future::ready;
 use std::sync::Arc;
@@ -22,6 +24,7 @@ use tokio::sync::OnceCell;
 use tonic::transport::Channel as Connection;
 use tonic::{Code, Status};
 
+use self::resume::{Batches, resumed, unreadable};
 use crate::api::Api;
 use crate::hijack::{Channel, MULTIPLEXED, RAW, frame};
 use crate::nodes::local;
@@ -213,36 +216,40 @@ impl Readers {
             task: task.id.clone(),
             ..request
         };
-        let opening =
-            async { Ok::<_, ApiError>(self.of(&task.node_id).await?.logs(request).await) };
+        let Some(batches) = self.batches(&task.node_id, request.clone()).await? else {
+            return Ok(None);
+        };
+        let (api, node_id) = (Arc::clone(&self.api), task.node_id.clone());
+        let reopen = move |request| {
+            // The connection that these readers share is the one that was lost.
+            let (readers, node_id) = (Self::new(&api), node_id.clone());
+            async move { readers.batches(&node_id, request).await }
+        };
+        let details = details(task);
+        let lines = resumed(batches, request, reopen);
+        Ok(Some(lines.map(move |line| (details.clone(), line)).boxed()))
+    }
+
+    /// Requests a log from a node. Returns `None` if the node does not have it.
+    async fn batches(
+        &self,
+        node_id: &str,
+        request: LogsRequest,
+    ) -> Result<Option<Batches>, ApiError> {
+        let opening = async { Ok::<_, ApiError>(self.of(node_id).await?.logs(request).await) };
         let opened = tokio::time::timeout(OPEN_TIMEOUT, opening).await;
         let timed_out = |_| {
             ApiError::from(Status::unavailable(
                 "the task's node did not respond in time",
             ))
         };
-        let lines = match opened.map_err(timed_out)?? {
-            Ok(lines) => lines.into_inner(),
+        match opened.map_err(timed_out)?? {
+            Ok(batches) => Ok(Some(batches.into_inner().boxed())),
             Err(status) if matches!(status.code(), Code::NotFound | Code::FailedPrecondition) => {
-                return Ok(None);
+                Ok(None)
             }
-            Err(status) => return Err(status.into()),
-        };
-        let task = task.clone();
-        let lines = lines.flat_map(move |lines| {
-            let lines = match lines {
-                Ok(lines) => lines.lines,
-                Err(status) => {
-                    tracing::debug!(%status, task = task.id, "a task's log stream was interrupted");
-                    vec![remark(
-                        "log interrupted: the connection to the task's node was lost",
-                    )]
-                }
-            };
-            let details = details(&task);
-            stream::iter(lines.into_iter().map(move |line| (details.clone(), line)))
-        });
-        Ok(Some(lines.boxed()))
+            Err(status) => Err(status.into()),
+        }
     }
 
     /// Opens a task's log lazily, on first read. If that fails, yields one log line with the error.
@@ -250,25 +257,11 @@ impl Readers {
         let opening = async move {
             let lines = self.opened(&task, request).await;
             lines.unwrap_or_else(|error| {
-                let line = remark(&format!("cannot read the task's log: {}", error.message));
-                Some(stream::iter([(details(&task), line)]).boxed())
+                Some(stream::iter([(details(&task), unreadable(&error))]).boxed())
             })
         };
         let lines = stream::once(opening).filter_map(ready);
         lines.flatten().boxed()
-    }
-}
-
-/// Builds a synthetic stderr line that tells the user about a missing or interrupted log.
-fn remark(text: &str) -> LogLine {
-    let now = jiff::Timestamp::now();
-    LogLine {
-        stderr: true,
-        timestamp: Some(prost_types::Timestamp {
-            seconds: now.as_second(),
-            nanos: now.subsec_nanosecond(),
-        }),
-        data: format!("{}\n", swarm_text::escape(text)).into(),
     }
 }
 
