@@ -227,10 +227,13 @@ impl Deployer<'_> {
     /// may use.
     fn may_have(&self, object: &Object) -> Result<(), Denial> {
         if !is_within(self.rights, object) {
+            let labels = self.rights.labels.iter();
+            let flags = labels.map(|(key, value)| format!(" --label {key}={value}"));
             return Err(Denial::new(format!(
-                "{} {} does not have the labels of your role",
+                "{} {} does not have the labels of your role: add{}",
                 object.kind().word(),
-                name_of(object)
+                name_of(object),
+                flags.collect::<String>()
             )));
         }
         match &object.object {
