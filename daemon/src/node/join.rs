@@ -25,6 +25,10 @@ use crate::router::NOT_IN_A_SWARM;
 use crate::settings::Settings;
 use crate::{beside_docker, init, quorum_recovery};
 
+/// Explains why a node that has lost its managers cannot follow a token to new ones.
+const OTHER_ROOT: &str = "The token is for another root CA than this node's: it belongs to another \
+                          swarm, or to one restored from a backup made before `swarm ca --rotate`.";
+
 impl Node {
     /// Creates a new swarm with this node as its manager.
     ///
@@ -112,7 +116,11 @@ impl Node {
             None => false,
         };
         if !lost {
-            self.check_not_in_swarm(member.as_ref())?;
+            let is_stranded = (member.iter()).any(|it| is_cut_off(&it.agent.session().borrow()));
+            (self.check_not_in_swarm(member.as_ref())).map_err(|status| match is_stranded {
+                true => Status::new(status.code(), format!("{} {OTHER_ROOT}", status.message())),
+                false => status,
+            })?;
         }
         if request.remotes.is_empty() {
             return Err(Status::invalid_argument(
