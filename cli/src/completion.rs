@@ -4,7 +4,7 @@
 mod values;
 
 use std::ffi::{OsStr, OsString};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command as Process;
 
 use clap::{Arg, Command, CommandFactory as _, FromArgMatches as _, ValueHint};
@@ -22,6 +22,9 @@ use crate::{Cli, arguments};
 /// The environment variable that a shell sets to request completions.
 const COMPLETE_VAR: &str = "COMPLETE";
 
+/// The script for Bash. The one of `clap_complete` misreads every word with a colon in it.
+const BASH_SCRIPT: &str = include_str!("completion/swarm.bash");
+
 /// Generate the autocompletion script for a shell: source <(swarm completion bash)
 #[derive(clap::Args, Debug)]
 pub struct Completion {
@@ -32,6 +35,9 @@ pub struct Completion {
 
 /// Prints the completion script.
 pub fn run(flags: &Completion) -> Result {
+    if flags.shell == "bash" {
+        return output::print(&Text::document(BASH_SCRIPT));
+    }
     let failed = |error: std::io::Error| {
         Failure::Plain(format!(
             "cannot run swarm to generate the completion script: {error}"
@@ -88,6 +94,14 @@ fn completed(command: &str, argument: Arg) -> Arg {
     };
     match completer.values.is_empty() && completer.kinds.is_empty() {
         true => argument,
+        // Only the first word is a name, as in "exec web ls -l".
+        false if argument.is_trailing_var_arg_set() => {
+            let name = argument
+                .trailing_var_arg(false)
+                .num_args(1)
+                .value_name("NAME");
+            name.add(ArgValueCompleter::new(completer))
+        }
         false => argument.add(ArgValueCompleter::new(completer)),
     }
 }
@@ -130,6 +144,14 @@ fn existing(kinds: &[Kind]) -> Option<impl IntoIterator<Item = String>> {
 
 /// Reads the global options from an unfinished command line and the environment.
 fn target(words: impl Iterator<Item = OsString>) -> Option<Target> {
+    // The shell has not expanded the words.
+    let words =
+        words.map(
+            |word| match (Path::new(&word).strip_prefix("~"), std::env::home_dir()) {
+                (Ok(rest), Some(home)) => home.join(rest).into_os_string(),
+                _ => word,
+            },
+        );
     let program = Cli::command().ignore_errors(true);
     Target::from_arg_matches(&program.try_get_matches_from(words).ok()?).ok()
 }

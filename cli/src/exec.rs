@@ -22,6 +22,8 @@ use crate::terminal::{self, Chunk, Raw, Writer};
 
 /// Number of input messages buffered for a task.
 const QUEUE: usize = 4;
+/// The error for output that ends without an exit status.
+const CONNECTION_LOST: &str = "the connection to the container was lost";
 
 /// Execute a command in a running container, or in a task on any node
 #[derive(clap::Args, Debug)]
@@ -82,7 +84,7 @@ pub async fn run(flags: Exec, target: &Target) -> Result {
         Location::Standalone(_) => {
             return in_container(&flags, reference, command, env, &Engine::of(target)).await;
         }
-        Location::Local(task) => (task, target.clone(), None),
+        Location::Local(task) => (task.id, target.clone(), None),
         Location::Remote(task) => (task.id.clone(), target.for_task(&task.id), None),
         Location::Unknown(unknown) => (reference.clone(), target.clone(), Some(unknown)),
     };
@@ -156,7 +158,7 @@ async fn in_container(
         return Ok(());
     }
     let ended: ExecInspect = engine.fetch(ApiRequest::get(&["exec", id, "json"])).await?;
-    exit(ended.exit_code.unwrap_or_default().into())
+    exit(ended.exit_code.ok_or(CONNECTION_LOST)?.into())
 }
 
 /// Converts a process's exit status into the CLI's result.
@@ -256,7 +258,7 @@ async fn in_task(
             Some(exec_response::Message::ExitCode(code)) => break code,
             Some(exec_response::Message::Stdout(data)) => (false, data),
             Some(exec_response::Message::Stderr(data)) => (true, data),
-            None => return Err("the connection to the container was lost".into()),
+            None => return Err(CONNECTION_LOST.into()),
         };
         let sent = tokio::select! {
             sent = writer.put(Chunk { stderr, data }) => sent,

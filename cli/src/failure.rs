@@ -127,9 +127,34 @@ impl Failure {
     }
 }
 
+/// Rewrites an error line about a missing role, so that it names the user's `command` instead of
+/// the gRPC method or HTTP route that was refused.
+pub fn naming_command(line: &str, command: &str) -> Option<String> {
+    let (start, rest) = line.split_once("permission denied: ")?;
+    let (request, needed) = rest.split_once(" needs ")?;
+    let (method, path) = request.split_once(' ').unwrap_or((request, "/"));
+    let needed = needed.replace("that covers the whole cluster", "without `--limit`");
+    (method.starts_with(char::is_uppercase) && path.starts_with('/'))
+        .then(|| format!("{start}permission denied: `swarm {command}` needs {needed}"))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_refusal_names_the_command() {
+        let named = |why: &str| naming_command(&format!("permission denied: {why}"), "why");
+        assert_eq!(
+            named("Explain needs a role that covers the whole cluster; a has b").unwrap(),
+            "permission denied: `swarm why` needs a role without `--limit`; a has b"
+        );
+        assert_eq!(
+            named("GET /a/b needs the admin role").unwrap(),
+            "permission denied: `swarm why` needs the admin role"
+        );
+        assert_eq!(named("a bind mount needs the admin role"), None);
+    }
 
     #[test]
     fn a_lost_connection_differs_from_an_error_response() {

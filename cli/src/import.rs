@@ -49,16 +49,20 @@ pub async fn run(flags: Import, daemon: &Daemon) -> Result {
     }
     let names = groups.iter().flat_map(|it| it.services.clone()).collect();
     (snapshot.resolve_images(daemon, &names, flags.with_registry_auth)).await;
+    let is_json = flags.format.is_json(flags.dry_run);
     let mut batches = Vec::new();
     for group in &groups {
         let batch = checked_plan(daemon, &snapshot, group, &flags).await;
-        output::lines(report::lines(&batch))?;
+        if !is_json {
+            output::lines(report::lines(&batch))?;
+        }
         batches.push(batch);
     }
-    output::lines(section(
-        "Stays in Docker",
-        &plan::left_behind(&snapshot, &flags),
-    ))?;
+    let left_behind = plan::left_behind(&snapshot, &flags);
+    if is_json {
+        return output::json(&report::as_json(&batches, &left_behind));
+    }
+    output::lines(section("Stays in Docker", &left_behind))?;
     if flags.dry_run {
         return output::line(WRITES_ARE_LOST);
     }
@@ -167,6 +171,9 @@ async fn revert(
         return Err("name the stacks or services to revert, or revert all with --yes".into());
     }
     let revert = Revert::plan(snapshot, groups);
+    if flags.format.is_json(flags.dry_run) {
+        return output::json(&revert.as_json());
+    }
     if revert.is_empty() {
         return output::line("Nothing to revert: no import has stopped these services in Docker.");
     }

@@ -186,14 +186,16 @@ pub fn main() -> ExitCode {
 async fn run_and_report(cli: Cli) -> ExitCode {
     let running = Box::pin(run(cli.command, &cli.target));
     let result = match cli.invocation.activity() {
-        Some(label) => output::activity::during(label, running).await,
+        Some(activity) => output::activity::during(activity, running).await,
         None => running.await,
     };
     let Err(failure) = result else {
         return ExitCode::SUCCESS;
     };
     let lines = suggestion::annotated(&failure, &cli.invocation, &cli.target).await;
-    output::eprint(&lines.iter().collect());
+    let named =
+        |line: String| failure::naming_command(&line, &cli.invocation.command).unwrap_or(line);
+    output::eprint(&lines.into_iter().map(named).collect());
     ExitCode::from(failure.code())
 }
 

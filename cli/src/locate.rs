@@ -8,6 +8,7 @@ mod select;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use futures::future::try_join_all;
 use http::StatusCode;
 use swarm_docker_api::engine::container::{ContainerInspect, ContainerSummary};
 use swarm_proto::v1::{Filters, ListNodesRequest, ListTasksRequest, Node, NodeRole};
@@ -18,6 +19,7 @@ use crate::daemon::Daemon;
 use crate::engine::{ApiRequest, Engine, Target};
 use crate::failure::{Failure, Result};
 use crate::output;
+use crate::output::activity::Activity;
 
 /// Length of the container IDs that `ps` prints. A shorter prefix may match by accident: "db" is
 /// more likely a service than the start of an ID.
@@ -29,8 +31,8 @@ const FALLBACK_TIMEOUT: Duration = Duration::from_secs(3);
 pub enum Location {
     /// A standalone container of this node.
     Standalone(Box<ContainerInspect>),
-    /// A task of this node, by ID.
-    Local(String),
+    /// A task of this node.
+    Local(Candidate),
     /// A task that the manager forwards requests to.
     Remote(Candidate),
     /// Nothing matches, but the node may still have the log of a removed task.
@@ -41,8 +43,10 @@ pub enum Location {
 pub enum Unknown {
     /// The cluster has no such task.
     Absent,
-    /// This node is not a manager.
+    /// This node is a worker.
     NotAManager,
+    /// This node is in no swarm, or the user may use only its Docker API.
+    NoCluster,
     /// The managers could not be asked.
     Unavailable(String),
 }
@@ -66,6 +70,7 @@ impl Unknown {
             Self::NotAManager => {
                 format!("{message} (only a manager reaches the tasks of other nodes)")
             }
+            Self::NoCluster => message.to_owned(),
             Self::Unavailable(why) => format!("{message} (cannot search other nodes: {why})"),
         }))
     }
@@ -80,25 +85,35 @@ pub struct Container {
 }
 
 impl Location {
-    fn into_container(self, given: &str, target: &Target) -> Container {
-        let (engine, reference) = match self {
-            Self::Remote(task) => (Engine::of(&target.for_task(&task.id)), task.id),
-            Self::Local(id) => (Engine::of(target), id),
-            Self::Standalone(_) => (Engine::of(target), given.to_owned()),
-            Self::Unknown(unknown) => {
-                unknown.warn();
-                // The node's response is Docker's own error.
-                (Engine::of(target), given.to_owned())
+    async fn into_container(self, given: &str, target: &Target) -> Result<Container> {
+        let (engine, task) = match self {
+            Self::Remote(task) => (Engine::of(&target.for_task(&task.id)), Some(task)),
+            Self::Local(task) => (Engine::of(target), Some(task)),
+            Self::Unknown(unknown @ (Unknown::NotAManager | Unknown::Unavailable(_)))
+                if target.has_docker_api() =>
+            {
+                let status = Status::not_found(format!("No such container: {given}"));
+                return Err(unknown.explain(status, given));
             }
+            // For an unknown name, the node's response is Docker's own error.
+            Self::Standalone(_) | Self::Unknown(_) => (Engine::of(target), None),
         };
-        Container { engine, reference }
+        if let Some(Candidate { id, name, .. }) = task.as_ref().filter(|task| !task.is_running)
+            && (engine.container(id).await).is_err_and(|failure| failure.is_missing())
+        {
+            let why = format!("task {name} is not running: `swarm logs {name}` shows its output");
+            return Err(Status::failed_precondition(why).into());
+        }
+        let reference = task.map_or_else(|| given.to_owned(), |task| task.id);
+        Ok(Container { engine, reference })
     }
 }
 
 /// Finds one container. If a service has several tasks, says which one is used.
 pub async fn one(reference: &str, target: &Target) -> Result<Location> {
     let search = search(reference, target, Scope::Nearest);
-    let mut found = output::activity::during("Looking for the container", search).await?;
+    let activity = Activity::Wait("Looking for the container");
+    let mut found = output::activity::during(activity, search).await?;
     let count = found.len();
     let (name, location) = found.swap_remove(0);
     if count > 1 {
@@ -112,15 +127,14 @@ pub async fn one(reference: &str, target: &Target) -> Result<Location> {
 /// Like [`one`], for a command that uses only the Docker API.
 pub async fn container(reference: &str, target: &Target) -> Result<Container> {
     let location = one(reference, target).await?;
-    Ok(location.into_container(reference, target))
+    location.into_container(reference, target).await
 }
 
-/// Like [`container`], but a service yields all its running tasks.
+/// Like [`container`], but a service yields all its running tasks. Fails with `FailedPrecondition`
+/// if it has none for the moment.
 pub async fn containers(reference: &str, target: &Target) -> Result<Vec<Container>> {
     let found = search(reference, target, Scope::All).await?.into_iter();
-    Ok(found
-        .map(|(_, location)| location.into_container(reference, target))
-        .collect())
+    try_join_all(found.map(|(_, location)| location.into_container(reference, target))).await
 }
 
 /// Which tasks of a service are wanted.
@@ -158,9 +172,8 @@ async fn search(reference: &str, target: &Target, scope: Scope) -> Result<Matche
             .unwrap_or_else(|_| Err("the managers do not respond".into())),
     };
     let unknown = match cluster {
-        Ok(Some(tasks)) if !tasks.is_empty() => return reachable(tasks),
-        Ok(Some(_)) => Unknown::Absent,
-        Ok(None) => Unknown::NotAManager,
+        Ok(Ok(tasks)) => return reachable(tasks),
+        Ok(Err(unknown)) => unknown,
         Err(failure) if failure.has_code(Code::InvalidArgument) => return Err(failure),
         Err(Failure::Daemon(status)) => Unknown::Unavailable(status.message().to_owned()),
         Err(failure) => Unknown::Unavailable(failure.text().unwrap_or_default()),
@@ -170,6 +183,11 @@ async fn search(reference: &str, target: &Target, scope: Scope) -> Result<Matche
         return Ok(local.found);
     }
     match local.refusal {
+        Some(failure)
+            if failure.has_status(StatusCode::FORBIDDEN) && matches!(unknown, Unknown::Absent) =>
+        {
+            Err(format!("no such task or service: {reference} (permission denied for anything outside your role's limit)").into())
+        }
         Some(failure) => Err(failure),
         None => Ok(vec![(reference.to_owned(), Location::Unknown(unknown))]),
     }
@@ -187,7 +205,11 @@ async fn search_node(reference: &str, target: &Target, scope: Scope) -> Result<L
                 || !container.id.starts_with(reference)
                 || container.name.trim_start_matches('/') == reference;
             let location = match container.config.label(TASK_ID_LABEL) {
-                Some(task) => Location::Local(task.to_owned()),
+                Some(task) => Location::Local(Candidate {
+                    id: task.to_owned(),
+                    is_running: container.state.running,
+                    ..Candidate::default()
+                }),
                 None => Location::Standalone(Box::new(container)),
             };
             local.found.push((reference.to_owned(), location));
@@ -224,20 +246,23 @@ async fn search_node(reference: &str, target: &Target, scope: Scope) -> Result<L
     Ok(local)
 }
 
-/// Returns the matching tasks of all nodes, or `None` if this node is not a manager. Unless
+/// Returns the matching tasks of all nodes, or the reason that there are none. Unless
 /// `has_local_access` is set, this node's tasks are also reached through the manager.
 async fn search_cluster(
     reference: &str,
     target: &Target,
     has_local_access: bool,
-) -> Result<Option<Vec<Candidate>>> {
+) -> Result<std::result::Result<Vec<Candidate>, Unknown>> {
     // Members of the `docker` group may use only the Docker API's socket.
     let Ok(daemon) = Daemon::connect(target).await else {
-        return Ok(None);
+        return Ok(Err(Unknown::NoCluster));
     };
     let info = daemon.info().await?;
+    if info.node_id.is_empty() {
+        return Ok(Err(Unknown::NoCluster));
+    }
     if info.role() != NodeRole::Manager {
-        return Ok(None);
+        return Ok(Err(Unknown::NotAManager));
     }
     let list = |filters| {
         daemon.tasks(ListTasksRequest {
@@ -245,31 +270,42 @@ async fn search_cluster(
             ..ListTasksRequest::default()
         })
     };
-    let (of_name, of_id, nodes) = tokio::try_join!(
+    let named = |name: &str| {
         list(Filters {
-            names: vec![reference.to_owned()],
+            names: vec![name.to_owned()],
             ..Filters::default()
-        }),
+        })
+    };
+    let (mut of_name, of_id, nodes) = tokio::try_join!(
+        named(reference),
         list(Filters {
             ids: vec![reference.to_owned()],
             ..Filters::default()
         }),
         daemon.nodes(ListNodesRequest::default()),
     )?;
+    let global = select::global_task_name(reference, &nodes).filter(|_| of_name.is_empty());
+    if let Some(name) = &global {
+        of_name = named(name).await?;
+    }
+    let reference = global.as_deref().unwrap_or(reference);
     let nodes: BTreeMap<&str, &Node> = nodes.iter().map(|node| (&*node.id, node)).collect();
     let tasks = of_name.iter().chain(&of_id).map(|task| Candidate {
         is_local: has_local_access && task.node_id == info.node_id,
         ..Candidate::of_task(task, nodes.get(&*task.node_id).copied())
     });
     let tasks = select::by_name_or_id(&tasks.collect::<Vec<_>>(), reference);
-    Ok(Some(tasks.map_err(Status::invalid_argument)?))
+    let tasks = tasks.map_err(Status::invalid_argument)?;
+    Ok(Some(tasks)
+        .filter(|tasks| !tasks.is_empty())
+        .ok_or(Unknown::Absent))
 }
 
 /// Fails if the best match is on another node and cannot be reached.
 fn reachable(tasks: Vec<Candidate>) -> Result<Matches> {
     let best = tasks.first().filter(|task| !task.is_local);
     match best.and_then(Candidate::obstacle) {
-        Some(obstacle) => Err(obstacle.into()),
+        Some(obstacle) => Err(Status::failed_precondition(obstacle).into()),
         None => Ok(tasks.into_iter().map(named).collect()),
     }
 }
@@ -277,7 +313,7 @@ fn reachable(tasks: Vec<Candidate>) -> Result<Matches> {
 fn named(task: Candidate) -> (String, Location) {
     let name = task.name.clone();
     match task.is_local {
-        true => (name, Location::Local(task.id)),
+        true => (name, Location::Local(task)),
         false => (name, Location::Remote(task)),
     }
 }

@@ -101,6 +101,7 @@ pub async fn run(flags: Logs, target: &Target) -> Result {
             from_docker_api(call, &flags, &request, task.tty, target).await
         }
         Location::Local(task) => {
+            let task = task.id;
             from_agent(&flags, LogsRequest { task, ..request }, None, target).await
         }
         Location::Unknown(unknown) => from_agent(&flags, request, Some(unknown), target).await,

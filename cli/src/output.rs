@@ -35,6 +35,21 @@ impl JsonFlag {
     }
 }
 
+/// The `--format` flag of a command that only reads if it is given `--dry-run`.
+#[derive(clap::Args, Clone, Debug, Default)]
+pub struct DryRunFormat {
+    /// Format the output of --dry-run
+    #[arg(long, value_parser = ["json"], requires = "dry_run")]
+    format: Option<String>,
+}
+
+impl DryRunFormat {
+    /// Returns whether the output is to be JSON. `--dry-run=false` also satisfies clap's check.
+    pub fn is_json(&self, dry_run: bool) -> bool {
+        dry_run && self.format.is_some()
+    }
+}
+
 /// Writes a JSON value as one line to standard output.
 pub fn json(value: &serde_json::Value) -> Result {
     line(&value.to_string())

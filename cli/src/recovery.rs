@@ -6,7 +6,8 @@ pub mod restore;
 
 use std::collections::BTreeMap;
 
-use swarm_proto::v1::NodeAddresses;
+use serde_json::{Value, json};
+use swarm_proto::v1::{NodeAddresses, Recovered};
 
 #[derive(clap::Args, Debug)]
 struct Addresses {
@@ -29,6 +30,11 @@ impl From<Addresses> for NodeAddresses {
             data_path_addr: flags.data_path_addr.unwrap_or_default(),
         }
     }
+}
+
+/// Describes what a backup or a retained log contains.
+fn contents_as_json(found: &Recovered) -> Value {
+    json!({"Objects": found.objects, "Nodes": found.nodes})
 }
 
 /// Formats object counts, e.g. "1 network, 2 services".

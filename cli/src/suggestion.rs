@@ -9,12 +9,15 @@ use crate::failure::Failure;
 use crate::{names, spelling};
 
 /// The phrases, in lower case, with which swarmd and the CLI report a missing object.
-const MISSING: [&str; 5] = [
+const MISSING: [&str; 8] = [
     "not found",
     "no such",
     "nothing found",
     "does not exist",
     "no certificate",
+    "no service or task",
+    "there was no",
+    "has no deployment",
 ];
 /// Maximum number of names in a suggestion.
 const SUGGESTIONS_MAX: usize = 3;
@@ -88,6 +91,16 @@ mod tests {
             ("service wbe not found", "wbe=3", "; did you mean web?"),
             ("No such container: wbe", "wbe:/etc", "; did you mean web?"),
             ("no such service: db", "db", "; did you mean a_db or b_db?"),
+            (
+                "no service or task is named \"wbe\"",
+                "wbe:80",
+                "; did you mean web?",
+            ),
+            (
+                "there was no service wbe at that time",
+                "wbe",
+                "; did you mean web?",
+            ),
             ("service redis not found", "redis", ""),
             ("service wbe2 not found", "wbe", ""),
             ("service wbe is ambiguous", "wbe", ""),

@@ -3,6 +3,8 @@
 use clap::ArgMatches;
 use clap::parser::ValueSource;
 
+use crate::output::activity::Activity;
+
 /// The command that was invoked, with its arguments.
 #[derive(Debug, Default)]
 pub struct Invocation {
@@ -40,7 +42,8 @@ impl Invocation {
 
     /// Returns what to show while the command is silent. Returns `None` if it is to be quiet, or if
     /// it relays a stream, in which silence is normal.
-    pub fn activity(&self) -> Option<&'static str> {
+    pub fn activity(&self) -> Option<Activity> {
+        use Activity::{Operation, Wait};
         if self.is_set("quiet") || self.is_set("follow") {
             return None;
         }
@@ -48,19 +51,32 @@ impl Invocation {
             "exec" | "attach" | "logs" | "service logs" | "stats" => return None,
             "run" if !self.is_set("detach") => return None,
             "start" if self.is_set("attach") || self.is_set("interactive") => return None,
-            "run" | "start" | "restart" => "Starting",
-            "stop" | "wait" => "Waiting for the container to stop",
-            "init" => "Initializing the swarm",
-            "join" => "Joining the swarm",
-            "leave" => "Leaving the swarm",
-            "backup" | "volume backup" => "Backing up",
-            "restore" | "volume restore" => "Restoring",
-            "recover" => "Recovering",
-            "upgrade" => "Upgrading",
-            "login" | "pull" => "Waiting for the registry",
-            "network check" => "Checking the network",
-            "node drain" | "rebalance" => "Waiting for tasks to move",
-            _ => "Waiting for swarmd",
+            "run" | "start" | "restart" => Wait("Starting"),
+            "stop" | "wait" => Wait("Waiting for the container to stop"),
+            "login" => Wait("Waiting for the registry"),
+            // These print a line for each step of their tasks.
+            "service create" | "service update" | "service scale" | "service rollback" => {
+                Wait("Waiting for the service")
+            }
+            "init" => Operation("Initializing the swarm"),
+            "join" => Operation("Joining the swarm"),
+            "leave" => Operation("Leaving the swarm"),
+            "ca" if self.is_set("rotate") => Operation("Rotating the root CA"),
+            "backup" | "volume backup" => Operation("Backing up"),
+            "restore" | "volume restore" => Operation("Restoring"),
+            "recover" => Operation("Recovering"),
+            "upgrade" => Operation("Upgrading"),
+            "import" => Operation("Importing"),
+            "pull" => Operation("Waiting for the registry"),
+            "save" => Operation("Saving"),
+            "load" => Operation("Loading"),
+            "cp" => Operation("Copying"),
+            "stack deploy" | "stack undo" => Operation("Deploying"),
+            "stack rm" => Operation("Removing the stack"),
+            "volume move" => Operation("Moving the volume"),
+            "network check" => Operation("Checking the network"),
+            "node drain" | "rebalance" => Operation("Waiting for tasks to move"),
+            _ => Wait("Waiting for swarmd"),
         })
     }
 }
@@ -81,6 +97,26 @@ mod tests {
         let arguments: Vec<_> = found.arguments().collect();
         assert!(arguments.contains(&("networks", vec!["a", "b"])));
         assert!(arguments.iter().all(|(id, _)| *id != "force"));
+    }
+
+    #[test]
+    fn only_long_operations_report_to_a_log() {
+        let is_logged = |line: &str| {
+            let activity = invocation(&format!("swarm {line}")).activity();
+            matches!(activity, Some(Activity::Operation(_)))
+        };
+        for line in [
+            "cp a:/b .",
+            "save a",
+            "node drain -w a",
+            "net check",
+            "ca --rotate",
+        ] {
+            assert!(is_logged(line), "{line}");
+        }
+        for line in ["cp -q a:/b .", "stop a", "run -d a", "service ls", "ca"] {
+            assert!(!is_logged(line), "{line}");
+        }
     }
 
     #[test]

@@ -1,12 +1,13 @@
 //! `swarm rebalance`
 
+use serde_json::{Value, json};
 use swarm_proto::v1::{RebalanceRequest, RebalanceResponse, Task};
 
 use crate::daemon::Daemon;
 use crate::failure::Result;
 use crate::node::wait_until_gone;
-use crate::output;
 use crate::output::list::table;
+use crate::output::{self, DryRunFormat};
 
 /// Move tasks to less loaded nodes
 #[derive(clap::Args, Debug)]
@@ -14,6 +15,8 @@ pub struct Rebalance {
     /// Show the planned moves without making them
     #[arg(long)]
     dry_run: bool,
+    #[command(flatten)]
+    format: DryRunFormat,
     /// Maximum number of tasks to move
     #[arg(long, default_value_t = 10)]
     budget: u32,
@@ -30,6 +33,15 @@ pub async fn run(flags: Rebalance, daemon: &Daemon) -> Result {
     };
     let RebalanceResponse { moves, skipped } =
         daemon.control().rebalance(request).await?.into_inner();
+    if flags.format.is_json(flags.dry_run) {
+        let moves: Value = (moves.iter())
+            .map(|one| json!({"Task": one.task, "From": one.from, "To": one.to, "Reason": one.reason}))
+            .collect();
+        let skipped: Value = (skipped.iter())
+            .map(|one| json!({"Service": one.service, "Reason": one.reason}))
+            .collect();
+        return output::json(&json!({"Moves": moves, "Skipped": skipped}));
+    }
     for one in skipped {
         output::line(&format!("Skipping {}: {}", one.service, one.reason))?;
     }

@@ -9,6 +9,7 @@ use std::path::PathBuf;
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
+use serde_json::json;
 use sha2::{Digest as _, Sha256};
 use swarm_proto::level;
 use swarm_proto::v1::{
@@ -20,6 +21,7 @@ use tonic::{Code, Response, Status};
 
 use crate::daemon::{Daemon, chunks};
 use crate::failure::{Failure, Result};
+use crate::output::DryRunFormat;
 use crate::output::human::parse_duration;
 use crate::{node, output};
 
@@ -40,6 +42,8 @@ pub struct Upgrade {
     /// Only check that the swarm is ready and that the binary runs on every node
     #[arg(long)]
     dry_run: bool,
+    #[command(flatten)]
+    format: DryRunFormat,
     /// Maximum time for a node to become healthy with the new binary (ns|us|ms|s|m|h)
     #[arg(long, default_value = "30s", value_parser = parse_duration)]
     timeout: Duration,
@@ -139,15 +143,14 @@ pub async fn run(flags: Upgrade, daemon: &Daemon) -> Result {
                 "Nothing was changed.".to_owned(),
             ])
         })?;
-        output::line(&format!(
-            "{}: {}",
-            node.hostname(),
-            if before == build {
-                "already up to date"
-            } else {
-                "checked"
+        let (name, is_current) = (node.hostname(), before == build);
+        output::line(&match is_current {
+            _ if rollout.flags.format.is_json(rollout.flags.dry_run) => {
+                json!({"Node": name, "UpToDate": is_current}).to_string()
             }
-        ))?;
+            true => format!("{name}: already up to date"),
+            false => format!("{name}: checked"),
+        })?;
         pending.extend((before != build).then_some((node, before)));
     }
     if rollout.flags.dry_run {

@@ -98,6 +98,10 @@ fn names_come_from_the_daemon_that_the_line_selects() {
     assert_eq!(remote.remote(), Some("tcp://h1:2376"));
     assert_eq!(remote.cert_path, Some("d".into()));
     assert_eq!(
+        target("swarm --cert-path ~/d service rm ").cert_path,
+        std::env::home_dir().map(|home| home.join("d"))
+    );
+    assert_eq!(
         target("swarm --socket /s exec w").socket,
         PathBuf::from("/s")
     );

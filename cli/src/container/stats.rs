@@ -1,11 +1,14 @@
 //! `swarm stats`: resource usage of containers.
 
 use std::io::IsTerminal as _;
+use std::time::Duration;
 
 use futures::{StreamExt as _, stream};
+use http::StatusCode;
 use serde::de::IgnoredAny;
 use swarm_docker_api::engine::container::ContainerSummary;
 use swarm_docker_api::engine::stats::{self, CpuStats, MemoryStats};
+use tonic::Code;
 
 use crate::engine::{ApiRequest, Engine};
 use crate::failure::Result;
@@ -16,6 +19,8 @@ use crate::output::{human, short};
 
 /// Maximum number of concurrent requests, each of which needs a file descriptor.
 const REQUESTS_MAX: usize = 512;
+/// Delay after a round in which no task could be read.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 const COLUMNS: Columns = &[
     ("ID", "CONTAINER ID"),
@@ -55,9 +60,11 @@ impl Stats {
             quiet: false,
             format: self.format.clone(),
         };
-        let terminal = std::io::stdout().is_terminal();
+        let redraws = std::io::stdout().is_terminal() && self.format.as_deref() != Some("json");
+        let mut has_begun = false;
         loop {
-            let containers = self.select(engine).await?;
+            let containers = self.select(engine, has_begun).await?;
+            has_begun = true;
             // Send the requests in parallel: each takes a second, because the daemon waits that
             // long between two samples.
             let readings = containers.iter().map(|one| {
@@ -68,18 +75,31 @@ impl Stats {
                 .buffered(REQUESTS_MAX)
                 .collect()
                 .await;
-            let mut rows = Vec::new();
+            let (mut rows, mut skipped) = (Vec::new(), None);
             for (container, reading) in containers.iter().zip(readings) {
-                let may_vanish = self.containers.is_empty()
-                    || (containers.len() > 1 && !self.containers.contains(&container.reference));
+                // Containers that the user has not named one by one come and go.
+                let is_optional = !self.containers.contains(&container.reference);
                 match reading {
                     Ok(reading) => rows.push(self.row(&reading)),
-                    // The container was removed in the meantime.
-                    Err(failure) if failure.is_missing() && may_vanish => {}
+                    Err(failure) if is_optional && failure.is_missing() => skipped = Some(failure),
+                    // The task's node does not respond.
+                    Err(failure)
+                        if is_optional && failure.has_status(StatusCode::SERVICE_UNAVAILABLE) =>
+                    {
+                        output::warn_once(&failure.text().unwrap_or_default());
+                        skipped = Some(failure);
+                    }
                     Err(failure) => return Err(failure),
                 }
             }
-            let mut text = match terminal && !self.no_stream {
+            if rows.is_empty() && !self.containers.is_empty() {
+                if let Some(failure) = skipped.filter(|_| self.no_stream) {
+                    return Err(failure);
+                }
+                tokio::time::sleep(RETRY_INTERVAL).await;
+                continue;
+            }
+            let mut text = match redraws && !self.no_stream {
                 true => output::Text::clear_screen(),
                 false => output::Text::new(),
             };
@@ -94,8 +114,9 @@ impl Stats {
         }
     }
 
-    /// Returns the containers to show. The tasks of a service change over time.
-    async fn select(&self, engine: &Engine) -> Result<Vec<Container>> {
+    /// Returns the containers to show. The tasks of a service change over time, so once the stream
+    /// `has_begun`, a service may have none.
+    async fn select(&self, engine: &Engine, has_begun: bool) -> Result<Vec<Container>> {
         let mut selected = Vec::new();
         if self.containers.is_empty() {
             let call = ApiRequest::get(&["containers", "json"]).flag("all", self.all);
@@ -106,7 +127,12 @@ impl Stats {
             }));
         }
         for reference in &self.containers {
-            selected.extend(locate::containers(reference, engine.target()).await?);
+            match locate::containers(reference, engine.target()).await {
+                Err(failure) if has_begun && failure.has_code(Code::FailedPrecondition) => {
+                    output::warn_once(&failure.text().unwrap_or_default());
+                }
+                found => selected.extend(found?),
+            }
         }
         Ok(selected)
     }

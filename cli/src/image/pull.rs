@@ -172,7 +172,11 @@ impl Progress {
         let detail = step.progress_detail.clone().unwrap_or_default();
         let done = detail.current;
         if !self.terminal {
-            // Without a terminal, skip messages with byte counts: they would flood the output.
+            // Without a terminal, messages with byte counts would flood the output.
+            if let (Some(done), Some(total)) = (done, detail.total) {
+                let (done, total) = (show_bytes(done), show_bytes(total));
+                output::activity::show(&format!("{id}: {status} {done} of {total}"));
+            }
             return done.is_none().then(|| one_line(&format!("{id}: {status}")));
         }
         let bar = done.map(|done| bar(done, detail.total.unwrap_or_default()));

@@ -1,5 +1,7 @@
 //! The flags of `swarm import`.
 
+use crate::output::DryRunFormat;
+
 /// Move stacks and services, with their data, from a Docker Swarm on the same hosts
 #[derive(clap::Args, Debug, Default)]
 pub struct Import {
@@ -9,6 +11,8 @@ pub struct Import {
     /// Show what would come and what cannot, without changing anything
     #[arg(long)]
     pub(super) dry_run: bool,
+    #[command(flatten)]
+    pub(super) format: DryRunFormat,
     /// Do not prompt for confirmation, not even before reading secrets
     #[arg(short, long)]
     pub(super) yes: bool,

@@ -1,5 +1,8 @@
 //! Prints the plan and the progress of an import.
 
+use std::collections::BTreeSet;
+
+use serde_json::{Value, json};
 use swarm_proto::v1::ImportOutcome;
 
 use super::batch::{Batch, Pull, Volume};
@@ -15,8 +18,21 @@ pub fn say(line: &str) {
     let _ = output::line(line);
 }
 
-/// Returns the lines that describe a batch.
-pub fn lines(batch: &Batch) -> Vec<String> {
+/// Describes the plan of a whole import.
+pub fn as_json(batches: &[Batch], left_behind: &BTreeSet<String>) -> Value {
+    let plans = batches.iter().map(|batch| {
+        json!({
+            "Title": batch.title,
+            "Import": steps(batch),
+            "AlreadyHere": batch.present,
+            "Warnings": batch.warnings,
+            "Problems": batch.problems,
+        })
+    });
+    json!({"Plans": plans.collect::<Value>(), "StaysInDocker": left_behind})
+}
+
+fn steps(batch: &Batch) -> Vec<String> {
     let mut steps = Vec::new();
     for node in &batch.labels {
         let labels = node
@@ -47,8 +63,13 @@ pub fn lines(batch: &Batch) -> Vec<String> {
             .collect();
         steps.push(format!("service {}{ports}", service.spec.name()));
     }
+    steps
+}
+
+/// Returns the lines that describe a batch.
+pub fn lines(batch: &Batch) -> Vec<String> {
     let sections = [
-        section("Import", &steps),
+        section("Import", &steps(batch)),
         section("Already here", &batch.present),
         section("Warnings", &batch.warnings),
         section("Cannot import", &batch.problems),

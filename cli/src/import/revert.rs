@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use serde_json::{Value, json};
 use swarm_proto::v1::{Mount, MountType, Node, NodeState};
 use swarm_proto::volume_record::is_built_in;
 
@@ -150,6 +151,15 @@ impl Revert {
         lines.extend(section("Cannot revert", &self.problems));
         lines.push(WRITES_ARE_LOST.to_owned());
         lines
+    }
+
+    pub fn as_json(&self) -> Value {
+        json!({
+            "RemoveHere": self.here,
+            "StartInDocker": self.in_docker,
+            "Warnings": self.warnings,
+            "Problems": self.problems,
+        })
     }
 
     pub async fn execute(&self, docker: Docker<'_>) -> Result {

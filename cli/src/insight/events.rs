@@ -13,7 +13,7 @@ use crate::output::human::{now, rfc3339};
 /// The period shown when neither `--since` nor `--follow` is given.
 const DEFAULT_SINCE: &str = "1h";
 
-/// List events of the swarm: every change to every object (default: the last hour)
+/// List what has changed in the swarm, with old and new values (default: the last hour)
 #[derive(clap::Args, Debug)]
 pub struct Events {
     /// Stream new events as they occur
@@ -75,7 +75,10 @@ pub async fn run(flags: Events, by_users: bool, daemon: &Daemon) -> Result {
             false => line(event, by_users),
         }))?;
     }
-    Ok(())
+    match until {
+        Some(_) => Ok(()),
+        None => Err("the stream of events has ended: swarmd has stopped, or this node is no longer a manager".into()),
+    }
 }
 
 /// Parses a `--format` flag whose only value is "json".

@@ -50,8 +50,7 @@ impl Candidate {
 
     /// Describes a task of the cluster, given its node.
     pub(super) fn of_task(task: &Task, node: Option<&Node>) -> Self {
-        let status = node.and_then(|node| node.status.as_ref());
-        let is_node_down = status.is_some_and(|status| status.state() == NodeState::Down);
+        let is_node_down = node.is_some_and(is_down);
         let container = task.spec.as_ref().and_then(|spec| spec.container.as_ref());
         let service = task.service_annotations.as_ref();
         let created = task.meta.as_ref().and_then(|meta| meta.created_at);
@@ -95,6 +94,19 @@ impl Candidate {
     fn rank(&self) -> impl Ord + use<> {
         (self.is_running, self.has_run, self.created)
     }
+}
+
+fn is_down(node: &Node) -> bool {
+    (node.status.iter()).any(|status| status.state() == NodeState::Down)
+}
+
+/// Translates "agent.h2", as `why` and `events` call the task of a global service, into the task's
+/// name, which has the node's ID. A node that is down may have left its hostname to another.
+pub fn global_task_name(reference: &str, nodes: &[Node]) -> Option<String> {
+    let (service, hostname) = reference.split_once('.')?;
+    let named = nodes.iter().filter(|node| node.hostname() == hostname);
+    let node = named.min_by_key(|node| is_down(node))?;
+    Some(format!("{service}.{}", node.id))
 }
 
 /// Returns the task with this ID or name, or the best task of each slot of the service with this
@@ -142,7 +154,7 @@ pub fn by_name_or_id(tasks: &[Candidate], reference: &str) -> Result<Vec<Candida
 
 #[cfg(test)]
 mod tests {
-    use swarm_proto::v1::{Annotations, Meta, NodeStatus, TaskStatus};
+    use swarm_proto::v1::{Annotations, Meta, NodeDescription, NodeStatus, TaskStatus};
 
     use super::*;
 
@@ -211,6 +223,25 @@ mod tests {
             assert_eq!(ids(&tasks, reference), expected, "{reference}");
         }
         assert!(by_name_or_id(&tasks, "x").is_err());
+    }
+
+    #[test]
+    fn a_global_task_is_named_after_the_host_that_is_up() {
+        let nodes = [("old", NodeState::Down), ("new", NodeState::Ready)].map(|(id, state)| Node {
+            id: id.to_owned(),
+            description: Some(NodeDescription {
+                hostname: "h2.example.com".to_owned(),
+                ..NodeDescription::default()
+            }),
+            status: Some(NodeStatus {
+                state: state.into(),
+                ..NodeStatus::default()
+            }),
+            ..Node::default()
+        });
+        let name = |reference| global_task_name(reference, &nodes);
+        assert_eq!(name("agent.h2.example.com").as_deref(), Some("agent.new"));
+        assert_eq!(name("agent.h2").or(name("agent")), None);
     }
 
     #[test]

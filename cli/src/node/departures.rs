@@ -9,6 +9,9 @@ use crate::failure::{Failure, Result};
 use crate::tasks::is_wanted;
 use crate::volume::inventory::{self, Inventory};
 
+/// The start of the scheduler's error for a task that its volumes tie to a node.
+const HELD: &str = "its volumes are on";
+
 /// A node that is being drained.
 pub struct Drained<'a> {
     pub node_id: &'a str,
@@ -42,7 +45,7 @@ impl Departure<'_> {
         let is_held = |name: &String| {
             if !node.volumes_recorded {
                 // Without records, only the scheduler knows whether volumes are the obstacle.
-                return (self.obstacle()).is_some_and(|error| error.contains("its volumes are on"));
+                return (self.obstacle()).is_some_and(|error| error.contains(HELD));
             }
             records.volumes.iter().any(|volume: &ClusterVolume| {
                 (volume.name(), volume.scope()) == (name.as_str(), VolumeScope::Local)
@@ -116,6 +119,11 @@ fn waits_for(old: &Task, is_gone: bool, new: Option<&Task>) -> Option<String> {
         .and_then(|new| new.status.as_ref())
         .filter(|status| status.state() < TaskState::Running || !status.healthy);
     match coming {
+        // The rest of this error is advice for a node that is lost, such as to abandon the data.
+        Some(status) if status.err.starts_with(HELD) && is_wanted(old) => Some(format!(
+            "keeps running because its replacement cannot start: {}",
+            status.err.split(": ").next().unwrap_or_default()
+        )),
         Some(status) if !status.err.is_empty() && is_wanted(old) => Some(format!(
             "keeps running because its replacement cannot start: {} (`node drain --force` stops it and keeps its volumes)",
             status.err
@@ -233,6 +241,11 @@ mod tests {
         let mut node = records.nodes["id-h1"].clone();
         let error = "its volumes are on h1: no suitable node";
         let tasks = [on_h1("a", 1), task("b", 1, 2, TaskState::Pending, error)];
+        assert!(
+            leaving(&tasks)[0]
+                .line()
+                .ends_with(": its volumes are on h1")
+        );
         let expected =
             "  web.1: keeps running because its replacement cannot start: volume data is on h1";
         for is_recorded in [false, true] {

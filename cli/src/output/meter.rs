@@ -9,8 +9,8 @@ use super::human::show_bytes;
 /// Minimum time before the first update of the line, and between two updates.
 const INTERVAL: Duration = Duration::from_millis(200);
 
-/// Shows progress on standard error if that is a terminal, since standard output may carry the
-/// data. Erases the line when it is dropped.
+/// Shows progress on standard error, since standard output may carry the data. Erases the line
+/// when it is dropped.
 pub struct Meter {
     verb: &'static str,
     updated: Instant,

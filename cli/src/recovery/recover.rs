@@ -1,15 +1,16 @@
 //! `swarm recover`
 
+use serde_json::{Value, json};
 use swarm_proto::v1::{
     AcceptRequest, AdoptRequest, Adopted, NodeAddresses, Nothing, RecoverRequest, Replica,
-    RestoreRequest,
+    RestoreRequest, SurveyResponse,
 };
 
-use super::{Addresses, counted};
+use super::{Addresses, contents_as_json, counted};
 use crate::daemon::Daemon;
 use crate::failure::{Failure, Result};
-use crate::output;
 use crate::output::list::table;
+use crate::output::{self, DryRunFormat};
 use crate::terminal::prompt_secret;
 
 /// The heading of the flags for a recovery from the agents.
@@ -50,6 +51,8 @@ pub struct Recover {
     /// Show the current state without changing anything
     #[arg(long, conflicts_with_all = ["from_agents", "certificates"])]
     dry_run: bool,
+    #[command(flatten)]
+    format: DryRunFormat,
     /// Do not prompt for confirmation
     #[arg(short, long)]
     yes: bool,
@@ -110,7 +113,10 @@ pub async fn run(flags: Recover, daemon: &Daemon) -> Result {
         })
         .await
     {
-        Ok(found) => show_adopted(found.get_ref(), dry_run),
+        Ok(found) if flags.format.is_json(flags.dry_run) => {
+            output::json(&adopted_as_json(found.get_ref()))
+        }
+        Ok(found) => output::lines(adopted_lines(found.get_ref(), dry_run)),
         // The error message lists problems that the user must review, one per line.
         Err(status) if flags.finish && status.code() == tonic::Code::FailedPrecondition => {
             let text = Failure::from(status).text().unwrap_or_default();
@@ -122,35 +128,59 @@ pub async fn run(flags: Recover, daemon: &Daemon) -> Result {
     }
 }
 
-fn show_adopted(found: &Adopted, dry_run: bool) -> Result {
-    let verb = if dry_run {
-        "`swarm recover --finish` would adopt"
-    } else {
-        "Adopted"
+fn adopted_lines(found: &Adopted, dry_run: bool) -> Vec<String> {
+    let verb = match dry_run {
+        true => "`swarm recover --finish` would adopt",
+        false => "Adopted",
     };
-    output::line(&format!(
-        "{verb} {}. Nodes: {}",
-        counted(&found.objects),
-        found.nodes.join(" ")
-    ))?;
-    found
-        .missing
-        .iter()
-        .try_for_each(|node| output::line(&format!("Missing: node {node}")))?;
-    found
-        .lost
-        .iter()
-        .try_for_each(|what| output::line(&format!("Lost: {what}")))?;
-    for (title, lines) in [
+    // A node that is still missing may have these objects.
+    let absent = match dry_run && !found.missing.is_empty() {
+        true => "Not handed over yet",
+        false => "Lost",
+    };
+    let (objects, nodes) = (counted(&found.objects), found.nodes.join(" "));
+    let mut lines = vec![format!("{verb} {objects}. Nodes: {nodes}")];
+    lines.extend((found.missing.iter()).map(|node| format!("Missing: node {node}")));
+    for (title, items) in [
+        (absent, &found.lost),
         ("Labels", &found.labels),
         ("Privileged", &found.privileged),
         ("Disagreement", &found.disagreements),
     ] {
-        for line in lines {
-            output::line(&format!("{title}: {line}"))?;
-        }
+        lines.extend(items.iter().map(|item| format!("{title}: {item}")));
     }
-    output::lines(NOT_RECOVERED_NOTE.lines())
+    lines.extend(NOT_RECOVERED_NOTE.lines().map(str::to_owned));
+    lines
+}
+
+fn adopted_as_json(found: &Adopted) -> Value {
+    json!({
+        "Objects": found.objects,
+        "Nodes": found.nodes,
+        "MissingNodes": found.missing,
+        "Lost": found.lost,
+        "Labels": found.labels,
+        "Privileged": found.privileged,
+        "Disagreements": found.disagreements,
+    })
+}
+
+fn survey_as_json(survey: &SurveyResponse) -> Value {
+    let managers = survey.replicas.iter().map(|replica| {
+        json!({
+            "Hostname": replica.hostname,
+            "Addr": replica.addr,
+            "Error": replica.error,
+            "Term": replica.term,
+            "LastEntry": replica.index,
+            "Objects": replica.objects,
+        })
+    });
+    json!({
+        "Managers": managers.collect::<Value>(),
+        "RetainedLogs": survey.kept_logs,
+        "Objection": survey.objection,
+    })
 }
 
 /// Restores the swarm from the retained Raft log `name`: the log that this node kept when a
@@ -173,6 +203,9 @@ async fn restore_retained_log(name: String, flags: Recover, daemon: &Daemon) -> 
         }
         other => other?,
     };
+    if flags.format.is_json(flags.dry_run) {
+        return output::json(&contents_as_json(&found));
+    }
     output::line(&format!(
         "The retained log contains {}, and the nodes {}.",
         counted(&found.objects),
@@ -226,6 +259,9 @@ async fn recover_quorum(flags: Recover, daemon: &Daemon) -> Result {
                 .into(),
         ])
     })?;
+    if flags.format.is_json(flags.dry_run) {
+        return output::json(&survey_as_json(&survey));
+    }
     for name in &survey.kept_logs {
         output::line(&format!("Retained log: {name}"))?;
     }
@@ -283,4 +319,25 @@ pub async fn begin_epoch(addresses: NodeAddresses, force: bool, daemon: &Daemon)
         ))?;
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn nothing_is_lost_while_a_node_may_still_hand_it_over() {
+        let mut found = Adopted {
+            missing: vec!["h5".to_owned()],
+            lost: vec!["service db".to_owned()],
+            ..Adopted::default()
+        };
+        assert_eq!(
+            adopted_lines(&found, true)[2],
+            "Not handed over yet: service db"
+        );
+        assert_eq!(adopted_lines(&found, false)[2], "Lost: service db");
+        found.missing.clear();
+        assert_eq!(adopted_lines(&found, true)[1], "Lost: service db");
+    }
 }

@@ -4,10 +4,10 @@ use std::path::{Path, PathBuf};
 
 use swarm_proto::v1::RestoreRequest;
 
-use super::{Addresses, counted};
+use super::{Addresses, contents_as_json, counted};
 use crate::daemon::{Daemon, chunks};
 use crate::failure::Result;
-use crate::output;
+use crate::output::{self, DryRunFormat};
 use crate::passphrase::Passphrase;
 
 /// Restore a swarm from a backup, with this node as its manager; the node must not be in a swarm
@@ -21,6 +21,8 @@ pub struct Restore {
     /// Only verify the backup and show its contents; works on any node
     #[arg(long)]
     dry_run: bool,
+    #[command(flatten)]
+    format: DryRunFormat,
     /// Restore even if a manager of the swarm is still reachable
     #[arg(long)]
     force: bool,
@@ -54,6 +56,9 @@ pub async fn run(flags: Restore, daemon: &Daemon) -> Result {
         .restore(tokio_stream::iter([first].into_iter().chain(rest)))
         .await?;
     let done = output::warned(done);
+    if flags.format.is_json(flags.dry_run) {
+        return output::json(&contents_as_json(&done));
+    }
     let (objects, nodes) = (counted(&done.objects), done.nodes.join(" "));
     if flags.dry_run {
         return output::line(&format!(

@@ -7,6 +7,7 @@ use serde_json::Value;
 use crate::daemon::Daemon;
 use crate::engine::{ApiRequest, Engine};
 use crate::failure::Result;
+use crate::locate::{self, Location};
 use crate::logs::json::{self, first_word};
 use crate::logs::{Log, in_seconds, show, tail};
 use crate::output::human::{now, parse_time};
@@ -65,9 +66,7 @@ pub async fn run(flags: Logs, daemon: &Daemon) -> Result {
         .await
     {
         Err(failure) if failure.is_missing() => {
-            let task = engine
-                .call(ApiRequest::get(&["tasks", &flags.service]))
-                .await;
+            let task = task(&flags.service, &engine).await;
             ("tasks", task.map_err(|_| failure)?)
         }
         service => ("services", service?),
@@ -101,6 +100,21 @@ pub async fn run(flags: Logs, daemon: &Daemon) -> Result {
         }
     }
     Ok(())
+}
+
+/// Inspects a task. The managers know a slot's name only while it is wanted, so this falls back on
+/// the names that `swarm logs` accepts.
+async fn task(reference: &str, engine: &Engine) -> Result<Value> {
+    let failure = match engine.call(ApiRequest::get(&["tasks", reference])).await {
+        Err(failure) if failure.is_missing() => failure,
+        found => return found,
+    };
+    match locate::one(reference, engine.target()).await? {
+        Location::Local(task) | Location::Remote(task) => {
+            engine.call(ApiRequest::get(&["tasks", &task.id])).await
+        }
+        Location::Standalone(_) | Location::Unknown(_) => Err(failure),
+    }
 }
 
 /// Builds the line prefix for each task, and caches it by task ID.

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
+use serde_json::{Value, json};
 use swarm_proto::v1::stack_part::Part;
 use swarm_proto::v1::{
     GetNetworkRequest, ObjectKind, PullPolicy, ServiceSpec, StackAction, StackHead, StackPart,
@@ -14,6 +15,7 @@ use tonic::Code;
 use super::{IMAGE, equivalent, errors, nothing_in, services_of};
 use crate::daemon::Daemon;
 use crate::failure::{Failure, Result};
+use crate::output::DryRunFormat;
 use crate::service::{self, image, progress};
 use crate::volume::inventory;
 use crate::{compose, output, volume_warnings};
@@ -53,6 +55,8 @@ pub struct Deploy {
     /// Show the planned changes without applying them
     #[arg(long)]
     dry_run: bool,
+    #[command(flatten)]
+    format: DryRunFormat,
     /// Query the registry to resolve image digest and supported platforms ("always", "changed",
     /// "never")
     #[arg(long, default_value = "always")]
@@ -87,6 +91,8 @@ pub struct Undo {
     /// Show the planned changes without applying them
     #[arg(long)]
     dry_run: bool,
+    #[command(flatten)]
+    format: DryRunFormat,
     /// Stack name
     stack: String,
 }
@@ -192,6 +198,9 @@ pub async fn run(flags: Deploy, daemon: &Daemon) -> Result {
         .chain(stack.services.into_iter().map(Part::Service));
     let plan = send(daemon, parts.collect()).await;
     let plan = plan.map_err(|failure| errors::located(failure, &stack.places))?;
+    if flags.format.is_json(flags.dry_run) {
+        return output::json(&as_json(&plan));
+    }
     show(&plan, flags.dry_run)?;
     warn_about_volumes(daemon, &plan, flags.dry_run).await;
     if flags.detach || flags.dry_run {
@@ -284,16 +293,35 @@ async fn send(daemon: &Daemon, parts: Vec<Part>) -> Result<StackPlan> {
     Ok(daemon.control().deploy_stack(parts).await?.into_inner())
 }
 
+/// Returns the words for an action that is carried out, and for one that is planned.
+fn verbs(action: StackAction) -> (&'static str, &'static str) {
+    match action {
+        StackAction::Create => ("Creating", "create"),
+        StackAction::Update => ("Updating", "update"),
+        StackAction::Remove => ("Removing", "remove"),
+        StackAction::Keep => ("Keeping", "keep"),
+    }
+}
+
+fn as_json(plan: &StackPlan) -> Value {
+    let steps = plan.steps.iter().map(|step| {
+        json!({
+            "Action": verbs(step.action()).1,
+            "Type": step.kind().word(),
+            "Name": step.name,
+            "Detail": step.detail,
+        })
+    });
+    json!({"Steps": steps.collect::<Value>(), "Warnings": plan.warnings})
+}
+
 /// Prints one line per change, in Docker's wording.
 fn show(plan: &StackPlan, dry_run: bool) -> Result {
     for step in &plan.steps {
-        let (done, planned) = match step.action() {
-            StackAction::Create => ("Creating", "create"),
-            StackAction::Update => ("Updating", "update"),
-            StackAction::Remove => ("Removing", "remove"),
-            StackAction::Keep if step.detail.is_empty() && !dry_run => continue,
-            StackAction::Keep => ("Keeping", "keep"),
-        };
+        if step.action() == StackAction::Keep && step.detail.is_empty() && !dry_run {
+            continue;
+        }
+        let (done, planned) = verbs(step.action());
         output::line(&line(step, if dry_run { planned } else { done }))?;
     }
     plan.warnings.iter().for_each(|text| output::warn(text));
@@ -381,6 +409,9 @@ pub async fn undo(flags: Undo, daemon: &Daemon) -> Result {
         dry_run: flags.dry_run,
     };
     let plan = daemon.control().undo_stack(request).await?.into_inner();
+    if flags.format.is_json(flags.dry_run) {
+        return output::json(&as_json(&plan));
+    }
     show(&plan, flags.dry_run)?;
     warn_about_volumes(daemon, &plan, flags.dry_run).await;
     Ok(())

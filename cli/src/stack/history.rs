@@ -2,6 +2,7 @@
 
 use swarm_proto::v1::{GetStackHistoryRequest, StackDeployment};
 
+use super::{nothing_in, services_of};
 use crate::daemon::Daemon;
 use crate::failure::Result;
 use crate::output::human::{ago, now};
@@ -28,9 +29,15 @@ const COLUMNS: Columns = &[
 
 /// Prints the deployments, newest first.
 pub async fn run(flags: History, daemon: &Daemon) -> Result {
-    let request = GetStackHistoryRequest { name: flags.stack };
+    let request = GetStackHistoryRequest {
+        name: flags.stack.clone(),
+    };
     let history = daemon.control().get_stack_history(request).await?;
     let deployments = history.into_inner().deployments;
+    // A stack that Docker's client has deployed has services, but no history.
+    if deployments.is_empty() && services_of(daemon, &flags.stack).await?.is_empty() {
+        return Err(nothing_in(&flags.stack).into());
+    }
     let rows: Vec<Row> = (deployments.iter().rev())
         .map(|one| row(one, &deployments))
         .collect();

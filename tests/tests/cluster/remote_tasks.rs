@@ -99,6 +99,11 @@ const ON_A_MANAGER: &[(&str, i32, &str)] = &[
         "no such service: fra; did you mean far?",
     ),
     (
+        "swarm stack history none 2>&1",
+        1,
+        "nothing found in stack: none",
+    ),
+    (
         "swarm top far.3 2>&1",
         1,
         "Error response from daemon: No such container: far.3; did you mean far.1 or far.2?",
@@ -109,11 +114,106 @@ const ON_A_MANAGER: &[(&str, i32, &str)] = &[
         "far.1 far.2",
     ),
     (
+        "for line in 'rebalance' 'recover' 'stack deploy -c - s'; do \
+         echo 'services: {a: {image: none.invalid/a, pull_policy: never}}' | \
+         swarm $line --dry-run --format json | jq -r 'keys[0]'; done | xargs",
+        0,
+        "Moves Managers Steps",
+    ),
+    // Progress goes to a log too, and stays out of the data.
+    (
+        "(sleep 7; tar -cC /etc passwd) | swarm cp - far.1:/tmp 2>&1 | grep -cm 1 '^Copying ([0-9]*s)$'",
+        0,
+        "1",
+    ),
+    (
         "swarm version --format '{{.Client.Os}} {{.Server.Os}}'",
         0,
         "linux linux",
     ),
 ];
+
+/// Completes `line` in Bash, which splits it into `words` and replaces the text `replaced`.
+fn completed(cluster: &Cluster, line: &str, words: &str, replaced: &str) -> Result<String> {
+    let script = format!(
+        "source <(swarm completion bash); COMP_LINE='{line}' COMP_POINT={} COMP_WORDS=({words})
+        COMP_CWORD=$((${{#COMP_WORDS[@]}} - 1)); _swarm_complete swarm '{replaced}'; echo ${{COMPREPLY[*]}}",
+        line.len()
+    );
+    cluster.script("h1", &format!("bash -c {}", quote(&script)))
+}
+
+#[test]
+fn bash_completes_words_with_colons_and_equals_signs() -> Result<()> {
+    let cluster = cluster_with_far_tasks()?;
+    cluster.cli("h1", "cert create -o /etc/swarm/u u")?;
+    let addr = cluster.addr("h1")?;
+    let remote = format!("--socket /none --cert-path /etc/swarm/u -H tcp://{addr}:2376");
+    cluster.wait_script("h1", &format!("swarm {remote} version"))?;
+    let remote = format!("swarm {remote} service rm f");
+    for (line, replaced, expected) in [
+        (remote.as_str(), "f", "far"),
+        ("swarm node update --role=m", "m", "manager"),
+        ("swarm cp far.1", "far.1", "far.1:"),
+        ("swarm service scale far=", "", ""),
+        ("swarm exec far.2", "far.2", "far.2"),
+        ("swarm exec far far", "far", ""),
+        ("swarm exec far ls far", "far", ""),
+    ] {
+        let words = line.replace(':', " : ").replace('=', " = ");
+        let found = completed(&cluster, line, &words, replaced)?;
+        ensure!(found == expected, "{line}: {found}");
+    }
+    Ok(())
+}
+
+#[test]
+fn logs_and_stats_continue_after_the_node_restarts_swarmd() -> Result<()> {
+    let mut cluster = Cluster::up(2, 1)?;
+    let count = "i=0; while :; do echo $((i += 1)); sleep 0.2; done";
+    let flags = "--init --mode global --constraint node.hostname==h2";
+    let line = format!("{flags} {} sh -c {}", busybox(), quote(count));
+    cluster.create_service("h1", "count", 1, &line)?;
+    let directory = cluster.script("h1", "mktemp -d")?;
+    // A global task is also named after its host.
+    let commands = [
+        ("task", "logs -f count.h2"),
+        ("all", "service logs -f --raw count"),
+    ];
+    let stats = ("stats", "stats --format {{.Name}} count");
+    for (file, command) in commands.into_iter().chain([stats]) {
+        let file = format!("{directory}/{file}");
+        let follow = format!("timeout 300 swarm {command} >{file} 2>{file}.err </dev/null &");
+        cluster.script("h1", &follow)?;
+        cluster.wait_script("h1", &format!("test -s {file}"))?;
+    }
+    cluster.kill("h2")?;
+    cluster.start("h2")?;
+    let last = cluster.wait_script("h2", "swarm logs --tail 1 count")?;
+    for (file, _) in commands {
+        let file = format!("{directory}/{file}");
+        cluster.wait_script("h1", &format!("grep -qx $(({last} + 5)) {file}"))?;
+        let check =
+            format!("awk 'NR != $1 {{ exit 1 }}' {file}; grep 'log interrupted' {file}.err");
+        cluster.script("h1", &check)?;
+    }
+    // The statistics of a service also outlast its task.
+    cluster.cli("h1", "service update -d --force count")?;
+    cluster.wait_script(
+        "h1",
+        &format!("[ $(sort -u {directory}/stats | wc -l) = 2 ]"),
+    )?;
+    // A stream that its own manager ends is no success.
+    let file = format!("{directory}/events");
+    let follow =
+        format!("(set +e; swarm events -f --since 1h; echo status $?) >{file} 2>&1 </dev/null &");
+    cluster.script("h1", &follow)?;
+    cluster.wait_script("h1", &format!("test -s {file}"))?;
+    cluster.stop("h1")?;
+    cluster.wait_script("h1", &format!("grep -x 'status 1' {file}"))?;
+    cluster.script("h1", &format!("rm -r {directory}"))?;
+    Ok(())
+}
 
 #[test]
 fn a_manager_reaches_the_tasks_of_other_nodes() -> Result<()> {
@@ -138,7 +238,16 @@ fn a_manager_reaches_the_tasks_of_other_nodes() -> Result<()> {
     cluster.cli("h1", &once)?;
     cluster.wait_output("h1", "service ps once", "Complete ")?;
     ensure!(cluster.cli("h1", "logs once")? == "done\n");
-    cluster.cli_fails("h1", "exec once true", "task once.1 is not running")?;
+    ensure!(cluster.cli("h1", "service logs --raw once.1")? == "done\n");
+    for line in [
+        "exec once true",
+        "top once",
+        "stats once",
+        "attach once",
+        "cp once:/a -",
+    ] {
+        cluster.cli_fails("h1", line, "task once.1 is not running")?;
+    }
     cluster.cli(
         "h1",
         &format!("{create} node.hostname==h9 --name no {image}"),
@@ -146,10 +255,25 @@ fn a_manager_reaches_the_tasks_of_other_nodes() -> Result<()> {
     cluster.wait_output("h1", "logs no.1", "`swarm why no` shows the reason")?;
 
     // A node reaches its own tasks without a manager, but no others.
+    let token = cluster.cli("h1", "join-token -q worker")?;
     cluster.stop("h1")?;
     ensure!(cluster.cli("h2", "exec far.2 sh -c 'echo $SLOT'")? == "2\n");
     ensure!(cluster.cli("h2", "top far.2")?.contains("signalled"));
-    cluster.cli_fails("h2", "logs no.1", "only a manager reaches")?;
+    for line in [
+        "logs no.1",
+        "top no.1",
+        "stats no",
+        "attach no",
+        "cp no:/a -",
+    ] {
+        cluster.cli_fails("h2", line, "only a manager reaches")?;
+    }
+    // A token of another root CA does not lead the node to new managers.
+    let mut parts: Vec<&str> = token.trim().split('-').collect();
+    let digest = "0".repeat(parts[2].len());
+    parts[2] = &digest;
+    let join = format!("join --token {} {}", parts.join("-"), cluster.addr("h1")?);
+    cluster.wait_output("h2", &join, "another root CA")?;
     cluster.start("h1")?;
     cluster.stop("h2")?;
     cluster.wait_output("h1", "exec once true", "on node h2, which is down")?;
@@ -193,7 +317,12 @@ fn roles_and_limits_apply_to_the_tasks_of_other_nodes() -> Result<()> {
         if user != "admin" {
             cluster.cli_fails("h1", &format!("attach far.2 {remote}"), "permission denied")?;
         }
+        // A role with a limit gets no findings, but still its list.
+        let listed = cluster.cli("h1", &format!("service ls {remote}"))?;
+        ensure!(listed.contains(" far ") == (user != "other"), "{listed}");
         if user == "other" {
+            let create = format!("service create -d {remote} --name a1 {}", busybox());
+            cluster.cli_fails("h1", &create, "add --label team=b")?;
             // Neither the error nor a suggestion reveals another team's service.
             for name in ["far", "fra"] {
                 let (_, error) =

@@ -75,6 +75,23 @@ fn every_command_that_reads_accepts_format_json() {
 }
 
 #[test]
+fn every_dry_run_accepts_format_json() {
+    let program = program();
+    let mut all = all_commands(&program);
+    all.retain(|(_, command)| command.get_arguments().any(|arg| arg.get_id() == "dry_run"));
+    assert!(all.len() > 5);
+    for (path, _) in all {
+        let example = examples::of(&path).find(|example| example.contains("--dry-run"));
+        let example = arguments(example.unwrap_or_else(|| panic!("{path} has no dry run example")));
+        let mut words: Vec<&str> = example.iter().map(String::as_str).collect();
+        words.push("--format=json");
+        assert_eq!(read(&words).err(), None, "{path}");
+        words.retain(|word| *word != "--dry-run");
+        assert!(read(&words).unwrap_err().contains("--dry-run"), "{path}");
+    }
+}
+
+#[test]
 fn every_command_accepts_the_remote_node_after_its_name() {
     for path in leaves() {
         let cli = read_example(&path, &["-H", "tcp://h1", "--cert-path", "d"]);

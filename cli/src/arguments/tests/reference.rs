@@ -36,10 +36,10 @@ fn render_page() -> String {
         "Every command also accepts `--help` and the global options of `swarm`.".to_owned(),
         "[Settings](settings.md) lists the options of `swarmd`.".to_owned(),
         String::new(),
-        "- Every command that only reads accepts `--format json`. Lists and logs print one object per line.".to_owned(),
+        "- Every command that only reads, and every `--dry-run`, accepts `--format json`. Lists and logs print one object per line.".to_owned(),
         "- Global options may follow the command's name. After an image or an `exec` target, all words belong to the container's command.".to_owned(),
         "- Shell completion offers fixed values and the names of objects, also from the node given with `-H`.".to_owned(),
-        "- If standard error is a terminal, a command that is silent for two seconds shows what it is waiting for.".to_owned(),
+        "- If standard error is a terminal, a command that is silent for two seconds shows what it is waiting for. Otherwise, a long operation such as `cp`, `backup` or `node drain` writes a plain line there after 5 and 15 seconds of silence, and then every 30 seconds.".to_owned(),
     ];
     render_command(&mut lines, &program, "swarm");
     lines.join("\n") + "\n"
