@@ -1,6 +1,14 @@
 """Changes a cluster from the dashboard, on a manager of the lab: page.py SERVICE IMAGE. The service must have three replicas."""
 
+import base64
+import http.client
+import json
+import os
 import sys
+import tempfile
+import threading
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
 
 from browser import Browser, login_link, swarm
 
@@ -50,6 +58,43 @@ def service_actions(page, image):
     asks(page, "Remove", lambda: swarm("service", "ls", "--format", "{{.Name}}"), "Remove db?", "Named volumes are kept")
 
 
+def private_registry(upstream, login):
+    """Serves the lab's registry on loopback to clients that send `login`, and returns the address."""
+    class Handler(BaseHTTPRequestHandler):
+        def do_GET(self):
+            status, headers, body = 401, [("WWW-Authenticate", 'Basic realm="lab"')], b""
+            if self.headers["Authorization"] == f"Basic {login}":
+                connection = http.client.HTTPConnection(upstream)
+                connection.request(self.command, self.path, headers={"Accept": ", ".join(self.headers.get_all("Accept", []))})
+                response = connection.getresponse()
+                status, headers, body = response.status, response.getheaders(), response.read()
+            self.send_response(status)
+            for name, value in headers:
+                self.send_header(name, value)
+            self.end_headers()
+            self.wfile.write(body)
+
+        do_HEAD = do_GET
+
+    server = ThreadingHTTPServer(("127.0.0.1", 0), Handler)
+    threading.Thread(target=server.serve_forever, daemon=True).start()
+    return f"127.0.0.1:{server.server_port}"
+
+
+def private_image(page, image):
+    """A new image of a private registry is pinned to its digest with the service's credentials."""
+    login = base64.b64encode(b"ann:password").decode()
+    registry = private_registry(image.split("/")[0], login)
+    with tempfile.TemporaryDirectory() as directory:
+        Path(directory, "config.json").write_text(json.dumps({"auths": {registry: {"auth": login}}}))
+        os.environ["DOCKER_CONFIG"] = directory
+        swarm("service", "create", "--quiet", "--name", "private", "--replicas", "0", "--with-registry-auth", f"{registry}/nginx")
+    page.visit("/services/private")
+    current = field("private", "TaskTemplate.ContainerSpec.Image")
+    asks(page, "Update image", current, value=f"{registry}/busybox")
+    assert "busybox:latest@sha256:" in current(), current()
+
+
 def drain(page, image):
     """As with `swarm node drain`, a replica that fits nowhere else keeps running."""
     def states():
@@ -83,6 +128,7 @@ def main():
         page.shows(".xterm-rows", "420")
 
         service_actions(page, image)
+        private_image(page, image)
         drain(page, image)
 
         page.open(link)
