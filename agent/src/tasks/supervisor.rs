@@ -23,9 +23,7 @@ use tracing::Instrument as _;
 use super::driver::{Assignment, Deps};
 use super::machine::{DesiredState, Machine};
 use super::recovery::drive_or_fail;
-use crate::assignments::state::{
-    AssignmentSet, AssignmentState, Plan, SetError, apply, networks_of,
-};
+use crate::assignments::state::{AssignmentSet, AssignmentState, Plan, apply, networks_of};
 use crate::assignments::store::{LocalState, TaskRecord, WriteBatch};
 use crate::assignments::tables::Goal;
 use crate::session::SessionState;
@@ -184,9 +182,9 @@ impl Runner {
     }
 
     async fn apply(&mut self, set: &AssignmentSet) -> Result<(), ApplyError> {
+        // An error would end the session, which has yet to tell the managers that this node leaves.
         if self.leaving.is_some() {
-            let text = "this node is leaving the cluster".to_owned();
-            return Err(SetError::Invalid(text).into());
+            return Ok(());
         }
         let next = apply(&self.held, set, &self.deps.node)?;
         // Set the VXLAN port before the first sandbox is created.
@@ -307,7 +305,7 @@ impl Runner {
                 tracing::error!(%error, "cannot delete the retained task logs");
             }
             // The caller may have stopped waiting, so ignore a send error. Then refill `leaving`
-            // with a dummy sender: new assignments are rejected only while it is set.
+            // with a dummy sender: new assignments are ignored only while it is set.
             let _ = done.send(());
             let (never, _) = oneshot::channel();
             self.leaving = Some(never);
