@@ -301,7 +301,8 @@ pub fn survives_any_node(state: &State, now: Duration) -> Result<(), Weakness> {
     let managers = state.nodes().filter(|node| node.manager_status.is_some());
     let is_too_large = tasks * ready.len() > SURVIVAL_CHECK_MAX;
     let mut because = match (critical.first().map(|node| node.hostname()), managers.count()) {
-        _ if ready.len() < 2 => Some("there is only one node".to_owned()),
+        _ if state.nodes().count() < 2 => Some("there is only one node".to_owned()),
+        _ if ready.len() < 2 => Some("all other nodes are down".to_owned()),
         (Some(name), 1) => Some(format!(
             "{name} is the only manager: add two more with `swarm node promote`"
         )),

@@ -55,7 +55,7 @@ codes! {
     Paused = "paused", Note;
     /// A node reports a problem of its host, such as another program's firewall.
     NodeProblem = "node-problem", Warning;
-    /// Several nodes have the same hostname.
+    /// Several nodes that are up have the same hostname.
     DuplicateHostname = "duplicate-hostname", Warning;
     /// A node runs an older `swarmd` than the others.
     OlderVersion = "older-version", Note;

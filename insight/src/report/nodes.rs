@@ -100,10 +100,6 @@ pub(super) fn record_outage(state: &State, node: &Node, finding: Handle, found: 
     }
 }
 
-fn has_left(node: &Node) -> bool {
-    is_lost(node) && node.status.iter().any(|status| status.message == "left")
-}
-
 /// Reports a node that the managers have marked as down.
 pub(super) fn down(state: &State, node: &Node, found: &mut Findings) -> Handle {
     let namesakes = state
@@ -114,11 +110,14 @@ pub(super) fn down(state: &State, node: &Node, found: &mut Findings) -> Handle {
         1 => node.hostname(),
         _ => &node.id,
     };
-    let has_rejoined = has_left(node) && namesakes.iter().any(|other| !is_lost(other));
-    let (text, advice) = match has_left(node) {
-        true if has_rejoined => (
-            "down: the node has left the swarm, and its host has joined again as a new node",
-            format!("remove the old node with `swarm node rm {reference}`"),
+    let has_rejoined = namesakes.iter().any(|other| !is_lost(other));
+    let has_left = node.status.iter().any(|status| status.message == "left");
+    let (text, advice) = match has_left {
+        _ if has_rejoined => (
+            "down, and another node has the same hostname",
+            format!(
+                "if the host has joined again, remove its old node with `swarm node rm {reference}`; otherwise start swarmd on it, and rename one of the hosts"
+            ),
         ),
         true => (
             "down: the node has left the swarm",
@@ -219,10 +218,11 @@ pub(super) fn move_advice(node: &Node) -> String {
     )
 }
 
-/// Reports nodes that share a hostname. The comparison ignores case, as placement constraints do.
+/// Reports nodes that share a hostname. The comparison ignores case, as placement constraints do. A
+/// node that is down has its own finding.
 fn shared_hostnames(state: &State, found: &mut Findings) {
     let mut by_name: BTreeMap<String, Vec<&Node>> = BTreeMap::new();
-    for node in state.nodes().filter(|node| !has_left(node)) {
+    for node in state.nodes().filter(|node| !is_lost(node)) {
         let name = node.hostname().to_lowercase();
         by_name.entry(name).or_default().push(node);
     }
@@ -233,7 +233,7 @@ fn shared_hostnames(state: &State, found: &mut Findings) {
             ids.len(),
             ids.join(", ")
         );
-        let advice = "rename one host and restart its swarmd, or remove a stale node by ID with `swarm node rm`";
+        let advice = "rename one host and restart its swarmd";
         let subject = format!("node {name}");
         let finding = found.add_general(Code::DuplicateHostname, subject, text, advice);
         for node in nodes {

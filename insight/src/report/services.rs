@@ -111,6 +111,10 @@ fn check_service(
                 let advice = advice::for_replicas(code, service.name(), &first.state.brief);
                 let finding = found.add(code, objects::service(service), text, advice);
                 found[finding].set_severity(group.severity);
+                let restarts = first.task().map_or(0, |task| task.restarts);
+                if code.is_failure() && restarts > 1 {
+                    found[finding].detail(format!("{}: {restarts} restarts in a row", first.name));
+                }
                 let mut failed = group.replicas.iter().flat_map(|one| failures(&one.tasks));
                 let log = failed
                     .find_map(|task| facts.log(task))

@@ -130,6 +130,8 @@ fn a_crash_loop_is_never_healthy_between_its_attempts() {
             world.wait(1);
         }
     }
+    let details = report_of(&world).findings.remove(0).details;
+    assert_eq!(details, ["db.1: 4 restarts in a row", "| oops"]);
     world.wait(60);
     assert_eq!(report_of(&world).findings, []);
 }

@@ -10,7 +10,7 @@ use swarm_proto::v1::{
     Cluster, GlobalMode, Node, NodeAvailability, RestartCondition, Service, ServiceSpec,
     UpdateState,
 };
-use swarm_store::testing::update;
+use swarm_store::testing::{create, update};
 
 use super::situations::Situation;
 use super::world::{NODE_SIZE, World, constrain, set_mode, task_spec};
@@ -171,6 +171,19 @@ pub(super) const COMBINATIONS: &[Situation] = &[
         },
         findings: &["error node-down node h4"],
         verdicts: &[("db", "node-down")],
+    },
+    Situation {
+        name: "a worker has joined again without leaving first",
+        prepare: |world| {
+            world.facts.members.pop();
+            world.lose("h3");
+            let mut node = Node::clone(world.state().node("h2").unwrap());
+            node.id = "new".to_owned();
+            node.description.get_or_insert_default().hostname = "h3".to_owned();
+            world.write(create(node));
+        },
+        findings: &["warning node-down node h3"],
+        verdicts: &[("new", ""), ("shop", "")],
     },
     Situation {
         name: "a manager restarts for an upgrade",
