@@ -96,7 +96,7 @@ pub fn decide(state: &State, service_id: &str, now: Duration, ids: Ids<'_>) -> D
                 }
             };
             pass.create_new();
-            // Jobs get no rolling update; a change starts a new run instead.
+            // Jobs get no rolling update; a change starts a new run, unless the job is scheduled.
             if let Some(slots) = slots {
                 update::decide(&mut pass, &slots);
                 moves::decide(&mut pass, &slots);

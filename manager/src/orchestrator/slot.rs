@@ -118,6 +118,12 @@ impl<'a> Pass<'a> {
         dirty::is_dirty(task, self.service, &self.compared)
     }
 
+    /// Whether the task is a job's, is outdated, and still waits to start. No rolling update reaches
+    /// it, so it is replaced at once. A task that has started is left to finish.
+    fn is_obsolete(&self, task: &Task) -> bool {
+        task.run > 0 && is_wanted(task) && task.state() < TaskState::Starting && self.is_dirty(task)
+    }
+
     /// Whether the task keeps its slot, instead of being replaced, although its node is down.
     pub(crate) fn keeps(&mut self, task: &Task) -> bool {
         let until = node_down::kept_until(self.state, task, self.now);
@@ -222,6 +228,7 @@ impl<'a> Pass<'a> {
                 || (self
                     .ended_before(task, &tasks)
                     .is_none_or(|old| !is_wanted(old))
+                    && !self.is_obsolete(task)
                     && !enforcer::blocks_volume_move(self.state, task)
                     && (is_moving || !enforcer::must_leave(self.state, task, &self.constraints)));
             if !is_live(task) || !stays {
@@ -435,9 +442,11 @@ impl<'a> Pass<'a> {
         if !same_spec && !is_wanted(last) && ended_by_itself(last) {
             return None; // The slot had finished; a new spec reaches it as an update.
         }
-        // A task that is stopped for a volume's move has not failed, so the policy does not apply.
+        // A task that is obsolete or stopped for a volume's move has not failed, so the policy does
+        // not apply.
         let mut tasks = slot.tasks.iter();
-        let succession = match tasks.any(|task| enforcer::blocks_volume_move(self.state, task)) {
+        let is_moved = tasks.any(|task| enforcer::blocks_volume_move(self.state, task));
+        let succession = match is_moved || self.is_obsolete(last) {
             true => Succession {
                 restarts: if same_spec { last.restarts } else { 0 },
                 ..Succession::default()
