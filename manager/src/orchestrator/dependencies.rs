@@ -12,6 +12,7 @@ use swarm_proto::v1::{
 use swarm_store::State;
 
 use super::Decision;
+use super::restart::was_rejected;
 use super::view::{created_at, is_good};
 use crate::clock::timestamp;
 
@@ -78,9 +79,15 @@ fn is_met(state: &State, other: &Service, dependency: &Dependency) -> bool {
                 .any(|task| task.running_since.is_some());
     }
     match dependency.condition() {
-        DependencyCondition::Started => wanted.any(|task| task.state() >= TaskState::Running),
+        DependencyCondition::Started => wanted.any(|task| has_started(task)),
         _ => wanted.all(|task| is_good(task)),
     }
+}
+
+/// Whether the task's container was started. As in Compose, its health does not matter: a task
+/// stays Starting until its health check passes.
+fn has_started(task: &Task) -> bool {
+    task.state() >= TaskState::Starting && !was_rejected(task)
 }
 
 /// Whether the last task of every slot completed successfully, for a service that is not a job.

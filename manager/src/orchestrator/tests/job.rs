@@ -2,10 +2,10 @@
 
 use swarm_proto::v1::{
     Dependency, DependencyCondition, GlobalJob, JobSchedule, NodeAvailability, Overlap,
-    ReplicatedJob, RunState, ServiceMode, Task, TaskState, service_mode,
+    ReplicatedJob, RestartCondition, RunState, ServiceMode, Task, TaskState, service_mode,
 };
 
-use crate::test_cluster::TestCluster;
+use crate::test_cluster::{BAD_IMAGE, TestCluster, placement, task_spec};
 
 fn job(total: u64, at_once: u64) -> Option<ServiceMode> {
     Some(ServiceMode {
@@ -120,6 +120,113 @@ fn a_run_replaces_or_overlaps_the_previous_run() {
         };
         let both = [(1, first), (2, RunState::Complete)];
         assert_eq!(runs(&world, "s"), both, "{overlap:?}");
+    }
+}
+
+fn running_images(world: &TestCluster) -> Vec<String> {
+    let image = |task: Task| task.spec.unwrap().container.as_ref().unwrap().image.clone();
+    world.running("s").into_iter().map(image).collect()
+}
+
+#[test]
+fn a_corrected_scheduled_job_retries_with_the_new_spec() {
+    let global = Some(ServiceMode {
+        mode: Some(service_mode::Mode::GlobalJob(GlobalJob {})),
+    });
+    let cases = [job(1, 1), global].map(|mode| [(mode, false), (mode, true)]);
+    for case @ (mode, is_rejected) in cases.into_iter().flatten() {
+        for overlap in [Overlap::Skip, Overlap::Replace, Overlap::Allow] {
+            let mut world = TestCluster::new(1);
+            scheduled(&mut world, overlap);
+            world.change_service("s", |s| s.spec.as_mut().unwrap().mode = mode);
+            world.set_image("s", BAD_IMAGE);
+            world.rejects_tasks = is_rejected;
+            // The first task has ended, and the second waits for the restart delay.
+            world.settle_for(201);
+            assert_eq!(world.tasks("s").len(), 2, "{case:?}");
+            world.rejects_tasks = false;
+            world.set_image("s", "v2");
+            world.settle();
+            assert_eq!(running_images(&world), ["v2"], "{case:?}");
+            finish(&mut world, "s");
+            world.settle_for(300);
+            let both = [(1, RunState::Complete), (2, RunState::Running)];
+            assert_eq!(runs(&world, "s"), both, "{case:?}");
+        }
+    }
+}
+
+#[test]
+fn a_corrected_constraint_reaches_the_pending_task_of_a_scheduled_job() {
+    for condition in [RestartCondition::Any, RestartCondition::None] {
+        let mut world = TestCluster::new(1);
+        scheduled(&mut world, Overlap::Skip);
+        world.change_service("s", |s| {
+            placement(s).constraints = vec!["node.labels.zone==a".to_owned()];
+            let policy = task_spec(s).restart.get_or_insert_default();
+            policy.set_condition(condition);
+        });
+        world.settle_for(201);
+        assert_eq!(world.tasks("s")[0].node_id, "");
+        world.change_service("s", |s| placement(s).constraints.clear());
+        world.settle();
+        assert_eq!(finish(&mut world, "s"), 1, "{condition:?}");
+        assert_eq!(runs(&world, "s"), [(1, RunState::Complete)]);
+    }
+}
+
+#[test]
+fn an_update_lets_the_started_tasks_of_a_scheduled_job_finish() {
+    let mut world = TestCluster::new(1);
+    scheduled(&mut world, Overlap::Skip);
+    world.change_service("s", |s| s.spec.as_mut().unwrap().mode = job(2, 1));
+    world.settle_for(200);
+    world.set_image("s", "v2");
+    world.settle();
+    assert_eq!(running_images(&world), ["v1"]);
+    finish(&mut world, "s");
+    assert_eq!(running_images(&world), ["v2"]);
+    finish(&mut world, "s");
+    assert_eq!(runs(&world, "s"), [(1, RunState::Complete)]);
+}
+
+#[test]
+fn a_scheduled_run_fails_after_its_last_attempt_and_the_next_run_starts() {
+    let mut world = TestCluster::new(1);
+    scheduled(&mut world, Overlap::Skip);
+    world.change_service("s", |s| {
+        task_spec(s).restart.get_or_insert_default().max_attempts = 2;
+    });
+    world.set_image("s", BAD_IMAGE);
+    world.settle_for(499);
+    assert_eq!(world.tasks("s").len(), 3);
+    world.settle_for(1);
+    let both = [(1, RunState::Failed), (2, RunState::Running)];
+    assert_eq!(runs(&world, "s"), both);
+}
+
+#[test]
+fn a_dependency_has_started_once_its_container_has_whatever_its_health() {
+    for (state, is_met) in [
+        (TaskState::Ready, false),
+        (TaskState::Rejected, false),
+        (TaskState::Starting, true),
+        (TaskState::Failed, true),
+    ] {
+        let mut world = TestCluster::new(1);
+        world.service("db", 1, |_| {});
+        world.service("web", 1, |service| {
+            service.spec.as_mut().unwrap().depends_on = vec![Dependency {
+                service: "db".to_owned(),
+                condition: DependencyCondition::Started.into(),
+            }];
+        });
+        world.managers();
+        let db = world.tasks("db").remove(0);
+        world.report(&db.id, state);
+        world.managers();
+        let is_released = world.tasks("web")[0].desired_state() == TaskState::Running;
+        assert_eq!(is_released, is_met, "{state:?}");
     }
 }
 
