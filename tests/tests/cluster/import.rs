@@ -137,6 +137,8 @@ fn a_stack_moves_in_from_docker_swarm_and_back() -> Result<()> {
         "h1",
         &format!("swarm import --dry-run | grep shop_data; {untouched}"),
     )?;
+    let plan = "swarm import --dry-run --format json | jq -r '.Plans[].Import[]' | grep shop_data";
+    sh(cluster, "h1", &format!("{plan}; {untouched}"))?;
     // Without a terminal, nobody can consent.
     sh(
         cluster,
@@ -188,6 +190,8 @@ fn a_stack_moves_in_from_docker_swarm_and_back() -> Result<()> {
     sh(cluster, "h1", &format!("{refused}; then exit 1; fi"))?;
     assert_eq!(sh(cluster, "h1", tasks)?, before);
 
+    let plan = "swarm import --revert --dry-run --format json shop | jq -e '.RemoveHere[0]'";
+    sh(cluster, "h1", plan)?;
     sh(cluster, "h1", "swarm import --yes --revert shop")?;
     expect_serving(cluster, "docker", 1000)?;
     let constraints =
