@@ -93,6 +93,11 @@ impl Containers {
                 })
             };
             match wait.await {
+                Ok(WaitResponse {
+                    error: Some(error), ..
+                }) => {
+                    errors.push(format!("cannot wait for {container}: {}", error.message));
+                }
                 Ok(end) => output::line(&end.status_code.to_string())?,
                 Err(failure) => errors.extend(failure.text()),
             }

@@ -203,14 +203,24 @@ fn logs_and_stats_continue_after_the_node_restarts_swarmd() -> Result<()> {
         "h1",
         &format!("[ $(sort -u {directory}/stats | wc -l) = 2 ]"),
     )?;
-    // A stream that its own manager ends is no success.
-    let file = format!("{directory}/events");
-    let follow =
-        format!("(set +e; swarm events -f --since 1h; echo status $?) >{file} 2>&1 </dev/null &");
-    cluster.script("h1", &follow)?;
-    cluster.wait_script("h1", &format!("test -s {file}"))?;
+    // A wait that the client's own swarmd ends is no success.
+    cluster.cli(
+        "h1",
+        &format!("run -d --init --name own {} sleep 600", busybox()),
+    )?;
+    let waits = [("wait", "wait own"), ("events", "events -f --since 1h")];
+    for (file, command) in waits {
+        let run = format!("(set +e; swarm {command}; echo status $?)");
+        cluster.script(
+            "h1",
+            &format!("{run} >{directory}/{file} 2>&1 </dev/null &"),
+        )?;
+    }
+    cluster.wait_script("h1", &format!("test -s {directory}/events"))?;
     cluster.stop("h1")?;
-    cluster.wait_script("h1", &format!("grep -x 'status 1' {file}"))?;
+    for (file, _) in waits {
+        cluster.wait_script("h1", &format!("grep -x 'status 1' {directory}/{file}"))?;
+    }
     cluster.script("h1", &format!("rm -r {directory}"))?;
     Ok(())
 }
