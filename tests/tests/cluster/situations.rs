@@ -49,8 +49,9 @@ fn expect(
     expected: &[&str],
     verdicts: &[(&str, &str)],
 ) -> Result<String> {
+    // A page whose load was aborted uses up most of one timeout.
     let text = wait_until(
-        WAIT_TIMEOUT,
+        2 * WAIT_TIMEOUT,
         &format!("{situation}: the findings are {expected:?}"),
         || {
             check_status(cluster, expected)?;

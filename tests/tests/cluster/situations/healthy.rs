@@ -30,8 +30,8 @@ fn ordinary_deploys_are_no_problem() -> Result<()> {
         ],
         &[("stack shop", "starting"), ("shop_db", "starting")],
     )?;
-    let make_ready = "swarm exec $(swarm ps -q --filter name=shop_db) touch /ready";
-    cluster.wait_script("h1", make_ready)?;
+    let in_db = "swarm exec $(swarm ps -q --filter name=shop_db)";
+    cluster.wait_script("h1", &format!("{in_db} touch /ready"))?;
     expect(
         &cluster,
         "a running stack",
@@ -41,7 +41,8 @@ fn ordinary_deploys_are_no_problem() -> Result<()> {
     cluster.cli_fails("h1", "why wbe", "did you mean shop_web?")?;
 
     cluster.cli("h1", "service update -d --force shop_db")?;
-    cluster.wait_output("h1", "why shop_db", "is starting on h1")?;
+    // Wait for the new container: a task that swarmd is still creating may fail with it.
+    cluster.wait_script("h1", &format!("{in_db} test ! -e /ready"))?;
     cluster.kill("h1")?;
     cluster.start("h1")?;
     cluster.wait_ready(WAIT_TIMEOUT)?;

@@ -27,7 +27,8 @@ fn each_fault_of_a_service_is_one_finding() -> Result<()> {
         (
             "a task runs for a while between crashes",
             "non-zero-exit",
-            "--restart-delay 100ms busybox sh -c 'sleep 2; exit 1'".to_owned(),
+            // With its own network, each task would add a link, and Chromium would abort its requests.
+            "--network host --restart-delay 100ms busybox sh -c 'sleep 2; exit 1'".to_owned(),
         ),
         (
             "a program does not exist",
