@@ -8,6 +8,9 @@ use swarm_proto::names::task_short_name;
 use swarm_proto::v1::{ClusterVolume, Task};
 use swarm_store::State;
 
+/// Maximum number of characters in a line of a program's output.
+const LINE_MAX: usize = 200;
+
 /// Formats a duration with one unit: "12 s", "4 min", "3 h", "2 days".
 pub(crate) fn format_duration(span: Duration) -> String {
     let seconds = span.as_secs();
@@ -85,6 +88,12 @@ pub(crate) fn empty_copy(volume: &ClusterVolume) -> Option<String> {
     })
 }
 
+/// Shortens a line of a program's output. Tabs become spaces, because clients would escape them.
+pub(crate) fn output_line(line: &str) -> String {
+    let kept = line.trim_end().chars().take(LINE_MAX);
+    kept.map(|c| if c == '\t' { ' ' } else { c }).collect()
+}
+
 /// Returns an image reference without its digest.
 pub(crate) fn image(image: &str) -> &str {
     image.split_once('@').map_or(image, |(name, _)| name)
@@ -105,6 +114,11 @@ mod tests {
         ] {
             assert_eq!(format_duration(Duration::from_secs(seconds)), text);
         }
+    }
+
+    #[test]
+    fn output_has_no_tabs() {
+        assert_eq!(output_line("\tat main\t1\n"), " at main 1");
     }
 
     #[test]

@@ -10,7 +10,7 @@ use swarm_proto::level::LEVEL;
 use swarm_proto::v1::service_mode::Mode;
 use swarm_proto::v1::{
     ForecastResponse, Node, NodeDescription, NodeObservation, NodeSpec, NodeState, NodeStatus,
-    Object, ReplicatedMode, Resources, Service, ServiceForecast, ServiceMode, StoreAction,
+    Object, ReplicatedMode, Resources, Service, ServiceForecast, ServiceMode, StoreAction, Task,
     TaskForecast, TaskState, store_action,
 };
 use swarm_store::State;
@@ -346,10 +346,26 @@ pub fn survives_any_node(state: &State, now: Duration) -> Result<(), Weakness> {
         }
     }
     let simulated = (!reasons.is_empty()).then(|| display::short_list(&reasons, NAMES_SHOWN));
-    match because.or(simulated) {
+    match because.or(simulated).or_else(|| already_stranded(state)) {
         Some(because) => Err(Weakness { because, points }),
         None => Ok(()),
     }
+}
+
+/// Names the replicas that no node can run even now, which the simulation of a loss does not show.
+fn already_stranded(state: &State) -> Option<String> {
+    let has_no_node = |task: &Task| match state.node(&task.node_id) {
+        Some(node) => task.slot != 0 && is_lost(node),
+        None => (task.status.iter().flat_map(|status| &status.reason))
+            .any(|reason| reason.code == "no-suitable-node"),
+    };
+    let replicas = slots(state).into_values().flat_map(BTreeMap::into_values);
+    let stranded =
+        replicas.filter(|slot| state.task(&slot.task).is_some_and(|task| has_no_node(task)));
+    let mut names: Vec<String> = stranded.map(|slot| slot.name).collect();
+    names.sort();
+    let listed = display::short_list(&names, NAMES_SHOWN);
+    (!names.is_empty()).then(|| format!("there is already no node for {listed}"))
 }
 
 /// Whether the task would wait because its volumes are on the lost node.

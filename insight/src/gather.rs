@@ -25,8 +25,6 @@ const NODE_TIMEOUT: Duration = Duration::from_secs(2);
 pub(crate) const CONCURRENCY_MAX: usize = 64;
 /// Number of log lines fetched for a failed task.
 const LINES: usize = 5;
-/// Maximum number of characters per log line.
-const LINE_MAX: usize = 200;
 
 /// The input of the health model.
 pub struct Observation {
@@ -163,8 +161,7 @@ pub(crate) async fn last_lines(
     .await;
     let lines = fetched.ok().and_then(Result::ok).unwrap_or_default();
     let last = lines.iter().skip(lines.len().saturating_sub(LINES));
-    last.map(|line| line.trim_end().chars().take(LINE_MAX).collect())
-        .collect()
+    last.map(|line| display::output_line(line)).collect()
 }
 
 /// Returns the error for a node that has not responded in time.
@@ -172,7 +169,7 @@ pub(crate) fn no_response(limit: Duration) -> String {
     format!("no response within {}", display::format_duration(limit))
 }
 
-/// Explains a missing leader: either quorum is lost or an election is in progress.
+/// Explains a missing leader: quorum is lost, this manager is cut off, or an election is in progress.
 fn without_leader(state: &State, members: &[Member]) -> String {
     let voters: Vec<&Member> = members.iter().filter(|member| member.voter).collect();
     let names = |reachable: bool| -> Vec<String> {
@@ -187,6 +184,11 @@ fn without_leader(state: &State, members: &[Member]) -> String {
             "the managers have lost their quorum: {} of {} reachable, {needed} needed; unreachable: {}",
             here.len(),
             voters.len(),
+            display::short_list(&unreachable, 5)
+        ),
+        // The leader may be among them, and still lead the others.
+        false if !unreachable.is_empty() => format!(
+            "this manager has no contact with a leader, and cannot reach {}",
             display::short_list(&unreachable, 5)
         ),
         false => "the managers have no leader: an election is in progress".to_owned(),
@@ -231,6 +233,21 @@ mod tests {
         async fn is_reachable(&self, _: &str) -> bool {
             std::future::pending().await
         }
+    }
+
+    #[test]
+    fn a_manager_that_may_be_cut_off_from_the_leader_reports_no_election() {
+        let members = [("h1", true), ("h2", false), ("h3", true)].map(|(id, reachable)| Member {
+            raft_id: 1,
+            node_id: id.into(),
+            addr: String::new(),
+            voter: true,
+            reachable,
+        });
+        assert_eq!(
+            without_leader(&state_with([]), &members),
+            "this manager has no contact with a leader, and cannot reach h2"
+        );
     }
 
     #[tokio::test(start_paused = true)]

@@ -235,6 +235,7 @@ fn waiting(view: &View<'_>, task: &Task, failure: Option<&Failure>) -> ReplicaSt
         (WAITS_FOR_SERVICE, _) => ReplicaState::problem(&reason.code, message, message.clone()),
         _ => {
             let elapsed = for_duration(reason.since.as_ref(), view.now);
+            let message = without_remedies(message);
             ReplicaState::problem(
                 &reason.code,
                 message,
@@ -242,6 +243,18 @@ fn waiting(view: &View<'_>, task: &Task, failure: Option<&Failure>) -> ReplicaSt
             )
         }
     }
+}
+
+/// Removes the remedies from the scheduler's message about a volume. The finding gives them once.
+fn without_remedies(message: &str) -> &str {
+    let starts = [
+        "; start ",
+        "; move volume ",
+        ": restore volume ",
+        ": start or join ",
+    ];
+    let end = starts.into_iter().filter_map(|start| message.find(start));
+    end.min().map_or(message, |end| &message[..end])
 }
 
 /// Describes a task that is assigned to a node but not running yet.

@@ -85,7 +85,7 @@ impl<P: ClusterAccess> InsightService<P> {
 fn explain(view: &View<'_>, facts: &Facts, request: &ExplainRequest) -> Result<Explained, Status> {
     let (state, name) = (view.state, request.r#ref.as_str());
     let report = report(view, facts);
-    let not_found = |error: String| Status::not_found(error + &why::suggestion(state, name));
+    let not_found = |error: String| Status::not_found(error + &why::suggestion(state, request));
     let stack = || why::explain_stack(view, &report, name);
     if request.stack {
         return stack().ok_or_else(|| not_found(format!("stack {name} not found")));

@@ -10,13 +10,13 @@ use swarm_proto::v1::service_mode::Mode;
 use swarm_proto::v1::{Service, Task, TaskState};
 
 use crate::display;
-use crate::replica::{ReplicaState, by_age, replica_state};
+use crate::replica::{ReplicaState, by_age, current, replica_state};
 use crate::view::View;
 
 /// The health of a service's replicas.
 #[derive(Debug, Default)]
 pub struct ServiceHealth<'a> {
-    /// Number of replicas that should run at the same time.
+    /// Number of replicas that should run now. For a job, these are its unfinished tasks.
     pub wanted: usize,
     /// Number of replicas that have a running task.
     pub running: usize,
@@ -92,8 +92,7 @@ pub fn service_health<'a>(view: &View<'a>, service: &'a Service) -> ServiceHealt
     );
     let wanted = match mode.and_then(|mode| mode.mode) {
         Some(Mode::Replicated(mode)) => mode.replicas.unwrap_or(1),
-        Some(Mode::ReplicatedJob(job)) => job.at_once(),
-        Some(Mode::Global(_) | Mode::GlobalJob(_)) => 0,
+        Some(Mode::Global(_) | Mode::GlobalJob(_) | Mode::ReplicatedJob(_)) => 0,
         None => 1,
     };
     for task in view.state.tasks_of_service(&service.id) {
@@ -121,6 +120,7 @@ pub fn service_health<'a>(view: &View<'a>, service: &'a Service) -> ServiceHealt
     }
     let mut health = ServiceHealth {
         wanted: match is_global {
+            _ if is_job => replicas.values().filter_map(|tasks| current(tasks)).count(),
             true => replicas.len(),
             false => usize::try_from(wanted).unwrap_or(usize::MAX),
         },

@@ -148,6 +148,7 @@ fn conclude(explanation: &mut Explanation, report: &Report, findings: &[&Finding
         );
     }
     let has_replicas = matches!(explanation.kind(), ObjectKind::Service | ObjectKind::Task);
+    let is_stack = explanation.kind() == ObjectKind::Unspecified;
     for finding in findings.iter().take(FINDINGS_SHOWN) {
         let code = Code::of(finding);
         if !explanation.advice.contains(&finding.advice) {
@@ -155,6 +156,18 @@ fn conclude(explanation: &mut Explanation, report: &Report, findings: &[&Finding
         }
         // The sections about replicas already describe these findings, in more detail.
         if has_replicas && code.is_some_and(Code::describes_replicas) {
+            continue;
+        }
+        let details = finding.details.iter().take(DETAILS_SHOWN).cloned();
+        // A stack already has a section for each of its services.
+        let service = finding
+            .subject
+            .strip_prefix("service ")
+            .filter(|_| is_stack);
+        let mut parts = explanation.parts.iter_mut();
+        if let Some(part) = parts.find(|part| Some(part.subject.as_str()) == service) {
+            part.lines.push(finding.text.clone());
+            part.lines.extend(details);
             continue;
         }
         let is_own = is_subject(finding, &explanation.id);
@@ -167,12 +180,7 @@ fn conclude(explanation: &mut Explanation, report: &Report, findings: &[&Finding
             .clone(),
             well: finding.severity() == Severity::Note && code.is_some_and(Code::is_informational),
             text: finding.text.clone(),
-            lines: finding
-                .details
-                .iter()
-                .take(DETAILS_SHOWN)
-                .cloned()
-                .collect(),
+            lines: details.collect(),
         });
     }
     explanation.findings = findings.iter().copied().cloned().collect();

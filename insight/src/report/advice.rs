@@ -18,9 +18,7 @@ pub(super) fn for_replicas(code: Code, service: &str, text: &str) -> String {
         Code::NoSuitableNode if has(" port ") => format!(
             "stop the program that uses the port, or publish another one: `swarm service update --publish-add … --publish-rm … {service}`"
         ),
-        Code::NoSuitableNode if has("constraint") => format!(
-            "label a node to match (`swarm node update --label-add KEY=VALUE NODE`), or remove the constraint (`swarm service update --constraint-rm … {service}`)"
-        ),
+        Code::NoSuitableNode if has("constraint") => for_constraint(service, text),
         Code::NoSuitableNode if has("memory") || has("CPU") => format!(
             "add a node, stop other services, or lower the reservation: `swarm service update --reserve-memory … --reserve-cpu … {service}`"
         ),
@@ -52,14 +50,14 @@ pub(super) fn for_replicas(code: Code, service: &str, text: &str) -> String {
         ),
         Code::NonZeroExit => format!("run `swarm service logs --tail 50 {service}` to see the container's output"),
         Code::Unhealthy => format!(
-            "verify the health check's port and path, or allow more startup time: `swarm service update --health-start-period … {service}`"
+            "read the output with `swarm service logs --tail 50 {service}`; then verify the health check's port and path, or allow more startup time: `swarm service update --health-start-period … {service}`"
         ),
         Code::Ended => format!(
-            "a service's program must keep running: give it another command (`swarm service update --args … {service}`), or make it a job (`--mode replicated-job`)"
+            "a service's program must keep running: give it another command (`swarm service update --args … {service}`), or remove the service and create it again with `--mode replicated-job`"
         ),
         Code::CreateFailed if has("exec:") => for_replicas(Code::StartFailed, service, text),
         Code::StartFailed => format!(
-            "check the command, or use the image's default: `swarm service update --args … {service}`"
+            "check the command, or use the image's default: `swarm service update --args '' {service}`"
         ),
         Code::Starting | Code::Updating | Code::WaitsForService | Code::VolumeMoving => {
             format!("wait; `swarm service ps {service}` shows the progress")
@@ -68,6 +66,29 @@ pub(super) fn for_replicas(code: Code, service: &str, text: &str) -> String {
             "check the step that does not finish: `swarm why {service}`, and swarmd's log on the task's node"
         ),
         _ => format!("run `swarm service ps --no-trunc {service}` to see the full error"),
+    }
+}
+
+/// Returns the advice for the first constraint that the scheduler's message names.
+fn for_constraint(service: &str, message: &str) -> String {
+    let named = message.split_once("constraint ").map(|(_, rest)| rest);
+    let Some((constraint, _)) = named.and_then(|rest| rest.split_once(" not met")) else {
+        return format!(
+            "correct the constraint: `swarm service update --constraint-rm … --constraint-add … {service}`"
+        );
+    };
+    let quoted = |word: &str| format!("'{}'", word.replace('\'', r"'\''"));
+    let remove = format!(
+        "remove the constraint: `swarm service update --constraint-rm {} {service}`",
+        quoted(constraint)
+    );
+    let label = constraint.strip_prefix("node.labels.");
+    match label.and_then(|label| label.split_once("==")) {
+        Some((key, value)) => format!(
+            "label a node to match (`swarm node update --label-add {} NODE`), or {remove}",
+            quoted(&format!("{key}={value}"))
+        ),
+        None => format!("add a node that matches, or {remove}"),
     }
 }
 

@@ -177,7 +177,7 @@ fn unplaced(
         Affinity::Node(holder) => {
             let cause = found.node_cause(&holder.node.id);
             if let Some(drained) = cause.filter(|cause| found[*cause].code == Code::Drained) {
-                found[drained].advise(nodes::move_advice(holder.node));
+                found[drained].advise(nodes::move_advice(state, holder.node));
             }
             cause
         }

@@ -20,7 +20,7 @@ pub(super) fn check(state: &State, facts: &Facts, found: &mut Findings) {
                 "start swarmd on the unreachable managers and unlock any that are locked. Until then containers keep running, but no changes are possible. If the managers are permanently lost, run `swarm recover`"
             }
             false => {
-                "try again in a few seconds; if this persists, check that the managers are running and unlocked, and reach each other on TCP port 2377"
+                "try again in a few seconds, or ask another manager; if this persists, check that the managers are running and unlocked, and reach each other on TCP port 2377"
             }
         };
         let finding = found.add_general(Code::QuorumLost, "managers", &facts.outdated, advice);

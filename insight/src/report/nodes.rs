@@ -6,19 +6,19 @@ use swarm_manager::clock::since_epoch;
 use swarm_manager::orchestrator::view::{availability, is_lost};
 use swarm_manager::scheduler::volume_affinity::{Affinity, affinity};
 use swarm_proto::names::is_attachment;
-use swarm_proto::v1::{HopState, Node, NodeAvailability, Severity, TaskState};
+use swarm_proto::v1::{HopState, Node, NodeAvailability, NodeRole, Severity, TaskState};
 use swarm_store::{State, is_older_than};
 
 use super::code::Code;
 use super::facts::Facts;
 use super::findings::{Findings, Handle};
-use super::objects;
+use super::{objects, volumes};
 use crate::display;
 use crate::replica::is_running;
 use crate::view::View;
 
-/// Maximum number of task names in a message.
-const TASKS_SHOWN: usize = 8;
+/// Maximum number of task or volume names in a message.
+const NAMES_SHOWN: usize = 8;
 
 pub(super) fn check(state: &State, facts: &Facts, found: &mut Findings) {
     let descriptions = state.nodes().filter_map(|node| node.description.as_ref());
@@ -112,21 +112,22 @@ pub(super) fn down(state: &State, node: &Node, found: &mut Findings) -> Handle {
     };
     let has_rejoined = namesakes.iter().any(|other| !is_lost(other));
     let has_left = node.status.iter().any(|status| status.message == "left");
+    let removal = removal_advice(state, node, reference);
     let (text, advice) = match has_left {
         _ if has_rejoined => (
             "down, and another node has the same hostname",
             format!(
-                "if the host has joined again, remove its old node with `swarm node rm {reference}`; otherwise start swarmd on it, and rename one of the hosts"
+                "if this is another host, start swarmd on it, and rename one of the two; if the host has joined again, {removal}"
             ),
         ),
         true => (
             "down: the node has left the swarm",
-            format!("join the host again, or remove the node with `swarm node rm {reference}`"),
+            format!("join the host again; if it will not return, {removal}"),
         ),
         false => (
             "down: no heartbeat: the host or its swarmd is stopped, or it cannot reach the managers",
             format!(
-                "start swarmd on that node (`systemctl start swarmd`; with autolock also `swarm unlock`), or restore its connection to the managers; if the host is permanently lost, remove it with `swarm node rm --force {reference}`"
+                "start swarmd on that node (`systemctl start swarmd`; with autolock also `swarm unlock`), or restore its connection to the managers; if the host is permanently lost, {removal}"
             ),
         ),
     };
@@ -141,19 +142,46 @@ pub(super) fn down(state: &State, node: &Node, found: &mut Findings) -> Handle {
     finding
 }
 
+/// Says how to remove a node that is down, after replacing the volumes that its slots need.
+fn removal_advice(state: &State, node: &Node, reference: &str) -> String {
+    let is_manager = node.manager_status.is_some()
+        || (node.spec.iter()).any(|spec| spec.desired_role() == NodeRole::Manager);
+    let demote = match is_manager {
+        true => format!("`swarm node demote {reference}` and "),
+        false => String::new(),
+    };
+    let remove = format!("remove the node with {demote}`swarm node rm {reference}`");
+    let needed: Vec<_> = volumes::needed_on(state, &node.id).collect();
+    // A superseded copy is the remedy that the user is least likely to know of.
+    let Some(example) = needed.iter().min_by_key(|one| one.superseded.is_empty()) else {
+        return remove;
+    };
+    let names: Vec<String> = needed.iter().map(|one| one.name().to_owned()).collect();
+    format!(
+        "first replace its volumes ({}): {}. Then {remove}; adding `--force` gives up the data of the volumes not replaced, and their tasks start empty",
+        display::short_list(&names, NAMES_SHOWN),
+        volumes::replace_advice(state, example)
+    )
+}
+
 /// Reports a node that has not responded, although the managers have not marked it as down.
 fn unreachable(state: &State, facts: &Facts, node: &Node, error: &str, found: &mut Findings) {
-    let reports = facts.hosts.values().flatten();
-    let mut faults = reports.flat_map(|host| &host.network_faults);
-    let fails_probes = faults.any(|hop| hop.peer_id == node.id && hop.state() == HopState::Broken);
+    let responding = facts.hosts.values().flatten();
+    let witnesses = responding.clone().filter(|host| {
+        let mut faults = host.network_faults.iter();
+        faults.any(|hop| hop.peer_id == node.id && hop.state() == HopState::Broken)
+    });
+    let witnesses = witnesses.count();
     // Without a quorum a healthy node may have no session, so only the probes of its peers count.
-    if !facts.outdated.is_empty() && !fails_probes {
+    if !facts.outdated.is_empty() && witnesses == 0 {
         return;
     }
     let text = format!("unreachable: {error}");
     let advice = "check that the host and its swarmd are running, and read swarmd's log there";
     let finding = found.add(Code::NodeUnreachable, objects::node(node), text, advice);
-    if fails_probes {
+    if witnesses == 1 && responding.count() > 1 {
+        found[finding].detail("only one node has lost its overlay path to it: check their link");
+    } else if witnesses > 0 {
         found[finding].raise(Severity::Error);
         found[finding].detail("it does not respond to the other nodes either");
     }
@@ -190,7 +218,7 @@ fn drained(state: &State, node: &Node, found: &mut Findings) {
         true => "drained: it runs no tasks".to_owned(),
         false => format!(
             "draining, but still runs {}",
-            display::short_list(&names, TASKS_SHOWN)
+            display::short_list(&names, NAMES_SHOWN)
         ),
     };
     let finding = found.add(
@@ -206,12 +234,17 @@ fn drained(state: &State, node: &Node, found: &mut Findings) {
     for task in staying.filter(|task| matches!(affinity(state, task), Affinity::Node(_))) {
         found[finding].raise(Severity::Warning);
         found[finding].affects_task(state, task);
-        found[finding].advise(move_advice(node));
+        found[finding].advise(move_advice(state, node));
     }
 }
 
 /// Returns the advice for a drained node whose volumes hold tasks back.
-pub(super) fn move_advice(node: &Node) -> String {
+pub(super) fn move_advice(state: &State, node: &Node) -> String {
+    let mut moves = state.volume_moves();
+    if moves.any(|moving| moving.is_active() && moving.source == node.id) {
+        return "wait: volumes are moving off the node; `swarm volume ls --all-nodes` shows which"
+            .to_owned();
+    }
     let name = node.hostname();
     format!(
         "run `swarm node drain --move-volumes {name}` to move the remaining tasks with their volumes, or `swarm node update --availability active {name}` to keep them there"

@@ -169,14 +169,16 @@ fn route_advice(state: &State, fault: &Fault<'_>) -> Option<String> {
     Some(format!("on {host}: {}", report.hop.advice))
 }
 
-/// Adds the nodes' reports and the affected objects. Any service on an affected network may call a
-/// task behind the faulty path, wherever its own tasks run.
+/// Adds the nodes' reports and the affected objects. A service is affected if it has a task at
+/// either end of a faulty path.
 fn describe(state: &State, fault: &Fault<'_>, draft: &mut Draft) {
     for node in fault.suspects.iter().filter_map(|id| state.node(id)) {
         draft.affects(objects::node(node));
     }
     let mut networks: BTreeSet<&String> = BTreeSet::new();
+    let mut ends: BTreeSet<&str> = BTreeSet::new();
     for PathReport { from, hop } in &fault.reports {
+        ends.extend([*from, hop.peer_id.as_str()]);
         draft.detail(format!("{}: {}", display::host(state, from), hop.text));
         networks.extend(&hop.network_ids);
     }
@@ -184,7 +186,7 @@ fn describe(state: &State, fault: &Fault<'_>, draft: &mut Draft) {
         draft.affects(objects::network(network));
         for task in state
             .tasks_on_network(&network.id)
-            .filter(|task| is_running(task))
+            .filter(|task| is_running(task) && ends.contains(task.node_id.as_str()))
         {
             if fault.suspects.contains(&task.node_id.as_str()) {
                 draft.affects_task(state, task);

@@ -96,7 +96,7 @@ fn check_service(
         let finding = match group.cause {
             Cause::External(finding) if Some(finding) == job => finding,
             Cause::External(finding) => {
-                // The scheduler's message offers to abandon a volume, which a drain does not call for.
+                // The scheduler's message may offer to abandon volumes, which a drain does not call for.
                 let text = match found[finding].code {
                     Code::Drained | Code::Paused => {
                         format!("{}; {} fits on no other node", health.counts(), first.name)

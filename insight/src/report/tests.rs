@@ -2,6 +2,7 @@
 
 mod combinations;
 mod situations;
+mod wording;
 mod world;
 
 use std::collections::BTreeMap;

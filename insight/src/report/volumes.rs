@@ -16,6 +16,44 @@ pub(crate) fn state_of(state: &State, volume: &ClusterVolume) -> VolumeState {
     volume.state(node, state.active_move_of(&volume.id).is_some())
 }
 
+/// Returns the local volumes on a node for which a slot would wait.
+pub(super) fn needed_on<'a>(
+    state: &'a State,
+    node_id: &'a str,
+) -> impl Iterator<Item = &'a ClusterVolume> {
+    let volumes = state.volumes_on_node(node_id).map(|volume| &**volume);
+    volumes.filter(|volume| {
+        // The slot of a global service disappears with its node.
+        volume.scope() == VolumeScope::Local && volume.bindings.iter().any(|one| one.slot != 0)
+    })
+}
+
+/// Lists the ways to replace a volume whose data is out of reach, without starting empty.
+pub(super) fn replace_advice(state: &State, volume: &ClusterVolume) -> String {
+    let name = volume.name();
+    let mut ways = vec!["restore the volume with `swarm volume restore`".to_owned()];
+    let is_usable = |other: &ClusterVolume| {
+        matches!(
+            state_of(state, other),
+            VolumeState::InUse | VolumeState::Unused
+        )
+    };
+    if state.volumes_named(name).any(|other| is_usable(other)) {
+        ways.push(format!(
+            "use another copy with `swarm volume adopt {name} NODE`"
+        ));
+    }
+    let superseded = volume.superseded.iter();
+    let latest =
+        superseded.max_by_key(|copy| (state.node(&copy.node_id).is_some(), copy.generation));
+    if let Some(host) = latest.map(|copy| &copy.hostname) {
+        ways.push(format!(
+            "return to the outdated copy with `swarm volume revive {name}` on {host} and `swarm volume adopt {name} {host}`"
+        ));
+    }
+    ways.join(", or ")
+}
+
 /// Reports the volumes that are out of reach or in doubt. Volumes on a down node belong to that
 /// node's finding.
 pub(super) fn check(state: &State, found: &mut Findings) {
@@ -31,7 +69,7 @@ pub(super) fn check(state: &State, found: &mut Findings) {
 /// Returns the finding for a volume that is missing or whose node was removed, and adds it if
 /// necessary. It stays a note, without advice to give up the data, until a task needs the volume.
 fn out_of_reach(state: &State, volume: &ClusterVolume, found: &mut Findings) -> Option<Handle> {
-    let (name, host) = (volume.name(), &volume.hostname);
+    let host = &volume.hostname;
     let finding = match state_of(state, volume) {
         VolumeState::NodeRemoved => {
             let key = (Code::NodeRemoved, volume.node_id.clone());
@@ -52,7 +90,8 @@ fn out_of_reach(state: &State, volume: &ClusterVolume, found: &mut Findings) -> 
             };
             let advice = match has_departed(volume) {
                 true => format!(
-                    "start or join the node with the newer copy; if there is none, run `swarm volume revive {name}` on {host}, then `swarm volume adopt {name} {host}`"
+                    "start or join the node with the newer copy; if there is none, {}",
+                    replace_advice(state, volume)
                 ),
                 false => format!(
                     "check the data disk of {host}, or restore the volume with `swarm volume restore`"
@@ -79,16 +118,19 @@ pub(super) fn awaited_by(state: &State, task: &Task, found: &mut Findings) -> Op
     let (volume, finding) =
         volumes.find_map(|volume| Some((volume, out_of_reach(state, volume, found)?)))?;
     let (name, host) = (volume.name(), &volume.hostname);
-    let forget = format!("start empty with `swarm volume forget {name} --node {host}`");
+    let forget = format!(
+        "As a last resort, `swarm volume forget {name} --node {host}` gives up the data, and the task starts empty"
+    );
+    let replace = replace_advice(state, volume);
     let draft = &mut found[finding];
     draft.raise(Severity::Error);
     match state_of(state, volume) {
         VolumeState::NodeRemoved => draft.advise(format!(
-            "restore the volume with `swarm volume restore`, join {host} to the cluster again if it still has the data, or {forget}"
+            "{replace}; if {host} still has the data, join it again instead. {forget}"
         )),
         _ if has_departed(volume) => {}
         _ => draft.advise(format!(
-            "check the data disk of {host}; if the data is lost, restore it with `swarm volume restore`, or {forget}"
+            "check the data disk of {host}; if the data is lost, {replace}. {forget}"
         )),
     }
     Some(finding)

@@ -41,7 +41,7 @@ pub(super) fn details(
         format!(
             "health check exited with code {}: {}",
             check.exit_code,
-            output.unwrap_or("no output")
+            display::output_line(output.unwrap_or("no output"))
         )
     }));
     let failed = failures(tasks);

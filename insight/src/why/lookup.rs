@@ -2,7 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use swarm_proto::v1::ObjectKind;
+use swarm_manager::orchestrator::view::{created_at, is_wanted};
+use swarm_proto::v1::{ExplainRequest, ObjectKind};
 use swarm_store::{ResolveError, State};
 
 use super::stack::stack_of;
@@ -32,11 +33,11 @@ pub fn resolve(
     reference: &str,
 ) -> Result<(ObjectKind, String), ResolveError> {
     if kind != ObjectKind::Unspecified {
-        return Ok((kind, state.resolve(kind, reference)?));
+        return Ok((kind, resolve_kind(state, kind, reference)?));
     }
     let mut refused = None;
     for kind in KINDS {
-        match state.resolve(kind, reference) {
+        match resolve_kind(state, kind, reference) {
             Ok(id) => return Ok((kind, id)),
             Err(error @ ResolveError::Ambiguous { .. }) => {
                 refused.get_or_insert(error);
@@ -50,14 +51,38 @@ pub fn resolve(
     }))
 }
 
-/// Suggests the names that `reference` may mean, as "; did you mean shop_web?". Returns an empty
-/// string if no name is similar.
-pub(crate) fn suggestion(state: &State, reference: &str) -> String {
-    let names = (state.services().map(|service| service.name()))
-        .chain(state.services().filter_map(|service| stack_of(service)))
-        .chain(state.nodes().map(|node| node.hostname()))
-        .chain(state.networks().map(|network| network.name()))
-        .chain(state.volumes_after("").map(|volume| volume.name()));
+/// Also finds a task by the name that explanations print, which the store does not index for a
+/// global service ("agent.h2") or a slot that has finished.
+fn resolve_kind(state: &State, kind: ObjectKind, reference: &str) -> Result<String, ResolveError> {
+    state.resolve(kind, reference).or_else(|error| {
+        if kind != ObjectKind::Task {
+            return Err(error);
+        }
+        let tasks = state.tasks().filter(|task| {
+            reference.starts_with(task.service_name()) && display::task(state, task) == reference
+        });
+        let newest =
+            tasks.max_by_key(|task| (task.run, is_wanted(task), created_at(task), task.restarts));
+        newest.map(|task| task.id.clone()).ok_or(error)
+    })
+}
+
+/// Suggests the names of the requested kind that a request may mean, as "; did you mean shop_web?".
+/// Returns an empty string if no name is similar.
+pub(crate) fn suggestion(state: &State, request: &ExplainRequest) -> String {
+    let reference = request.r#ref.as_str();
+    let is_any = request.kind() == ObjectKind::Unspecified;
+    let wants = |kind: ObjectKind| !request.stack && (is_any || request.kind() == kind);
+    let services = state.services().map(|service| service.name());
+    let stacks = state.services().filter_map(|service| stack_of(service));
+    let nodes = state.nodes().map(|node| node.hostname());
+    let networks = state.networks().map(|network| network.name());
+    let volumes = state.volumes_after("").map(|volume| volume.name());
+    let names = (services.filter(|_| wants(ObjectKind::Service)))
+        .chain(stacks.filter(|_| is_any || request.stack))
+        .chain(nodes.filter(|_| wants(ObjectKind::Node)))
+        .chain(networks.filter(|_| wants(ObjectKind::Network)))
+        .chain(volumes.filter(|_| wants(ObjectKind::ClusterVolume)));
     let similar: BTreeSet<&str> = names.filter(|name| is_similar(reference, name)).collect();
     let similar: Vec<String> = similar.into_iter().map(str::to_owned).collect();
     match similar.is_empty() {

@@ -57,7 +57,12 @@ pub(super) fn explain(
     let mut explained = Explained::default();
     let explanation = &mut explained.explanation;
     for service in &members.services {
-        let mut part = good(service.name(), service_health(view, service).counts());
+        let health = service_health(view, service);
+        let is_job = service.spec.as_ref().is_some_and(|spec| spec.is_job());
+        let mut part = match health.wanted {
+            0 if is_job => good(service.name(), "job, no run in progress"),
+            _ => good(service.name(), health.counts()),
+        };
         for finding in findings.iter().filter(|one| affects(one, &service.id)) {
             part.well &= finding.severity() == Severity::Note;
             part.text = format!("{}, {}", part.text, finding.code);

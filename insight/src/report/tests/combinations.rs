@@ -21,7 +21,7 @@ fn never_restart(spec: &mut ServiceSpec) {
     restart.set_condition(RestartCondition::None);
 }
 
-fn set_global(spec: &mut ServiceSpec) {
+pub(super) fn set_global(spec: &mut ServiceSpec) {
     set_mode(spec, Mode::Global(GlobalMode::default()));
 }
 
