@@ -31,6 +31,7 @@ fn entry(event: &Event, change: &Change, now: Duration) -> Option<JournalEntry> 
         return None;
     }
     let (before, after) = (event.before(), event.after());
+    let author = change.author.as_deref().filter(|_| !is_side_effect(event));
     let (action, detail) = match (event, &before, &after) {
         (Event::ClusterVolume { old, new }, ..) => {
             let by_user = change.author.is_some();
@@ -62,7 +63,7 @@ fn entry(event: &Event, change: &Change, now: Duration) -> Option<JournalEntry> 
         action,
         detail,
         index,
-        author: change.author.as_deref().cloned(),
+        author: author.cloned(),
         ..Happening::default()
     };
     if let AnyObject::Task(task) = subject {
@@ -118,11 +119,19 @@ fn of_update(event: &Event, change: &Change) -> Option<(String, String)> {
         }
         _ => Vec::new(),
     };
-    let detail = match parts.is_empty() && action == "update" && change.author.is_some() {
+    let by_user = change.author.is_some() && !is_side_effect(event);
+    let detail = match parts.is_empty() && action == "update" && by_user {
         true => "no settings changed".to_owned(),
         false => display::short_list(&parts, CHANGES_SHOWN),
     };
     Some((action.to_owned(), detail))
+}
+
+/// Whether the event only gives a node its address on the ingress network, or takes it away. That
+/// happens within a user's change to published ports.
+fn is_side_effect(event: &Event) -> bool {
+    matches!(event, Event::Node { old: Some(old), new: Some(new) }
+        if old.ingress != new.ingress && old.spec == new.spec)
 }
 
 /// Returns an object's display name.

@@ -236,6 +236,19 @@ fn an_update_without_effect_is_shown_only_if_a_user_made_it() {
     assert_eq!(audited, ["update: no settings changed"]);
 }
 
+#[test]
+fn the_ingress_address_of_a_node_is_no_change_by_a_user() {
+    let event = updated!(Node, swarm_proto::v1::Node::default(), |new| {
+        new.ingress.get_or_insert_default();
+    });
+    let audited = shown_for(
+        &EventsRequest::default(),
+        Some(Author::default()),
+        vec![event],
+    );
+    assert_eq!(audited, [""; 0]);
+}
+
 /// Returns the events of one scheduled run, from its start to the removal of its task.
 fn scheduled_run(task_end: TaskState, run_end: RunState) -> Vec<Event> {
     let mut job = service("s", "nightly", &[]);
