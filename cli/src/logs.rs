@@ -219,6 +219,9 @@ impl Log {
     pub async fn next(&mut self) -> Result<Option<Chunk>> {
         loop {
             if let Some(chunk) = self.frames.next() {
+                if self.frames.is_error() {
+                    return Err(String::from_utf8_lossy(&chunk.data).trim_end().into());
+                }
                 return Ok(Some(chunk));
             }
             let frame = tokio::select! {

@@ -36,8 +36,18 @@ pub enum Channel {
 /// Prefixes `data` with Docker's eight-byte frame header: the stream, three zeros, the length.
 #[must_use]
 pub fn frame(channel: Channel, data: &[u8]) -> Bytes {
+    with_header(channel as u32, data)
+}
+
+/// Builds a frame of Docker's "systemerr" stream, on which a client prints `message` and fails.
+#[must_use]
+pub fn error_frame(message: &str) -> Bytes {
+    with_header(3, message.as_bytes())
+}
+
+fn with_header(stream: u32, data: &[u8]) -> Bytes {
     let mut framed = BytesMut::with_capacity(data.len() + 8);
-    framed.put_u32((channel as u32) << 24);
+    framed.put_u32(stream << 24);
     // The length always fits in 32 bits, because chunks are far smaller than 4 GiB.
     framed.put_u32(u32::try_from(data.len()).unwrap_or(u32::MAX));
     framed.put_slice(data);

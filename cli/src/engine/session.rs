@@ -144,7 +144,8 @@ pub struct Frames {
     /// Bytes received but not yet decoded.
     pub read: BytesMut,
     framed: bool,
-    stderr: bool,
+    /// The stream of the current frame.
+    stream: u8,
     left: usize,
 }
 
@@ -154,7 +155,7 @@ impl Frames {
         Self {
             read: BytesMut::with_capacity(64 << 10),
             framed,
-            stderr: false,
+            stream: 0,
             left: 0,
         }
     }
@@ -162,6 +163,11 @@ impl Frames {
     /// Returns whether the last chunk ended a frame. Always true for an unframed (TTY) stream.
     pub fn at_frame_boundary(&self) -> bool {
         self.left == 0
+    }
+
+    /// Returns whether the last chunk is an error message of the daemon rather than output.
+    pub fn is_error(&self) -> bool {
+        self.stream == 3
     }
 
     /// Returns the next chunk, which may be only part of a frame.
@@ -177,7 +183,7 @@ impl Frames {
             if self.read.len() < 8 {
                 return None;
             }
-            self.stderr = self.read[0] == 2;
+            self.stream = self.read[0];
             self.read.advance(4);
             self.left = self.read.get_u32() as usize;
         }
@@ -187,7 +193,7 @@ impl Frames {
         }
         self.left -= length;
         Some(Chunk {
-            stderr: self.stderr,
+            stderr: self.stream == 2,
             data: self.read.split_to(length).freeze(),
         })
     }

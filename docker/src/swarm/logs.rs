@@ -1,13 +1,15 @@
 //! `docker service logs`: the output of tasks, wherever they run.
 //!
 //! Each node reads the logs of its own tasks, and all nodes are queried concurrently. A missing or
-//! interrupted log is replaced by a line on stderr that gives the reason.
+//! interrupted log is replaced by a line on stderr that gives the reason. If an interrupted log
+//! cannot be resumed, the response also ends with an error.
 
 mod resume;
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::future::ready;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::{BufMut as _, Bytes, BytesMut};
@@ -26,7 +28,7 @@ use tonic::{Code, Status};
 
 use self::resume::{Batches, resumed, unreadable};
 use crate::api::Api;
-use crate::hijack::{Channel, MULTIPLEXED, RAW, frame};
+use crate::hijack::{Channel, MULTIPLEXED, RAW, error_frame, frame};
 use crate::nodes::local;
 use crate::request::{ApiRequest, Query};
 use crate::response::{self, ApiError, ApiResponse, ApiResult};
@@ -137,6 +139,7 @@ pub async fn of_service(req: ApiRequest) -> ApiResult {
     let service = control.get_service(GetServiceRequest { r#ref }).await?;
     let service = service.into_inner();
     let readers = Readers::new(&req.api);
+    let is_cut_off = Arc::clone(&readers.is_cut_off);
     let request = wanted.request.clone();
     let lines = match request.follow {
         true => followed(readers, service.id, request).await?,
@@ -154,6 +157,7 @@ pub async fn of_service(req: ApiRequest) -> ApiResult {
         wanted,
         service.spec.and_then(|spec| spec.task).as_deref(),
         lines,
+        is_cut_off,
     ))
 }
 
@@ -167,14 +171,30 @@ pub async fn of_task(req: ApiRequest) -> ApiResult {
     let readers = Readers::new(&req.api);
     let lines = readers.opened(&task, wanted.request.clone()).await?;
     let lines = lines.unwrap_or_else(|| stream::empty().boxed());
-    Ok(written(wanted, task.spec.as_deref(), lines))
+    Ok(written(
+        wanted,
+        task.spec.as_deref(),
+        lines,
+        readers.is_cut_off,
+    ))
 }
 
-fn written(wanted: LogQuery, spec: Option<&TaskSpec>, lines: Lines) -> ApiResponse {
+fn written(
+    wanted: LogQuery,
+    spec: Option<&TaskSpec>,
+    lines: Lines,
+    is_cut_off: Arc<AtomicBool>,
+) -> ApiResponse {
     let container = spec.and_then(|spec| spec.container.as_ref());
     let framed = !container.is_some_and(|container| container.tty);
     let pieces =
         lines.filter_map(move |(details, line)| ready(wanted.written(&line, &details, framed)));
+    let end = stream::once(async move {
+        // The output of a terminal has no frames, so it cannot carry an error.
+        (framed && is_cut_off.load(Ordering::Relaxed))
+            .then(|| error_frame("the log is incomplete: the connection to a task's node was lost"))
+    });
+    let pieces = pieces.chain(end.filter_map(ready));
     response::stream(if framed { MULTIPLEXED } else { RAW }, pieces)
 }
 
@@ -183,6 +203,8 @@ fn written(wanted: LogQuery, spec: Option<&TaskSpec>, lines: Lines) -> ApiRespon
 struct Readers {
     api: Arc<Api>,
     nodes: Arc<Mutex<HashMap<String, Arc<OnceCell<Reader>>>>>,
+    /// Whether a log was interrupted and could not be resumed.
+    is_cut_off: Arc<AtomicBool>,
 }
 
 /// A client for a node, or the error from connecting to it.
@@ -190,8 +212,19 @@ type Reader = Result<NodeLocalClient<Connection>, ApiError>;
 
 impl Readers {
     fn new(api: &Arc<Api>) -> Self {
-        let (api, nodes) = (Arc::clone(api), Arc::default());
-        Self { api, nodes }
+        Self {
+            api: Arc::clone(api),
+            nodes: Arc::default(),
+            is_cut_off: Arc::default(),
+        }
+    }
+
+    /// Returns readers for the same response that make new connections.
+    fn reconnected(&self) -> Self {
+        Self {
+            nodes: Arc::default(),
+            ..self.clone()
+        }
     }
 
     async fn of(&self, node: &str) -> Reader {
@@ -226,7 +259,7 @@ impl Readers {
             async move { readers.batches(&node_id, request).await }
         };
         let details = details(task);
-        let lines = resumed(batches, request, reopen);
+        let lines = resumed(batches, request, reopen, Arc::clone(&self.is_cut_off));
         Ok(Some(lines.map(move |line| (details.clone(), line)).boxed()))
     }
 
@@ -315,7 +348,7 @@ async fn followed(
             true => readers.clone().shown(task, request.clone()),
             // Read a new task's log from the start. Connect anew, because an earlier failure to
             // reach the node is cached and may no longer apply.
-            false => Readers::new(&readers.api).shown(
+            false => readers.reconnected().shown(
                 task,
                 LogsRequest {
                     follow: true,
@@ -405,5 +438,17 @@ mod tests {
         assert!(wanted("follow=1").is_err());
         assert!(wanted("stdout=1&tail=x").is_err());
         assert_eq!(wanted("stdout=1&tail=-1").unwrap().request.tail, None);
+    }
+
+    #[tokio::test]
+    async fn a_log_that_is_cut_off_ends_with_an_error_frame() {
+        use http_body_util::BodyExt as _;
+        for (is_cut_off, next_stream) in [(false, None), (true, Some(&3))] {
+            let wanted = LogQuery::of(&Query::parse("stdout=1")).unwrap();
+            let lines = stream::iter([line(1, "a")]).boxed();
+            let response = written(wanted, None, lines, Arc::new(is_cut_off.into()));
+            let body = response.into_body().collect().await.unwrap().to_bytes();
+            assert_eq!(body.get(frame(Channel::Stdout, b"a").len()), next_stream);
+        }
     }
 }

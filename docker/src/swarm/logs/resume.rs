@@ -1,6 +1,8 @@
 //! Continues a followed log after the connection to its node was lost, as when swarmd restarts
 //! there.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, SystemTime};
 
 use futures::stream::{self, BoxStream, Stream, StreamExt as _};
@@ -68,42 +70,49 @@ enum State {
 
 /// Returns the lines of `batches`, the response to `request`. An interruption becomes a remark,
 /// after which a followed log goes on with what `reopen` returns. That is `None` if the log is gone.
+/// Sets `is_cut_off` if the log does not go on.
 pub(super) fn resumed<F: Future<Output = Result<Option<Batches>, ApiError>>>(
     batches: Batches,
     request: LogsRequest,
     reopen: impl Fn(LogsRequest) -> F,
+    is_cut_off: Arc<AtomicBool>,
 ) -> impl Stream<Item = LogLine> {
     let position = Position::start(request, SystemTime::now().into());
-    let start = (Some(State::Reading(batches)), position, reopen);
-    let lines = stream::unfold(start, |(state, mut position, reopen)| async move {
-        let (lines, state) = match state? {
-            State::Reading(mut batches) => match batches.next().await? {
-                Ok(LogsResponse { mut lines }) => {
-                    lines.retain(|line| position.advance(line));
-                    (lines, Some(State::Reading(batches)))
-                }
-                Err(status) => {
-                    tracing::debug!(%status, task = position.rest.task, "a task's log stream was interrupted");
-                    let state = position.rest.follow.then_some(State::Interrupted);
-                    (vec![remark(INTERRUPTED)], state)
-                }
-            },
-            State::Interrupted => {
-                position.repeated = position.passed;
-                let deadline = Instant::now() + RETRY_PERIOD;
-                loop {
-                    sleep(RETRY_INTERVAL).await;
-                    let opening = reopen(position.rest.clone());
-                    match opening.await {
-                        Ok(batches) => break (Vec::new(), batches.map(State::Reading)),
-                        Err(_) if Instant::now() < deadline => {}
-                        Err(error) => break (vec![unreadable(&error)], None),
+    let start = (Some(State::Reading(batches)), position, reopen, is_cut_off);
+    let lines = stream::unfold(
+        start,
+        |(state, mut position, reopen, is_cut_off)| async move {
+            let (lines, state) = match state? {
+                State::Reading(mut batches) => match batches.next().await? {
+                    Ok(LogsResponse { mut lines }) => {
+                        lines.retain(|line| position.advance(line));
+                        (lines, Some(State::Reading(batches)))
+                    }
+                    Err(status) => {
+                        tracing::debug!(%status, task = position.rest.task, "a task's log stream was interrupted");
+                        let state = position.rest.follow.then_some(State::Interrupted);
+                        (vec![remark(INTERRUPTED)], state)
+                    }
+                },
+                State::Interrupted => {
+                    position.repeated = position.passed;
+                    let deadline = Instant::now() + RETRY_PERIOD;
+                    loop {
+                        sleep(RETRY_INTERVAL).await;
+                        let opening = reopen(position.rest.clone());
+                        match opening.await {
+                            Ok(batches) => break (Vec::new(), batches.map(State::Reading)),
+                            Err(_) if Instant::now() < deadline => {}
+                            Err(error) => break (vec![unreadable(&error)], None),
+                        }
                     }
                 }
-            }
-        };
-        Some((stream::iter(lines), (state, position, reopen)))
-    });
+            };
+            // A complete log has returned above.
+            is_cut_off.fetch_or(state.is_none(), Ordering::Relaxed);
+            Some((stream::iter(lines), (state, position, reopen, is_cut_off)))
+        },
+    );
     lines.flatten()
 }
 
@@ -157,5 +166,24 @@ mod tests {
         };
         let rest = Position::start(request, at(9)).rest;
         assert_eq!((rest.tail, rest.since), (None, Some(at(9))));
+    }
+
+    #[tokio::test]
+    async fn only_an_interrupted_log_is_cut_off() {
+        let lost = Err(Status::unavailable("lost"));
+        for (last, expected) in [(Ok(LogsResponse::default()), false), (lost, true)] {
+            let (batches, is_cut_off) =
+                (stream::iter([last]).boxed(), Arc::<AtomicBool>::default());
+            let gone = |_| std::future::ready(Ok(None));
+            resumed(
+                batches,
+                LogsRequest::default(),
+                gone,
+                Arc::clone(&is_cut_off),
+            )
+            .count()
+            .await;
+            assert_eq!(is_cut_off.load(Ordering::Relaxed), expected);
+        }
     }
 }
