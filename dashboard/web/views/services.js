@@ -77,8 +77,9 @@ export function JobsPage() {
 function runTable(job, attempts) {
   const logs = (/** @type {Run} */ run) => attempts.filter((task) => task.run === run.number).slice(0, 5)
     .map((task) => html`<a href=${url`/tasks/${task.id}/logs`}>${task.name}</a>`);
-  return table(job.runs.map((run) => ({ id: String(run.number), ...run })).reverse(), [
-    { title: "Run", cell: (run) => `#${run.number}` },
+  // A skipped run has no number.
+  return table(job.runs.map((run, at) => ({ id: run.number ? String(run.number) : `skipped-${at}`, ...run })).reverse(), [
+    { title: "Run", cell: (run) => (run.number ? `#${run.number}` : "–") },
     { title: "Result", cell: runBadge },
     { title: "Started", cell: (run) => html`${time(run.started)} <span class="soft">${run.scheduled ? "on schedule" : "on demand"}</span>` },
     { title: "Duration", cell: (run) => (run.started ? duration((run.ended || Date.now() / 1000) - run.started) : "–") },
