@@ -147,14 +147,12 @@ pub fn usage(error: &clap::Error) -> String {
         (ErrorKind::InvalidSubcommand, _) => match error.get(ContextKind::InvalidSubcommand) {
             Some(ContextValue::String(word)) => {
                 let similar = match error.get(ContextKind::SuggestedSubcommand) {
-                    Some(ContextValue::Strings(similar)) => similar.last(),
-                    _ => None,
+                    Some(ContextValue::Strings(similar)) => similar.as_slice(),
+                    _ => &[],
                 };
-                let is_near = |one: &&String| spelling::nearest(word, &[one]).is_some();
-                unknown_command(
-                    &format!("{} {word}", path.join(" ")),
-                    similar.filter(is_near),
-                )
+                let mut similar = spelling::all_nearest(word, similar.iter().map(String::as_str));
+                similar.sort_unstable();
+                unknown_command(&format!("{} {word}", path.join(" ")), &similar)
             }
             _ => what.to_owned(),
         },
@@ -177,15 +175,18 @@ pub fn usage(error: &clap::Error) -> String {
     }
 }
 
-/// Formats the error for an unknown command. `similar` is a command with almost the same spelling.
-fn unknown_command(command: &str, similar: Option<&String>) -> String {
+/// Formats the error for an unknown command. `similar` has the commands with the nearest spelling.
+fn unknown_command(command: &str, similar: &[&str]) -> String {
     match (
         COMMANDS.iter().find(|(known, _)| *known == command),
         similar,
     ) {
         (Some((_, what)), _) => format!("unknown command: {command}: {what}"),
-        (None, Some(meant)) => format!("unknown command: {command}; did you mean {meant}?"),
-        (None, None) => format!("unknown command: {command}"),
+        (None, []) => format!("unknown command: {command}"),
+        (None, meant) => format!(
+            "unknown command: {command}; did you mean {}?",
+            meant.join(" or ")
+        ),
     }
 }
 

@@ -105,6 +105,11 @@ pub(crate) fn registry(image: &str) -> String {
 /// Returns the name under which the credentials for a registry are stored, given its host or URL.
 /// An empty name means Docker Hub.
 pub fn server(given: &str) -> Result<String, String> {
+    if given.starts_with("tcp://") {
+        return Err(format!(
+            "{given} is a node, not a registry: connect with `swarm -H {given} --cert-path DIRECTORY`, using a certificate from `swarm cert create`"
+        ));
+    }
     let host = if given.is_empty() {
         "docker.io"
     } else {
@@ -220,5 +225,10 @@ mod tests {
         assert_eq!(of("empty.example/x"), None);
         assert_eq!(of("other.example/x"), None);
         assert_eq!(find(&json!([]), "nginx"), None);
+    }
+
+    #[test]
+    fn the_address_of_a_node_is_no_registry() {
+        assert!(server("tcp://h1:2376").unwrap_err().contains("--cert-path"));
     }
 }

@@ -179,7 +179,7 @@ async fn create(flags: Create, daemon: &Daemon) -> Result {
             absolute.display()
         ),
         "",
-        "Replace NODE with the address of any node that has docker-listen set in /etc/swarm/swarmd.toml.",
+        "Replace NODE with the address of a manager that has docker-listen set in /etc/swarm/swarmd.toml.",
     ])
 }
 

@@ -81,9 +81,13 @@ fn completed(command: &str, argument: Arg) -> Arg {
     if let "file" | "env_file" | "label_file" | "cidfile" | "input" | "output" = id {
         return argument.value_hint(ValueHint::AnyPath);
     }
+    let (values, kinds) = match (names::kinds(command, id), selected(command, line())) {
+        ([_, ..], Some(kinds)) => (Vec::new(), kinds),
+        (kinds, _) => (values::of(command, &argument), kinds),
+    };
     let completer = Completer {
-        values: values::of(command, &argument),
-        kinds: names::kinds(command, id),
+        values,
+        kinds,
         suffix: match command {
             "cp" => ":",
             "service scale" => "=",
@@ -104,6 +108,18 @@ fn completed(command: &str, argument: Arg) -> Arg {
         }
         false => argument.add(ArgValueCompleter::new(completer)),
     }
+}
+
+/// Returns the words of the unfinished command line, which the completion script passes after "--".
+fn line() -> impl Iterator<Item = OsString> {
+    std::env::args_os().skip_while(|word| word != "--").skip(1)
+}
+
+/// Returns the kind that a finished word of the line selects, as in "swarm why node ".
+fn selected(command: &str, line: impl Iterator<Item = OsString>) -> Option<&'static [Kind]> {
+    let words: Vec<_> = line.skip_while(|word| word != command).collect();
+    let (_unfinished, words) = words.split_last()?;
+    (words.iter()).find_map(|word| names::selected_by(command, word.to_str()?))
 }
 
 /// The candidates for one argument.
@@ -132,8 +148,7 @@ impl ValueCompleter for Completer {
 /// Fetches the names of existing objects, if that is possible.
 fn existing(kinds: &[Kind]) -> Option<impl IntoIterator<Item = String>> {
     kinds.first()?;
-    // The completion script passes the line after "--".
-    let target = target(std::env::args_os().skip_while(|word| word != "--").skip(1))?;
+    let target = target(line())?;
     let mut runtime = tokio::runtime::Builder::new_current_thread();
     let runtime = runtime.enable_all().build().ok()?;
     let names = runtime.block_on(names::existing(kinds, &target));

@@ -1,5 +1,7 @@
 //! The gRPC client for swarmd: over the local socket, or tunnelled through a remote Docker API.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use futures::StreamExt as _;
 use hyper::upgrade::Upgraded;
@@ -126,6 +128,20 @@ impl Daemon {
             .get_cluster(GetClusterRequest {})
             .await?
             .into_inner())
+    }
+
+    /// Fails if the managers do not answer a small read within `limit`, as without a quorum. A
+    /// refusal counts as an answer.
+    pub async fn check_quorum(&self, limit: Duration) -> Result {
+        match tokio::time::timeout(limit, self.cluster()).await {
+            Ok(Err(failure)) if failure.is_transient() => Err(failure),
+            Ok(_) => Ok(()),
+            Err(_) => Err(format!(
+                "the managers did not respond within {} s and may have no quorum: see `swarm status`",
+                limit.as_secs()
+            )
+            .into()),
+        }
     }
 
     /// Calls `check` now and after each change to an object of one of `kinds`, until `check`

@@ -26,6 +26,8 @@ use crate::output::activity::Activity;
 const SHORT_ID: usize = 12;
 /// How long to wait for the managers if this node has a weaker match, such as a stopped task.
 const FALLBACK_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long to wait for the managers otherwise, which is enough for an election.
+const QUORUM_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Where a reference leads.
 pub enum Location {
@@ -276,13 +278,15 @@ async fn search_cluster(
             ..Filters::default()
         })
     };
-    let (mut of_name, of_id, nodes) = tokio::try_join!(
+    let (mut of_name, of_id, nodes, ()) = tokio::try_join!(
         named(reference),
         list(Filters {
             ids: vec![reference.to_owned()],
             ..Filters::default()
         }),
         daemon.nodes(ListNodesRequest::default()),
+        // The lists have no timeout, because they may be long.
+        daemon.check_quorum(QUORUM_TIMEOUT),
     )?;
     let global = select::global_task_name(reference, &nodes).filter(|_| of_name.is_empty());
     if let Some(name) = &global {

@@ -100,6 +100,24 @@ pub fn kinds(command: &str, id: &str) -> &'static [Kind] {
     }
 }
 
+/// Returns the kind that a word selects, as "node" does in `swarm why node h1`.
+pub fn selected_by(command: &str, word: &str) -> Option<&'static [Kind]> {
+    if !matches!(command, "why" | "show") {
+        return None;
+    }
+    Some(match word {
+        "stack" => &[Kind::Stack],
+        "service" => &[Kind::Service],
+        "task" => &[Kind::Task],
+        "node" => &[Kind::Node],
+        "network" => &[Kind::Network],
+        "secret" => &[Kind::Secret],
+        "config" => &[Kind::Config],
+        "volume" | "volume_move" => &[Kind::ClusterVolume],
+        _ => return None,
+    })
+}
+
 /// Returns the names of all objects of these kinds. Skips a kind whose lookup fails or is slow, as
 /// on a worker, for a user with limits, or without a quorum.
 pub async fn existing(kinds: &[Kind], target: &Target) -> BTreeSet<String> {

@@ -24,7 +24,8 @@ pub fn similar<'k>(name: &str, known: impl Iterator<Item = &'k str> + Clone) -> 
     }
 }
 
-fn all_nearest<'k>(name: &str, known: impl Iterator<Item = &'k str>) -> Vec<&'k str> {
+/// Returns all known names with the smallest edit distance, if it is close enough to suggest.
+pub fn all_nearest<'k>(name: &str, known: impl Iterator<Item = &'k str>) -> Vec<&'k str> {
     let far = 1 + name.len() / 4;
     let known = known.filter(|one| name.len() <= NAME_MAX && one.len().abs_diff(name.len()) <= far);
     let measured: Vec<_> = known.map(|one| (distance(name, one), one)).collect();

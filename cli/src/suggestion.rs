@@ -6,7 +6,8 @@ use std::collections::BTreeSet;
 use crate::arguments::Invocation;
 use crate::engine::Target;
 use crate::failure::Failure;
-use crate::{names, spelling};
+use crate::names::{self, Kind};
+use crate::spelling;
 
 /// The phrases, in lower case, with which swarmd and the CLI report a missing object.
 const MISSING: [&str; 8] = [
@@ -25,13 +26,12 @@ const SUGGESTIONS_MAX: usize = 3;
 /// Returns the lines of the failure's message, each with its suggestion if there is one.
 pub async fn annotated(failure: &Failure, invocation: &Invocation, target: &Target) -> Vec<String> {
     let mut lines = failure.lines();
-    for (id, values) in invocation.arguments() {
-        let kinds = names::kinds(&invocation.command, id);
+    for (kinds, values) in named_objects(invocation) {
         let is_concerned = |line: &String| {
             let mut given = values.iter().flat_map(|value| parts(value));
             is_about_missing_object(line) && given.any(|name| mentions(line, name))
         };
-        if kinds.is_empty() || !lines.iter().any(is_concerned) {
+        if !lines.iter().any(is_concerned) {
             continue;
         }
         let known = names::existing(kinds, target).await;
@@ -41,8 +41,40 @@ pub async fn annotated(failure: &Failure, invocation: &Invocation, target: &Targ
                 line.push_str(&suggestion);
             }
         }
+        if kinds == [Kind::Container] {
+            let known = names::existing(&[Kind::Task, Kind::Service], target).await;
+            for line in &mut lines {
+                let is_meant = |name: &&str| known.contains(*name) && mentions(line, name);
+                if is_about_missing_object(line) && values.iter().any(is_meant) {
+                    let command = &invocation.command;
+                    line.push_str(&format!(
+                        " (`swarm {command}` takes a container of this node, not a task or service: see `swarm ps` on the task's node)"
+                    ));
+                }
+            }
+        }
     }
     lines
+}
+
+/// Returns the values of each argument that names objects, with the kinds of those objects.
+fn named_objects(invocation: &Invocation) -> Vec<(&'static [Kind], Vec<&str>)> {
+    let command = invocation.command.as_str();
+    let selected = invocation
+        .arguments()
+        .find_map(|(id, values)| match (id, &values[..]) {
+            ("what", [word, _]) | ("kind", [word]) => names::selected_by(command, word),
+            _ => None,
+        });
+    let named = invocation.arguments().filter_map(|(id, mut values)| {
+        let kinds = Some(names::kinds(command, id)).filter(|kinds| !kinds.is_empty())?;
+        // The first of two words is the kind, even if it is misspelt.
+        if id == "what" && values.len() == 2 {
+            values.remove(0);
+        }
+        Some((selected.unwrap_or(kinds), values))
+    });
+    named.collect()
 }
 
 fn is_about_missing_object(line: &str) -> bool {
@@ -109,6 +141,15 @@ mod tests {
         ] {
             let found = suggest(line, value, &known).unwrap_or_default();
             assert_eq!(found, expected, "{line}");
+        }
+    }
+
+    #[test]
+    fn a_kind_is_no_name_and_limits_the_suggestions() {
+        for line in ["swarm why node h9", "swarm show node h9 --at 1h"] {
+            let cli = crate::arguments::parse(line.split(' ').map(Into::into)).unwrap();
+            let expected = [(&[Kind::Node][..], vec!["h9"])];
+            assert_eq!(named_objects(&cli.invocation), expected, "{line}");
         }
     }
 }

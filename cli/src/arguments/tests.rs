@@ -94,6 +94,7 @@ fn unsupported_docker_commands_suggest_an_alternative() {
     for (words, expected) in [
         (&["image", "ls"][..], "`swarm images`"),
         (&["serivce"], "did you mean service?"),
+        (&["stauts"], "did you mean stats or status?"),
         (&["nonsense"], "unknown command: swarm nonsense\n"),
     ] {
         let error = read(words).unwrap_err();

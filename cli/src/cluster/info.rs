@@ -28,7 +28,15 @@ pub struct Info {
 pub async fn run(flags: Info, daemon: &Daemon) -> Result {
     let info = daemon.info().await?;
     match flags.format.as_deref() {
-        None | Some("") => output::print(&text(&info)),
+        None | Some("") => {
+            output::print(&text(&info))?;
+            if info.control_available
+                && let Err(failure) = daemon.check_quorum(CLUSTER_TIMEOUT).await
+            {
+                output::warn(&format!("WARNING: {}", failure.text().unwrap_or_default()));
+            }
+            Ok(())
+        }
         Some("json") => output::line(&value(&info, daemon).await.to_string()),
         Some(template) => {
             let template = Template::parse(template, false).map_err(Failure::Plain)?;

@@ -82,6 +82,7 @@ fn fixed_values_are_offered() {
         ("run --cap-add NET_A", "NET_ADMIN"),
         ("inspect --type se", "service"),
         ("service ls --format j", "json"),
+        ("events --filter t", "type= task="),
     ] {
         let words: Vec<_> = format!("swarm {line}").split(' ').map(Into::into).collect();
         let last = words.len() - 1;
@@ -105,4 +106,21 @@ fn names_come_from_the_daemon_that_the_line_selects() {
         target("swarm --socket /s exec w").socket,
         PathBuf::from("/s")
     );
+}
+
+#[test]
+fn a_kind_limits_the_names() {
+    for (command, rest, expected) in [
+        ("why", "node ", Some(&[Kind::Node][..])),
+        ("show", "service --at 1h w", Some(&[Kind::Service])),
+        ("why", "node", None),
+        ("exec", "node ", None),
+    ] {
+        let line = format!("swarm {command} {rest}");
+        assert_eq!(
+            selected(command, line.split(' ').map(Into::into)),
+            expected,
+            "{line}"
+        );
+    }
 }

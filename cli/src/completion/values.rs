@@ -24,6 +24,9 @@ pub fn of(command: &str, argument: &Arg) -> Vec<String> {
         (_, "uts") => "host",
         (_, "isolation") => "default",
         (_, "template_driver") => "golang",
+        ("events" | "audit", "filter") => {
+            "type= event= service= node= network= task= volume= name="
+        }
         ("join-token", "role") => "worker manager",
         ("network create", "scope") => "swarm local",
         ("volume create", "driver") => "local",

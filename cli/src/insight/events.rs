@@ -38,11 +38,14 @@ const FILTERS: &[&str] = &[
     "type", "event", "service", "node", "network", "task", "volume", "name",
 ];
 
+/// The filters whose values name objects.
+const OBJECT_FILTERS: [&str; 6] = ["service", "node", "network", "task", "volume", "name"];
+
 /// Prints one line per event. If `by_users` is set, prints only the changes that users made, each
 /// with the user's name.
 pub async fn run(flags: Events, by_users: bool, daemon: &Daemon) -> Result {
     let is_json = is_json(flags.format.as_deref())?;
-    let given = ParsedFilters::parse(&flags.filter, FILTERS)?;
+    let given = filters(&flags.filter)?;
     let now = now();
     let since = flags.since.as_deref();
     let since = since.or(Some(DEFAULT_SINCE).filter(|_| !flags.follow));
@@ -59,18 +62,22 @@ pub async fn run(flags: Events, by_users: bool, daemon: &Daemon) -> Result {
         .iter()
         .map(|word| super::kind(word))
         .collect();
-    let refs = ["service", "node", "network", "task", "volume", "name"];
+    let objects = OBJECT_FILTERS.map(|key| given.values(key));
     let request = EventsRequest {
         since,
         until,
         kinds: kinds?.into_iter().map(Into::into).collect(),
-        refs: refs.iter().flat_map(|key| given.values(key)).collect(),
+        refs: objects.concat(),
         actions: given.values("event"),
         by_people: by_users,
     };
     let mut events = daemon.insight().events(request).await?.into_inner();
     while let Some(message) = events.message().await? {
-        output::lines(message.events.iter().map(|event| match is_json {
+        let wanted = message
+            .events
+            .iter()
+            .filter(|event| matches_each_key(event, &objects));
+        output::lines(wanted.map(|event| match is_json {
             true => as_json(event).to_string(),
             false => line(event, by_users),
         }))?;
@@ -79,6 +86,24 @@ pub async fn run(flags: Events, by_users: bool, daemon: &Daemon) -> Result {
         Some(_) => Ok(()),
         None => Err("the stream of events has ended: swarmd has stopped, or this node is no longer a manager".into()),
     }
+}
+
+fn filters(given: &[String]) -> std::result::Result<ParsedFilters, String> {
+    ParsedFilters::parse(given, FILTERS)
+        .map_err(|error| format!("{error}; the filters are {}", FILTERS.join(", ")))
+}
+
+/// Returns whether an event matches a value of each key that has any, as in Docker. The manager
+/// sends the events that match any value, by the same rules.
+fn matches_each_key(event: &Happening, keys: &[Vec<String>]) -> bool {
+    let is_about = |wanted: &String| {
+        event.id.starts_with(wanted)
+            // A move is named after all its volumes.
+            || event.name.split(", ").any(|name| name == wanted)
+            || [&event.node, &event.service_id, &event.node_id].contains(&wanted)
+            || (event.name.strip_prefix(wanted)).is_some_and(|rest| rest.starts_with('.'))
+    };
+    (keys.iter()).all(|values| values.is_empty() || values.iter().any(is_about))
 }
 
 /// Parses a `--format` flag whose only value is "json".
@@ -127,4 +152,38 @@ fn line(event: &Happening, with_author: bool) -> String {
         text.push_str(&format!(": {}", event.detail));
     }
     text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn different_keys_narrow_the_events_and_a_repeated_key_widens_them() {
+        let event = Happening {
+            name: "web.1".to_owned(),
+            node: "h1".to_owned(),
+            ..Happening::default()
+        };
+        for (line, expected) in [
+            ("service=web node=h1", true),
+            ("service=web node=h2", false),
+            ("service=db node=h1", false),
+            ("service=db service=web task=web.1", true),
+            ("event=failed", true),
+        ] {
+            let given = filters(&Vec::from_iter(line.split(' ').map(str::to_owned))).unwrap();
+            let keys = OBJECT_FILTERS.map(|key| given.values(key));
+            assert_eq!(matches_each_key(&event, &keys), expected, "{line}");
+        }
+    }
+
+    #[test]
+    fn an_unknown_filter_lists_the_valid_ones() {
+        let error = filters(&["stack=shop".to_owned()]).unwrap_err();
+        assert!(
+            error.contains("'stack'; the filters are type, event"),
+            "{error}"
+        );
+    }
 }

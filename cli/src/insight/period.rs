@@ -50,7 +50,7 @@ pub fn note(line: &str) {
 }
 
 fn parse(flag: &str, text: &str, now: Duration) -> Result<Timestamp, String> {
-    parse_time(text, now).map_err(|error| format!("invalid value for {flag:?}: {error}"))
+    parse_time(text, now).map_err(|error| format!("invalid value for {flag:?}: {error}; use a value such as 42m, 24h, 03:14 or 2026-01-02T13:23:37Z"))
 }
 
 fn is_time_of_day(text: &str) -> bool {
@@ -76,5 +76,10 @@ mod tests {
             assert_eq!(local(&from), format!("2026-01-{day} 03:10:00"));
             assert_eq!(local(&to), format!("2026-01-{day} 03:20:00"));
         }
+    }
+
+    #[test]
+    fn an_invalid_time_gets_examples() {
+        assert!(start("since", "1d", DAY).unwrap_err().contains("24h"));
     }
 }

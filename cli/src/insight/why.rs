@@ -23,7 +23,7 @@ pub struct Why {
 pub async fn run(flags: Why, daemon: &Daemon) -> Result {
     let (kind, stack, name) = match &flags.what[..] {
         [kind, name] if kind == "stack" => (ObjectKind::Unspecified, true, name),
-        [kind, name] => (super::kind(kind)?, false, name),
+        [kind, name] => (self::kind(kind)?, false, name),
         [name, ..] => (ObjectKind::Unspecified, false, name),
         [] => return Err("specify the object to explain".into()),
     };
@@ -39,6 +39,13 @@ pub async fn run(flags: Why, daemon: &Daemon) -> Result {
         Some("json") => output::line(&as_json(&explanation).to_string()),
         Some(other) => Err(format!("unknown format {other:?}: only json is supported").into()),
     }
+}
+
+/// Parses a kind other than "stack". The error lists only the kinds that can be explained.
+fn kind(word: &str) -> std::result::Result<ObjectKind, String> {
+    super::kind(word).map_err(|_| {
+        format!("unknown kind {word:?}: must be one of stack, service, task, node, network, volume")
+    })
 }
 
 fn as_json(explanation: &Explanation) -> serde_json::Value {
@@ -120,5 +127,14 @@ mod tests {
             "web waits\n\n  desired  text\n! web.1    text\n             h1 is full\n\nTo do: add a node\n"
         );
         assert_eq!(as_json(&explanation)["Parts"][0]["Subject"], "wanted");
+    }
+
+    #[test]
+    fn an_unknown_kind_lists_those_that_can_be_explained() {
+        let error = kind("stak").unwrap_err();
+        assert!(
+            error.contains("stack") && !error.contains("secret"),
+            "{error}"
+        );
     }
 }

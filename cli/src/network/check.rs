@@ -139,6 +139,12 @@ fn text(report: &CheckNetworksResponse, verbose: bool) -> output::Text {
             )
         }));
     }
+    if !verbose && report.paths.len() > PATHS_SHOWN {
+        lines.push(format!(
+            "{} paths checked: use --verbose to show every hop",
+            report.paths.len()
+        ));
+    }
     if report.untried > 0 {
         lines.push(format!(
             "up to {} more task pairs were not checked: to check a specific pair, pass task names such as web.7",
@@ -166,4 +172,20 @@ fn as_json(report: &CheckNetworksResponse) -> Value {
     let paths = report.paths.iter().map(|path| json!({"Title": path.title, "State": word(state(path)), "Hops": path.hops.iter().map(hop).collect::<Value>()}));
     let denials = report.denials.iter().map(|one| json!({"Network": one.network, "From": one.from, "To": one.to, "Port": one.port, "Count": one.count}));
     json!({"Paths": paths.collect::<Value>(), "Denied": denials.collect::<Value>(), "Untried": report.untried})
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_shortened_report_says_how_to_see_the_rest() {
+        for (count, verbose, expected) in [(3, false, false), (4, false, true), (4, true, false)] {
+            let report = CheckNetworksResponse {
+                paths: vec![CheckedPath::default(); count],
+                ..CheckNetworksResponse::default()
+            };
+            assert_eq!(text(&report, verbose).contains("--verbose"), expected);
+        }
+    }
 }

@@ -25,6 +25,8 @@ const TIMES: [&str; 13] = [
     "Timeout",
     "Window",
 ];
+/// Lists that are command lines, whose words mean nothing on their own.
+const COMMAND_LINES: [&str; 3] = ["Args", "Command", "Test"];
 /// Objects whose fields are clear without the object's name.
 const WRAPPERS: [&str; 6] = [
     "ContainerSpec",
@@ -47,15 +49,24 @@ pub struct Difference {
 }
 
 impl Difference {
-    /// Returns the field's name and its values.
+    /// Returns the field's name and its values. A command line is shown whole.
     pub fn line(&self) -> String {
-        format!("{} {}", self.field, self.change)
+        let name = self.field.rsplit('.').next().unwrap_or_default();
+        match COMMAND_LINES.contains(&name) {
+            true => format!(
+                "{} {} → {}",
+                self.field,
+                text(name, &self.old),
+                text(name, &self.new)
+            ),
+            false => format!("{} {}", self.field, self.change),
+        }
     }
 
-    /// Like [`Self::line`], but leaves out long values.
+    /// Returns the field's name and, unless it is long, its change. Scripts rely on this form.
     pub fn summary(&self) -> String {
         match self.change.chars().count() <= SUMMARY_MAX {
-            true => self.line(),
+            true => format!("{} {}", self.field, self.change),
             false => self.field.clone(),
         }
     }
@@ -194,5 +205,14 @@ mod tests {
     fn a_new_order_is_a_change() {
         let (old, new) = (json!({"Args": ["a", "b"]}), json!({"Args": ["b", "a"]}));
         assert_eq!(lines(&old, &new), [r#"Args ["a","b"] → ["b","a"]"#]);
+    }
+
+    #[test]
+    fn a_command_line_is_shown_whole() {
+        let [old, new] = ["-U", "-h"].map(|flag| json!({"Healthcheck": {"Test": ["CMD", flag]}}));
+        assert_eq!(
+            lines(&old, &new),
+            [r#"Healthcheck.Test ["CMD","-U"] → ["CMD","-h"]"#]
+        );
     }
 }

@@ -143,12 +143,14 @@ pub(crate) fn show(schedule: &JobSchedule) -> String {
     }
 }
 
+/// Returns the time of the next run since the Unix epoch, if there is one.
+pub(super) fn next_at(schedule: &JobSchedule, now: Duration) -> Option<Duration> {
+    CronSchedule::parse(schedule).ok()?.after(now)
+}
+
 /// Formats the time until the next run, e.g. "in 4m12s". Empty if there is no next run.
 pub(crate) fn next(schedule: &JobSchedule, now: Duration) -> String {
-    let next = CronSchedule::parse(schedule)
-        .ok()
-        .and_then(|timer| timer.after(now));
-    next.map_or_else(String::new, |next| {
+    next_at(schedule, now).map_or_else(String::new, |next| {
         let left = Duration::from_secs(next.saturating_sub(now).as_secs());
         format!("in {}", human::show_duration(left))
     })

@@ -1,6 +1,6 @@
 //! `swarm service runs`
 
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use prost_types::Timestamp;
 use swarm_proto::task_state::is_terminal;
@@ -9,7 +9,7 @@ use swarm_proto::v1::{JobRun, JobSchedule, ListTasksRequest, RunState, Task};
 use super::host;
 use crate::daemon::Daemon;
 use crate::failure::Result;
-use crate::output::human::{ago, now, show_duration};
+use crate::output::human::{ago, now, rfc3339, show_duration};
 use crate::output::list::{self, Columns, Format, Row};
 
 /// List the runs of a job, newest first
@@ -77,6 +77,8 @@ fn next_run(schedule: &JobSchedule) -> Row {
         ("Cause", String::new()),
         ("Error", String::new()),
     ]);
+    let due = host::next_at(schedule, now()).map(|at| Timestamp::from(UNIX_EPOCH + at));
+    let row = with_times(row, [due, None, None]);
     with_cause(row, Some(&host::show(schedule)))
 }
 
@@ -132,7 +134,19 @@ fn row(run: &JobRun, schedule: &str, tasks: &[Task]) -> Row {
         ("Cause", String::new()),
         ("Error", error),
     ]);
+    let row = with_times(row, [run.due_at, run.started_at, run.ended_at]);
     with_cause(row, run.due_at.map(|_| schedule))
+}
+
+/// Adds the fields with absolute times, each of which is empty if the run has no such time.
+fn with_times(row: Row, times: [Option<Timestamp>; 3]) -> Row {
+    let fields = ["DueAt", "StartedAt", "EndedAt"].into_iter().zip(times);
+    fields.fold(row, |row, (name, at)| {
+        row.with(
+            name,
+            at.map(|at| rfc3339(Some(&at))).unwrap_or_default().into(),
+        )
+    })
 }
 
 #[cfg(test)]
@@ -157,6 +171,8 @@ mod tests {
         );
         let json = list::rendered("json", COLUMNS, &rows);
         assert!(json.contains(r#""Cause":"asked for""#), "{json}");
+        let times = list::rendered("{{.DueAt}}|{{.EndedAt}}", COLUMNS, &rows);
+        assert!(times.ends_with("Z|\n1970-01-01T00:00:00Z|\n|\n"), "{times}");
         let table = list::rendered("table", COLUMNS, &rows);
         assert!(
             table.contains("scheduled by 0 3") && table.contains("manual"),

@@ -104,6 +104,21 @@ const ON_A_MANAGER: &[(&str, i32, &str)] = &[
         "nothing found in stack: none",
     ),
     (
+        "swarm restart far 2>&1",
+        1,
+        "Error response from daemon: No such container: far (`swarm restart` takes a container of this node, not a task or service: see `swarm ps` on the task's node)",
+    ),
+    (
+        "COMPLETE=fish swarm -- swarm why node '' | grep -v ^- | xargs",
+        0,
+        "h1 h2",
+    ),
+    (
+        "swarm events --filter service=far --filter node=none",
+        0,
+        "",
+    ),
+    (
         "swarm top far.3 2>&1",
         1,
         "Error response from daemon: No such container: far.3; did you mean far.1 or far.2?",
