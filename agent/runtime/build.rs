@@ -1,13 +1,35 @@
-//! Lets the crate link on a machine that has libseccomp but not its development package.
-//!
-//! The bindings need no headers, only the `libseccomp.so` link that the package would provide.
+//! Identifies the shim's source code, and finds libseccomp.
 
-use std::path::PathBuf;
+use std::hash::{DefaultHasher, Hash as _, Hasher as _};
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::{env, fs, io};
 
 fn main() -> io::Result<()> {
-    println!("cargo:rerun-if-changed=build.rs");
+    println!("cargo:rerun-if-changed=src");
+    let mut hasher = DefaultHasher::new();
+    hash_tree(Path::new("src"), &mut hasher)?;
+    println!("cargo:rustc-env=SWARM_SHIM_ID={:016x}", hasher.finish());
+    link_libseccomp()
+}
+
+/// Hashes the contents of all files below `path`, in the order of their names.
+fn hash_tree(path: &Path, hasher: &mut DefaultHasher) -> io::Result<()> {
+    if !path.is_dir() {
+        fs::read(path)?.hash(hasher);
+        return Ok(());
+    }
+    let entries = fs::read_dir(path)?.map(|entry| Ok(entry?.path()));
+    let mut paths: Vec<PathBuf> = entries.collect::<io::Result<_>>()?;
+    // Editors leave dangling links as lock files.
+    paths.retain(|path| path.exists());
+    paths.sort();
+    paths.iter().try_for_each(|path| hash_tree(path, hasher))
+}
+
+/// Lets the crate link on a machine that has libseccomp but not its development package. The
+/// bindings need no headers, only the `libseccomp.so` link that the package would provide.
+fn link_libseccomp() -> io::Result<()> {
     if env::var_os("TARGET") != env::var_os("HOST") || find_library("libseccomp.so").is_some() {
         return Ok(());
     }

@@ -23,8 +23,8 @@ fn main() -> ExitCode {
     if cfg!(target_feature = "crt-static") {
         configure_static_nss();
     }
-    // Container shims and the DNS server re-execute this binary. They must be single-threaded, so
-    // dispatch to them before anything else starts.
+    // The DNS server and other helpers run from this binary, and so do the shims if `swarm-shim` is
+    // missing. They must be single-threaded, so dispatch to them before anything else starts.
     if let Some(code) = reexecuted() {
         return code;
     }
@@ -151,7 +151,7 @@ fn run(args: Args) -> Result<()> {
     result
 }
 
-/// Runs the helper mode (`shim`, `exec-shim` or `names`) that this process was started for, if any.
+/// Runs the helper, such as the DNS server, that this process was started for, if any.
 fn reexecuted() -> Option<ExitCode> {
     swarm_runtime::reexec().or_else(swarm_network::reexec)
 }

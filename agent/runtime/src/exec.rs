@@ -19,6 +19,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
 use super::shim::exec::{self, ExecRequest, MAX_FRAME, frame, take_frame};
+use super::shim::program::Program;
 use super::shim::stdio;
 use super::{ExecConfig, ExecInput, ExecOutput, ExecSession, RuntimeError};
 use crate::timing::SHIM_TIMEOUT;
@@ -44,9 +45,8 @@ fn failed(reason: impl std::fmt::Display) -> RuntimeError {
 /// be spawned. If the process itself cannot start, the session yields an error message and exit
 /// code 126, or 127 if the program does not exist.
 pub(super) async fn start(
-    shim_exe: &Path,
+    program: &Program,
     dir: &Path,
-    run_dir: &Path,
     group: String,
     config: ExecConfig,
 ) -> Result<ExecSession, RuntimeError> {
@@ -77,11 +77,9 @@ pub(super) async fn start(
     }
     let (ours, theirs) = std::os::unix::net::UnixStream::pair().map_err(failed)?;
     ours.set_nonblocking(true).map_err(failed)?;
-    let mut shim = Command::new(shim_exe)
-        .arg("exec-shim")
-        .args([dir, run_dir])
-        .env_clear()
-        .current_dir("/")
+    let mut shim = Command::from(program.command())
+        .arg(exec::COMMAND)
+        .arg(dir)
         .stdin(OwnedFd::from(theirs))
         .stdout(Stdio::null())
         .stderr(Stdio::null())

@@ -45,7 +45,8 @@ pub use container::{Container, ContainerConfig, ContainerFile, ContainerState, E
 pub use error::RuntimeError;
 pub use logs::file::LogLimits;
 pub use oci::{Hold, OciEngine, OciRuntime, RuntimeConfig};
-pub use shim::reexec::reexec;
+pub use shim::program as shim_program;
+pub use shim::reexec::{reexec, shim_main};
 pub use spec::options::SystemPaths;
 pub use streams::{ExecConfig, ExecInput, ExecOutput, ExecSession, LogLine, LogOptions, LogStream};
 pub use swarm_image::{ImageLimits, PullRules, ResolvedImage};

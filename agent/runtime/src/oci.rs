@@ -40,6 +40,7 @@ use super::logs::file::LogLimits;
 use super::logs::follow;
 use super::logs::retained::RetainedLogs;
 use super::logs::send::Senders;
+use super::shim::program::Program;
 use super::shim::record::{self, names, read_exit};
 use super::spec::cdi;
 use super::spec::host::HostFacts;
@@ -89,7 +90,8 @@ pub struct RuntimeConfig {
     pub device_descriptions: Vec<PathBuf>,
     /// The low-level OCI runtime.
     pub oci_runtime: OciEngine,
-    /// The binary to run as `shim` and `exec-shim`. It must call [`super::reexec`].
+    /// The binary that shims run from unless a matching `swarm-shim` is next to it. It must call
+    /// [`super::reexec`].
     pub shim_exe: PathBuf,
     /// Default log limits for each container.
     pub log: LogLimits,
@@ -132,6 +134,7 @@ impl RuntimeConfig {
 pub struct OciRuntime {
     config: RuntimeConfig,
     images: ImageService,
+    shim: Program,
     /// Mutexes that serialise the operations on each container, by container ID, and the filling
     /// of each volume, by path.
     steps: Mutex<HashMap<String, Weak<tokio::sync::Mutex<()>>>>,
@@ -193,8 +196,10 @@ impl OciRuntime {
         ] {
             private_dir(&dir).map_err(|err| failed(&dir, &err))?;
         }
+        let shim = Program::select(&config.shim_exe);
         Ok(Self {
             images,
+            shim: shim.map_err(|err| failed(&config.shim_exe, &err))?,
             config,
             steps: Mutex::default(),
             attachments: Mutex::default(),
@@ -342,8 +347,8 @@ impl Runtime for OciRuntime {
         // Clean up after an interrupted attempt.
         self.erase(owner).await?;
         let made = match self.prepare(config, None).await {
-            Ok((dir, run_dir)) => match self.fill_all(&dir, &config.filled).await {
-                Ok(()) => self.spawn_shim(config, &dir, &run_dir).await,
+            Ok((dir, _)) => match self.fill_all(&dir, &config.filled).await {
+                Ok(()) => self.spawn_shim(config, &dir).await,
                 Err(err) => Err(err),
             },
             Err(err) => Err(err),
@@ -489,8 +494,7 @@ impl Runtime for OciRuntime {
                 reason: "the container is not running".to_owned(),
             });
         }
-        let (run_dir, group) = (self.run_dir(owner), self.cgroup(owner));
-        exec::start(&self.config.shim_exe, &dir, &run_dir, group, config).await
+        exec::start(&self.shim, &dir, self.cgroup(owner), config).await
     }
 
     fn paused_for_backup(&self) -> Option<tokio::sync::watch::Receiver<BTreeSet<Owner>>> {

@@ -11,6 +11,7 @@ pub(crate) mod error_reports;
 pub(crate) mod exec;
 pub(crate) mod files;
 pub(crate) mod mount_points;
+pub mod program;
 pub(crate) mod record;
 pub(crate) mod reexec;
 pub(crate) mod rootfs;

@@ -1,15 +1,15 @@
 //! A process that thaws paused containers if swarmd dies before it resumes them.
 
 use std::io;
-use std::path::Path;
 use std::process::{ExitCode, Stdio};
 
 use tokio::process::{Child, Command};
 
 use crate::cgroup;
-use crate::error::RuntimeError;
+use crate::error::{RuntimeError, failed};
+use crate::shim::program::Program;
 
-/// The first argument with which this binary runs as a watchdog. The cgroups follow.
+/// The first argument of a watchdog. The cgroups follow.
 pub(crate) const COMMAND: &str = "thaw-on-exit";
 
 /// A running watchdog. It acts when its standard input closes: when this value is dropped, or this
@@ -17,21 +17,19 @@ pub(crate) const COMMAND: &str = "thaw-on-exit";
 pub(crate) struct Watchdog(Child);
 
 impl Watchdog {
-    pub fn start(exe: &Path, groups: impl Iterator<Item = String>) -> Result<Self, RuntimeError> {
-        let child = Command::new(exe)
+    pub fn start(
+        program: &Program,
+        groups: impl Iterator<Item = String>,
+    ) -> Result<Self, RuntimeError> {
+        let child = Command::from(program.command())
             .arg(COMMAND)
             .args(groups)
-            .env_clear()
-            .current_dir("/")
             .stdin(Stdio::piped())
             .stdout(Stdio::null())
             // Keep signals for swarmd's process group from reaching the watchdog.
             .process_group(0)
             .spawn();
-        child.map(Self).map_err(|err| RuntimeError::Failed {
-            step: "pause container",
-            reason: format!("{}: {err}", exe.display()),
-        })
+        child.map(Self).map_err(failed("pause container"))
     }
 
     /// Ends the watchdog without letting it act.
@@ -42,11 +40,11 @@ impl Watchdog {
 }
 
 /// The watchdog's `main`.
-pub(crate) fn run(groups: impl Iterator<Item = String>) -> ExitCode {
+pub(crate) fn run<'a>(groups: impl Iterator<Item = &'a str>) -> ExitCode {
     let _ = io::copy(&mut io::stdin(), &mut io::sink());
     let mut code = ExitCode::SUCCESS;
     for group in groups {
-        if cgroup::freeze(&group, false).is_err() {
+        if cgroup::freeze(group, false).is_err() {
             code = ExitCode::FAILURE;
         }
     }

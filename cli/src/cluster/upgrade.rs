@@ -5,7 +5,7 @@
 //! any point and run again.
 
 use std::cell::RefCell;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
@@ -36,7 +36,7 @@ const RESTART_TIMEOUT: Duration = Duration::from_secs(60);
 /// health check
 #[derive(clap::Args, Debug)]
 pub struct Upgrade {
-    /// Path to the new swarmd binary
+    /// Path to the new swarmd binary; a swarm-shim in the same directory is sent with it
     #[arg(long)]
     binary: PathBuf,
     /// Only check that the swarm is ready and that the binary runs on every node
@@ -119,12 +119,29 @@ async fn select_nodes(daemon: &Daemon, named: &[String]) -> Result<Vec<Node>> {
     Ok(in_order(all.into_iter().filter(is_chosen).collect()))
 }
 
+/// A program to upload.
+struct Binary {
+    /// The SHA-256 in hex, which is the name of a build.
+    digest: String,
+    contents: Bytes,
+}
+
+impl Binary {
+    fn read(path: &Path) -> Result<Self> {
+        let contents = std::fs::read(path)
+            .map_err(|error| format!("cannot read {}: {error}", path.display()))?;
+        Ok(Self {
+            digest: hex::encode(Sha256::digest(&contents)),
+            contents: contents.into(),
+        })
+    }
+}
+
 pub async fn run(flags: Upgrade, daemon: &Daemon) -> Result {
-    let file = Bytes::from(
-        std::fs::read(&flags.binary)
-            .map_err(|error| format!("cannot read {}: {error}", flags.binary.display()))?,
-    );
-    let build = hex::encode(Sha256::digest(&file));
+    let swarmd = Binary::read(&flags.binary)?;
+    let build = swarmd.digest.clone();
+    let shim = flags.binary.with_file_name("swarm-shim");
+    let shim = shim.exists().then(|| Binary::read(&shim)).transpose()?;
     // Fail early if the user lacks the permission.
     daemon.upgrade().probe(ProbeRequest::default()).await?;
     let nodes = select_nodes(daemon, &flags.nodes).await?;
@@ -136,7 +153,7 @@ pub async fn run(flags: Upgrade, daemon: &Daemon) -> Result {
     };
     let mut pending = Vec::new();
     for node in &nodes {
-        let staged = rollout.stage(node, &build, &file).await;
+        let staged = rollout.stage(node, &swarmd).await;
         let before = staged.map_err(|failure| {
             Failure::Lines(vec![
                 format!("{}: {}", node.hostname(), text(failure)),
@@ -157,7 +174,7 @@ pub async fn run(flags: Upgrade, daemon: &Daemon) -> Result {
         return Ok(());
     }
     for (at, (node, _)) in pending.iter().enumerate() {
-        if let Err(failure) = rollout.replace(node, &build).await {
+        if let Err(failure) = rollout.replace(node, &build, shim.as_ref()).await {
             output::warn(&format!("{}: {}", node.hostname(), text(failure)));
             return rollout.roll_back(&pending[..=at]).await;
         }
@@ -277,24 +294,41 @@ impl Rollout<'_> {
     }
 
     /// Uploads the new swarmd binary to the node. Returns the digest of the binary it runs now.
-    async fn stage(&self, node: &Node, build: &str, file: &Bytes) -> Result<String> {
+    async fn stage(&self, node: &Node, swarmd: &Binary) -> Result<String> {
         let before = self.wait_until_idle(node, RESTART_TIMEOUT).await?.build;
-        if before != build {
-            let first = BuildChunk {
-                node_id: self.address(node),
-                build: build.to_owned(),
-                ..BuildChunk::default()
-            };
-            let rest = chunks(file).map(|data| BuildChunk {
-                data,
-                ..BuildChunk::default()
-            });
-            self.daemon
-                .upgrade()
-                .stage(tokio_stream::iter([first].into_iter().chain(rest)))
-                .await?;
+        if before != swarmd.digest {
+            self.upload(node, swarmd).await?;
         }
         Ok(before)
+    }
+
+    async fn upload(&self, node: &Node, binary: &Binary) -> Result {
+        let first = BuildChunk {
+            node_id: self.address(node),
+            build: binary.digest.clone(),
+            ..BuildChunk::default()
+        };
+        let rest = chunks(&binary.contents).map(|data| BuildChunk {
+            data,
+            ..BuildChunk::default()
+        });
+        let chunks = tokio_stream::iter([first].into_iter().chain(rest));
+        self.daemon.upgrade().stage(chunks).await?;
+        Ok(())
+    }
+
+    /// Uploads the small shim to a node on trial, because the previous build may not accept it. A
+    /// failure is only a warning: swarmd then runs the shims from its own binary.
+    async fn upload_shim(&self, node: &Node, shim: &Binary) {
+        let reason = match timeout(REQUEST_TIMEOUT, self.upload(node, shim)).await {
+            Ok(Ok(())) => return,
+            Ok(Err(failure)) => text(failure),
+            Err(_) => "the upload timed out".to_owned(),
+        };
+        output::warn(&format!(
+            "{}: swarm-shim was not installed, so each container needs more memory: {reason}",
+            node.hostname()
+        ));
     }
 
     /// Sets a grace period of length `time`, during which the node's tasks are not rescheduled even
@@ -317,14 +351,16 @@ impl Rollout<'_> {
 
     /// Restarts a node with the swarmd binary `build`, and keeps that binary if the node stays
     /// healthy. Otherwise the node returns to its previous binary.
-    async fn replace(&self, node: &Node, build: &str) -> Result {
+    async fn replace(&self, node: &Node, build: &str, shim: Option<&Binary>) -> Result {
         let before = self.wait_until_idle(node, RESTART_TIMEOUT).await?;
         if before.build == build {
             return Ok(());
         }
         // Record the network faults that exist already, so that they do not fail the health check.
         let broken = retry_within(REQUEST_TIMEOUT, async || broken_hops(self.daemon).await).await?;
-        let within = self.trial_time().saturating_add(REQUEST_TIMEOUT);
+        // Allow for the request that ends the trial, and for the upload of the shim before it.
+        let requests = 1 + u32::from(shim.is_some());
+        let within = self.trial_time().saturating_add(requests * REQUEST_TIMEOUT);
         self.set_grace_period(node, Some(within.saturating_add(RESTART_TIMEOUT)))
             .await?;
         let tried = async {
@@ -336,6 +372,9 @@ impl Rollout<'_> {
             output::warn(&format!("{}: restarting", node.hostname()));
             request_restart(self.daemon.upgrade().begin_trial(begin)).await?;
             let verdict = self.monitor_trial(node, &before, &broken).await;
+            if let Some(shim) = shim.filter(|_| verdict.is_ok()) {
+                self.upload_shim(node, shim).await;
+            }
             let end = EndTrialRequest {
                 node_id: self.address(node),
                 keep: verdict.is_ok(),
@@ -439,7 +478,7 @@ impl Rollout<'_> {
     async fn roll_back(&self, done: &[(&Node, String)]) -> Result {
         let mut left = Vec::new();
         for (at, (node, before)) in done.iter().enumerate().rev() {
-            let Err(failure) = self.replace(node, before).await else {
+            let Err(failure) = self.replace(node, before, None).await else {
                 output::warn(&format!(
                     "{}: rolled back to the previous build",
                     node.hostname()

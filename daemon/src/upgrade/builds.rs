@@ -47,6 +47,12 @@ impl Builds {
         }
     }
 
+    /// Returns the path of the small shim of an uploaded build; `None` for the installed binary.
+    pub(super) fn shim_path(&self, build: &str) -> Option<PathBuf> {
+        let program = self.path(build).filter(|_| !build.is_empty())?;
+        Some(program.with_file_name(swarm_runtime::shim_program::NAME))
+    }
+
     /// Returns whether the installed binary changed since startup, which makes rollback impossible.
     pub(super) fn is_replaced(&self) -> bool {
         stamp(&self.installed) != self.stamp

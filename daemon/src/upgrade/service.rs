@@ -18,7 +18,9 @@ use swarm_proto::v1::upgrade_server::{Upgrade, UpgradeServer};
 use swarm_proto::v1::{
     BeginTrialRequest, BuildChunk, BuildStatus, EndTrialRequest, NodeRole, ProbeRequest,
 };
+use swarm_runtime::shim_program;
 use swarm_store::Consensus as _;
+use tempfile::TempPath;
 use tokio::sync::{Mutex, mpsc};
 use tokio::time::timeout;
 use tonic::transport::Channel;
@@ -118,14 +120,40 @@ impl Service {
         Ok(Response::new(self.status()))
     }
 
+    /// Stores an upload: a swarmd binary, or during a trial the shim of the running one.
     async fn receive(&self, first: BuildChunk, rest: Streaming<BuildChunk>) -> Result<(), Status> {
         let _guard = self.staging.try_lock().map_err(|_| {
             Status::failed_precondition(
                 "another swarmd build is being uploaded to this node; try again later",
             )
         })?;
-        let (build, path) = (first.build.clone(), self.path(&first.build)?);
-        self.process.builds.prune(&self.process.build)?;
+        let builds = &self.process.builds;
+        let shim = builds.shim_path(&self.process.build);
+        let (file, path) = if let Some(path) = shim.filter(|_| self.status().on_trial) {
+            let file = self.download(first, rest).await?;
+            check_shim(&file).await?;
+            (file, path)
+        } else {
+            let path = self.path(&first.build)?;
+            builds.prune(&self.process.build)?;
+            let file = self.download(first, rest).await?;
+            let checked = check(&file, &self.config).await;
+            checked.map_err(Status::failed_precondition)?;
+            (file, path)
+        };
+        let dir = path.parent().unwrap_or(&path);
+        fs::create_dir_all(dir)?;
+        file.persist(&path).map_err(failed)?;
+        Ok(File::open(dir)?.sync_all()?)
+    }
+
+    /// Writes an upload to a temporary executable, verifies its digest and syncs it.
+    async fn download(
+        &self,
+        first: BuildChunk,
+        rest: Streaming<BuildChunk>,
+    ) -> Result<TempPath, Status> {
+        let expected = first.build.clone();
         let (mut file, mut digest, mut size) = (self.process.builds.scratch()?, Sha256::new(), 0);
         let mut chunks = stream::iter([Ok(first)]).chain(rest);
         while let Some(chunk) = chunks.next().await.transpose()? {
@@ -138,7 +166,7 @@ impl Service {
             digest.update(&chunk.data);
             file.write_all(&chunk.data)?;
         }
-        if hex::encode(digest.finalize()) != build {
+        if hex::encode(digest.finalize()) != expected {
             return Err(Status::data_loss(
                 "the uploaded binary does not match its SHA-256 digest",
             ));
@@ -149,14 +177,7 @@ impl Service {
         let file = file.into_temp_path();
         let durable =
             tokio::task::spawn_blocking(move || File::open(&file)?.sync_all().map(|()| file));
-        let file = durable.await.map_err(failed)??;
-        check(&file, &self.config)
-            .await
-            .map_err(Status::failed_precondition)?;
-        let dir = path.parent().unwrap_or(&path);
-        fs::create_dir_all(dir)?;
-        file.persist(&path).map_err(failed)?;
-        Ok(File::open(dir)?.sync_all()?)
+        Ok(durable.await.map_err(failed)??)
     }
 
     async fn problems(&self) -> Vec<String> {
@@ -203,6 +224,16 @@ async fn check(program: &Path, config: &Path) -> Result<(), String> {
     )
     .await
     .map(drop)
+}
+
+/// Checks that `program` is the small shim of this build.
+async fn check_shim(program: &Path) -> Result<(), Status> {
+    match run(program, &[shim_program::ID_FLAG.as_ref()]).await {
+        Ok(printed) if printed.trim() == shim_program::ID => Ok(()),
+        _ => Err(Status::failed_precondition(
+            "an upgrade is in progress on this node, and the uploaded file is not the swarm-shim of the new build",
+        )),
+    }
 }
 
 async fn run(program: &Path, args: &[&OsStr]) -> Result<String, String> {

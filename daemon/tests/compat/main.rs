@@ -6,6 +6,7 @@ mod grpc;
 #[path = "../../../tests/compat/interface.rs"]
 mod interface;
 mod metrics;
+mod programs;
 mod settings;
 
 use clap::CommandFactory as _;

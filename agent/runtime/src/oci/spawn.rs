@@ -9,7 +9,7 @@ use tokio::process::Command;
 use super::OciRuntime;
 use super::staging::binds;
 use crate::error::failed_to_create;
-use crate::shim::files;
+use crate::shim::{container, files};
 use crate::{ContainerConfig, ContainerFile, RuntimeError};
 
 impl OciRuntime {
@@ -18,9 +18,8 @@ impl OciRuntime {
         &self,
         config: &ContainerConfig,
         dir: &Path,
-        run_dir: &Path,
     ) -> Result<(), RuntimeError> {
-        let creating = self.spawn_shim_and_wait(dir, run_dir, &config.files);
+        let creating = self.spawn_shim_and_wait(dir, &config.files);
         if let Ok(made) = tokio::time::timeout(self.config.create_timeout, creating).await {
             return made;
         }
@@ -38,15 +37,12 @@ impl OciRuntime {
     pub(super) async fn spawn_shim_and_wait(
         &self,
         dir: &Path,
-        run_dir: &Path,
         files: &[ContainerFile],
     ) -> Result<(), RuntimeError> {
         let failed = failed_to_create;
-        let mut child = Command::new(&self.config.shim_exe)
-            .arg("shim")
-            .args([dir, run_dir])
-            .env_clear()
-            .current_dir("/")
+        let mut child = Command::from(self.shim.command())
+            .arg(container::COMMAND)
+            .arg(dir)
             .stdin(match files {
                 [] => Stdio::null(),
                 _ => Stdio::piped(),
@@ -56,7 +52,7 @@ impl OciRuntime {
             // Kill the shim if the caller gives up before the shim has daemonised.
             .kill_on_drop(true)
             .spawn()
-            .map_err(|err| failed(format!("{}: {err}", self.config.shim_exe.display())))?;
+            .map_err(|err| failed(format!("cannot start the shim: {err}")))?;
         if let Some(mut stdin) = child.stdin.take() {
             // Ignore a write error, because a shim that stops reading reports the reason on stdout.
             let _ = files::send(files, &mut stdin).await;

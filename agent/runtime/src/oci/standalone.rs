@@ -175,8 +175,8 @@ impl StandaloneRuntime for OciRuntime {
         }
         remove_tree(&dir.join(names::READY)).map_err(failed("prepare container start"))?;
         self.end(owner).await?;
-        let (dir, run_dir) = self.prepare(config, Some(known)).await?;
-        if let Err(err) = self.spawn_shim(config, &dir, &run_dir).await {
+        let (dir, _) = self.prepare(config, Some(known)).await?;
+        if let Err(err) = self.spawn_shim(config, &dir).await {
             if let Err(err) = self.end(owner).await {
                 tracing::warn!(%owner, %err, "cannot clean up after failing to prepare a container");
             }

@@ -1,9 +1,9 @@
 //! The container shim: the process that supervises one container.
 //!
-//! The shim is the agent's binary re-executed as a small, single-threaded process. It mounts the
-//! root file system in a private mount namespace (so nothing needs unmounting when it exits),
-//! creates the container, starts it on command, and writes its output and exit status to files. It
-//! outlives the agent and does not depend on it. The shim never uses the network.
+//! The shim is a small, single-threaded process. It mounts the root file system in a private mount
+//! namespace (so nothing needs unmounting when it exits), creates the container, starts it on
+//! command, and writes its output and exit status to files. It outlives the agent and does not
+//! depend on it. The shim never uses the network.
 //!
 //! A client of its socket may send `start`, `signal N`, `resize ROWS COLUMNS`, `attach 0|1` or
 //! nothing. Each command gets a one-line response, `ok [PID]` or `error REASON`. After `attach`,
@@ -29,6 +29,9 @@ use super::record::{ShimConfig, load, names, write_json};
 use super::stdio::{listen, null_stdio};
 use super::{engine, files, rootfs};
 use crate::logs::file::{LogLimits, LogWriter};
+
+/// The first argument of a container shim. The container's directory follows.
+pub(crate) const COMMAND: &str = "shim-sealed";
 
 /// Runs the shim for the container in `dir`.
 pub(super) fn run(dir: &Path) -> ExitCode {
@@ -59,7 +62,14 @@ pub(super) fn run(dir: &Path) -> ExitCode {
         println!("invalid bind source path does not exist: {missing}");
         return ExitCode::FAILURE;
     }
-    match prepare(&config, dir) {
+    let shared = match rootfs::copy_shared(&config.shared) {
+        Ok(shared) => shared,
+        Err(reason) => {
+            println!("invalid {reason}");
+            return ExitCode::FAILURE;
+        }
+    };
+    match rootfs::unshare_mounts(shared).and_then(|()| prepare(&config, dir)) {
         Ok(shim) => {
             println!("ok {}", shim.init_pid());
             let _ = io::stdout().flush();

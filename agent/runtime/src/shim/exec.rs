@@ -32,6 +32,8 @@ use crate::cgroup;
 use crate::spec::bundle::merge_env;
 use crate::spec::parts::{self, SpecExt};
 
+/// The first argument of an exec shim. The container's directory follows.
+pub(crate) const COMMAND: &str = "exec-shim-sealed";
 /// Maximum payload of a frame, in bytes.
 pub(crate) const MAX_FRAME: usize = 1 << 20;
 /// Pipe capacity in bytes. Larger than the default 64 KiB, so that both ends run concurrently with
@@ -85,14 +87,6 @@ pub(crate) fn take_frame(bytes: &mut Vec<u8>) -> Result<Option<(u8, Vec<u8>)>, &
 fn agent() -> io::Result<UnixStream> {
     let agent = io::stdin().as_fd().try_clone_to_owned()?;
     Ok(UnixStream::from(agent))
-}
-
-/// Reports to the agent why the process cannot start. Ignores errors, because the agent may have
-/// exited.
-pub(crate) fn refuse(reason: &str) {
-    if let Ok(mut agent) = agent() {
-        let _ = agent.write_all(&failure_frame(reason));
-    }
 }
 
 fn failure_frame(reason: &str) -> Vec<u8> {
@@ -195,6 +189,7 @@ impl ExecProcess {
         let request = request(agent)?;
         let config = record::load(dir)?;
         if config.engine.is_some() {
+            rootfs::unshare_mounts(Vec::new())?;
             engine::hide_hybrid_cgroups()?;
         }
         let mut spec = parts::read(dir)?;

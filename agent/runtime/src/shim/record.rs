@@ -123,7 +123,6 @@ pub(crate) mod names {
     pub const INIT: &str = "init.json";
     pub const INIT_PID: &str = "init.pid";
     pub const STARTED: &str = "started";
-    pub const EXE: &str = "exe";
 }
 
 /// Reads the shim configuration of the container in `dir`. Also accepts the formats of earlier

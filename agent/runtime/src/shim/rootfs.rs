@@ -174,22 +174,13 @@ pub(crate) fn mount_subpaths(parts: &[(String, String)], at: &Path) -> Result<()
 /// Clones the bind mounts that have shared propagation, and returns each with the intermediate path
 /// where the shim will attach it. Submounts then propagate both ways between container and host.
 /// Must run in the host's mount namespace.
-pub(crate) fn copy_shared(dir: &Path) -> Result<Vec<(OwnedFd, PathBuf)>, String> {
-    // Ignore an unreadable shim configuration here; the shim reports it when it loads it again.
-    let shared = super::record::load(dir).map_or(Vec::new(), |config| config.shared);
+pub(crate) fn copy_shared(shared: &[(String, PathBuf)]) -> Result<Vec<(OwnedFd, PathBuf)>, String> {
     let mut copies = Vec::new();
     for (source, place) in shared {
         let failed = |err: io::Error| format!("cannot access bind source path {source}: {err}");
-        let file = match File::options()
-            .read(true)
-            .custom_flags(libc::O_PATH)
-            .open(&source)
-        {
-            Ok(file) => file,
-            // Skip a missing source here; the shim reports it when it checks all bind sources.
-            Err(err) if err.kind() == io::ErrorKind::NotFound => continue,
-            Err(err) => return Err(failed(err)),
-        };
+        let mut options = File::options();
+        options.read(true).custom_flags(libc::O_PATH);
+        let file = options.open(source).map_err(failed)?;
         let table = std::fs::read_to_string("/proc/self/mountinfo").map_err(failed)?;
         let of_file = format!("/proc/self/fdinfo/{}", file.as_raw_fd());
         let of_file = std::fs::read_to_string(of_file).map_err(failed)?;
@@ -200,17 +191,29 @@ pub(crate) fn copy_shared(dir: &Path) -> Result<Vec<(OwnedFd, PathBuf)>, String>
             ));
         }
         let make = || -> io::Result<OwnedFd> {
-            make_dir(place.parent().unwrap_or(&place))?;
+            make_dir(place.parent().unwrap_or(place))?;
             match file.metadata()?.is_dir() {
-                true => make_dir(&place)?,
-                false => drop(File::create(&place)?),
+                true => make_dir(place)?,
+                false => drop(File::create(place)?),
             }
             let flags = libc::AT_EMPTY_PATH | libc::AT_RECURSIVE;
             copy_of(file.as_raw_fd(), c"", flags)
         };
-        copies.push((make().map_err(failed)?, place));
+        copies.push((make().map_err(failed)?, place.clone()));
     }
     Ok(copies)
+}
+
+/// Enters a new mount namespace that receives the host's mounts but propagates none back, and
+/// attaches the clones in `shared` there.
+pub(crate) fn unshare_mounts(shared: Vec<(OwnedFd, PathBuf)>) -> Result<(), String> {
+    let enter = || -> io::Result<()> {
+        nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNS)?;
+        let none = None::<&str>;
+        mount(none, "/", none, MsFlags::MS_REC | MsFlags::MS_SLAVE, none)?;
+        shared.iter().try_for_each(|(tree, place)| put(tree, place))
+    };
+    enter().map_err(|err| format!("cannot create a mount namespace: {err}"))
 }
 
 /// Checks whether the mount that contains an open file has shared propagation. Returns `None` if it

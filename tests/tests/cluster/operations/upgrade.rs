@@ -20,6 +20,31 @@ fn programs(cluster: &Cluster) -> Result<Vec<String>> {
     cluster.hosts().iter().map(of).collect()
 }
 
+/// Returns a script that checks that the host's shims run from this file in the data directory.
+fn shims_run_from(cluster: &Cluster, host: &str, file: &str) -> Result<String> {
+    let swarmd = cluster.swarmd(host)?;
+    Ok(format!(
+        "for pid in $(pgrep --ns {swarmd} --nslist uts -x swarm-shim); do [ /proc/$pid/exe -ef /var/lib/swarm/{file} ]; found=1; done; [ $found ]"
+    ))
+}
+
+#[test]
+fn a_build_with_the_shim_of_another_runs_containers_from_swarmd() -> Result<()> {
+    let cluster = Cluster::up(1, 1)?;
+    let script = format!(
+        "cp $(command -v swarmd) /etc/swarm/new; cp /bin/true /etc/swarm/swarm-shim; {UPGRADE} 2>&1"
+    );
+    let output = cluster.script("h1", &script)?;
+    ensure!(
+        output.contains("swarm-shim was not installed") && output.contains("h1: upgraded"),
+        "{output}"
+    );
+    cluster.create_service("h1", "web", 1, "nginx")?;
+    cluster.script("h1", &shims_run_from(&cluster, "h1", "builds/*/swarmd")?)?;
+    ensure!(cluster.sh("h1", "web.1", "echo here")? == "here\n");
+    Ok(())
+}
+
 /// Writes a build that passes the preflight checks and runs `flaw` before it starts swarmd.
 fn flawed(cluster: &Cluster, flaw: &str) -> Result<()> {
     cluster.script("h1", &format!("cat >/etc/swarm/new <<'END'\n#!/bin/sh\n[ $# != 0 ] || {{ {flaw}; }}\nexec swarmd \"$@\"\nEND")).map(drop)
@@ -30,7 +55,8 @@ fn upgrade_of_all_nodes_fails_no_request() -> Result<()> {
     let mut cluster = Cluster::up(4, 3)?;
     let workload = Workload::start(&cluster, &["h4", "h1", "h2", "h3"], "--replicas 4")?;
     cluster.script("h1",
-        "swarm cluster update --autolock; strip -o /etc/swarm/new $(command -v swarmd); echo other >>/etc/swarm/new",
+        "swarm cluster update --autolock; strip -o /etc/swarm/new $(command -v swarmd); echo other >>/etc/swarm/new
+        cp $(command -v swarm-shim) /etc/swarm/",
     )?;
     cluster.script_fails("h1", "swarm upgrade --binary /bin/true", "not a swarmd")?;
     cluster.script("h1", UPGRADE)?;
@@ -47,6 +73,12 @@ fn upgrade_of_all_nodes_fails_no_request() -> Result<()> {
         "h1",
         "timeout 60 swarm service update -q --force --update-parallelism 0 web",
     )?;
+    for host in cluster.hosts() {
+        cluster.wait_script(
+            &host,
+            &shims_run_from(&cluster, &host, "builds/*/swarm-shim")?,
+        )?;
+    }
     cluster
         .script(
             "h2",
