@@ -15,10 +15,6 @@ use tokio::io::{AsyncWrite, AsyncWriteExt as _};
 
 use crate::ContainerFile;
 
-/// The page size in bytes, for sizing the tmpfs. The size includes one extra page per file and one
-/// for the directory.
-const PAGE: usize = 4096;
-
 /// A secret or config as the agent sends it to the shim, which uses the file's index in the list as
 /// its name.
 #[derive(Serialize, Deserialize)]
@@ -58,10 +54,17 @@ pub(crate) fn receive(target: &Path) -> Result<(), String> {
     write(target, &files).map_err(failed)
 }
 
+/// Returns the size of a tmpfs for files of these lengths. The kernel counts whole pages, which have
+/// 16 KiB on a Raspberry Pi 5. Each file and the directory get one spare page.
+fn tmpfs_size(lengths: impl Iterator<Item = usize>, page: usize) -> usize {
+    let pages = lengths.map(|length| length.div_ceil(page) + 1);
+    (pages.sum::<usize>() + 1) * page
+}
+
 fn write(target: &Path, files: &[WireFile<'_>]) -> io::Result<()> {
     fs::create_dir_all(target)?;
-    let pages = files.iter().map(|file| file.data.len().div_ceil(PAGE) + 1);
-    let size = (pages.sum::<usize>() + 1) * PAGE;
+    let lengths = files.iter().map(|file| file.data.len());
+    let size = tmpfs_size(lengths, rustix::param::page_size());
     let plain = format!("mode=700,size={size}");
     // Do not set `noexec`, because a config may be a script that the container runs.
     let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
@@ -108,6 +111,14 @@ mod tests {
 
         fn poll_shutdown(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
             Poll::Ready(Ok(()))
+        }
+    }
+
+    #[test]
+    fn every_file_has_its_own_pages_at_any_page_size() {
+        for page in [4 << 10, 16 << 10, 64 << 10] {
+            assert!(tmpfs_size([1, 1, 1].into_iter(), page) >= 3 * page);
+            assert!(tmpfs_size([page + 1; 5].into_iter(), page) >= 10 * page);
         }
     }
 
