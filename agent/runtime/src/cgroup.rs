@@ -5,6 +5,7 @@
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
 use std::time::Duration;
 use std::{fs, io};
 
@@ -16,11 +17,19 @@ use super::RuntimeError;
 const FREEZE_POLL_INTERVAL: Duration = Duration::from_millis(5);
 const FREEZE_POLLS_MAX: u32 = 2000;
 
-/// Returns the mount points of all cgroup hierarchies visible to this process.
-fn hierarchies() -> io::Result<Vec<PathBuf>> {
-    Ok(parse_hierarchies(&fs::read_to_string(
-        "/proc/self/mountinfo",
-    )?))
+/// Returns the mount points of all cgroup hierarchies. They are read once, because the mount table
+/// grows with the number of containers.
+fn hierarchies() -> io::Result<&'static [PathBuf]> {
+    static KNOWN: OnceLock<Vec<PathBuf>> = OnceLock::new();
+    if let Some(known) = KNOWN.get() {
+        return Ok(known);
+    }
+    let found = parse_hierarchies(&fs::read_to_string("/proc/self/mountinfo")?);
+    // An init script may not have mounted them yet.
+    Ok(match found.is_empty() {
+        true => &[],
+        false => KNOWN.get_or_init(|| found),
+    })
 }
 
 /// Extracts the cgroup mount points from mountinfo lines, which have the form `36 35 98:0 /root
@@ -40,7 +49,7 @@ fn parse_hierarchies(mountinfo: &str) -> Vec<PathBuf> {
 /// Returns the cgroup's directory in each hierarchy where it exists.
 fn directories(group: &str) -> io::Result<Vec<PathBuf>> {
     let group = group.trim_start_matches('/');
-    let all = hierarchies()?.into_iter().map(|point| point.join(group));
+    let all = hierarchies()?.iter().map(|point| point.join(group));
     Ok(all.filter(|dir| dir.is_dir()).collect())
 }
 
@@ -118,9 +127,9 @@ pub(super) fn limit_swap(group: &str, bytes: i64) -> Result<(), String> {
 
 /// Reads a cgroup file from the first hierarchy that has it.
 pub(super) fn read(group: &str, file: &str) -> Option<String> {
-    let found = directories(group).ok()?.into_iter();
-    let mut texts = found.filter_map(|dir| fs::read_to_string(dir.join(file)).ok());
-    texts.next()
+    let group = group.trim_start_matches('/');
+    let mut points = hierarchies().ok()?.iter();
+    points.find_map(|point| fs::read_to_string(point.join(group).join(file)).ok())
 }
 
 /// Writes to a cgroup file. Returns `false` if no hierarchy has the file.
