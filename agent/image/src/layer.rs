@@ -7,6 +7,7 @@
 
 mod error;
 mod inode;
+mod read_ahead;
 mod unpacker;
 
 use std::fs::File;
@@ -26,7 +27,7 @@ use crate::implicit::ImplicitEntries;
 /// digest of the uncompressed archive is `diff_id`. After a failure, the caller must remove the
 /// partial contents of `target`.
 pub(crate) fn unpack(
-    archive: File,
+    archive: impl Read + Send,
     target: &Path,
     diff_id: &str,
     max_bytes: u64,
@@ -37,28 +38,19 @@ pub(crate) fn unpack(
             source,
         })?
         .into();
-    let mut reader = HashingReader {
-        inner: decompress(archive)?,
-        hash: Sha256::new(),
-        left: max_bytes,
-        over: false,
-    };
-    let result = Unpacker::new(root.as_fd(), max_bytes).run(&mut reader);
-    let too_large = LayerError::TooLarge { limit: max_bytes };
-    if reader.over {
-        return Err(too_large);
-    }
-    let (implicit, last) = result?;
-    // Read to EOF, because the digest also covers any data after the end-of-archive marker.
-    let drained = io::copy(&mut reader, &mut io::sink());
-    if reader.over {
-        return Err(too_large);
-    }
-    drained.map_err(|source| LayerError::Damaged {
-        after: last,
-        source,
+    let (feeder, reader) = read_ahead::channel();
+    let (decompressed, written) = std::thread::scope(|scope| {
+        let decompressing = move || decompress_into(feeder, archive, max_bytes);
+        let thread = std::thread::Builder::new().spawn_scoped(scope, decompressing)?;
+        let written = write_files(reader, root.as_fd(), max_bytes);
+        io::Result::Ok((
+            thread.join().expect("decompressing does not panic"),
+            written,
+        ))
     })?;
-    let found = format!("sha256:{}", hex::encode(reader.hash.finalize()));
+    // The writer only sees the effect of an error in decompression, so report that one first.
+    let found = decompressed?;
+    let implicit = written?;
     if found != diff_id {
         return Err(LayerError::WrongContents {
             expected: diff_id.to_owned(),
@@ -68,8 +60,39 @@ pub(crate) fn unpack(
     Ok(implicit)
 }
 
+/// Feeds the uncompressed `archive` to the writer, and returns the digest of what was fed.
+fn decompress_into(
+    feeder: read_ahead::Feeder,
+    archive: impl Read,
+    max_bytes: u64,
+) -> Result<String, LayerError> {
+    let mut reader = HashingReader {
+        inner: decompress(archive)?,
+        hash: Sha256::new(),
+        left: max_bytes,
+        over: false,
+    };
+    feeder.feed(&mut reader);
+    match reader.over {
+        true => Err(LayerError::TooLarge { limit: max_bytes }),
+        false => Ok(format!("sha256:{}", hex::encode(reader.hash.finalize()))),
+    }
+}
+
+fn write_files(
+    mut archive: impl Read,
+    root: BorrowedFd<'_>,
+    max_bytes: u64,
+) -> Result<ImplicitEntries, LayerError> {
+    let (implicit, after) = Unpacker::new(root, max_bytes).run(&mut archive)?;
+    // Read to EOF, because the digest also covers any data after the end-of-archive marker.
+    let drained = io::copy(&mut archive, &mut io::sink());
+    drained.map_err(|source| LayerError::Damaged { after, source })?;
+    Ok(implicit)
+}
+
 /// Fails unless the digest of the uncompressed `archive` is `diff_id`.
-pub(crate) fn verify(archive: File, diff_id: &str, max_bytes: u64) -> Result<(), LayerError> {
+pub(crate) fn verify(archive: impl Read, diff_id: &str, max_bytes: u64) -> Result<(), LayerError> {
     let (found, _) = crate::digest::copy(decompress(archive)?, io::sink(), max_bytes)?;
     match found == diff_id {
         true => Ok(()),

@@ -12,6 +12,7 @@ mod flights;
 mod layers;
 mod local;
 pub(crate) mod manifest;
+mod part;
 mod remote;
 mod resolve;
 mod select;

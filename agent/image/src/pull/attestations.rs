@@ -7,7 +7,9 @@ use std::collections::BTreeSet;
 use std::fs;
 
 use super::Puller;
+use super::download::write_error;
 use super::manifest::{Descriptor, FetchedImage};
+use super::part::Part;
 use super::remote::Remote;
 use crate::error::{ImageError, blocking};
 use crate::reference::short;
@@ -68,7 +70,9 @@ impl Puller {
             return Ok(());
         }
         let part = self.store.download(&blob.digest, &blob.digest);
-        self.download(remote, blob, &part).await?;
+        let opened = Part::open(&part, blob.size).await;
+        let opened = opened.map_err(|err| write_error(&part, &err))?;
+        self.download(remote, blob, opened).await?;
         let progress = remote.pull.progress;
         (progress.status(short(&blob.digest), "Download complete")).await;
         let (store, digest) = (self.store.clone(), blob.digest.clone());

@@ -4,12 +4,10 @@ use std::io;
 use std::path::Path;
 use std::time::Duration;
 
-use sha2::{Digest, Sha256};
-use tokio::fs::{File, OpenOptions};
-use tokio::io::{AsyncReadExt, AsyncSeekExt, AsyncWriteExt};
 use tokio::time::Instant;
 
 use super::manifest::Descriptor;
+use super::part::Part;
 use super::remote::Remote;
 use super::{Puller, truncated};
 use crate::error::ImageError;
@@ -24,19 +22,24 @@ const URLS_MAX: usize = 8;
 /// trickles data would otherwise block other pulls.
 const RATE_MIN: u64 = 16 << 10;
 
+/// Returns the error for a download that cannot be written to `path`.
+pub(super) fn write_error(path: &Path, error: &io::Error) -> ImageError {
+    ImageError::Failed {
+        step: "cannot write the layer",
+        reason: format!("{}: {error}", path.display()),
+    }
+}
+
 impl Puller {
-    /// Downloads the layer into the file at `path`, resuming after any data already in it.
+    /// Downloads the rest of the layer into `part`, and verifies it.
     pub(super) async fn download(
         &self,
         remote: &Remote<'_>,
         layer: &Descriptor,
-        path: &Path,
+        mut part: Part,
     ) -> Result<(), ImageError> {
-        let failed = |err: io::Error| ImageError::Failed {
-            step: "cannot write the layer",
-            reason: format!("{}: {err}", path.display()),
-        };
-        let mut part = Part::open(path, layer.size).await.map_err(failed)?;
+        let path = part.path.clone();
+        let failed = |err| write_error(&path, &err);
         let mut backoff = remote.repository.backoff();
         // The guard spans the attempts that follow each other without a pause, so that a registry
         // cannot keep the download alive with a few bytes per connection.
@@ -54,7 +57,7 @@ impl Puller {
                 continue;
             }
             let Some(pause) = backoff.after(&error) else {
-                part.file.flush().await.map_err(failed)?;
+                part.flush().await.map_err(failed)?;
                 return Err(match error.is_outage() {
                     true => remote.fail(truncated(format!(
                         "the download of layer {} was interrupted after {} of {} bytes: {error}",
@@ -69,10 +72,8 @@ impl Puller {
             tokio::time::sleep(pause).await;
             rate = None;
         }
-        part.file.flush().await.map_err(failed)?;
-        let found = format!("sha256:{}", hex::encode(part.hash.finalize()));
-        if part.size > layer.size || found != layer.digest {
-            let _ = tokio::fs::remove_file(path).await;
+        let verified = part.verify(layer.size, &layer.digest).await;
+        if !verified.map_err(failed)? {
             return Err(remote.fail(format!(
                 "digest mismatch in the download of layer {}",
                 layer.digest
@@ -115,47 +116,6 @@ impl Puller {
             (remote.pull.progress).bytes(id, "Downloading", done, layer.size);
         }
         Ok(Ok(()))
-    }
-}
-
-/// A partial download, with the hash of its contents.
-struct Part {
-    file: File,
-    hash: Sha256,
-    size: u64,
-}
-
-impl Part {
-    /// Opens or creates the file. Discards its contents if they exceed `max_size`.
-    async fn open(path: &Path, max_size: u64) -> io::Result<Self> {
-        let mut options = OpenOptions::new();
-        options.create(true).truncate(false).read(true).write(true);
-        let mut part = Self {
-            file: options.open(path).await?,
-            hash: Sha256::new(),
-            size: 0,
-        };
-        let mut buffer = vec![0; 128 << 10];
-        while let count @ 1.. = part.file.read(&mut buffer).await? {
-            part.hash.update(&buffer[..count]);
-            part.size += count as u64;
-        }
-        if part.size > max_size {
-            part.clear().await?;
-        }
-        Ok(part)
-    }
-
-    async fn append(&mut self, bytes: &[u8]) -> io::Result<()> {
-        self.hash.update(bytes);
-        self.size += bytes.len() as u64;
-        self.file.write_all(bytes).await
-    }
-
-    async fn clear(&mut self) -> io::Result<()> {
-        (self.hash, self.size) = (Sha256::new(), 0);
-        self.file.set_len(0).await?;
-        self.file.rewind().await.map(drop)
     }
 }
 

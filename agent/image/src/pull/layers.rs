@@ -3,14 +3,16 @@
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
-use std::io;
+use std::io::{self, Read};
 use std::path::Path;
 use std::sync::{Arc, Weak};
 
 use swarm_proto::errors::chain;
 use tokio::sync::OwnedMutexGuard;
 
+use super::download::write_error;
 use super::manifest::{Descriptor, FetchedImage};
+use super::part::Part;
 use super::remote::Remote;
 use super::{Puller, truncated};
 use crate::error::{ImageError, blocking};
@@ -133,36 +135,83 @@ impl Puller {
             .acquire()
             .await
             .expect("the semaphore is never closed");
-        let part = self.store.download(&layer.digest, diff_id);
         let stored = self.store.blob_file(&layer.digest).filter(|_| is_reusable);
-        if stored.is_none() {
-            self.download(remote, layer, &part).await?;
-        }
-        progress.status(id, "Download complete").await;
-        progress.bytes(id, "Extracting", layer.size, layer.size);
-        let (store, limit) = (self.store.clone(), self.limits.unpacked_bytes);
-        let (digest, diff_id) = (layer.digest.clone(), diff_id.to_owned());
-        let unpacked = tokio::task::spawn_blocking(move || {
-            // Hold the lock until unpacking finishes, even if the caller is cancelled.
-            let _guard = guard;
-            if let Some(blob) = stored {
-                let unpacked = unpack_or_verify(&store, &blob, &diff_id, limit);
-                return unpacked.inspect_err(|_| discard_if_damaged(&store, &blob, &digest));
+        let unpacked = match stored {
+            Some(blob) => {
+                report_downloaded(remote, layer).await;
+                let digest = layer.digest.clone();
+                let diff_id = diff_id.to_owned();
+                self.spawn_locked(Arc::new(guard), move |store, limit| {
+                    let unpacked = unpack_file(store, &blob, &diff_id, limit);
+                    unpacked.inspect_err(|_| discard_if_damaged(store, &blob, &digest))
+                })
+                .await
             }
-            let result = unpack_or_verify(&store, &part, &diff_id, limit)
-                .and_then(|()| Ok(store.link_content(&digest, &part)?));
-            // The download is no longer needed, whether or not unpacking succeeded.
-            let _ = fs::remove_file(&part);
-            result
-        })
-        .await
-        .expect("unpacking does not panic");
+            None => {
+                self.download_and_unpack(remote, layer, diff_id, guard)
+                    .await?
+            }
+        };
         unpacked.map_err(|err| {
             let reason = format!("cannot unpack layer {}: {}", layer.digest, chain(&err));
             remote.fail(truncated(reason))
         })?;
         progress.status(id, "Pull complete").await;
         Ok(())
+    }
+
+    /// Unpacks a layer while it is being downloaded, and keeps its blob. The outer error is that of
+    /// the download.
+    async fn download_and_unpack(
+        &self,
+        remote: &Remote<'_>,
+        layer: &Descriptor,
+        diff_id: &str,
+        guard: OwnedMutexGuard<()>,
+    ) -> Result<Result<(), LayerError>, ImageError> {
+        let path = self.store.download(&layer.digest, diff_id);
+        let failed = |err| write_error(&path, &err);
+        let part = Part::open(&path, layer.size).await.map_err(failed)?;
+        let follower = part.follow().await.map_err(failed)?;
+        let (guard, diff_id) = (Arc::new(guard), diff_id.to_owned());
+        let (digest, file) = (layer.digest.clone(), path.clone());
+        // Unpacking succeeds only after the follower has seen the download verified.
+        let unpacking = self.spawn_locked(guard.clone(), move |store, limit| {
+            unpack_or_verify(store, follower, &diff_id, limit)?;
+            store.link_content(&digest, &file)?;
+            let _ = fs::remove_file(&file);
+            Ok(())
+        });
+        let downloaded = self.download(remote, layer, part).await;
+        if downloaded.is_ok() {
+            report_downloaded(remote, layer).await;
+        }
+        let unpacked = unpacking.await;
+        downloaded?;
+        if unpacked.is_err() {
+            // The download is complete, so there is nothing to resume.
+            let _ = tokio::fs::remove_file(&path).await;
+        }
+        Ok(unpacked)
+    }
+
+    /// Starts `work` on a blocking thread, with the store and the size limit of a layer. Holds the
+    /// lock until the work has finished, even if the caller is cancelled.
+    fn spawn_locked<T, W>(
+        &self,
+        guard: Arc<OwnedMutexGuard<()>>,
+        work: W,
+    ) -> impl Future<Output = T> + use<T, W>
+    where
+        T: Send + 'static,
+        W: FnOnce(&ImageStore, u64) -> T + Send + 'static,
+    {
+        let (store, limit) = (self.store.clone(), self.limits.unpacked_bytes);
+        let thread = tokio::task::spawn_blocking(move || {
+            let _guard = guard;
+            work(&store, limit)
+        });
+        async { thread.await.expect("work on the store does not panic") }
     }
 
     /// Unpacks a layer from `file`, whose contents have the digest `digest`, unless the store
@@ -178,13 +227,9 @@ impl Puller {
         if digest == diff_id && self.store.has_layer(diff_id) {
             return Ok(());
         }
-        let (store, file, diff_id) = (self.store.clone(), file.to_owned(), diff_id.to_owned());
-        let limit = self.limits.unpacked_bytes;
-        let unpacked = tokio::task::spawn_blocking(move || {
-            let _guard = guard;
-            unpack_or_verify(&store, &file, &diff_id, limit)
-        });
-        let unpacked = unpacked.await.expect("unpacking does not panic");
+        let (file, diff_id) = (file.to_owned(), diff_id.to_owned());
+        let unpack = move |store: &ImageStore, limit| unpack_file(store, &file, &diff_id, limit);
+        let unpacked = self.spawn_locked(Arc::new(guard), unpack).await;
         unpacked.map_err(|err| truncated(chain(&err)))
     }
 
@@ -197,30 +242,41 @@ impl Puller {
         // Serialise the creation of the extra top layer. If two pulls created the same layer, the
         // second would replace it while a running container might be using it.
         let guard = self.lock("supplement").await;
-        let store = self.store.clone();
-        let made = tokio::task::spawn_blocking(move || {
-            let _guard = guard;
-            store.stack(layers)
-        });
-        let made = made.await.expect("stacking layers does not panic");
+        let stack = move |store: &ImageStore, _| store.stack(layers);
+        let made = self.spawn_locked(Arc::new(guard), stack).await;
         made.map_err(|err| truncated(err.to_string()))
     }
 }
 
-/// Unpacks `blob` as the layer `diff_id`. If the store has that layer, which containers may be
-/// using, only checks that the blob holds the same one.
-fn unpack_or_verify(
+async fn report_downloaded(remote: &Remote<'_>, layer: &Descriptor) {
+    let (progress, id) = (remote.pull.progress, short(&layer.digest));
+    progress.status(id, "Download complete").await;
+    progress.bytes(id, "Extracting", layer.size, layer.size);
+}
+
+fn unpack_file(
     store: &ImageStore,
     blob: &Path,
     diff_id: &str,
     max_bytes: u64,
 ) -> Result<(), LayerError> {
     let file = File::open(blob).map_err(|err| at(blob, err))?;
+    unpack_or_verify(store, file, diff_id, max_bytes)
+}
+
+/// Unpacks `blob` as the layer `diff_id`. If the store has that layer, which containers may be
+/// using, only checks that the blob holds the same one.
+fn unpack_or_verify(
+    store: &ImageStore,
+    blob: impl Read + Send,
+    diff_id: &str,
+    max_bytes: u64,
+) -> Result<(), LayerError> {
     if store.has_layer(diff_id) {
-        return layer::verify(file, diff_id, max_bytes);
+        return layer::verify(blob, diff_id, max_bytes);
     }
     let dir = store.new_layer()?;
-    let result = layer::unpack(file, &dir.join("fs"), diff_id, max_bytes)
+    let result = layer::unpack(blob, &dir.join("fs"), diff_id, max_bytes)
         .and_then(|implicit| Ok(store.commit_layer(&dir, diff_id, &implicit)?));
     let _ = swarm_sys::tree::remove_tree(&dir);
     result

@@ -1,11 +1,11 @@
 //! Creates the file, directory, link or device that one archive entry describes.
 
 use std::ffi::OsStr;
-use std::fs::File;
+use std::fs::{File, Permissions};
 use std::io::{self, Read};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, PermissionsExt as _, fchown};
 use std::path::Path;
 
 use nix::fcntl::{AtFlags, OFlag, openat};
@@ -180,7 +180,9 @@ impl Unpacker<'_> {
             let file = File::from(node.open(OFlag::O_CREAT | OFlag::O_EXCL | OFlag::O_WRONLY)?);
             self.copy(archive, &file, node.path, size)?;
             // Set the owner first: `chown` clears setuid bits and file capabilities.
-            node.set_owner_and_mode(true)?;
+            fchown(&file, Some(node.uid), Some(node.gid))
+                .and_then(|()| file.set_permissions(Permissions::from_mode(node.entry.mode)))
+                .map_err(|err| node.failed(err))?;
             node.set_attributes(file.as_fd())
         };
         if is_upload {
