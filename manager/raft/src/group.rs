@@ -1,9 +1,10 @@
 //! One member's view of its Raft group: proposals, reads, leadership, membership.
 //!
 //! A follower forwards requests to the leader, and retries only while it is certain that a request
-//! has had no effect. This module spawns no background tasks; the caller must run [`Group::watch`]
-//! and [`Group::maintain_membership`].
+//! has had no effect. This module spawns no background tasks; the caller must run [`Group::watch`],
+//! [`Group::hold_elections`] and [`Group::maintain_membership`].
 
+mod election_hold;
 pub(crate) mod join;
 mod leadership;
 mod members;

@@ -4,6 +4,7 @@
 //! log, the snapshots and the member's Raft ID are stored encrypted in one directory of a
 //! [`swarm_disk::Disk`]. Corruption in any of them prevents the manager from starting.
 
+mod async_runtime;
 mod config;
 mod epoch;
 mod error;

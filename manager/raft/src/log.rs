@@ -15,6 +15,7 @@ use std::ops::{Bound, RangeBounds};
 use std::panic::AssertUnwindSafe;
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures::FutureExt as _;
 use openraft::entry::RaftEntry as _;
@@ -23,7 +24,8 @@ use openraft::{OptionalSend, RaftLogReader};
 use parking_lot::Mutex;
 use swarm_disk::{Blocking, Threads, WorkerHandle};
 use swarm_identity::DataKey;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
+use tokio::time::Instant;
 
 use swarm_proto::bug_injection::Bug;
 use swarm_proto::errors::chain;
@@ -55,8 +57,16 @@ struct LogInner {
     known: Arc<Mutex<LogCache>>,
     queue: mpsc::Sender<Job>,
     pending: Arc<Semaphore>,
+    vote_saves: watch::Sender<VoteSave>,
     /// The executor for disk reads.
     blocking: Blocking,
+}
+
+/// The state of the latest write of a vote.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum VoteSave {
+    InProgress,
+    Took(Duration),
 }
 
 /// The in-memory state of the log.
@@ -186,6 +196,11 @@ impl LogStore {
         Self::start(disk, found, threads, blocking, fatal)
     }
 
+    /// Watches the writes of votes.
+    pub(crate) fn vote_saves(&self) -> watch::Receiver<VoteSave> {
+        self.shared.vote_saves.subscribe()
+    }
+
     fn start(
         disk: LogDatabase,
         found: Recovered,
@@ -229,6 +244,7 @@ impl LogStore {
             known,
             queue,
             pending: Arc::new(Semaphore::new(PENDING_KIB as usize)),
+            vote_saves: watch::Sender::new(VoteSave::Took(Duration::ZERO)),
             blocking,
         };
         Ok((
@@ -350,8 +366,12 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
         let (done, saved) = oneshot::channel();
+        let begun = Instant::now();
+        self.shared.vote_saves.send_replace(VoteSave::InProgress);
         self.enqueue(Job::Vote(*vote, done)).await?;
         saved.await.map_err(|_| closed())??;
+        let took = VoteSave::Took(begun.elapsed());
+        self.shared.vote_saves.send_replace(took);
         self.shared.known.lock().vote = Some(*vote);
         Ok(())
     }

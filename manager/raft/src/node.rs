@@ -8,7 +8,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
 
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
@@ -38,7 +37,9 @@ use crate::service::RaftService;
 use crate::snapshot::Snapshots;
 use crate::snapshot_policy::{LogMeter, SnapshotThresholds};
 use crate::state_machine::StateMachine;
-use crate::timing::{FIND_GROUP_MAX, FIND_GROUP_RETRY, FIRST_LEAD_MAX, UNREACHABLE_AFTER};
+use crate::timing::{
+    FIND_GROUP_MAX, FIND_GROUP_RETRY, FIRST_LEAD_MAX, SYNC_MAX, UNREACHABLE_AFTER,
+};
 use crate::transport::{Network, Pool, RAFT_MESSAGE_MAX, leader_hint};
 use crate::types::Peer;
 use swarm_identity::seal::Sealer;
@@ -192,13 +193,13 @@ impl RaftNode {
             from: member.raft_id,
             cluster_id: member.cluster_id.as_str().into(),
             repeats: config.repeats.clone(),
-            entries_timeout: (config.timing.election_max * 4).max(Duration::from_secs(2)),
+            entries_timeout: (config.timing.election_max * 4).max(SYNC_MAX),
         };
         let (store, applied) = (machine.store().clone(), machine.applied());
         let (meter, snapshots) = (machine.meter(), machine.snapshots());
         let proposals = machine.proposals();
         let raft_id = member.raft_id;
-        let log_end = log.end();
+        let (log_end, vote_saves) = (log.end(), log.vote_saves());
         let starting = runtime
             .handle()
             .spawn(async move { Core::new(raft_id, core_config, network, log, machine).await });
@@ -236,6 +237,7 @@ impl RaftNode {
         });
         let tasks = TaskTracker::new();
         tasks.spawn_on(group.clone().watch(), runtime.handle());
+        tasks.spawn_on(group.clone().hold_elections(vote_saves), runtime.handle());
         Ok(Arc::new(Self {
             group,
             runtime: runtime.handle().clone(),

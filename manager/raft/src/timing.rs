@@ -32,6 +32,11 @@ impl Default for RaftTiming {
     }
 }
 
+/// Timeout of a message that the receiver must sync to disk: a vote request, or entries.
+pub(crate) const SYNC_MAX: Duration = Duration::from_secs(2);
+/// Longest time for which a member starts no election after it has saved a vote. The limit keeps
+/// one stalled sync from leaving the group without a leader for much longer.
+pub(crate) const ELECTION_HOLD_MAX: Duration = Duration::from_secs(5);
 /// How long a read or write waits for a leader. Covers several elections or a manager restart.
 pub(crate) const LEADERLESS_MAX: Duration = Duration::from_secs(10);
 /// Maximum wait for a quorum to persist a write. After that, its outcome is reported as unknown.

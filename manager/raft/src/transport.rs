@@ -31,7 +31,7 @@ use tonic::{Code, Response, Status};
 
 use crate::log_database::entry_size;
 use crate::snapshot;
-use crate::timing::{MIB_INSTALLED_MAX, MIB_SENT_MAX};
+use crate::timing::{MIB_INSTALLED_MAX, MIB_SENT_MAX, SYNC_MAX};
 use crate::types::{Peer, Records, Snapshot, SnapshotMeta, TypeConfig, Vote, decode, encode};
 
 /// Maximum size of a Raft message in bytes. Fits a full append message or the largest transaction.
@@ -371,11 +371,14 @@ impl RaftNetworkV2<TypeConfig> for Remote {
     async fn vote(
         &mut self,
         rpc: VoteRequest<TypeConfig>,
-        option: RPCOption,
+        _: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        self.control(&rpc, &option, |mut client, message| async move {
-            client.vote(message).await
-        })
+        self.call(
+            Lane::Control,
+            SYNC_MAX,
+            &rpc,
+            |mut client, message| async move { client.vote(message).await },
+        )
         .await
     }
 

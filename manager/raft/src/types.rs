@@ -22,6 +22,7 @@ openraft::declare_raft_types!(
         NodeId = u64,
         Node = Peer,
         LeaderId = openraft::impls::leader_id_std::LeaderId<u64, u64>,
+        AsyncRuntime = crate::async_runtime::LongTimeouts,
 );
 
 pub(crate) type LogId = openraft::alias::LogIdOf<TypeConfig>;

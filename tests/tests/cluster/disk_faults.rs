@@ -1,4 +1,7 @@
-//! Full disks and damaged files.
+//! Full and slow disks, and damaged files.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use swarm_tests::cluster::{Cluster, WAIT_TIMEOUT};
@@ -140,6 +143,58 @@ fn damaged_raft_log_fails_the_start_with_its_path() -> Result<()> {
     ensure!(
         text.contains("/var/lib/swarm/raft"),
         "the error does not name the file: {text}"
+    );
+    Ok(())
+}
+
+/// Counts the Raft terms that the hosts have logged.
+fn terms(cluster: &Cluster) -> Result<usize> {
+    let mut terms = BTreeSet::new();
+    for host in cluster.hosts() {
+        let log = cluster.log(&host)?;
+        let lines = log.split("raft leadership term=").skip(1);
+        terms.extend(lines.filter_map(|rest| Some(rest.split_once(' ')?.0.to_owned())));
+    }
+    Ok(terms.len())
+}
+
+#[test]
+fn managers_with_slow_disks_keep_their_leader_and_elect_a_new_one() -> Result<()> {
+    /// Split votes can take a few terms. Elections that overtake each other take dozens.
+    const TERMS_PER_ELECTION_MAX: usize = 4;
+    let mut cluster = Cluster::up(3, 3)?;
+    let hosts = cluster.hosts();
+    for host in &hosts {
+        cluster.slow_disk(host, Duration::from_millis(100))?;
+    }
+    let write = "swarm node update --label-add n=$(date +%N) $(hostname)";
+    let before = terms(&cluster)?;
+    for host in hosts.iter().cycle().take(12) {
+        cluster.script(host, write)?;
+    }
+    ensure!(terms(&cluster)? == before, "writes caused an election");
+
+    let leader = cluster.leader("h1")?;
+    cluster.kill(&leader)?;
+    cluster.wait_script(if leader == "h1" { "h2" } else { "h1" }, write)?;
+    let after_failover = terms(&cluster)?;
+    ensure!(
+        after_failover <= before + TERMS_PER_ELECTION_MAX,
+        "{after_failover} terms"
+    );
+
+    // After a power cut, all three compete.
+    for host in hosts.iter().filter(|host| **host != leader) {
+        cluster.kill(host)?;
+    }
+    for host in &hosts {
+        cluster.start(host)?;
+    }
+    cluster.wait_script("h1", write)?;
+    let after_restart = terms(&cluster)?;
+    ensure!(
+        after_restart <= after_failover + TERMS_PER_ELECTION_MAX,
+        "{after_restart} terms"
     );
     Ok(())
 }
