@@ -2,13 +2,14 @@
 //!
 //! A follower forwards requests to the leader, and retries only while it is certain that a request
 //! has had no effect. This module spawns no background tasks; the caller must run [`Group::watch`],
-//! [`Group::hold_elections`] and [`Group::maintain_membership`].
+//! [`Group::keep_pace`], [`Group::hold_elections`] and [`Group::maintain_membership`].
 
 mod election_hold;
 pub(crate) mod join;
 mod leadership;
 mod members;
 mod minority_leader;
+mod pace;
 mod propose;
 mod read;
 pub(crate) mod read_rounds;

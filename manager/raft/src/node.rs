@@ -237,6 +237,7 @@ impl RaftNode {
         });
         let tasks = TaskTracker::new();
         tasks.spawn_on(group.clone().watch(), runtime.handle());
+        tasks.spawn_on(group.clone().keep_pace(), runtime.handle());
         tasks.spawn_on(group.clone().hold_elections(vote_saves), runtime.handle());
         Ok(Arc::new(Self {
             group,
