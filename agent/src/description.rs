@@ -66,8 +66,8 @@ pub struct DescriptionConfig {
     pub feature_level: Option<u32>,
     /// Whether containers that bind Docker's socket do not get swarmd's.
     pub foreign_docker_socket: bool,
-    /// The reason why the node cannot join overlay networks; empty if it can.
-    pub trouble: String,
+    /// The problems that are known at startup, and that only an operator can fix.
+    pub problems: Vec<String>,
 }
 
 /// Keeps the node's description up to date. Dropping it ends its loop.
@@ -96,10 +96,7 @@ impl HostDescription {
         let mut taken = scan_ports(Taken::default()).await;
         first.taken_ports = taken.ports().to_vec();
         let mut problems = dataplane.problems();
-        let all = move |found: &[String]| -> Vec<String> {
-            let own = Some(&config.trouble).filter(|trouble| !trouble.is_empty());
-            own.into_iter().chain(found).cloned().collect()
-        };
+        let all = move |found: &[String]| [&config.problems[..], found].concat();
         first.problems = all(&problems.borrow_and_update());
         let mut key = dataplane.tunnel_key();
         first.tunnel_key = key.borrow_and_update().clone();

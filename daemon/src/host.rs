@@ -129,9 +129,11 @@ impl Host for SystemHost {
 
     async fn describe(
         &self,
-        config: DescriptionConfig,
+        mut config: DescriptionConfig,
         dataplane: Arc<dyn Dataplane>,
     ) -> Result<HostDescription, DescriptionError> {
+        let problem = swarm_runtime::missing_memory_controller();
+        config.problems.extend(problem.map(str::to_owned));
         HostDescription::start(
             DescriptionConfig {
                 feature_level: Some(self.feature_level),

@@ -133,7 +133,7 @@ impl Membership {
                     engine_labels,
                     generic_resources: config.generic_resources,
                     feature_level: None,
-                    trouble: config.location.address_error.clone().unwrap_or_default(),
+                    problems: config.location.address_error.iter().cloned().collect(),
                 },
                 host: config.host,
                 disk: Arc::clone(&context.disk),

@@ -162,6 +162,7 @@ pub async fn described(api: &Api, version: ApiVersion) -> Result<Info, ApiError>
     if let Some(handle) = handle {
         fixed.plugins.volume.extend(handle.volume_plugins().await);
     }
+    let memory_problem = swarm_runtime::missing_memory_controller();
     let settings = api.info();
     let cdi_spec_dirs = settings.cdi_spec_dirs.iter();
     let described = Info {
@@ -184,6 +185,9 @@ pub async fn described(api: &Api, version: ApiVersion) -> Result<Info, ApiError>
         kernel_version: kernel(),
         operating_system: os_release("PRETTY_NAME"),
         os_version: os_release("VERSION_ID"),
+        memory_limit: memory_problem.is_none(),
+        swap_limit: memory_problem.is_none(),
+        warnings: memory_problem.map(|problem| vec![format!("WARNING: {problem}")]),
         ncpu: cpus,
         mem_total: memory,
         docker_root_dir: api.data_dir().to_string_lossy().into_owned(),
@@ -229,8 +233,6 @@ fn capabilities() -> Info {
             authorization: None,
             log: strings(&log_drivers()),
         },
-        memory_limit: true,
-        swap_limit: true,
         cpu_cfs_period: true,
         cpu_cfs_quota: true,
         cpu_shares: true,

@@ -260,3 +260,23 @@ fn otlp_works_and_swarmd_restarts_on_a_host_without_root_certificates() -> Resul
     let start = "echo '[' >/etc/swarm/bad.toml; swarmd --config /etc/swarm/bad.toml 2>/dev/full";
     cluster.expect("h1", &[(start, 1, "")])
 }
+
+#[test]
+fn a_missing_memory_cgroup_is_named_with_its_remedy() -> Result<()> {
+    const REMEDY: &str = "cgroup_enable=memory";
+    let mut cluster = Cluster::up(1, 1)?;
+    cluster.stop("h1")?;
+    let hide = "cd /sys/fs/cgroup
+        if [ -d memory ]; then umount memory; else echo cpu pids >/run/listed; mount --bind /run/listed cgroup.controllers; fi";
+    cluster.script("h1", hide)?;
+    cluster.start("h1")?;
+    cluster.wait_output("h1", "status", REMEDY)?;
+    cluster.script("h1", &format!("docker info 2>&1 | grep {REMEDY}"))?;
+    cluster.cli_fails("h1", "run --rm --memory 64m busybox true", REMEDY)?;
+    cluster.cli("h1", "run --rm busybox true")?;
+    cluster.cli(
+        "h1",
+        "service create -d --name web --limit-memory 64m nginx",
+    )?;
+    cluster.wait_output("h1", "why web", REMEDY).map(drop)
+}

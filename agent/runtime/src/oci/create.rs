@@ -20,7 +20,7 @@ use crate::spec::bundle::{Bundle, NodeFacts};
 use crate::spec::options::{HostResources, Sharing};
 use crate::spec::parts::SpecExt;
 use crate::spec::{apparmor, bundle, host, mounts, options, resources};
-use crate::{ContainerConfig, RuntimeError};
+use crate::{ContainerConfig, RuntimeError, memory_controller};
 
 impl OciRuntime {
     /// Writes the container's persistent directory and run directory, and returns their paths. Once
@@ -85,6 +85,7 @@ impl OciRuntime {
         let sent = LogMetadata::new(config, &record.config, &env)?;
         let side = self.host_resources(config).await?;
         self.complete_bundle(&mut bundle, config, &side).await?;
+        memory_controller::check(bundle.spec.edit_resources())?;
         if !shared.is_empty() {
             // A shared bind mount needs shared propagation on the container's root too. Otherwise
             // the OCI runtime stops all mount propagation from the container to the host.

@@ -254,6 +254,7 @@ impl StandaloneRuntime for OciRuntime {
         let swap = spec::resources::swap(Some(more), basic)?;
         let mut all = spec::resources::limits(resources)?;
         spec::resources::add_advanced(&mut all, more);
+        crate::memory_controller::check(&all)?;
         if self.running(owner).is_err() {
             return Ok(());
         }
