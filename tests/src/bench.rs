@@ -4,8 +4,12 @@
 //! These are not tests: a slow result is never a failure.
 
 pub mod api;
+pub mod baseline;
 mod docker;
+mod engines;
 mod failover;
+mod idle;
+mod layer;
 mod leaders;
 pub mod load;
 pub mod machine;
@@ -59,8 +63,18 @@ pub struct Part {
 pub const PARTS: &[Part] = &[
     Part {
         name: "services",
-        about: "services start, change and end, published ports, workers die, memory",
+        about: "services start, change and end, published ports, workers die",
         run: services::run,
+    },
+    Part {
+        name: "engines",
+        about: "run --rm, exec and pull, against Docker Engine",
+        run: engines::run,
+    },
+    Part {
+        name: "idle",
+        about: "CPU time, wake-ups and memory of idle nodes; the size of the programs",
+        run: idle::run,
     },
     Part {
         name: "leaders",
@@ -146,6 +160,14 @@ pub(crate) fn cpu_of(pids: &[i32]) -> Result<f64> {
             .sum::<u64>();
     }
     Ok(ticks as f64 / TICKS)
+}
+
+/// Returns a value of a process's memory map summary, such as "Rss:", in MiB.
+pub(crate) fn memory_of(pid: i32, key: &str) -> Result<f64> {
+    let text = fs::read_to_string(format!("/proc/{pid}/smaps_rollup"))?;
+    let line = text.lines().find_map(|line| line.strip_prefix(key));
+    let kib = line.and_then(|rest| rest.split_whitespace().next());
+    Ok(kib.context("a size")?.parse::<f64>()? / 1024.0)
 }
 
 /// Runs an async measurement to completion on a new runtime.

@@ -48,6 +48,13 @@ impl Samples {
         self.quantile(0.5)
     }
 
+    /// Returns the median of the ratios to `others`, which were measured in the same rounds.
+    #[must_use]
+    pub fn ratio_to(&self, others: &Self) -> f64 {
+        let pairs = self.0.iter().zip(&others.0);
+        Self(pairs.map(|(own, other)| own / other).collect()).p50()
+    }
+
     /// The largest.
     #[must_use]
     pub fn max(&self) -> f64 {
@@ -65,10 +72,13 @@ pub enum Goal {
 }
 
 impl Goal {
-    fn text(self) -> String {
+    /// Formats the goal, and whether `value` meets it.
+    #[must_use]
+    pub fn verdict(self, value: f64) -> String {
+        let met = if self.met(value) { "met" } else { "not met" };
         match self {
-            Self::AtMost(limit) => format!("≤ {}", number(limit)),
-            Self::AtLeast(limit) => format!("≥ {}", number(limit)),
+            Self::AtMost(limit) => format!("≤ {}: {met}", number(limit)),
+            Self::AtLeast(limit) => format!("≥ {}: {met}", number(limit)),
         }
     }
 
@@ -82,6 +92,17 @@ impl Goal {
     }
 }
 
+/// A result that is compared with the recorded one; see [`super::baseline`].
+#[derive(Clone, Debug)]
+pub struct Headline {
+    /// The name under which it is recorded.
+    pub name: String,
+    /// The result.
+    pub value: f64,
+    /// The goal, which also says whether more is better.
+    pub goal: Goal,
+}
+
 /// One table of the report, with the machine conditions during its measurement.
 #[derive(Debug)]
 pub struct Section {
@@ -89,6 +110,7 @@ pub struct Section {
     header: Vec<String>,
     rows: Vec<Vec<String>>,
     notes: Vec<String>,
+    headlines: Vec<Headline>,
     figures: serde_json::Map<String, Value>,
     conditions: Option<Conditions>,
 }
@@ -102,6 +124,7 @@ impl Section {
             header: header.iter().map(|&column| column.to_owned()).collect(),
             rows: Vec::new(),
             notes: Vec::new(),
+            headlines: Vec::new(),
             figures: serde_json::Map::new(),
             conditions: None,
         }
@@ -115,14 +138,7 @@ impl Section {
 
     /// Adds a row to a table created by [`Section::with_percentiles`].
     pub fn add_samples(&mut self, name: &str, samples: &Samples, goal: Option<Goal>) {
-        let goal_text = goal.map_or_else(String::new, |goal| {
-            let met = if goal.met(samples.p50()) {
-                "met"
-            } else {
-                "not met"
-            };
-            format!("{}: {met}", goal.text())
-        });
+        let goal_text = goal.map_or_else(String::new, |goal| goal.verdict(samples.p50()));
         self.row(vec![
             name.to_owned(),
             number(samples.p50()),
@@ -138,6 +154,12 @@ impl Section {
                 "samples": samples.0,
             }),
         );
+    }
+
+    /// Adds a result to the summary at the end of the report.
+    pub fn headline(&mut self, name: impl Into<String>, value: f64, goal: Goal) {
+        let name = name.into();
+        self.headlines.push(Headline { name, value, goal });
     }
 
     /// Adds a row.
@@ -160,7 +182,7 @@ impl Section {
         self.conditions = Some(conditions);
     }
 
-    fn markdown(&self) -> String {
+    pub(super) fn markdown(&self) -> String {
         let mut text = format!("### {}\n\n", self.title);
         let line = |cells: &[String]| format!("| {} |\n", cells.join(" | "));
         if !self.rows.is_empty() {
@@ -202,6 +224,13 @@ impl Report {
     pub fn add(&mut self, section: Section) {
         println!("{}", section.markdown());
         self.sections.push(section);
+    }
+
+    /// Returns the headline results of all sections.
+    #[must_use]
+    pub fn headlines(&self) -> Vec<Headline> {
+        let all = self.sections.iter().flat_map(|section| &section.headlines);
+        all.cloned().collect()
     }
 
     /// Renders all sections as Markdown.

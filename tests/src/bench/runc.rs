@@ -1,4 +1,4 @@
-//! Baseline for start times: containers started by `runc` alone, without network, logs or cluster.
+//! Baseline for start times: containers started by `runc` or `crun` alone, without network, logs or cluster.
 
 use std::fs;
 use std::time::Instant;
@@ -65,7 +65,7 @@ impl<'a> Bundles<'a> {
                 bundle.join("start"),
                 format!(
                     "mount -t overlay overlay -o lowerdir={},upperdir={own}/upper,workdir={own}/work {own}/rootfs\n\
-                     runc --root {DIR}/state run -d --bundle {own} bare{number} </dev/null >/dev/null 2>{own}/error || \
+                     $1 --root {DIR}/state run -d --bundle {own} bare{number} </dev/null >/dev/null 2>{own}/error || \
                      {{ cat {own}/error >&2; exit 1; }}\n",
                     lower.join(":")
                 ),
@@ -74,24 +74,29 @@ impl<'a> Bundles<'a> {
         Ok(bundles)
     }
 
-    /// Starts `count` containers, two at a time, then removes them. Returns the seconds to start.
+    /// Starts `count` containers with `runtime`, two at a time, then removes them. Returns the
+    /// seconds to start.
     ///
     /// # Errors
     /// Fails if a container does not start.
-    pub(super) fn start(&self, count: usize) -> Result<f64> {
+    pub(super) fn start(&self, runtime: &str, count: usize) -> Result<f64> {
+        let numbers = format!("seq 0 {}", count - 1);
         let begin = Instant::now();
-        let start = format!("seq 0 {} | xargs -P 2 -I N sh {DIR}/N/start", count - 1);
-        let started = self.cluster.host_sh(self.host, &start);
+        let started = self.run(&format!(
+            "{numbers} | xargs -P 2 -I N sh {DIR}/N/start {runtime}"
+        ));
         let took = begin.elapsed().as_secs_f64();
-        let removed = self.remove(count);
+        let removed = self.run(&format!(
+            "{numbers} | xargs -I N {runtime} --root {DIR}/state delete -f bareN"
+        ));
         started.and(removed).map(|()| took)
     }
 
-    fn remove(&self, count: usize) -> Result<()> {
-        let remove = format!(
-            "for n in $(seq 0 {}); do runc --root {DIR}/state delete -f bare$n; umount {DIR}/$n/rootfs; done",
-            count - 1
-        );
-        self.cluster.host_sh(self.host, &remove).map(drop)
+    /// Runs a script in a new mount namespace, so that its mounts end with it. crun refuses to run
+    /// on a host with both cgroup versions, so the namespace hides version 2.
+    fn run(&self, script: &str) -> Result<()> {
+        let hide = "[ ! -d /sys/fs/cgroup/unified ] || umount /sys/fs/cgroup/unified";
+        let script = format!("unshare --mount sh -c '{hide}; {script}'");
+        self.cluster.host_sh(self.host, &script).map(drop)
     }
 }

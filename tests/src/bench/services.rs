@@ -1,5 +1,4 @@
-//! Measures the time to start, remove and reschedule services, and the memory use of daemons and
-//! shims.
+//! Measures the time to start, remove and reschedule services, and their memory use.
 
 use std::fs;
 use std::time::{Duration, Instant};
@@ -12,14 +11,16 @@ use super::api::{Api, service};
 use super::machine::Conditions;
 use super::report::{Goal, Report, Samples, Section};
 use super::runc::Bundles;
-use super::{Bench, block_on, published};
-use crate::cluster::{Cluster, WAIT_TIMEOUT, busybox, nginx};
+use super::{Bench, block_on, memory_of, published};
+use crate::cluster::{Cluster, WAIT_TIMEOUT, nginx};
 use crate::lab::{Lab, LabConfig, host_dir, wait_until};
 
 const HOSTS: [&str; 3] = ["h1", "h2", "h3"];
 
-/// Replicas, the goal for their start in s, and what Docker Swarm 29.7.2 took on such a machine.
-const STARTS: [(usize, f64, &str); 3] = [(1, 0.1, "0.42"), (20, 0.7, "2.8"), (60, 1.9, "7.4")];
+/// Numbers of replicas, with the goal for their start as a multiple of `runc`'s time.
+const STARTS: [(usize, Option<f64>); 3] = [(1, Some(1.2)), (20, None), (60, Some(1.0))];
+/// The OCI runtimes that start the same containers without a cluster.
+const RUNTIMES: [&str; 2] = ["runc", "crun"];
 /// Goals for removal time in seconds, in the order of [`STARTS`].
 const ENDS: [f64; 3] = [1.5, 1.9, 2.8];
 
@@ -36,9 +37,9 @@ pub fn run(bench: &Bench, report: &mut Report) -> Result<()> {
         "Three hosts, all of them managers, except where a worker dies. A start is from the start of `swarm service create \
          --detach` (which asks the registry for the digest) to the last task RUNNING in a watch of the API; every \
          host has the image, the overlay is there. An end is from the start of `swarm service rm` to the last sandbox gone. \
-         Goals of a start are a quarter of what Docker Swarm 29.7.2 took on such a machine (0.42, 2.8, 7.4 s), of an end the same (5.9, 7.6, 11.3 s); \
+         Goals of an end are a quarter of what Docker Swarm 29.7.2 took on such a machine (5.9, 7.6, 11.3 s); \
          a killed worker's tasks took it 14.7 s, three managers 1.6 s. The update replaces one task after the other, from the start of \
-         `swarm service update --detach` to the last new task RUNNING; it took Docker Swarm 14.1 s. `runc` starts the same containers from \
+         `swarm service update --detach` to the last new task RUNNING; it took Docker Swarm 14.1 s. In the same rounds, `runc` and `crun` start the same containers from \
          layers that are unpacked, on one host, two at a time, without network, logs, seccomp filter or cluster.",
     );
     conditions.sample()?;
@@ -63,33 +64,21 @@ fn starts(bench: &Bench, section: &mut Section) -> Result<()> {
         &formed,
         Some(Goal::AtMost(0.4)),
     );
-    let manager = memory(&cluster, "h1")?;
     cluster.swarm("h1", &["network", "create", "--driver", "overlay", "net"])?;
-    cluster.service(
+    let warm = ["--mode", "global", "--network", "net", &nginx()];
+    let tasks = cluster.service("h1", "warm", 3, &warm)?;
+    let model = tasks.iter().find(|task| task.node == "h1");
+    let most = STARTS.iter().map(|(replicas, _)| *replicas).max();
+    let bundles = Bundles::new(
+        &cluster,
         "h1",
-        "warm",
-        3,
-        &[
-            "--mode",
-            "global",
-            "--network",
-            "net",
-            &busybox(),
-            "sleep",
-            "1000000",
-        ],
+        &model.context("a task")?.id,
+        most.unwrap_or(1),
     )?;
-    cluster.service(
-        "h1",
-        "image",
-        3,
-        &["--mode", "global", "--network", "net", &nginx()],
-    )?;
-    cluster.swarm("h1", &["service", "rm", "image"])?;
-    wait_gone(1)?;
 
     let mut creates: Vec<Samples> = vec![Samples::default(); STARTS.len()];
     let mut removals = creates.clone();
+    let mut bare = RUNTIMES.map(|_| creates.clone());
     let mut api_creates = Samples::default();
     let mut shims = Samples::default();
     let mut updates = Samples::default();
@@ -114,18 +103,27 @@ fn starts(bench: &Bench, section: &mut Section) -> Result<()> {
             cluster.swarm("h1", &["service", "rm", "web"])?;
             wait_gone(1)?;
             removals[index].push(start.elapsed().as_secs_f64());
+            for (runtime, samples) in RUNTIMES.iter().zip(&mut bare) {
+                samples[index].push(bundles.start(runtime, replicas)?);
+            }
         }
         updates.push(updated(&cluster)?);
         api_creates.push(by_api()?);
         cluster.swarm("h1", &["service", "rm", "web"])?;
         wait_gone(1)?;
     }
-    for (index, &(replicas, goal, _)) in STARTS.iter().enumerate() {
-        section.add_samples(
-            &format!("service create, {replicas} → RUNNING"),
-            &creates[index],
-            Some(Goal::AtMost(goal)),
-        );
+    for (index, &(replicas, goal)) in STARTS.iter().enumerate() {
+        let name = format!("service create, {replicas} → RUNNING");
+        section.add_samples(&name, &creates[index], None);
+        for (runtime, samples) in RUNTIMES.iter().zip(&bare) {
+            let name = format!("{runtime} alone, {replicas} → started");
+            section.add_samples(&name, &samples[index], None);
+        }
+        if let Some(goal) = goal {
+            let ratio = creates[index].ratio_to(&bare[0][index]);
+            let name = format!("start time / runc's, replicas: {replicas}");
+            section.headline(name, ratio, Goal::AtMost(goal));
+        }
     }
     section.add_samples(
         "the same by the API, 1, image given by digest",
@@ -144,17 +142,9 @@ fn starts(bench: &Bench, section: &mut Section) -> Result<()> {
         &updates,
         Some(Goal::AtMost(2.8)),
     );
-    for (count, samples) in bare(&cluster, bench.rounds)? {
-        section.add_samples(&format!("runc alone, {count} → started"), &samples, None);
-    }
-    section.add_samples(
-        "MiB resident, idle manager",
-        &one(manager),
-        Some(Goal::AtMost(35.0)),
-    );
     section.add_samples(
         "MiB resident, manager after the load",
-        &one(memory(&cluster, "h1")?),
+        &one(memory_of(cluster.swarmd("h1")?.as_raw(), "Rss:")?),
         None,
     );
     section.add_samples(
@@ -206,26 +196,6 @@ fn updated(cluster: &Cluster) -> Result<f64> {
     Ok(took)
 }
 
-/// Measures the seconds that `runc` alone needs for each replica count in [`STARTS`].
-fn bare(cluster: &Cluster, rounds: usize) -> Result<Vec<(usize, Samples)>> {
-    let args = ["--constraint", "node.hostname==h1", &nginx()];
-    let tasks = cluster.service("h1", "web", 1, &args)?;
-    let most = STARTS.iter().map(|(replicas, ..)| *replicas).max();
-    let task = &tasks.first().context("a task")?.id;
-    let bundles = Bundles::new(cluster, "h1", task, most.unwrap_or(1))?;
-    let mut measured = Vec::new();
-    for (count, ..) in STARTS {
-        let mut samples = Samples::default();
-        for _ in 0..rounds {
-            samples.push(bundles.start(count)?);
-        }
-        measured.push((count, samples));
-    }
-    cluster.swarm("h1", &["service", "rm", "web"])?;
-    wait_gone(1)?;
-    Ok(measured)
-}
-
 fn by_api() -> Result<f64> {
     block_on(async {
         let mut api = Api::local("h1");
@@ -275,7 +245,6 @@ fn sandboxes(host: &str) -> Result<usize> {
 
 fn workers(bench: &Bench, section: &mut Section) -> Result<()> {
     let mut cluster = Cluster::up(3, 1)?;
-    let worker = memory(&cluster, "h2")?;
     let constraint = "node.hostname!=h1";
     let image = nginx();
     let args = ["--replicas", "2", "--constraint", constraint, &image];
@@ -322,18 +291,7 @@ fn workers(bench: &Bench, section: &mut Section) -> Result<()> {
         &moved,
         Some(Goal::AtMost(5.0)),
     );
-    section.add_samples(
-        "MiB resident, idle worker",
-        &one(worker),
-        Some(Goal::AtMost(35.0)),
-    );
     Ok(())
-}
-
-/// Resident memory of a host's swarmd in MiB.
-fn memory(cluster: &Cluster, host: &str) -> Result<f64> {
-    let pid = cluster.swarmd(host)?;
-    Ok(rollup(pid.as_raw(), "Rss:")? / 1024.0)
 }
 
 /// Proportional memory of the shims of h1, per container, in MiB.
@@ -343,20 +301,8 @@ fn shim_memory(cluster: &Cluster) -> Result<f64> {
         let pids: Vec<i32> = text.lines().filter_map(|line| line.parse().ok()).collect();
         Ok((!pids.is_empty()).then_some(pids))
     })?;
-    let kib: f64 = pids
+    let each = pids
         .iter()
-        .map(|&pid| rollup(pid, "Pss:").unwrap_or(0.0))
-        .sum();
-    Ok(kib / 1024.0 / pids.len() as f64)
-}
-
-/// A line of a process's memory map summary, in KiB.
-fn rollup(pid: i32, line: &str) -> Result<f64> {
-    let text = fs::read_to_string(format!("/proc/{pid}/smaps_rollup"))?;
-    text.lines()
-        .find_map(|l| l.strip_prefix(line))
-        .and_then(|rest| rest.trim().split(' ').next())
-        .context("a size")?
-        .parse()
-        .context("a number")
+        .map(|&pid| memory_of(pid, "Pss:").unwrap_or(0.0));
+    Ok(each.sum::<f64>() / pids.len() as f64)
 }

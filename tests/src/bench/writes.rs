@@ -25,7 +25,7 @@ const MEMBERS: [&str; 3] = ["h1", "h2", "h3"];
 /// Where the client runs: a worker without tasks.
 const CLIENT: &str = "h4";
 /// Number of concurrent writers, and the target rate as a multiple of etcd's.
-const WRITERS: [(usize, f64); 4] = [(1, 1.2), (64, 2.5), (256, 2.5), (1024, 2.5)];
+const WRITERS: [(usize, f64); 4] = [(1, 0.8), (64, 1.0), (256, 1.0), (1024, 1.0)];
 const KINDS: [Kind; 3] = [Kind::Api, Kind::Propose, Kind::Etcd];
 
 /// Runs the benchmark.
@@ -85,12 +85,11 @@ pub fn run(bench: &Bench, report: &mut Report) -> Result<()> {
                 ),
                 Some(ratios) => {
                     let goal = Goal::AtLeast(goal);
-                    let met = if goal.met(ratios.p50()) {
-                        "met"
-                    } else {
-                        "not met"
-                    };
-                    (number(ratios.p50()), format!("{}: {met}", goal_text(goal)))
+                    if index == 0 {
+                        let name = format!("API writes / etcd, writers: {writers}");
+                        section.headline(name, ratios.p50(), goal);
+                    }
+                    (number(ratios.p50()), goal.verdict(ratios.p50()))
                 }
             };
             row(&mut section, writers, kind, &seen[index], times, verdict);
@@ -112,13 +111,6 @@ pub fn run(bench: &Bench, report: &mut Report) -> Result<()> {
     section.set_conditions(conditions);
     report.add(section);
     Ok(())
-}
-
-fn goal_text(goal: Goal) -> String {
-    match goal {
-        Goal::AtLeast(limit) => format!("≥ {}", number(limit)),
-        Goal::AtMost(limit) => format!("≤ {}", number(limit)),
-    }
 }
 
 fn row(

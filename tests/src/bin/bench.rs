@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Result, bail, ensure};
 use clap::{Parser, Subcommand};
+use swarm_tests::bench::baseline::{self, Baseline};
 use swarm_tests::bench::load::LoadArgs;
 use swarm_tests::bench::report::Report;
 use swarm_tests::bench::{Bench, PARTS, Part, load, machine, overlay};
@@ -37,6 +38,12 @@ struct Args {
     /// The commit that is measured, for the heading
     #[arg(long, default_value = "unknown")]
     commit: String,
+    /// The file with the recorded results that the summary compares with
+    #[arg(long)]
+    baseline: Option<PathBuf>,
+    /// Write this run's results to the baseline file
+    #[arg(long, requires = "baseline")]
+    record: bool,
     /// Write every sample to this file
     #[arg(long)]
     json: Option<PathBuf>,
@@ -124,6 +131,10 @@ fn measure(args: Args) -> Result<()> {
         args.commit,
         machine::describe()
     ));
+    let mut recorded: Baseline = match &args.baseline {
+        Some(path) => serde_json::from_slice(&fs::read(path)?)?,
+        None => Baseline::new(),
+    };
     let mut failed = Vec::new();
     for part in parts {
         eprintln!("measuring {}: {}", part.name, part.about);
@@ -132,6 +143,14 @@ fn measure(args: Args) -> Result<()> {
             eprintln!("{}: {error:#}", part.name);
             failed.push(part.name);
         }
+    }
+    let headlines = report.headlines();
+    if !headlines.is_empty() {
+        report.add(baseline::compare(&headlines, &recorded));
+    }
+    if let Some(path) = args.baseline.filter(|_| args.record) {
+        baseline::record(&headlines, &mut recorded);
+        fs::write(path, serde_json::to_string_pretty(&recorded)? + "\n")?;
     }
     if let Some(path) = args.json {
         fs::write(&path, serde_json::to_vec_pretty(&report.json())?)?;

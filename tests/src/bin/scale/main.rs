@@ -6,7 +6,9 @@
 //! machine's cores. The run fails if a task, acknowledgement or session is missing.
 
 mod agents;
+mod growth;
 mod managers;
+mod specs;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -21,14 +23,14 @@ use swarm_agent::simulated::{LARGEST_MESSAGE, SimulatedAgent};
 use swarm_proto::TaskId;
 use swarm_proto::v1::control_client::ControlClient;
 use swarm_proto::v1::{
-    Annotations, ContainerSpec, CreateNetworkRequest, CreateServiceRequest, Filters,
-    GetTaskRequest, ListNodesRequest, NetworkAttachmentConfig, NetworkSpec, NodeState, Placement,
-    ReplicatedMode, ServiceMode, ServiceSpec, TaskSpec, UpdateServiceRequest, service_mode,
+    CreateNetworkRequest, Filters, GetTaskRequest, ListNodesRequest, NetworkSpec, NodeState,
+    Placement, UpdateServiceRequest,
 };
 use tonic::transport::Channel;
 
 use crate::agents::{AgentStats, Probe};
 use crate::managers::{MANAGERS, Managers};
+use crate::specs::{named, replicated, service};
 
 /// No message to an agent may be larger.
 const MESSAGE_LIMIT: usize = 1 << 20;
@@ -36,6 +38,9 @@ const MESSAGE_LIMIT: usize = 1 << 20;
 /// Measure how three managers scale on this machine, with simulated agents and no containers
 #[derive(Parser)]
 struct Args {
+    /// Instead, time everyday commands with 1,000 and with 10,000 tasks
+    #[arg(long)]
+    growth: bool,
     /// Simulated agents
     #[arg(long, default_value_t = 1_000)]
     agents: usize,
@@ -127,14 +132,17 @@ struct Scale {
 }
 
 async fn run(args: Args) -> Result<()> {
-    println!(
-        "simulated agents, no containers: {} agents, {} tasks, three managers",
-        args.agents, args.tasks
-    );
     let dir = tempfile::Builder::new()
         .prefix("swarm-scale-")
         .tempdir_in(&args.dir)?;
     let bin = swarm_tests::lab::bin_dir()?;
+    if args.growth {
+        return growth::run(dir.path(), &bin).await;
+    }
+    println!(
+        "simulated agents, no containers: {} agents, {} tasks, three managers",
+        args.agents, args.tasks
+    );
     let managers = Managers::form(dir.path(), &bin).await?;
     let mut scale = Scale {
         args,
@@ -601,49 +609,5 @@ impl Scale {
             begin.elapsed().as_secs_f64(),
         );
         Ok(())
-    }
-}
-
-fn named(name: &str) -> Annotations {
-    Annotations {
-        name: name.to_owned(),
-        ..Annotations::default()
-    }
-}
-
-fn replicated(replicas: u64) -> ServiceMode {
-    ServiceMode {
-        mode: Some(service_mode::Mode::Replicated(ReplicatedMode {
-            replicas: Some(replicas),
-            autoscale: None,
-        })),
-    }
-}
-
-fn service(name: String, replicas: u64, network: Option<String>) -> CreateServiceRequest {
-    CreateServiceRequest {
-        spec: Some(ServiceSpec {
-            annotations: Some(named(&name)),
-            task: Some(
-                TaskSpec {
-                    container: Some(ContainerSpec {
-                        image: "registry.example:5000/team/app:1.2.3".into(),
-                        env: vec!["MODE=production".into(), "LOG=info".into()],
-                        ..ContainerSpec::default()
-                    }),
-                    networks: network
-                        .into_iter()
-                        .map(|target| NetworkAttachmentConfig {
-                            target,
-                            ..NetworkAttachmentConfig::default()
-                        })
-                        .collect(),
-                    ..TaskSpec::default()
-                }
-                .into(),
-            ),
-            mode: Some(replicated(replicas)),
-            ..ServiceSpec::default()
-        }),
     }
 }

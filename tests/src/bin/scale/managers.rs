@@ -34,7 +34,8 @@ pub fn enter_private_network() -> Result<()> {
     mount(none, "/", none, MsFlags::MS_REC | MsFlags::MS_PRIVATE, none)?;
     let mut script =
         "ip link set lo up && ip link add mgr type bridge && ip link set mgr up".to_owned();
-    for number in 1..=MANAGERS {
+    // One more, for a manager that joins later.
+    for number in 1..=MANAGERS + 1 {
         script += &format!(" && ip addr add {}/24 dev mgr", host(number));
     }
     // Each agent's connection needs a local port, and a file descriptor at both ends.
@@ -68,11 +69,9 @@ impl Managers {
         let mut managers = Self {
             dir: dir.to_owned(),
             bin: bin.to_owned(),
-            running: (0..MANAGERS).map(|_| None).collect(),
+            running: (0..=MANAGERS).map(|_| None).collect(),
         };
-        for number in 1..=MANAGERS {
-            managers.start(number)?;
-        }
+        managers.start(1)?;
         let mut first = managers.local(1).await?;
         first
             .init(InitRequest {
@@ -84,24 +83,32 @@ impl Managers {
                 ..InitRequest::default()
             })
             .await?;
-        let tokens = managers.tokens().await?;
         for number in 2..=MANAGERS {
-            let mut other = managers.local(number).await?;
-            other
-                .join(JoinClusterRequest {
-                    token: tokens.manager.clone(),
-                    remotes: vec![addr(1)],
-                    advertise_addr: host(number),
-                    listen_addr: addr(number),
-                    availability: NodeAvailability::Drain.into(),
-                    ..JoinClusterRequest::default()
-                })
-                .await?;
-        }
-        for number in 1..=MANAGERS {
-            managers.serving(number).await?;
+            managers.add(number).await?;
         }
         Ok(managers)
+    }
+
+    /// Starts a manager and joins it to the first. Returns once it serves reads.
+    pub async fn add(&mut self, number: usize) -> Result<()> {
+        self.start(number)?;
+        let request = JoinClusterRequest {
+            token: self.tokens().await?.manager,
+            remotes: vec![addr(1)],
+            advertise_addr: host(number),
+            listen_addr: addr(number),
+            availability: NodeAvailability::Drain.into(),
+            ..JoinClusterRequest::default()
+        };
+        self.local(number).await?.join(request).await?;
+        self.serving(number).await
+    }
+
+    /// Returns a `swarm` command that talks to a manager.
+    pub fn cli(&self, number: usize) -> tokio::process::Command {
+        let mut command = tokio::process::Command::new(self.bin.join("swarm"));
+        command.arg("--socket").arg(self.socket(number));
+        command
     }
 
     pub async fn tokens(&self) -> Result<JoinTokens> {
