@@ -206,7 +206,9 @@ impl Service {
 /// Checks that `program` is a swarmd that runs on this host, accepts the configuration and supports
 /// in-place upgrades.
 async fn check(program: &Path, config: &Path) -> Result<(), String> {
-    let printed = run(program, &["--feature-level".as_ref()]).await?;
+    let printed = run(program, &["--feature-level".as_ref()]).await;
+    let printed =
+        printed.map_err(|why| format!("the uploaded file is not a working swarmd: {why}"))?;
     if !printed
         .trim()
         .parse()
@@ -224,6 +226,7 @@ async fn check(program: &Path, config: &Path) -> Result<(), String> {
     )
     .await
     .map(drop)
+    .map_err(|why| format!("the new swarmd does not accept the node's settings: {why}"))
 }
 
 /// Checks that `program` is the small shim of this build.
@@ -241,22 +244,15 @@ async fn run(program: &Path, args: &[&OsStr]) -> Result<String, String> {
         .args(args)
         .kill_on_drop(true)
         .output();
-    let output = timeout(CHECK_TIMEOUT, output).await.map_err(|_| {
-        format!(
-            "the new swarmd did not finish {} within {CHECK_TIMEOUT:?}",
-            args[0].display()
-        )
-    })?;
-    let output = output
-        .map_err(|error| format!("the new swarmd cannot be executed on the node: {error}"))?;
+    let output = timeout(CHECK_TIMEOUT, output).await;
+    let output = output.map_err(|_| format!("it did not finish within {CHECK_TIMEOUT:?}"))?;
+    let output = output.map_err(|error| format!("it cannot be executed on the node: {error}"))?;
     if !output.status.success() {
         let printed = String::from_utf8_lossy(&output.stderr);
-        return Err(format!(
-            "the new swarmd failed to run {} ({}): {}",
-            args[0].display(),
-            output.status,
-            printed.lines().next().unwrap_or_default()
-        ));
+        return Err(match printed.lines().next() {
+            Some(line) => line.to_owned(),
+            None => format!("it ended with {}", output.status),
+        });
     }
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }

@@ -59,6 +59,11 @@ fn upgrade_of_all_nodes_fails_no_request() -> Result<()> {
         cp $(command -v swarm-shim) /etc/swarm/",
     )?;
     cluster.script_fails("h1", "swarm upgrade --binary /bin/true", "not a swarmd")?;
+    cluster.script_fails(
+        "h1",
+        "swarm upgrade --binary /bin/false",
+        "not a working swarmd: it ended with",
+    )?;
     cluster.script("h1", UPGRADE)?;
     workload.ensure_undisturbed(&cluster)?;
     // The new build survives a restart, and can stop containers that the previous build started.
