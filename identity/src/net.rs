@@ -18,8 +18,8 @@ use tokio::net::{TcpListener, TcpStream};
 /// `TCP_USER_TIMEOUT`: how long sent data may stay unacknowledged before the connection is closed.
 ///
 /// The timeout detects a dead or unreachable host, but not a slow process, whose kernel still
-/// acknowledges data. Agents send one heartbeat per second, so when their manager dies they can
-/// reconnect to another one before they are marked Down after three seconds.
+/// acknowledges data. Agents send one heartbeat per second, so they notice a dead manager in about
+/// three seconds, and the leader gives them extra time to reach another.
 pub const UNACKNOWLEDGED_MAX: Duration = Duration::from_secs(2);
 
 /// Either end of a connection.
