@@ -66,7 +66,7 @@ pub struct DescriptionConfig {
     pub feature_level: Option<u32>,
     /// Whether containers that bind Docker's socket do not get swarmd's.
     pub foreign_docker_socket: bool,
-    /// The problems that are known at startup, and that only an operator can fix.
+    /// The reasons why the node cannot join overlay networks.
     pub problems: Vec<String>,
 }
 

@@ -51,6 +51,11 @@ pub trait Host: Send + Sync + 'static {
         None
     }
 
+    /// Describes the features that the host lacks, each with its remedy.
+    fn warnings(&self) -> Vec<String> {
+        Vec::new()
+    }
+
     /// Returns the node description, which stays up to date as the host changes.
     ///
     /// # Errors
@@ -116,6 +121,11 @@ impl Host for SystemHost {
         Some(run_dir.map_or(kernel, |created| created.max(kernel)))
     }
 
+    fn warnings(&self) -> Vec<String> {
+        let memory = swarm_runtime::missing_memory_controller();
+        memory.into_iter().map(str::to_owned).collect()
+    }
+
     fn disk_use(&self, dir: &Path) -> Option<DiskUse> {
         let found = statvfs(dir).ok()?;
         let unit = found.fragment_size();
@@ -129,11 +139,9 @@ impl Host for SystemHost {
 
     async fn describe(
         &self,
-        mut config: DescriptionConfig,
+        config: DescriptionConfig,
         dataplane: Arc<dyn Dataplane>,
     ) -> Result<HostDescription, DescriptionError> {
-        let problem = swarm_runtime::missing_memory_controller();
-        config.problems.extend(problem.map(str::to_owned));
         HostDescription::start(
             DescriptionConfig {
                 feature_level: Some(self.feature_level),

@@ -36,6 +36,7 @@ impl Node {
             hostname: self.env.hostname.clone(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
             now: Some(SystemTime::now().into()),
+            warnings: self.env.host.warnings(),
             booted_at: self.env.host.booted_at().map(Into::into),
             network_faults: self.env.dataplane.faults(),
             disks: self

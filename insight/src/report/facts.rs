@@ -12,6 +12,8 @@ use swarm_store::Member;
 const FAULTS_MAX: usize = 4096;
 /// Maximum number of disks accepted from one node.
 const DISKS_MAX: usize = 16;
+/// Maximum number of warnings accepted from one node.
+const WARNINGS_MAX: usize = 16;
 
 /// The information that each node reported, or the error from querying it, by node ID.
 pub type Hosts = BTreeMap<String, Result<HostFacts, String>>;
@@ -61,6 +63,8 @@ pub struct HostFacts {
     pub network_faults: Vec<Hop>,
     /// The error of the last scheduled backup; empty if there was none.
     pub backup_error: String,
+    /// The features that the host lacks, each with its remedy.
+    pub warnings: Vec<String>,
     /// When the host was started, by the local clock, as a duration since the Unix epoch.
     pub booted_at: Option<Duration>,
     /// The last log lines of failed tasks, by task ID.
@@ -81,6 +85,7 @@ impl HostFacts {
         let booted_at = theirs.zip(info.booted_at.as_ref().map(since_epoch));
         info.network_faults.truncate(FAULTS_MAX);
         info.disks.truncate(DISKS_MAX);
+        info.warnings.truncate(WARNINGS_MAX);
         Self {
             booted_at: booted_at
                 .map(|(now, booted)| sent.saturating_sub(now.saturating_sub(booted))),
@@ -91,6 +96,7 @@ impl HostFacts {
             disks: info.disks,
             network_faults: info.network_faults,
             backup_error: info.backup_error,
+            warnings: info.warnings,
         }
     }
 }

@@ -30,6 +30,10 @@ pub(super) fn check(state: &State, facts: &Facts, found: &mut Findings) {
         clock(node, host, found);
         disks(node, host, found);
         network_setup(state, node, host, found);
+        for warning in &host.warnings {
+            let advice = "fix this on the node's host";
+            found.add(Code::NodeProblem, objects::node(node), warning, advice);
+        }
         if !host.backup_error.is_empty() {
             let text = format!("scheduled backup failed: {}", host.backup_error);
             let advice = "fix the cause; the next backup that succeeds clears this finding";

@@ -271,6 +271,8 @@ fn a_missing_memory_cgroup_is_named_with_its_remedy() -> Result<()> {
     cluster.script("h1", hide)?;
     cluster.start("h1")?;
     cluster.wait_output("h1", "status", REMEDY)?;
+    // `swarm upgrade` rolls back if this check finds something new.
+    cluster.cli("h1", "net check")?;
     cluster.script("h1", &format!("docker info 2>&1 | grep {REMEDY}"))?;
     cluster.cli_fails("h1", "run --rm --memory 64m busybox true", REMEDY)?;
     cluster.cli("h1", "run --rm busybox true")?;
