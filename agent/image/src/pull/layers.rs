@@ -173,21 +173,27 @@ impl Puller {
         let failed = |err| write_error(&path, &err);
         let part = Part::open(&path, layer.size).await.map_err(failed)?;
         let follower = part.follow().await.map_err(failed)?;
-        let (guard, diff_id) = (Arc::new(guard), diff_id.to_owned());
-        let (digest, file) = (layer.digest.clone(), path.clone());
+        let (guard, progress) = (Arc::new(guard), part.progress.subscribe());
+        let unpack = |blob: Box<dyn Read + Send>| {
+            let (diff_id, digest, path) = (diff_id.to_owned(), layer.digest.clone(), path.clone());
+            self.spawn_locked(guard.clone(), move |store, limit| {
+                unpack_or_verify(store, blob, &diff_id, limit)?;
+                store.link_content(&digest, &path)?;
+                let _ = fs::remove_file(&path);
+                Ok(())
+            })
+        };
         // Unpacking succeeds only after the follower has seen the download verified.
-        let unpacking = self.spawn_locked(guard.clone(), move |store, limit| {
-            unpack_or_verify(store, follower, &diff_id, limit)?;
-            store.link_content(&digest, &file)?;
-            let _ = fs::remove_file(&file);
-            Ok(())
-        });
+        let unpacking = unpack(Box::new(follower));
         let downloaded = self.download(remote, layer, part).await;
         if downloaded.is_ok() {
             report_downloaded(remote, layer).await;
         }
-        let unpacked = unpacking.await;
+        let mut unpacked = unpacking.await;
         downloaded?;
+        if progress.borrow().has_restarted {
+            unpacked = unpack(Box::new(File::open(&path).map_err(failed)?)).await;
+        }
         if unpacked.is_err() {
             // The download is complete, so there is nothing to resume.
             let _ = tokio::fs::remove_file(&path).await;

@@ -8,14 +8,23 @@ use tokio::fs::{File, OpenOptions};
 use tokio::io::{AsyncReadExt, AsyncSeekExt, AsyncWriteExt};
 use tokio::sync::watch;
 
+/// How far a download is.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Progress {
+    /// Whether the file is complete and has the right digest.
+    is_verified: bool,
+    /// Whether data has been discarded, which a follower may have read.
+    pub has_restarted: bool,
+}
+
 /// A partial download, with the hash of its contents.
 pub(super) struct Part {
     pub path: PathBuf,
     pub size: u64,
     file: File,
     hash: Sha256,
-    /// Whether the file is complete and has the right digest. Also notifies when the file grows.
-    is_verified: watch::Sender<bool>,
+    /// Also notifies when the file grows.
+    pub progress: watch::Sender<Progress>,
 }
 
 impl Part {
@@ -28,7 +37,7 @@ impl Part {
             size: 0,
             file: options.open(path).await?,
             hash: Sha256::new(),
-            is_verified: watch::Sender::new(false),
+            progress: watch::Sender::default(),
         };
         let mut buffer = vec![0; 128 << 10];
         while let count @ 1.. = part.file.read(&mut buffer).await? {
@@ -45,7 +54,7 @@ impl Part {
     pub async fn follow(&self) -> io::Result<Follower> {
         Ok(Follower {
             file: File::open(&self.path).await?.into_std().await,
-            is_verified: self.is_verified.subscribe(),
+            progress: self.progress.subscribe(),
         })
     }
 
@@ -54,12 +63,14 @@ impl Part {
         self.size += bytes.len() as u64;
         self.file.write_all(bytes).await?;
         // The write continues in the background. Followers find it at the next notification.
-        self.is_verified.send_replace(false);
+        self.progress.send_modify(|_| {});
         Ok(())
     }
 
-    /// Starts over. Followers keep their position, and go on once the file has passed it again.
+    /// Starts over. If that discards data, the followers fail.
     pub async fn clear(&mut self) -> io::Result<()> {
+        self.progress
+            .send_modify(|it| it.has_restarted |= self.size > 0);
         (self.hash, self.size) = (Sha256::new(), 0);
         self.file.set_len(0).await?;
         self.file.rewind().await.map(drop)
@@ -77,27 +88,30 @@ impl Part {
         if !is_right {
             let _ = tokio::fs::remove_file(&self.path).await;
         }
-        self.is_verified.send_replace(is_right);
+        self.progress.send_modify(|it| it.is_verified = is_right);
         Ok(is_right)
     }
 }
 
 /// A blocking reader of a [`Part`]. It reports the end of the file only after the download has been
-/// verified, and fails if the download ends in any other way.
+/// verified, and fails if the download starts over or ends in any other way.
 pub(super) struct Follower {
     file: std::fs::File,
-    is_verified: watch::Receiver<bool>,
+    progress: watch::Receiver<Progress>,
 }
 
 impl Read for Follower {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         loop {
-            let is_verified = *self.is_verified.borrow_and_update();
+            let progress = *self.progress.borrow_and_update();
+            if progress.has_restarted {
+                return Err(io::Error::other("the download has started over"));
+            }
             let count = self.file.read(buffer)?;
-            if count > 0 || is_verified || buffer.is_empty() {
+            if count > 0 || progress.is_verified || buffer.is_empty() {
                 return Ok(count);
             }
-            futures::executor::block_on(self.is_verified.changed())
+            futures::executor::block_on(self.progress.changed())
                 .map_err(|_| io::Error::other("the download did not complete"))?;
         }
     }
@@ -105,34 +119,43 @@ impl Read for Follower {
 
 #[cfg(test)]
 mod tests {
+    use tokio::task::JoinHandle;
+
     use super::*;
     use crate::store::digest_of;
 
-    /// Downloads "ab", starts over, downloads "abcd" and verifies it against `expected`. Returns
-    /// what a follower has read meanwhile.
-    async fn followed(expected: Option<&[u8]>) -> io::Result<Vec<u8>> {
-        let dir = tempfile::tempdir().unwrap();
-        let mut part = Part::open(&dir.path().join("part"), 4).await.unwrap();
+    /// Starts a download with "ab". Returns it, and the thread of a follower that has read that much.
+    async fn begin(dir: &Path) -> (Part, JoinHandle<io::Result<Vec<u8>>>) {
+        let mut part = Part::open(&dir.join("part"), 4).await.unwrap();
+        part.clear().await.unwrap();
         let mut follower = part.follow().await.unwrap();
         part.append(b"ab").await.unwrap();
         part.flush().await.unwrap();
         let mut read = vec![0; 2];
         follower.read_exact(&mut read).unwrap();
-        let rest =
-            tokio::task::spawn_blocking(move || follower.read_to_end(&mut read).map(|_| read));
-        part.clear().await.unwrap();
-        part.append(b"abcd").await.unwrap();
-        match expected {
-            Some(expected) => _ = part.verify(4, &digest_of(expected)).await.unwrap(),
-            None => drop(part),
-        }
-        rest.await.unwrap()
+        let rest = move || follower.read_to_end(&mut read).map(|_| read);
+        (part, tokio::task::spawn_blocking(rest))
     }
 
     #[tokio::test]
     async fn a_follower_reads_during_the_download_and_ends_only_with_a_verified_one() {
-        assert_eq!(followed(Some(b"abcd")).await.unwrap(), b"abcd");
-        assert!(followed(Some(b"abcX")).await.is_err());
-        assert!(followed(None).await.is_err());
+        for (rest, is_right) in [(b"cd", true), (b"cX", false)] {
+            let dir = tempfile::tempdir().unwrap();
+            let (mut part, follower) = begin(dir.path()).await;
+            part.append(rest).await.unwrap();
+            assert_eq!(part.verify(4, &digest_of(b"abcd")).await.unwrap(), is_right);
+            let read = follower.await.unwrap().ok();
+            assert_eq!(read, is_right.then(|| b"abcd".to_vec()));
+        }
+    }
+
+    #[tokio::test]
+    async fn a_follower_fails_if_it_may_have_read_other_bytes_than_the_verified_ones() {
+        let dir = tempfile::tempdir().unwrap();
+        let (mut part, follower) = begin(dir.path()).await;
+        part.clear().await.unwrap();
+        part.append(b"XYcd").await.unwrap();
+        assert!(part.verify(4, &digest_of(b"XYcd")).await.unwrap());
+        assert!(follower.await.unwrap().is_err());
     }
 }
