@@ -6,9 +6,12 @@ use std::process::Command;
 use std::{env, fs, io};
 
 fn main() -> io::Result<()> {
-    println!("cargo:rerun-if-changed=src");
     let mut hasher = DefaultHasher::new();
-    hash_tree(Path::new("src"), &mut hasher)?;
+    // The lock file stands for the libraries, such as libcontainer.
+    for source in ["src", "../sys/src", "../../Cargo.lock"] {
+        println!("cargo:rerun-if-changed={source}");
+        hash_tree(Path::new(source), &mut hasher)?;
+    }
     println!("cargo:rustc-env=SWARM_SHIM_ID={:016x}", hasher.finish());
     link_libseccomp()
 }

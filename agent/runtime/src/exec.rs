@@ -19,7 +19,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
 use super::shim::exec::{self, ExecRequest, MAX_FRAME, frame, take_frame};
-use super::shim::program::Program;
+use super::shim::program::Shims;
 use super::shim::stdio;
 use super::{ExecConfig, ExecInput, ExecOutput, ExecSession, RuntimeError};
 use crate::timing::SHIM_TIMEOUT;
@@ -45,7 +45,7 @@ fn failed(reason: impl std::fmt::Display) -> RuntimeError {
 /// be spawned. If the process itself cannot start, the session yields an error message and exit
 /// code 126, or 127 if the program does not exist.
 pub(super) async fn start(
-    program: &Program,
+    shims: &Shims,
     dir: &Path,
     group: String,
     config: ExecConfig,
@@ -77,7 +77,7 @@ pub(super) async fn start(
     }
     let (ours, theirs) = std::os::unix::net::UnixStream::pair().map_err(failed)?;
     ours.set_nonblocking(true).map_err(failed)?;
-    let mut shim = Command::from(program.command())
+    let mut shim = Command::from(shims.command())
         .arg(exec::COMMAND)
         .arg(dir)
         .stdin(OwnedFd::from(theirs))

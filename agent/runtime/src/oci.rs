@@ -40,7 +40,7 @@ use super::logs::file::LogLimits;
 use super::logs::follow;
 use super::logs::retained::RetainedLogs;
 use super::logs::send::Senders;
-use super::shim::program::Program;
+use super::shim::program::Shims;
 use super::shim::record::{self, names, read_exit};
 use super::spec::cdi;
 use super::spec::host::HostFacts;
@@ -134,7 +134,7 @@ impl RuntimeConfig {
 pub struct OciRuntime {
     config: RuntimeConfig,
     images: ImageService,
-    shim: Program,
+    shims: Shims,
     /// Mutexes that serialise the operations on each container, by container ID, and the filling
     /// of each volume, by path.
     steps: Mutex<HashMap<String, Weak<tokio::sync::Mutex<()>>>>,
@@ -196,10 +196,10 @@ impl OciRuntime {
         ] {
             private_dir(&dir).map_err(|err| failed(&dir, &err))?;
         }
-        let shim = Program::select(&config.shim_exe);
+        let shims = Shims::open(&config.shim_exe);
         Ok(Self {
             images,
-            shim: shim.map_err(|err| failed(&config.shim_exe, &err))?,
+            shims: shims.map_err(|err| failed(&config.shim_exe, &err))?,
             config,
             steps: Mutex::default(),
             attachments: Mutex::default(),
@@ -494,7 +494,7 @@ impl Runtime for OciRuntime {
                 reason: "the container is not running".to_owned(),
             });
         }
-        exec::start(&self.shim, &dir, self.cgroup(owner), config).await
+        exec::start(&self.shims, &dir, self.cgroup(owner), config).await
     }
 
     fn paused_for_backup(&self) -> Option<tokio::sync::watch::Receiver<BTreeSet<Owner>>> {

@@ -7,7 +7,7 @@ use tokio::process::{Child, Command};
 
 use crate::cgroup;
 use crate::error::{RuntimeError, failed};
-use crate::shim::program::Program;
+use crate::shim::program::Shims;
 
 /// The first argument of a watchdog. The cgroups follow.
 pub(crate) const COMMAND: &str = "thaw-on-exit";
@@ -18,10 +18,10 @@ pub(crate) struct Watchdog(Child);
 
 impl Watchdog {
     pub fn start(
-        program: &Program,
+        shims: &Shims,
         groups: impl Iterator<Item = String>,
     ) -> Result<Self, RuntimeError> {
-        let child = Command::from(program.command())
+        let child = Command::from(shims.command())
             .arg(COMMAND)
             .args(groups)
             .stdin(Stdio::piped())

@@ -138,7 +138,7 @@ impl Hold<'_> {
         }
         let runtime = self.runtime;
         let groups = owners.iter().map(|owner| runtime.cgroup(owner));
-        self.watchdog = Some(Watchdog::start(&runtime.shim, groups)?);
+        self.watchdog = Some(Watchdog::start(&runtime.shims, groups)?);
         runtime.holds.paused.send_replace(owners.clone());
         for owner in &owners {
             runtime.pause(owner).await?;

@@ -40,7 +40,7 @@ impl OciRuntime {
         files: &[ContainerFile],
     ) -> Result<(), RuntimeError> {
         let failed = failed_to_create;
-        let mut child = Command::from(self.shim.command())
+        let mut child = Command::from(self.shims.command())
             .arg(container::COMMAND)
             .arg(dir)
             .stdin(match files {

@@ -9,6 +9,7 @@ use std::os::fd::{AsRawFd as _, OwnedFd};
 use std::os::unix::process::CommandExt as _;
 use std::path::Path;
 use std::process::Command;
+use std::time::SystemTime;
 
 use nix::fcntl::{FcntlArg, SealFlag, fcntl};
 use nix::sys::memfd::{MFdFlags, memfd_create};
@@ -17,38 +18,65 @@ use super::rootfs::copy_of;
 
 /// The file name of the small shim, which is installed next to `swarmd`.
 pub const NAME: &str = "swarm-shim";
-/// A hash of this crate's source code. The agent uses a small shim only if both have the same,
+/// A hash of the shim's source code. The agent uses a small shim only if both have the same,
 /// because a shim of another build could ignore parts of a container's configuration.
 pub const ID: &str = env!("SWARM_SHIM_ID");
 /// The argument that makes the small shim print its [`ID`].
 pub const ID_FLAG: &str = "--id";
 
-/// An open, read-only executable. Replacing the file on disk does not affect it.
+/// The programs that can run as a shim.
 #[derive(Debug)]
-pub(crate) struct Program(OwnedFd);
+pub(crate) struct Shims {
+    /// The small shim, and its modification time when its ID was checked.
+    small: Option<(Program, SystemTime)>,
+    /// The agent's own binary, which has the same code but needs more memory per container.
+    host: Program,
+}
 
-impl Program {
-    /// Opens the small shim next to `host`. If it is missing or of another build, opens `host`,
-    /// which contains the same code but needs more memory per container.
-    pub fn select(host: &Path) -> io::Result<Self> {
+impl Shims {
+    /// Opens `host`, and the small shim next to it unless that is missing or of another build.
+    pub fn open(host: &Path) -> io::Result<Self> {
         let path = host.with_file_name(NAME);
-        Self::open_matching(&path).or_else(|error| {
+        let small = open_small(&path).inspect_err(|error| {
             tracing::warn!(
                 path = %path.display(),
                 %error,
                 "cannot use swarm-shim, so each container needs more memory; install the swarm-shim of this build next to swarmd"
             );
-            Self::open(host)
+        });
+        Ok(Self {
+            small: small.ok(),
+            host: Program::open(host)?,
         })
     }
 
-    fn open_matching(path: &Path) -> io::Result<Self> {
-        let program = Self::open(path)?;
-        let printed = program.command().arg(ID_FLAG).output()?.stdout;
-        match printed.trim_ascii() == ID.as_bytes() {
-            true => Ok(program),
-            false => Err(io::Error::other("it belongs to another build")),
+    /// Returns a command that runs the small shim, or else the agent's binary. The small shim is
+    /// not used once it has been overwritten in place, which is possible while no container runs.
+    pub fn command(&self) -> Command {
+        match &self.small {
+            Some((small, checked)) if small.modified().ok() == Some(*checked) => small.command(),
+            _ => self.host.command(),
         }
+    }
+}
+
+fn open_small(path: &Path) -> io::Result<(Program, SystemTime)> {
+    let program = Program::open(path)?;
+    let modified = program.modified()?;
+    let printed = program.command().arg(ID_FLAG).output()?.stdout;
+    match printed.trim_ascii() == ID.as_bytes() {
+        true => Ok((program, modified)),
+        false => Err(io::Error::other("it belongs to another build")),
+    }
+}
+
+/// An open, read-only executable. Renaming another file over it has no effect on it.
+#[derive(Debug)]
+pub(super) struct Program(File);
+
+impl Program {
+    fn modified(&self) -> io::Result<SystemTime> {
+        self.0.metadata()?.modified()
     }
 
     /// Opens the executable at `path`.
@@ -57,7 +85,7 @@ impl Program {
         // Prefer a mount, whose pages the kernel can share with older shims and evict.
         read_only_mount(&file)
             .or_else(|_| sealed_copy(file))
-            .map(Self)
+            .map(|fd| Self(fd.into()))
     }
 
     /// Returns a command that runs the program in `/`, with an empty environment.
@@ -123,15 +151,18 @@ mod tests {
         assert!(shell.status().unwrap().success());
     }
 
-    fn name_of(program: &Program) -> String {
-        String::from_utf8(program.command().output().unwrap().stdout).unwrap()
+    fn name_of(mut command: Command) -> String {
+        String::from_utf8(command.output().unwrap().stdout).unwrap()
     }
 
     #[test]
     fn the_small_shim_is_used_only_if_it_is_of_the_same_build() {
         let dir = tempfile::tempdir().unwrap();
         let (host, shim) = (dir.path().join("swarmd"), dir.path().join(NAME));
-        let selected = || name_of(&Program::select(&host).unwrap());
+        let selected = || {
+            let shims = Shims::open(&host).unwrap();
+            name_of(shims.command())
+        };
         install(&host, "", "host");
         assert_eq!(selected(), "host\n");
         fs::write(&shim, "truncated").unwrap();
@@ -140,6 +171,21 @@ mod tests {
         assert_eq!(selected(), "host\n");
         install(&shim, ID, "small");
         assert_eq!(selected(), "small\n");
+    }
+
+    #[test]
+    #[ignore = "needs root"]
+    fn a_shim_that_is_overwritten_in_place_is_not_used() {
+        let dir = tempfile::tempdir().unwrap();
+        let (host, shim) = (dir.path().join("swarmd"), dir.path().join(NAME));
+        install(&host, "", "host");
+        install(&shim, ID, "small");
+        let shims = Shims::open(&host).unwrap();
+        let mut file = File::create(&shim).unwrap();
+        file.write_all(b"#!/bin/sh\necho other").unwrap();
+        file.set_modified(SystemTime::UNIX_EPOCH).unwrap();
+        drop(file);
+        assert_eq!(name_of(shims.command()), "host\n");
     }
 
     #[test]
@@ -153,6 +199,6 @@ mod tests {
             .write(true)
             .open(program.command().get_program());
         assert!(opened.and_then(|mut file| file.write_all(b"x")).is_err());
-        assert_eq!(name_of(&program), "old\n");
+        assert_eq!(name_of(program.command()), "old\n");
     }
 }
