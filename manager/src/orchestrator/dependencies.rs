@@ -84,10 +84,10 @@ fn is_met(state: &State, other: &Service, dependency: &Dependency) -> bool {
     }
 }
 
-/// Whether the task's container was started. As in Compose, its health does not matter: a task
-/// stays Starting until its health check passes.
+/// Whether the task is running, or has ended after it started. A task that is still Starting does
+/// not count, because it receives no traffic until its health check passes.
 fn has_started(task: &Task) -> bool {
-    task.state() >= TaskState::Starting && !was_rejected(task)
+    task.state() >= TaskState::Running && !was_rejected(task)
 }
 
 /// Whether the last task of every slot completed successfully, for a service that is not a job.

@@ -119,9 +119,13 @@ impl<'a> Pass<'a> {
     }
 
     /// Whether the task is a job's, is outdated, and still waits to start. No rolling update reaches
-    /// it, so it is replaced at once. A task that has started is left to finish.
+    /// it, so it is replaced at once. A task that its node has been told to run is left to finish:
+    /// it may have started since the node's last report.
     fn is_obsolete(&self, task: &Task) -> bool {
-        task.run > 0 && is_wanted(task) && task.state() < TaskState::Starting && self.is_dirty(task)
+        let is_held =
+            task.desired_state() < TaskState::Running && task.state() < TaskState::Starting;
+        let waits = is_held || task.state() < TaskState::Assigned;
+        task.run > 0 && is_wanted(task) && waits && self.is_dirty(task)
     }
 
     /// Whether the task keeps its slot, instead of being replaced, although its node is down.

@@ -191,6 +191,40 @@ fn an_update_lets_the_started_tasks_of_a_scheduled_job_finish() {
 }
 
 #[test]
+fn an_update_does_not_stop_a_task_that_its_node_may_have_started() {
+    for reported in [TaskState::Assigned, TaskState::Preparing, TaskState::Ready] {
+        let mut world = TestCluster::new(1);
+        scheduled(&mut world, Overlap::Skip);
+        world.pass_time(200);
+        world.managers();
+        let task = world.tasks("s").remove(0);
+        world.report(&task.id, reported);
+        world.set_image("s", "v2");
+        world.settle();
+        assert_eq!(running_images(&world), ["v1"], "{reported:?}");
+        assert_eq!(world.tasks("s").len(), 1, "{reported:?}");
+    }
+}
+
+#[test]
+fn a_corrected_reservation_reaches_the_pending_task_of_a_global_job() {
+    let mut world = TestCluster::new(1);
+    scheduled(&mut world, Overlap::Skip);
+    world.change_service("s", |s| {
+        let mode = Some(service_mode::Mode::GlobalJob(GlobalJob {}));
+        s.spec.as_mut().unwrap().mode = Some(ServiceMode { mode });
+        let resources = task_spec(s).resources.get_or_insert_default();
+        resources.reservations.get_or_insert_default().memory_bytes = 1 << 50;
+    });
+    world.settle_for(201);
+    let task = world.tasks("s").remove(0);
+    assert!(task.node_id == "n0" && task.state() < TaskState::Assigned);
+    world.change_service("s", |s| task_spec(s).resources = None);
+    world.settle();
+    assert_eq!(finish(&mut world, "s"), 1);
+}
+
+#[test]
 fn a_scheduled_run_fails_after_its_last_attempt_and_the_next_run_starts() {
     let mut world = TestCluster::new(1);
     scheduled(&mut world, Overlap::Skip);
@@ -206,11 +240,12 @@ fn a_scheduled_run_fails_after_its_last_attempt_and_the_next_run_starts() {
 }
 
 #[test]
-fn a_dependency_has_started_once_its_container_has_whatever_its_health() {
+fn a_dependency_has_started_once_a_task_receives_traffic_or_has_exited() {
     for (state, is_met) in [
         (TaskState::Ready, false),
         (TaskState::Rejected, false),
-        (TaskState::Starting, true),
+        (TaskState::Starting, false),
+        (TaskState::Running, true),
         (TaskState::Failed, true),
     ] {
         let mut world = TestCluster::new(1);
