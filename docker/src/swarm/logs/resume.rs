@@ -17,6 +17,8 @@ use crate::response::ApiError;
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// How long to wait for the node, which may have to reboot.
 const RETRY_PERIOD: Duration = Duration::from_secs(300);
+/// How long a reopened log must stay open to count as resumed, if it has no new line.
+const RESUMED_AFTER: Duration = Duration::from_secs(30);
 const INTERRUPTED: &str = "log interrupted: the connection to the task's node was lost";
 
 /// A log as its node sends it.
@@ -30,6 +32,8 @@ struct Position {
     passed: usize,
     /// How many of those the node is still to repeat.
     repeated: usize,
+    /// When to give up on the last interruption; `None` once a new line has arrived.
+    deadline: Option<Instant>,
 }
 
 impl Position {
@@ -46,6 +50,7 @@ impl Position {
             rest,
             passed: 0,
             repeated: 0,
+            deadline: None,
         }
     }
 
@@ -56,16 +61,38 @@ impl Position {
         }
         let is_new = self.repeated == 0;
         match is_new {
-            true => self.passed += 1,
+            true => (self.passed, self.deadline) = (self.passed + 1, None),
             false => self.repeated -= 1,
         }
         is_new
     }
+
+    /// Records the failure of a stream that was `opened` at that time. Returns whether this is a new
+    /// interruption, rather than a failed attempt to resume after the last one.
+    fn interrupt(&mut self, opened: Instant, now: Instant) -> bool {
+        self.repeated = self.passed;
+        let is_new = self.deadline.is_none() || now >= opened + RESUMED_AFTER;
+        if is_new {
+            self.deadline = Some(now + RETRY_PERIOD);
+        }
+        is_new
+    }
+
+    fn may_retry(&self, now: Instant) -> bool {
+        self.rest.follow && self.deadline.is_some_and(|deadline| now < deadline)
+    }
 }
 
 enum State {
-    Reading(Batches),
+    /// Holds the stream, and the time at which it was opened.
+    Reading(Batches, Instant),
     Interrupted,
+}
+
+impl State {
+    fn opened(batches: Batches) -> Self {
+        Self::Reading(batches, Instant::now())
+    }
 }
 
 /// Returns the lines of `batches`, the response to `request`. An interruption becomes a remark,
@@ -78,35 +105,38 @@ pub(super) fn resumed<F: Future<Output = Result<Option<Batches>, ApiError>>>(
     is_cut_off: Arc<AtomicBool>,
 ) -> impl Stream<Item = LogLine> {
     let position = Position::start(request, SystemTime::now().into());
-    let start = (Some(State::Reading(batches)), position, reopen, is_cut_off);
+    let start = (Some(State::opened(batches)), position, reopen, is_cut_off);
     let lines = stream::unfold(
         start,
         |(state, mut position, reopen, is_cut_off)| async move {
             let (lines, state) = match state? {
-                State::Reading(mut batches) => match batches.next().await? {
+                State::Reading(mut batches, opened) => match batches.next().await? {
                     Ok(LogsResponse { mut lines }) => {
                         lines.retain(|line| position.advance(line));
-                        (lines, Some(State::Reading(batches)))
+                        (lines, Some(State::Reading(batches, opened)))
                     }
                     Err(status) => {
                         tracing::debug!(%status, task = position.rest.task, "a task's log stream was interrupted");
-                        let state = position.rest.follow.then_some(State::Interrupted);
-                        (vec![remark(INTERRUPTED)], state)
+                        let now = Instant::now();
+                        let is_new = position.interrupt(opened, now);
+                        let state = position.may_retry(now).then_some(State::Interrupted);
+                        let lines = match state {
+                            _ if is_new => vec![remark(INTERRUPTED)],
+                            Some(_) => Vec::new(),
+                            None => vec![unreadable(&status.into())],
+                        };
+                        (lines, state)
                     }
                 },
-                State::Interrupted => {
-                    position.repeated = position.passed;
-                    let deadline = Instant::now() + RETRY_PERIOD;
-                    loop {
-                        sleep(RETRY_INTERVAL).await;
-                        let opening = reopen(position.rest.clone());
-                        match opening.await {
-                            Ok(batches) => break (Vec::new(), batches.map(State::Reading)),
-                            Err(_) if Instant::now() < deadline => {}
-                            Err(error) => break (vec![unreadable(&error)], None),
-                        }
+                State::Interrupted => loop {
+                    sleep(RETRY_INTERVAL).await;
+                    let opening = reopen(position.rest.clone());
+                    match opening.await {
+                        Ok(batches) => break (Vec::new(), batches.map(State::opened)),
+                        Err(_) if position.may_retry(Instant::now()) => {}
+                        Err(error) => break (vec![unreadable(&error)], None),
                     }
-                }
+                },
             };
             // A complete log has returned above.
             is_cut_off.fetch_or(state.is_none(), Ordering::Relaxed);
@@ -148,7 +178,7 @@ mod tests {
         for cut in 0..=log.len() {
             let mut position = Position::start(LogsRequest::default(), at(9));
             assert!(log[..cut].iter().all(|line| position.advance(line)));
-            position.repeated = position.passed;
+            position.interrupt(Instant::now(), Instant::now());
             let since = position.rest.since.unwrap_or_default().seconds;
             let again = (0..log.len()).filter(|index| times[*index] >= since);
             let new: Vec<_> = again
@@ -166,6 +196,31 @@ mod tests {
         };
         let rest = Position::start(request, at(9)).rest;
         assert_eq!((rest.tail, rest.since), (None, Some(at(9))));
+    }
+
+    #[test]
+    fn only_a_new_line_or_a_lasting_stream_extends_the_deadline() {
+        let line = |seconds| LogLine {
+            timestamp: Some(at(seconds)),
+            ..LogLine::default()
+        };
+        for (second_line, open_for, is_resumed) in [
+            (1, RETRY_INTERVAL, false),
+            (2, RETRY_INTERVAL, true),
+            (1, RESUMED_AFTER, true),
+        ] {
+            let request = LogsRequest {
+                follow: true,
+                ..LogsRequest::default()
+            };
+            let (mut position, start) = (Position::start(request, at(9)), Instant::now());
+            position.advance(&line(1));
+            assert!(position.interrupt(start, start) && position.may_retry(start));
+            position.advance(&line(second_line));
+            let now = start + RETRY_PERIOD;
+            assert_eq!(position.interrupt(now - open_for, now), is_resumed);
+            assert_eq!(position.may_retry(now), is_resumed);
+        }
     }
 
     #[tokio::test]
