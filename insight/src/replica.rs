@@ -6,7 +6,7 @@ use std::time::Duration;
 use swarm_manager::clock::since_epoch;
 use swarm_manager::orchestrator::node_down::kept_until;
 use swarm_manager::orchestrator::view::{
-    created_at, ended_by_itself, has_ended, is_good, is_lost, is_wanted,
+    created_at, ended_by_itself, has_ended, is_good, is_lost, is_wanted, ran_for,
 };
 use swarm_proto::defaults::{RESTART_DELAYED, WAITS_FOR_SERVICE};
 use swarm_proto::v1::{RestartCondition, RestartPolicy, Task, TaskState, TaskStatus};
@@ -103,6 +103,15 @@ pub(crate) fn failures<'a>(tasks: &[&'a Arc<Task>]) -> Vec<&'a Arc<Task>> {
     tasks.iter().rev().filter(failed).copied().collect()
 }
 
+/// Counts the restarts that led to `task` since a task of its slot last ran stably. The task's own
+/// count may be higher: it is never reset if the policy has a maximum of attempts but no window.
+pub(crate) fn restarts_in_a_row(task: &Task, tasks: &[&Arc<Task>]) -> u32 {
+    let earlier = failures(tasks).into_iter().filter(|old| old.id != task.id);
+    let mut counted = earlier.zip(1..task.restarts);
+    let stable = counted.find(|(old, _)| ran_for(old).is_some_and(|ran| ran >= STABLE_AFTER));
+    stable.map_or(task.restarts, |(_, restarts)| restarts)
+}
+
 /// The failure after which a task was created.
 struct Failure {
     code: String,
@@ -110,24 +119,33 @@ struct Failure {
     how: String,
     /// Whether the program had started.
     began: bool,
+    /// Number of restarts in a row, including the one after this failure.
+    restarts: u32,
 }
 
 /// Returns the failure that `task` follows, or `None` if it is the first task or replaces one that
 /// the cluster has stopped. The restart count cannot tell, because a task that moves inherits it.
 fn failure_before(task: &Task, tasks: &[&Arc<Task>]) -> Option<Failure> {
     task.not_before.as_ref()?;
+    let restarts = restarts_in_a_row(task, tasks);
     let Some(last) = failures(tasks).first().copied() else {
         return Some(Failure {
             code: TASK_FAILED.to_owned(),
             how: "the previous task has failed, and is no longer in the task history".to_owned(),
             began: true,
+            restarts,
         });
     };
     let (code, how) = ending(last);
     let began = last.running_since.is_some()
         || exit_code(last).is_some()
         || [ENDED, "unhealthy"].contains(&code.as_str());
-    Some(Failure { code, how, began })
+    Some(Failure {
+        code,
+        how,
+        began,
+        restarts,
+    })
 }
 
 /// Computes a replica's state from its tasks, which are ordered oldest first.
@@ -197,7 +215,7 @@ fn running(view: &View<'_>, task: &Task, host: &str, failure: Option<&Failure>) 
     });
     let text = format!("runs on {host}{elapsed}");
     let current_state = match failure {
-        Some(last) if ran < STABLE_AFTER => restarted(task, last, &text),
+        Some(last) if ran < STABLE_AFTER => restarted(last, &text),
         _ => ReplicaState::healthy(text),
     };
     ReplicaState {
@@ -207,8 +225,8 @@ fn running(view: &View<'_>, task: &Task, host: &str, failure: Option<&Failure>) 
 }
 
 /// Describes a recently restarted task as unhealthy, citing the failure of its predecessor `last`.
-fn restarted(task: &Task, last: &Failure, text: &str) -> ReplicaState {
-    let text = format!("{text}, after {}: {}", in_a_row(task), last.how);
+fn restarted(last: &Failure, text: &str) -> ReplicaState {
+    let text = format!("{text}, after {}: {}", in_a_row(last.restarts), last.how);
     ReplicaState::failure(&last.code, &last.how, text)
 }
 
@@ -218,7 +236,7 @@ fn waiting(view: &View<'_>, task: &Task, failure: Option<&Failure>) -> ReplicaSt
     let Some(reason) = status.and_then(|status| status.reason.as_ref()) else {
         return match failure {
             Some(last) if restart_delay_left(view, task).is_some() => delayed(view, task, last),
-            Some(last) => restarted(task, last, "is waiting to be scheduled"),
+            Some(last) => restarted(last, "is waiting to be scheduled"),
             None => {
                 let text = "is waiting to be scheduled".to_owned();
                 ReplicaState::problem("pending", "waiting for a node", text)
@@ -268,7 +286,7 @@ fn starting(view: &View<'_>, task: &Task, host: &str, failure: Option<&Failure>)
     if task.desired_state() < TaskState::Running && status.state() >= TaskState::Ready {
         let text = format!("is ready on {host}, waiting for the previous task to stop");
         return match failure {
-            Some(last) => restarted(task, last, &text),
+            Some(last) => restarted(last, &text),
             None => ReplicaState::problem("replacing", "waiting for the previous task", text),
         };
     }
@@ -285,14 +303,16 @@ fn starting(view: &View<'_>, task: &Task, host: &str, failure: Option<&Failure>)
         for_duration(status.timestamp.as_ref(), view.now)
     );
     match failure {
-        Some(last) => restarted(task, last, &text),
+        Some(last) => restarted(last, &text),
         None => ReplicaState::problem("starting", doing, text),
     }
 }
 
 /// Describes a task that is waiting out the restart delay after a failure.
 fn delayed(view: &View<'_>, task: &Task, last: &Failure) -> ReplicaState {
-    let Failure { code, how, began } = last;
+    let Failure {
+        code, how, began, ..
+    } = last;
     let when = restart_delay_left(view, task).map_or_else(
         || "now".to_owned(),
         |left| format!("in {}", format_duration(left + Duration::from_secs(1))),
@@ -301,7 +321,10 @@ fn delayed(view: &View<'_>, task: &Task, last: &Failure) -> ReplicaState {
         true => "ended",
         false => "could not be started",
     };
-    let text = format!("{verb}: {how}; retrying {when}, after {}", in_a_row(task));
+    let text = format!(
+        "{verb}: {how}; retrying {when}, after {}",
+        in_a_row(last.restarts)
+    );
     ReplicaState::failure(code, how, text)
 }
 
@@ -359,9 +382,9 @@ fn gave_up(policy: &RestartPolicy) -> String {
     }
 }
 
-/// Formats a task's restart count, such as "3 restarts in a row".
-fn in_a_row(task: &Task) -> String {
-    match task.restarts {
+/// Formats a restart count, such as "3 restarts in a row".
+fn in_a_row(restarts: u32) -> String {
+    match restarts {
         0 | 1 => "1 restart".to_owned(),
         many => format!("{many} restarts in a row"),
     }

@@ -15,7 +15,7 @@ use super::facts::Facts;
 use super::findings::{Findings, Handle};
 use super::{networks, nodes, objects, volumes};
 use crate::display;
-use crate::replica::{current, failures, is_running};
+use crate::replica::{current, failures, is_running, restarts_in_a_row};
 use crate::service_health::Replica;
 use crate::view::View;
 
@@ -44,7 +44,9 @@ pub(super) fn of_replica(
 ) -> (Cause, Severity) {
     let state = &replica.state;
     // A crash loop stays an error while its task runs, or an alert on it would never fire.
-    let is_restarted_often = |task: &Task| is_running(task) && task.restarts >= CRASH_LOOP_RESTARTS;
+    let is_restarted_often = |task: &Task| {
+        is_running(task) && restarts_in_a_row(task, &replica.tasks) >= CRASH_LOOP_RESTARTS
+    };
     let is_looping = state.failed && replica.task().is_some_and(|task| is_restarted_often(task));
     let severity = if state.runs && !is_looping {
         Severity::Warning

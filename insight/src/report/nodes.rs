@@ -110,11 +110,12 @@ pub(super) fn down(state: &State, node: &Node, found: &mut Findings) -> Handle {
         1 => node.hostname(),
         _ => &node.id,
     };
-    let has_rejoined = namesakes.iter().any(|other| !is_lost(other));
+    let live: Vec<_> = namesakes.iter().filter(|other| !is_lost(other)).collect();
+    let has_rejoined = live.iter().any(|other| has_joined_since(other, node));
     let has_left = node.status.iter().any(|status| status.message == "left");
     let removal = removal_advice(state, node, reference);
     let (text, advice) = match has_left {
-        _ if has_rejoined => (
+        _ if !live.is_empty() => (
             "down, and another node has the same hostname",
             format!(
                 "if this is another host, start swarmd on it, and rename one of the two; if the host has joined again, {removal}"
@@ -140,6 +141,14 @@ pub(super) fn down(state: &State, node: &Node, found: &mut Findings) -> Handle {
     }
     record_outage(state, node, finding, found);
     finding
+}
+
+/// Whether `new` was created after `old` went down, so that both may be the same host. A status has
+/// no time of its own, so the last change of `old` stands for it.
+fn has_joined_since(new: &Node, old: &Node) -> bool {
+    let joined = new.meta.and_then(|meta| meta.created_at);
+    let changed = old.meta.and_then(|meta| meta.updated_at);
+    joined.as_ref().map(since_epoch) > changed.as_ref().map(since_epoch)
 }
 
 /// Says how to remove a node that is down, after replacing the volumes that its slots need.

@@ -14,7 +14,7 @@ use super::code::Code;
 use super::facts::Facts;
 use super::findings::{Findings, Handle};
 use super::{advice, jobs, objects, updates};
-use crate::replica::{exit_code, failures};
+use crate::replica::{exit_code, failures, restarts_in_a_row};
 use crate::service_health::{Replica, ServiceHealth, eligible_nodes, service_health};
 use crate::view::View;
 
@@ -111,7 +111,9 @@ fn check_service(
                 let advice = advice::for_replicas(code, service.name(), &first.state.brief);
                 let finding = found.add(code, objects::service(service), text, advice);
                 found[finding].set_severity(group.severity);
-                let restarts = first.task().map_or(0, |task| task.restarts);
+                let restarts = first
+                    .task()
+                    .map_or(0, |task| restarts_in_a_row(task, &first.tasks));
                 if code.is_failure() && restarts > 1 {
                     found[finding].detail(format!("{}: {restarts} restarts in a row", first.name));
                 }

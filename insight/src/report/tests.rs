@@ -15,7 +15,7 @@ use swarm_store::testing::{cluster, create, node, transaction};
 
 use self::combinations::COMBINATIONS;
 use self::situations::{HEALTHY, ONE_FAULT, Situation, TWO_FAULTS};
-use self::world::{World, set_mode};
+use self::world::{World, set_mode, task_spec};
 use super::{Facts, logs_needed, report};
 use crate::view::View;
 use crate::{forecast, metrics, why};
@@ -135,6 +135,30 @@ fn a_crash_loop_is_never_healthy_between_its_attempts() {
     assert_eq!(details, ["db.1: 4 restarts in a row", "| oops"]);
     world.wait(60);
     assert_eq!(report_of(&world).findings, []);
+}
+
+#[test]
+fn rare_crashes_are_no_crash_loop_although_the_policy_counts_them_all() {
+    let mut world = World::new();
+    world.deploy("api", &[], |spec| {
+        task_spec(spec).restart.get_or_insert_default().max_attempts = 10;
+    });
+    for (uptime, severity, detail) in [
+        (3600, Severity::Warning, "| oops"),
+        (3600, Severity::Warning, "| oops"),
+        (3600, Severity::Warning, "| oops"),
+        (0, Severity::Warning, "api.1: 2 restarts in a row"),
+        (0, Severity::Error, "api.1: 3 restarts in a row"),
+    ] {
+        world.wait(uptime);
+        world.exit("api", "non-zero-exit", 1);
+        world.wait(30);
+        let finding = report_of(&world).findings.remove(0);
+        assert_eq!(
+            (finding.severity(), &*finding.details[0]),
+            (severity, detail)
+        );
+    }
 }
 
 #[test]

@@ -62,7 +62,8 @@ pub fn updated_at(task: &Task) -> Duration {
 }
 
 /// Returns how long an ended task ran; `None` if it never did.
-pub(crate) fn ran_for(task: &Task) -> Option<Duration> {
+#[must_use]
+pub fn ran_for(task: &Task) -> Option<Duration> {
     let since = task.running_since.as_ref().map(since_epoch)?;
     Some(updated_at(task).saturating_sub(since))
 }

@@ -186,6 +186,19 @@ pub(super) const COMBINATIONS: &[Situation] = &[
         verdicts: &[("new", ""), ("shop", "")],
     },
     Situation {
+        name: "one of two workers with the same hostname is lost",
+        prepare: |world| {
+            world.facts.members.pop();
+            let mut node = Node::clone(world.state().node("h3").unwrap());
+            node.id = "clone".to_owned();
+            world.write(create(node));
+            world.wait(60);
+            world.lose("h3");
+        },
+        findings: &["error node-down node h3"],
+        verdicts: &[("clone", ""), ("shop", "")],
+    },
+    Situation {
         name: "a manager restarts for an upgrade",
         prepare: |world| {
             announce_upgrade(world, "h3");
