@@ -5,6 +5,7 @@ use swarm_proto::v1::{GetStackHistoryRequest, StackDeployment};
 use super::{nothing_in, services_of};
 use crate::daemon::Daemon;
 use crate::failure::Result;
+use crate::output;
 use crate::output::human::{ago, now};
 use crate::output::list::{self, Columns, Format, Row};
 
@@ -36,7 +37,7 @@ pub async fn run(flags: History, daemon: &Daemon) -> Result {
     let deployments = history.into_inner().deployments;
     // A stack that Docker's client has deployed has services, but no history.
     if deployments.is_empty() && services_of(daemon, &flags.stack).await?.is_empty() {
-        return Err(nothing_in(&flags.stack).into());
+        output::warn(&nothing_in(&flags.stack));
     }
     let rows: Vec<Row> = (deployments.iter().rev())
         .map(|one| row(one, &deployments))

@@ -178,6 +178,11 @@ impl Denial {
     }
 }
 
+fn out_of_scope(object: &Object) -> String {
+    let (kind, name) = (object.kind().word(), name_of(object));
+    format!("{kind} {name} does not have the labels of your role")
+}
+
 fn for_admins<T>(what: &str) -> Result<T, Denial> {
     Err(Denial::new(format!("{what} needs the admin role")))
 }
@@ -227,14 +232,7 @@ impl Deployer<'_> {
     /// may use.
     fn may_have(&self, object: &Object) -> Result<(), Denial> {
         if !is_within(self.rights, object) {
-            let labels = self.rights.labels.iter();
-            let flags = labels.map(|(key, value)| format!(" --label {key}={value}"));
-            return Err(Denial::new(format!(
-                "{} {} does not have the labels of your role: add{}",
-                object.kind().word(),
-                name_of(object),
-                flags.collect::<String>()
-            )));
+            return Err(Denial::new(out_of_scope(object)));
         }
         match &object.object {
             Some(Kind::Network(network)) => admin_network(network).map_or(Ok(()), for_admins),
@@ -248,6 +246,12 @@ impl Deployer<'_> {
                 part.actions.iter().try_for_each(|action| self.may(action))
             }
             Some(Kind::StackRevision(_)) => Ok(()),
+            _ if !is_within(self.rights, new) => {
+                let labels = self.rights.labels.iter();
+                let labels = labels.map(|(key, value)| format!("the label {key}={value}"));
+                let labels = labels.collect::<Vec<_>>().join(" and ");
+                Err(Denial::new(format!("{}: add {labels}", out_of_scope(new))))
+            }
             Some(Kind::Service(service)) => self.may_have(new).and_then(|()| self.may_run(service)),
             Some(Kind::Secret(_) | Kind::Config(_)) => {
                 self.may_have(new).and_then(|()| self.may_change_file(new))

@@ -99,8 +99,8 @@ const ON_A_MANAGER: &[(&str, i32, &str)] = &[
         "no such service: fra; did you mean far?",
     ),
     (
-        "swarm stack history none 2>&1",
-        1,
+        "swarm stack history none 2>&1 >/dev/null",
+        0,
         "nothing found in stack: none",
     ),
     (
@@ -347,7 +347,7 @@ fn roles_and_limits_apply_to_the_tasks_of_other_nodes() -> Result<()> {
         ensure!(listed.contains(" far ") == (user != "other"), "{listed}");
         if user == "other" {
             let create = format!("service create -d {remote} --name a1 {}", busybox());
-            cluster.cli_fails("h1", &create, "add --label team=b")?;
+            cluster.cli_fails("h1", &create, "add the label team=b")?;
             // Neither the error nor a suggestion reveals another team's service.
             for name in ["far", "fra"] {
                 let (_, error) =

@@ -8,7 +8,7 @@ use swarm_proto::v1::{
     VolumeOwnership, service_mode,
 };
 use swarm_store::Consensus as _;
-use swarm_store::testing::{create, network, node};
+use swarm_store::testing::{create, network, node, remove};
 use tonic::Code;
 
 use super::super::Control;
@@ -144,6 +144,21 @@ fn denied<T: std::fmt::Debug>(result: Result<T, Status>, why: &str) {
     let status = result.unwrap_err();
     assert_eq!(status.code(), Code::PermissionDenied, "{status}");
     assert!(status.message().contains(why), "{status}");
+}
+
+#[tokio::test]
+async fn a_label_is_suggested_only_for_what_the_user_writes() {
+    let fixture = Fixture::new();
+    let (root, dan) = (admin(&fixture), deployer(&fixture, "shop"));
+    let hint = format!("your role: add the label {STACK_LABEL}=shop;");
+    denied(make(&dan, spec("", "web", &[])).await, &hint);
+    let other = make(&root, spec("blog", "blog_web", &[])).await.unwrap();
+    let (state, principal) = (
+        dan.consensus.store().state(),
+        dan.principal.clone().unwrap(),
+    );
+    let removal = [remove(ObjectKind::Service, &other.id)];
+    denied(check(&state, &principal, &removal), "labels of your role;");
 }
 
 #[tokio::test]
