@@ -50,10 +50,11 @@ pub async fn why(services: &Services, section: &str, id: &str) -> Result<Value, 
     }))
 }
 
-/// Returns whether an event is a normal step in a task's life.
+/// Returns whether an event is a normal step in a task's life. That includes waiting for a node,
+/// which hundreds of tasks may report at once, and which the findings show.
 fn is_routine(event: &Happening) -> bool {
-    let failures = ["failed", "rejected", "orphaned", "unhealthy"];
-    event.kind() == ObjectKind::Task && !failures.contains(&event.action.as_str())
+    let waits = event.node_id.is_empty() && ["pending", "update"].contains(&event.action.as_str());
+    event.kind() == ObjectKind::Task && (waits || !event.is_task_problem())
 }
 
 /// Returns recent events, newest first, of the objects that `refs` name, or of all objects if it is
@@ -96,4 +97,32 @@ pub async fn events(
         })
     });
     Ok(shown.collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_failures_and_warnings_of_tasks_are_not_routine() {
+        for (action, node, detail, expected) in [
+            ("running", "h1", "", true),
+            ("assigned", "h1", "on h1", true),
+            ("complete", "h1", "the container exited with code 0", true),
+            ("pending", "", "no suitable node", true),
+            ("unhealthy", "h1", "", false),
+            ("running", "h1", "volume data is new and empty", false),
+            ("update", "h1", "volume data is new and empty", false),
+        ] {
+            let event = Happening {
+                kind: ObjectKind::Task.into(),
+                action: action.to_owned(),
+                detail: detail.to_owned(),
+                node: node.to_owned(),
+                node_id: node.to_owned(),
+                ..Happening::default()
+            };
+            assert_eq!(is_routine(&event), expected, "{event:?}");
+        }
+    }
 }

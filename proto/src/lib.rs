@@ -15,6 +15,7 @@ pub mod errors;
 mod explanation;
 pub mod extra_host;
 pub mod generic_resources;
+mod happening;
 mod hop;
 pub mod host;
 pub mod id;

@@ -94,15 +94,9 @@ fn filters(given: &[String]) -> std::result::Result<ParsedFilters, String> {
 }
 
 /// Returns whether an event matches a value of each key that has any, as in Docker. The manager
-/// sends the events that match any value, by the same rules.
+/// sends the events that match any value.
 fn matches_each_key(event: &Happening, keys: &[Vec<String>]) -> bool {
-    let is_about = |wanted: &String| {
-        event.id.starts_with(wanted)
-            // A move is named after all its volumes.
-            || event.name.split(", ").any(|name| name == wanted)
-            || [&event.node, &event.service_id, &event.node_id].contains(&wanted)
-            || (event.name.strip_prefix(wanted)).is_some_and(|rest| rest.starts_with('.'))
-    };
+    let is_about = |wanted: &String| event.is_about(wanted);
     (keys.iter()).all(|values| values.is_empty() || values.iter().any(is_about))
 }
 

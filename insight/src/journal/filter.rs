@@ -67,7 +67,7 @@ impl EventFilter {
             && (self.kinds.is_empty() || self.kinds.contains(&event.kind))
             && (self.actions.is_empty() || self.actions.contains(&event.action))
             && (!self.by_users || event.author.is_some())
-            && (self.refs.is_empty() || self.refs.iter().any(|wanted| is_about(event, wanted)))
+            && (self.refs.is_empty() || self.refs.iter().any(|wanted| event.is_about(wanted)))
     }
 
     /// Whether the request names the kind or action of a task's event, or the task itself.
@@ -79,17 +79,7 @@ impl EventFilter {
 
 /// Whether a task's event is an expected step without an error or a warning.
 fn is_routine_step(event: &Happening, is_job: bool) -> bool {
-    let (action, detail) = (event.action.as_str(), event.detail.as_str());
-    let place = detail.strip_prefix("on ").or(detail.strip_prefix("for "));
-    (detail.is_empty() || place == Some(&event.node))
+    let action = event.action.as_str();
+    !event.is_task_problem()
         && (ROUTINE_STEPS.contains(&action) || (is_job && ROUTINE_JOB_STEPS.contains(&action)))
-}
-
-/// Whether `wanted` is the name or ID of the event's object, or of its service or node.
-fn is_about(event: &Happening, wanted: &str) -> bool {
-    event.id.starts_with(wanted)
-        // A move is named after all its volumes.
-        || event.name.split(", ").any(|name| name == wanted)
-        || [&event.node, &event.service_id, &event.node_id].iter().any(|of| *of == wanted)
-        || (event.name.strip_prefix(wanted)).is_some_and(|rest| rest.starts_with('.'))
 }
