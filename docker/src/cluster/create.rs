@@ -101,15 +101,19 @@ async fn resolve(
     let (mut pins, mut volumes, mut of_nodes) = (Vec::new(), Vec::new(), Vec::new());
     let mut theirs: BTreeMap<(ReferenceKind, String), String> = BTreeMap::new();
     for (to, name) in named {
+        // Refer to an overlay by ID, because a bridge on the node may have the same name.
+        if to == ReferenceKind::Network
+            && let Some(overlay) = networks::overlay(&overlays, &name)
+        {
+            let id = overlay.id.clone();
+            theirs.insert((to, name), id);
+            continue;
+        }
         let local_name = match to {
             ReferenceKind::Container => {
                 let found = find::container(api, &name).await?;
                 pins.push((found.member.node.id.clone(), format!("container {name}")));
                 found.reference
-            }
-            // Refer to the overlay by ID, because a bridge on the node may have the same name.
-            ReferenceKind::Network if let Some(overlay) = networks::overlay(&overlays, &name) => {
-                overlay.id.clone()
             }
             ReferenceKind::Volume | ReferenceKind::Network => {
                 let (member, local_name) = members.split(&name);

@@ -231,10 +231,12 @@ impl Containers {
                 network.to_owned()
             }
             Ok(network) => network.id,
-            Err(_) if let Some(endpoint) = recorded => endpoint.network_id,
-            // The reference may name a network that no longer exists.
-            Err(_) if force => network.to_owned(),
-            Err(error) => return Err(error),
+            Err(error) => match recorded {
+                Some(endpoint) => endpoint.network_id,
+                // The reference may name a network that no longer exists.
+                None if force => network.to_owned(),
+                None => return Err(error),
+            },
         };
         self.change(reference, &view, Change::Disconnect { network, force })
             .await

@@ -80,11 +80,8 @@ pub fn plain(
                  networks work through other kinds of NAT"
             ),
         ),
-        Some((_, None))
-            if let Some(public) = peer.endpoints.first().map(SocketAddr::ip)
-                && public != *vtep =>
-        {
-            HopKind::Path.broken(
+        Some((_, None)) => match peer.endpoints.first().map(SocketAddr::ip) {
+            Some(public) if public != *vtep => HopKind::Path.broken(
                 format!(
                     "{hostname} ({vtep}) does not respond on UDP port {port} at its private address"
                 ),
@@ -92,12 +89,12 @@ pub fn plain(
                     "{open}. If {hostname} is in another private network with the same subnet, run \
                      `swarm node set-address {public} --data-path-addr {public}` on it"
                 ),
-            )
-        }
-        Some((_, None)) => HopKind::Path.broken(
-            format!("{hostname} ({vtep}) does not respond on UDP port {port}"),
-            open,
-        ),
+            ),
+            _ => HopKind::Path.broken(
+                format!("{hostname} ({vtep}) does not respond on UDP port {port}"),
+                open,
+            ),
+        },
     }]
 }
 
