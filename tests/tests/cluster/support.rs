@@ -17,7 +17,8 @@ pub(crate) trait Commands {
     /// Runs `swarm` and returns its exit code and stderr.
     fn try_cli(&self, host: &str, line: &str) -> Result<(Option<i32>, String)>;
 
-    /// Runs `swarm` and returns its exit code and its stdout and stderr, interleaved.
+    /// Runs `swarm` and returns its exit code and its stdout and stderr, interleaved. Leaves out the
+    /// progress lines, which appear only when the command is slow.
     fn try_cli_merged(&self, host: &str, line: &str) -> Result<(Option<i32>, String)>;
 
     /// Checks that `swarm` fails and prints `expected`.
@@ -65,7 +66,9 @@ impl Commands for Cluster {
 
     fn try_cli_merged(&self, host: &str, line: &str) -> Result<(Option<i32>, String)> {
         let shell = ["sh", "-c", "exec swarm \"$@\" >&2", "sh"];
-        with_args(&shell, line, |argv| self.attempt(host, argv))
+        let (code, output) = with_args(&shell, line, |argv| self.attempt(host, argv))?;
+        let lines = output.split_inclusive('\n');
+        Ok((code, lines.filter(|line| !is_progress(line)).collect()))
     }
 
     fn cli_fails(&self, host: &str, line: &str, expected: &str) -> Result<()> {
@@ -115,6 +118,14 @@ impl Commands for Cluster {
         let script = format!("swarm node ls >&2; [ $(swarm node ls | grep -c Ready) = {count} ]");
         self.wait_script(manager, &script).map(drop)
     }
+}
+
+/// Returns whether the line is one such as "Checking the network (5s)".
+fn is_progress(line: &str) -> bool {
+    let elapsed = line
+        .strip_suffix("s)\n")
+        .and_then(|line| line.rsplit_once(" ("));
+    elapsed.is_some_and(|(_, seconds)| seconds.parse::<u32>().is_ok())
 }
 
 /// Quotes `argument` so that it stays one argument in a command line.
