@@ -79,6 +79,7 @@ fn upgrade_of_all_nodes_fails_no_request() -> Result<()> {
         "timeout 60 swarm service update -q --force --update-parallelism 0 web",
     )?;
     for host in cluster.hosts() {
+        cluster.cli(&host, "run -d busybox sleep 1000")?;
         cluster.wait_script(
             &host,
             &shims_run_from(&cluster, &host, "builds/*/swarm-shim")?,
