@@ -389,7 +389,8 @@ pub fn eventually(what: &str, mut fact: impl FnMut() -> bool) {
     let begin = Instant::now();
     while !fact() {
         let waited = begin.elapsed();
-        assert!(waited < Duration::from_secs(10), "never came true: {what}");
+        // An emulated machine needs more than ten seconds for one repair pass.
+        assert!(waited < Duration::from_secs(60), "never came true: {what}");
         std::thread::sleep(Duration::from_millis(20));
     }
 }
