@@ -20,11 +20,11 @@ fn programs(cluster: &Cluster) -> Result<Vec<String>> {
     cluster.hosts().iter().map(of).collect()
 }
 
-/// Returns a script that checks that the host's shims run from this file in the data directory.
-fn shims_run_from(cluster: &Cluster, host: &str, file: &str) -> Result<String> {
+/// Returns a script that checks that the host's newest shim runs from this file in the data directory.
+fn newest_shim_is(cluster: &Cluster, host: &str, file: &str) -> Result<String> {
     let swarmd = cluster.swarmd(host)?;
     Ok(format!(
-        "for pid in $(pgrep --ns {swarmd} --nslist uts -x swarm-shim); do [ /proc/$pid/exe -ef /var/lib/swarm/{file} ]; found=1; done; [ $found ]"
+        "[ /proc/$(pgrep --newest --ns {swarmd} --nslist uts -x swarm-shim)/exe -ef /var/lib/swarm/{file} ]"
     ))
 }
 
@@ -40,7 +40,7 @@ fn a_build_with_the_shim_of_another_runs_containers_from_swarmd() -> Result<()> 
         "{output}"
     );
     cluster.create_service("h1", "web", 1, "nginx")?;
-    cluster.script("h1", &shims_run_from(&cluster, "h1", "builds/*/swarmd")?)?;
+    cluster.script("h1", &newest_shim_is(&cluster, "h1", "builds/*/swarmd")?)?;
     ensure!(cluster.sh("h1", "web.1", "echo here")? == "here\n");
     Ok(())
 }
@@ -82,7 +82,7 @@ fn upgrade_of_all_nodes_fails_no_request() -> Result<()> {
         cluster.cli(&host, "run -d busybox sleep 1000")?;
         cluster.wait_script(
             &host,
-            &shims_run_from(&cluster, &host, "builds/*/swarm-shim")?,
+            &newest_shim_is(&cluster, &host, "builds/*/swarm-shim")?,
         )?;
     }
     cluster
