@@ -136,7 +136,6 @@ enum Job {
         _pending: OwnedSemaphorePermit,
     },
     Vote(Vote, oneshot::Sender<io::Result<()>>),
-    Committed(Option<LogId>),
     Truncate(Option<LogId>, oneshot::Sender<io::Result<()>>),
     /// Purges up to this entry. The second field is the log's last index.
     Purge(LogId, u64),
@@ -221,6 +220,7 @@ impl LogStore {
         let writer = DiskWriter {
             last: found.last,
             purged: found.purged,
+            committed: found.committed,
             durable_term: found.vote.map_or(0, |vote| vote.leader_id().term),
             disk: disk.clone(),
             known: known.clone(),
@@ -377,8 +377,9 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), io::Error> {
+        // The writer saves it before its next sync. An earlier write would not be durable anyway.
         self.shared.known.lock().committed = committed;
-        self.enqueue(Job::Committed(committed)).await
+        Ok(())
     }
 
     async fn read_committed(&mut self) -> Result<Option<LogId>, io::Error> {
@@ -449,6 +450,8 @@ struct DiskWriter {
     /// The last written entry. It is durable once its batch has been synced.
     last: Option<LogId>,
     purged: Option<LogId>,
+    /// The last commit position that was saved.
+    committed: Option<LogId>,
     durable_term: u64,
     failed: Option<String>,
 }
@@ -468,7 +471,7 @@ impl DiskWriter {
             }
         }
         if self.failed.is_none()
-            && let Err(error) = self.disk.sync().await
+            && let Err(error) = self.sync().await
         {
             self.fail(&error);
         }
@@ -496,7 +499,7 @@ impl DiskWriter {
                 Job::Append { done, .. } => done.io_completed(result),
                 // Ignore a send error, which only means that the Raft core has stopped.
                 Job::Vote(_, done) | Job::Truncate(_, done) => drop(done.send(result)),
-                Job::Committed(_) | Job::Purge(..) | Job::Close => {}
+                Job::Purge(..) | Job::Close => {}
             }
         }
     }
@@ -520,7 +523,6 @@ impl DiskWriter {
                     self.durable_term = self.durable_term.max(vote.leader_id().term);
                     sync = true;
                 }
-                Job::Committed(committed) => self.disk.save_committed(committed)?,
                 Job::Truncate(keep, _) => {
                     self.disk.truncate_after(*keep).await?;
                     if self.last > *keep {
@@ -545,11 +547,21 @@ impl DiskWriter {
         sync &= !(Bug::AckedBeforeSync.enabled() && only(appends, votes));
         sync &= !(Bug::VoteNotSynced.enabled() && only(votes, appends));
         if sync {
-            self.disk.sync().await?;
+            self.sync().await?;
             self.disk
                 .write_mark(Mark::new(self.last, self.durable_term))?;
         }
         Ok(())
+    }
+
+    /// Saves the commit position, unless its entry is still queued, and makes all writes durable.
+    async fn sync(&mut self) -> Result<(), DiskError> {
+        let committed = self.known.lock().committed;
+        if committed != self.committed && committed <= self.last {
+            self.disk.save_committed(&committed)?;
+            self.committed = committed;
+        }
+        self.disk.sync().await
     }
 
     fn fail(&mut self, error: &DiskError) {

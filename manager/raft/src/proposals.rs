@@ -10,11 +10,16 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use tokio::sync::{oneshot, watch};
 
-use crate::types::{LogId, Outcome};
+use crate::types::Outcome;
 
 /// Proposals waiting to be applied, keyed by [`swarm_proto::v1::Transaction::proposal`].
 #[derive(Default)]
-pub(crate) struct Proposals(Mutex<HashMap<u64, oneshot::Sender<Applied>>>);
+pub(crate) struct Proposals {
+    waiting: Mutex<HashMap<u64, oneshot::Sender<Applied>>>,
+    /// The term of the last applied entry. Every pending proposal watches it, so it must not
+    /// notify for each entry.
+    term: watch::Sender<u64>,
+}
 
 /// The log index and outcome of an applied proposal.
 type Applied = (u64, Outcome);
@@ -32,7 +37,7 @@ impl Proposals {
     /// Registers a proposal. Must be called before the proposal is sent.
     pub(crate) fn expect(self: &Arc<Self>, proposal: u64) -> PendingProposal {
         let (sender, applied) = oneshot::channel();
-        self.0.lock().insert(proposal, sender);
+        self.waiting.lock().insert(proposal, sender);
         PendingProposal {
             proposal,
             applied,
@@ -40,10 +45,10 @@ impl Proposals {
         }
     }
 
-    /// Passes a transaction's outcome to its proposer. Must be called before the last applied log
-    /// ID advances to this entry, or the proposer could conclude that the proposal was lost.
+    /// Passes a transaction's outcome to its proposer. Must be called before [`Self::advance`]
+    /// for this entry, or the proposer could conclude that the proposal was lost.
     pub(crate) fn applied(&self, proposal: u64, index: u64, outcome: &Outcome) {
-        let waiting = self.0.lock().remove(&proposal);
+        let waiting = self.waiting.lock().remove(&proposal);
         if let Some(waiting) = waiting {
             // The proposer may have stopped waiting.
             let _ = waiting.send((index, outcome.clone()));
@@ -51,9 +56,15 @@ impl Proposals {
     }
 
     /// Marks all pending results as unknown, because the proposals may be among the entries that an
-    /// installed snapshot replaces. Must be called before the last applied log ID advances.
+    /// installed snapshot replaces. Must be called before [`Self::advance`].
     pub(crate) fn skipped(&self) {
-        self.0.lock().clear();
+        self.waiting.lock().clear();
+    }
+
+    /// Records the term of the last applied entry.
+    pub(crate) fn advance(&self, term: u64) {
+        self.term
+            .send_if_modified(|old| std::mem::replace(old, term) != term);
     }
 }
 
@@ -67,19 +78,12 @@ pub(crate) struct PendingProposal {
 impl PendingProposal {
     /// Waits, possibly forever, until the applied entries reveal the proposal's result. If `term`
     /// is given, the proposal can be appended to the log only in that term.
-    pub(crate) async fn result(
-        &mut self,
-        term: Option<u64>,
-        mut log: watch::Receiver<Option<LogId>>,
-    ) -> ProposalResult {
+    pub(crate) async fn result(&mut self, term: Option<u64>) -> ProposalResult {
+        let mut applied_term = self.proposals.term.subscribe();
         let later = async {
-            let later = |id: &Option<LogId>| match (id, term) {
-                (Some(id), Some(term)) => id.leader_id.term > term,
-                _ => false,
-            };
-            if log.wait_for(later).await.is_err() {
-                std::future::pending().await
-            }
+            let is_later = |applied: &u64| term.is_some_and(|term| *applied > term);
+            // Cannot fail, because `self` holds the sender.
+            let _ = applied_term.wait_for(is_later).await;
         };
         tokio::select! {
             biased;
@@ -99,7 +103,7 @@ impl PendingProposal {
 
 impl Drop for PendingProposal {
     fn drop(&mut self) {
-        self.proposals.0.lock().remove(&self.proposal);
+        self.proposals.waiting.lock().remove(&self.proposal);
     }
 }
 
@@ -108,91 +112,88 @@ mod tests {
     use super::*;
     use futures::FutureExt as _;
 
-    fn entry(term: u64, index: u64) -> Option<LogId> {
-        Some(openraft::testing::log_id::<crate::types::TypeConfig>(
-            term, 0, index,
-        ))
+    /// Returns the proposals of a member that has applied an entry of term 4.
+    fn proposals() -> Arc<Proposals> {
+        let proposals = Arc::<Proposals>::default();
+        proposals.advance(4);
+        proposals
     }
 
-    struct Member {
-        proposals: Arc<Proposals>,
-        log: watch::Sender<Option<LogId>>,
+    /// Returns the proposal's result if it is already known.
+    fn result(proposal: &mut PendingProposal, term: Option<u64>) -> Option<ProposalResult> {
+        proposal.result(term).now_or_never()
     }
 
-    impl Member {
-        fn new() -> Self {
-            Self {
-                proposals: Arc::default(),
-                log: watch::Sender::new(entry(4, 10)),
+    #[test]
+    fn other_entries_of_the_same_term_wake_no_proposal() {
+        #[derive(Default)]
+        struct Wakes(Mutex<usize>);
+        impl std::task::Wake for Wakes {
+            fn wake(self: Arc<Self>) {
+                *self.0.lock() += 1;
             }
         }
-
-        /// Returns the proposal's result if it is already known.
-        fn result(
-            &self,
-            pending_proposal: &mut PendingProposal,
-            term: Option<u64>,
-        ) -> Option<ProposalResult> {
-            pending_proposal
-                .result(term, self.log.subscribe())
-                .now_or_never()
-        }
+        let (proposals, wakes) = (proposals(), Arc::<Wakes>::default());
+        let waker = Arc::clone(&wakes).into();
+        let mut proposal = proposals.expect(7);
+        let mut result = std::pin::pin!(proposal.result(Some(4)));
+        let mut context = std::task::Context::from_waker(&waker);
+        assert!(result.poll_unpin(&mut context).is_pending());
+        proposals.applied(8, 11, &Outcome(Ok(())));
+        proposals.advance(4);
+        assert_eq!(*wakes.0.lock(), 0);
+        proposals.advance(5);
+        assert_eq!(*wakes.0.lock(), 1);
     }
 
     #[test]
     fn an_applied_proposal_reports_its_outcome() {
-        let member = Member::new();
-        let mut pending_proposal = member.proposals.expect(7);
-        let mut other = member.proposals.expect(8);
-        assert_eq!(member.result(&mut pending_proposal, Some(4)), None);
-        member.proposals.applied(7, 11, &Outcome(Ok(())));
-        member.log.send_replace(entry(5, 12));
-        let result = member.result(&mut pending_proposal, Some(4));
-        assert_eq!(result, Some(ProposalResult::Applied(11, Outcome(Ok(())))));
-        assert_eq!(
-            member.result(&mut other, Some(4)),
-            Some(ProposalResult::Never)
-        );
+        let proposals = proposals();
+        let mut pending_proposal = proposals.expect(7);
+        let mut other = proposals.expect(8);
+        assert_eq!(result(&mut pending_proposal, Some(4)), None);
+        proposals.applied(7, 11, &Outcome(Ok(())));
+        proposals.advance(5);
+        let applied = result(&mut pending_proposal, Some(4));
+        assert_eq!(applied, Some(ProposalResult::Applied(11, Outcome(Ok(())))));
+        assert_eq!(result(&mut other, Some(4)), Some(ProposalResult::Never));
     }
 
     #[test]
     fn until_a_later_term_is_applied_nothing_is_known() {
-        let member = Member::new();
-        let mut pending_proposal = member.proposals.expect(7);
-        member.log.send_replace(entry(4, 11));
-        assert_eq!(member.result(&mut pending_proposal, Some(4)), None);
-        member.log.send_replace(entry(5, 12));
+        let proposals = proposals();
+        let mut pending_proposal = proposals.expect(7);
+        proposals.advance(4);
+        assert_eq!(result(&mut pending_proposal, Some(4)), None);
+        proposals.advance(5);
         // A proposal that is not restricted to a term may still be applied.
-        assert_eq!(member.result(&mut pending_proposal, None), None);
-        assert_eq!(member.result(&mut pending_proposal, Some(5)), None);
+        assert_eq!(result(&mut pending_proposal, None), None);
+        assert_eq!(result(&mut pending_proposal, Some(5)), None);
         assert_eq!(
-            member.result(&mut pending_proposal, Some(4)),
+            result(&mut pending_proposal, Some(4)),
             Some(ProposalResult::Never)
         );
     }
 
     #[test]
     fn proposals_skipped_by_a_snapshot_stay_unknown() {
-        let member = Member::new();
-        let mut before = member.proposals.expect(7);
-        member.proposals.skipped();
-        let mut after = member.proposals.expect(8);
-        member.log.send_replace(entry(6, 40));
-        assert_eq!(member.result(&mut before, Some(4)), None);
-        assert_eq!(member.result(&mut before, Some(6)), None);
-        assert_eq!(
-            member.result(&mut after, Some(4)),
-            Some(ProposalResult::Never)
-        );
+        let proposals = proposals();
+        let mut before = proposals.expect(7);
+        proposals.skipped();
+        let mut after = proposals.expect(8);
+        proposals.advance(6);
+        assert_eq!(result(&mut before, Some(4)), None);
+        assert_eq!(result(&mut before, Some(6)), None);
+        assert_eq!(result(&mut after, Some(4)), Some(ProposalResult::Never));
     }
 
     #[test]
     fn finished_and_abandoned_proposals_are_removed() {
-        let member = Member::new();
-        let done = member.proposals.expect(7);
-        let given_up = member.proposals.expect(8);
-        member.proposals.applied(7, 11, &Outcome(Ok(())));
+        let proposals = proposals();
+        let done = proposals.expect(7);
+        let given_up = proposals.expect(8);
+        proposals.applied(7, 11, &Outcome(Ok(())));
         drop((done, given_up));
-        assert!(member.proposals.0.lock().is_empty());
+        assert!(proposals.waiting.lock().is_empty());
     }
 }

@@ -8,8 +8,9 @@ use tokio::runtime::Handle;
 
 /// Nice value of Raft's threads: a higher priority than the rest of the process.
 const NICE: i32 = -10;
-/// Number of worker threads. During a long apply, the second one handles heartbeats and votes.
-const THREADS: usize = 2;
+/// Number of worker threads. A second one would be woken for most messages, which costs more than
+/// it saves. Nothing runs long here: large transactions and all file I/O use other threads.
+const THREADS: usize = 1;
 
 /// A tokio runtime that shuts down in the background, so it can be dropped in async code.
 #[derive(Debug)]

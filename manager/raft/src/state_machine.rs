@@ -61,16 +61,18 @@ impl StateMachine {
                 (found.state, found.meta)
             }
         };
-        Self {
+        let machine = Self {
             store: Store::new(state),
-            applied: watch::Sender::new(meta.last_log_id),
+            applied: watch::Sender::default(),
             membership: meta.last_membership,
             snapshots,
             meter: Arc::new(Mutex::new(meter)),
             proposals: Arc::default(),
             blocking,
             fatal,
-        }
+        };
+        machine.set_applied(meta.last_log_id);
+        machine
     }
 
     /// Returns the store that entries are applied to.
@@ -96,6 +98,11 @@ impl StateMachine {
     /// Returns a receiver for the ID of the last applied entry.
     pub(crate) fn applied(&self) -> watch::Receiver<Option<LogId>> {
         self.applied.subscribe()
+    }
+
+    fn set_applied(&self, id: Option<LogId>) {
+        self.proposals.advance(id.map_or(0, |id| id.leader_id.term));
+        self.applied.send_replace(id);
     }
 
     fn reader(&self) -> SnapshotReader {
@@ -168,10 +175,12 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             self.meter
                 .lock()
                 .applied(id.index, entry_size(&entry) as u64, changes);
-            self.applied.send_replace(Some(id));
+            self.set_applied(Some(id));
             if let Some(responder) = responder {
                 responder.send(outcome);
             }
+            // Let heartbeats and votes through while a long backlog is applied.
+            tokio::task::consume_budget().await;
         }
         Ok(())
     }
@@ -214,7 +223,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         self.store.replace(state);
         self.membership = meta.last_membership;
         self.proposals.skipped();
-        self.applied.send_replace(meta.last_log_id);
+        self.set_applied(meta.last_log_id);
         Ok(())
     }
 

@@ -160,7 +160,7 @@ impl Group {
                 response => response,
             };
         }
-        let mut result = pin!(pending_proposal.result(term, self.applied.clone()));
+        let mut result = pin!(pending_proposal.result(term));
         let known = |result: ProposalResult| match result {
             ProposalResult::Applied(index, Outcome(Ok(()))) => Ok(index),
             ProposalResult::Applied(_, Outcome(Err(rejection))) => {
