@@ -19,13 +19,12 @@ impl Default for RaftTiming {
     ///
     /// One lost packet must not cause an election, and Linux retransmits after at least 200 ms
     /// (`TCP_RTO_MIN`). A follower therefore waits at least 300 ms (the lease plus `election_min`)
-    /// before it becomes a candidate. Shorter times (20 ms heartbeat, 60 to 120 ms election
-    /// timeout) were also stable on two busy cores, because Raft has its own threads, runtime and
-    /// connections. A heartbeat must be acknowledged within the heartbeat interval, so the
-    /// round-trip time between managers must not exceed that interval.
+    /// before it becomes a candidate. Heartbeats are most of an idle manager's CPU time, so their
+    /// interval is the longest that leaves room for that retransmission. A heartbeat must be
+    /// acknowledged within the interval, which limits the round-trip time between managers.
     fn default() -> Self {
         Self {
-            heartbeat: Duration::from_millis(50),
+            heartbeat: Duration::from_millis(90),
             election_min: Duration::from_millis(100),
             election_max: Duration::from_millis(200),
         }
