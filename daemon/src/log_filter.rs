@@ -1,5 +1,10 @@
-//! Makes `swarm_agent` in a log filter cover the crates that the agent is built from. Pure.
+//! Completes a log filter: `swarm_agent` covers the crates that the agent is built from, and the
+//! Raft library stays quiet unless the filter names it. Pure.
 
+use tracing::level_filters::LevelFilter;
+
+/// The Raft library, which logs every heartbeat and vote at the level `info`.
+const RAFT: &str = "openraft";
 const AGENT: &str = "swarm_agent";
 
 /// Aliases for log targets, as (alias, crate).
@@ -11,8 +16,8 @@ const ALIASES: [(&str, &str); 5] = [
     ("swarm_agent::containers", "swarm_engine"),
 ];
 
-/// Adds a directive for each crate that a `swarm_agent` directive in `filter` refers to. `filter`
-/// has the syntax of `RUST_LOG`.
+/// Adds a directive for each crate that a `swarm_agent` directive in `filter` refers to, and one
+/// that limits the Raft library to warnings. `filter` has the syntax of `RUST_LOG`.
 ///
 /// For example, `swarm_agent::network::dns=debug` also sets `swarm_network::dns=debug`.
 #[must_use]
@@ -22,6 +27,13 @@ pub fn expand(filter: &str) -> String {
     let mut directives: Vec<_> = filter.split(',').map(split_target).collect();
     directives.sort_by_key(|(target, _)| target.len());
     let mut expanded = String::new();
+    let is_verbose = |level: LevelFilter| level > LevelFilter::WARN;
+    let mut targets = directives.iter().map(|(target, _)| *target);
+    if !targets.clone().any(|target| target == RAFT)
+        && targets.any(|target| target.parse().is_ok_and(is_verbose))
+    {
+        expanded.extend([RAFT, "=warn,"]);
+    }
     for (target, rest) in directives {
         for resolved in resolve(target) {
             expanded.extend([&resolved, rest, ","]);
@@ -87,6 +99,18 @@ mod tests {
             ("swarm_engine=debug,swarm_agent=warn", "engine"),
         ] {
             assert_eq!(enabled(filter), expected, "{filter}");
+        }
+    }
+
+    #[test]
+    fn the_raft_library_is_verbose_only_if_it_is_named() {
+        for (filter, expected) in [
+            ("info", "openraft=warn,info"),
+            ("swarm=warn,DEBUG", "openraft=warn,swarm=warn,DEBUG"),
+            ("info,openraft=info", "info,openraft=info"),
+            ("error", "error"),
+        ] {
+            assert_eq!(expand(filter), expected);
         }
     }
 

@@ -13,9 +13,8 @@ use swarm_daemon::upgrade::builds::Builds;
 use swarm_daemon::upgrade::process::{Handover, ProcessRole};
 use tracing_subscriber::EnvFilter;
 
-/// Log filter used when `RUST_LOG` is unset. openraft logs every vote, and a partitioned member
-/// requests votes continuously; swarmd logs leader changes itself.
-const DEFAULT_LOG_FILTER: &str = "info,openraft=warn";
+/// Log filter used when `RUST_LOG` is unset or invalid.
+const DEFAULT_LOG_FILTER: &str = "info";
 /// How long the exit waits for blocking calls. One on an unresponsive volume may never return.
 const EXIT_WAIT: std::time::Duration = std::time::Duration::from_secs(10);
 
@@ -106,7 +105,7 @@ fn start_log(args: &Args) {
     let filter = std::env::var(EnvFilter::DEFAULT_ENV)
         .ok()
         .and_then(|filter| EnvFilter::builder().parse(log_filter::expand(&filter)).ok())
-        .unwrap_or_else(|| EnvFilter::new(DEFAULT_LOG_FILTER));
+        .unwrap_or_else(|| EnvFilter::new(log_filter::expand(DEFAULT_LOG_FILTER)));
     let log = tracing_subscriber::fmt()
         .with_env_filter(filter)
         // Do not report failed log writes: that uses `eprintln!`, which panics if stderr is full or
