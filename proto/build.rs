@@ -38,14 +38,16 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         // These may hold secret data, so src/redaction.rs implements `Debug` for them instead.
         .skip_debug([".swarm.v1.FileSpec", ".swarm.v1.GetTaskFileResponse"])
         .boxed(".swarm.v1.ServiceSpec.task")
+        .boxed(".swarm.v1.ServiceRevision.spec")
         .boxed(".swarm.v1.Task.spec")
         .boxed(".swarm.v1.Task.service_annotations")
         .compile_fds(descriptors)?;
-    share(&out.join("swarm.v1.rs"), 3)
+    share(&out.join("swarm.v1.rs"), 4)
 }
 
 /// Replaces every `Box` in the generated code with the reference-counted `Shared`, which prost
-/// cannot generate. This saves memory: all tasks of a service can then share one copy of its spec.
+/// cannot generate. All tasks of a service then share one copy of its spec, and all versions of a
+/// service share the specs in its history.
 fn share(generated: &std::path::Path, expected: usize) -> Result<(), Box<dyn std::error::Error>> {
     const BOX: &str = "::prost::alloc::boxed::Box<";
     let code = std::fs::read_to_string(generated)?;

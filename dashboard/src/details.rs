@@ -75,7 +75,7 @@ fn service(state: &State, service: &Service) -> Value {
         service.spec.as_ref(),
     );
     let earlier = service.history.iter().rev();
-    let earlier = earlier.map(|kept| (kept.number, kept.since, kept.spec.as_ref()));
+    let earlier = earlier.map(|kept| (kept.number, kept.since, kept.spec.as_deref()));
     let revisions = std::iter::once(current).chain(earlier).map(|(number, since, spec)| {
         json!({
             "number": number,

@@ -171,7 +171,7 @@ fn service(
         "name": service.name(),
         "stack": stack(spec.and_then(|spec| spec.annotations.as_ref())),
         "image": image(spec),
-        "previousImage": service.history.last().map(|kept| image(kept.spec.as_ref())),
+        "previousImage": service.history.last().map(|kept| image(kept.spec.as_deref())),
         "revision": service.revision.max(1),
         "range": spec.and_then(ServiceSpec::autoscale).map(|range| format!("{}..{}", range.min, range.max)),
         "mode": match spec.and_then(|spec| spec.mode?.mode) {

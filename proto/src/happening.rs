@@ -20,7 +20,7 @@ impl Happening {
         let place = detail.strip_prefix("on ").or(detail.strip_prefix("for "));
         match self.action.as_str() {
             "failed" | "rejected" | "orphaned" | "unhealthy" => true,
-            // These have a detail even if all is well.
+            // These actions have a detail even when they succeed.
             "complete" | "moving" => false,
             _ => !detail.is_empty() && place != Some(&self.node),
         }

@@ -281,7 +281,7 @@ fn uses_level_11(object: &object::Object) -> bool {
     let of_spec = |spec: &ServiceSpec| spec.task.as_deref().is_some_and(needs_level_11);
     match object {
         object::Object::Service(service) => {
-            let earlier = service.history.iter().flat_map(|earlier| &earlier.spec);
+            let earlier = (service.history.iter()).flat_map(|earlier| earlier.spec.as_deref());
             let mut specs = service
                 .spec
                 .iter()

@@ -55,7 +55,7 @@ fn rows(revisions: &[ServiceRevision]) -> Vec<Row> {
     let specs: Vec<Value> = revisions.iter().map(shown).collect();
     let mut rows = Vec::new();
     for (at, revision) in revisions.iter().enumerate() {
-        let spec = revision.spec.as_ref();
+        let spec = revision.spec.as_deref();
         let container = spec.and_then(|spec| spec.task.as_ref()?.container.as_ref());
         let image = container.map_or("", |container| &container.image);
         let same = specs[..at]
@@ -120,19 +120,22 @@ mod tests {
     fn a_rollback_names_the_restored_version() {
         let revision = |number, image: &str| ServiceRevision {
             number,
-            spec: Some(ServiceSpec {
-                task: Some(
-                    TaskSpec {
-                        container: Some(ContainerSpec {
-                            image: image.to_owned(),
-                            ..ContainerSpec::default()
-                        }),
-                        ..TaskSpec::default()
-                    }
-                    .into(),
-                ),
-                ..ServiceSpec::default()
-            }),
+            spec: Some(
+                ServiceSpec {
+                    task: Some(
+                        TaskSpec {
+                            container: Some(ContainerSpec {
+                                image: image.to_owned(),
+                                ..ContainerSpec::default()
+                            }),
+                            ..TaskSpec::default()
+                        }
+                        .into(),
+                    ),
+                    ..ServiceSpec::default()
+                }
+                .into(),
+            ),
             since: None,
             unconverged: false,
         };

@@ -32,7 +32,7 @@ impl Control {
             number => old.history.iter().find(|kept| kept.number == number),
         };
         let earlier = earlier.ok_or_else(|| no_such_revision(&old, request.to))?;
-        let mut spec = earlier.spec.clone().unwrap_or_default();
+        let mut spec = earlier.spec.as_deref().cloned().unwrap_or_default();
         let warnings = changed_files(&state, &old, earlier);
         if !warnings.is_empty() {
             keep_force_update(&state, &old, &mut spec);
@@ -70,12 +70,14 @@ impl Control {
         let mut revisions = service.history;
         revisions.push(ServiceRevision {
             number: service.revision.max(1),
-            spec: service.spec,
+            spec: service.spec.map(Into::into),
             since: service.revised_at,
             unconverged: false,
         });
         for revision in &mut revisions {
-            revision.spec.iter_mut().for_each(redact::service_spec);
+            if let Some(spec) = &mut revision.spec {
+                redact::service_spec(spec);
+            }
         }
         bounded(ServiceHistory { revisions })
     }
@@ -89,7 +91,7 @@ fn force_update(spec: Option<&ServiceSpec>) -> u64 {
 /// revision refers to them but does not contain their data.
 fn changed_files(state: &State, service: &Service, earlier: &ServiceRevision) -> Vec<String> {
     // New data raises the `force_update` counter of every service that uses it.
-    if force_update(service.spec.as_ref()) == force_update(earlier.spec.as_ref()) {
+    if force_update(service.spec.as_ref()) == force_update(earlier.spec.as_deref()) {
         return Vec::new();
     }
     let tasks = earlier.spec.iter().flat_map(|spec| &spec.task);

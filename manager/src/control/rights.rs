@@ -284,7 +284,7 @@ impl Deployer<'_> {
                 self.may_roll_back_to(&user.id, rollback_target(Some(&**user), user))?;
             }
             for earlier in [user.history.last(), user.rollback_revision()] {
-                let earlier = earlier.and_then(|earlier| earlier.spec.as_ref());
+                let earlier = earlier.and_then(|earlier| earlier.spec.as_deref());
                 self.may_roll_back_to(&user.id, earlier.filter(uses_it))?;
             }
         }

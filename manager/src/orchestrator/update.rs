@@ -177,7 +177,7 @@ fn roll_back(
     message: String,
 ) -> Result<(), String> {
     let service = pass.service;
-    let spec = earlier.spec.clone().map(|spec| ServiceSpec {
+    let spec = earlier.spec.as_deref().cloned().map(|spec| ServiceSpec {
         mode: service.spec.as_ref().and_then(|spec| spec.mode),
         ..spec
     });

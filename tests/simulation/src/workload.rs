@@ -709,7 +709,7 @@ impl Client {
         let Some(before) = history.revisions.iter().rev().nth(1) else {
             return;
         };
-        let Some(mark) = before.spec.as_ref().and_then(mark_of) else {
+        let Some(mark) = before.spec.as_deref().and_then(mark_of) else {
             return check::report_violation(format!("a former spec of {name} has no mark"));
         };
         let request = RollbackServiceRequest {

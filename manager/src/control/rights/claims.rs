@@ -169,7 +169,10 @@ fn forget_unused(old: Option<&Service>, new: &mut Service) {
         return;
     }
     let earlier = old.into_iter().flat_map(|old| {
-        let history = old.history.iter().flat_map(|earlier| &earlier.spec);
+        let history = old
+            .history
+            .iter()
+            .flat_map(|earlier| earlier.spec.as_deref());
         history.chain(&old.spec)
     });
     let used: BTreeSet<&str> = earlier.chain(&new.spec).flat_map(sources).collect();

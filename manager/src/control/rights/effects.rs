@@ -104,8 +104,8 @@ pub(super) fn rollback_target<'a>(
         return None;
     }
     match old.last_converged() {
-        _ if new.revision <= old.revision => old.rollback_revision()?.spec.as_ref(),
-        Some(converged) if new.marks_unconverged(old) => converged.spec.as_ref(),
+        _ if new.revision <= old.revision => old.rollback_revision()?.spec.as_deref(),
+        Some(converged) if new.marks_unconverged(old) => converged.spec.as_deref(),
         _ => old.spec.as_ref(),
     }
 }

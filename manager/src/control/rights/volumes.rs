@@ -139,7 +139,7 @@ impl<'a> Volumes<'a> {
                 && old.history.iter().any(|earlier| {
                     gives(
                         old,
-                        &Effects::of(self.state, &old.id, earlier.spec.as_ref()),
+                        &Effects::of(self.state, &old.id, earlier.spec.as_deref()),
                     )
                 })
         };

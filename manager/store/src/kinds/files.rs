@@ -152,7 +152,7 @@ impl Draft {
                     let history = service
                         .history
                         .iter()
-                        .map(|revision| revision.spec.as_ref());
+                        .map(|revision| revision.spec.as_deref());
                     let mut specs = [service.spec.as_ref(), service.previous_spec.as_ref()]
                         .into_iter()
                         .chain(history);

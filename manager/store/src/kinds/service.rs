@@ -102,6 +102,10 @@ impl Kind for Service {
     }
 
     fn update_derived(draft: &mut Draft, old: Option<&Self>, new: Option<&Self>) {
+        // Rewriting an index copies a path of its tree, so leave unchanged ones alone.
+        if (old.zip(new)).is_some_and(|(old, new)| has_same_index_entries(old, new)) {
+            return;
+        }
         let state = &mut draft.state;
         if let Some(old) = old {
             state.unindex_name(ObjectKind::Service, old.name());
@@ -172,6 +176,13 @@ impl State {
     }
 }
 
+/// Whether [`State::index_service`] adds the same entries for both versions of a service.
+fn has_same_index_entries(old: &Service, new: &Service) -> bool {
+    old.name() == new.name()
+        && old.endpoint == new.endpoint
+        && networks_of_service(old).eq(networks_of_service(new))
+}
+
 fn check_spec(new: &Service, draft: &Draft) -> Result<(), Rejection> {
     if new.spec.is_none() {
         return Err(reject(Code::Invalid, "the service has no spec"));
@@ -234,7 +245,7 @@ fn update_revision(new: &mut Service, old: &Service, at: Option<Timestamp>) {
     new.revised_at = at;
     new.history.push(ServiceRevision {
         number,
-        spec: old.spec.clone(),
+        spec: old.spec.clone().map(Shared::from),
         since: old.revised_at.or(old.meta.and_then(|meta| meta.updated_at)),
         unconverged,
     });
