@@ -19,8 +19,14 @@ use super::settings::Settings;
 /// The label in which a stack's service repeats its image.
 const IMAGE_LABEL: &str = "com.docker.stack.image";
 
-/// Adds the settings of `spec`. `state` supplies the names of networks.
-pub(super) fn list(settings: &mut Settings, spec: &ServiceSpec, state: &State) {
+/// Adds the settings of `spec`. Omits the large parts that are the same in `other`, the version to
+/// compare it with. `state` supplies the names of networks.
+pub(super) fn list(
+    settings: &mut Settings,
+    spec: &ServiceSpec,
+    other: &ServiceSpec,
+    state: &State,
+) {
     let ServiceSpec {
         annotations,
         task: task_spec,
@@ -32,16 +38,22 @@ pub(super) fn list(settings: &mut Settings, spec: &ServiceSpec, state: &State) {
         schedule,
         depends_on,
     } = spec.clone();
-    let task_spec = task_spec.as_deref().cloned().unwrap_or_default();
-    task(settings, task_spec, state);
-    mode(settings, service_mode.and_then(|mode| mode.mode));
+    if task_spec != other.task {
+        let task_spec = task_spec.as_deref().cloned().unwrap_or_default();
+        task(settings, task_spec, state);
+    }
+    if service_mode != other.mode {
+        mode(settings, service_mode.and_then(|mode| mode.mode));
+    }
     let Annotations { name, mut labels } = annotations.unwrap_or_default();
     labels.remove(IMAGE_LABEL);
     settings.value("name", name);
     settings.map("label", &labels);
     endpoint(settings, endpoint_spec.unwrap_or_default());
-    update_config(settings, "update", update);
-    update_config(settings, "rollback", rollback);
+    if (update, rollback) != (other.update, other.rollback) {
+        update_config(settings, "update", update);
+        update_config(settings, "rollback", rollback);
+    }
     let schedule = schedule.unwrap_or_default();
     let JobSchedule {
         cron,

@@ -14,9 +14,10 @@ pub(super) fn changes(old: &Service, new: &Service, change: &Change) -> Vec<Stri
     if let (Some(before), Some(after)) = (&old.spec, &new.spec) {
         let is_rollback = new.rolled_back && old.revision != new.revision;
         parts.extend(is_rollback.then(|| "rollback".to_owned()));
-        parts.extend(Settings::changes(before, after, |settings, spec| {
-            service_spec::list(settings, spec, &change.state);
-        }));
+        let list = |settings: &mut Settings, &(spec, other): &(_, _)| {
+            service_spec::list(settings, spec, other, &change.state);
+        };
+        parts.extend(Settings::changes(&(before, after), &(after, before), list));
         if !is_rollback && !after.is_job() && force_update(after) > force_update(before) {
             parts.push(restart_cause(after, change));
         }

@@ -63,14 +63,16 @@ impl Settings {
         });
         let (before, after) = (old.by_name(), new.by_name());
         let changed = new.distinct().filter_map(|setting| {
-            let (name, now) = (cut(&setting.name), after[setting.name.as_str()]);
+            let now = after[setting.name.as_str()];
             Some(match before.get(setting.name.as_str()) {
                 None => now.was("added"),
                 Some(then) if then.value == now.value => return None,
                 Some(then) if then.is_shown && now.is_shown => {
-                    format!("{name} {} → {}", cut(&then.value), cut(&now.value))
+                    let [name, then, now] =
+                        [&now.name, &then.value, &now.value].map(|text| cut(text));
+                    format!("{name} {then} → {now}")
                 }
-                Some(_) => format!("{name} changed"),
+                Some(_) => format!("{} changed", cut(&now.name)),
             })
         });
         let removed = old.distinct();
