@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use anyhow::Result;
 use swarm_docker_http::nodes::Nodes;
 use swarm_insight::InsightService;
 use swarm_manager::clock::system_clock;
@@ -34,14 +33,8 @@ const OWN_SERVICES: &[&str] = &[
 
 /// Builds the gRPC services of the local socket: those that every node has, plus the manager's
 /// services while this node runs a manager. `nodes` connects to the other nodes.
-///
-/// # Errors
-/// Fails if the embedded protobuf descriptors cannot be decoded.
-pub fn local_services(
-    node: &Arc<Node>,
-    slot: ManagerSlot,
-    nodes: Arc<dyn Nodes>,
-) -> Result<LocalRouter> {
+#[must_use]
+pub fn local_services(node: &Arc<Node>, slot: ManagerSlot, nodes: Arc<dyn Nodes>) -> LocalRouter {
     let local = LocalService::new(Arc::clone(node));
     let local = NodeLocalServer::new(local).max_decoding_message_size(MESSAGE_MAX);
     let context = NodeQueryContext::new(node, slot.clone(), nodes);
@@ -50,6 +43,6 @@ pub fn local_services(
         .add_service(insight)
         .add_service(recovery_service::service(node));
     // The default reporter marks the server as a whole (the empty service name) as serving.
-    let routes = with_reflection(routes, HealthReporter::new())?;
-    Ok(LocalRouter::new(routes, OWN_SERVICES, slot))
+    let routes = with_reflection(routes, HealthReporter::new());
+    LocalRouter::new(routes, OWN_SERVICES, slot)
 }

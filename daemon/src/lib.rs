@@ -9,6 +9,7 @@ mod backups;
 mod beside_docker;
 pub mod config;
 pub mod docker;
+mod docker_events;
 pub mod docker_import;
 pub mod docker_socket;
 pub mod docker_tls;

@@ -35,7 +35,7 @@ use crate::quorum_recovery::{self, InventoryStore};
 use crate::raft_dir::{RaftDir, Reason};
 use crate::router::ManagerSlot;
 use crate::timing::{DRAIN_TIMEOUT, LEAVE_GROUP_TIMEOUT};
-use crate::{autolock, backups, volume_backup};
+use crate::{autolock, backups, docker_events, volume_backup};
 
 /// Accept backlog for priority connections (Raft and liveness traffic).
 const URGENT_CONNECTIONS: usize = 64;
@@ -177,8 +177,8 @@ pub struct RunningManager {
     identity: Arc<Identity>,
     journal: Option<Journal>,
     journal_task: JoinHandle<()>,
-    /// Tasks for autolock, for scheduled backups, and for detecting that the cluster was recovered
-    /// without this manager.
+    /// Tasks for autolock, Docker's events, scheduled backups, and detecting that the cluster was
+    /// recovered without this manager.
     background: JoinSet<()>,
     /// The failures of the scheduled backups of the cluster's state, and of its volumes.
     backup_errors: [watch::Receiver<String>; 2],
@@ -231,7 +231,7 @@ impl RunningManager {
             .routes()
             .add_service(raft.service())
             .add_service(quorum_recovery::service(&raft, context.inventories()));
-        let routes = crate::reflection::with_reflection(routes, health.clone())?;
+        let routes = crate::reflection::with_reflection(routes, health.clone());
         let (urgent, urgent_connections) = mpsc::channel(URGENT_CONNECTIONS);
         let serve = |routes, incoming| {
             let check = ca::admission(Arc::clone(raft.store()));
@@ -273,6 +273,7 @@ impl RunningManager {
         let (volume_errors, volume_error) = watch::channel(String::new());
         let mut background = JoinSet::new();
         background.spawn(autolock::follow(raft.clone(), context.key_store.clone()));
+        background.spawn(docker_events::follow(raft.clone(), context.slot.events()));
         background.spawn(backups::run_schedule(
             raft.clone(),
             context.identity.node_id(),

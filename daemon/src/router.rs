@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use arc_swap::{ArcSwap, ArcSwapOption};
+use swarm_docker::EventLog;
 use tonic::body::Body;
 use tonic::codegen::Service;
 use tonic::codegen::http::{Request, Response};
@@ -37,6 +38,7 @@ pub(crate) fn is_unknown_service(status: &Status, service: &str) -> bool {
 pub struct ManagerSlot {
     routes: Arc<ArcSwapOption<Routes>>,
     reason: Arc<ArcSwap<&'static str>>,
+    events: Arc<EventLog>,
 }
 
 impl ManagerSlot {
@@ -56,6 +58,12 @@ impl ManagerSlot {
     #[must_use]
     pub fn unavailable_reason(&self) -> &'static str {
         **self.reason.load()
+    }
+
+    /// Returns the log to which the manager publishes cluster events for the Docker API.
+    #[must_use]
+    pub fn events(&self) -> Arc<EventLog> {
+        Arc::clone(&self.events)
     }
 
     /// Returns whether the manager's services are available.

@@ -70,7 +70,7 @@ pub async fn serve(args: Args, file: File, mut process: Handover) -> Result<()> 
     // Hold the lock until the swarm membership is restored from disk, so that early requests wait.
     let guard = node.lock().await;
     let (restart, mut restarts) = mpsc::channel(1);
-    let servers = Servers::start(&local, listeners, tunnels, args, file, &process, restart).await?;
+    let servers = Servers::start(&local, listeners, tunnels, args, file, &process, restart).await;
     if let Err(error) = notify_ready() {
         tracing::warn!(%error, "cannot notify systemd that swarmd is ready");
     }

@@ -74,6 +74,12 @@ impl Api {
         Self { nodes, ..self }
     }
 
+    /// Serves the cluster events that this node's manager publishes to `events`.
+    #[must_use]
+    pub fn with_events(self, events: Arc<EventLog>) -> Self {
+        Self { events, ..self }
+    }
+
     /// Returns a copy of the API that acts as `principal`. If `containers` is false, the copy has
     /// no access to this node's containers, images, volumes and bridges.
     pub(crate) fn for_principal(&self, principal: &Arc<Principal>, containers: bool) -> Self {

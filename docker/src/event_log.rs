@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use swarm_docker_api::swarm::event::Event;
-use tokio::sync::{Notify, broadcast};
+use tokio::sync::broadcast;
 
 /// Number of events retained for `since` queries; the same as in dockerd.
 const RETAINED_MAX: usize = 256;
@@ -16,7 +16,6 @@ const QUEUE_MAX: usize = 1024;
 pub struct EventLog {
     last: Mutex<VecDeque<Arc<Event>>>,
     new: broadcast::Sender<Arc<Event>>,
-    joined: Notify,
 }
 
 impl Default for EventLog {
@@ -24,7 +23,6 @@ impl Default for EventLog {
         Self {
             last: Mutex::default(),
             new: broadcast::channel(QUEUE_MAX).0,
-            joined: Notify::new(),
         }
     }
 }
@@ -41,17 +39,6 @@ impl EventLog {
         // `send` fails only if there are no subscribers. Sending under the lock ensures that a new
         // subscriber neither misses an event nor gets it twice.
         let _ = self.new.send(event);
-    }
-
-    /// Wakes the event loop to retry its store watch now. Call it after this node joins or creates
-    /// a swarm, because the node may have become a manager.
-    pub fn joined(&self) {
-        self.joined.notify_one();
-    }
-
-    /// Waits for a call of [`EventLog::joined`].
-    pub async fn wait_for_join(&self) {
-        self.joined.notified().await;
     }
 
     /// Returns the retained events and a receiver for all later ones.

@@ -3,7 +3,7 @@
 //! Translates between Docker's JSON and protobuf messages. Swarm requests go to the node's gRPC
 //! services in-process, so the same validation and authorization apply as for any gRPC client.
 //! Requests about local containers go to the engine's `Containers` handle. The server runs one loop
-//! per connection, and one loop that records recent cluster events.
+//! per connection.
 
 mod api;
 mod cache;
@@ -30,4 +30,5 @@ pub mod version;
 mod websocket;
 
 pub use crate::api::{Api, EngineInfo};
+pub use crate::event_log::EventLog;
 pub use crate::server::{Client, serve, serve_cluster};

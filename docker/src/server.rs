@@ -26,7 +26,6 @@ use crate::request::{ApiRequest, Query, RequestBody};
 use crate::response::{ApiError, ApiResponse, ApiResult};
 use crate::router::{self, Route};
 use crate::routes;
-use crate::swarm::events;
 use crate::version::{ApiVersion, NEWEST};
 
 /// Maximum number of concurrent connections. Further clients wait.
@@ -81,13 +80,9 @@ impl Client {
     }
 }
 
-/// Serves one node's API and follows cluster events. Dropping the future closes all connections
-/// except upgraded ones.
+/// Serves one node's API. Dropping the future closes all connections except upgraded ones.
 pub async fn serve(connections: impl Stream<Item = io::Result<Client>>, api: Arc<Api>) {
-    tokio::select! {
-        () = accept(connections, Arc::clone(&api), routes::of_node().into()) => {}
-        () = events::watch::follow(&api) => {}
-    }
+    accept(connections, api, routes::of_node().into()).await;
 }
 
 /// Serves the whole cluster as one engine. Run it alongside [`serve`] with the same `api`.

@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use anyhow::Result;
 use futures::stream::select;
 use swarm_dashboard::{Dashboard, DashboardConfig};
 use swarm_docker::{Api, serve as serve_docker, serve_cluster};
@@ -46,7 +45,7 @@ impl Servers {
         file: File,
         process: &Handover,
         restart: mpsc::Sender<Option<Trial>>,
-    ) -> Result<Self> {
+    ) -> Self {
         let about = engine_info(&args, &file);
         let Components {
             node,
@@ -66,7 +65,7 @@ impl Servers {
         );
         let backups = volume_backup::server(Arc::clone(node), nodes.clone(), volumes.clone());
         let import = docker_import::server(nodes.clone(), volumes);
-        let services = local_services(node, slot.clone(), nodes.clone())?
+        let services = local_services(node, slot.clone(), nodes.clone())
             .with(|own| own.add_service(upgrade).add_service(backups))
             .with(|own| own.add_service(import));
         let dashboard = Dashboard::new(DashboardConfig {
@@ -84,7 +83,7 @@ impl Servers {
             Some(containers.clone()),
             about,
         );
-        let api = Arc::new(api.with_nodes(nodes));
+        let api = Arc::new(api.with_nodes(nodes).with_events(slot.events()));
         let docker_clients = select(
             docker::incoming(listeners.docker, tunnels, own),
             docker_tls.clone().incoming(listeners.remote_docker),
@@ -96,7 +95,7 @@ impl Servers {
         let metrics = MetricsServer::new(Arc::clone(node), containers.clone(), metrics_access);
         let stop_grpc = CancellationToken::new();
         tokio::spawn(serve_grpc(listeners.grpc, services, stop_grpc.clone()));
-        Ok(Self {
+        Self {
             stop_grpc,
             http: [
                 tokio::spawn(serve_docker(docker_clients, Arc::clone(&api))),
@@ -105,7 +104,7 @@ impl Servers {
             ],
             usage_reporter: tokio::spawn(usage::run(Arc::clone(node), containers.clone())),
             _dashboard: dashboard,
-        })
+        }
     }
 
     /// Stops the node, and then the servers. Does not wait for clients' streaming calls to end;

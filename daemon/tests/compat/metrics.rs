@@ -200,7 +200,7 @@ async fn start_manager(dir: &Path, runtime: &Arc<FakeRuntime>) -> SocketAddr {
 
     let (nodes, _) = docker::NodeConnector::new(&node, slot.clone());
     let access = NodeQueryContext::new(&node, slot.clone(), nodes.clone());
-    let services = docker::services(local_services(&node, slot, nodes).unwrap());
+    let services = docker::services(local_services(&node, slot, nodes));
     create_workload(ControlClient::new(services)).await;
 
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();

@@ -136,9 +136,12 @@ impl Engine {
             .await
             .unwrap();
         let (nodes, own) = docker::NodeConnector::new(&node, slot.clone());
-        let services = docker::services(local_services(&node, slot, nodes.clone()).unwrap());
+        let events = slot.events();
+        let services = docker::services(local_services(&node, slot, nodes.clone()));
         let about = docker::about(&data_dir);
-        let api = Api::new(services, Some(containers.clone()), about).with_nodes(nodes.clone());
+        let api = Api::new(services, Some(containers.clone()), about)
+            .with_nodes(nodes.clone())
+            .with_events(events);
         let incoming = docker::incoming(listener, managers, own);
         Self {
             server: tokio::spawn(serve(incoming, Arc::new(api))),

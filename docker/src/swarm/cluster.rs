@@ -78,7 +78,6 @@ pub async fn init(mut req: ApiRequest) -> ApiResult {
     let node_id = made.into_inner().node_id;
     // Wait until the manager is ready, because clients query the new cluster immediately.
     ready(&api, &node_id).await?;
-    api.events().joined();
     let cluster = api.control().get_cluster(GetClusterRequest {}).await?;
     let cluster = cluster.into_inner();
     let update = UpdateClusterRequest {
@@ -184,7 +183,6 @@ pub async fn join(mut req: ApiRequest) -> ApiResult {
         }
         sleep(POLL_INTERVAL).await;
     }
-    req.api.events().joined();
     Ok(empty(StatusCode::OK))
 }
 

@@ -1,13 +1,12 @@
-//! `docker events` for one node: cluster events from the managers' watch, and local events.
+//! `docker events` for one node: cluster events from this manager's event log, and local events.
 //!
 //! If a client reads too slowly and events are dropped, its stream ends. Task events, and events
 //! too old to be in memory, come from the manager's on-disk journal. Docker has no task events, so
 //! they are sent only to clients that filter by `type=task` or `task=NAME`.
 
-mod changes;
+pub mod changes;
 mod filter;
 mod journal;
-pub mod watch;
 
 use std::future::ready;
 use std::sync::Arc;
@@ -23,9 +22,17 @@ use swarm_engine::Containers;
 use swarm_proto::v1::ObjectKind;
 use tokio::sync::broadcast;
 
-use self::watch::KINDS;
 use crate::request::ApiRequest;
 use crate::response::{self, ApiError, ApiResult};
+
+/// Object kinds whose events are sent by default.
+const KINDS: [ObjectKind; 5] = [
+    ObjectKind::Node,
+    ObjectKind::Service,
+    ObjectKind::Network,
+    ObjectKind::Secret,
+    ObjectKind::Config,
+];
 
 /// `docker events`
 pub async fn stream(req: ApiRequest) -> ApiResult {

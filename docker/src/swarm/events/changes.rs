@@ -5,51 +5,56 @@ use std::time::SystemTime;
 
 use swarm_docker_api::swarm::event::{Actor, Event};
 use swarm_docker_api::time::unix_nanos;
-use swarm_proto::v1::{Meta, Node, Service, ServiceSpec, WatchAction, object, service_mode};
+use swarm_proto::v1::{Config, Meta, Network, Node, Secret, Service, ServiceSpec, service_mode};
 
-/// Converts a store change to a Docker event. Returns `None` for the watch's initial snapshot, for
-/// the progress of a job, and for node updates that change no field visible in Docker's API.
-pub(super) fn docker_event(
-    action: WatchAction,
-    new: &object::Object,
-    old: Option<&object::Object>,
-) -> Option<Event> {
-    let word = match action {
-        WatchAction::Create => "create",
-        WatchAction::Update => "update",
-        WatchAction::Remove => "remove",
-        WatchAction::Snapshot | WatchAction::Unspecified => return None,
-    };
+/// An object whose changes are cluster events.
+#[derive(Clone, Copy, Debug)]
+#[allow(missing_docs)] // one variant for each kind
+pub enum Subject<'a> {
+    Node(&'a Node),
+    Service(&'a Service),
+    Network(&'a Network),
+    Secret(&'a Secret),
+    Config(&'a Config),
+}
+
+/// Converts a change to a Docker event; `old` is `None` for a creation, and `new` for a removal.
+/// Returns `None` for the progress of a job, and for node updates that change no field visible in
+/// Docker's API.
+#[must_use]
+pub fn docker_event(old: Option<Subject<'_>>, new: Option<Subject<'_>>) -> Option<Event> {
     let mut changes = Changes::default();
-    let (kind, id, meta, name) = match new {
-        object::Object::Node(node) => {
-            if let Some(object::Object::Node(old)) = old
-                && action == WatchAction::Update
-            {
-                changes.of_node(old, node);
-                if changes.0.is_empty() && old.spec == node.spec {
-                    return None;
-                }
+    match (old, new) {
+        (Some(Subject::Node(old)), Some(Subject::Node(new))) => {
+            changes.of_node(old, new);
+            if changes.0.is_empty() && old.spec == new.spec {
+                return None;
             }
+        }
+        (Some(Subject::Service(old)), Some(Subject::Service(new))) => {
+            if old.spec == new.spec && old.runs != new.runs {
+                return None;
+            }
+            changes.of_service(old, new);
+        }
+        _ => {}
+    }
+    let (kind, id, meta, name) = match new.or(old)? {
+        Subject::Node(node) => {
             let described = node.description.as_ref();
             let name = described.map_or("", |description| &description.hostname);
-            ("node", &node.id, &node.meta, name)
+            ("node", &node.id, node.meta, name)
         }
-        object::Object::Service(service) => {
-            if let Some(object::Object::Service(old)) = old
-                && action == WatchAction::Update
-            {
-                if old.spec == service.spec && old.runs != service.runs {
-                    return None;
-                }
-                changes.of_service(old, service);
-            }
-            ("service", &service.id, &service.meta, service.name())
-        }
-        object::Object::Network(network) => ("network", &network.id, &network.meta, network.name()),
-        object::Object::Secret(secret) => ("secret", &secret.id, &secret.meta, secret.name()),
-        object::Object::Config(config) => ("config", &config.id, &config.meta, config.name()),
-        _ => return None,
+        Subject::Service(service) => ("service", &service.id, service.meta, service.name()),
+        Subject::Network(network) => ("network", &network.id, network.meta, network.name()),
+        Subject::Secret(secret) => ("secret", &secret.id, secret.meta, secret.name()),
+        Subject::Config(config) => ("config", &config.id, config.meta, config.name()),
+    };
+    let meta: Meta = meta.unwrap_or_default();
+    let (action, at) = match (old, new) {
+        (None, _) => ("create", meta.created_at),
+        (_, None) => ("remove", None),
+        _ => ("update", meta.updated_at),
     };
     let mut attributes = changes.0;
     attributes.insert("name".to_owned(), name.to_owned());
@@ -57,22 +62,8 @@ pub(super) fn docker_event(
         id: id.clone(),
         attributes,
     };
-    Some(Event::swarm(
-        kind,
-        word.to_owned(),
-        actor,
-        at(action, meta.as_ref()),
-    ))
-}
-
-/// Returns an event's time: the stored timestamp, or the current time for a removal.
-fn at(action: WatchAction, meta: Option<&Meta>) -> i64 {
-    let stored = meta.and_then(|meta| match action {
-        WatchAction::Create => meta.created_at,
-        WatchAction::Update => meta.updated_at,
-        _ => None,
-    });
-    stored.as_ref().map_or_else(now, unix_nanos)
+    let at = at.as_ref().map_or_else(now, unix_nanos);
+    Some(Event::swarm(kind, action.to_owned(), actor, at))
 }
 
 /// Returns the current time in nanoseconds since the Unix epoch.
@@ -139,8 +130,8 @@ mod tests {
 
     use super::*;
 
-    fn service(replicas: u64) -> object::Object {
-        object::Object::Service(Service {
+    fn service(replicas: u64) -> Service {
+        Service {
             id: "s1".to_owned(),
             spec: Some(ServiceSpec {
                 annotations: Some(Annotations {
@@ -156,12 +147,14 @@ mod tests {
                 ..ServiceSpec::default()
             }),
             ..Service::default()
-        })
+        }
     }
 
     #[test]
     fn an_event_lists_the_changed_attributes() {
-        let event = docker_event(WatchAction::Update, &service(3), Some(&service(2))).unwrap();
+        let versions = [service(2), service(3)];
+        let [old, new] = versions.each_ref().map(|one| Some(Subject::Service(one)));
+        let event = docker_event(old, new).unwrap();
         let attributes: Vec<_> = event
             .actor
             .attributes
@@ -169,8 +162,10 @@ mod tests {
             .map(|(k, v)| format!("{k}={v}"))
             .collect();
         assert_eq!(attributes, ["name=web", "replicas.new=3", "replicas.old=2"]);
-        assert_eq!(docker_event(WatchAction::Snapshot, &service(3), None), None);
-        let node = object::Object::Node(Node::default());
-        assert_eq!(docker_event(WatchAction::Update, &node, Some(&node)), None);
+        assert_eq!(docker_event(None, new).unwrap().action, "create");
+        assert_eq!(docker_event(old, None).unwrap().action, "remove");
+        let node = Node::default();
+        let node = Some(Subject::Node(&node));
+        assert_eq!(docker_event(node, node), None);
     }
 }
