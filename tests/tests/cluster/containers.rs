@@ -198,7 +198,8 @@ fn host_port_is_reachable_and_allocated_once_per_node() -> Result<()> {
         &format!(
             "--replicas 2 --publish mode=host,published=8080,target=80 \
          --publish mode=host,published=127.0.0.1:8081,target=80 \
-         --health-cmd 'wget -qO- http://127.0.0.1' --health-interval 100ms {}",
+         --health-cmd 'wget -qO- http://127.0.0.1' --health-interval 100ms \
+         --health-start-period 1m {}",
             nginx()
         ),
     )?;

@@ -16,7 +16,8 @@ fn scaling_updating_and_draining_fail_no_request() -> Result<()> {
     // Only healthy tasks get requests.
     let args = format!(
         "--network net --replicas 4 --constraint node.hostname!=h3 \
-         --health-cmd 'wget -qO /dev/null http://127.0.0.1/' --health-interval 100ms {}",
+         --health-cmd 'wget -qO /dev/null http://127.0.0.1/' --health-interval 100ms \
+         --health-start-period 1m {}",
         nginx()
     );
     cluster.create_service("h1", "web", 4, &args)?;

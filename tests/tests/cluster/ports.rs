@@ -153,7 +153,8 @@ fn a_keep_alive_connection_ends_with_a_response_and_not_across_a_request() -> Re
     let cluster = Cluster::up(2, 1)?;
     let image = nginx();
     let args = "-p 8080:80 --stop-grace-period 2s --update-order start-first --update-monitor 1s \
-                --constraint node.hostname==h2 --health-interval 200ms --health-cmd";
+                --constraint node.hostname==h2 --health-interval 200ms \
+                --health-start-period 1m --health-cmd";
     let mut args: Vec<&str> = args.split_whitespace().collect();
     args.extend(["wget -qO /dev/null http://127.0.0.1/", &image]);
     let old = cluster.service("h1", "web", 1, &args)?.remove(0).id;
