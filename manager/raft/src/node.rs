@@ -2,8 +2,8 @@
 //!
 //! openraft, its timers and its connections run on a dedicated runtime with raised priority. File
 //! I/O runs on the log's writer thread and on the caller's blocking threads (except with
-//! [`swarm_disk::Threads::CallerRuntime`]). Two background tasks watch leadership and maintain this
-//! member's membership; [`RaftNode::shutdown`] waits for both.
+//! [`swarm_disk::Threads::CallerRuntime`]). Background tasks watch leadership, pace heartbeats and
+//! elections, and maintain this member's membership; [`RaftNode::shutdown`] waits for them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;

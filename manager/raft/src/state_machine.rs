@@ -18,6 +18,8 @@ use tokio::sync::watch;
 
 use swarm_proto::errors::chain;
 use swarm_proto::level::LEVEL;
+use swarm_proto::v1::Transaction;
+use swarm_proto::v1::store_action::Action;
 
 use crate::error::{DiskError, FatalReporter};
 use crate::log_database::entry_size;
@@ -28,10 +30,16 @@ use crate::types::{
     Command, LogId, Outcome, Records, Snapshot, SnapshotMeta, StoredMembership, TypeConfig,
 };
 
-/// Maximum encoded size of a transaction that is applied directly on Raft's threads. Applying a few
-/// actions is faster than waking another thread, but applying a thousand task changes on these
-/// high-priority threads would starve the handling of agent heartbeats.
+/// Maximum encoded size of a transaction that is applied directly on Raft's thread. Applying a few
+/// actions is faster than waking another thread, but applying a thousand task changes there would
+/// delay heartbeats.
 const APPLY_HERE_MAX: usize = 8 << 10;
+
+/// Whether a small transaction is also quick to apply. `ApplyStaged` refers to actions of any number.
+fn is_quick(transaction: &Transaction) -> bool {
+    let mut actions = transaction.actions.iter();
+    !actions.any(|action| matches!(action.action, Some(Action::ApplyStaged(_))))
+}
 
 /// The applied state and its position in the log.
 pub struct StateMachine {
@@ -115,8 +123,11 @@ impl StateMachine {
 
     async fn commit(&self, index: u64, command: &Command) -> io::Result<Outcome> {
         let (store, entry) = (Arc::clone(&self.store), command.clone());
+        let small = (command.size() <= APPLY_HERE_MAX).then(|| command.transaction());
+        let applies_here = matches!(&small, Some(Ok(transaction)) if is_quick(transaction));
         let work = move || {
-            let transaction = entry.transaction().map_err(|error| error.to_string())?;
+            let transaction = small.unwrap_or_else(|| entry.transaction());
+            let transaction = transaction.map_err(|error| error.to_string())?;
             if transaction.level > LEVEL {
                 return Err(format!(
                     "the log entry needs feature level {}, and this build has {LEVEL}: upgrade this manager",
@@ -126,11 +137,11 @@ impl StateMachine {
             let outcome = Outcome(store.commit(index, &transaction));
             Ok((transaction.proposal, outcome))
         };
-        let committed = if command.size() > APPLY_HERE_MAX {
+        let committed = if applies_here {
+            work()
+        } else {
             let done = self.blocking.run(async move { work() });
             done.await.map_err(io::Error::other)?
-        } else {
-            work()
         };
         let (proposal, outcome) = committed.map_err(|error: String| {
             let reason = format!("entry {index}: {error}");
@@ -198,7 +209,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     }
 
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, records: Records) -> io::Result<()> {
-        let snapshots = self.snapshots.clone();
+        let (snapshots, store) = (self.snapshots.clone(), Arc::clone(&self.store));
         let snapshot = Snapshot {
             meta: meta.clone(),
             snapshot: records,
@@ -208,9 +219,11 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             let state = State::decode(&bytes).map_err(io::Error::other)?;
             let pieces = swarm_store::split(&bytes).map_err(io::Error::other)?;
             snapshots.save(&meta, pieces.into_iter()).await?;
-            Ok::<_, io::Error>((meta, state, bytes.len() as u64))
+            // Freeing the old state is slow too.
+            store.replace(state);
+            Ok::<_, io::Error>((meta, bytes.len() as u64))
         });
-        let (meta, state, size) = match installed.await.map_err(io::Error::other)? {
+        let (meta, size) = match installed.await.map_err(io::Error::other)? {
             Ok(installed) => installed,
             Err(error) => {
                 let reason = chain(&error);
@@ -220,7 +233,6 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             }
         };
         self.meter.lock().snapshot(size);
-        self.store.replace(state);
         self.membership = meta.last_membership;
         self.proposals.skipped();
         self.set_applied(meta.last_log_id);
@@ -267,5 +279,24 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
             fatal.report("writing a snapshot", snapshots.dir(), chain(&error));
             error.into()
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use swarm_proto::v1::StoreAction;
+
+    use super::*;
+
+    #[test]
+    fn staged_parts_are_applied_on_another_thread() {
+        let only = |action| Transaction {
+            actions: vec![StoreAction {
+                action: Some(action),
+            }],
+            ..Transaction::default()
+        };
+        assert!(is_quick(&only(Action::Update(Default::default()))));
+        assert!(!is_quick(&only(Action::ApplyStaged(Default::default()))));
     }
 }

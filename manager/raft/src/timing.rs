@@ -24,7 +24,7 @@ impl Default for RaftTiming {
     /// acknowledged within the interval, which limits the round-trip time between managers.
     fn default() -> Self {
         Self {
-            heartbeat: Duration::from_millis(90),
+            heartbeat: Duration::from_millis(80),
             election_min: Duration::from_millis(100),
             election_max: Duration::from_millis(200),
         }
