@@ -14,6 +14,7 @@ use swarm_docker_api::engine::system::{
 };
 use swarm_docker_api::serialize::to_json;
 use swarm_engine::Containers;
+use swarm_proto::architecture::canonical_arch;
 use swarm_proto::id::docker_id;
 use swarm_proto::v1::{
     ContainerPhase, InfoRequest, InfoResponse, LocalState, NodeRole, ResolveImageRequest,
@@ -66,16 +67,6 @@ async fn info_of(api: &Api) -> Result<InfoResponse, ApiError> {
     Ok(api.local().info(InfoRequest {}).await?.into_inner())
 }
 
-/// Returns the CPU architecture in Go's naming (`GOARCH`), such as "amd64".
-fn go_architecture() -> &'static str {
-    match std::env::consts::ARCH {
-        "x86_64" => "amd64",
-        "aarch64" => "arm64",
-        "x86" => "386",
-        other => other,
-    }
-}
-
 /// Returns the kernel release; empty if it is unavailable.
 fn kernel() -> String {
     uname().map_or_else(
@@ -94,7 +85,7 @@ pub async fn version(req: ApiRequest) -> ApiResult {
         api_version: NEWEST.to_string(),
         min_api_version: OLDEST.to_string(),
         os: "linux".to_owned(),
-        arch: go_architecture().to_owned(),
+        arch: canonical_arch(std::env::consts::ARCH).to_owned(),
         kernel_version: kernel(),
         ..Version::default()
     };

@@ -3,6 +3,7 @@
 //! Everything that is stored, replicated, sent or shown is one of these types.
 //! Touches neither network, disk nor clock.
 
+pub mod architecture;
 mod assignments;
 pub mod bug_injection;
 pub mod capability;

@@ -11,6 +11,7 @@ use swarm_docker_api::engine::container::ContainerSummary;
 use swarm_docker_api::engine::image::ImageSummary;
 use swarm_docker_api::engine::system::Info;
 use swarm_docker_api::lossless::Lossless;
+use swarm_proto::architecture::canonical_arch;
 
 use super::members::Member;
 use super::rules::{Rule, RuleKind};
@@ -227,7 +228,10 @@ fn of_node(candidate: &Candidate<'_>, key: &str) -> Vec<String> {
         "node.ip" => vec![member.ip().to_owned()],
         "node.role" => vec![member.role().word().to_owned()],
         "node.platform.os" => vec![platform.os],
-        "node.platform.arch" => vec![platform.architecture],
+        "node.platform.arch" => vec![
+            canonical_arch(&platform.architecture).to_owned(),
+            platform.architecture,
+        ],
         _ => match label(given.iter().chain(&described.engine_labels), key) {
             none if none.is_empty() => {
                 let field = in_info(key).zip(candidate.info.as_ref());
@@ -351,6 +355,22 @@ mod tests {
         all[2].containers = read(json!([{"Id": "x"}])).unwrap();
         all[0].pending = 1;
         assert_eq!(chosen(&Requirements::default(), &all), "h2");
+    }
+
+    #[test]
+    fn an_architecture_matches_under_both_of_its_names() {
+        let nodes = [("n1", "h1", "aarch64"), ("n2", "h2", "x86_64")];
+        let nodes = nodes.map(|(id, name, architecture)| {
+            let mut node = node(id, name);
+            let platform = &mut node.description.get_or_insert_default().platform;
+            platform.get_or_insert_default().architecture = architecture.to_owned();
+            node
+        });
+        let members = Members::new(nodes.to_vec());
+        for rule in ["==amd64", "==x86_64", "!=arm64", "!=aarch64"] {
+            let rule = rules(&[&format!("node.platform.arch{rule}")]);
+            assert_eq!(chosen(&rule, &candidates(&members)), "h2");
+        }
     }
 
     #[test]

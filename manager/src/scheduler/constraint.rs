@@ -8,6 +8,7 @@ use std::fmt;
 use std::net::IpAddr;
 
 use ipnet::IpNet;
+use swarm_proto::architecture::canonical_arch;
 use swarm_proto::v1::{Node, NodeRole};
 use swarm_proto::validate::CONSTRAINT_KEYS;
 
@@ -201,18 +202,6 @@ impl Constraint {
 impl fmt::Display for Constraint {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.text)
-    }
-}
-
-/// Returns the OCI name of an architecture: amd64 for x86_64, arm64 for aarch64.
-#[must_use]
-pub fn canonical_arch(arch: &str) -> &str {
-    if arch.eq_ignore_ascii_case("x86_64") {
-        "amd64"
-    } else if arch.eq_ignore_ascii_case("aarch64") {
-        "arm64"
-    } else {
-        arch
     }
 }
 

@@ -3,13 +3,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use swarm_proto::architecture::canonical_arch;
 use swarm_proto::level;
 use swarm_proto::v1::{
     Node, NodeAvailability, NodeState, Platform, PublishMode, Task, placement_preference,
 };
 
 use super::HashMap;
-use super::constraint::{Constraint, canonical_arch};
+use super::constraint::Constraint;
 use super::generic::InUse;
 use super::load::{Load, capacity};
 use super::spread::Spread;

@@ -90,11 +90,8 @@ async fn import(req: ApiRequest) -> ApiResult {
     };
     let now = jiff::Timestamp::now().to_string();
     let mut platform = req.query.get("platform").split('/').skip(1);
-    let architecture = match platform.next() {
-        Some(architecture) => architecture,
-        None if cfg!(target_arch = "aarch64") => "arm64",
-        None => "amd64",
-    };
+    let own = swarm_proto::architecture::canonical_arch(std::env::consts::ARCH);
+    let architecture = platform.next().unwrap_or(own);
     let mut config = json!({
         "architecture": architecture,
         "os": "linux",
