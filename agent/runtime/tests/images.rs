@@ -690,6 +690,18 @@ async fn a_stalled_registry_times_out_with_the_reason() {
 }
 
 #[tokio::test]
+async fn a_download_that_progresses_survives_any_number_of_stalls() {
+    let mut host = Host::new();
+    host.config.images.registry_timeout = std::time::Duration::from_secs(1);
+    let layer = Layer::plain(&Tar::new().file("zeros", 0o644, &[0; 200_000]).finish());
+    let stall = (digest(&layer.packed), Fault::Stall(20_000));
+    let (image, _) = host.registry.put_image("stalls", json!({}), &[layer]);
+    host.registry.lock().faults_once = vec![stall; 5];
+    host.runtime().pull(&image, None).await.unwrap();
+    assert!(host.registry.lock().faults_once.is_empty());
+}
+
+#[tokio::test]
 async fn redirects_are_limited_and_leak_no_credentials() {
     let auth = RegistryAuth {
         username: "ann".into(),

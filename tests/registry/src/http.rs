@@ -49,6 +49,10 @@ fn serve(stream: impl Read + Write, scheme: &str, state: &Mutex<RegistryState>) 
                 Response::challenge(&format!("Bearer realm=\"{realm}\",service=\"r\""))
             }
             Some(Fault::Cut(after)) => return normal().write(stream, after),
+            Some(Fault::Stall(after)) => {
+                normal().write(stream, after)?;
+                return stream.read(&mut [0]).map(drop);
+            }
             // Block until the client disconnects.
             Some(Fault::Hang) => return stream.read(&mut [0]).map(drop),
             Some(Fault::Endless(status)) => return flood(stream, &request, status, state),

@@ -23,6 +23,8 @@ pub enum Fault {
     Throttle(&'static str),
     /// Drops the connection after this many bytes of the normal body.
     Cut(usize),
+    /// Stops sending after this many bytes of the normal body, and keeps the connection open.
+    Stall(usize),
 }
 
 /// A registry's support for HEAD requests for manifests.

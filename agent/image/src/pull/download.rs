@@ -50,11 +50,15 @@ impl Puller {
             let Err(error) = attempt.map_err(failed)? else {
                 break;
             };
-            let has_progressed = part.size > furthest;
-            furthest = furthest.max(part.size);
-            if has_progressed && matches!(error, RegistryError::Busy { .. }) {
+            let gained = part.size.saturating_sub(furthest);
+            furthest += gained;
+            if gained > 0 && matches!(error, RegistryError::Busy { .. }) {
                 backoff.reset();
                 continue;
+            }
+            // A download that stalls now and then may do so any number of times.
+            if gained >= RateGuard::wanted(self.limits.registry_timeout) {
+                backoff.reset();
             }
             let Some(pause) = backoff.after(&error) else {
                 part.flush().await.map_err(failed)?;

@@ -39,7 +39,7 @@ impl Puller {
         lock.lock_owned().await
     }
 
-    /// Downloads and unpacks what the store lacks of the image's layers, and returns the layers to
+    /// Downloads and unpacks the layers that are missing from the store, and returns the layers to
     /// mount.
     pub(super) async fn ensure_layers(
         &self,

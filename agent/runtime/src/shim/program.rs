@@ -19,7 +19,7 @@ use super::rootfs::copy_of;
 /// The file name of the small shim, which is installed next to `swarmd`.
 pub const NAME: &str = "swarm-shim";
 /// A hash of the shim's source code. The agent uses a small shim only if both have the same,
-/// because a shim of another build could ignore parts of a container's configuration.
+/// because a shim from another build could ignore parts of a container's configuration.
 pub const ID: &str = env!("SWARM_SHIM_ID");
 /// The argument that makes the small shim print its [`ID`].
 pub const ID_FLAG: &str = "--id";
@@ -34,7 +34,7 @@ pub(crate) struct Shims {
 }
 
 impl Shims {
-    /// Opens `host`, and the small shim next to it unless that is missing or of another build.
+    /// Opens `host`, and the small shim next to it unless that is missing or from another build.
     pub fn open(host: &Path) -> io::Result<Self> {
         let path = host.with_file_name(NAME);
         let small = open_small(&path).inspect_err(|error| {
@@ -66,7 +66,7 @@ fn open_small(path: &Path) -> io::Result<(Program, SystemTime)> {
     let printed = program.command().arg(ID_FLAG).output()?.stdout;
     match printed.trim_ascii() == ID.as_bytes() {
         true => Ok((program, modified)),
-        false => Err(io::Error::other("it belongs to another build")),
+        false => Err(io::Error::other("it is from another build")),
     }
 }
 
