@@ -109,6 +109,18 @@ impl Builds {
     }
 }
 
+/// Checks that the file system of `program` allows executing it.
+pub(super) fn check_executable(program: &Path) -> Result<(), String> {
+    use nix::sys::statvfs::{FsFlags, statvfs};
+    match statvfs(program) {
+        Ok(mount) if mount.flags().contains(FsFlags::ST_NOEXEC) => Err(format!(
+            "{} is on a file system that is mounted with noexec: remount it without that option, or upgrade the installed package instead",
+            program.display()
+        )),
+        _ => Ok(()),
+    }
+}
+
 /// Returns a file's size and mtime, which change when the file is replaced.
 fn stamp(path: &Path) -> String {
     let (size, seconds, nanos) = fs::metadata(path)

@@ -22,7 +22,7 @@ use serde::{Deserialize, Serialize};
 use swarm_proto::level::LEVEL;
 use tokio::signal::unix::{SignalKind, signal};
 
-use super::builds::Builds;
+use super::builds::{Builds, check_executable};
 
 /// Environment variable that is set when stdin holds a [`Handover`].
 const VARIABLE: &str = "SWARM_HANDOVER";
@@ -141,6 +141,7 @@ impl Handover {
     /// while other threads may still be writing to closed connections.
     fn try_exec(&self) -> Result<Infallible> {
         let (program, state) = self.prepare()?;
+        check_executable(&program).map_err(anyhow::Error::msg)?;
         let mut args = Vec::new();
         for arg in [program.into()]
             .into_iter()

@@ -26,6 +26,7 @@ use tokio::time::timeout;
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status, Streaming};
 
+use super::builds::check_executable;
 use super::process::{Handover, ProcessRole, Trial};
 use crate::node::{Node, failed};
 use crate::timing::{CHECK_TIMEOUT, QUORUM_TIMEOUT, TRIAL_MAX};
@@ -206,6 +207,7 @@ impl Service {
 /// Checks that `program` is a swarmd that runs on this host, accepts the configuration and supports
 /// in-place upgrades.
 async fn check(program: &Path, config: &Path) -> Result<(), String> {
+    check_executable(program)?;
     let printed = run(program, &["--feature-level".as_ref()]).await;
     let printed =
         printed.map_err(|why| format!("the uploaded file is not a working swarmd: {why}"))?;

@@ -222,6 +222,9 @@ impl Overlay {
             host.add_vxlan(&name, vxlan, config.mtu, self.netns.fd())
                 .map_err(|error| match netlink::code(&error) {
                     Some(libc::EEXIST) => vni_in_use_error(host, vxlan),
+                    Some(libc::EOPNOTSUPP) => io::Error::other(
+                        "the kernel has no vxlan module: install it, or reboot if the kernel was upgraded",
+                    ),
                     _ => error,
                 })?;
             // Look up the index in the overlay's namespace, where it may differ from the host's.

@@ -29,6 +29,21 @@ fn newest_shim_is(cluster: &Cluster, host: &str, file: &str) -> Result<String> {
 }
 
 #[test]
+fn a_data_directory_with_noexec_is_named() -> Result<()> {
+    let cluster = Cluster::up(1, 1)?;
+    let script = format!(
+        "cp $(command -v swarmd) /etc/swarm/new; d=/var/lib/swarm/builds; mkdir -p $d; \
+         mount --bind $d $d; mount -o remount,bind,noexec $d; {UPGRADE} 2>&1 || echo failed"
+    );
+    let output = cluster.script("h1", &script)?;
+    ensure!(
+        output.contains("mounted with noexec") && output.contains("failed"),
+        "{output}"
+    );
+    Ok(())
+}
+
+#[test]
 fn a_build_with_the_shim_of_another_runs_containers_from_swarmd() -> Result<()> {
     let cluster = Cluster::up(1, 1)?;
     let script = format!(
