@@ -4,28 +4,34 @@ use std::sync::Arc;
 
 use swarm_docker::EventLog;
 use swarm_docker::swarm::events::changes::{Subject, docker_event};
-use swarm_store::{AnyObject, Change, Consensus, Store, WatchError};
+use swarm_store::{AnyObject, Change, Consensus, State, Store, WatchError};
 
 use crate::timing::START_RETRY;
 
 /// Publishes each change to `log`. Runs until it is dropped.
 pub(crate) async fn follow(consensus: Arc<dyn Consensus>, log: Arc<EventLog>) {
-    // Catch up first, because the entries that a starting manager replays are no news.
-    while consensus.read().await.is_err() {
-        tokio::time::sleep(START_RETRY).await;
+    // Catch up first, because the entries that a starting manager replays are not new events.
+    loop {
+        match consensus.read().await {
+            Ok(state) => return publish(consensus.store(), state, &log).await,
+            Err(_) => tokio::time::sleep(START_RETRY).await,
+        }
     }
-    publish(consensus.store(), &log).await;
 }
 
-/// Publishes the changes from now on. After falling too far behind, publishes their net result.
-async fn publish(store: &Store, log: &EventLog) {
-    let (mut known, mut watch) = store.watch();
+/// Publishes the changes after `known`. After falling too far behind, publishes their net result.
+async fn publish(store: &Store, mut known: Arc<State>, log: &EventLog) {
+    let mut watch = store.watch_from(known.index());
     loop {
-        let changes = match watch.next().await.and_then(|first| watch.drain(first, 1)) {
+        let next = match &mut watch {
+            Ok(watch) => watch.next().await.and_then(|first| watch.drain(first, 1)),
+            Err(error) => Err(error.clone()),
+        };
+        let changes = match next {
             Ok(changes) => changes,
             Err(WatchError::Lagged { .. }) => {
                 let (state, next) = store.watch();
-                watch = next;
+                watch = Ok(next);
                 vec![Change::between(&known, state)]
             }
             Err(WatchError::Closed) => return,
@@ -37,9 +43,10 @@ async fn publish(store: &Store, log: &EventLog) {
                 if let Some(event) = docker_event(old, new) {
                     log.publish(event);
                 }
+                // Let the clients read, or a large change would overflow their queues.
+                tokio::task::consume_budget().await;
             }
             known = change.state;
-            tokio::task::consume_budget().await;
         }
     }
 }
@@ -62,7 +69,6 @@ mod tests {
     use futures::poll;
     use swarm_proto::v1::store_action::Action;
     use swarm_proto::v1::{Annotations, Object, Service, ServiceSpec, StoreAction, Transaction};
-    use swarm_store::State;
 
     use super::*;
 
@@ -90,8 +96,7 @@ mod tests {
     async fn changes_are_published_even_if_they_arrive_in_a_snapshot() {
         let (store, log) = (Store::new(State::default()), EventLog::default());
         create(&store, 1, "earlier");
-        let mut publishing = pin!(publish(&store, &log));
-        assert!(poll!(&mut publishing).is_pending());
+        let mut publishing = pin!(publish(&store, store.state(), &log));
         create(&store, 2, "web");
         assert!(poll!(&mut publishing).is_pending());
         let leader = Store::new(State::clone(&store.state()));
