@@ -80,6 +80,16 @@ pub(crate) fn eligible_nodes(view: &View<'_>, service: &Service) -> BTreeSet<Str
     eligible.map(|(node, _)| node.id.clone()).collect()
 }
 
+/// Returns the slots of a service with this many replicas. Scaling down can leave gaps between the
+/// `occupied` slots; missing replicas get the lowest free ones.
+fn wanted_slots(occupied: &BTreeSet<u64>, replicas: u64) -> BTreeSet<u64> {
+    /// Maximum number of missing replicas that are listed.
+    const FREE_MAX: usize = 10_000;
+    let free = (1..).filter(|slot| !occupied.contains(slot)).take(FREE_MAX);
+    let slots = occupied.iter().copied().chain(free);
+    (slots.take(usize::try_from(replicas).unwrap_or(usize::MAX))).collect()
+}
+
 /// Computes the state of each of a service's replicas.
 #[must_use]
 pub fn service_health<'a>(view: &View<'a>, service: &'a Service) -> ServiceHealth<'a> {
@@ -113,8 +123,11 @@ pub fn service_health<'a>(view: &View<'a>, service: &'a Service) -> ServiceHealt
                 || (has_failed(tasks) && eligible.contains(*node))
         });
     } else {
-        replicas.retain(|(slot, _), _| *slot <= wanted);
-        for slot in 1..=wanted.min(10_000) {
+        let is_kept = |task: &&Arc<Task>| task.desired_state() != TaskState::Remove;
+        let occupied = (replicas.iter()).filter(|(_, tasks)| tasks.iter().any(is_kept));
+        let slots = wanted_slots(&occupied.map(|((slot, _), _)| *slot).collect(), wanted);
+        replicas.retain(|(slot, _), _| slots.contains(slot));
+        for slot in slots {
             replicas.entry((slot, "")).or_default();
         }
     }

@@ -13,7 +13,7 @@ use swarm_proto::v1::{
 use swarm_store::testing::{create, update};
 
 use super::situations::Situation;
-use super::world::{NODE_SIZE, World, constrain, set_mode, task_spec};
+use super::world::{NODE_SIZE, World, constrain, set_mode, set_replicas, task_spec};
 use crate::replica::is_running;
 
 fn never_restart(spec: &mut ServiceSpec) {
@@ -47,6 +47,28 @@ fn announce_upgrade(world: &mut World, id: &str) {
     let until = timestamp(world.now + Duration::from_secs(120));
     node.spec.get_or_insert_default().excused_until = Some(until);
     world.write(update(node));
+}
+
+#[test]
+fn a_gap_between_slots_is_no_missing_replica() {
+    let mut world = World::new();
+    let others = ["h2", "h3", "h4"];
+    for id in others {
+        world.set_availability(id, NodeAvailability::Pause);
+    }
+    world.deploy("api", &[], |spec| set_replicas(spec, 2));
+    for id in others {
+        world.set_availability(id, NodeAvailability::Active);
+    }
+    for replicas in [3, 2] {
+        let mut service = Service::clone(world.state().service("api").unwrap());
+        set_replicas(service.spec.get_or_insert_default(), replicas);
+        world.write(update(service));
+        world.wait(60);
+    }
+    let mut tasks = world.state().tasks_of_service("api");
+    assert!(tasks.any(|task| task.slot == 3 && is_running(task)));
+    assert_eq!(super::report_of(&world).findings, []);
 }
 
 #[test]
