@@ -10,6 +10,8 @@ use crate::timing::START_RETRY;
 
 /// Publishes each change to `log`. Runs until it is dropped.
 pub(crate) async fn follow(consensus: Arc<dyn Consensus>, log: Arc<EventLog>) {
+    // Events from an earlier time as a manager would be followed by a gap. The journal has them all.
+    log.clear();
     // Catch up first, because the entries that a starting manager replays are not new events.
     loop {
         match consensus.read().await {
@@ -40,7 +42,7 @@ async fn publish(store: &Store, mut known: Arc<State>, log: &EventLog) {
             for event in change.events.iter() {
                 let versions = [event.before(), event.after()];
                 let [old, new] = versions.each_ref().map(|one| subject(one.as_ref()?));
-                if let Some(event) = docker_event(old, new) {
+                if let Some(event) = docker_event(old, new, change.at) {
                     log.publish(event);
                 }
                 // Let the clients read, or a large change would overflow their queues.

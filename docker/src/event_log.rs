@@ -41,6 +41,11 @@ impl EventLog {
         let _ = self.new.send(event);
     }
 
+    /// Discards the retained events.
+    pub fn clear(&self) {
+        self.last.lock().clear();
+    }
+
     /// Returns the retained events and a receiver for all later ones.
     pub fn listen(&self) -> (Vec<Arc<Event>>, broadcast::Receiver<Arc<Event>>) {
         let last = self.last.lock();

@@ -17,6 +17,7 @@ mod data_compatibility;
 mod deletion;
 mod diagnostics;
 mod disk_faults;
+mod docker_events;
 mod docker_socket;
 mod durability;
 mod exec;

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::SystemTime;
 
+use prost_types::Timestamp;
 use swarm_docker_api::swarm::event::{Actor, Event};
 use swarm_docker_api::time::unix_nanos;
 use swarm_proto::v1::{Config, Meta, Network, Node, Secret, Service, ServiceSpec, service_mode};
@@ -20,9 +21,13 @@ pub enum Subject<'a> {
 
 /// Converts a change to a Docker event; `old` is `None` for a creation, and `new` for a removal.
 /// Returns `None` for the progress of a job, and for node updates that change no field visible in
-/// Docker's API.
+/// Docker's API. A removal gets the time `proposed_at`, as in the journal.
 #[must_use]
-pub fn docker_event(old: Option<Subject<'_>>, new: Option<Subject<'_>>) -> Option<Event> {
+pub fn docker_event(
+    old: Option<Subject<'_>>,
+    new: Option<Subject<'_>>,
+    proposed_at: Option<Timestamp>,
+) -> Option<Event> {
     let mut changes = Changes::default();
     match (old, new) {
         (Some(Subject::Node(old)), Some(Subject::Node(new))) => {
@@ -53,7 +58,7 @@ pub fn docker_event(old: Option<Subject<'_>>, new: Option<Subject<'_>>) -> Optio
     let meta: Meta = meta.unwrap_or_default();
     let (action, at) = match (old, new) {
         (None, _) => ("create", meta.created_at),
-        (_, None) => ("remove", None),
+        (_, None) => ("remove", proposed_at),
         _ => ("update", meta.updated_at),
     };
     let mut attributes = changes.0;
@@ -154,7 +159,7 @@ mod tests {
     fn an_event_lists_the_changed_attributes() {
         let versions = [service(2), service(3)];
         let [old, new] = versions.each_ref().map(|one| Some(Subject::Service(one)));
-        let event = docker_event(old, new).unwrap();
+        let event = docker_event(old, new, None).unwrap();
         let attributes: Vec<_> = event
             .actor
             .attributes
@@ -162,10 +167,10 @@ mod tests {
             .map(|(k, v)| format!("{k}={v}"))
             .collect();
         assert_eq!(attributes, ["name=web", "replicas.new=3", "replicas.old=2"]);
-        assert_eq!(docker_event(None, new).unwrap().action, "create");
-        assert_eq!(docker_event(old, None).unwrap().action, "remove");
+        assert_eq!(docker_event(None, new, None).unwrap().action, "create");
+        assert_eq!(docker_event(old, None, None).unwrap().action, "remove");
         let node = Node::default();
         let node = Some(Subject::Node(&node));
-        assert_eq!(docker_event(node, node), None);
+        assert_eq!(docker_event(node, node, None), None);
     }
 }
