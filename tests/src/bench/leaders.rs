@@ -59,7 +59,7 @@ fn measure(bench: &Bench, section: &mut Section) -> Result<()> {
     section.add_samples(
         "leader killed → next write acknowledged",
         &kills,
-        Some(Goal::AtMost(0.6)),
+        Some(Goal::AtMost(0.5)),
     );
     let (mut stops, mut demotions) = (Samples::default(), Samples::default());
     let handed = hand_overs(bench, &mut cluster, &mut stops, &mut demotions);
