@@ -24,6 +24,7 @@ const ARRIVE: &str = "arrive";
 const REFUSE: &str = "refuse";
 /// The nftables set of the target ports of host-mode ports.
 const TARGETS: &str = "targets";
+const TCP: u8 = libc::IPPROTO_TCP as u8;
 const UDP: u8 = libc::IPPROTO_UDP as u8;
 
 /// An address at which requests for published ports arrive.
@@ -163,12 +164,17 @@ impl Listeners {
     }
 
     /// Adds a chain that DNATs a request to the first candidate with a listener, unless the default
-    /// address has one. Every exit from the chain restores the packet's destination.
+    /// address has one. Every exit from the chain restores the packet.
     fn add_lookup(&self, batch: &mut Batch, chain: &str, entrance: Entrance) {
         batch.add_chain(chain, None);
+        // A socket in TIME_WAIT would pass for a listener if the client reuses its port.
+        batch.add_rule(chain, |rule| {
+            rule.protocol(TCP).clear_source_port();
+        });
         batch.add_rule(chain, |rule| {
             rule.overwrite_destination(entrance.default)
                 .has_socket()
+                .restore_source_port()
                 .overwrite_destination(entrance.addr)
                 .accept();
         });
@@ -176,13 +182,16 @@ impl Listeners {
             batch.add_rule(chain, |rule| {
                 rule.overwrite_destination(addr)
                     .has_socket()
+                    .restore_source_port()
                     .overwrite_destination(entrance.addr)
                     .load_target(addr, None)
                     .dnat(false);
             });
         }
         batch.add_rule(chain, |rule| {
-            rule.overwrite_destination(entrance.addr);
+            rule.overwrite_destination(entrance.addr)
+                .protocol(TCP)
+                .restore_source_port();
         });
     }
 }

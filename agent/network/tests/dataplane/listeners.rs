@@ -120,6 +120,23 @@ async fn a_published_port_reaches_a_listener_on_any_address_but_loopback() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_closed_connection_of_an_earlier_listener_is_not_taken_for_a_listener() {
+    let (lab, task) = published_task(false).await;
+    // The client has one source port, and each server leaves a socket in TIME_WAIT for it.
+    let range = "/proc/sys/net/ipv4/ip_local_port_range";
+    within(&lab.switch(), || std::fs::write(range, "40000 40000")).unwrap();
+    for (at, port) in [
+        ("0.0.0.0:80", "192.0.2.1:8080"),
+        ("10.77.0.11:80", "192.0.2.2:8080"),
+        ("10.78.0.11:80", "192.0.2.2:9090"),
+    ] {
+        assert_reached(&lab, &task.netns, at, port);
+    }
+    assert!(command(&task.netns, "nft list ruleset").0);
+    lab.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_listener_on_an_internal_network_is_reached_through_ingress() {
     let (lab, task) = published_task(true).await;
     for at in ["10.78.0.11:80", "0.0.0.0:80"] {

@@ -29,6 +29,37 @@ impl Rule<'_> {
         .compare(0, &mark.value.to_ne_bytes())
     }
 
+    /// Overwrites the source port with 0, so that only a listening socket matches the packet. The
+    /// chain must call [`Self::restore_source_port`] before it ends.
+    pub fn clear_source_port(&mut self) -> &mut Self {
+        self.expression("immediate", |e| {
+            e.be32(1, REG).nest(2, |data| {
+                data.attr(1, &[0; 2]);
+            });
+        })
+        .write_source_port()
+    }
+
+    /// Sets the source port to the one that conntrack has recorded.
+    pub fn restore_source_port(&mut self) -> &mut Self {
+        const SOURCE_PORT: u32 = 11;
+        const ORIGINAL: u8 = 0;
+        self.expression("ct", |e| {
+            e.be32(1, REG).be32(2, SOURCE_PORT).u8(3, ORIGINAL);
+        })
+        .write_source_port()
+    }
+
+    fn write_source_port(&mut self) -> &mut Self {
+        const TRANSPORT_HEADER: u32 = 2;
+        self.expression("payload", |e| {
+            e.be32(2, TRANSPORT_HEADER)
+                .be32(3, 0)
+                .be32(4, 2)
+                .be32(5, REG);
+        })
+    }
+
     /// Overwrites the destination address, bypassing conntrack and leaving the checksums as they
     /// are. The chain must restore the original address before it ends.
     pub fn overwrite_destination(&mut self, addr: IpAddr) -> &mut Self {
