@@ -302,6 +302,10 @@ pub(crate) struct LogReader {
     /// stderr, whether the current line is being skipped.
     skip: u64,
     skipped: [bool; 2],
+    /// Number of lines of the requested tail that have not started yet.
+    tail_left: Option<u64>,
+    /// Whether to skip the lines after that tail.
+    ends_with_tail: bool,
 }
 
 impl LogReader {
@@ -314,6 +318,8 @@ impl LogReader {
             lines: Lines::default(),
             skip: 0,
             skipped: [false; 2],
+            tail_left: None,
+            ends_with_tail: false,
         };
         let Some(tail) = tail else {
             return Ok(reader);
@@ -327,7 +333,13 @@ impl LogReader {
             }
         }
         reader.skip = count.saturating_sub(tail);
+        reader.tail_left = Some(count.min(tail));
         Ok(reader)
+    }
+
+    /// Leaves out the lines that are written after the tail was counted.
+    pub fn end_with_tail(&mut self) {
+        self.ends_with_tail = true;
     }
 
     /// Opens the log at a saved position.
@@ -371,6 +383,10 @@ impl LogReader {
                 if self.lines.begins(head) {
                     *skipped = self.skip > 0;
                     self.skip -= u64::from(*skipped);
+                    if !*skipped && let Some(left) = &mut self.tail_left {
+                        *skipped = self.ends_with_tail && *left == 0;
+                        *left = left.saturating_sub(1);
+                    }
                 }
                 // Skip malformed records, which were not written by a shim.
                 if !*skipped && let Some(line) = parse(record) {

@@ -118,9 +118,13 @@ impl Follower {
             Start::At(position) => LogReader::open_at(&log, position),
         });
         let reader = reader.await.expect("the log reader task should not panic");
+        let mut reader = reader.map_err(failed)?;
+        if !follow {
+            reader.end_with_tail();
+        }
         Ok(Self {
             dir,
-            reader: Some(reader.map_err(failed)?),
+            reader: Some(reader),
             at_end,
         })
     }

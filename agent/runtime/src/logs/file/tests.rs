@@ -126,6 +126,29 @@ fn tail_counts_from_the_end() {
     );
 }
 
+#[tokio::test]
+async fn a_tail_grows_with_the_log_only_if_it_is_followed() {
+    use crate::logs::follow::{Follower, Start};
+    use crate::shim::record::names;
+
+    for (follow, lines) in [(false, 1), (true, 2)] {
+        let dir = tempfile::tempdir().unwrap();
+        let log = dir.path().join(names::LOG);
+        std::fs::create_dir(&log).unwrap();
+        let limits = LogLimits {
+            max_bytes: 1 << 20,
+            max_files: 1,
+        };
+        let mut writer = LogWriter::open(&log, limits).unwrap();
+        write(&mut writer, "11\n12\n");
+        let follower = Follower::open(dir.path().into(), follow, Start::Tail(Some(1)));
+        let mut follower = follower.await.unwrap();
+        write(&mut writer, "13\n");
+        let batch = follower.next().await.unwrap().unwrap();
+        assert_eq!((&batch[0].data[..], batch.len()), (&b"12\n"[..], lines));
+    }
+}
+
 #[test]
 fn tail_counts_lines_however_long_and_mixed_they_are() {
     let dir = tempfile::tempdir().unwrap();
