@@ -51,6 +51,7 @@ pub(crate) async fn run(
     // from before that revision expire.
     let mut settling: VecDeque<(u64, Instant)> = VecDeque::new();
     let mut forgotten = Instant::now();
+    let mut leaving = BTreeSet::new();
     loop {
         let wanted = goal.borrow_and_update().clone();
         let (succeeded, remembered) = program(dataplane.as_ref(), &wanted, &programmed).await;
@@ -64,7 +65,8 @@ pub(crate) async fn run(
         while let Some((revision, _)) = settling.pop_front_if(|(_, at)| *at <= now) {
             programmed.send_modify(|state| state.revision = revision);
         }
-        let complete = forget(dataplane.as_ref(), &wanted, &programmed).await && succeeded;
+        forget(dataplane.as_ref(), &goal, &programmed, &mut leaving).await;
+        let complete = succeeded && leaving.is_empty();
         let retry = async {
             if complete {
                 std::future::pending::<()>().await;
@@ -119,29 +121,33 @@ async fn program(
     )
 }
 
-/// Removes the tables of unused networks. Returns whether all removals succeeded.
+/// Removes the tables of unused networks. `leaving` keeps those whose removal has failed.
 async fn forget(
     dataplane: &dyn Dataplane,
-    wanted: &Goal,
+    goal: &watch::Receiver<Goal>,
     programmed: &watch::Sender<Programmed>,
-) -> bool {
-    let current = programmed.borrow().networks.clone();
-    let unused = current
-        .keys()
-        .filter(|id| !wanted.held.networks.contains_key(*id) && !wanted.lingering.contains(*id));
-    let gone = join_all(unused.map(|id| async move {
-        let result = dataplane.forget_network(id).await;
-        if let Err(error) = &result {
-            tracing::warn!(network = %id, %error, "cannot remove the network from this node; retrying");
-        } else {
-            programmed.send_modify(|state| {
-                state.networks.remove(id);
-            });
+    leaving: &mut BTreeSet<NetworkId>,
+) {
+    // A network stops counting as programmed before its removal begins, and in one step with the
+    // look at the newest goal. A task that arrives later waits until it is programmed again.
+    programmed.send_if_modified(|state| {
+        let wanted = goal.borrow();
+        let is_used =
+            |id: &NetworkId| wanted.held.networks.contains_key(id) || wanted.lingering.contains(id);
+        let unused = Vec::from_iter(state.networks.keys().filter(|id| !is_used(id)).cloned());
+        for id in &unused {
+            state.networks.remove(id);
         }
-        result.is_ok()
-    }))
-    .await;
-    gone.iter().all(|&done| done)
+        leaving.extend(unused.iter().cloned());
+        leaving.retain(|id| !state.networks.contains_key(id));
+        !unused.is_empty()
+    });
+    let removals = std::mem::take(leaving).into_iter().map(|id| async move {
+        let error = dataplane.forget_network(&id).await.err()?;
+        tracing::warn!(network = %id, %error, "cannot remove the network from this node; retrying");
+        Some(id)
+    });
+    leaving.extend(join_all(removals).await.into_iter().flatten());
 }
 
 #[cfg(test)]
@@ -190,5 +196,22 @@ mod tests {
         assert_eq!(start.elapsed(), wait);
         cancel.cancel();
         running.await.unwrap();
+    }
+
+    #[tokio::test]
+    async fn a_network_that_is_being_removed_does_not_count_as_programmed() {
+        let fuse = Arc::default();
+        let dataplane = FakeDataplane::new(Arc::clone(&fuse));
+        let mut first = Goal::default();
+        first.held.networks.insert("a".into(), Arc::default());
+        let (goal, wanted) = watch::channel(first);
+        let (programmed, mut current) = watch::channel(Programmed::default());
+        tokio::spawn(run(dataplane, wanted, programmed, CancellationToken::new()));
+        current.wait_for(|it| it.networks.len() == 1).await.unwrap();
+        // The removal hangs.
+        fuse.arm(1);
+        goal.send_replace(Goal::default());
+        fuse.burnt().await;
+        assert!(current.borrow().networks.is_empty());
     }
 }

@@ -198,9 +198,6 @@ impl Runner {
         self.deps.local.commit(batch).await?;
         let plan = Plan::between(&self.held, &next);
         self.held = next;
-        for task in plan.start.into_iter().filter(|task| !is_attachment(task)) {
-            self.start(task);
-        }
         for task in plan.update {
             self.update_task(&TaskId::from(&task.id), Some(task), false);
         }
@@ -210,7 +207,11 @@ impl Runner {
             }
             self.update_task(&id, None, true);
         }
+        // The goal comes first, so that a new task does not rely on a network that is about to go.
         self.set_goal();
+        for task in plan.start.into_iter().filter(|task| !is_attachment(task)) {
+            self.start(task);
+        }
         Ok(())
     }
 
