@@ -21,6 +21,9 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "volume_transfer",
         "volume_backup",
         "docker_import",
+        "assets",
+        "images",
+        "https",
     ]
     .map(|name| format!("swarm/v1/{name}.proto"));
     let descriptors = protox::compile(files, ["proto"])?;
@@ -37,6 +40,15 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .btree_map(".")
         // These may hold secret data, so src/redaction.rs implements `Debug` for them instead.
         .skip_debug([".swarm.v1.FileSpec", ".swarm.v1.GetTaskFileResponse"])
+        .skip_debug(
+            [
+                "AcmeAccount",
+                "AcmeOrder",
+                "IssuedCertificate",
+                "HostCertificate",
+            ]
+            .map(|name| format!(".swarm.v1.{name}")),
+        )
         .boxed(".swarm.v1.ServiceSpec.task")
         .boxed(".swarm.v1.ServiceRevision.spec")
         .boxed(".swarm.v1.Task.spec")

@@ -31,15 +31,20 @@ const SERVICE_EQUIVALENTS: [(&str, &str); 9] = [
 ];
 
 /// Docker commands that `swarm` lacks, each with a hint on what to use instead.
-const COMMANDS: [(&str, &str); 2] = [
+const COMMANDS: [(&str, &str); 7] = [
     (
         "swarm container",
         "use the top-level commands: `swarm run`, `swarm ps`, `swarm rm` …",
     ),
     (
-        "swarm image",
-        "use the top-level commands: `swarm images`, `swarm pull`, `swarm rmi` …",
+        "swarm push",
+        "use `swarm image push`, which stores the image in the cluster",
     ),
+    ("swarm image inspect", "use `swarm inspect`"),
+    ("swarm image load", "use `swarm load`"),
+    ("swarm image pull", "use `swarm pull`"),
+    ("swarm image save", "use `swarm save`"),
+    ("swarm image tag", "use `swarm tag`"),
 ];
 
 /// Parses a whole command line, starting with the program name.

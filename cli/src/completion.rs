@@ -168,7 +168,8 @@ fn target(words: impl Iterator<Item = OsString>) -> Option<Target> {
             },
         );
     let program = Cli::command().ignore_errors(true);
-    Target::from_arg_matches(&program.try_get_matches_from(words).ok()?).ok()
+    let target = Target::from_arg_matches(&program.try_get_matches_from(words).ok()?);
+    target.ok()?.in_context().ok()
 }
 
 /// Generate the manual pages of all commands

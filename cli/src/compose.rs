@@ -6,6 +6,7 @@
 //! `docs/reference/compose.md` lists every key.
 
 mod attachments;
+mod build;
 mod command;
 mod context;
 mod depends;
@@ -28,6 +29,7 @@ mod privileges;
 mod project;
 mod references;
 mod render;
+mod routes;
 mod service;
 mod variables;
 mod write;
@@ -41,6 +43,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
 
+pub use build::Build;
 use context::Context;
 pub use context::{FILE_MAX, Problem};
 use fields::{Field, Fields};
@@ -74,6 +77,8 @@ pub struct Stack {
     pub secrets: Vec<FileSpec>,
     pub configs: Vec<FileSpec>,
     pub services: Vec<ServiceSpec>,
+    /// The images to build, by the name of their service.
+    pub builds: BTreeMap<String, Build>,
     /// External networks, each with the error to report if it does not exist.
     pub external: Vec<(String, Problem)>,
     /// Names of the external volumes that the services mount, except templates.
@@ -179,6 +184,7 @@ fn stack(model: &Field<'_>) -> Stack {
     let mut services = BTreeMap::new();
     let mut inactive = BTreeMap::new();
     let mut networks = BTreeSet::new();
+    let mut builds = BTreeMap::new();
     let known = keys::service_keys();
     let section = model.get("services").map(|field| field.entries());
     for (name, field) in section.unwrap_or_default() {
@@ -193,6 +199,11 @@ fn stack(model: &Field<'_>) -> Stack {
         }
         networks.extend(on);
         places.add(ObjectKind::Service, pending.spec.name(), &field);
+        let task = pending.spec.task.as_ref();
+        let container = task.and_then(|task| task.container.as_ref());
+        if let Some(build) = container.and_then(|it| build::build(&fields, &it.image)) {
+            builds.insert(pending.spec.name().to_owned(), build);
+        }
         services.insert(name.to_owned(), pending);
     }
     let names = inactive.keys().cloned().collect();
@@ -233,6 +244,7 @@ fn stack(model: &Field<'_>) -> Stack {
         }
     });
     Stack {
+        builds,
         networks: networks.collect(),
         external,
         external_volumes,
@@ -260,7 +272,8 @@ fn files_of(service: &ServiceSpec) -> impl Iterator<Item = &str> {
     let task = service.task.as_ref();
     let containers = task.into_iter().flat_map(|task| &task.container);
     let files = containers.flat_map(|one| one.secrets.iter().chain(&one.configs));
-    files.map(|file| file.id.as_str())
+    let certificates = service.routes().iter().map(|it| it.tls_secret.as_str());
+    files.map(|file| file.id.as_str()).chain(certificates)
 }
 
 /// Returns the volume names and host paths that a service mounts.

@@ -1,4 +1,4 @@
-//! The gRPC client for swarmd: over the local socket, or tunnelled through a remote Docker API.
+//! The gRPC client for swarmd: over its socket, also by SSH, or tunnelled through a remote Docker API.
 
 use std::time::Duration;
 
@@ -6,8 +6,10 @@ use bytes::Bytes;
 use futures::StreamExt as _;
 use hyper::upgrade::Upgraded;
 use hyper_util::rt::TokioIo;
+use swarm_proto::v1::cluster_images_client::ClusterImagesClient;
 use swarm_proto::v1::control_client::ControlClient;
 use swarm_proto::v1::docker_import_client::DockerImportClient;
+use swarm_proto::v1::image_transfer_client::ImageTransferClient;
 use swarm_proto::v1::insight_client::InsightClient;
 use swarm_proto::v1::node_local_client::NodeLocalClient;
 use swarm_proto::v1::recovery_client::RecoveryClient;
@@ -25,8 +27,8 @@ use tokio_util::either::Either;
 use tonic::Streaming;
 use tonic::transport::{Channel, Endpoint};
 
-use crate::engine::{Engine, Target};
-use crate::failure::{Failure, Result};
+use crate::engine::{Api, Engine, Target};
+use crate::failure::Result;
 use crate::output;
 
 /// Maximum number of objects per page of a list. A page holds fewer if it would exceed the gRPC
@@ -121,6 +123,16 @@ impl Daemon {
         VolumeMovesClient::new(self.channel.clone())
     }
 
+    /// Returns a client for the API that lists and removes the cluster's images.
+    pub fn images(&self) -> ClusterImagesClient<Channel> {
+        ClusterImagesClient::new(self.channel.clone())
+    }
+
+    /// Returns a client for the API that receives images.
+    pub fn image_transfer(&self) -> ImageTransferClient<Channel> {
+        ImageTransferClient::new(self.channel.clone())
+    }
+
     /// Fetches the cluster object.
     pub async fn cluster(&self) -> Result<Cluster> {
         Ok(self
@@ -199,12 +211,9 @@ pub fn chunks(file: &Bytes) -> std::vec::IntoIter<Bytes> {
 }
 
 async fn open(target: &Target) -> Result<Either<UnixStream, TokioIo<Upgraded>>> {
-    match target.remote().is_some() || target.task.is_some() {
+    match target.tls_host().is_some() || target.task.is_some() {
         true => Engine::of(target).grpc().await.map(Either::Right),
-        false => UnixStream::connect(&target.socket)
-            .await
-            .map(Either::Left)
-            .map_err(|error| Failure::connect_failed(&target.socket, &error)),
+        false => target.open_socket(Api::Grpc).await.map(Either::Left),
     }
 }
 

@@ -23,7 +23,7 @@ use swarm_docker_api::engine::system::ErrorResponse;
 use swarm_docker_api::serialize::to_json;
 
 pub use self::body::{BodyReader, JsonLines, upload};
-pub use self::target::Target;
+pub use self::target::{Api, Target};
 use crate::failure::{Failure, Result};
 
 /// Maximum size of a response that is buffered in memory, in bytes.
@@ -141,11 +141,11 @@ impl Engine {
         }
     }
 
-    /// Returns a client for all nodes as one engine. Returns `None` for a remote node, which serves
-    /// that API on another port.
+    /// Returns a client for all nodes as one engine. Returns `None` for a node reached by TLS, which
+    /// serves that API on another port.
     pub fn whole_cluster(mut self) -> Option<Self> {
         self.target.whole_cluster = true;
-        self.target.remote().is_none().then_some(self)
+        self.target.tls_host().is_none().then_some(self)
     }
 
     /// Returns the node that this client connects to.
@@ -167,7 +167,7 @@ impl Engine {
             *request.uri_mut() = forwarded.map_err(|error| format!("invalid argument: {error}"))?;
         }
         let stream = self.target.connect().await?;
-        let hint = self.target.remote().map_or(
+        let hint = self.target.tls_host().map_or(
             "",
             |_| " (check that the client certificate belongs to this swarm and is not revoked)",
         );

@@ -16,6 +16,7 @@ mod pairs;
 mod placement;
 mod port;
 mod restart;
+mod route;
 mod text_file;
 mod words;
 
@@ -32,6 +33,7 @@ pub use pairs::{env, env_file, key_value};
 pub use placement::{generic_resources, preference};
 pub use port::{protocol, publish};
 pub use restart::restart_policy;
+pub use route::route;
 pub use text_file::{Decoded, text_file};
 pub use words::words;
 

@@ -1,8 +1,13 @@
 //! Commands for the images on this node: `images`, `pull`, `load`, `save`, `tag` and `rmi`.
+//! [`stored`] has those for the images of the cluster.
 
 mod archive;
+pub mod docker;
 mod ls;
 pub mod pull;
+pub mod push;
+pub mod stored;
+mod upload;
 
 use swarm_docker_api::engine::image::ImageDeleteItem;
 

@@ -44,7 +44,7 @@ pub async fn run(command: Command, daemon: &Daemon) -> Result {
 }
 
 /// The object kinds, by their names on the command line.
-const KINDS: [(&str, ObjectKind); 10] = [
+const KINDS: [(&str, ObjectKind); 12] = [
     ("service", ObjectKind::Service),
     ("task", ObjectKind::Task),
     ("node", ObjectKind::Node),
@@ -54,6 +54,8 @@ const KINDS: [(&str, ObjectKind); 10] = [
     ("container", ObjectKind::ClusterContainer),
     ("volume", ObjectKind::ClusterVolume),
     ("volume_move", ObjectKind::VolumeMove),
+    ("certificate", ObjectKind::Certificate),
+    ("image", ObjectKind::ClusterImage),
     ("cluster", ObjectKind::Cluster),
 ];
 

@@ -13,7 +13,10 @@ mod cluster;
 mod completion;
 mod compose;
 mod container;
+mod context;
+mod contexts;
 mod daemon;
+mod dial_stdio;
 mod engine;
 mod exec;
 mod failure;
@@ -39,6 +42,7 @@ mod retry;
 mod secret_config;
 mod service;
 mod spelling;
+mod ssh;
 mod stack;
 mod suggestion;
 mod tasks;
@@ -52,7 +56,7 @@ use std::process::ExitCode;
 use clap::error::ErrorKind;
 use daemon::Daemon;
 use engine::{Engine, Target};
-use failure::Result;
+use failure::{Failure, Result};
 use output::Text;
 use swarm_proto::v1::ObjectKind;
 
@@ -89,6 +93,12 @@ enum Command {
     /// Manage volumes
     #[command(subcommand)]
     Volume(volume::Command),
+    /// Manage contexts: named connections to clusters
+    #[command(subcommand)]
+    Context(context::Command),
+    /// Commands that SSH clients run on a node
+    #[command(subcommand, hide = true)]
+    System(dial_stdio::Command),
     Login(login::Login),
     Logout(login::Logout),
     Version(version::Version),
@@ -128,6 +138,9 @@ enum ClusterCommand {
     /// Manage stacks deployed from Compose files
     #[command(subcommand)]
     Stack(stack::Command),
+    /// Manage the images that are stored in the cluster, without a registry
+    #[command(subcommand)]
+    Image(image::stored::Command),
     /// Manage networks
     #[command(subcommand, visible_alias = "net")]
     Network(network::Command),
@@ -146,7 +159,11 @@ enum ClusterCommand {
 #[must_use]
 pub fn main() -> ExitCode {
     completion::complete_if_requested();
-    let cli = match arguments::parse(std::env::args_os()) {
+    let words = match dial_stdio::command_line() {
+        Ok(words) => words,
+        Err(failure) => return report(&failure, failure.lines()),
+    };
+    let mut cli = match arguments::parse(words) {
         Ok(cli) => cli,
         Err(error) => {
             return match error.kind() {
@@ -170,6 +187,14 @@ pub fn main() -> ExitCode {
             };
         }
     };
+    cli.target.has_socket_flag = cli.invocation.arguments().any(|(id, _)| id == "socket");
+    // The context commands must work when the current context is broken.
+    if !matches!(cli.command, Command::Context(_) | Command::System(_)) {
+        cli.target = match cli.target.in_context() {
+            Ok(target) => target,
+            Err(failure) => return report(&failure, failure.lines()),
+        };
+    }
     let runtime = match tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
@@ -195,7 +220,11 @@ async fn run_and_report(cli: Cli) -> ExitCode {
     let lines = suggestion::annotated(&failure, &cli.invocation, &cli.target).await;
     let named =
         |line: String| failure::naming_command(&line, &cli.invocation.command).unwrap_or(line);
-    output::eprint(&lines.into_iter().map(named).collect());
+    report(&failure, lines.into_iter().map(named).collect())
+}
+
+fn report(failure: &Failure, lines: Vec<String>) -> ExitCode {
+    output::eprint(&lines.into_iter().collect());
     ExitCode::from(failure.code())
 }
 
@@ -207,6 +236,8 @@ async fn run(command: Command, target: &Target) -> Result {
         Command::Container(command) => container::run(command, &engine()).await,
         Command::Image(command) => image::run(command, &engine()).await,
         Command::Volume(command) => volume::run(command, target).await,
+        Command::Context(command) => context::run(command, target),
+        Command::System(command) => dial_stdio::run(&command, target),
         Command::Login(flags) => login::login(flags, &engine()).await,
         Command::Logout(flags) => login::logout(&flags),
         Command::Version(flags) => version::run(flags, &engine()).await,
@@ -215,6 +246,10 @@ async fn run(command: Command, target: &Target) -> Result {
         // Only reads files, so it works without a daemon.
         Command::Cluster(ClusterCommand::Stack(stack::Command::Config(flags))) => {
             stack::config(&flags)
+        }
+        // There may be no cluster yet.
+        Command::Cluster(ClusterCommand::Node(node::Command::Add(flags))) => {
+            node::add::run(flags, target).await
         }
         Command::Cluster(command) => {
             run_cluster_command(command, &Daemon::connect(target).await?).await
@@ -245,6 +280,7 @@ async fn run_cluster_command(command: ClusterCommand, daemon: &Daemon) -> Result
         ClusterCommand::Node(command) => node::run(command, daemon).await,
         ClusterCommand::Service(command) => service::run(command, daemon).await,
         ClusterCommand::Stack(command) => stack::run(command, daemon).await,
+        ClusterCommand::Image(command) => image::stored::run(command, daemon).await,
         ClusterCommand::Network(command) => network::run(command, daemon).await,
         ClusterCommand::Secret(command) => {
             secret_config::run(command, ObjectKind::Secret, daemon).await

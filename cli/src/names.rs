@@ -8,10 +8,12 @@ use futures::future::join_all;
 use serde_json::Value;
 use swarm_proto::names::task_short_name;
 use swarm_proto::v1::{
-    ListFilesRequest, ListNodesRequest, ListServicesRequest, ListTasksRequest, ListVolumesRequest,
+    ListFilesRequest, ListImagesRequest, ListNodesRequest, ListServicesRequest, ListTasksRequest,
+    ListVolumesRequest,
 };
 
 use crate::auth;
+use crate::contexts::{Contexts, DEFAULT};
 use crate::daemon::Daemon;
 use crate::engine::{ApiRequest, Engine, Target};
 use crate::failure::Result;
@@ -46,6 +48,10 @@ pub enum Kind {
     Container,
     /// An image on this node.
     Image,
+    /// An image that is stored in the cluster.
+    PushedImage,
+    /// A context of the user.
+    Context,
     /// A user with a client certificate.
     User,
     /// A registry that the user has logged in to.
@@ -64,7 +70,7 @@ pub fn kinds(command: &str, id: &str) -> &'static [Kind] {
         // These name new objects, or objects that only Docker or a lost cluster has.
         ("network", "create", "network")
         | ("volume", "create", _)
-        | ("secret" | "config" | "cert", "create", _)
+        | ("secret" | "config" | "cert" | "context", "create", _)
         | ("import", ..) => &[],
 
         ("exec", _, "container_and_command")
@@ -95,6 +101,8 @@ pub fn kinds(command: &str, id: &str) -> &'static [Kind] {
         (.., "volume" | "volumes") => &[Volume],
         (.., "container" | "containers" | "volumes_from") => &[Container],
         (.., "image" | "images" | "source_image" | "repository") => &[Image],
+        ("image", _, "pushed") => &[Kind::PushedImage],
+        (.., "context" | "context_name" | "context_names") => &[Kind::Context],
         (.., "registry") => &[Registry],
         _ => &[],
     }
@@ -188,6 +196,19 @@ async fn list(kind: Kind, target: &Target) -> Result<Vec<String>> {
                 name.strip_suffix(":latest").unwrap_or(&name).to_owned()
             })
         }
+        Kind::PushedImage => {
+            let all = daemon()
+                .await?
+                .images()
+                .list_images(ListImagesRequest {})
+                .await?;
+            map(all.into_inner().images, |one| one.short_name().to_owned())
+        }
+        Kind::Context => Contexts::load()?
+            .contexts
+            .into_keys()
+            .chain([DEFAULT.to_owned()])
+            .collect(),
         Kind::Registry => auth::registries(),
     })
 }

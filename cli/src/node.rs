@@ -1,5 +1,6 @@
 //! `swarm node …`
 
+pub mod add;
 mod address;
 mod departures;
 mod drain;
@@ -21,6 +22,7 @@ use crate::failure::Result;
 /// Manage swarm nodes
 #[derive(clap::Subcommand, Debug)]
 pub enum Command {
+    Add(add::Add),
     /// Demote one or more nodes from manager in the swarm
     Demote(promote::Nodes),
     Drain(drain::Drain),
@@ -39,6 +41,7 @@ pub enum Command {
 /// Runs the subcommand.
 pub async fn run(command: Command, daemon: &Daemon) -> Result {
     match command {
+        Command::Add(flags) => add::run(flags, daemon.engine().target()).await,
         Command::Demote(nodes) => promote::demote(nodes, daemon).await,
         Command::Drain(flags) => drain::run(flags, daemon).await,
         Command::SetAddress(flags) => address::run(flags, daemon).await,

@@ -1,5 +1,6 @@
 //! `swarm stack …`
 
+mod build;
 mod deploy;
 mod equivalent;
 mod errors;

@@ -75,10 +75,35 @@ pub struct File {
     pub docker_names: Vec<String>,
     /// TCP port on which this node receives moved volumes; default 0, for any free port.
     pub volume_port: u16,
+    /// Address on which this node serves routes: an IP address, or "off"; default all addresses.
+    pub https_listen: HttpsListen,
     /// Labels of this node, for constraints `engine.labels.x`.
     pub engine_labels: std::collections::HashMap<String, String>,
     /// Resources that tasks reserve exclusively: "gpu=UUID" for a named one, "ssd=3" for a count.
     pub generic_resources: Vec<String>,
+}
+
+/// The value of `https-listen`; `None` = off.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Deserialize)]
+#[serde(try_from = "String")]
+pub struct HttpsListen(pub Option<std::net::IpAddr>);
+
+impl Default for HttpsListen {
+    fn default() -> Self {
+        Self(Some(std::net::Ipv6Addr::UNSPECIFIED.into()))
+    }
+}
+
+impl TryFrom<String> for HttpsListen {
+    type Error = &'static str;
+
+    fn try_from(text: String) -> Result<Self, Self::Error> {
+        match text.as_str() {
+            "off" => Ok(Self(None)),
+            addr => (addr.parse().map(|addr| Self(Some(addr))))
+                .map_err(|_| "expected an IP address without a port, or \"off\""),
+        }
+    }
 }
 
 /// Parses the entries of `generic-resources`, which must already be validated.

@@ -11,6 +11,7 @@ use swarm_proto::v1::node_local_server::NodeLocalServer;
 use tonic::service::Routes;
 use tonic_health::server::HealthReporter;
 
+use crate::images;
 use crate::local_service::LocalService;
 use crate::node::Node;
 use crate::query_context::NodeQueryContext;
@@ -26,6 +27,7 @@ const OWN_SERVICES: &[&str] = &[
     "/swarm.v1.Upgrade/",
     "/swarm.v1.VolumeBackups/",
     "/swarm.v1.DockerImport/",
+    "/swarm.v1.ImageTransfer/",
     "/grpc.health.v1.Health/",
     "/grpc.reflection.v1.ServerReflection/",
     "/grpc.reflection.v1alpha.ServerReflection/",
@@ -41,6 +43,7 @@ pub fn local_services(node: &Arc<Node>, slot: ManagerSlot, nodes: Arc<dyn Nodes>
     let insight = InsightServer::new(InsightService::new(context, system_clock()));
     let routes = Routes::new(local)
         .add_service(insight)
+        .add_service(images::service(node, slot.clone()))
         .add_service(recovery_service::service(node));
     // The default reporter marks the server as a whole (the empty service name) as serving.
     let routes = with_reflection(routes, HealthReporter::new());

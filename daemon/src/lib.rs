@@ -2,8 +2,10 @@
 //!
 //! [`Node`] owns all components; [`Environment`] supplies their external dependencies.
 
+mod acme;
 pub mod address;
 mod address_flags;
+mod assets;
 mod autolock;
 mod backups;
 mod beside_docker;
@@ -19,6 +21,7 @@ pub mod environment;
 pub mod fuzzing;
 mod grpc_routes;
 pub mod host;
+mod images;
 mod init;
 mod local_connector;
 mod local_service;
@@ -39,6 +42,7 @@ pub mod startup;
 pub mod timing;
 pub mod upgrade;
 pub mod usage;
+mod via_relay;
 pub mod volume_backup;
 
 pub use crate::environment::{Environment, Tune};

@@ -152,12 +152,14 @@ impl NodeLocal for LocalService {
         &self,
         request: Request<ResolveImageRequest>,
     ) -> Result<Response<ResolveImageResponse>, Status> {
-        let resolved = self.node.resolve_image(request.get_ref()).await;
+        let rights = swarm_identity::principal_of(&request).rights.clone();
+        let resolved = self.node.resolve_image(request.get_ref(), &rights).await;
         let resolved = resolved.map_err(|error| runtime_status(&error))?;
         let mut response = Response::new(ResolveImageResponse {
             image: resolved.image,
             platforms: resolved.platforms,
             volumes: resolved.volumes,
+            in_cluster: resolved.in_cluster,
         });
         let metadata = response.metadata_mut();
         metadata.insert(ResolvedImage::SIZE_KEY, resolved.size.into());

@@ -15,6 +15,7 @@ use swarm_identity::{
 };
 use swarm_insight::journal::Journal;
 use swarm_manager::clock::system_clock;
+use swarm_manager::leader::Leader;
 use swarm_manager::{LeaderContact, Manager, ManagerConfig, Relay, ca};
 use swarm_proto::NodeId;
 use swarm_proto::v1::dispatcher_server::SERVICE_NAME as DISPATCHER;
@@ -35,7 +36,7 @@ use crate::quorum_recovery::{self, InventoryStore};
 use crate::raft_dir::{RaftDir, Reason};
 use crate::router::ManagerSlot;
 use crate::timing::{DRAIN_TIMEOUT, LEAVE_GROUP_TIMEOUT};
-use crate::{autolock, backups, docker_events, volume_backup};
+use crate::{acme, autolock, backups, docker_events, images, volume_backup};
 
 /// Accept backlog for priority connections (Raft and liveness traffic).
 const URGENT_CONNECTIONS: usize = 64;
@@ -168,6 +169,8 @@ impl StartMode {
 pub struct RunningManager {
     raft: Arc<RaftNode>,
     manager: Manager,
+    /// Orders certificates while this manager leads.
+    acme: Leader,
     cancel: CancellationToken,
     server: JoinHandle<()>,
     /// Serves the priority connections (Raft and liveness traffic) of other managers.
@@ -230,6 +233,10 @@ impl RunningManager {
         let routes = manager
             .routes()
             .add_service(raft.service())
+            .add_service(images::relay::service(
+                Arc::clone(raft.store()),
+                manager.relay().clone(),
+            ))
             .add_service(quorum_recovery::service(&raft, context.inventories()));
         let routes = crate::reflection::with_reflection(routes, health.clone());
         let (urgent, urgent_connections) = mpsc::channel(URGENT_CONNECTIONS);
@@ -291,7 +298,14 @@ impl RunningManager {
             context.key_store.clone(),
             context.remotes.clone(),
         ));
+        let ordering = vec![acme::leader_loop(manager.asset_changes().clone())];
         let running = Self {
+            acme: Leader::start(
+                raft.clone(),
+                context.identity.node_id(),
+                system_clock(),
+                ordering,
+            ),
             background,
             backup_errors: [backup_error, volume_error],
             raft,
@@ -317,6 +331,11 @@ impl RunningManager {
     #[must_use]
     pub fn raft(&self) -> &Arc<RaftNode> {
         &self.raft
+    }
+
+    /// Returns the manager's services and loops.
+    pub(crate) fn manager(&self) -> &Manager {
+        &self.manager
     }
 
     /// Returns this node's ID.
@@ -412,6 +431,7 @@ impl RunningManager {
     pub async fn stop(mut self, context: &ManagerContext) {
         self.background.shutdown().await;
         context.slot.close(crate::router::PREPARING);
+        self.acme.stop().await;
         self.manager.stop().await;
         self.raft.shutdown().await;
         self.identity.trust().set_replica(None);

@@ -1,12 +1,13 @@
 //! The components that run while this node is in a swarm: the agent, certificate renewal, and the
 //! manager if the certificate has the manager role.
 //!
-//! Starts six loops, which:
+//! Starts seven loops, which:
 //!
 //! - report to the managers which root CA this node trusts and which issued its certificate;
 //! - pass the role and the manager addresses from the session to certificate renewal;
 //! - renew the node certificate;
 //! - maintain the certificate and client list of the Docker API over TLS;
+//! - follow the certificates of routes and the images that this node must keep;
 //! - start or stop the manager to match the certificate's role;
 //! - end the process if the agent's store fails.
 
@@ -33,6 +34,7 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use self::session_facts::publish_session;
+use crate::assets::{self, SessionLink};
 use crate::docker_tls::DockerTls;
 use crate::host::Host;
 use crate::local_connector::LocalConnector;
@@ -89,6 +91,7 @@ pub struct Membership {
     pub agent: Agent,
     managers: watch::Receiver<Vec<String>>,
     description: HostDescription,
+    runtime: Arc<dyn Runtime>,
     manager: Arc<Mutex<Option<RunningManager>>>,
     pub(crate) context: ManagerContext,
     cancel: CancellationToken,
@@ -119,6 +122,7 @@ impl Membership {
         let connector = LocalConnector::new(Arc::clone(&identity), &config.location);
         let (data_path_addr, engine_labels) = reported_data_path(settings, config.engine_labels);
         let (host, hostname) = (Arc::clone(&config.host), config.hostname.clone());
+        let (runtime, dataplane) = (Arc::clone(&config.runtime), Arc::clone(&config.dataplane));
         let cancel = CancellationToken::new();
         let mut loops = JoinSet::new();
         let agent = start_agent(
@@ -167,6 +171,13 @@ impl Membership {
             context.fatal.clone(),
             cancel.clone(),
         ));
+        let link = SessionLink::new(connector.clone(), agent.session());
+        loops.spawn(assets::follow(
+            link,
+            Arc::clone(&runtime),
+            dataplane,
+            cancel.clone(),
+        ));
         let (role_sender, role) = watch::channel(Granted {
             role: identity.role(),
             ..Granted::default()
@@ -208,6 +219,7 @@ impl Membership {
             agent,
             managers,
             description,
+            runtime,
             manager,
             context,
             cancel,
@@ -247,6 +259,7 @@ impl Membership {
                  next start of swarmd"
             ),
         }
+        assets::release(&*self.runtime).await;
         // Skip a manager that is still starting: either it has not joined the Raft group yet, or
         // the other managers will remove it.
         if let Ok(manager) = self.manager.try_lock()

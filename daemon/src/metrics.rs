@@ -29,7 +29,7 @@ use swarm_insight::metrics::{Cluster, cluster};
 use swarm_insight::{ClusterAccess, Observation, observe};
 use swarm_manager::clock::{since_epoch, system_clock};
 use swarm_proto::names::task_short_name;
-use swarm_proto::v1::{HopState, LocalState, NodeRole};
+use swarm_proto::v1::{HopState, LocalState, NodeRole, ProxyMetrics};
 use swarm_runtime::standalone::ContainerStats;
 use swarm_store::Consensus as _;
 use tokio::net::{TcpListener, TcpStream};
@@ -214,6 +214,9 @@ impl MetricsServer {
         self.collect_node(&mut scrape).await;
         self.collect_containers(&mut scrape).await;
         self.collect_networks(&mut scrape).await;
+        if let Some(proxy) = self.node.dataplane().https_metrics().await {
+            collect_https(&mut scrape, &proxy);
+        }
         self.collect_manager(&mut scrape).await;
         if let Some(cluster) = self.cluster().await {
             collect_cluster(&mut scrape, &cluster);
@@ -467,6 +470,36 @@ impl MetricsServer {
 }
 
 /// Adds the cluster-wide metrics, which are the same on every manager.
+fn collect_https(scrape: &mut Scrape, proxy: &ProxyMetrics) {
+    let requests = scrape.counter(
+        "swarm_https_requests",
+        "Requests to this node's HTTPS proxy by service and status class",
+    );
+    let seconds = scrape.counter(
+        "swarm_https_request_seconds",
+        "Total duration of those requests",
+    );
+    for row in &proxy.requests {
+        let status = format!("{}xx", row.status_class);
+        let labels = vec![("service", row.service.clone()), ("status", status)];
+        add(&requests, &labels, row.count);
+        let spent = Duration::from_micros(row.micros).as_secs_f64();
+        seconds.get_or_create(&labels).inc_by(spent);
+    }
+    let connections = scrape.gauge("swarm_https_connections", "Open client connections");
+    set(&connections, &Vec::new(), proxy.connections);
+    let retries = scrape.counter(
+        "swarm_https_retries",
+        "Requests that were sent again after a backend failed",
+    );
+    add(&retries, &Vec::new(), proxy.retries);
+    let dropped = scrape.counter(
+        "swarm_https_dropped_log_lines",
+        "Access log lines that could not be written",
+    );
+    add(&dropped, &Vec::new(), proxy.dropped_log_lines);
+}
+
 fn collect_cluster(scrape: &mut Scrape, cluster: &Cluster) {
     let by = |name: &'static str, key: &str| vec![(name, key.to_owned())];
     let nodes = scrape.gauge("swarm_manager_nodes", "Nodes by state");
@@ -513,6 +546,13 @@ fn collect_cluster(scrape: &mut Scrape, cluster: &Cluster) {
     }
     let moves = scrape.gauge("swarm_volume_moves", "Moves of volumes in progress");
     set(&moves, &Vec::new(), cluster.volume_moves);
+    let expiries = scrape.gauge(
+        "swarm_route_certificate_expiry_seconds",
+        "When the ACME certificate of a host name expires, as a Unix time",
+    );
+    for (host, end) in &cluster.certificates {
+        set(&expiries, &by("host", host), *end);
+    }
     let findings = scrape.gauge(
         "swarm_health_findings",
         "Findings of swarm status by code and severity",

@@ -289,7 +289,13 @@ impl Node {
         tokio::time::timeout(LOCK_TIMEOUT, query).await.ok()?
     }
 
+    /// Returns the container runtime.
+    pub fn runtime(&self) -> Arc<dyn swarm_runtime::Runtime> {
+        Arc::clone(&self.env.runtime)
+    }
+
     /// Returns the network data plane.
+    #[must_use]
     pub fn dataplane(&self) -> Arc<dyn Dataplane> {
         Arc::clone(&self.env.dataplane)
     }

@@ -60,3 +60,16 @@ pub(crate) const QUIET_WAIT_MAX: Duration = Duration::from_secs(300);
 pub(crate) const CHECK_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum time that an upgraded swarmd may run without being confirmed before it is rolled back.
 pub(crate) const TRIAL_MAX: Duration = Duration::from_secs(3600);
+
+/// How long a push waits for the image's second copy.
+pub(crate) const IMAGE_COPY_TIMEOUT: Duration = Duration::from_secs(600);
+/// Timeout for one request to an ACME server, and for the first message of a push.
+pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long an ACME server may take to validate a host name, and to issue its certificate.
+pub(crate) const ACME_STEP_TIMEOUT: Duration = Duration::from_secs(120);
+/// How long an order waits for all nodes to answer challenges, before the CA is asked to validate.
+pub(crate) const CHALLENGE_PROBE_TIMEOUT: Duration = Duration::from_secs(3);
+/// Interval between the probes of a node that does not answer challenges yet.
+pub(crate) const CHALLENGE_PROBE_INTERVAL: Duration = Duration::from_millis(100);
+/// Maximum time between two looks at the wall clock while a renewal is awaited.
+pub(crate) const RENEWAL_CHECK_INTERVAL: Duration = Duration::from_secs(3600);

@@ -52,6 +52,9 @@ pub const TABLE: &[(&str, Allowed)] = &[
     ("/swarm.v1.NodeVolumes/ReportVolumes", Allowed::Node),
     ("/swarm.v1.NodeVolumes/BindVolume", Allowed::Node),
     ("/swarm.v1.NodeVolumes/WatchVolumes", Allowed::Node),
+    ("/swarm.v1.NodeAssets/WatchAssets", Allowed::Node),
+    ("/swarm.v1.NodeAssets/ReportImage", Allowed::Node),
+    ("/swarm.v1.BlobRelay/GetBlob", Allowed::Node),
     ("/swarm.v1.Tasks/Forgotten", Allowed::Node),
     ("/swarm.v1.Tasks/GetFile", Allowed::Node),
     ("/swarm.v1.Tasks/ReportUsage", Allowed::Node),
@@ -283,6 +286,16 @@ pub const TABLE: &[(&str, Allowed)] = &[
         "/swarm.v1.VolumeControl/ForgetVolume",
         Allowed::ManagerOrLocal(Admin),
     ),
+    (
+        "/swarm.v1.ClusterImages/ListImages",
+        Allowed::ManagerOrLocal(Read),
+    ),
+    (
+        "/swarm.v1.ClusterImages/RemoveImage",
+        Allowed::ManagerOrLocal(Deploy),
+    ),
+    ("/swarm.v1.ImageTransfer/Push", Allowed::Local(Deploy)),
+    ("/swarm.v1.ImageTransfer/ReadBlob", Allowed::Local(Admin)),
     ("/swarm.v1.NodeLocal/Init", Allowed::Local(Admin)),
     ("/swarm.v1.NodeLocal/Join", Allowed::Local(Admin)),
     ("/swarm.v1.NodeLocal/Leave", Allowed::Local(Admin)),
@@ -341,7 +354,11 @@ pub const TABLE: &[(&str, Allowed)] = &[
 ];
 
 /// Admin methods that are left out of the audit log, because clients call them repeatedly.
-const POLLED: [&str; 2] = ["/swarm.v1.NodeLocal/CheckNode", "/swarm.v1.Upgrade/Probe"];
+const POLLED: [&str; 3] = [
+    "/swarm.v1.ImageTransfer/ReadBlob",
+    "/swarm.v1.NodeLocal/CheckNode",
+    "/swarm.v1.Upgrade/Probe",
+];
 
 /// The reason why a request is rejected.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -13,6 +13,7 @@ pub mod docker;
 pub mod expired;
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;
+pub mod host_certificate;
 pub mod identity;
 pub mod join;
 pub mod keystore;

@@ -5,6 +5,7 @@
 //! changes, it records only their net result. Cluster operation does not depend on the journal, so
 //! a disk error only leaves a gap in the history.
 
+mod assets;
 pub mod entry;
 mod file;
 pub(crate) mod filter;

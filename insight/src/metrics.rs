@@ -31,6 +31,8 @@ pub struct Cluster {
     pub volumes: BTreeMap<[&'static str; 2], [u64; 2]>,
     /// Number of active moves of volumes.
     pub volume_moves: u64,
+    /// When each ACME certificate of a route expires, in seconds since the Unix epoch, by host name.
+    pub certificates: BTreeMap<String, u64>,
     /// Number of findings of the health model, by code and severity.
     pub findings: BTreeMap<[&'static str; 2], u64>,
 }
@@ -87,6 +89,11 @@ pub fn cluster(state: &State, now: Duration, facts: &Facts) -> Cluster {
             .insert(network.name().to_owned(), [number(used), number(all)]);
     }
     counted.volumes = volumes(state);
+    let ordered = swarm_manager::certificates::schedule(state).into_keys();
+    counted.certificates.extend(ordered.filter_map(|host| {
+        let end = state.certificate_of(host)?.issued.as_ref()?.not_after?;
+        Some((host.to_owned(), end.seconds.try_into().ok()?))
+    }));
     counted.volume_moves = state.volume_moves().filter(|one| one.is_active()).count() as u64;
     counted.findings = findings(&view, facts);
     counted

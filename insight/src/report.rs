@@ -8,6 +8,7 @@
 //! one cause is reported once.
 
 mod advice;
+mod assets;
 mod attribution;
 mod certificates;
 mod code;
@@ -50,6 +51,7 @@ pub fn report(view: &View<'_>, facts: &Facts) -> Report {
         paths::check(state, facts, &mut found);
     }
     certificates::check(view, facts, &mut found);
+    assets::check(view, &mut found);
     networks::check(state, &mut found);
     volumes::check(state, &mut found);
     let running = services::check(view, facts, &mut found);

@@ -8,6 +8,7 @@
 //! the connection's certificate; access to objects is checked in [`rights`].
 
 mod agent_api;
+mod assets;
 mod attachment;
 mod binds;
 mod client_certificate;
@@ -20,6 +21,7 @@ mod filter;
 mod grpc;
 mod history;
 mod ignored;
+mod images;
 mod network;
 mod node;
 mod node_volumes;
@@ -31,6 +33,7 @@ mod redact;
 mod references;
 mod revisions;
 mod rights;
+mod routes;
 mod service;
 mod stack;
 mod task;
@@ -54,8 +57,8 @@ use swarm_proto::v1::attachments_server::AttachmentsServer;
 use swarm_proto::v1::control_server::ControlServer;
 use swarm_proto::v1::tasks_server::TasksServer;
 use swarm_proto::v1::{
-    Author, Meta, Object, ObjectKind, ObjectRef, RemoveObject, StoreAction, Transaction, Version,
-    object, store_action,
+    Author, Meta, Object, ObjectKind, ObjectRef, RemoveObject, Rights, StoreAction, Transaction,
+    Version, object, store_action,
 };
 use swarm_raft::Threads;
 use swarm_store::{Consensus, State};
@@ -215,6 +218,12 @@ impl Control {
         (self.principal.iter()).any(|principal| principal.rights.are_limited())
     }
 
+    /// Returns the caller's rights; an admin's if the caller is no user.
+    fn rights(&self) -> Rights {
+        let principal = self.principal.as_ref();
+        principal.map_or_else(Rights::default, |principal| principal.rights.clone())
+    }
+
     fn check_rights(&self, state: &State, actions: &[StoreAction]) -> Result<(), Status> {
         let mut principal = self.principal.iter();
         principal.try_for_each(|principal| rights::check(state, principal, actions))
@@ -262,13 +271,17 @@ impl Control {
     }
 }
 
-fn create(new: object::Object) -> StoreAction {
+/// Returns the action that creates an object.
+#[must_use]
+pub fn create(new: object::Object) -> StoreAction {
     StoreAction {
         action: Some(store_action::Action::Create(Object { object: Some(new) })),
     }
 }
 
-fn update(changed: object::Object) -> StoreAction {
+/// Returns the action that replaces an object, conditional on its version.
+#[must_use]
+pub fn update(changed: object::Object) -> StoreAction {
     StoreAction {
         action: Some(store_action::Action::Update(Object {
             object: Some(changed),
@@ -276,7 +289,9 @@ fn update(changed: object::Object) -> StoreAction {
     }
 }
 
-fn remove(kind: ObjectKind, id: &str, expected_version: u64) -> StoreAction {
+/// Returns the action that removes an object; an `expected_version` of 0 matches any.
+#[must_use]
+pub fn remove(kind: ObjectKind, id: &str, expected_version: u64) -> StoreAction {
     StoreAction {
         action: Some(store_action::Action::Remove(RemoveObject {
             r#ref: Some(ObjectRef {

@@ -5,13 +5,16 @@
 //! and touches neither disk nor kernel.
 
 pub mod adoption;
+pub mod assets;
 pub mod ca;
+pub mod certificates;
 pub mod clock;
 pub mod control;
 pub mod dispatcher;
 pub mod dry_run;
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;
+pub mod images;
 pub mod leader;
 mod moves;
 pub mod orchestrator;
@@ -33,6 +36,7 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
 
+use crate::assets::AssetChanges;
 use crate::ca::CaService;
 use crate::clock::{Clock, system_clock};
 use crate::control::{Control, NodeVolumes};
@@ -95,8 +99,10 @@ pub struct Manager {
     ca: Arc<CaService>,
     leader: Leader,
     dispatcher: Dispatcher,
-    /// The loop that serves the agents' volume watches.
-    volume_watches: JoinSet<()>,
+    control: Control,
+    asset_changes: AssetChanges,
+    /// The loops that wake the agents' watches of volumes and assets.
+    watches: JoinSet<()>,
     stopping: CancellationToken,
 }
 
@@ -133,12 +139,16 @@ impl Manager {
             reach,
         );
         let node_volumes = NodeVolumes::through(control.clone(), dispatcher.relay().clone());
-        let mut volume_watches = JoinSet::new();
-        volume_watches.spawn(node_volumes.watch_loop());
+        let mut watches = JoinSet::new();
+        watches.spawn(node_volumes.watch_loop());
+        let asset_changes = AssetChanges::default();
+        watches.spawn(asset_changes.clone().follow(Arc::clone(consensus.store())));
         let volume_control = control.volume_control();
         let (attachments, tasks) = (control.attachments(), control.tasks());
         let (moves, transfers) = (control.volume_moves(), control.volume_transfers());
-        let routes = Routes::new(control.into_server())
+        let routes = Routes::new(control.clone().into_server())
+            .add_service(control.cluster_images())
+            .add_service(control.node_assets(asset_changes.clone()))
             .add_service(moves)
             .add_service(transfers)
             .add_service(attachments)
@@ -153,13 +163,19 @@ impl Manager {
             .add_service(dispatcher.liveness_service());
         let mut loops = deciding_loops();
         loops.extend(dispatcher.leader_loops());
+        let changes = asset_changes.clone();
+        loops.push(LeaderLoop::new("images", move |context| {
+            images::upkeep::run(context, changes.subscribe())
+        }));
         let leader = Leader::start(consensus, node_id, clock, loops);
         Self {
             routes,
             ca,
             leader,
             dispatcher,
-            volume_watches,
+            control,
+            asset_changes,
+            watches,
             stopping,
         }
     }
@@ -176,6 +192,18 @@ impl Manager {
     #[must_use]
     pub fn liveness_service(&self) -> LivenessServer<Liveness> {
         self.dispatcher.liveness_service()
+    }
+
+    /// Returns the Control API.
+    #[must_use]
+    pub fn control(&self) -> &Control {
+        &self.control
+    }
+
+    /// Returns the notifications of changes to routes, certificates and images.
+    #[must_use]
+    pub fn asset_changes(&self) -> &AssetChanges {
+        &self.asset_changes
     }
 
     /// Returns the manager's CA.
@@ -203,7 +231,7 @@ impl Manager {
         // Stop the dispatcher first, so that agents find another manager while the loops end.
         self.dispatcher.stop().await;
         self.leader.stop().await;
-        self.volume_watches.shutdown().await;
+        self.watches.shutdown().await;
     }
 }
 

@@ -317,6 +317,14 @@ id_type!(
     VolumeMoveId
 );
 id_type!(
+    /// The ID of a host name's certificate.
+    CertificateId
+);
+id_type!(
+    /// The ID of the record of an image that was pushed to the cluster.
+    ClusterImageId
+);
+id_type!(
     /// The ID of a session: one registered connection from an agent to a manager.
     SessionId
 );

@@ -4,9 +4,9 @@ use std::sync::Arc;
 
 use crate::ports::overlap;
 use crate::v1::{
-    Cluster, ClusterContainer, ClusterVolume, Config, Meta, Network, Node, NodeState, Object,
-    ObjectKind, PortConfig, Secret, Service, StackRevision, StagedPart, TakenPort, Task, TaskState,
-    TaskStatus, VolumeMove, object,
+    Certificate, Cluster, ClusterContainer, ClusterImage, ClusterVolume, Config, Meta, Network,
+    Node, NodeState, Object, ObjectKind, PortConfig, Secret, Service, StackRevision, StagedPart,
+    TakenPort, Task, TaskState, TaskStatus, VolumeMove, object,
 };
 
 /// Calls the macro `$make` with every kind of object, in dependency order.
@@ -30,6 +30,8 @@ macro_rules! kinds {
             StagedPart(StagedPartId) part parts since 5,
             ClusterVolume(VolumeId) volume volumes since 9,
             VolumeMove(VolumeMoveId) volume_move volume_moves since 9,
+            Certificate(CertificateId) certificate certificates since 12,
+            ClusterImage(ClusterImageId) image images since 12,
         }
     };
 }

@@ -8,7 +8,6 @@
 use crate::names::is_attachment;
 use crate::network::{Driver, SLOT_ADDRESSES};
 use crate::v1::service_mode::Mode;
-use crate::v1::stack_change::Before;
 use crate::v1::{
     ContainerSpec, MountType, Network, Object, PortConfig, PublishMode, ServiceSpec, StoreAction,
     Task, TaskSpec, Transaction, object, store_action,
@@ -35,7 +34,14 @@ use crate::v1::{
 ///   gateway subnet.
 /// - 11: pull policies; images that a user with limits chose; tmpfs options; revisions that did not
 ///   converge.
-pub const LEVEL: u32 = 11;
+/// - 12: routes and their certificates; images in the cluster, and layers from other nodes.
+pub const LEVEL: u32 = 12;
+
+/// First feature level that supports routes and their certificates.
+pub const ROUTES: u32 = 12;
+
+/// First feature level at which nodes get images from each other.
+pub const IMAGES: u32 = 12;
 
 /// First feature level that supports `ContainerSpec::pull_policy`, `ContainerSpec::image_restricted`,
 /// `Mount::tmpfs_options` and `ServiceRevision::unconverged`.
@@ -69,6 +75,10 @@ pub const RELAY: u32 = 3;
 /// Returns the feature level that a node must have to run this task.
 #[must_use]
 pub fn to_run(task: &Task) -> u32 {
+    // Routes need no level here: an older agent opens their ports like published ones.
+    if task.spec.as_deref().is_some_and(has_cluster_image) {
+        return IMAGES;
+    }
     // An older agent ignores `pull_policy` and `image_restricted` and pulls as it always did, so they
     // need no level here.
     let mut containers = task.spec.iter().flat_map(|spec| &spec.container);
@@ -276,28 +286,50 @@ fn needs_level_11(spec: &TaskSpec) -> bool {
     })
 }
 
+fn has_cluster_image(spec: &TaskSpec) -> bool {
+    (spec.container.as_ref()).is_some_and(|container| container.image_in_cluster)
+}
+
+/// Whether any current or earlier service spec in the object passes `test`.
+fn any_spec(object: &object::Object, test: impl Fn(&ServiceSpec) -> bool) -> bool {
+    match object {
+        object::Object::Service(service) => service.specs().any(test),
+        object::Object::StackRevision(revision) => revision.specs().any(test),
+        _ => false,
+    }
+}
+
 /// Whether the object uses a field that was introduced at feature level [`PULL_POLICY`].
 fn uses_level_11(object: &object::Object) -> bool {
-    let of_spec = |spec: &ServiceSpec| spec.task.as_deref().is_some_and(needs_level_11);
-    match object {
+    any_spec(object, |spec| {
+        spec.task.as_deref().is_some_and(needs_level_11)
+    }) || match object {
         object::Object::Service(service) => {
-            let earlier = (service.history.iter()).flat_map(|earlier| earlier.spec.as_deref());
-            let mut specs = service
-                .spec
-                .iter()
-                .chain(&service.previous_spec)
-                .chain(earlier);
-            specs.any(of_spec) || service.history.iter().any(|earlier| earlier.unconverged)
+            service.history.iter().any(|earlier| earlier.unconverged)
         }
         object::Object::Task(task) => task.spec.as_deref().is_some_and(needs_level_11),
-        object::Object::StackRevision(revision) => (revision.changes.iter())
-            .any(|change| matches!(&change.before, Some(Before::Service(spec)) if of_spec(spec))),
+        _ => false,
+    }
+}
+
+/// Whether the object uses a field that was introduced at feature level [`ROUTES`].
+fn uses_level_12(object: &object::Object) -> bool {
+    any_spec(object, |spec| {
+        spec.routes.is_some() || spec.task.as_deref().is_some_and(has_cluster_image)
+    }) || match object {
+        object::Object::Task(task) => task.spec.as_deref().is_some_and(has_cluster_image),
+        object::Object::Cluster(cluster) => {
+            cluster.acme_account.is_some() || cluster.spec.iter().any(|spec| spec.acme.is_some())
+        }
         _ => false,
     }
 }
 
 /// Returns the feature level that a manager needs to store this object.
 fn of_object(object: &Object) -> u32 {
+    if object.object.as_ref().is_some_and(uses_level_12) {
+        return ROUTES;
+    }
     if object.object.iter().any(uses_level_11) {
         return PULL_POLICY;
     }
@@ -405,6 +437,9 @@ fn of_action(action: &StoreAction) -> u32 {
     match &action.action {
         Some(Action::Create(object) | Action::Update(object)) => of_object(object),
         Some(Action::CreateTasks(wanted)) => (wanted.template.as_ref()).map_or(1, |task| {
+            if task.spec.as_deref().is_some_and(has_cluster_image) {
+                return IMAGES;
+            }
             if task.spec.as_deref().is_some_and(needs_level_11) {
                 return PULL_POLICY;
             }

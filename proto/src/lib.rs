@@ -7,6 +7,7 @@ pub mod architecture;
 mod assignments;
 pub mod bug_injection;
 pub mod capability;
+mod cluster_image;
 pub mod codec;
 pub mod credential_helper;
 pub mod cron;
@@ -39,6 +40,7 @@ pub mod replace;
 mod restart;
 mod revisions;
 mod rights;
+pub mod routes;
 mod shared;
 pub mod signal;
 pub mod size;
@@ -63,8 +65,9 @@ pub const FILE_DESCRIPTOR_SET: &[u8] =
 
 pub use assignments::{ChangesError, pack};
 pub use id::{
-    ClusterContainerId, ClusterId, ConfigId, ContainerId, NetworkId, NodeId, SecretId, ServiceId,
-    SessionId, Siblings, StackRevisionId, StagedPartId, TaskId, VolumeId, VolumeMoveId,
+    CertificateId, ClusterContainerId, ClusterId, ClusterImageId, ConfigId, ContainerId, NetworkId,
+    NodeId, SecretId, ServiceId, SessionId, Siblings, StackRevisionId, StagedPartId, TaskId,
+    VolumeId, VolumeMoveId,
 };
 pub use kinds::KINDS;
 pub use shared::Shared;

@@ -2,7 +2,29 @@
 
 use std::fmt;
 
-use crate::v1::{FileSpec, GetTaskFileResponse};
+use crate::v1::{
+    AcmeAccount, AcmeOrder, FileSpec, GetTaskFileResponse, HostCertificate, IssuedCertificate,
+};
+
+/// Implements `Debug` with only the given field, for messages that hold a private key.
+macro_rules! show_only {
+    ($($Message:ident.$field:ident),*) => {$(
+        impl fmt::Debug for $Message {
+            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                f.debug_struct(stringify!($Message))
+                    .field(stringify!($field), &self.$field)
+                    .finish_non_exhaustive()
+            }
+        }
+    )*};
+}
+
+show_only!(
+    AcmeAccount.directory,
+    AcmeOrder.url,
+    HostCertificate.host,
+    IssuedCertificate.not_after
+);
 
 impl fmt::Debug for FileSpec {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

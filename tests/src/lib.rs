@@ -3,6 +3,7 @@
 //! [`lab`] makes and removes the hosts; `deploy/lab` is its command line, and
 //! the cluster tests and benches use it as a library, through [`cluster`].
 
+pub mod acme_ca;
 #[cfg(feature = "measure")]
 pub mod bench;
 #[cfg(feature = "measure")]
@@ -19,7 +20,9 @@ pub mod lab;
 #[cfg(feature = "measure")]
 pub mod linearizability;
 pub mod load;
+pub mod machines;
 #[cfg(feature = "measure")]
 pub mod operator;
 #[cfg(feature = "measure")]
 pub mod steady_load;
+pub mod visitor;

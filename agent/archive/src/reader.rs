@@ -3,7 +3,7 @@
 use std::io::{self, BufReader, Read};
 use std::path::Path;
 
-use swarm_image::archive::{Archive, Kind};
+use swarm_image_format::archive::{Archive, Kind};
 
 use crate::error::RestoreError;
 use crate::manifest::{FORMAT, MANIFEST_FILE, Manifest};

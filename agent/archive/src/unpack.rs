@@ -23,7 +23,7 @@ use nix::sys::stat::{
 };
 use nix::unistd::{Gid, Uid, UnlinkatFlags, fchownat, linkat, symlinkat, unlinkat};
 use percent_encoding::percent_decode;
-use swarm_image::archive::{Archive, Entry, Kind};
+use swarm_image_format::archive::{Archive, Entry, Kind};
 use swarm_sys::tree::{self, DEPTH_MAX};
 use xattr::FileExt as _;
 

@@ -44,6 +44,15 @@ pub(crate) enum Verdict {
 }
 
 impl ImageAccess {
+    /// Returns the access of an image that was pushed to the cluster. The managers decide who may use
+    /// it, so it admits nobody here.
+    pub(crate) fn nobody() -> Self {
+        Self::Private {
+            salt: format!("{:032x}", rand::random::<u128>()),
+            hashes: Vec::new(),
+        }
+    }
+
     pub(crate) fn is_unknown(&self) -> bool {
         *self == Self::Unknown
     }
@@ -75,9 +84,8 @@ impl ImageAccess {
             (_, None) => *self = Self::Public,
             (Self::Public, _) => {}
             (Self::Unknown | Self::Loaded, Some(auth)) => {
-                let salt = format!("{:032x}", rand::random::<u128>());
-                let hashes = vec![fingerprint(&salt, auth)];
-                *self = Self::Private { salt, hashes };
+                *self = Self::nobody();
+                self.grant(Some(auth));
             }
             (Self::Private { salt, hashes }, Some(auth)) => {
                 let hash = fingerprint(salt, auth);

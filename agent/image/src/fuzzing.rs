@@ -186,7 +186,7 @@ pub fn image_urls(image: &ImageRef) {
 /// Valid inputs that seed the fuzzer.
 pub mod seeds {
     use super::*;
-    use crate::store::digest_of;
+    use crate::digest::digest_of;
 
     fn archive(fill: impl FnOnce(&mut tar::Builder<Vec<u8>>) -> std::io::Result<()>) -> Vec<u8> {
         let mut builder = tar::Builder::new(Vec::new());

@@ -7,25 +7,20 @@
 //! ```text
 //! registry ── pull ──▶┐           ┌── push ──▶ registry
 //!                     ├── store ──┼── save ──▶ archive
-//! archive ─── load ──▶┘           └──────────▶ overlayfs (the caller)
+//! archive ─── load ──▶┤           ├──────────▶ overlayfs (the caller)
+//! other nodes ───────▶┘           └──────────▶ other nodes
 //! ```
 //!
 //! Registries and archives are untrusted: their contents are verified by digest and limited in size.
 
 mod access;
-pub mod archive;
-mod config;
 mod credential_helper;
-mod digest;
-mod document;
 mod error;
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;
 pub mod implicit;
 pub mod layer;
-mod load;
 mod model;
-mod platform;
 mod progress;
 mod proxy;
 mod pull;
@@ -39,14 +34,16 @@ mod settings;
 mod store;
 mod timing;
 
+use swarm_image_format::{archive, config, digest, document, load, platform};
+
 pub use access::ImageAccess;
 pub use config::{ImageConfig, ImageHealth, ImageProcess, ImageRootfs};
 pub use error::ImageError;
 pub use model::{HistoryEntry, Image, ImageUser, ImageUsers, ImagesInUse, PruneOptions, Removed};
 pub use progress::{Progress, ProgressStream};
 pub use proxy::Proxies;
-pub use pull::{PullRules, ResolvedImage};
+pub use pull::{BlobSource, BlobStream, PullRules, ResolvedImage};
 pub use reference::{familiar, repository_of};
-pub use service::{ExportScope, ImageService};
+pub use service::{ExportScope, ImageService, Received};
 pub use settings::{ImageLimits, ImageSettings};
 pub use store::{ImageRecord, ImageStore};

@@ -13,12 +13,13 @@ mod layers;
 mod local;
 pub(crate) mod manifest;
 mod part;
+mod peers;
 mod remote;
 mod resolve;
 mod select;
 mod task;
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
@@ -29,19 +30,22 @@ use tokio::sync::Semaphore;
 use self::documents::RecentDocuments;
 use self::flights::Flights;
 use self::local::{LocalImages, Reusable};
+use self::peers::Peers;
+pub use self::peers::{BlobSource, BlobStream};
 use self::remote::{Pull, Remote};
 pub use self::resolve::ResolvedImage;
 pub use self::task::PullRules;
 use self::task::SharedPull;
-use crate::access::Verdict;
+use crate::access::{ImageAccess, Verdict};
 use crate::credential_helper::Credentials;
+use crate::digest::digest_of;
 use crate::error::{ImageError, blocking};
 use crate::platform::Platforms;
 use crate::progress::ProgressSender;
 use crate::reference::parse;
 use crate::registry::{Patience, Registries, RegistryError, Repository};
 use crate::settings::{ImageLimits, ImageSettings};
-use crate::store::{ImageRecord, ImageStore, digest_of};
+use crate::store::{ImageRecord, ImageStore};
 
 /// Maximum number of layers downloaded and unpacked at once, across all pulls.
 const PARALLEL_LAYERS: usize = 4;
@@ -110,7 +114,36 @@ impl Puller {
             progress,
             machine,
             patience: Patience::Full,
+            peers: &Peers::default(),
             reusable: &Reusable::All,
+        };
+        self.pull(pull).await.map_err(|failure| failure.error)
+    }
+
+    /// Stores an image that has no registry, with all its blobs. `image` must have a digest. With
+    /// `only_from`, reuses only the content of the images that have these references.
+    pub async fn receive(
+        &self,
+        image: &str,
+        source: Option<Arc<dyn BlobSource>>,
+        only_from: Option<&BTreeSet<String>>,
+    ) -> Result<ImageRecord, ImageError> {
+        let reference = parse(image)?;
+        let pull = Pull {
+            image,
+            reference: &reference,
+            credentials: &Credentials::default(),
+            progress: &ProgressSender::default(),
+            machine: Platforms::this(),
+            patience: Patience::Full,
+            peers: &Peers::new(source, true),
+            reusable: &match only_from {
+                Some(names) => {
+                    let records = self.local_images(&reference).await?.named(names);
+                    Reusable::of(&self.store, records).await?
+                }
+                None => Reusable::All,
+            },
         };
         self.pull(pull).await.map_err(|failure| failure.error)
     }
@@ -129,6 +162,7 @@ impl Puller {
             progress: &ProgressSender::default(),
             machine: Platforms::this(),
             patience: Patience::Full,
+            peers: &Peers::default(),
             reusable: &Reusable::All,
         };
         let named = |tags: Vec<String>| tags.iter().filter_map(|it| with_tag(name, it)).collect();
@@ -185,7 +219,8 @@ impl Puller {
             (work(remote, body, digest).await).map_err(|error| Failure { error, verdict })
         };
         let mut mirror_error = None;
-        for repository in self.registries.mirrored(pull.reference, pull.patience) {
+        let mirrors = self.registries.mirrored(pull.reference, pull.patience);
+        for repository in mirrors.into_iter().filter(|_| !pull.peers.are_only_source) {
             let mirror = repository.mirror().unwrap_or_default().to_owned();
             match attempt(repository).await {
                 Ok(done) => return Ok(done),
@@ -257,7 +292,7 @@ impl Puller {
         // A helper's credentials belong to the node, so they say nothing about any user.
         let is_grant = is_anonymous || !credentials.is_from_helper;
         let auth = credentials.auth.clone().filter(|_| !is_anonymous);
-        let store = self.store.clone();
+        let (store, has_registry) = (self.store.clone(), !remote.pull.peers.are_only_source);
         // Concurrent pulls with different credentials must not lose each other's grants.
         let guard = self.lock(&record.reference).await;
         blocking(move || {
@@ -265,8 +300,10 @@ impl Puller {
             let before = store.find(&record.reference);
             let before = before.filter(|before| before.config == record.config);
             record.access = before.map(|before| before.access).unwrap_or_default();
-            if is_grant {
+            if has_registry && is_grant {
                 record.access.grant(auth.as_ref());
+            } else if !has_registry && record.access.is_unknown() {
+                record.access = ImageAccess::nobody();
             }
             for document in &documents {
                 store.put_content(document)?;

@@ -2,13 +2,14 @@
 
 use std::collections::BTreeSet;
 
+use crate::digest::parse_digest;
 use crate::document::{Descriptor, Document};
 use crate::error::blocking;
 use crate::progress::ProgressSender;
 use crate::reference::short;
 use crate::registry::{RegistryError, Repository};
 use crate::repack::Exportable;
-use crate::store::{ImageRecord, ImageStore, parse_digest};
+use crate::store::{ImageRecord, ImageStore};
 
 /// The upload of one image to one repository.
 pub(crate) struct Push<'a> {

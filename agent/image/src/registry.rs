@@ -39,8 +39,8 @@ use self::error::{read, within};
 use self::request::location;
 use self::tokens::Tokens;
 use self::transport::{Body, Request, Transport};
+use crate::digest::parse_digest;
 use crate::settings::{ImageLimits, ImageSettings};
-use crate::store::parse_digest;
 use crate::timing::FALLBACK_TIMEOUT;
 
 /// Maximum size of a manifest or configuration in bytes, as in containerd.

@@ -13,8 +13,9 @@ use swarm_sys::pack::Packer;
 
 use crate::archive::Compression;
 use crate::digest::Digester;
+use crate::digest::digest_of;
 use crate::document::{Descriptor, Document};
-use crate::store::{ImageRecord, ImageStore, digest_of};
+use crate::store::{ImageRecord, ImageStore};
 
 /// An image with all its blobs, ready to be saved or pushed.
 pub(crate) struct Exportable {

@@ -4,6 +4,7 @@ mod export;
 mod loading;
 mod lookup;
 mod removal;
+mod sharing;
 mod transfer;
 mod untag;
 
@@ -17,6 +18,8 @@ use tokio::sync::{RwLock, RwLockReadGuard};
 
 pub use self::export::ExportScope;
 use self::lookup::{NamedImage, all, describe, find, raw_config};
+pub use self::sharing::Received;
+use self::sharing::Sharing;
 use crate::config::{ImageConfig, declared_volumes};
 use crate::error::{ImageError, blocking, failed};
 use crate::model::{HistoryEntry, Image, ImagesInUse};
@@ -38,6 +41,7 @@ pub struct ImageService {
     /// take the read lock.
     lock: Arc<RwLock<()>>,
     in_use: Arc<dyn Fn() -> io::Result<ImagesInUse> + Send + Sync>,
+    sharing: Sharing,
 }
 
 impl ImageService {
@@ -57,6 +61,7 @@ impl ImageService {
             store,
             lock: Arc::default(),
             in_use: Arc::new(in_use),
+            sharing: Sharing::default(),
         })
     }
 
@@ -89,8 +94,12 @@ impl ImageService {
         auth: Option<&RegistryAuth>,
         rules: PullRules,
     ) -> Result<String, ImageError> {
+        let _pulling = self.sharing.announce(image);
         let _hold = self.hold().await;
-        Ok(self.puller.pull_for_task(image, auth, rules).await?.config)
+        let pull = self
+            .puller
+            .pull_for_task(image, auth, rules, self.sharing.peers());
+        Ok(pull.await?.config)
     }
 
     /// Returns the record and configuration of an image that [`Self::pull`] has pulled.

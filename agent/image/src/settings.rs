@@ -47,7 +47,7 @@ impl Default for ImageLimits {
     fn default() -> Self {
         Self {
             layer_bytes: 16 << 30,
-            unpacked_bytes: 64 << 30,
+            unpacked_bytes: swarm_image_format::UNPACKED_MAX,
             unused_for: UNUSED_IMAGE_TTL,
             registry_timeout: REGISTRY_READ_TIMEOUT,
             retry_pause: RETRY_PAUSE,

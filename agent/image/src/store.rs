@@ -7,6 +7,7 @@
 //! layers/ID/            one unpacked layer: `fs` (its files), `diff-id` (its full digest),
 //!                       `borrowed` (its implicit entries, if any); or a supplement layer
 //! images/HEX.json       one per reference: an `ImageRecord`; its mtime is the last pull or use
+//! reserved.json         the references of the images that the node keeps for its cluster
 //! downloads/HEX.part    a partial layer download; resumed or garbage-collected
 //! tmp/                  temporary files; emptied at start-up
 //! ```
@@ -29,18 +30,18 @@ use std::time::SystemTime;
 
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
+use swarm_image_format::MAX_JSON;
 use swarm_sys::tree;
 use swarm_sys::tree::remove_tree;
 
 use crate::access::ImageAccess;
 use crate::config::ImageConfig;
+use crate::digest::{digest_of, parse_digest};
 use crate::error::ImageError;
 use crate::implicit::{self, ImplicitEntries, Layer};
 
 /// Maximum number of lower directories in an overlayfs mount.
 pub(crate) const MAX_LAYERS: usize = 500;
-/// Maximum size of a manifest, index or configuration, in bytes.
-pub(crate) const MAX_JSON: u64 = 16 << 20;
 /// Length of a layer's directory name, which is a prefix of its digest. The full digest is stored
 /// in the directory and checked on lookup.
 const LAYER_NAME: usize = 26;
@@ -48,6 +49,7 @@ const LAYER_NAME: usize = 26;
 const IMPLICIT_MAX: u64 = 128 << 20;
 /// Name of the file that lists the entries of a layer that depend on lower layers.
 const IMPLICIT_FILE: &str = "borrowed";
+const RESERVED_FILE: &str = "reserved.json";
 
 /// The image that a reference resolves to on this node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -384,6 +386,26 @@ impl ImageStore {
             && self.blob(&record.config).is_some()
     }
 
+    /// Returns the references of the images that this node keeps for its cluster.
+    pub(crate) fn reserved(&self) -> io::Result<BTreeSet<String>> {
+        let path = self.root.join(RESERVED_FILE);
+        match fs::read(&path) {
+            Err(err) if err.kind() == io::ErrorKind::NotFound => Ok(BTreeSet::new()),
+            read => (read.and_then(|bytes| Ok(serde_json::from_slice(&bytes)?)))
+                .map_err(|err| at(&path, err)),
+        }
+    }
+
+    pub(crate) fn set_reserved(&self, references: &BTreeSet<String>) -> io::Result<()> {
+        match self.reserved() {
+            Ok(stored) if stored == *references => Ok(()),
+            _ => self.put(
+                &self.root.join(RESERVED_FILE),
+                &serde_json::to_vec(references)?,
+            ),
+        }
+    }
+
     /// Removes a reference.
     pub(crate) fn remove_record(&self, reference: &str) -> io::Result<()> {
         remove_tree(&self.record_path(reference))?;
@@ -445,17 +467,6 @@ pub(crate) fn dedup_layers(layers: &[String]) -> Vec<String> {
 
 fn read_record(path: &Path) -> Option<ImageRecord> {
     serde_json::from_slice(&fs::read(path).ok()?).ok()
-}
-
-/// Returns the hex part of a "sha256:…" digest, or `None` if the digest is malformed.
-pub(crate) fn parse_digest(digest: &str) -> Option<&str> {
-    let hex = digest.strip_prefix("sha256:")?;
-    let plain = |byte: u8| byte.is_ascii_digit() || (b'a'..=b'f').contains(&byte);
-    (hex.len() == 64 && hex.bytes().all(plain)).then_some(hex)
-}
-
-pub(crate) fn digest_of(bytes: &[u8]) -> String {
-    format!("sha256:{}", hex::encode(Sha256::digest(bytes)))
 }
 
 pub(crate) fn sync_dir(path: &Path) -> io::Result<()> {

@@ -27,3 +27,7 @@ pub(crate) const FALLBACK_TIMEOUT: Duration = Duration::from_secs(15);
 pub(crate) const TOKEN_LIFETIME: Duration = Duration::from_secs(60);
 /// Longest time that a token is reused, and so that a revoked password keeps working.
 pub(crate) const TOKEN_LIFETIME_MAX: Duration = Duration::from_secs(900);
+/// How long another node's request for a blob waits for this node's pull of the image to begin.
+pub(crate) const PEER_PULL_START: Duration = Duration::from_secs(2);
+/// How long it then waits for that pull to end, before the other node asks the registry itself.
+pub(crate) const PEER_PULL_TIMEOUT: Duration = Duration::from_secs(600);

@@ -1,5 +1,6 @@
 //! Configuration of the kernel data plane.
 
+use std::net::{IpAddr, Ipv6Addr};
 use std::path::PathBuf;
 
 use ipnet::Ipv4Net;
@@ -18,6 +19,10 @@ pub struct DataplaneConfig {
     pub resolv_conf: PathBuf,
     /// The network namespace to treat as the host's. `None` means this process's namespace.
     pub host_netns: Option<PathBuf>,
+    /// The address on which routes are served; "::" = all, and `None` = none.
+    pub https_addr: Option<IpAddr>,
+    /// Directory of the HTTPS proxy's access log.
+    pub https_log_dir: PathBuf,
 }
 
 impl DataplaneConfig {
@@ -31,6 +36,8 @@ impl DataplaneConfig {
         gateway_pools
             .extend((0..16).map(|n| Ipv4Net::new_assert([192, 168, n * 16, 0].into(), 20)));
         Self {
+            https_addr: Some(Ipv6Addr::UNSPECIFIED.into()),
+            https_log_dir: run_dir.join("https"),
             run_dir,
             gateway_pools,
             helper_exe,

@@ -10,12 +10,15 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::os::unix::process::CommandExt as _;
 use std::path::Path;
 use std::process::Command;
+use std::sync::Arc;
 use std::time::Duration;
 
 use nix::sys::socket::{getsockopt, sockopt};
 use swarm_sys::process::Handle;
+use tokio::io::Interest;
 
 use crate::host::netns::run_in;
+use crate::host::watcher;
 use crate::timing::{HELPER_RESTART_DELAY, HELPER_RESTART_DELAY_MAX};
 
 /// Starts a helper in `netns` (`None` = this process's namespace), and reaps it when it exits.
@@ -78,4 +81,20 @@ pub fn restart_delay(last: Duration, uptime: Duration) -> Duration {
         return Duration::ZERO;
     }
     (last * 2).clamp(HELPER_RESTART_DELAY, HELPER_RESTART_DELAY_MAX)
+}
+
+/// Waits until `process` has exited, and returns it. Returns `None` if there is nothing to watch.
+pub async fn exit_of(process: Option<Arc<Handle>>) -> Option<Arc<Handle>> {
+    let process = process?;
+    let exited = async {
+        let pidfd = watcher::register(Arc::clone(&process), Interest::READABLE)?;
+        pidfd.readable().await.map(drop)
+    };
+    match exited.await {
+        Ok(()) => Some(process),
+        Err(error) => {
+            tracing::warn!(%error, "cannot watch a helper process; it will not be restarted if it exits");
+            None
+        }
+    }
 }

@@ -14,7 +14,7 @@
 //! | 5 | `Meshes::state`, or the shared `Host` | no |
 //! | 6 | `Gateway::state` | no |
 //! | 7 | `Gateway::ipv6`, `Gateway::replies` or `Ingress::endpoint` | no |
-//! | 8 | `Proxy::listeners` | no |
+//! | 8 | `Proxy::listeners` or `Https::state` | no |
 //!
 //! Take a lock only while holding locks of a lower rank. All other locks, such as those of `Tables`
 //! and `DataPath`, are held briefly and may be taken under any of these.
@@ -31,7 +31,10 @@ use bytes::Bytes;
 use ipnet::IpNet;
 use parking_lot::Mutex;
 use swarm_proto::network::{Driver, GATEWAY_IPV6, INGRESS_IPV6};
-use swarm_proto::v1::{BridgeNetwork, CheckNodeResponse, Denial, Hop, Network, NetworkSpec, Trial};
+use swarm_proto::v1::{
+    BridgeNetwork, CheckNodeResponse, Denial, Hop, HostCertificates, Network, NetworkSpec,
+    ProxyMetrics, Trial,
+};
 use swarm_proto::{NetworkId, NodeId, TaskId};
 use swarm_sys::owner::Owner;
 use tokio::sync::watch;
@@ -45,6 +48,7 @@ use crate::error::{NetworkError, failed_to};
 use crate::gateway::{BridgePlan, Gateway, GatewayState};
 use crate::host::Host;
 use crate::host::watcher::HostWatcher;
+use crate::https::Https;
 use crate::ingress::Ingress;
 use crate::mesh::Meshes;
 use crate::model::{NetworkView, Sandbox, SandboxSpec};
@@ -73,13 +77,14 @@ pub struct KernelDataplane {
     repairer: Arc<Repairer>,
     updater: Arc<Updater>,
     checker: Arc<Checker>,
+    https: Arc<Https>,
     /// Serialises updates of the bridges' DNS records.
     bridge_dns: tokio::sync::Mutex<()>,
     tunnel_key: watch::Receiver<Bytes>,
     background: Background,
 }
 
-/// The repair loop, the check loops and the loop that restarts the proxy.
+/// The repair loop, the check loops and the loops that restart the proxies.
 #[derive(Debug)]
 struct Background {
     /// The host problems that the repair loop has found.
@@ -95,14 +100,22 @@ impl Background {
         watcher: HostWatcher,
         checker: Arc<Checker>,
         proxy: Arc<Proxy>,
+        https: Arc<Https>,
     ) -> Self {
         let cancel = CancellationToken::new();
         let (sender, problems) = watch::channel(Vec::new());
+        let (mut https_problems, reporter) = (https.problems(), repairer.clone());
+        let reports = cancel.clone().run_until_cancelled_owned(async move {
+            while https_problems.changed().await.is_ok() {
+                reporter.wake();
+            }
+        });
+        let routes = https.run(cancel.clone());
         let repairs = repairer.run(watcher, sender, cancel.clone());
         let checks = checker.run(cancel.clone());
         let restarts = proxy.run(cancel.clone());
         let handle = tokio::spawn(async {
-            tokio::join!(repairs, checks, restarts);
+            tokio::join!(repairs, checks, restarts, routes, reports);
         });
         Self {
             problems,
@@ -153,6 +166,7 @@ impl KernelDataplane {
             meshes.clone(),
         ));
         let proxy = Arc::new(Proxy::new(&config, open_host(&config)?.netns));
+        let https = Arc::new(Https::new(&config, open_host(&config)?.netns));
         let gateway = Arc::new(Gateway::new(
             &config,
             meshes.vxlan_port(),
@@ -168,6 +182,7 @@ impl KernelDataplane {
             overlays.clone(),
             gateway.clone(),
             proxy.clone(),
+            https.clone(),
         ));
         let builder = SandboxBuilder::new(
             host.clone(),
@@ -226,7 +241,14 @@ impl KernelDataplane {
         ));
         Ok(Self {
             tunnel_key: meshes.tunnel_key(),
-            background: Background::start(repairer.clone(), watcher, checker.clone(), proxy),
+            background: Background::start(
+                repairer.clone(),
+                watcher,
+                checker.clone(),
+                proxy,
+                https.clone(),
+            ),
+            https,
             drains: Drains::default(),
             bridge_dns: tokio::sync::Mutex::default(),
             tables,
@@ -428,6 +450,7 @@ impl Dataplane for KernelDataplane {
         self.tables.clear();
         let sandboxes = self.reconcile(Vec::new()).await;
         self.dns.end().await;
+        self.set_certificates(HostCertificates::default()).await;
         self.checker.clear();
         // Run both steps in one blocking call, so that they finish even if the caller times out.
         let meshes = Arc::clone(&self.meshes);
@@ -470,6 +493,25 @@ impl Dataplane for KernelDataplane {
 
     fn tunnel_key(&self) -> watch::Receiver<Bytes> {
         self.tunnel_key.clone()
+    }
+
+    fn serves_routes(&self) -> bool {
+        self.https.is_enabled()
+    }
+
+    async fn set_certificates(&self, certificates: HostCertificates) {
+        let set = move |https: &Https| {
+            https.set_certificates(certificates);
+            Ok(())
+        };
+        // The proxy reports its failures as problems of the node.
+        let _ = blocking(&self.https, set).await;
+    }
+
+    async fn https_metrics(&self) -> Option<ProxyMetrics> {
+        blocking(&self.https, |https| Ok(https.metrics()))
+            .await
+            .ok()?
     }
 
     fn faults(&self) -> Vec<Hop> {

@@ -17,6 +17,7 @@
 //! | `reconcile` | `Updater`, `Repairer`, `Adopter` | Table updates, external changes, restarts |
 //! | `sandbox` | `Sandboxes`, `Drains` | Interfaces, routes, load balancing, policies, draining |
 //! | `ingress` | `Ingress` | The routing mesh: ports published on every node |
+//! | `https` | `Https` | The process that serves routes |
 //! | `gateway` | `Gateway` | Host bridges, egress and host-mode ports |
 //! | `proxy` | `Proxy` | Published ports for IPv6 clients of IPv4-only containers |
 //! | `overlay` | `Overlays` | VXLAN devices, forwarding entries and the eBPF fast path |
@@ -31,6 +32,7 @@ pub mod bridges;
 mod check;
 pub mod config;
 pub mod connection_rates;
+mod control_socket;
 pub mod dns;
 mod error;
 pub mod failover;
@@ -41,6 +43,7 @@ pub mod fuzzing;
 mod gateway;
 mod helper;
 pub mod host;
+mod https;
 mod ingress;
 mod interfaces;
 pub mod kernel;
@@ -67,7 +70,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use swarm_proto::defaults::GATEWAY_BRIDGE as BRIDGE;
-use swarm_proto::v1::{BridgeNetwork, CheckNodeResponse, Denial, Hop, Network, Trial};
+use swarm_proto::v1::{
+    BridgeNetwork, CheckNodeResponse, Denial, Hop, HostCertificates, Network, ProxyMetrics, Trial,
+};
 use swarm_proto::{NetworkId, NodeId, TaskId};
 use swarm_sys::owner::Owner;
 use tokio::sync::watch;
@@ -166,6 +171,19 @@ pub trait Dataplane: Send + Sync + 'static {
         watch::channel(Bytes::new()).1
     }
 
+    /// Whether this node serves routes, and so needs their certificates.
+    fn serves_routes(&self) -> bool {
+        false
+    }
+
+    /// Sets the certificates of routes. They are kept only in memory.
+    async fn set_certificates(&self, _certificates: HostCertificates) {}
+
+    /// Returns the counters of the HTTPS proxy, if it runs.
+    async fn https_metrics(&self) -> Option<ProxyMetrics> {
+        None
+    }
+
     /// Returns the current and the recently repaired faults that the background checks found.
     fn faults(&self) -> Vec<Hop> {
         Vec::new()
@@ -183,8 +201,8 @@ pub trait Dataplane: Send + Sync + 'static {
     }
 }
 
-/// Runs the DNS helper (`names`), the WireGuard helper (`tunnel`) or the IPv6 proxy (`proxy`) if the
-/// first command-line argument selects one. Returns `None` otherwise.
+/// Runs the DNS helper (`names`), the WireGuard helper (`tunnel`), the IPv6 proxy (`proxy`) or the
+/// HTTPS proxy (`https`) if the first command-line argument selects one. Returns `None` otherwise.
 #[must_use]
 pub fn reexec() -> Option<ExitCode> {
     let mut args = std::env::args_os().skip(1);
@@ -192,6 +210,7 @@ pub fn reexec() -> Option<ExitCode> {
         "names" => dns::helper_main(args),
         "tunnel" => tunnel::userspace::main().map_err(|error| format!("tunnel: {error}")),
         "proxy" => proxy::server::main().map_err(|error| format!("proxy: {error}")),
+        "https" => https::server::main(args.next()).map_err(|error| format!("https: {error}")),
         _ => return None,
     };
     Some(

@@ -104,7 +104,7 @@ pub(crate) const HELPER_RESTART_DELAY: Duration = Duration::from_millis(20);
 /// Maximum delay before restarting a helper.
 pub(crate) const HELPER_RESTART_DELAY_MAX: Duration = Duration::from_secs(2);
 
-// The proxy for IPv6 clients of published ports.
+// The proxies for IPv6 clients of published ports, and for routes.
 
 /// Timeout for a message on the proxy's control socket, after which the proxy is replaced.
 pub(crate) const PROXY_CONTROL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -116,6 +116,9 @@ pub(crate) const PROXY_KEEPALIVE: Duration = Duration::from_secs(30);
 pub(crate) const PROXY_UDP_IDLE_TIMEOUT: Duration = Duration::from_secs(120);
 /// Delay after a failed `accept`, so that a lack of memory or descriptors causes no busy loop.
 pub(crate) const PROXY_ACCEPT_RETRY: Duration = Duration::from_millis(20);
+
+/// Interval between attempts to open the ports of routes while another program has one.
+pub(crate) const HTTPS_RETRY: Duration = Duration::from_secs(2);
 
 // The embedded DNS server.
 

@@ -80,6 +80,11 @@ pub trait Runtime: Send + Sync + 'static {
         self.pull_with(image, auth, PullRules::default()).await
     }
 
+    /// Returns the node's images, unless the runtime only simulates them.
+    fn image_service(&self) -> Option<&swarm_image::ImageService> {
+        None
+    }
+
     /// Returns the health check defined by an image that is already on this node.
     async fn image_health(&self, image: &str) -> Result<Option<HealthConfig>, RuntimeError>;
 

@@ -322,6 +322,10 @@ impl Runtime for OciRuntime {
         Ok(self.images.pull(image, auth, rules).await?)
     }
 
+    fn image_service(&self) -> Option<&ImageService> {
+        Some(&self.images)
+    }
+
     async fn image_health(&self, image: &str) -> Result<Option<HealthConfig>, RuntimeError> {
         let (_, image) = self.images.pulled(image).await?;
         Ok(image.config.health())

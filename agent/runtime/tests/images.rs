@@ -275,6 +275,7 @@ async fn a_pinned_image_on_disk_needs_no_registry() {
     // unless the policy forbids that.
     assert_eq!(again.pull(&image, None).await.unwrap(), config);
     let always = PullRules {
+        in_cluster: false,
         policy: PullPolicy::Always,
         restricted: false,
     };
@@ -451,6 +452,7 @@ async fn an_index_leads_to_the_best_image_whatever_it_leaves_out() {
         }
         // Do not fall back to the image of the previous case.
         let always = PullRules {
+            in_cluster: false,
             policy: PullPolicy::Always,
             restricted: false,
         };

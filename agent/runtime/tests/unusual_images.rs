@@ -46,6 +46,7 @@ async fn run_script_in(
     let (image, _) = host.registry.put_image("odd", json!({}), layers);
     // Do not fall back to the image of the previous call.
     let always = PullRules {
+        in_cluster: false,
         policy: PullPolicy::Always,
         restricted: false,
     };

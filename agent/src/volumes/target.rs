@@ -138,6 +138,7 @@ async fn pull_images(attempt: &Attempt) {
     let images = attempt.state.borrow().images.clone();
     // The assignment does not say who chose an image, so grant nothing that its task might lack.
     let rules = PullRules {
+        in_cluster: false,
         policy: PullPolicy::Missing,
         restricted: true,
     };

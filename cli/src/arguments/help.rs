@@ -14,7 +14,7 @@ const GROUPS: [(&str, &str); 8] = [
     ),
     (
         "Application Commands",
-        "network volume secret config login logout",
+        "image network volume secret config login logout",
     ),
     (
         "Diagnostic Commands",
@@ -36,7 +36,7 @@ const GROUPS: [(&str, &str); 8] = [
         "Image Commands (this node)",
         "images pull load save tag rmi",
     ),
-    ("Other Commands", "version completion"),
+    ("Other Commands", "context version completion"),
 ];
 
 /// Replaces the program's list of commands in its help with one list for each group.

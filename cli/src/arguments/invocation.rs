@@ -49,6 +49,7 @@ impl Invocation {
         }
         Some(match self.command.as_str() {
             "exec" | "attach" | "logs" | "service logs" | "stats" => return None,
+            "system dial-stdio" => return None,
             "run" if !self.is_set("detach") => return None,
             "start" if self.is_set("attach") || self.is_set("interactive") => return None,
             "run" | "start" | "restart" => Wait("Starting"),
@@ -68,6 +69,8 @@ impl Invocation {
             "upgrade" => Operation("Upgrading"),
             "import" => Operation("Importing"),
             "pull" => Operation("Waiting for the registry"),
+            "image push" => Operation("Pushing"),
+            "node add" => Operation("Adding nodes"),
             "save" => Operation("Saving"),
             "load" => Operation("Loading"),
             "cp" => Operation("Copying"),

@@ -92,7 +92,7 @@ fn an_unknown_flag_is_named() {
 #[test]
 fn unsupported_docker_commands_suggest_an_alternative() {
     for (words, expected) in [
-        (&["image", "ls"][..], "`swarm images`"),
+        (&["image", "pull"][..], "`swarm pull`"),
         (&["serivce"], "did you mean service?"),
         (&["stauts"], "did you mean stats or status?"),
         (&["nonsense"], "unknown command: swarm nonsense\n"),

@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use swarm_proto::v1::{ClusterSpec, UpdateClusterRequest};
+use swarm_proto::v1::{AcmeConfig, ClusterSpec, UpdateClusterRequest};
 
 use crate::daemon::Daemon;
 use crate::failure::Result;
-use crate::output;
 use crate::output::human::parse_duration;
+use crate::{flag_values, output};
 
 /// Update the settings of the swarm
 #[derive(clap::Args, Debug, Default)]
@@ -37,6 +37,23 @@ pub struct Update {
     /// Maximum number of tasks moved per hour by automatic rebalancing (default 0 = disabled)
     #[arg(long, value_name = "MOVES")]
     rebalance_per_hour: Option<u32>,
+    /// ACME directory of the CA for the certificates of routes (default Let's Encrypt)
+    #[arg(long, value_name = "URL")]
+    acme_directory: Option<String>,
+    /// Contact address for the ACME account
+    #[arg(long, value_name = "ADDRESS")]
+    acme_email: Option<String>,
+    /// PEM file with a root certificate to trust when connecting to the ACME directory
+    #[arg(long, value_name = "FILE", value_parser = contents)]
+    acme_ca: Option<String>,
+}
+
+/// Reads a file. An empty path gives no text, which resets the setting.
+fn contents(path: &str) -> std::result::Result<String, String> {
+    match path {
+        "" => Ok(String::new()),
+        path => flag_values::text_file(path),
+    }
 }
 
 /// Updates the settings named by the flags.
@@ -103,6 +120,14 @@ fn change(spec: &mut ClusterSpec, flags: Update) {
     }
     spec.autolock = flags.autolock.unwrap_or(spec.autolock);
     spec.rebalance_per_hour = flags.rebalance_per_hour.unwrap_or(spec.rebalance_per_hour);
+    if flags.acme_directory.is_some() || flags.acme_email.is_some() || flags.acme_ca.is_some() {
+        let old = spec.acme.take().unwrap_or_default();
+        spec.acme = Some(AcmeConfig {
+            directory: flags.acme_directory.unwrap_or(old.directory),
+            email: flags.acme_email.unwrap_or(old.email),
+            trusted_pem: flags.acme_ca.unwrap_or(old.trusted_pem),
+        });
+    }
     spec.allowed.retain(|name| !flags.disallow.contains(name));
     for name in flags.allow {
         if !spec.allowed.contains(&name) {

@@ -18,9 +18,10 @@ const OBJECTS: [&str; 9] = [
 
 /// The arguments that take free text or a new name, although they are positional or their
 /// placeholder names an object. An entry without an argument stands for the whole command.
-const FREE_TEXT: [&str; 13] = [
+const FREE_TEXT: [&str; 14] = [
     "cert create name",
     "config create name",
+    "context create context_name",
     "import",
     "join",
     "network create network",

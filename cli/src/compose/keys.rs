@@ -144,6 +144,7 @@ pub fn service_keys() -> Vec<&'static str> {
     SUPPORTED
         .into_iter()
         .chain(CLIENT_ONLY)
+        .chain([super::routes::KEY])
         .chain(others)
         .collect()
 }

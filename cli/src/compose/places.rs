@@ -31,6 +31,7 @@ const FIELDS: &[(&str, &[&str])] = &[
     ("no_ipv4", &["enable_ipv4"]),
     ("policy", &["driver_opts"]),
     ("rollback", &["deploy.rollback_config"]),
+    ("routes", &["x-routes"]),
     ("schedule", &["deploy.schedule"]),
     ("task.container.args", &["command"]),
     ("task.container.capability_add", &["cap_add"]),

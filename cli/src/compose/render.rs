@@ -24,6 +24,9 @@ pub fn self_contained(
         for (name, service) in services {
             inline_files(context, field(name), service);
             remove_dependencies(service, &disabled);
+            if let Some(build) = service.get_mut("build") {
+                resolve_build(context, build);
+            }
             let mounts = service.get_mut("volumes").map(|node| &mut node.value);
             if let Some(Value::List(mounts)) = mounts {
                 (mounts.iter_mut()).for_each(|mount| resolve_bind(context, mount));
@@ -89,6 +92,13 @@ fn references(services: &Map, section: &str) -> BTreeSet<String> {
     let lists = services.values().filter_map(|service| service.get(section));
     let items = lists.flat_map(Node::items);
     let names = items.filter_map(|item| item.text().or_else(|| item.get("source")?.text()));
+    let routes = services
+        .values()
+        .filter_map(|it| it.get(super::routes::KEY));
+    let routes = routes
+        .flat_map(Node::items)
+        .filter(|_| section == "secrets");
+    let names = names.chain(routes.filter_map(|route| route.get("tls_secret")?.text()));
     names.map(str::to_owned).collect()
 }
 
@@ -104,6 +114,21 @@ fn resolve_bind(context: &Context<'_>, mount: &mut Node) {
         && let Some(path) = path.to_str().filter(|path| !path.contains(':'))
     {
         mount.value = Value::string(format!("{path}:{rest}"));
+    }
+}
+
+fn resolve_build(context: &Context<'_>, build: &mut Node) {
+    let location = build.location;
+    let path = match &mut build.value {
+        Value::Map(map) => (map.entry("context".to_owned()))
+            .or_insert_with(|| Node::new(location, Value::string(".".to_owned()))),
+        _ => build,
+    };
+    if path
+        .text()
+        .is_some_and(|text| !text.is_empty() && super::build::is_path(text))
+    {
+        resolve_path(context, path);
     }
 }
 

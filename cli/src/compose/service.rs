@@ -11,7 +11,9 @@ use super::depends::{self, PendingService};
 use super::deploy::Deploy;
 use super::fields::{Field, Fields};
 use super::objects::{HOST, Objects, is_name, with_stack};
-use super::{attachments, command, environment, host, keys, mounts, ports, references};
+use super::{
+    attachments, build, command, environment, host, keys, mounts, ports, references, routes,
+};
 use crate::flag_values;
 
 /// The label that records the image reference as written in the file, without a resolved digest.
@@ -32,7 +34,7 @@ pub fn service<'a>(
         ));
     }
     let deploy = Deploy::of(fields);
-    let image = image(fields);
+    let image = image(fields, &full_name);
     let mut labels = with_stack(field.context, deploy.deploy.labels("labels"));
     labels.insert(IMAGE_LABEL.to_owned(), image.clone());
     let (short, mut networks): (Vec<_>, Vec<_>) =
@@ -80,6 +82,7 @@ pub fn service<'a>(
             ports,
         }),
         schedule: deploy.schedule(),
+        routes: routes::routes(fields, &objects.secrets),
         ..ServiceSpec::default()
     };
     let pending = PendingService {
@@ -91,29 +94,19 @@ pub fn service<'a>(
     (pending, short)
 }
 
-fn image(fields: &Fields<'_>) -> String {
-    let build = fields
-        .get("build")
-        .filter(|build| !build.is_empty_or_false());
+/// Returns the image of the service `name`. One that is built is named after it by default.
+fn image(fields: &Fields<'_>, name: &str) -> String {
     let Some(image) = fields.get("image") else {
-        match build {
-            Some(build) => {
-                build.problem("is not supported: build and push the image, then set `image`")
-            }
-            None => fields
-                .field
-                .problem("a service must have an image, e.g. image: nginx:1"),
+        let default = format!("{}:latest", name.to_ascii_lowercase());
+        if build::given(fields).is_none() || ImageRef::parse(&default).is_err() {
+            let message = "a service must have an image, e.g. image: nginx:1";
+            fields.field.problem(message);
         }
-        return String::new();
+        return default;
     };
     let text = image.text().unwrap_or_default().to_owned();
     if image.node.text().is_some() && ImageRef::parse(&text).is_err() {
         image.invalid("must be an image reference, e.g. nginx:1");
-    }
-    if let Some(build) = build {
-        build.warn(format!(
-            "is ignored: images are not built, so {text} must already be in its registry"
-        ));
     }
     text
 }
@@ -125,7 +118,6 @@ fn pull_policy(field: &Field<'_>) -> Option<PullPolicy> {
         return None;
     }
     if text == "build" {
-        field.warn("images are not built: a node uses its own image, or else pulls it");
         return Some(PullPolicy::Missing);
     }
     field.keyword(&[

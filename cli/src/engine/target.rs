@@ -1,4 +1,5 @@
-//! Selects the swarmd to connect to: the local one, or a remote one with a client certificate.
+//! Selects the swarmd to connect to: the local one, or a remote one by SSH or with a client
+//! certificate.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -12,7 +13,9 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use tokio_util::either::Either;
 
+use crate::contexts::Contexts;
 use crate::failure::{Failure, Result};
+use crate::ssh::{self, Destination};
 
 /// The default port of the Docker API over TLS.
 const PORT: u16 = 2376;
@@ -23,6 +26,18 @@ type Any = Box<dyn std::error::Error + Send + Sync>;
 /// The clap ID of `-H`.
 const HOST_ID: &str = "remote_host";
 const HEADING: &str = "Global Options";
+const SOCKET: &str = "/run/swarm/swarm.sock";
+
+/// An API that swarmd serves on a socket of its own.
+#[derive(clap::ValueEnum, Clone, Copy, Debug)]
+pub enum Api {
+    /// The gRPC API
+    Grpc,
+    /// The Docker API of the node
+    Docker,
+    /// The Docker API of the whole cluster as one engine
+    Cluster,
+}
 
 #[derive(clap::Args, Clone, Debug, Default)]
 pub struct Target {
@@ -32,10 +47,11 @@ pub struct Target {
         global = true,
         help_heading = HEADING,
         env = "SWARM_SOCKET",
-        default_value = "/run/swarm/swarm.sock"
+        default_value = SOCKET
     )]
     pub socket: PathBuf,
-    /// Remote node to connect to ("tcp://HOST:2376"); it must have docker-listen set
+    /// Remote node to connect to ("ssh://USER@HOST", or "tcp://HOST:2376" if it has docker-listen
+    /// set)
     #[arg(
         id = HOST_ID,
         short = 'H',
@@ -50,6 +66,12 @@ pub struct Target {
     /// (default $DOCKER_CERT_PATH)
     #[arg(long, global = true, help_heading = HEADING, env = "SWARM_CERT_PATH")]
     pub cert_path: Option<PathBuf>,
+    /// Name of the context to connect with (default $SWARM_CONTEXT, or that of `swarm context use`)
+    #[arg(long, global = true, help_heading = HEADING)]
+    pub context: Option<String>,
+    /// Whether `--socket` is on the command line, even if with the default path.
+    #[arg(skip)]
+    pub has_socket_flag: bool,
     /// Whether to use the socket that serves the cluster as one engine.
     #[arg(skip)]
     pub whole_cluster: bool,
@@ -66,7 +88,38 @@ impl Target {
             .value_name("HOST")
             .global(true)
             .help_heading(HEADING)
-            .help("Remote node to connect to (\"tcp://HOST:2376\")")
+            .help("Remote node to connect to (\"ssh://USER@HOST\" or \"tcp://HOST:2376\")")
+    }
+
+    /// Returns the target for a machine that is reached by SSH.
+    pub fn by_ssh(machine: &Destination) -> Self {
+        Self {
+            host: Some(format!("{}{machine}", Destination::SCHEME)),
+            ..Self::default()
+        }
+    }
+
+    /// Returns whether a flag or a variable names a host or a socket.
+    pub fn is_explicit(&self) -> bool {
+        self.remote().is_some() || self.has_socket_flag || self.socket != Path::new(SOCKET)
+    }
+
+    /// Applies the context: that of `--context`, or else the current one if no host or socket is
+    /// named.
+    pub fn in_context(mut self) -> Result<Self> {
+        if self.context.is_none() && self.is_explicit() {
+            return Ok(self);
+        }
+        if self.remote().is_some() && self.host != std::env::var("SWARM_HOST").ok() {
+            return Err("conflicting options: specify either --host or --context, not both".into());
+        }
+        let all = Contexts::load()?;
+        let context = all.get(&self.context.take().unwrap_or_else(|| all.active()))?;
+        self.host = context.map(|context| context.host.clone());
+        self.cert_path = context
+            .and_then(|it| it.cert_path.clone())
+            .or(self.cert_path);
+        Ok(self)
     }
 
     /// Returns the target for a task on any node, by way of this manager.
@@ -79,7 +132,7 @@ impl Target {
 
     /// Returns whether the node may serve the Docker API. An older swarmd has no socket for it.
     pub fn has_docker_api(&self) -> bool {
-        self.remote().is_some() || self.docker_socket().exists()
+        self.remote().is_some() || self.socket_of(self.docker_api()).exists()
     }
 
     /// Returns the address of the remote node, if one is given.
@@ -87,24 +140,45 @@ impl Target {
         self.host.as_deref().filter(|host| !host.is_empty())
     }
 
-    /// Returns the path of the local Docker API socket.
-    fn docker_socket(&self) -> PathBuf {
-        let name = if self.whole_cluster {
-            "cluster.sock"
-        } else {
-            "docker.sock"
+    /// Returns the address of the remote node if it is reached by TLS, which carries only the
+    /// node's Docker API.
+    pub fn tls_host(&self) -> Option<&str> {
+        self.remote()
+            .filter(|host| !host.starts_with(Destination::SCHEME))
+    }
+
+    /// Returns the path of a local socket.
+    pub fn socket_of(&self, api: Api) -> PathBuf {
+        match api {
+            Api::Grpc => self.socket.clone(),
+            Api::Docker => self.socket.with_file_name("docker.sock"),
+            Api::Cluster => self.socket.with_file_name("cluster.sock"),
+        }
+    }
+
+    fn docker_api(&self) -> Api {
+        match self.whole_cluster {
+            true => Api::Cluster,
+            false => Api::Docker,
+        }
+    }
+
+    /// Connects to a socket of swarmd, on this machine or by SSH.
+    pub async fn open_socket(&self, api: Api) -> Result<UnixStream> {
+        let Some(host) = self.remote() else {
+            let socket = self.socket_of(api);
+            let opened = UnixStream::connect(&socket).await;
+            return opened.map_err(|error| Failure::connect_failed(&socket, &error));
         };
-        self.socket.with_file_name(name)
+        let name = format!("{api:?}").to_ascii_lowercase();
+        let opened = ssh::dial(&host.parse()?, &name).await;
+        opened.map_err(|cause| format!("Cannot connect to {host}: {cause}").into())
     }
 
     /// Opens a connection to the Docker API.
     pub(super) async fn connect(&self) -> Result<Either<UnixStream, TlsStream<TcpStream>>> {
-        let Some(host) = self.remote() else {
-            let socket = self.docker_socket();
-            return UnixStream::connect(&socket)
-                .await
-                .map(Either::Left)
-                .map_err(|error| Failure::connect_failed(&socket, &error));
+        let Some(host) = self.tls_host() else {
+            return self.open_socket(self.docker_api()).await.map(Either::Left);
         };
         let dir = self
             .cert_path

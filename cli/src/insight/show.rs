@@ -8,7 +8,7 @@ use swarm_docker_api::swarm::network::Network;
 use swarm_docker_api::swarm::node::Node;
 use swarm_docker_api::swarm::service::Service;
 use swarm_proto::task_state;
-use swarm_proto::v1::{Cluster, GetPastRequest, Object, Task, object};
+use swarm_proto::v1::{Certificate, Cluster, GetPastRequest, Object, Task, object};
 
 use super::period;
 use crate::daemon::Daemon;
@@ -27,7 +27,7 @@ pub struct Show {
     #[arg(short, long)]
     format: Option<String>,
     /// Object type ("service", "task", "node", "network", "secret", "config", "volume",
-    /// "volume_move")
+    /// "volume_move", "certificate", "image")
     kind: String,
     /// ID of the object, or its name at that time
     #[arg(value_name = "NAME")]
@@ -64,6 +64,14 @@ pub fn as_json(object: &Object) -> Value {
         Some(object::Object::Cluster(found)) => cluster(found),
         Some(object::Object::ClusterVolume(found)) => volume::json::volume(found),
         Some(object::Object::VolumeMove(found)) => volume::json::volume_move(found),
+        Some(object::Object::Certificate(found)) => certificate(found),
+        Some(object::Object::ClusterImage(image)) => json!({
+            "ID": image.id,
+            "Name": image.short_name(),
+            "Digest": image.digest,
+            "Labels": image.labels,
+            "Nodes": image.holders().collect::<Vec<_>>(),
+        }),
         Some(object::Object::StackRevision(_) | object::Object::StagedPart(_)) | None => {
             Value::Null
         }
@@ -95,9 +103,21 @@ fn cluster(cluster: &Cluster) -> Value {
         "SnapshotInterval": spec.snapshot_interval,
         "AutoLockManagers": spec.autolock,
         "RebalancePerHour": spec.rebalance_per_hour,
+        "ACME": spec.acme.map(|acme| json!({ "Directory": acme.directory, "Email": acme.email })),
         "DefaultAddrPool": cluster.default_addr_pool,
         "RootCA": cluster.root_ca.as_ref().map(|root| &root.digest),
         "BackupSchedule": backups,
+    })
+}
+
+fn certificate(certificate: &Certificate) -> Value {
+    let issued = certificate.issued.as_ref();
+    json!({
+        "ID": certificate.id,
+        "Host": certificate.host,
+        "Directory": issued.map(|issued| &issued.directory),
+        "NotAfter": issued.and_then(|issued| issued.not_after).map(|time| time.to_string()),
+        "Error": certificate.failure.as_ref().map(|failure| &failure.cause),
     })
 }
 

@@ -25,6 +25,8 @@ const PLAIN_TICKS: u32 = 60;
 
 static IS_DRAWN: AtomicBool = AtomicBool::new(false);
 static SILENT_TICKS: AtomicU32 = AtomicU32::new(0);
+/// Number of [`hidden`] calls in progress.
+static HIDING: AtomicU32 = AtomicU32::new(0);
 /// The latest measure of progress, for the next plain line.
 static MEASURE: Mutex<Option<String>> = Mutex::new(None);
 
@@ -55,6 +57,9 @@ pub async fn during<T>(activity: Activity, work: impl Future<Output = T>) -> T {
             }
             _ = ticks.tick() => {}
         }
+        if HIDING.load(Ordering::Relaxed) > 0 {
+            continue;
+        }
         let silent = SILENT_TICKS.fetch_add(1, Ordering::Relaxed) + 1;
         let seconds = started.elapsed().as_secs();
         if is_terminal && silent >= SILENT_TICKS_MAX {
@@ -65,6 +70,20 @@ pub async fn during<T>(activity: Activity, work: impl Future<Output = T>) -> T {
             let _ = std::io::stderr().write_all(line.as_bytes());
         }
     }
+}
+
+/// Awaits `work` without showing the activity, because another program may use the terminal.
+pub async fn hidden<T>(work: impl Future<Output = T>) -> T {
+    struct Guard;
+    impl Drop for Guard {
+        fn drop(&mut self) {
+            HIDING.fetch_sub(1, Ordering::Relaxed);
+        }
+    }
+    erase();
+    HIDING.fetch_add(1, Ordering::Relaxed);
+    let _guard = Guard;
+    work.await
 }
 
 fn is_plain_line_due(silent_ticks: u32) -> bool {

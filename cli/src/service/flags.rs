@@ -164,6 +164,10 @@ pub struct Create {
     /// Publish a port (8080:80, or published=8080,target=80,mode=host)
     #[arg(short, long)]
     pub publish: Vec<String>,
+    /// Serve a host name by HTTPS from a port of the tasks (HOST[/PATH]:PORT, or
+    /// host=HOST,port=PORT,path=/PATH,tls-secret=SECRET,max-body=SIZE)
+    #[arg(long)]
+    pub route: Vec<String>,
     /// Placement constraints
     #[arg(long)]
     pub constraint: Vec<String>,
@@ -295,6 +299,12 @@ pub struct Update {
     /// Remove a published port by its target port
     #[arg(long)]
     pub publish_rm: Vec<String>,
+    /// Add or update an HTTPS route
+    #[arg(long, value_name = "ROUTE")]
+    pub route_add: Vec<String>,
+    /// Remove an HTTPS route by its host name and path
+    #[arg(long, value_name = "HOST[/PATH]")]
+    pub route_rm: Vec<String>,
     /// Add or update a mount on a service
     #[arg(long)]
     pub mount_add: Vec<String>,

@@ -197,11 +197,15 @@ pub async fn pin(daemon: &Daemon, spec: &mut ServiceSpec, options: Options) -> R
     match resolve_for_nodes(daemon, container).await {
         Ok((found, warning)) => {
             container.image = found.image;
+            // A name with a registry or a user may also have been pushed there since.
+            let hides = (found.in_cluster && image.contains('/')).then(|| {
+                format!("image {image} is the one that was pushed to the cluster: to use the registry's, add its digest")
+            });
             if !found.platforms.is_empty() {
                 task.placement.get_or_insert_default().platforms = found.platforms;
             }
             Ok(Findings {
-                warning,
+                warning: warning.or(hides),
                 volumes: found.volumes,
             })
         }

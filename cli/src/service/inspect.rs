@@ -253,6 +253,17 @@ fn pretty(service: &Service, networks: &[String]) -> output::Text {
             }
         }
     }
+    if !spec.routes().is_empty() {
+        out.head("Routes");
+    }
+    for route in spec.routes() {
+        out.line(&format!(" URL = https://{}", route.address()));
+        out.line(&format!("  TargetPort = {}", route.port));
+        out.line(&match route.tls_secret.as_str() {
+            "" => "  Certificate = ACME".to_owned(),
+            secret => format!("  Certificate = secret {secret}"),
+        });
+    }
     if let Some(health) = &container.healthcheck {
         health_check(&mut out, health);
     }

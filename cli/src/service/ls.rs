@@ -183,12 +183,21 @@ fn row(service: &Service, no_trunc: bool) -> Row {
         .endpoint
         .as_ref()
         .map_or(&[][..], |endpoint| &endpoint.ports);
+    let routes = service
+        .endpoint
+        .iter()
+        .flat_map(|endpoint| &endpoint.routes);
+    let ports = Some(show_ports(ports)).filter(|text| !text.is_empty());
+    let ports: Vec<_> = ports
+        .into_iter()
+        .chain(routes.map(ToString::to_string))
+        .collect();
     Row::new([
         ("ID", id.to_owned()),
         ("Image", shown_image(image, false)),
         ("Mode", mode.to_owned()),
         ("Name", annotations.name),
-        ("Ports", show_ports(ports)),
+        ("Ports", ports.join(", ")),
         ("Replicas", replicas),
     ])
     .with_labels(annotations.labels)

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use swarm_proto::v1::{
     Annotations, ContainerSpec, EndpointSpec, GlobalJob, GlobalMode, PortConfig, PortProtocol,
-    ReplicatedJob, ReplicatedMode, ServiceMode, ServiceSpec, TaskSpec, service_mode,
+    ReplicatedJob, ReplicatedMode, Route, ServiceMode, ServiceSpec, TaskSpec, service_mode,
 };
 use swarm_proto::validate::{CONSTRAINT_KEYS, is_constraint_key};
 
@@ -41,6 +41,7 @@ pub fn create(flags: &Create) -> Result<ServiceSpec, String> {
     for text in &flags.publish {
         ports.extend(flag_values::publish(text)?);
     }
+    let routes = each(&flags.route, flag_values::route)?;
     let container = ContainerSpec {
         image: image.clone(),
         args: args.to_vec(),
@@ -76,6 +77,7 @@ pub fn create(flags: &Create) -> Result<ServiceSpec, String> {
             ports,
             ..EndpointSpec::default()
         }),
+        routes: (!routes.is_empty()).then(|| routes.into()),
         ..ServiceSpec::default()
     };
     let task = spec.task.get_or_insert_default();
@@ -217,6 +219,7 @@ pub fn update(old: &ServiceSpec, flags: &Update) -> Result<ServiceSpec, String> 
     change_placement(task, flags)?;
     host_options::update(task, flags)?;
     change_ports(&mut spec, flags)?;
+    change_routes(&mut spec, flags)?;
     common(&mut spec, &flags.common)?;
     check_effective(&spec, &flags.constraint_add, &flags.publish_add)?;
     Ok(spec)
@@ -246,6 +249,24 @@ fn change_placement(task: &mut TaskSpec, flags: &Update) -> Result<(), String> {
     );
     placement.preferences.retain(|old| !gone.contains(old));
     placement.preferences.extend(preferences);
+    Ok(())
+}
+
+fn change_routes(spec: &mut ServiceSpec, flags: &Update) -> Result<(), String> {
+    if flags.route_add.is_empty() && flags.route_rm.is_empty() {
+        return Ok(());
+    }
+    let routes = &mut spec.routes.get_or_insert_default().routes;
+    for text in &flags.route_rm {
+        let gone = flag_values::route(text).unwrap_or_else(|_| Route::at(text));
+        routes.retain(|old| !old.has_address_of(&gone));
+    }
+    for new in each(&flags.route_add, flag_values::route)? {
+        match routes.iter_mut().find(|old| old.has_address_of(&new)) {
+            Some(old) => *old = new,
+            None => routes.push(new),
+        }
+    }
     Ok(())
 }
 

@@ -1,6 +1,6 @@
 //! `swarm stack deploy`, `config`, `rm` and `undo`.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
@@ -12,7 +12,7 @@ use swarm_proto::v1::{
 };
 use tonic::Code;
 
-use super::{IMAGE, equivalent, errors, nothing_in, services_of};
+use super::{IMAGE, build, equivalent, errors, nothing_in, services_of};
 use crate::daemon::Daemon;
 use crate::failure::{Failure, Result};
 use crate::output::DryRunFormat;
@@ -61,6 +61,9 @@ pub struct Deploy {
     /// "never")
     #[arg(long, default_value = "always")]
     resolve_image: String,
+    /// Do not build the images of services with `build`; use those in the cluster or the registry
+    #[arg(long)]
+    no_build: bool,
     /// Send registry authentication details to Swarm agents
     #[arg(long)]
     with_registry_auth: bool,
@@ -164,6 +167,14 @@ pub async fn run(flags: Deploy, daemon: &Daemon) -> Result {
     }
     stack.warnings.iter().for_each(|text| output::warn(text));
     warn_about_external_volumes(daemon, &stack.external_volumes).await;
+    let builds = match flags.no_build {
+        true => BTreeMap::new(),
+        false => build::possible(daemon, std::mem::take(&mut stack.builds)).await?,
+    };
+    let pushed = match flags.dry_run {
+        true => BTreeMap::new(),
+        false => build::run(daemon, &flags.stack, &builds, flags.quiet).await?,
+    };
     let known = services_of(daemon, &flags.stack).await?;
     let cluster = daemon.cluster().await?.spec.unwrap_or_default();
     let networks = match known.is_empty() {
@@ -182,8 +193,20 @@ pub async fn run(flags: Deploy, daemon: &Daemon) -> Result {
         if let Some(old) = old {
             equivalent::keep(old, spec, &networks);
         }
-        let pinned = pin(daemon, &flags, spec, old).await;
-        pinned.map_err(|failure| errors::of_image(failure, spec.name(), &stack.places))?;
+        if let Some(pushed) = pushed.get(spec.name()) {
+            build::apply(spec, pushed);
+            let findings = image::Findings::look_up(daemon, &pushed.image, false).await;
+            findings.warn(spec);
+        } else if let Some(build) = builds.get(spec.name()) {
+            let name = &build.image;
+            output::warn(&format!(
+                "{name} is not built in a dry run; the plan leaves out its changes"
+            ));
+            old.inspect(|old| image::take(spec, old));
+        } else {
+            let pinned = pin(daemon, &flags, spec, old).await;
+            pinned.map_err(|failure| errors::of_image(failure, spec.name(), &stack.places))?;
+        }
     }
     let head = StackHead {
         name: flags.stack,
@@ -249,8 +272,7 @@ fn read(path: &Path) -> io::Result<Vec<u8>> {
 }
 
 /// Pins the image to a digest. Keeps the deployed digest if the image reference is unchanged,
-/// and
-/// `--resolve-image` is not "always" or the pull policy is "missing".
+/// and `--resolve-image` is not "always" or the pull policy is "missing".
 async fn pin(
     daemon: &Daemon,
     flags: &Deploy,

@@ -9,6 +9,7 @@ use swarm_proto::defaults::GATEWAY_BRIDGE;
 use swarm_proto::v1::{InfoResponse, LocalNetwork, LocalState, ResolveImageRequest};
 use swarm_proto::{NetworkId, NodeId};
 use swarm_runtime::{ExecConfig, ExecSession, LogOptions, LogStream, ResolvedImage, RuntimeError};
+use swarm_store::Consensus as _;
 use tonic::Status;
 
 use super::{Node, is_disconnected, not_in_swarm, runtime_status};
@@ -127,7 +128,21 @@ impl Node {
     pub async fn resolve_image(
         &self,
         request: &ResolveImageRequest,
+        rights: &swarm_proto::v1::Rights,
     ) -> Result<ResolvedImage, RuntimeError> {
+        let state = self.query_manager(|manager| manager.raft().store().state());
+        if let Some(state) = state.await
+            && let Ok(named) = swarm_proto::image::ImageRef::parse(&request.image)
+            && let Some(image) = swarm_manager::images::resolve(&state, rights, &named)
+        {
+            return Ok(ResolvedImage {
+                image: named.pinned(&image.digest).to_string(),
+                platforms: Vec::from_iter(image.platform.clone()),
+                volumes: image.volumes.clone(),
+                in_cluster: true,
+                ..ResolvedImage::default()
+            });
+        }
         let runtime = &self.env.runtime;
         if !request.local {
             return runtime.resolve(&request.image, request.auth.as_ref()).await;

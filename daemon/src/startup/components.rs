@@ -60,10 +60,11 @@ impl Components {
         runtime.send_logs();
         let has_docker_socket = docker_link(args).apply(file.docker_socket);
         rebind_sockets(runtime.clone(), &args.run_dir).await;
-        let dataplane = Arc::new(KernelDataplane::new(DataplaneConfig::new(
-            args.run_dir.clone(),
-            current_binary(),
-        ))?);
+        let dataplane = Arc::new(KernelDataplane::new(DataplaneConfig {
+            https_addr: file.https_listen.0,
+            https_log_dir: args.data_dir.join("https"),
+            ..DataplaneConfig::new(args.run_dir.clone(), current_binary())
+        })?);
         let attachments = Attachments::default();
         let interrupted = Interrupted::resume(&runtime, &args.run_dir).await;
         // Standalone containers do not depend on swarm membership, so restore them before the node

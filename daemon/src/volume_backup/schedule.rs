@@ -12,14 +12,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow};
-use futures::future::BoxFuture;
 use jiff::Timestamp;
 use swarm_archive::Space;
 use swarm_backup::directory::{Series, Stored};
 use swarm_backup::encryption::ScheduleKey;
 use swarm_backup::selection::{is_ready, select};
 use swarm_backup::terms::Terms;
-use swarm_docker_http::nodes::{Io, Nodes};
 use swarm_manager::Relay;
 use swarm_manager::clock::span;
 use swarm_proto::NodeId;
@@ -33,6 +31,7 @@ use tonic::Status;
 use self::agenda::Agenda;
 use super::remote;
 use crate::timing::{BACKUP_RETRY, BACKUP_SILENCE_MAX};
+use crate::via_relay::ViaRelay;
 
 struct Scheduler {
     consensus: Arc<dyn Consensus>,
@@ -237,16 +236,6 @@ async fn responding<T>(response: impl Future<Output = Result<T, Status>>) -> Res
     let response = timeout(BACKUP_SILENCE_MAX, response).await;
     let response = response.map_err(|_| anyhow!("the node does not respond"))?;
     response.map_err(|status| anyhow!("{:.500}", remote::explained(status).message()))
-}
-
-/// Reaches every node, this one included, through the session of its agent.
-struct ViaRelay(Relay);
-
-impl Nodes for ViaRelay {
-    fn connect(&self, node_id: &str) -> BoxFuture<'_, Result<Box<dyn Io>, Status>> {
-        let node_id = NodeId::from(node_id);
-        Box::pin(async move { Ok(Box::new(self.0.connect(&node_id).await?) as Box<dyn Io>) })
-    }
 }
 
 #[cfg(test)]

@@ -86,6 +86,18 @@ pub async fn local(nodes: &dyn Nodes, node_id: &str) -> Result<NodeLocalClient<C
 /// # Errors
 /// Fails like [`send_request`].
 pub async fn channel(nodes: &dyn Nodes, node_id: &str) -> Result<Channel, Status> {
+    channel_with_window(nodes, node_id, STREAM_WINDOW).await
+}
+
+/// Like [`channel`], with a flow control window of `window` bytes per stream.
+///
+/// # Errors
+/// Fails like [`send_request`].
+pub async fn channel_with_window(
+    nodes: &dyn Nodes,
+    node_id: &str,
+    window: u32,
+) -> Result<Channel, Status> {
     let request = Request::post(GRPC)
         .header(CONNECTION, "Upgrade")
         .header(UPGRADE, "h2c")
@@ -107,7 +119,7 @@ pub async fn channel(nodes: &dyn Nodes, node_id: &str) -> Result<Channel, Status
     });
     // The host name is unused: the connector already has the connection.
     let endpoint = Endpoint::from_static("http://node")
-        .initial_stream_window_size(STREAM_WINDOW)
+        .initial_stream_window_size(window)
         .initial_connection_window_size(CONNECTION_WINDOW);
     let channel = endpoint.connect_with_connector(connector).await;
     channel.map_err(|error| connection_lost(node_id, &error))

@@ -58,6 +58,8 @@ const OF_AGENTS: &[&str] = &[
     "/swarm.v1.Dispatcher/",
     "/swarm.v1.Attachments/",
     "/swarm.v1.NodeVolumes/",
+    "/swarm.v1.NodeAssets/",
+    "/swarm.v1.BlobRelay/",
     "/swarm.v1.Tasks/",
     "/swarm.v1.Survivor/",
     "/swarm.v1.Relay/Open",
@@ -95,6 +97,7 @@ fn a_manager_may_call_everything_but_the_local_node() {
             "/swarm.v1.Upgrade/",
             "/swarm.v1.VolumeBackups/",
             "/swarm.v1.DockerImport/",
+            "/swarm.v1.ImageTransfer/",
         ];
         let is_local = of_node.iter().any(|service| path.starts_with(service));
         assert_eq!(allowed, !is_local, "{path}");

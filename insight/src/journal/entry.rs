@@ -9,7 +9,7 @@ use swarm_proto::task_state;
 use swarm_proto::v1::{Happening, JournalEntry, Meta, Object, ObjectKind, Service, Task, object};
 use swarm_store::{AnyObject, Change, Event, State};
 
-use super::{nodes, objects, services, volumes};
+use super::{assets, nodes, objects, services, volumes};
 use crate::display;
 use crate::why::ending;
 
@@ -43,6 +43,20 @@ fn entry(event: &Event, change: &Change, now: Duration) -> Option<JournalEntry> 
             let (action, detail) = volumes::of_move(state, old.as_deref(), new.as_deref())?;
             (action.to_owned(), detail)
         }
+        (
+            Event::Certificate {
+                old,
+                new: Some(new),
+            },
+            ..,
+        ) => assets::of_certificate(old.as_deref(), new)?,
+        (
+            Event::ClusterImage {
+                old,
+                new: Some(new),
+            },
+            ..,
+        ) => assets::of_image(state, old.as_deref(), new)?,
         (_, None, _) => ("create".to_owned(), made(event, state)),
         (_, _, None) => ("remove".to_owned(), String::new()),
         (
@@ -146,6 +160,8 @@ pub(crate) fn name(state: &State, subject: &AnyObject) -> String {
         AnyObject::ClusterContainer(container) => container.name.clone(),
         AnyObject::ClusterVolume(volume) => volume.name().to_owned(),
         AnyObject::VolumeMove(moving) => moving.names(),
+        AnyObject::Certificate(certificate) => certificate.host.clone(),
+        AnyObject::ClusterImage(image) => image.short_name().to_owned(),
         AnyObject::Cluster(_) => "the cluster".to_owned(),
         AnyObject::StackRevision(_) | AnyObject::StagedPart(_) => String::new(),
     }
@@ -162,6 +178,8 @@ fn meta(subject: &AnyObject) -> Option<&Meta> {
         AnyObject::ClusterContainer(container) => container.meta.as_ref(),
         AnyObject::ClusterVolume(volume) => volume.meta.as_ref(),
         AnyObject::VolumeMove(moving) => moving.meta.as_ref(),
+        AnyObject::Certificate(certificate) => certificate.meta.as_ref(),
+        AnyObject::ClusterImage(image) => image.meta.as_ref(),
         AnyObject::Cluster(cluster) => cluster.meta.as_ref(),
         AnyObject::StackRevision(_) | AnyObject::StagedPart(_) => None,
     }

@@ -70,6 +70,7 @@ fn cluster_spec(settings: &mut Settings, spec: ClusterSpec) {
         docker_extra,
         autolock,
         rebalance_per_hour,
+        acme,
     } = spec;
     let annotations = annotations.unwrap_or_default();
     settings.value("name", annotations.name);
@@ -80,6 +81,10 @@ fn cluster_spec(settings: &mut Settings, spec: ClusterSpec) {
     settings.optional("snapshot interval", snapshot_interval);
     settings.items("allowed privilege", allowed);
     settings.switch("autolock", autolock);
+    let acme = acme.unwrap_or_default();
+    settings.value("ACME directory", acme.directory);
+    settings.value("ACME contact", acme.email);
+    settings.hidden("ACME CA", acme.trusted_pem);
     settings.value("rebalanced tasks per hour", rebalance_per_hour);
     settings.hidden("other Docker API fields", docker_extra);
 }

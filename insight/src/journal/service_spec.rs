@@ -37,6 +37,7 @@ pub(super) fn list(
         docker_extra,
         schedule,
         depends_on,
+        routes,
     } = spec.clone();
     if task_spec != other.task {
         let task_spec = task_spec.as_deref().cloned().unwrap_or_default();
@@ -50,6 +51,17 @@ pub(super) fn list(
     settings.value("name", name);
     settings.map("label", &labels);
     endpoint(settings, endpoint_spec.unwrap_or_default());
+    let routes = routes.unwrap_or_default().routes.into_iter().map(|route| {
+        let secret = Some(&route.tls_secret).filter(|name| !name.is_empty());
+        let secret = secret.map(|name| format!(" with secret {name}"));
+        let limit = (route.max_body != 0).then(|| format!(" up to {} bytes", route.max_body));
+        format!(
+            "{route}{}{}",
+            secret.unwrap_or_default(),
+            limit.unwrap_or_default()
+        )
+    });
+    settings.items("route", routes);
     if (update, rollback) != (other.update, other.rollback) {
         update_config(settings, "update", update);
         update_config(settings, "rollback", rollback);

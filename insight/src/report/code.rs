@@ -69,6 +69,10 @@ codes! {
     ClientCertificateExpiring = "client-certificate-expiring", Warning;
     /// The root certificate expires within 90 days.
     RootCertificateExpiring = "root-certificate-expiring", Error;
+    /// A routed host name has no valid certificate, or is about to lose it.
+    RouteCertificate = "route-certificate", Error;
+    /// An image that exists only in the cluster is on fewer than two reachable nodes.
+    ImageCopies = "image-copies", Warning;
     /// A rotation of the root certificate is waiting for nodes.
     RootRotation = "root-rotation", Warning;
     /// Overlay traffic does not pass between nodes that are running.

@@ -225,7 +225,7 @@ impl Adoption {
         tables: &Tables<'_>,
     ) -> bool {
         let mut endpoint = newest.endpoint.clone().unwrap_or_default();
-        let spec = service_spec(newest, replicas);
+        let mut spec = service_spec(newest, replicas);
         let name = spec.name().to_owned();
         if newest.run > 0 {
             self.lost.insert(format!(
@@ -233,6 +233,7 @@ impl Adoption {
             ));
             return false;
         }
+        spec.routes = (!endpoint.routes.is_empty()).then(|| endpoint.routes.clone().into());
         if !self.is_valid(
             &format!("service {name}"),
             holders,
@@ -253,11 +254,10 @@ impl Adoption {
             else {
                 continue;
             };
-            if !row.ports.is_empty()
-                && endpoint
-                    .ports
-                    .iter()
-                    .any(|port| port.publish_mode() == PublishMode::Ingress)
+            let mut ports = endpoint.ports.iter();
+            let publishes = ports.any(|port| port.publish_mode() == PublishMode::Ingress);
+            if (publishes && !row.ports.is_empty())
+                || !(endpoint.routes.is_empty() || row.routes.is_empty())
             {
                 (*id).clone_into(&mut endpoint.ingress_network);
             }

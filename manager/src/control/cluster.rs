@@ -14,6 +14,7 @@ use tonic::Status;
 
 use super::{Control, error, expecting, redact, update, validate};
 use crate::ca::rotation;
+use crate::certificates;
 
 /// Returns the cluster object, which exists once the cluster is initialized.
 pub(super) fn of(state: &State) -> Result<&Arc<Cluster>, Status> {
@@ -32,9 +33,12 @@ impl Control {
         &self,
         request: UpdateClusterRequest,
     ) -> Result<Cluster, Status> {
-        let spec = request
+        let mut spec = request
             .spec
             .ok_or_else(|| Status::invalid_argument("the cluster's spec is missing"))?;
+        if let Some(acme) = &spec.acme {
+            certificates::check_config(acme).map_err(Status::invalid_argument)?;
+        }
         validate::cluster_spec(&spec).map_err(error::invalid)?;
         let known = |state: &State| {
             state
@@ -46,6 +50,7 @@ impl Control {
         if old.version() != request.version {
             return Err(error::out_of_sequence());
         }
+        spec.acme = spec.acme.or_else(|| old.spec.as_ref()?.acme.clone());
         let new = Cluster {
             unlock_key: match (spec.autolock, old.unlock_key.as_str()) {
                 (false, _) => String::new(),

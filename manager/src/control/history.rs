@@ -41,6 +41,7 @@ impl Control {
         spec.mode = old.spec.as_ref().and_then(|spec| spec.mode);
         keep_credentials(old.spec.as_ref(), &mut spec);
         privileges::check(&state, old.spec.as_ref(), &spec)?;
+        super::routes::resolve(&state, old.spec.as_ref(), &mut spec)?;
         let new = Service {
             spec: Some(spec),
             revision: old.revision + 1,

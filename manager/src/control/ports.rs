@@ -35,7 +35,8 @@ fn is_ingress(port: &PortConfig) -> bool {
 
 /// Returns the action that creates the ingress network, if the service is the first to need it.
 pub(super) fn ingress_network(state: &State, spec: &ServiceSpec) -> Option<StoreAction> {
-    let needed = ports(spec).iter().any(is_ingress) && state.ingress_network().is_none();
+    let needed = (ports(spec).iter().any(is_ingress) || !spec.routes().is_empty())
+        && state.ingress_network().is_none();
     // An ordinary network may already have the default name.
     let names = (1..).map(|number| match number {
         1 => INGRESS_NETWORK.to_owned(),

@@ -1,30 +1,56 @@
-//! Sets the fields of a service's spec that feature level [`PULL_POLICY`] introduced. Pure.
+//! Sets the fields of a service's spec that say where its nodes may get the image. Pure.
 //!
-//! `image_restricted` records that a user with limits chose the image. It is stored in the spec, so
-//! a rollback or an undo restores it with the image; the value that a client sends is ignored.
+//! `image_restricted` records that a user with limits chose the image, and `image_in_cluster` that
+//! it was pushed to the cluster. They are stored in the spec, so a rollback or an undo restores them
+//! with the image; the values that a client sends are ignored.
 
+use swarm_proto::image::ImageRef;
 use swarm_proto::level::PULL_POLICY;
-use swarm_proto::v1::{ContainerSpec, Service, ServiceSpec};
+use swarm_proto::v1::{ContainerSpec, Rights, Service, ServiceSpec, TaskSpec};
 use swarm_store::State;
+
+use crate::images;
 
 fn container(spec: &ServiceSpec) -> Option<&ContainerSpec> {
     spec.task.as_ref()?.container.as_ref()
 }
 
-/// Sets `image_restricted` in `spec`, which a client has sent to create a service or to update
+/// Pins the task's image if it is one of the cluster's, and returns whether it is.
+fn pin(state: &State, rights: &Rights, task: &mut TaskSpec) -> bool {
+    let Some(container) = &mut task.container else {
+        return false;
+    };
+    let Ok(named) = ImageRef::parse(&container.image) else {
+        return false;
+    };
+    let Some(image) = images::resolve(state, rights, &named) else {
+        return false;
+    };
+    if named.digest().is_none() {
+        container.image = named.pinned(&image.digest).to_string();
+        task.placement.get_or_insert_default().platforms = Vec::from_iter(image.platform.clone());
+    }
+    true
+}
+
+/// Sets the managers' fields in `spec`, which a client has sent to create a service or to update
 /// `old`. While a manager is older, removes the fields that it could not store.
 pub(super) fn assign(
     state: &State,
-    is_limited: bool,
+    rights: &Rights,
     old: Option<&Service>,
     spec: &mut ServiceSpec,
 ) {
-    let Some(new) = spec.task.as_mut().and_then(|task| task.container.as_mut()) else {
+    let old = old.and_then(|old| container(old.spec.as_ref()?));
+    let unchanged = old.filter(|old| container(spec).is_some_and(|new| old.image == new.image));
+    let Some(task) = &mut spec.task else { return };
+    let in_cluster = unchanged.map_or_else(|| pin(state, rights, task), |old| old.image_in_cluster);
+    let Some(new) = &mut task.container else {
         return;
     };
-    let old = old.and_then(|old| container(old.spec.as_ref()?));
     let unchanged = old.filter(|old| old.image == new.image);
-    new.image_restricted = unchanged.map_or(is_limited, |old| old.image_restricted);
+    new.image_restricted = unchanged.map_or(rights.are_limited(), |old| old.image_restricted);
+    new.image_in_cluster = in_cluster;
     if state.feature_level() < PULL_POLICY {
         new.image_restricted = false;
         new.pull_policy = 0;

@@ -14,6 +14,7 @@ pub(super) fn cluster(cluster: &mut Cluster) {
         root.next.iter_mut().for_each(|next| next.key_pem.clear());
     }
     cluster.unlock_key.clear();
+    (cluster.acme_account.iter_mut()).for_each(|account| account.credentials.clear());
     if let Some(schedule) = &mut cluster.backup_schedule {
         schedule.key.clear();
         (schedule.volumes.iter_mut()).for_each(|volumes| volumes.key_file.clear());
@@ -59,6 +60,11 @@ pub(super) fn object(changed: &mut Object) {
         Some(object::Object::Config(found)) => config(found),
         Some(object::Object::Node(found)) => node(found),
         Some(object::Object::ClusterVolume(found)) => options::mask(found),
+        Some(object::Object::Certificate(found)) => {
+            (found.issued.iter_mut()).for_each(|issued| issued.key_pem.clear());
+            (found.order.iter_mut()).for_each(|order| order.key_pem.clear());
+        }
+        Some(object::Object::ClusterImage(found)) => found.blobs.clear(),
         Some(
             object::Object::Network(_)
             | object::Object::ClusterContainer(_)

@@ -110,7 +110,7 @@ pub(super) fn resolve(
 }
 
 /// Rejects new data for a secret or config if a service that uses it would then exceed the per-task
-/// size limits.
+/// size limits, or lose its certificate.
 pub(super) fn check_new_data(
     state: &State,
     kind: ObjectKind,
@@ -122,6 +122,9 @@ pub(super) fn check_new_data(
         true => Some(new),
         false => state.file(of, file),
     };
+    if kind == ObjectKind::Secret {
+        super::routes::check_new_certificate(state, id, &new.data)?;
+    }
     let specs = state.services().filter_map(|service| service.spec.as_ref());
     for spec in specs.filter(|spec| uses(Some(spec), kind, id)) {
         budget.check_sizes(spec, lookup).map_err(|reason| {

@@ -19,9 +19,12 @@ use swarm_identity::Principal;
 use swarm_identity::principal::Permission;
 use swarm_proto::defaults::STACK_LABEL;
 use swarm_proto::metadata::{with_field, with_object};
+use swarm_proto::routes::is_route_port;
 use swarm_proto::v1::object::Object as Kind;
 use swarm_proto::v1::store_action::Action;
-use swarm_proto::v1::{Annotations, Object, ObjectKind, Rights, Service, ServiceSpec, StoreAction};
+use swarm_proto::v1::{
+    Annotations, Object, ObjectKind, PortConfig, Rights, Service, ServiceSpec, StoreAction,
+};
 use swarm_store::{State, uses};
 use tonic::Status;
 
@@ -30,6 +33,7 @@ use self::names::Names;
 use self::volumes::Volumes;
 use super::watch::MessageStream;
 use super::{ports, revisions};
+use crate::certificates::secret_named;
 use crate::volumes::record;
 
 fn annotations(object: &Kind) -> Option<&Annotations> {
@@ -56,6 +60,7 @@ fn is_within(rights: &Rights, object: &Object) -> bool {
         Some(Kind::Cluster(_) | Kind::Node(_)) => true,
         Some(Kind::Network(network)) => rights.see_network(network),
         Some(Kind::ClusterVolume(volume)) => record::is_visible(volume, rights),
+        Some(Kind::ClusterImage(image)) => rights.cover(&image.labels),
         Some(Kind::StackRevision(revision)) => rights.cover(&BTreeMap::from([(
             STACK_LABEL.to_owned(),
             revision.stack.clone(),
@@ -197,6 +202,12 @@ impl Deployer<'_> {
             })) if network.spec == Some(ports::default_ingress(network.name().to_owned())) => {
                 Ok(())
             }
+            // A record of an image is written only by a push, which sets its labels and its user.
+            Some(Action::Create(new) | Action::Update(new))
+                if new.kind() == ObjectKind::ClusterImage =>
+            {
+                self.may_have(new)
+            }
             Some(Action::Create(new) | Action::Update(new)) => {
                 let old = self.may_touch(new.kind(), new.id())?;
                 self.may_write(new)?;
@@ -221,6 +232,7 @@ impl Deployer<'_> {
             ObjectKind::Service => self.state.service(id).map(Object::from),
             ObjectKind::Secret => self.state.secret(id).map(Object::from),
             ObjectKind::Config => self.state.config(id).map(Object::from),
+            ObjectKind::ClusterImage => self.state.image(id).map(Object::from),
             ObjectKind::StackRevision | ObjectKind::StagedPart => None,
             other => return for_admins(&format!("changing a {}", other.word())),
         };
@@ -318,6 +330,47 @@ impl Deployer<'_> {
         })
     }
 
+    /// Checks the routes that `spec` adds to the service `old`: every service on their host names,
+    /// and their secrets, must be in the user's access scope.
+    fn may_route(&self, old: Option<&Service>, spec: &ServiceSpec) -> Result<(), Denial> {
+        let before = old.and_then(|old| old.spec.as_ref());
+        let before = before.map_or(&[][..], ServiceSpec::routes);
+        for route in spec.routes() {
+            let kept = before.iter().find(|it| it.has_address_of(route));
+            let has_new_secret = kept.map_or("", |it| &it.tls_secret) != route.tls_secret;
+            if kept.is_some() && !has_new_secret {
+                continue;
+            }
+            let mut neighbours = (self.state.routes()).filter(|(_, it)| it.host == route.host);
+            if neighbours.any(|(service, _)| !is_within(self.rights, &service.into())) {
+                return Err(Denial::new(format!(
+                    "the host name {} belongs to a service that does not have the labels of your role",
+                    route.host
+                )));
+            }
+            if let Some(secret) = secret_named(self.state, &route.tls_secret) {
+                self.may_touch(ObjectKind::Secret, &secret.id)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks that `spec` adds no published port that would take the requests of routes on one
+    /// address of a node.
+    fn may_publish(&self, old: Option<&Service>, spec: &ServiceSpec) -> Result<(), Denial> {
+        fn ports(spec: &ServiceSpec) -> &[PortConfig] {
+            spec.endpoint.as_ref().map_or(&[], |it| &it.ports)
+        }
+        let before = old.and_then(|old| old.spec.as_ref()).map_or(&[][..], ports);
+        let takes_routes = |port: &PortConfig| {
+            is_route_port(port) && !port.address.is_empty() && !before.contains(port)
+        };
+        match ports(spec).iter().any(takes_routes) && self.state.routes().next().is_some() {
+            true => for_admins("publishing port 80 or 443 in a cluster with routes"),
+            false => Ok(()),
+        }
+    }
+
     /// Checks that the user may give a service the access that `spec` requests. The service may
     /// keep the networks, remote log destination and volumes of its current spec. Set `with_files`
     /// if the task spec changes: the user must then also have access to the secrets and configs.
@@ -339,6 +392,10 @@ impl Deployer<'_> {
             checked.map_err(|denial| denial.in_field("task.networks"))?;
         }
         check_unprivileged(&gets)?;
+        let checked = self.may_route(old, spec);
+        checked.map_err(|denial| denial.in_field("routes"))?;
+        let checked = self.may_publish(old, spec);
+        checked.map_err(|denial| denial.in_field("endpoint.ports"))?;
         if gets.remote_log.is_some() && gets.remote_log != had.remote_log {
             return for_admins("a log driver that connects from the node to a network address")
                 .map_err(|denial| denial.in_field("task.log_driver"));

@@ -25,7 +25,8 @@ use super::page::Page;
 use super::references::Budget;
 use super::{
     Control, STALE_READ_AFTER, bounded, create, dual_stack, error, expecting, found, ports,
-    privileges, pull_rules, redact, references, remove, revisions, update, validate, written,
+    privileges, pull_rules, redact, references, remove, revisions, routes, update, validate,
+    written,
 };
 use crate::orchestrator::convergence::history_mark;
 use crate::orchestrator::view::is_lost;
@@ -107,7 +108,7 @@ impl Control {
         validate::service_spec(&spec).map_err(error::invalid)?;
         let state = self.state().await?;
         warnings.extend(pull_rules::warnings(&state, &spec));
-        pull_rules::assign(&state, self.is_limited(), None, &mut spec);
+        pull_rules::assign(&state, &self.rights(), None, &mut spec);
         dual_stack::assign(&state, None, &mut spec);
         let (new, network) = creation(&state, spec, &mut Budget::default())?;
         let id = new.id.clone();
@@ -144,7 +145,11 @@ impl Control {
             return Err(error::out_of_sequence());
         }
         warnings.extend(pull_rules::warnings(&state, &spec));
-        pull_rules::assign(&state, self.is_limited(), Some(&old), &mut spec);
+        if spec.routes.is_none() {
+            // The client may not know routes, as the `docker` command does not.
+            spec.routes = old.spec.as_ref().and_then(|old| old.routes.clone());
+        }
+        pull_rules::assign(&state, &self.rights(), Some(&old), &mut spec);
         dual_stack::assign(&state, Some(&old), &mut spec);
         let (new, network) = change(&state, old, spec, (self.clock)(), &mut Budget::default())?;
         let action = update(object::Object::Service(new));
@@ -197,6 +202,7 @@ pub(super) fn creation(
     references::resolve(state, &mut spec, budget)?;
     added_security_options(None, &spec).map_err(error::invalid)?;
     privileges::check(state, None, &spec)?;
+    routes::resolve(state, None, &mut spec).map_err(error::in_field("routes"))?;
     let id = random_id();
     ports::check(state, &id, None, &spec).map_err(error::in_field("endpoint.ports"))?;
     let network = ports::ingress_network(state, &spec);
@@ -233,6 +239,7 @@ pub(super) fn change(
     keep_equivalent_fields(old.spec.as_ref(), &mut spec);
     added_security_options(old.spec.as_ref(), &spec).map_err(error::invalid)?;
     privileges::check(state, old.spec.as_ref(), &spec)?;
+    routes::resolve(state, old.spec.as_ref(), &mut spec).map_err(error::in_field("routes"))?;
     ports::check(state, &old.id, old.spec.as_ref(), &spec)
         .map_err(error::in_field("endpoint.ports"))?;
     let network = ports::ingress_network(state, &spec);
@@ -463,8 +470,8 @@ fn resolve_networks(state: &State, spec: &mut ServiceSpec) -> Result<(), Status>
     Ok(())
 }
 
-/// Whether the new spec has the same network IDs, secrets, configs and ports as the old one. If so,
-/// the update can be validated without reading other objects.
+/// Whether the new spec has the same image, network IDs, secrets, configs, ports and routes as the
+/// old one. If so, the update can be validated without reading other objects.
 fn same_references(old: Option<&ServiceSpec>, new: &ServiceSpec) -> bool {
     let networks = |spec: &ServiceSpec| -> Vec<String> {
         let task = spec.task.as_ref();
@@ -476,10 +483,15 @@ fn same_references(old: Option<&ServiceSpec>, new: &ServiceSpec) -> bool {
         let container = container.unwrap_or_default();
         (container.secrets, container.configs)
     };
+    fn image(spec: &ServiceSpec) -> Option<&String> {
+        Some(&spec.task.as_ref()?.container.as_ref()?.image)
+    }
     old.is_some_and(|old| {
         networks(old) == networks(new)
             && files(old) == files(new)
             && ports::same_references(old, new)
+            && (new.routes.is_none() || old.routes() == new.routes())
+            && image(old) == image(new)
     })
 }
 

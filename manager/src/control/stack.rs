@@ -48,7 +48,7 @@ impl Control {
         mut parts: Streaming<StackPart>,
     ) -> Result<StackPlan, Status> {
         let mut wanted = DesiredStack::default();
-        wanted.is_limited = self.is_limited();
+        wanted.rights = self.rights();
         let (mut bytes, mut count) = (0, 0);
         while let Some(StackPart { part }) = parts.message().await? {
             let part = part.ok_or_else(|| {

@@ -53,7 +53,7 @@ impl Control {
             return Ok(result);
         }
         Err(Status::unavailable(
-            "the volume's record keeps changing concurrently; try again",
+            "the record keeps changing concurrently; try again",
         ))
     }
 

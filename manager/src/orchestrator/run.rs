@@ -244,6 +244,8 @@ impl WorkQueue {
                 | Event::ClusterContainer { .. }
                 | Event::ClusterVolume { .. }
                 | Event::StackRevision { .. }
+                | Event::Certificate { .. }
+                | Event::ClusterImage { .. }
                 | Event::StagedPart { .. } => {}
             }
         }

@@ -21,6 +21,7 @@ use super::dirty::config;
 use super::restart;
 use super::slot::{Pass, Slot};
 use super::view::{created_at, ended_by_itself, is_good, ran_for, update};
+use crate::certificates::secret_named;
 use crate::clock::{CLOCK_SKEW_MAX, since_epoch, span, timestamp};
 
 /// The name and status values of an update or of a rollback.
@@ -212,7 +213,8 @@ fn roll_back(
     Ok(())
 }
 
-/// Fails if a secret or config of `spec` has been removed, so that its tasks could not start.
+/// Fails if a secret or config of `spec` has been removed, so that its tasks could not start or
+/// its routes would have no certificate.
 fn check_files_exist(state: &State, spec: &ServiceSpec) -> Result<(), String> {
     for container in spec.task.iter().flat_map(|task| &task.container) {
         for kind in [ObjectKind::Secret, ObjectKind::Config] {
@@ -222,7 +224,11 @@ fn check_files_exist(state: &State, spec: &ServiceSpec) -> Result<(), String> {
             }
         }
     }
-    Ok(())
+    let mut names = spec.routes().iter().map(|route| &route.tls_secret);
+    match names.find(|name| !name.is_empty() && secret_named(state, name).is_none()) {
+        Some(gone) => Err(format!("secret {gone} has been removed")),
+        None => Ok(()),
+    }
 }
 
 fn set_status(pass: &mut Pass<'_>, before: &UpdateStatus, state: UpdateState, message: String) {

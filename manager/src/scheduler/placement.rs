@@ -140,6 +140,8 @@ impl Scheduler {
                 | Event::Config { .. }
                 | Event::ClusterContainer { .. }
                 | Event::StackRevision { .. }
+                | Event::Certificate { .. }
+                | Event::ClusterImage { .. }
                 | Event::StagedPart { .. } => {}
             }
         }

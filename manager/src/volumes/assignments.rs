@@ -86,7 +86,8 @@ fn images<'a>(state: &State, moves: impl Iterator<Item = &'a VolumeMove>) -> Vec
         for service in users(state, volume).filter(|user| uses::slot_count(user).is_some()) {
             let tasks = service.spec.iter().flat_map(|spec| &spec.task);
             for container in tasks.flat_map(|task| &task.container) {
-                if container.pull_policy() != PullPolicy::Never {
+                // A node gets an image from the cluster only for a task that it was assigned.
+                if container.pull_policy() != PullPolicy::Never && !container.image_in_cluster {
                     images.insert(&container.image, &container.pull_auth);
                 }
             }

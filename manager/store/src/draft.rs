@@ -3,6 +3,7 @@
 
 pub(crate) mod addresses;
 pub(crate) mod ports;
+mod routes;
 mod volumes;
 
 use std::collections::BTreeSet;

@@ -1,8 +1,10 @@
 //! Implements [`Kind`] for each kind of object, and dispatches each store action to the matching
 //! implementation. The list of kinds is in `proto/src/kinds.rs`.
 
+mod certificate;
 mod cluster;
 mod cluster_container;
+mod cluster_image;
 mod files;
 mod network;
 mod node;
@@ -18,8 +20,9 @@ use std::ops::Bound;
 pub use files::{files_of, uses};
 use swarm_proto::v1::rejection::Code;
 use swarm_proto::v1::{
-    Cluster, ClusterContainer, ClusterVolume, Config, Network, Node, Object, ObjectKind, Rejection,
-    Secret, Service, StackRevision, StagedPart, Task, VolumeMove, object,
+    Certificate, Cluster, ClusterContainer, ClusterImage, ClusterVolume, Config, Network, Node,
+    Object, ObjectKind, Rejection, Secret, Service, StackRevision, StagedPart, Task, VolumeMove,
+    object,
 };
 #[cfg(test)]
 pub(crate) use task::holds_addresses;

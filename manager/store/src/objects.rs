@@ -8,12 +8,12 @@ use imbl::OrdMap;
 use imbl::ordmap::DiffItem;
 use prost::Message as _;
 use swarm_proto::v1::{
-    Cluster, ClusterContainer, ClusterVolume, Config, Network, Node, Object, ObjectKind, Secret,
-    Service, StackRevision, StagedPart, Task, VolumeMove, object,
+    Certificate, Cluster, ClusterContainer, ClusterImage, ClusterVolume, Config, Network, Node,
+    Object, ObjectKind, Secret, Service, StackRevision, StagedPart, Task, VolumeMove, object,
 };
 use swarm_proto::{
-    ClusterContainerId, ClusterId, ConfigId, NetworkId, NodeId, SecretId, ServiceId,
-    StackRevisionId, StagedPartId, TaskId, VolumeId, VolumeMoveId,
+    CertificateId, ClusterContainerId, ClusterId, ClusterImageId, ConfigId, NetworkId, NodeId,
+    SecretId, ServiceId, StackRevisionId, StagedPartId, TaskId, VolumeId, VolumeMoveId,
 };
 
 /// Access to the table that stores one kind of object.

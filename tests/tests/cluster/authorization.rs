@@ -258,3 +258,45 @@ fn rebalancing_leaves_a_task_with_an_unmounted_volume_alone() -> Result<()> {
     cluster.wait_ready(WAIT_TIMEOUT)?;
     check(&cluster)
 }
+
+#[test]
+fn a_team_gets_neither_the_image_nor_the_host_name_of_another() -> Result<()> {
+    let mut cluster = Cluster::up(2, 1)?;
+    listen(&mut cluster, "h1")?;
+    let archive = crate::pushed_images::write_archive(&cluster, "own:1", "private")?;
+    let limited = |name: &str| {
+        User::new(
+            &cluster,
+            "h1",
+            name,
+            &format!("--role deploy --limit team={name}"),
+        )
+    };
+    let (shop, blog) = (limited("shop")?, limited("blog")?);
+    let image = shop.run(&format!("swarm image push -q {archive}"))?;
+    let create = |name: &str, rest: &str| {
+        format!(
+            "swarm service create -d --name {name} --label team={name} --init {rest} sh -c 'cat /version; sleep 600'"
+        )
+    };
+    shop.run(&create(
+        "shop",
+        "--mode global --route shop.example:80 own:1",
+    ))?;
+    shop.reads("shop", "private")?;
+    cluster.wait_running("h1", "shop", 2)?;
+
+    ensure!(blog.run("swarm image ls -q")?.is_empty());
+    blog.fails("swarm image rm own:1", "own:1")?;
+    blog.fails(
+        &create("blog", "--route shop.example/blog:80 busybox"),
+        "shop.example",
+    )?;
+    // Every node has the image, but none runs it for this team.
+    blog.run(&create("blog", &format!("--no-resolve-image {image}")))?;
+    blog.wait_for("swarm service ps blog | grep Rejected")?;
+    // Knowing the digests of its layers does not replace sending them.
+    let pushed = blog.run(&format!("swarm image push --tag blog {archive} 2>&1"))?;
+    ensure!(pushed.contains("Sent 2 of 2 layers"), "{pushed}");
+    Ok(())
+}

@@ -3,7 +3,10 @@
 use anyhow::{Context as _, Result, ensure};
 use swarm_tests::cluster::Cluster;
 
-const TUTORIAL: &str = include_str!("../../../docs/tutorial.md");
+pub(crate) const TUTORIAL: &str = include_str!("../../../docs/tutorial.md");
+
+/// The prompt of the commands that need SSH; `ssh.rs` runs them.
+pub(crate) const LAPTOP: &str = "laptop";
 
 /// The tutorial's placeholder for the address of h1.
 const MANAGER_ADDRESS: &str = "192.0.2.1";
@@ -14,7 +17,7 @@ const JOIN_TOKEN: &str = "TOKEN";
 /// Returns the host and command of each line in the `console` blocks of `page`.
 ///
 /// Fails on a line without a prompt, so that a mistyped prompt cannot skip a command.
-fn commands(page: &str) -> Result<Vec<(&str, &str)>> {
+pub(crate) fn commands(page: &str) -> Result<Vec<(&str, &str)>> {
     let mut commands = Vec::new();
     let mut in_console = false;
     for line in page.lines() {
@@ -33,7 +36,7 @@ fn every_command_of_the_tutorial_succeeds() -> Result<()> {
     let commands = commands(TUTORIAL)?;
     ensure!(!commands.is_empty(), "the tutorial has no console block");
     let cluster = Cluster::unformed(3)?;
-    for (host, command) in commands {
+    for (host, command) in commands.into_iter().filter(|(host, _)| *host != LAPTOP) {
         let mut script = command.replace(MANAGER_ADDRESS, cluster.addr("h1")?);
         if script.contains(JOIN_TOKEN) {
             let token = cluster.host_sh("h1", "swarm join-token -q worker")?;

@@ -11,9 +11,9 @@ use super::download::write_error;
 use super::manifest::{Descriptor, FetchedImage};
 use super::part::Part;
 use super::remote::Remote;
+use crate::digest::{digest_of, parse_digest};
 use crate::error::{ImageError, blocking};
 use crate::reference::short;
-use crate::store::{digest_of, parse_digest};
 
 /// Maximum number of attestations of one image, and of blobs in each.
 const ATTESTATIONS_MAX: usize = 32;

@@ -4,19 +4,23 @@ use std::io;
 use std::path::Path;
 use std::time::Duration;
 
+use bytes::Bytes;
+use futures::{TryFutureExt as _, TryStreamExt as _};
 use tokio::time::Instant;
 
 use super::manifest::Descriptor;
 use super::part::Part;
-use super::remote::Remote;
+use super::remote::{Pull, Remote};
 use super::{Puller, truncated};
 use crate::error::ImageError;
 use crate::reference::short;
-use crate::registry::{Blob, RegistryError};
+use crate::registry::RegistryError;
 
 /// Maximum number of locations tried for a foreign layer.
 const URLS_MAX: usize = 8;
 
+/// Maximum number of transfers of one layer from other nodes.
+const PEER_ATTEMPTS: u32 = 3;
 /// Minimum download rate in bytes per second, averaged over
 /// [`crate::ImageLimits::registry_timeout`]. Only a few layers download at once, so a registry that
 /// trickles data would otherwise block other pulls.
@@ -40,6 +44,13 @@ impl Puller {
     ) -> Result<(), ImageError> {
         let path = part.path.clone();
         let failed = |err| write_error(&path, &err);
+        let copied = self.copy_from_peers(remote, layer, &mut part).await;
+        if let Err(reason) = copied.map_err(failed)?
+            && remote.pull.peers.are_only_source
+        {
+            part.flush().await.map_err(failed)?;
+            return Err(remote.fail(truncated(reason)));
+        }
         let mut backoff = remote.repository.backoff();
         // The guard spans the attempts that follow each other without a pause, so that a registry
         // cannot keep the download alive with a few bytes per connection.
@@ -86,6 +97,49 @@ impl Puller {
         Ok(())
     }
 
+    /// Gets the rest of the layer from other nodes, and discards it if it is wrong. The outer error is
+    /// a failed write.
+    async fn copy_from_peers(
+        &self,
+        remote: &Remote<'_>,
+        layer: &Descriptor,
+        part: &mut Part,
+    ) -> io::Result<Result<(), String>> {
+        let (Pull { image, peers, .. }, digest) = (remote.pull, &layer.digest);
+        let mut reason = String::new();
+        for _ in 0..PEER_ATTEMPTS {
+            let mut chunks = match peers.open(image, digest, part.size).await {
+                Ok(chunks) => chunks,
+                Err(reason) => return Ok(Err(reason)),
+            };
+            let mut rate = RateGuard::new(self.limits.registry_timeout);
+            reason = format!("digest mismatch in layer {digest}");
+            while part.size <= layer.size {
+                match rate
+                    .next(chunks.try_next().map_err(RegistryError::Unusable))
+                    .await
+                {
+                    Ok(Some(chunk)) => part.append(&chunk).await?,
+                    Ok(None) => break,
+                    Err(error) => {
+                        reason = format!("the transfer of layer {digest} was interrupted: {error}");
+                        break;
+                    }
+                }
+            }
+            if part.matches(layer.size, digest) {
+                return Ok(Ok(()));
+            } else if part.size >= layer.size {
+                part.clear().await?;
+            }
+        }
+        // The registry must not continue data that nothing has verified.
+        if !peers.are_only_source {
+            part.clear().await?;
+        }
+        Ok(Err(reason))
+    }
+
     /// Appends one response to `part`, until it has at least the layer's size. The outer error is a
     /// failed write; the inner error is a failed transfer.
     async fn attempt(
@@ -105,7 +159,9 @@ impl Puller {
         }
         let rate = rate.get_or_insert_with(|| RateGuard::new(self.limits.registry_timeout));
         while part.size <= layer.size {
-            match rate.next(&mut blob).await {
+            let chunk = blob.response.chunk();
+            let chunk = chunk.map_err(|err| RegistryError::interrupted(&err));
+            match rate.next(chunk).await {
                 Ok(Some(chunk)) => part.append(&chunk).await?,
                 _ if part.size == layer.size => break,
                 Ok(None) => {
@@ -144,11 +200,12 @@ impl RateGuard {
         (RATE_MIN as f64 * window.as_secs_f64()) as u64
     }
 
-    async fn next(&mut self, blob: &mut Blob) -> Result<Option<bytes::Bytes>, RegistryError> {
-        let chunk = tokio::time::timeout_at(self.until, blob.response.chunk()).await;
-        let chunk = match chunk {
-            Ok(Ok(chunk)) => chunk,
-            Ok(Err(err)) => return Err(RegistryError::interrupted(&err)),
+    async fn next(
+        &mut self,
+        chunk: impl Future<Output = Result<Option<Bytes>, RegistryError>>,
+    ) -> Result<Option<Bytes>, RegistryError> {
+        let chunk = match tokio::time::timeout_at(self.until, chunk).await {
+            Ok(chunk) => chunk?,
             Err(_) => {
                 return Err(RegistryError::Unreachable(format!(
                     "download too slow: fewer than {} bytes received within {:?}",

@@ -13,12 +13,13 @@ use tokio::sync::OwnedMutexGuard;
 use super::download::write_error;
 use super::manifest::{Descriptor, FetchedImage};
 use super::part::Part;
-use super::remote::Remote;
+use super::remote::{Pull, Remote};
 use super::{Puller, truncated};
+use crate::digest::parse_digest;
 use crate::error::{ImageError, blocking};
 use crate::layer::{self, LayerError};
 use crate::reference::short;
-use crate::store::{ImageStore, MAX_LAYERS, at, dedup_layers, parse_digest};
+use crate::store::{ImageStore, MAX_LAYERS, at, dedup_layers};
 
 /// Maximum number of different layer blobs in one manifest. A layer may be listed in several
 /// compressions.
@@ -66,6 +67,7 @@ impl Puller {
         // A task does not wait for the blobs of an image that it can already run.
         let is_reusable = needed.iter().all(|id| remote.pull.reusable.contains(id));
         if remote.pull.progress.has_receiver()
+            || remote.pull.peers.are_only_source
             || !is_reusable
             || !self.has_image(&image.config).await?
         {
@@ -126,12 +128,15 @@ impl Puller {
         }
         let (progress, id) = (remote.pull.progress, short(&layer.digest));
         let guard = self.lock(diff_id).await;
-        let is_reusable = remote.pull.reusable.contains(diff_id);
+        let Pull {
+            reusable, peers, ..
+        } = remote.pull;
+        let is_reusable = reusable.contains(diff_id) && reusable.contains(&layer.digest);
         if is_reusable && self.has_both(diff_id, &layer.digest) {
             return Ok(());
         }
-        let _slot = self
-            .slots
+        let slots = peers.slots.as_ref().unwrap_or(&self.slots);
+        let _slot = slots
             .acquire()
             .await
             .expect("the semaphore is never closed");

@@ -1,5 +1,4 @@
-//! The node's images as one pull sees them: which match its reference, and which it may use. Does
-//! no I/O after reading the records.
+//! The node's images as one pull sees them: which match its reference, and which it may use.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -8,18 +7,36 @@ use swarm_proto::image::ImageRef;
 use swarm_proto::v1::RegistryAuth;
 
 use crate::access::Verdict;
+use crate::error::{ImageError, blocking};
 use crate::reference::repository_of;
 use crate::store::{ImageRecord, ImageStore};
 
 /// The stored content that a pull may use instead of fetching it.
 pub(super) enum Reusable {
     All,
-    /// The documents and layers with these digests. Knowing the digest of other content proves no
+    /// The documents, layers and blobs with these digests. Knowing the digest of other content proves no
     /// right to it, so the registry must serve that content.
     Only(BTreeSet<String>),
 }
 
 impl Reusable {
+    /// Returns the content of these images.
+    pub async fn of(store: &ImageStore, records: Vec<ImageRecord>) -> Result<Self, ImageError> {
+        let store = store.clone();
+        blocking(move || {
+            let mut digests = BTreeSet::new();
+            for record in &records {
+                let manifest = store.document(&record.manifest).unwrap_or_default();
+                let blobs = manifest.layers.iter().map(|layer| &layer.digest);
+                let documents = digests_of(record).chain(&record.attached);
+                let all = documents.chain([&record.config]).chain(&record.layers);
+                digests.extend(all.chain(blobs).cloned());
+            }
+            Ok(Self::Only(digests))
+        })
+        .await
+    }
+
     pub fn contains(&self, digest: &str) -> bool {
         match self {
             Self::All => true,
@@ -86,15 +103,17 @@ impl LocalImages {
         })
     }
 
-    /// Returns the content that a client with `auth` may use once the registry has served it the
-    /// reference's manifest.
-    pub fn reusable(&self, auth: Option<&RegistryAuth>) -> Reusable {
+    /// Returns the images whose content a client with `auth` may use once the registry has served it
+    /// the reference's manifest.
+    pub fn visible(&self, auth: Option<&RegistryAuth>) -> Vec<ImageRecord> {
         let is_visible = |it: &&ImageRecord| self.is_in_repository(it) || it.access.admits(auth);
-        let digests = self.all.iter().filter(is_visible).flat_map(|record| {
-            let documents = digests_of(record).chain(&record.attached);
-            documents.chain([&record.config]).chain(&record.layers)
-        });
-        Reusable::Only(digests.cloned().collect())
+        self.all.iter().filter(is_visible).cloned().collect()
+    }
+
+    /// Returns the images with these references.
+    pub fn named(mut self, references: &BTreeSet<String>) -> Vec<ImageRecord> {
+        self.all.retain(|it| references.contains(&it.reference));
+        self.all
     }
 
     fn is_in_repository(&self, record: &ImageRecord) -> bool {

@@ -95,18 +95,6 @@ impl FetchedImage {
     }
 }
 
-impl ImageConfig {
-    /// Returns whether `machine` can run the image. An image without an architecture is assumed to
-    /// be compatible.
-    pub(super) fn runs_on(&self, machine: &Platforms) -> bool {
-        let variant = self.variant.as_deref().unwrap_or_default();
-        self.architecture.is_empty()
-            || machine
-                .rank(&self.os, &self.architecture, variant)
-                .is_some()
-    }
-}
-
 /// Parses a manifest or an index.
 pub(crate) fn parse_manifest(body: &[u8]) -> Result<Manifest, String> {
     let manifest: Manifest =

@@ -80,11 +80,16 @@ impl Part {
         self.file.flush().await
     }
 
+    /// Whether the data so far has this size and digest.
+    pub fn matches(&self, size: u64, digest: &str) -> bool {
+        self.size == size
+            && digest == format!("sha256:{}", hex::encode(self.hash.clone().finalize()))
+    }
+
     /// Ends the download, and returns whether it has this size and digest. If not, deletes the file.
     pub async fn verify(mut self, size: u64, digest: &str) -> io::Result<bool> {
         self.flush().await?;
-        let found = format!("sha256:{}", hex::encode(self.hash.finalize()));
-        let is_right = self.size == size && found == digest;
+        let is_right = self.matches(size, digest);
         if !is_right {
             let _ = tokio::fs::remove_file(&self.path).await;
         }
@@ -122,7 +127,7 @@ mod tests {
     use tokio::task::JoinHandle;
 
     use super::*;
-    use crate::store::digest_of;
+    use crate::digest::digest_of;
 
     /// Starts a download with "ab". Returns it, and the thread of a follower that has read that much.
     async fn begin(dir: &Path) -> (Part, JoinHandle<io::Result<Vec<u8>>>) {

@@ -10,14 +10,15 @@ use swarm_proto::image::ImageRef;
 
 use super::local::Reusable;
 use super::manifest::{Descriptor, FetchedImage, Manifest, parse_manifest};
+use super::peers::Peers;
 use super::{Puller, truncated};
 use crate::credential_helper::Credentials;
+use crate::digest::{digest_of, parse_digest};
 use crate::error::{ImageError, blocking};
 use crate::platform::Platforms;
 use crate::progress::ProgressSender;
 use crate::reference::repository_of;
 use crate::registry::{MANIFEST_MAX, Patience, RegistryError, Repository};
-use crate::store::{digest_of, parse_digest};
 
 /// The parameters of one pull.
 #[derive(Clone, Copy)]
@@ -31,6 +32,7 @@ pub(super) struct Pull<'a> {
     /// The platforms to pull for.
     pub machine: &'a Platforms,
     pub patience: Patience,
+    pub peers: &'a Peers,
     pub reusable: &'a Reusable,
 }
 
@@ -51,11 +53,15 @@ impl<'a> Remote<'a> {
     }
 
     /// Returns the manifest or index that the reference names, and its verified digest. Always asks
-    /// the registry, so success shows that the credentials give access to the image.
+    /// the registry if there is one, so success shows that the credentials give access to the image.
     pub(super) async fn root(&self) -> Result<(Vec<u8>, String), RegistryError> {
         let pin = self.pull.reference.digest();
         let which = pin.or(self.pull.reference.tag()).unwrap_or("latest");
-        let announced = match self.repository.manifest_digest(which).await {
+        let looked_up = match self.pull.peers.are_only_source {
+            true => Ok(Some(which.to_owned())),
+            false => self.repository.manifest_digest(which).await,
+        };
+        let announced = match looked_up {
             Ok(announced) => pin.map(str::to_owned).or(announced),
             Err(error) if error.is_outage() => return Err(error),
             Err(error @ RegistryError::RedirectLoop) => return Err(error),
@@ -97,7 +103,7 @@ impl<'a> Remote<'a> {
         Ok(bytes)
     }
 
-    /// Returns the node's copy of a document, or else the unverified result of `fetch`.
+    /// Returns this or another node's copy of a document, or else the unverified result of `fetch`.
     async fn document(
         &self,
         digest: &str,
@@ -107,7 +113,8 @@ impl<'a> Remote<'a> {
         // A pull that is in a hurry does not queue behind one that may pause for long.
         let queue = format!("{key} {:?}", self.repository.patience());
         let _fetching = self.puller.lock(&queue).await;
-        if let Some(bytes) = self.puller.documents.get(&key) {
+        let Pull { image, peers, .. } = self.pull;
+        if let Some(bytes) = (self.puller.documents.get(&key)).filter(|_| !peers.are_only_source) {
             return Ok(bytes);
         }
         if self.pull.reusable.contains(digest) {
@@ -116,7 +123,12 @@ impl<'a> Remote<'a> {
                 return Ok(bytes);
             }
         }
-        Ok(self.remember(fetch.await?))
+        let timeout = self.puller.limits.registry_timeout;
+        match peers.document(image, digest, timeout).await {
+            Ok(bytes) => Ok(bytes),
+            Err(reason) if peers.are_only_source => Err(RegistryError::Unusable(reason)),
+            Err(_) => Ok(self.remember(fetch.await?)),
+        }
     }
 
     fn remember(&self, bytes: Vec<u8>) -> Vec<u8> {

@@ -3,16 +3,18 @@
 use swarm_proto::v1::{Platform, RegistryAuth};
 
 use super::Puller;
+use super::local::Reusable;
 use super::manifest::platforms;
+use super::peers::Peers;
 use super::remote::{Pull, Remote};
 use crate::config::{ImageConfig, declared_volumes};
+use crate::digest::parse_digest;
 use crate::document::Document;
 use crate::error::ImageError;
 use crate::platform::Platforms;
 use crate::progress::ProgressSender;
 use crate::reference::parse;
 use crate::registry::Patience;
-use crate::store::parse_digest;
 
 /// An image at its registry.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -27,6 +29,8 @@ pub struct ResolvedImage {
     pub media_type: String,
     /// The size of that document, in bytes.
     pub size: u64,
+    /// Whether the image was pushed to the cluster.
+    pub in_cluster: bool,
 }
 
 impl ResolvedImage {
@@ -56,8 +60,13 @@ impl Puller {
             progress: &ProgressSender::default(),
             machine: Platforms::this(),
             patience: Patience::Brief,
+            peers: &Peers::default(),
             // Users with limits resolve images too.
-            reusable: &self.local_images(&reference).await?.reusable(auth),
+            reusable: &Reusable::of(
+                &self.store,
+                self.local_images(&reference).await?.visible(auth),
+            )
+            .await?,
         };
         let found = self.at_any_endpoint(pull, |remote, body, digest| async move {
             describe(&remote, body, &digest).await
@@ -97,5 +106,6 @@ async fn describe(
         volumes: declared_volumes(&config),
         media_type: descriptor.media_type,
         size: descriptor.size,
+        in_cluster: false,
     })
 }

@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 
 use super::manifest::{Descriptor, FetchedImage};
 use super::remote::Remote;
+use crate::digest::parse_digest;
 use crate::error::ImageError;
 use crate::registry::RegistryError;
-use crate::store::parse_digest;
 
 /// Maximum number of manifests examined to find the one for this machine.
 const MAX_MANIFESTS: usize = 100;

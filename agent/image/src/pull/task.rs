@@ -1,18 +1,22 @@
 //! Gets the image for a task: applies the pull policy, and falls back to the node's own image.
 
+use std::sync::Arc;
+
 use swarm_proto::image::ImageRef;
 use swarm_proto::v1::{ContainerSpec, PullPolicy, RegistryAuth};
 
 use super::local::{LocalImages, Reusable};
+use super::peers::{BlobSource, Peers};
 use super::remote::Pull;
 use super::{Failure, Puller};
 use crate::access::{Verdict, fingerprint};
+use crate::digest::parse_digest;
 use crate::error::{ImageError, blocking};
 use crate::platform::Platforms;
 use crate::progress::ProgressSender;
 use crate::reference::parse;
 use crate::registry::Patience;
-use crate::store::{ImageRecord, parse_digest};
+use crate::store::ImageRecord;
 
 /// The explanation for refusing the node's image to a restricted task.
 const NO_RIGHT: &str = "the node has this image, but a user with limits may use it only with access to its registry: \
@@ -25,6 +29,8 @@ pub struct PullRules {
     pub policy: PullPolicy,
     /// Whether the task may use only images that its credentials give access to.
     pub restricted: bool,
+    /// Whether the image was pushed to the cluster. The other rules then do not apply.
+    pub in_cluster: bool,
 }
 
 impl From<&ContainerSpec> for PullRules {
@@ -32,6 +38,7 @@ impl From<&ContainerSpec> for PullRules {
         Self {
             policy: spec.pull_policy(),
             restricted: spec.image_restricted,
+            in_cluster: spec.image_in_cluster,
         }
     }
 }
@@ -52,12 +59,19 @@ impl Puller {
         image: &str,
         auth: Option<&RegistryAuth>,
         rules: PullRules,
+        peers: Option<Arc<dyn BlobSource>>,
     ) -> Result<ImageRecord, ImageError> {
         if parse_digest(image).is_some() {
             return self.find_by_id(image, auth, rules).await;
         }
         let reference = parse(image)?;
         let local = self.local_images(&reference).await?;
+        if rules.in_cluster {
+            return match local.any() {
+                Some(record) => self.adopt(&reference, record).await,
+                None => Box::pin(self.receive(image, peers, None)).await,
+            };
+        }
         let usable = |verdict| match rules.restricted {
             true => local.accessible(auth, verdict),
             false => local.any(),
@@ -89,6 +103,10 @@ impl Puller {
             restricted: rules.restricted,
             patience,
         };
+        let reusable = match rules.restricted {
+            true => Reusable::of(&self.store, local.visible(auth)).await?,
+            false => Reusable::All,
+        };
         let pull = async {
             let pull = Pull {
                 image,
@@ -97,10 +115,8 @@ impl Puller {
                 progress: &ProgressSender::default(),
                 machine: Platforms::this(),
                 patience,
-                reusable: &match rules.restricted {
-                    true => local.reusable(auth),
-                    false => Reusable::All,
-                },
+                peers: &Peers::new(peers.clone(), false),
+                reusable: &reusable,
             };
             self.pull(pull).await
         };
@@ -108,7 +124,16 @@ impl Puller {
             Ok(record) => return Ok(record),
             Err(failure) => failure,
         };
-        if !may_fall_back || local.any().is_none() {
+        if !may_fall_back {
+            return Err(error);
+        }
+        if local.any().is_none() {
+            // While the registry is down, a pinned image can still come from a node that runs it.
+            if verdict == Verdict::Undecided && !rules.restricted && reference.digest().is_some() {
+                return Box::pin(self.receive(image, peers, None))
+                    .await
+                    .or(Err(error));
+            }
             return Err(error);
         }
         let Some(record) = usable(Some(verdict)) else {

@@ -1,6 +1,6 @@
 //! Brings images from archives into the store: `load` and `import`.
 
-use std::fs::{self, File};
+use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -12,16 +12,17 @@ use swarm_sys::tree::remove_tree;
 
 use super::ImageService;
 use crate::access::ImageAccess;
-use crate::archive::{Compression, decompress};
+use crate::archive::decompress;
 use crate::config::ImageConfig;
-use crate::document::{Descriptor, Document, layout_path};
+use crate::digest::digest_of;
+use crate::document::{Document, layout_path};
 use crate::error::{ImageError, blocking};
 use crate::load::{ArchivedImage, Files, Selected};
 use crate::platform::Platforms;
 use crate::progress::{Progress, ProgressSender, ProgressStream};
 use crate::pull::Puller;
 use crate::reference::{familiar, parse_tag, short};
-use crate::store::{ImageRecord, ImageStore, dedup_layers, digest_of};
+use crate::store::{ImageRecord, ImageStore, dedup_layers};
 
 impl ImageService {
     /// Loads images from a `docker save` archive or an OCI layout, plain or compressed. If
@@ -252,18 +253,14 @@ impl Content {
 
     /// Returns no content if the archive omits a layer.
     fn generated(files: &Files, image: &ArchivedImage, config: &[u8]) -> Result<Self, String> {
-        let (mut content, mut layers) = (Self::default(), Vec::new());
+        let mut content = Self::default();
         for layer in &image.layers {
             let Ok(file) = files.file(layer) else {
                 return Ok(Self::default());
             };
-            let compression = File::open(&file.place).and_then(Compression::of_file);
-            let compression = compression.map_err(|err| format!("{}: {err}", layer.display()))?;
-            let media_type = compression.layer_media_type();
-            layers.push(Descriptor::new(media_type, &file.digest, file.size));
             (content.files).push((file.digest.clone(), file.place.clone()));
         }
-        content.generated = Some(Document::generate(config, &layers));
+        content.generated = Some(files.generate_manifest(image, config)?);
         Ok(content)
     }
 }

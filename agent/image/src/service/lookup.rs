@@ -7,10 +7,11 @@ use std::io;
 use serde_json::Value;
 use swarm_proto::image::ImageRef;
 
+use crate::digest::{digest_of, parse_digest};
 use crate::error::{ImageError, failed};
 use crate::model::Image;
 use crate::reference::{familiar, repository_of};
-use crate::store::{ImageRecord, ImageStore, digest_of, parse_digest};
+use crate::store::{ImageRecord, ImageStore};
 
 /// One image, with a store record for each tag or digest reference that points to it.
 #[derive(Clone, Debug)]

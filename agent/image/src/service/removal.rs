@@ -10,7 +10,7 @@ use super::ImageService;
 use super::lookup::{NamedImage, all, chain, describe, raw_config};
 use crate::error::{ImageError, blocking};
 use crate::model::{ImageUsers, PruneOptions, Removed};
-use crate::reference::{parse, short};
+use crate::reference::{familiar, parse, short};
 use crate::store::{ImageRecord, ImageStore};
 use crate::timing::GC_RETRY;
 
@@ -77,8 +77,11 @@ impl ImageService {
         let used: BTreeSet<String> = users.keys().cloned().collect();
         let (selected, freed) = blocking(move || {
             let (mut selected, mut remaining) = (Vec::new(), Vec::new());
+            let reserved = store.reserved()?;
             for image in all(&store)?.into_values() {
-                match !used.contains(&image.id) && options.selects(&describe(&store, &image)?) {
+                let is_needed = used.contains(&image.id)
+                    || (image.records.iter()).any(|it| reserved.contains(&it.reference));
+                match !is_needed && options.selects(&describe(&store, &image)?) {
                     true => selected.push(image),
                     false => remaining.push(image),
                 }
@@ -161,6 +164,15 @@ impl ImageService {
         rest: Vec<ImageRecord>,
     ) -> Result<Vec<Removed>, ImageError> {
         let store = self.store.clone();
+        let reserved = blocking(move || store.reserved()).await?;
+        let mut changed = image.records.iter().filter(|it| !rest.contains(it));
+        if let Some(record) = changed.find(|it| reserved.contains(&it.reference)) {
+            return Err(ImageError::Conflict(format!(
+                "conflict: unable to delete {} (cannot be forced) - this node keeps it for the cluster; use `swarm image rm`",
+                familiar(&record.reference)
+            )));
+        }
+        let store = self.store.clone();
         let removed = blocking(move || {
             for record in &image.records {
                 match rest.iter().find(|it| it.reference == record.reference) {
@@ -220,10 +232,10 @@ fn content_sizes(store: &ImageStore, images: &[NamedImage]) -> io::Result<BTreeM
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::digest::digest_of;
     use crate::implicit::ImplicitEntries;
     use crate::model::ImagesInUse;
     use crate::settings::ImageSettings;
-    use crate::store::digest_of;
 
     fn layer_id(size: usize) -> String {
         digest_of(&size.to_le_bytes())

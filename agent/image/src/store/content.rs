@@ -6,7 +6,8 @@ use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
 
-use super::{ImageRecord, ImageStore, at, digest_of, parse_digest, sync_dir};
+use super::{ImageRecord, ImageStore, at, sync_dir};
+use crate::digest::{digest_of, parse_digest};
 use crate::document::{Document, walk};
 
 impl ImageRecord {
@@ -85,6 +86,13 @@ impl ImageStore {
     pub(crate) fn has_content(&self, record: &ImageRecord) -> bool {
         let manifest = self.document(&record.manifest);
         manifest.is_some_and(|manifest| self.has_blobs(&manifest))
+    }
+
+    /// Returns whether `digest` is one of the image's documents, its configuration or a layer.
+    pub(crate) fn is_part(&self, record: &ImageRecord, digest: &str) -> bool {
+        let manifest = self.document(&record.manifest).unwrap_or_default();
+        let blobs = manifest.blobs().map(|blob| &blob.digest);
+        record.documents().chain(blobs).any(|part| part == digest)
     }
 
     fn has_blobs(&self, document: &Document) -> bool {

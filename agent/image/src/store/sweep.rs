@@ -21,7 +21,7 @@ pub(crate) struct Swept {
 
 impl ImageStore {
     /// Removes the images that have been unused for the duration `unused_for`, then the layers and
-    /// blobs that no image or container needs. Spares an image if its reference is in `keep`, its
+    /// blobs that no image or container needs. Spares an image if its reference is reserved or in `keep`, its
     /// configuration is in `used_configs`, or a user pulled, loaded or tagged it.
     pub(crate) fn sweep(
         &self,
@@ -30,7 +30,7 @@ impl ImageStore {
         used_layers: &BTreeSet<String>,
         unused_for: Duration,
     ) -> io::Result<Swept> {
-        let mut swept = Swept::default();
+        let (mut swept, reserved) = (Swept::default(), self.reserved()?);
         let mut blobs: BTreeSet<String> = used_configs.clone();
         let mut layers: BTreeSet<String> = used_layers
             .iter()
@@ -38,6 +38,7 @@ impl ImageStore {
             .collect();
         for (path, record) in self.records()? {
             let used = record.kept
+                || reserved.contains(&record.reference)
                 || keep.contains(&record.reference)
                 || used_configs.contains(&record.config);
             // If the clock was set back and the mtime is in the future, treat the age as zero.

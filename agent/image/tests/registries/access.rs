@@ -11,6 +11,7 @@ use swarm_test_registry::{Fault, Registry};
 use crate::{Node, ann, assert_fails, layer, public, put};
 
 const RESTRICTED: PullRules = PullRules {
+    in_cluster: false,
     policy: PullPolicy::Unspecified,
     restricted: true,
 };

@@ -7,6 +7,7 @@
 mod access;
 mod fallback;
 mod names;
+mod peers;
 mod requests;
 mod tls;
 
@@ -79,9 +80,15 @@ impl Node {
     /// Gets the image for a task with a pull policy.
     async fn task_with(&self, image: &str, policy: PullPolicy) -> Result<String, ImageError> {
         let restricted = false;
-        (self
-            .images
-            .pull(image, None, PullRules { policy, restricted }))
+        (self.images.pull(
+            image,
+            None,
+            PullRules {
+                policy,
+                restricted,
+                in_cluster: false,
+            },
+        ))
         .await
     }
 

@@ -1,4 +1,4 @@
-//! A test binary with only the helpers: `swarmd names`, `swarmd tunnel` and `swarmd proxy`.
+//! A test binary with only the helpers: `swarmd names`, `swarmd tunnel` and the proxies.
 
 use std::process::ExitCode;
 

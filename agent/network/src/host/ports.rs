@@ -18,6 +18,8 @@ const TAKEN_MAX: usize = 256;
 
 /// The file name of the IPv6 proxy's control socket, which is the last argument of its process.
 pub(crate) const PROXY_SOCKET: &str = "proxy.sock";
+/// The same for the HTTPS proxy.
+pub(crate) const HTTPS_SOCKET: &str = "https.sock";
 
 /// Reserves a port (0 = any free one) on the IPv4 address `at` (`None` = all addresses). Returns
 /// the socket and the port number. If only connections that no process owns (such as TIME_WAIT)
@@ -48,12 +50,13 @@ pub fn reserve(
     })
 }
 
-/// Whether the process is this one or the IPv6 proxy.
+/// Whether the process is this one or one of its proxies.
 fn is_ours(pid: i32) -> bool {
     let line = fs::read_to_string(format!("/proc/{pid}/cmdline")).unwrap_or_default();
     let arguments: Vec<&str> = line.split_terminator('\0').collect();
     pid == process::id().cast_signed()
         || matches!(arguments[..], [_, "proxy", socket] if socket.ends_with(PROXY_SOCKET))
+        || matches!(arguments[..], [_, "https", _, socket] if socket.ends_with(HTTPS_SOCKET))
 }
 
 fn take(protocol: u8, port: u16, at: IpAddr) -> io::Result<(OwnedFd, u16)> {

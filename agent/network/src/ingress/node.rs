@@ -12,6 +12,7 @@ use super::plan::plan;
 use crate::error::{NetworkError, failed_to};
 use crate::gateway::{Gateway, RepairReport};
 use crate::host::Host;
+use crate::https::{self, Https};
 use crate::overlay::Overlays;
 use crate::proxy::{Proxy, Publisher};
 use crate::tables::Tables;
@@ -29,6 +30,7 @@ pub struct Ingress {
     overlays: Arc<Overlays>,
     gateway: Arc<Gateway>,
     proxy: Arc<Proxy>,
+    https: Arc<Https>,
 }
 
 impl Ingress {
@@ -39,6 +41,7 @@ impl Ingress {
         overlays: Arc<Overlays>,
         gateway: Arc<Gateway>,
         proxy: Arc<Proxy>,
+        https: Arc<Https>,
     ) -> Self {
         Self {
             membership: Mutex::default(),
@@ -49,6 +52,7 @@ impl Ingress {
             overlays,
             gateway,
             proxy,
+            https,
         }
     }
 
@@ -74,6 +78,7 @@ impl Ingress {
         if let Some(earlier) = self.network().filter(|earlier| earlier != network) {
             self.leave(&earlier)?;
         }
+        let routes = https::routes(&view, &plan.skipped);
         self.overlays.with_overlay(network, |overlay| {
             let host = self.host.lock();
             self.gateway.enable_forwarding(&host, plan.has_ipv6())?;
@@ -86,7 +91,9 @@ impl Ingress {
                 self.gateway.follow_ports(&host);
             }
             Ok(())
-        })
+        })?;
+        self.https.set_routes(routes);
+        Ok(())
     }
 
     /// After a restart, takes over the node's existing ingress interface. `wanted` is the ingress
@@ -102,6 +109,7 @@ impl Ingress {
         let host = self.host.lock();
         if wanted.is_none() {
             self.proxy.retain(Publisher::Ingress, |_| false);
+            self.https.set_routes(Default::default());
         }
         match (has_interface(&host)?, wanted) {
             (true, Some(network)) => self.endpoint.lock().adopt(network),
@@ -121,6 +129,9 @@ impl Ingress {
                 .push("the nftables rules for published ports".to_owned());
         }
         report.problems.extend(endpoint.problems());
+        report
+            .problems
+            .extend_from_slice(&self.https.problems().borrow());
         Ok(())
     }
 
@@ -147,6 +158,7 @@ impl Ingress {
         }
         self.endpoint.lock().stop_repairing();
         self.proxy.retain(Publisher::Ingress, |_| false);
+        self.https.set_routes(Default::default());
         self.remove_endpoint(&self.host.lock())?;
         self.overlays.detach(&Owner::Node, network)?;
         *self.endpoint.lock() = IngressEndpoint::default();

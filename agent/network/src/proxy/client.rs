@@ -12,7 +12,6 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use swarm_sys::process::Handle;
-use tokio::io::Interest;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
@@ -21,9 +20,9 @@ use super::port::ProxyPort;
 use crate::config::DataplaneConfig;
 use crate::error::failed_to;
 use crate::helper;
+use crate::host::Host;
 use crate::host::netns::run_in;
 use crate::host::ports::{PROXY_SOCKET, reserve};
-use crate::host::{Host, watcher};
 use crate::sync::blocking;
 
 type Listeners = BTreeMap<ProxyPort, (Publisher, OwnedFd)>;
@@ -160,7 +159,7 @@ impl Proxy {
             let (process, since) = (current.borrow_and_update().clone(), Instant::now());
             let process = tokio::select! {
                 _ = current.changed() => continue,
-                Some(process) = exit_of(process) => process,
+                Some(process) = helper::exit_of(process) => process,
             };
             delay = helper::restart_delay(delay, since.elapsed());
             tokio::time::sleep(delay).await;
@@ -226,21 +225,5 @@ impl Proxy {
         }
         self.process.send_replace(Some(Arc::new(process)));
         opened
-    }
-}
-
-/// Waits until `process` has exited, and returns it. Returns `None` if there is nothing to watch.
-async fn exit_of(process: Option<Arc<Handle>>) -> Option<Arc<Handle>> {
-    let process = process?;
-    let exited = async {
-        let pidfd = watcher::register(Arc::clone(&process), Interest::READABLE)?;
-        pidfd.readable().await.map(drop)
-    };
-    match exited.await {
-        Ok(()) => Some(process),
-        Err(error) => {
-            tracing::warn!(%error, "cannot watch the IPv6 proxy; it will not be restarted if it exits");
-            None
-        }
     }
 }

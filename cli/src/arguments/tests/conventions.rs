@@ -6,7 +6,8 @@ use crate::flag_values::words;
 
 /// The commands that change something, or whose output is a stream or a file. All others read.
 const NOT_READING: &str = "attach, cert create, cert revoke, cluster update, completion, \
-    config create, config rm, config update, cp, create, dashboard, exec, import, init, join, \
+    config create, config rm, config update, context create, context rm, context use, \
+    image push, image rm, node add, system dial-stdio, cp, create, dashboard, exec, import, init, join, \
     kill, leave, load, login, logout, man, network connect, network create, network disconnect, \
     network prune, network rm, network update, node demote, node drain, node promote, node rm, \
     node set-address, node update, pause, pull, rebalance, recover, rename, restart, restore, rm, \

@@ -134,7 +134,7 @@ fn invalid_service_keys_give_exact_messages() {
             "sysctls: [vm.swappiness=1]",
             "sysctls: sysctl \"vm.swappiness\" is not namespaced: a container can set only net.*, fs.mqueue.*, kernel.msg*, kernel.shm* and kernel.sem",
         ),
-        ("build: .", ""),
+        ("build: {secrets: [token]}", ""),
     ] {
         let keys = format!(
             "{}{keys}",
@@ -176,8 +176,8 @@ fn files_that_cannot_be_read_are_named() {
             "compose.yaml:1: `<<` takes a map or a list of maps, e.g. <<: *common",
         ),
         (
-            "services: {web: {build: .}}",
-            "compose.yaml:1: services.web.build: is not supported: build and push the image, then set `image`",
+            "services: {web: {image: a, x-routes: [{host: a.example, port: 80, tls_secret: pem}]}}",
+            "compose.yaml:1: services.web.x-routes: \"pem\" is not declared in the top-level `secrets:`: add it there",
         ),
         (
             "services: {web: {}}",

@@ -310,7 +310,7 @@ fn pull_policies_are_mapped() {
         ("missing", PullPolicy::Missing, 0),
         ("if_not_present", PullPolicy::Missing, 0),
         ("never", PullPolicy::Never, 0),
-        ("build", PullPolicy::Missing, 1),
+        ("build", PullPolicy::Missing, 0),
         ("daily", PullPolicy::Unspecified, 1),
         ("every_12h", PullPolicy::Unspecified, 1),
     ] {

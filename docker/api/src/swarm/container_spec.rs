@@ -228,6 +228,7 @@ impl TryFrom<ContainerSpec> for v1::ContainerSpec {
             configs: files(spec.configs)?,
             pull_auth: None,
             image_restricted: false,
+            image_in_cluster: false,
             pull_policy: 0,
         })
     }

@@ -43,6 +43,9 @@ pub struct ServiceSpec {
     /// Extension: the services that this one waits for.
     #[serde(skip_deserializing, skip_serializing_if = "is_default")]
     pub depends_on: Vec<Dependency>,
+    /// Extension: where the service is reached by HTTPS.
+    #[serde(skip_deserializing, skip_serializing_if = "is_default")]
+    pub routes: Vec<Route>,
 }
 
 /// The schedule of a job.
@@ -123,6 +126,35 @@ pub fn insert_defaults(spec: &mut v1::ServiceSpec) {
     }
 }
 
+/// A host name and path prefix under which a service is reached by HTTPS.
+#[derive(Clone, Debug, Default, PartialEq, Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct Route {
+    /// The host name.
+    pub host: String,
+    /// The path prefix; empty for every path.
+    pub path: String,
+    /// The tasks' port.
+    pub port: u32,
+    /// The secret with the certificate; empty if it comes by ACME.
+    #[serde(rename = "TLSSecret")]
+    pub tls_secret: String,
+    /// Maximum size of a request body in bytes; 0 is the default.
+    pub max_body: u64,
+}
+
+impl From<&v1::Route> for Route {
+    fn from(route: &v1::Route) -> Self {
+        Self {
+            host: route.host.clone(),
+            path: route.path.clone(),
+            port: route.port,
+            tls_secret: route.tls_secret.clone(),
+            max_body: route.max_body,
+        }
+    }
+}
+
 impl From<&v1::ServiceSpec> for ServiceSpec {
     fn from(spec: &v1::ServiceSpec) -> Self {
         let v1::Annotations { name, labels } = spec.annotations.clone().unwrap_or_default();
@@ -168,6 +200,7 @@ impl ServiceSpec {
                 overlap: schedule.overlap().word(),
             }),
             depends_on: depends_on.collect(),
+            routes: spec.routes().iter().map(Into::into).collect(),
             ..spec.into()
         };
         if let Some(replicated) = &mut extended.mode.replicated {

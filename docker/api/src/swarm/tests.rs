@@ -95,6 +95,7 @@ prop_compose! {
             stop_signal, stop_grace_period, healthcheck, capability_add, capability_drop, hosts,
             dns_nameservers, dns_search, dns_options, secrets, configs, pull_auth: None,
             image_restricted: false,
+            image_in_cluster: false,
             pull_policy: 0,
         }
     }
@@ -200,6 +201,7 @@ prop_compose! {
             annotations: Some(Annotations { name, labels }),
             task: Some(task.into()),
             mode: Some(ServiceMode { mode: Some(mode) }),
+            routes: None,
             update,
             rollback,
             endpoint: endpoint.map(|(mode, ports)| EndpointSpec { mode, ports }),

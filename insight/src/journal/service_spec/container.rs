@@ -39,6 +39,7 @@ pub(super) fn list(settings: &mut Settings, spec: ContainerSpec) {
         pull_policy: _,
         // Set by the managers.
         image_restricted: _,
+        image_in_cluster: _,
         secrets,
         configs,
     } = &spec;

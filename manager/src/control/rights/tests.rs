@@ -522,3 +522,43 @@ async fn a_denial_names_its_field() {
         assert_eq!(values(denied.metadata(), FIELD), [field], "{denied}");
     }
 }
+
+#[tokio::test]
+async fn a_team_cannot_add_a_route_to_the_host_name_of_another() {
+    let fixture = Fixture::new();
+    let create = async |stack: &str, name: &str, address: &str| {
+        let mut spec = service_spec(&format!("{stack}_{name}"));
+        spec.annotations.as_mut().unwrap().labels = of_stack(stack);
+        let route = swarm_proto::v1::Route {
+            port: 80,
+            ..swarm_proto::v1::Route::at(address)
+        };
+        spec.routes = Some(vec![route].into());
+        let request = CreateServiceRequest { spec: Some(spec) };
+        let created = deployer(&fixture, stack).create_service(request).await;
+        created.map(drop).map_err(|status| status.code())
+    };
+    assert_eq!(create("shop", "web", "shop.example").await, Ok(()));
+    assert_eq!(create("shop", "api", "shop.example/api").await, Ok(()));
+    for address in ["shop.example", "shop.example/login"] {
+        assert_eq!(
+            create("blog", "web", address).await,
+            Err(Code::PermissionDenied)
+        );
+    }
+    assert_eq!(create("blog", "web", "blog.example").await, Ok(()));
+
+    let mut spec = spec("blog", "blog_proxy", &[]);
+    spec.endpoint
+        .get_or_insert_default()
+        .ports
+        .push(PortConfig {
+            published_port: 443,
+            target_port: 443,
+            address: "192.0.2.1".to_owned(),
+            ..PortConfig::default()
+        });
+    let request = CreateServiceRequest { spec: Some(spec) };
+    let refused = deployer(&fixture, "blog").create_service(request).await;
+    assert_eq!(refused.unwrap_err().code(), Code::PermissionDenied);
+}

@@ -18,8 +18,8 @@ use swarm_proto::metadata::{with_field, with_object};
 use swarm_proto::v1::stack_change::Before;
 use swarm_proto::v1::stack_part::Part;
 use swarm_proto::v1::{
-    Annotations, FileSpec, NetworkSpec, ObjectKind, Service, ServiceSpec, StackAction, StackChange,
-    StackPlan, StackStep, StoreAction, Transaction, VolumeClaim,
+    Annotations, FileSpec, NetworkSpec, ObjectKind, Rights, Service, ServiceSpec, StackAction,
+    StackChange, StackPlan, StackStep, StoreAction, Transaction, VolumeClaim,
 };
 use swarm_store::{ProposeError, State};
 use tonic::Status;
@@ -38,8 +38,8 @@ pub(super) struct DesiredStack {
     /// Whether to remove the stack's objects that are not listed here.
     prune: bool,
     pub(super) dry_run: bool,
-    /// Whether a user with limits deploys the stack.
-    pub(super) is_limited: bool,
+    /// The rights of the user who deploys the stack.
+    pub(super) rights: Rights,
     /// The warnings about options without effect.
     warnings: Vec<String>,
     networks: Vec<NetworkSpec>,
@@ -124,7 +124,7 @@ impl DesiredStack {
             },
             renewed: HashSet::new(),
             is_undo: self.is_undo,
-            is_limited: self.is_limited,
+            rights: &self.rights,
             budget,
         };
         planner.remove_services(self)?;
@@ -136,10 +136,14 @@ impl DesiredStack {
             let planned = planner.file(*kind, spec);
             planned.map_err(|status| with_object(status, *kind, spec.name()))?;
         }
-        for spec in &self.services {
+        for spec in services::in_order(state, &self.services) {
             let claims = self.claims.get(spec.name()).map_or(&[][..], Vec::as_slice);
             let planned = planner.service(spec, claims);
             planned.map_err(|status| with_object(status, ObjectKind::Service, spec.name()))?;
+        }
+        for (kind, spec) in &self.files {
+            let checked = planner.check_certificate(*kind, spec.name());
+            checked.map_err(|status| with_object(status, *kind, spec.name()))?;
         }
         planner.renew_others()?;
         planner.remove_others(self)?;
@@ -207,7 +211,7 @@ struct Planner<'a> {
     renewed: HashSet<String>,
     /// Whether this plan undoes a deployment.
     is_undo: bool,
-    is_limited: bool,
+    rights: &'a Rights,
     budget: &'a mut Budget,
 }
 

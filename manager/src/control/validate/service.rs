@@ -8,12 +8,13 @@ use std::time::Duration;
 use swarm_proto::cron::CronSchedule;
 use swarm_proto::network::is_ipv6;
 use swarm_proto::ports::{IPV6_LABEL, overlap};
+use swarm_proto::routes::ROUTES_MAX;
 use swarm_proto::template;
 use swarm_proto::v1::{
     Annotations, ContainerSpec, Dependency, DependencyCondition, EndpointMode, EndpointSpec,
     FailureAction, JobSchedule, NetworkAttachmentConfig, Overlap, Placement, PortConfig,
     PortProtocol, PublishMode, ResourceRequirements, Resources, RestartCondition, RestartPolicy,
-    ServiceMode, ServiceSpec, TaskSpec, UpdateConfig, UpdateOrder, placement_preference,
+    Route, ServiceMode, ServiceSpec, TaskSpec, UpdateConfig, UpdateOrder, placement_preference,
     service_mode,
 };
 use swarm_proto::validate::container::container_spec;
@@ -54,6 +55,7 @@ pub fn service_spec(spec: &ServiceSpec) -> Result<(), Invalid> {
         schedule(spec, when).in_field("schedule")?;
     }
     dependencies(&annotations.name, &spec.depends_on).in_field("depends_on")?;
+    routes(spec.routes()).in_field("routes")?;
     let task = spec
         .task
         .as_ref()
@@ -379,6 +381,26 @@ fn ipv6_label(spec: &ServiceSpec) -> Result<(), Invalid> {
         ))),
         _ => Ok(()),
     }
+}
+
+fn routes(routes: &[Route]) -> Result<(), Invalid> {
+    text::count("route", routes.len(), ROUTES_MAX)?;
+    for (index, route) in routes.iter().enumerate() {
+        route.validate().map_err(Invalid::argument)?;
+        text::line("secret name", &route.tls_secret)?;
+        for earlier in routes[..index].iter().filter(|it| it.host == route.host) {
+            let secrets = [&earlier.tls_secret, &route.tls_secret];
+            let message = if earlier.path == route.path {
+                format!("the route {} is given twice", route.address())
+            } else if secrets[0] != secrets[1] && secrets.iter().all(|it| !it.is_empty()) {
+                format!("the routes of {} name different secrets", route.host)
+            } else {
+                continue;
+            };
+            return Err(Invalid::argument(message));
+        }
+    }
+    Ok(())
 }
 
 fn endpoint_spec(endpoint: &EndpointSpec) -> Result<(), Invalid> {

@@ -140,6 +140,8 @@ impl Delta {
                 | Event::ClusterVolume { .. }
                 | Event::VolumeMove { .. }
                 | Event::StackRevision { .. }
+                | Event::Certificate { .. }
+                | Event::ClusterImage { .. }
                 | Event::StagedPart { .. } => {}
             }
         }

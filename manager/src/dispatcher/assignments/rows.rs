@@ -114,9 +114,12 @@ fn endpoint(state: &State, network: &Network, task: &Task) -> Option<EndpointEnt
         ready: wanted && healthy && !task.sidelined && task.state() == TaskState::Running,
         draining: !wanted,
         ports: match attachment.ingress {
-            true => open_ports(task.endpoint.as_ref()),
+            true => reachable_ports(task.endpoint.as_ref()),
             false => Vec::new(),
         },
+        routes: (task.endpoint.iter().filter(|_| attachment.ingress))
+            .flat_map(|endpoint| endpoint.routes.clone())
+            .collect(),
         subnets: match attachment.ingress {
             true => other_subnets(state, task),
             false => Vec::new(),
@@ -157,6 +160,17 @@ fn open_ports(endpoint: Option<&Endpoint>) -> Vec<PortConfig> {
     let ports = endpoint.into_iter().flat_map(|endpoint| &endpoint.ports);
     let open = ports.filter(|port| port.publish_mode() == PublishMode::Ingress);
     open.cloned().collect()
+}
+
+/// Returns a task's ingress-mode ports, and the ports of its routes without a published port.
+fn reachable_ports(endpoint: Option<&Endpoint>) -> Vec<PortConfig> {
+    let routes = endpoint.into_iter().flat_map(|endpoint| &endpoint.routes);
+    let mut ports = open_ports(endpoint);
+    ports.extend(routes.map(|route| PortConfig {
+        target_port: route.port,
+        ..PortConfig::default()
+    }));
+    ports
 }
 
 /// Returns the row of the node's own endpoint on the ingress network.
@@ -215,6 +229,7 @@ fn service_row(network: &str, service: &Service) -> Option<ServiceEntry> {
             service_id: service.id.clone(),
             name: spec.name().to_owned(),
             ports: open_ports(Some(endpoint)),
+            routes: endpoint.routes.clone(),
             ..ServiceEntry::default()
         });
     }
@@ -229,6 +244,7 @@ fn service_row(network: &str, service: &Service) -> Option<ServiceEntry> {
     Some(ServiceEntry {
         network_id: network.to_owned(),
         service_id: service.id.clone(),
+        routes: Vec::new(),
         name: spec
             .annotations
             .as_ref()

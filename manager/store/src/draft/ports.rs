@@ -21,7 +21,7 @@ use crate::rejection::reject;
 use crate::state::State;
 
 impl State {
-    /// Returns whether any service publishes an ingress port.
+    /// Returns whether any service has an ingress port or a route.
     #[must_use]
     pub fn publishes(&self) -> bool {
         let network = self.ingress.as_deref();
@@ -69,7 +69,8 @@ impl Draft {
             return Ok(());
         };
         endpoint.ingress_network.clear();
-        if !endpoint.ports.iter().any(is_ingress) {
+        self.state.check_routes(&id, endpoint, old)?;
+        if !endpoint.ports.iter().any(is_ingress) && endpoint.routes.is_empty() {
             return self.check_ports(&id, &endpoint.ports);
         }
         let network = self.state.ingress.as_ref().ok_or_else(|| {
@@ -144,6 +145,7 @@ impl Draft {
             }
         }
         let now: Vec<PortConfig> = published(&service).cloned().collect();
+        let routes = service.spec.as_ref().map_or(&[][..], |spec| spec.routes());
         let requested = service.spec.as_ref().and_then(|spec| spec.task.as_ref());
         // Cache the result of the last spec comparison, because most tasks share one spec.
         let mut compared: Option<(Shared<TaskSpec>, bool)> = None;
@@ -169,6 +171,7 @@ impl Draft {
                 && stays(&task)
             {
                 endpoint.ports.clone_from(&now);
+                endpoint.routes = routes.to_vec();
             }
             if ingress_of(&service).is_some() && needs_ingress_attachment(&self.state, &task) {
                 new.networks.extend(self.new_ingress_attachment());

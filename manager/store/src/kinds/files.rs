@@ -47,7 +47,13 @@ macro_rules! files {
                 let old = draft.get_checked::<Self>(id, (expected != 0).then_some(expected))?;
                 let kind = ObjectKind::$Kind;
                 let users: Vec<&str> = (draft.state.services())
-                    .filter(|service| uses(service.spec.as_ref(), kind, id))
+                    .filter(|service| {
+                        let spec = service.spec.as_ref();
+                        let mut routes = spec.into_iter().flat_map(ServiceSpec::routes);
+                        uses(spec, kind, id)
+                            || (kind == ObjectKind::Secret
+                                && routes.any(|route| route.tls_secret == old.name()))
+                    })
                     .map(|service| service.name())
                     .collect();
                 if !users.is_empty() {

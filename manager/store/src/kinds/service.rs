@@ -288,6 +288,9 @@ pub(super) fn endpoint_of(service: &Service) -> Endpoint {
     Endpoint {
         ports: (spec.as_ref()).map_or_else(Vec::new, |spec| spec.ports.clone()),
         spec,
+        routes: (service.spec.iter().flat_map(ServiceSpec::routes))
+            .cloned()
+            .collect(),
         ..Endpoint::default()
     }
 }

@@ -2,8 +2,8 @@
 
 use swarm_proto::KINDS;
 use swarm_proto::v1::{
-    Annotations, ClusterContainer, Config, FileSpec, Object, ObjectKind, Secret, StackRevision,
-    StagedPart,
+    Annotations, Certificate, ClusterContainer, ClusterImage, Config, FileSpec, Object, ObjectKind,
+    Secret, StackRevision, StagedPart,
 };
 
 use super::*;
@@ -124,6 +124,19 @@ fn objects_of_every_kind_are_read_back() {
         .into(),
         volume("v", "same", "n", &[("same", 1)]).into(),
         volume_move("m", "v", "n", "other").into(),
+        Certificate {
+            id: "ce".into(),
+            host: "shop.example".into(),
+            ..Certificate::default()
+        }
+        .into(),
+        ClusterImage {
+            id: "im".into(),
+            name: "docker.io/library/shop:1".into(),
+            digest: format!("sha256:{}", "a".repeat(64)),
+            ..ClusterImage::default()
+        }
+        .into(),
     ];
     let kinds: Vec<_> = objects.iter().map(Object::kind).collect();
     assert_eq!(kinds, KINDS, "one of each");

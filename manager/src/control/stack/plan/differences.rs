@@ -32,6 +32,7 @@ pub(super) fn differences(old: &ServiceSpec, new: &ServiceSpec) -> String {
             old_task.force_update != new_task.force_update,
         ),
         ("ports", old.endpoint != new.endpoint),
+        ("routes", old.routes != new.routes),
         ("replicas", old.mode != new.mode),
         ("labels", old.annotations != new.annotations),
         ("schedule", old.schedule != new.schedule),

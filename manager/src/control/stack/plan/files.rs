@@ -6,8 +6,9 @@ use swarm_proto::v1::{Config, FileSpec, ObjectKind, Secret, StackAction, object}
 use tonic::Status;
 
 use super::{Planner, belongs};
+use crate::certificates::secret_named;
 use crate::control::files::{content_differs, is_replaced};
-use crate::control::{create, error, expecting, update, validate};
+use crate::control::{create, error, expecting, routes, update, validate};
 
 impl Planner<'_> {
     /// Plans a secret or config. A spec without data keeps the current data.
@@ -23,7 +24,7 @@ impl Planner<'_> {
         let is_shared = |old: &FileSpec| {
             !belongs(old.annotations.as_ref(), self.stack) && !content_differs(old, spec)
         };
-        if !self.is_limited && old.as_ref().is_some_and(is_shared) {
+        if !self.rights.are_limited() && old.as_ref().is_some_and(is_shared) {
             let detail = "exists outside the stack, with the same data".to_owned();
             self.step(StackAction::Keep, kind, name, detail);
             return Ok(());
@@ -82,6 +83,15 @@ impl Planner<'_> {
         self.step(StackAction::Update, kind, name, detail.to_owned());
         self.record_undo(kind, name, Some(before_file(kind, old)));
         Ok(())
+    }
+
+    /// Checks a planned secret against the routes that take their certificate from it, in any stack.
+    pub(super) fn check_certificate(&self, kind: ObjectKind, name: &str) -> Result<(), Status> {
+        let secret = secret_named(&self.state, name).filter(|_| kind == ObjectKind::Secret);
+        let Some((secret, spec)) = secret.and_then(|it| Some((it, it.spec.as_ref()?))) else {
+            return Ok(());
+        };
+        routes::check_new_certificate(&self.state, &secret.id, &spec.data)
     }
 }
 

@@ -31,7 +31,7 @@ impl Planner<'_> {
             let mut warnings = addresses::drop_unavailable(&self.state, id, &mut spec);
             warnings.extend(pull_rules::warnings(&self.state, &spec));
             self.planned.warnings.extend(about_service(name, warnings));
-            pull_rules::assign(&self.state, self.is_limited, old.as_deref(), &mut spec);
+            pull_rules::assign(&self.state, self.rights, old.as_deref(), &mut spec);
             dual_stack::assign(&self.state, old.as_deref(), &mut spec);
         }
         let Some(old) = old else {
@@ -115,6 +115,22 @@ impl Planner<'_> {
         }
         Ok(())
     }
+}
+
+/// Orders the services so that a route, or a port that routes need, is given up before another
+/// service takes it.
+pub(super) fn in_order<'a>(state: &State, specs: &'a [ServiceSpec]) -> Vec<&'a ServiceSpec> {
+    let has_routes = specs.iter().any(|spec| !spec.routes().is_empty());
+    let gives_up = |new: &ServiceSpec| {
+        let old = state.service_by_name(new.name());
+        old.and_then(|old| old.spec.as_ref()).is_some_and(|old| {
+            let is_kept = |route| new.routes().contains(route);
+            !old.routes().iter().all(is_kept) || (has_routes && old.endpoint != new.endpoint)
+        })
+    };
+    let mut ordered = Vec::from_iter(specs);
+    ordered.sort_by_cached_key(|spec| !gives_up(spec));
+    ordered
 }
 
 /// Makes the spec refer to networks, secrets and configs by name, because they may be recreated

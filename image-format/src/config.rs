@@ -5,6 +5,8 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use swarm_proto::v1::HealthConfig;
 
+use crate::platform::Platforms;
+
 /// The parts of an image's configuration that matter for running it.
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
 pub struct ImageConfig {
@@ -24,8 +26,20 @@ pub struct ImageConfig {
     pub rootfs: ImageRootfs,
 }
 
+impl ImageConfig {
+    /// Returns whether `machine` can run the image. An image without an architecture is assumed to
+    /// be compatible.
+    pub fn runs_on(&self, machine: &Platforms) -> bool {
+        let variant = self.variant.as_deref().unwrap_or_default();
+        self.architecture.is_empty()
+            || machine
+                .rank(&self.os, &self.architecture, variant)
+                .is_some()
+    }
+}
+
 /// Returns the paths that an image declares with `VOLUME`, given its configuration as JSON.
-pub(crate) fn declared_volumes(config: &[u8]) -> Vec<String> {
+pub fn declared_volumes(config: &[u8]) -> Vec<String> {
     let config: serde_json::Value = serde_json::from_slice(config).unwrap_or_default();
     let volumes = config["config"]["Volumes"].as_object();
     volumes.map_or_else(Vec::new, |volumes| volumes.keys().cloned().collect())
@@ -108,7 +122,7 @@ pub struct ImageRootfs {
 }
 
 /// Deserialises `null` as the default value. Many builders write `null` for empty fields.
-pub(crate) fn null_is_default<'de, D, T>(deserializer: D) -> Result<T, D::Error>
+pub fn null_is_default<'de, D, T>(deserializer: D) -> Result<T, D::Error>
 where
     D: serde::Deserializer<'de>,
     T: Default + Deserialize<'de>,

@@ -7,7 +7,7 @@ use std::sync::OnceLock;
 
 /// The architectures and variants that a machine can run, best first.
 #[derive(Debug)]
-pub(crate) struct Platforms(Vec<(&'static str, String)>);
+pub struct Platforms(Vec<(&'static str, String)>);
 
 impl Platforms {
     /// Returns the platforms of this machine.

@@ -5,6 +5,8 @@
 
 use std::path::{Path, PathBuf};
 
+use swarm_proto::image::ImageRef;
+
 use super::{ArchivedImage, Files};
 use crate::document::{Descriptor, Document, Platform, layout_path, walk};
 use crate::platform::Platforms;
@@ -14,7 +16,7 @@ const DOCUMENTS_MAX: u64 = 64 << 20;
 
 /// An entry of `index.json`.
 #[derive(Debug)]
-pub(crate) struct Origin {
+pub struct Origin {
     name: Option<String>,
     /// The verified documents that the entry leads to. The last one is the entry's own.
     pub documents: Vec<Document>,
@@ -22,7 +24,8 @@ pub(crate) struct Origin {
 
 /// One image to store, with the names that share its manifest.
 #[derive(Debug)]
-pub(crate) struct Selected<'a> {
+pub struct Selected<'a> {
+    /// Its files and names.
     pub image: ArchivedImage,
     /// The image's verified manifest, and the entry that leads to it.
     pub origin: Option<(&'a Document, &'a Origin)>,
@@ -140,6 +143,6 @@ fn files_of(manifest: &Document) -> Option<(PathBuf, Vec<PathBuf>)> {
 /// Returns whether two spellings, such as "nginx" and "docker.io/library/nginx:latest", are the
 /// same name.
 fn is_same(one: Option<&str>, other: &str) -> bool {
-    let whole = |name| crate::reference::parse(name).ok().map(|name| name.whole());
+    let whole = |name| ImageRef::parse(name).ok().map(|name| name.whole());
     one.is_some_and(|one| whole(one) == whole(other))
 }

@@ -21,9 +21,12 @@ const MAX_PIECES: usize = 100_000;
 
 /// The compression of an archive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Compression {
+pub enum Compression {
+    /// A plain tar archive.
     None,
+    /// gzip (RFC 1952).
     Gzip,
+    /// Zstandard (RFC 8878).
     Zstd,
 }
 
@@ -62,7 +65,7 @@ impl Compression {
 }
 
 /// Returns a reader that decompresses `archive` if necessary.
-pub(crate) fn decompress<'a>(mut archive: impl Read + 'a) -> io::Result<Box<dyn Read + 'a>> {
+pub fn decompress<'a>(mut archive: impl Read + 'a) -> io::Result<Box<dyn Read + 'a>> {
     let mut magic = [0; 4];
     let mut filled = 0;
     while filled < magic.len() {

@@ -6,32 +6,38 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 
 use crate::config::null_is_default;
-use crate::store::digest_of;
+use crate::digest::digest_of;
 
 /// Maximum nesting depth of indexes.
-pub(crate) const MAX_DEPTH: u32 = 4;
+pub const MAX_DEPTH: u32 = 4;
 
-pub(crate) const OCI_INDEX: &str = "application/vnd.oci.image.index.v1+json";
+/// The media type of an OCI index.
+pub const OCI_INDEX: &str = "application/vnd.oci.image.index.v1+json";
 const OCI_MANIFEST: &str = "application/vnd.oci.image.manifest.v1+json";
 const OCI_CONFIG: &str = "application/vnd.oci.image.config.v1+json";
 
 /// The annotation in an OCI layout's `index.json` that holds an image's full name.
-pub(crate) const NAME_ANNOTATION: &str = "io.containerd.image.name";
+pub const NAME_ANNOTATION: &str = "io.containerd.image.name";
 /// The annotation that holds an image's tag. Some tools write the full name there.
-pub(crate) const TAG_ANNOTATION: &str = "org.opencontainers.image.ref.name";
+pub const TAG_ANNOTATION: &str = "org.opencontainers.image.ref.name";
 
 /// A reference to a blob, a manifest or an index.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct Descriptor {
+pub struct Descriptor {
+    /// Empty if the document omits it.
     #[serde(default, deserialize_with = "null_is_default")]
     pub media_type: String,
+    /// The digest of the content, such as "sha256:…".
     pub digest: String,
+    /// The size of the content in bytes.
     #[serde(default)]
     pub size: u64,
+    /// Metadata, such as the name of an image.
     #[serde(default, deserialize_with = "null_is_default")]
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub annotations: BTreeMap<String, String>,
+    /// The platform of an index entry.
     #[serde(skip_serializing)]
     pub platform: Option<Platform>,
 }
@@ -39,16 +45,20 @@ pub(crate) struct Descriptor {
 /// The platform of an index entry or of an image configuration.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
-pub(crate) struct Platform {
+pub struct Platform {
+    /// The operating system, such as "linux".
     #[serde(deserialize_with = "null_is_default")]
     pub os: String,
+    /// Docker's name for the CPU architecture, such as "arm64".
     #[serde(deserialize_with = "null_is_default")]
     pub architecture: String,
+    /// The version of the architecture, such as "v8"; may be empty.
     #[serde(deserialize_with = "null_is_default")]
     pub variant: String,
 }
 
 impl Descriptor {
+    /// Creates a descriptor without annotations or platform.
     pub fn new(media_type: &str, digest: &str, size: u64) -> Self {
         Self {
             media_type: media_type.to_owned(),
@@ -70,15 +80,18 @@ impl Descriptor {
 /// A manifest or an index.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-pub(crate) struct Document {
+pub struct Document {
+    /// The exact JSON text.
     #[serde(skip)]
     pub bytes: Vec<u8>,
+    /// The digest of `bytes`.
     #[serde(skip)]
     pub digest: String,
     #[serde(deserialize_with = "null_is_default")]
     media_type: String,
     /// The image configuration; `None` in an index.
     pub config: Option<Descriptor>,
+    /// The layers of a manifest, lowest first.
     #[serde(deserialize_with = "null_is_default")]
     pub layers: Vec<Descriptor>,
     /// The entries of an index.
@@ -87,6 +100,7 @@ pub(crate) struct Document {
 }
 
 impl Document {
+    /// Parses a document, and computes its digest.
     pub fn parse(bytes: Vec<u8>) -> serde_json::Result<Self> {
         let parsed: Self = serde_json::from_slice(&bytes)?;
         Ok(Self {
@@ -136,7 +150,7 @@ impl Document {
 
 /// Returns the documents that `root` leads to, each once, with every index after its entries.
 /// Skips those for which `read` returns `None`.
-pub(crate) fn walk(root: &str, mut read: impl FnMut(&str) -> Option<Document>) -> Vec<Document> {
+pub fn walk(root: &str, mut read: impl FnMut(&str) -> Option<Document>) -> Vec<Document> {
     fn visit(
         digest: &str,
         depth: u32,
@@ -159,7 +173,7 @@ pub(crate) fn walk(root: &str, mut read: impl FnMut(&str) -> Option<Document>) -
 }
 
 /// Returns the path of a blob in an OCI layout.
-pub(crate) fn layout_path(digest: &str) -> String {
+pub fn layout_path(digest: &str) -> String {
     format!("blobs/{}", digest.replacen(':', "/", 1))
 }
 

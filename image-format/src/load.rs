@@ -15,34 +15,36 @@ use std::path::{Component, Path, PathBuf};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
-pub(crate) use self::origin::Selected;
-use crate::archive::{Archive, Kind, decompress};
+pub use self::origin::{Origin, Selected};
+use crate::MAX_JSON;
+use crate::archive::{Archive, Compression, Kind, decompress};
 use crate::config::null_is_default;
-use crate::digest::{self, Digester};
+use crate::digest::{self, Digester, parse_digest};
 use crate::document::{Descriptor, Document, MAX_DEPTH};
 use crate::platform::Platforms;
-use crate::store::{MAX_JSON, parse_digest};
 
 /// Maximum number of files in one archive.
 const MAX_FILES: usize = 20_000;
 
 /// The extracted files of an archive, by their path in the archive.
 #[derive(Debug, Default)]
-pub(crate) struct Files(BTreeMap<PathBuf, Extracted>);
+pub struct Files(BTreeMap<PathBuf, Extracted>);
 
 /// An extracted file.
 #[derive(Clone, Debug)]
-pub(crate) struct Extracted {
+pub struct Extracted {
     /// The path on disk.
     pub place: PathBuf,
     /// The digest of the file's contents, whatever its name claims.
     pub digest: String,
+    /// The size in bytes.
     pub size: u64,
 }
 
 /// An image in an archive.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(crate) struct ArchivedImage {
+pub struct ArchivedImage {
+    /// Archive path of the configuration.
     pub config: PathBuf,
     /// Archive paths of the layers, lowest first.
     pub layers: Vec<PathBuf>,
@@ -152,6 +154,23 @@ impl Files {
     pub fn json<T: DeserializeOwned>(&self, path: &Path) -> Result<T, String> {
         let bytes = self.read(path)?;
         serde_json::from_slice(&bytes).map_err(|err| format!("{}: {err}", path.display()))
+    }
+
+    /// Creates the manifest of an image that has none in the archive.
+    pub fn generate_manifest(
+        &self,
+        image: &ArchivedImage,
+        config: &[u8],
+    ) -> Result<Document, String> {
+        let mut layers = Vec::new();
+        for layer in &image.layers {
+            let file = self.file(layer)?;
+            let compression = File::open(&file.place).and_then(Compression::of_file);
+            let compression = compression.map_err(|err| format!("{}: {err}", layer.display()))?;
+            let media_type = compression.layer_media_type();
+            layers.push(Descriptor::new(media_type, &file.digest, file.size));
+        }
+        Ok(Document::generate(config, &layers))
     }
 
     fn document(&self, path: &Path) -> Result<Document, String> {
@@ -271,7 +290,7 @@ fn extract(archive: &mut Archive<impl Read>, place: PathBuf, size: u64) -> io::R
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::digest_of;
+    use crate::digest::digest_of;
 
     fn files(all: &[(&str, &[u8])]) -> (tempfile::TempDir, io::Result<Files>) {
         let mut archive = tar::Builder::new(Vec::new());

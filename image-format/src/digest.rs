@@ -1,17 +1,18 @@
-//! Computes the digests of streams.
+//! Computes and parses digests.
 
 use std::io::{self, Read, Write};
 
 use sha2::{Digest as _, Sha256};
 
 /// A writer that computes the digest and size of what passes through it.
-pub(crate) struct Digester<W> {
+pub struct Digester<W> {
     inner: W,
     hash: Sha256,
     size: u64,
 }
 
 impl<W: Write> Digester<W> {
+    /// Wraps `inner`.
     pub fn new(inner: W) -> Self {
         Self {
             inner,
@@ -42,11 +43,23 @@ impl<W: Write> Write for Digester<W> {
 
 /// Copies `from` to `to`, and returns the digest and size of the data. Fails if the data exceeds
 /// `max_bytes`.
-pub(crate) fn copy(from: impl Read, to: impl Write, max_bytes: u64) -> io::Result<(String, u64)> {
+pub fn copy(from: impl Read, to: impl Write, max_bytes: u64) -> io::Result<(String, u64)> {
     let mut from = io::BufReader::with_capacity(128 << 10, from.take(max_bytes.saturating_add(1)));
     let mut to = Digester::new(to);
     match io::copy(&mut from, &mut to)? > max_bytes {
         true => Err(io::Error::other("the archive is too large")),
         false => Ok(to.finish()),
     }
+}
+
+/// Returns the hex part of a "sha256:…" digest, or `None` if the digest is malformed.
+pub fn parse_digest(digest: &str) -> Option<&str> {
+    let hex = digest.strip_prefix("sha256:")?;
+    let plain = |byte: u8| byte.is_ascii_digit() || (b'a'..=b'f').contains(&byte);
+    (hex.len() == 64 && hex.bytes().all(plain)).then_some(hex)
+}
+
+/// Returns the "sha256:…" digest of `bytes`.
+pub fn digest_of(bytes: &[u8]) -> String {
+    format!("sha256:{}", hex::encode(Sha256::digest(bytes)))
 }

@@ -1,0 +1,170 @@
+//! Counts the requests, and writes one JSON line for each. A slow disk delays no request.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io::{self, Write as _};
+use std::net::{IpAddr, SocketAddr};
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::mpsc::{SyncSender, sync_channel};
+
+use http::{Method, Uri, Version};
+use parking_lot::Mutex;
+use swarm_proto::v1::{ProxyMetrics, ProxyRequests};
+use tokio::time::Instant;
+
+use crate::headers::Scheme;
+use crate::limits::{LOG_DELAY, LOG_FIELD_MAX, LOG_FILE_MAX, LOG_QUEUE_MAX};
+
+/// What is known about one request.
+pub struct Entry {
+    pub started: Instant,
+    pub client: IpAddr,
+    pub scheme: Scheme,
+    pub method: Method,
+    pub host: String,
+    pub uri: Uri,
+    pub version: Version,
+    pub service: Option<Arc<str>>,
+    pub backend: Option<SocketAddr>,
+    pub retries: u32,
+    pub status: u16,
+    pub bytes: u64,
+}
+
+pub struct AccessLog {
+    queue: Mutex<Queue>,
+    path: Mutex<PathBuf>,
+    wake: SyncSender<()>,
+}
+
+/// The service that a request was routed to, and the class of its status.
+type ServiceAndClass = (Option<Arc<str>>, u16);
+
+#[derive(Default)]
+struct Queue {
+    lines: Vec<u8>,
+    /// The number of requests and their microseconds.
+    requests: BTreeMap<ServiceAndClass, (u64, u64)>,
+    retries: u64,
+    dropped: u64,
+}
+
+/// A line of the log. The query is left out, because it often carries tokens.
+#[derive(serde::Serialize)]
+struct Line<'a> {
+    time: std::fmt::Arguments<'a>,
+    client: IpAddr,
+    scheme: &'a str,
+    protocol: std::fmt::Arguments<'a>,
+    method: &'a str,
+    host: &'a str,
+    path: &'a str,
+    status: u16,
+    bytes: u64,
+    micros: u64,
+    service: Option<&'a str>,
+    backend: Option<SocketAddr>,
+    retries: u32,
+}
+
+fn shortened(text: &str) -> &str {
+    &text[..text.floor_char_boundary(LOG_FIELD_MAX)]
+}
+
+impl AccessLog {
+    /// Starts the thread that writes `access.log` in `dir`. It ends when the log is dropped.
+    pub fn start(dir: &Path) -> io::Result<Arc<Self>> {
+        let (wake, woken) = sync_channel(1);
+        let log = Arc::new(Self {
+            queue: Mutex::default(),
+            path: Mutex::new(dir.join("access.log")),
+            wake,
+        });
+        let weak = Arc::downgrade(&log);
+        std::thread::Builder::new().spawn(move || {
+            for () in woken {
+                std::thread::sleep(LOG_DELAY);
+                weak.upgrade().inspect(|log| log.flush());
+            }
+        })?;
+        Ok(log)
+    }
+
+    pub fn record(&self, entry: &Entry) {
+        let micros = entry.started.elapsed().as_micros() as u64;
+        let mut text = Vec::with_capacity(320);
+        // Serializing into memory cannot fail.
+        let _ = serde_json::to_writer(
+            &mut text,
+            &Line {
+                time: format_args!("{:.3}", jiff::Timestamp::now()),
+                client: entry.client,
+                scheme: entry.scheme.name(),
+                protocol: format_args!("{:?}", entry.version),
+                method: shortened(entry.method.as_str()),
+                host: shortened(&entry.host),
+                path: shortened(entry.uri.path()),
+                status: entry.status,
+                bytes: entry.bytes,
+                micros,
+                service: entry.service.as_deref(),
+                backend: entry.backend,
+                retries: entry.retries,
+            },
+        );
+        text.push(b'\n');
+        let mut queue = self.queue.lock();
+        let key = (entry.service.clone(), entry.status / 100);
+        let (count, total) = queue.requests.entry(key).or_default();
+        (*count, *total) = (*count + 1, *total + micros);
+        queue.retries += u64::from(entry.retries);
+        if queue.lines.is_empty() {
+            let _ = self.wake.try_send(());
+        }
+        match queue.lines.len() < LOG_QUEUE_MAX {
+            true => queue.lines.extend_from_slice(&text),
+            false => queue.dropped += 1,
+        }
+    }
+
+    /// Writes the waiting lines. Blocks.
+    pub fn flush(&self) {
+        let path = self.path.lock();
+        let lines = std::mem::take(&mut self.queue.lock().lines);
+        if !lines.is_empty() && append(&path, &lines).is_err() {
+            self.queue.lock().dropped += lines.split_inclusive(|it| *it == b'\n').count() as u64;
+        }
+    }
+
+    pub fn metrics(&self) -> ProxyMetrics {
+        let queue = self.queue.lock();
+        let requests =
+            (queue.requests.iter()).map(|((service, class), (count, micros))| ProxyRequests {
+                service: service.as_deref().unwrap_or_default().to_owned(),
+                status_class: (*class).into(),
+                count: *count,
+                micros: *micros,
+            });
+        ProxyMetrics {
+            requests: requests.collect(),
+            retries: queue.retries,
+            dropped_log_lines: queue.dropped,
+            connections: 0,
+        }
+    }
+}
+
+fn append(path: &Path, lines: &[u8]) -> io::Result<()> {
+    let mut file = File::options()
+        .append(true)
+        .create(true)
+        .mode(0o600)
+        .open(path)?;
+    file.write_all(lines)?;
+    match file.metadata()?.len() >= LOG_FILE_MAX {
+        true => fs::rename(path, path.with_extension("log.1")),
+        false => Ok(()),
+    }
+}

@@ -1,0 +1,68 @@
+//! The proxy's limits and timeouts. `docs/reference/limits.md` lists them for users.
+
+use std::time::Duration;
+
+/// Maximum number of client connections. Further ones wait in the listening socket's backlog.
+pub const CONNECTIONS_MAX: u32 = 10_000;
+/// Maximum number of connections from one IPv4 address or IPv6 /64 network.
+pub const CLIENT_CONNECTIONS_MAX: u32 = 2_000;
+/// Maximum number of concurrent requests from one such client. Each can take a backend connection.
+pub const CLIENT_REQUESTS_MAX: usize = 2_000;
+/// Maximum size of a request's target and headers, in bytes.
+pub const HEAD_MAX: usize = 64 << 10;
+/// Maximum number of concurrent requests on one HTTP/2 connection.
+pub const STREAMS_MAX: u32 = 128;
+/// HTTP/2 flow control window of a connection in bytes, which bounds its buffered uploads.
+pub const WINDOW: u32 = 512 << 10;
+/// HTTP/2 flow control window of a gRPC response in bytes, which bounds what a slow client leaves
+/// in the proxy.
+pub const BACKEND_STREAM_WINDOW: u32 = 64 << 10;
+
+/// Time from a connection's start until the headers of its first request must be complete.
+pub const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time from the end of a response until the headers of the next request must be complete. It
+/// exceeds the 60 s after which common load balancers close an idle connection themselves.
+pub const IDLE_TIMEOUT: Duration = Duration::from_secs(75);
+/// Maximum pause in the body of a request, except for gRPC.
+pub const UPLOAD_TIMEOUT: Duration = Duration::from_secs(60);
+/// Time after which a connection is closed whose peer accepts no data.
+pub const SEND_TIMEOUT: Duration = Duration::from_secs(60);
+/// Time after which a connection is closed on which requests or a WebSocket carry no data.
+pub const STREAM_TIMEOUT: Duration = Duration::from_secs(3600);
+/// Time that a connection gets to finish its requests when it is closed.
+pub const CLOSE_TIMEOUT: Duration = Duration::from_secs(60);
+/// The same for a connection without a request in progress.
+pub const IDLE_CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Idle time before a TCP keep-alive probe, and the interval between probes.
+pub const KEEPALIVE: Duration = Duration::from_secs(15);
+/// Delay after a failed `accept`, so that a lack of descriptors causes no busy loop.
+pub const ACCEPT_RETRY: Duration = Duration::from_millis(20);
+
+/// How long a request waits for its service to have a backend. It spans the restart of a single
+/// replica.
+pub const BACKEND_WAIT: Duration = Duration::from_secs(5);
+/// Timeout for connecting while another backend is left to try. Allows one SYN retransmission.
+pub const CONNECT_TIMEOUT: Duration = Duration::from_millis(1200);
+/// Timeout for connecting to the last backend.
+pub const LAST_CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+/// Pause before connecting again after every backend has refused. A task without a health check gets
+/// requests before it listens.
+pub const RECONNECT_PAUSE: Duration = Duration::from_millis(50);
+/// Maximum number of times that a request is sent.
+pub const SENDS_MAX: u32 = 3;
+/// Time from the last byte of a request until its response must begin, except for gRPC.
+pub const RESPONSE_TIMEOUT: Duration = Duration::from_secs(300);
+/// Idle time after which a connection to a backend is not reused. It is below the 2 s and 5 s after
+/// which common servers close theirs, because a request that crosses the close is lost.
+pub const POOL_TIMEOUT: Duration = Duration::from_secs(1);
+/// Maximum number of idle connections to one backend.
+pub const POOL_MAX: usize = 256;
+
+/// Size at which the access log is rotated, in bytes. One earlier file is kept.
+pub const LOG_FILE_MAX: u64 = 16 << 20;
+/// Maximum size of the lines that wait for the disk, in bytes. Further lines are dropped.
+pub const LOG_QUEUE_MAX: usize = 2 << 20;
+/// Time for which lines are collected before they are written.
+pub const LOG_DELAY: Duration = Duration::from_millis(50);
+/// Maximum length of a logged host name or path, in bytes.
+pub const LOG_FIELD_MAX: usize = 512;

@@ -1,0 +1,82 @@
+//! Gets blobs from other nodes instead of a registry. Nothing that they send is trusted.
+
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::{Stream, TryStreamExt as _};
+use tokio::sync::Semaphore;
+
+use super::PARALLEL_LAYERS;
+use crate::digest::digest_of;
+use crate::registry::MANIFEST_MAX;
+
+/// The bytes of a blob. An error says why the transfer broke off.
+pub type BlobStream = Pin<Box<dyn Stream<Item = Result<Bytes, String>> + Send>>;
+
+/// A provider of blobs other than a registry.
+#[async_trait::async_trait]
+pub trait BlobSource: Send + Sync {
+    /// Streams the blob `digest` of `image`, starting at `offset`.
+    ///
+    /// # Errors
+    /// Fails with the reason why the blob is not available.
+    async fn open(&self, image: &str, digest: &str, offset: u64) -> Result<BlobStream, String>;
+}
+
+/// The [`BlobSource`] of one pull. The default value has no blobs.
+#[derive(Default)]
+pub(super) struct Peers {
+    source: Option<Arc<dyn BlobSource>>,
+    /// Whether the image has no registry.
+    pub are_only_source: bool,
+    /// The download slots of a pull without a registry. A slow push thus delays no other pull.
+    pub slots: Option<Semaphore>,
+    /// Set once the pull has turned to the registry, so that it waits for other nodes only once.
+    has_failed: AtomicBool,
+}
+
+impl Peers {
+    pub fn new(source: Option<Arc<dyn BlobSource>>, are_only_source: bool) -> Self {
+        Self {
+            source,
+            are_only_source,
+            slots: are_only_source.then(|| Semaphore::new(PARALLEL_LAYERS)),
+            has_failed: AtomicBool::new(false),
+        }
+    }
+
+    pub async fn open(&self, image: &str, digest: &str, offset: u64) -> Result<BlobStream, String> {
+        let is_skipped = !self.are_only_source && self.has_failed.load(Ordering::Relaxed);
+        let source = self.source.as_ref().filter(|_| !is_skipped);
+        let source = source.ok_or("this node is not connected to a cluster")?;
+        let opened = source.open(image, digest, offset).await;
+        opened.inspect_err(|_| self.has_failed.store(true, Ordering::Relaxed))
+    }
+
+    /// Fetches and verifies a manifest, an index or a configuration. `timeout` limits the transfer.
+    pub async fn document(
+        &self,
+        image: &str,
+        digest: &str,
+        timeout: Duration,
+    ) -> Result<Vec<u8>, String> {
+        let mut chunks = self.open(image, digest, 0).await?;
+        let read = async {
+            let mut bytes = Vec::new();
+            while bytes.len() <= MANIFEST_MAX
+                && let Some(chunk) = chunks.try_next().await?
+            {
+                bytes.extend_from_slice(&chunk);
+            }
+            match digest_of(&bytes) == digest {
+                true => Ok(bytes),
+                false => Err(format!("digest mismatch in {digest}")),
+            }
+        };
+        let read = tokio::time::timeout(timeout, read).await;
+        read.map_err(|_| format!("the transfer of {digest} timed out"))?
+    }
+}

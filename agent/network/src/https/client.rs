@@ -1,0 +1,333 @@
+//! The HTTPS proxy's side in `swarmd`: binds its ports, configures it, and starts, restarts and
+//! upgrades its process.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::os::fd::{AsFd, OwnedFd};
+use std::path::PathBuf;
+use std::process::{Command, Stdio};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use rustix::net::{self, AddressFamily, SocketFlags, SocketType, sockopt};
+use swarm_proto::routes::PORTS;
+use swarm_proto::v1::{HostCertificates, ProxyMetrics, ProxyRoutes};
+use swarm_sys::process::Handle;
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+
+use super::control::{self, Reply, Request, VERSION};
+use crate::config::DataplaneConfig;
+use crate::control_socket::{Connection, listen};
+use crate::helper;
+use crate::host::netns::run_in;
+use crate::host::ports::{HTTPS_SOCKET, program_at};
+use crate::sync::blocking;
+use crate::timing::HTTPS_RETRY;
+
+/// The process that serves this node's routes.
+#[derive(Debug)]
+pub struct Https {
+    /// The lock also serialises requests to the process, and changes of `process`.
+    state: Mutex<State>,
+    /// The most recently started process; `None` while there is no route.
+    process: watch::Sender<Option<Arc<Handle>>>,
+    /// Why routes are not served, or only on one port.
+    problems: watch::Sender<Vec<String>>,
+    addr: Option<IpAddr>,
+    exe: PathBuf,
+    socket: PathBuf,
+    log_dir: PathBuf,
+    netns: Option<File>,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    /// `None` until this `swarmd` has them. The process keeps its own until then.
+    routes: Option<ProxyRoutes>,
+    certificates: Option<HostCertificates>,
+    listeners: BTreeMap<u16, OwnedFd>,
+    /// Whether the process is that of another version.
+    is_outdated: bool,
+}
+
+impl Https {
+    /// Takes over a running proxy, if any. `netns` is the host's namespace.
+    pub fn new(config: &DataplaneConfig, netns: Option<File>) -> Self {
+        let https = Self {
+            state: Mutex::default(),
+            process: watch::Sender::new(None),
+            problems: watch::Sender::default(),
+            addr: config.https_addr,
+            exe: config.helper_exe.clone(),
+            socket: config.run_dir.join(HTTPS_SOCKET),
+            log_dir: config.https_log_dir.clone(),
+            netns,
+        };
+        if let Ok(connection) = Connection::connect(&https.socket)
+            && let Err(error) = https.adopt(connection)
+        {
+            tracing::warn!(%error, "cannot take over the HTTPS proxy; replacing it");
+            helper::kill(https.process.borrow().as_deref());
+        }
+        https
+    }
+
+    fn adopt(&self, connection: Connection) -> io::Result<()> {
+        self.process
+            .send_replace(helper::peer(&connection).map(Arc::new));
+        let mut state = self.state.lock();
+        for port in PORTS {
+            connection.send(&Request::GetListener(port), None)?;
+            let (Reply { version }, socket) = connection.receive()?;
+            state.is_outdated = version != VERSION;
+            state.listeners.extend(socket.map(|socket| (port, socket)));
+        }
+        drop(connection);
+        let is_wanted = |socket: &OwnedFd| {
+            let bound = net::getsockname(socket)
+                .ok()
+                .and_then(|it| SocketAddr::try_from(it).ok());
+            let (bound, wanted) = (bound.map(|it| it.ip()), self.addr);
+            bound.zip(wanted).is_some_and(|(bound, wanted)| {
+                bound == wanted || (bound.is_unspecified() && wanted.is_unspecified())
+            })
+        };
+        if !state.listeners.values().all(is_wanted) {
+            self.stop(&mut state);
+        }
+        Ok(())
+    }
+
+    /// Whether the node serves routes at all.
+    pub fn is_enabled(&self) -> bool {
+        self.addr.is_some()
+    }
+
+    /// Returns one sentence for each reason why routes are not served.
+    pub fn problems(&self) -> watch::Receiver<Vec<String>> {
+        self.problems.subscribe()
+    }
+
+    /// Returns once the proxy uses these routes, or has failed. Without any, stops it.
+    pub fn set_routes(&self, routes: ProxyRoutes) {
+        let mut state = self.state.lock();
+        if self.is_enabled() && state.routes.as_ref() != Some(&routes) {
+            let sent = control::attachment(&routes);
+            state.routes = Some(routes);
+            self.update(&mut state, Request::SetRoutes, sent);
+        }
+    }
+
+    pub fn set_certificates(&self, certificates: HostCertificates) {
+        let mut state = self.state.lock();
+        if state.certificates.as_ref() != Some(&certificates) {
+            let sent = control::attachment(&certificates);
+            state.certificates = Some(certificates);
+            self.update(&mut state, Request::SetCertificates, sent);
+        }
+    }
+
+    pub fn metrics(&self) -> Option<ProxyMetrics> {
+        let _state = self.state.lock();
+        self.process.borrow().as_ref()?;
+        control::read(self.call(Request::GetMetrics, None).ok()?).ok()
+    }
+
+    /// Tells the process of a change of `state`.
+    fn update(&self, state: &mut State, request: Request, attached: io::Result<OwnedFd>) {
+        let is_running = self.process.borrow().is_some();
+        let is_current = is_running
+            && attached
+                .and_then(|it| self.call(request, Some(&it)))
+                .is_ok();
+        self.reconcile(state, is_current);
+    }
+
+    /// Brings the ports and the process in line with `state`. `is_current` tells whether there is a
+    /// process that has its routes and certificates.
+    fn reconcile(&self, state: &mut State, mut is_current: bool) {
+        let Some(routes) = &state.routes else { return };
+        if routes.routes.is_empty() {
+            return self.stop(state);
+        }
+        let mut problems = Vec::new();
+        for port in PORTS {
+            if state.listeners.contains_key(&port) {
+                continue;
+            }
+            match run_in(self.netns.as_ref().map(AsFd::as_fd), || Ok(self.bind(port))) {
+                Ok(Ok(socket)) => {
+                    is_current =
+                        is_current && self.call(Request::Listen(port), Some(&socket)).is_ok();
+                    state.listeners.insert(port, socket);
+                }
+                Ok(Err(why)) => problems.push(why),
+                Err(error) => problems.push(format!("cannot open port {port} for routes: {error}")),
+            }
+        }
+        // A new process would have no certificates before a manager has sent them.
+        let is_replaced = state.is_outdated && state.certificates.is_some();
+        if !state.listeners.is_empty() && (!is_current || is_replaced) {
+            if !is_current || self.call(Request::Stop, None).is_err() {
+                helper::kill(self.process.borrow().as_deref());
+            }
+            state.is_outdated = false;
+            let started = self.start(state).err();
+            problems.extend(started.map(|error| format!("cannot start the HTTPS proxy: {error}")));
+        }
+        self.report(problems);
+    }
+
+    fn report(&self, problems: Vec<String>) {
+        self.problems.send_if_modified(|known| {
+            let is_new = *known != problems;
+            *known = problems;
+            is_new
+        });
+    }
+
+    /// Opens a port in the calling thread's namespace.
+    fn bind(&self, port: u16) -> Result<OwnedFd, String> {
+        let addr = self.addr.unwrap_or(Ipv4Addr::UNSPECIFIED.into());
+        let bound = listener(SocketAddr::new(addr, port)).or_else(|error| {
+            let has_no_ipv6 = addr.is_unspecified() && error != rustix::io::Errno::ADDRINUSE;
+            if has_no_ipv6 {
+                listener((Ipv4Addr::UNSPECIFIED, port).into())
+            } else {
+                Err(error)
+            }
+        });
+        bound.map_err(|error| match program_at(libc::IPPROTO_TCP as u8, port) {
+            Ok(Some(program)) => format!(
+                "routes need port {port}, which is in use by {program}: stop it, or set https-listen in swarmd.toml"
+            ),
+            _ => format!("cannot open port {port} for routes: {error}"),
+        })
+    }
+
+    fn stop(&self, state: &mut State) {
+        if self.process.borrow().is_some() {
+            if self.call(Request::Stop, None).is_err() {
+                helper::kill(self.process.borrow().as_deref());
+            }
+            self.process.send_replace(None);
+            // A leftover file is harmless: connecting to it fails.
+            let _ = fs::remove_file(&self.socket);
+        }
+        for socket in std::mem::take(&mut state.listeners).into_values() {
+            // Frees the port now, although the process may not have closed its descriptor yet.
+            let _ = net::shutdown(socket, net::Shutdown::Both);
+        }
+        self.report(Vec::new());
+    }
+
+    fn call(&self, request: Request, attached: Option<&OwnedFd>) -> io::Result<Option<OwnedFd>> {
+        call(&Connection::connect(&self.socket)?, request, attached)
+    }
+
+    /// Starts a process. Clients wait in the sockets' backlogs until it is configured.
+    fn start(&self, state: &State) -> io::Result<()> {
+        let mut command = Command::new(&self.exe);
+        // The socket's path only identifies the process. The socket itself is its standard input.
+        command
+            .arg("https")
+            .args([&self.log_dir, &self.socket])
+            .env_clear()
+            .stdin(listen(&self.socket)?)
+            .stdout(Stdio::null())
+            .stderr(helper::create_log(&self.socket.with_extension("log"))?);
+        // Connect first, so that the process sees EOF and exits if this one dies now.
+        let connection = Connection::connect(&self.socket)?;
+        let process = helper::spawn(command, self.netns.as_ref().map(AsFd::as_fd), Vec::new())?;
+        let configure = || {
+            let certificates =
+                control::attachment(&state.certificates.clone().unwrap_or_default())?;
+            call(&connection, Request::SetCertificates, Some(&certificates))?;
+            let routes = control::attachment(&state.routes.clone().unwrap_or_default())?;
+            call(&connection, Request::SetRoutes, Some(&routes))?;
+            let mut listeners = state.listeners.iter();
+            listeners.try_for_each(|(port, it)| {
+                call(&connection, Request::Listen(*port), Some(it)).map(drop)
+            })
+        };
+        let configured = configure().inspect_err(|_| helper::kill(Some(&process)));
+        self.process.send_replace(Some(Arc::new(process)));
+        configured
+    }
+
+    /// Restarts the process whenever it exits, and retries ports that are in use, until cancelled.
+    pub async fn run(self: Arc<Self>, cancel: CancellationToken) {
+        cancel.run_until_cancelled(self.supervise()).await;
+    }
+
+    async fn supervise(self: &Arc<Self>) {
+        let (mut current, mut problems) = (self.process.subscribe(), self.problems());
+        let mut delay = Duration::ZERO;
+        loop {
+            let (process, since) = (current.borrow_and_update().clone(), Instant::now());
+            let has_problems = !problems.borrow_and_update().is_empty();
+            let exited = tokio::select! {
+                _ = current.changed() => continue,
+                _ = problems.changed() => continue,
+                Some(process) = helper::exit_of(process) => Some(process),
+                // The kernel does not report that a port has become free.
+                () = tokio::time::sleep(HTTPS_RETRY), if has_problems => None,
+            };
+            if exited.is_some() {
+                delay = helper::restart_delay(delay, since.elapsed());
+                tokio::time::sleep(delay).await;
+            }
+            let recover = move |https: &Self| {
+                https.recover(exited.as_ref());
+                Ok(())
+            };
+            let _ = blocking(self, recover).await;
+        }
+    }
+
+    fn recover(&self, exited: Option<&Arc<Handle>>) {
+        let mut state = self.state.lock();
+        let current = self.process.borrow().clone();
+        if current
+            .as_ref()
+            .zip(exited)
+            .is_some_and(|(current, exited)| Arc::ptr_eq(current, exited))
+        {
+            tracing::warn!("the HTTPS proxy exited");
+            self.process.send_replace(None);
+        }
+        let is_running = self.process.borrow().is_some();
+        self.reconcile(&mut state, is_running);
+    }
+}
+
+fn call(
+    connection: &Connection,
+    request: Request,
+    attached: Option<&OwnedFd>,
+) -> io::Result<Option<OwnedFd>> {
+    connection.send(&request, attached.map(AsFd::as_fd))?;
+    connection.receive::<Reply>().map(|(_, attached)| attached)
+}
+
+fn listener(addr: SocketAddr) -> rustix::io::Result<OwnedFd> {
+    let family = if addr.is_ipv4() {
+        AddressFamily::INET
+    } else {
+        AddressFamily::INET6
+    };
+    let socket = net::socket_with(family, SocketType::STREAM, SocketFlags::CLOEXEC, None)?;
+    sockopt::set_socket_reuseaddr(&socket, true)?;
+    if addr.is_ipv6() {
+        sockopt::set_ipv6_v6only(&socket, false)?;
+    }
+    // A floating address may come later.
+    sockopt::set_ip_freebind(&socket, true)?;
+    net::bind(&socket, &addr)?;
+    net::listen(&socket, libc::SOMAXCONN)?;
+    Ok(socket)
+}

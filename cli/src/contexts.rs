@@ -1,0 +1,92 @@
+//! Named connections to clusters, which are kept in a file of the user.
+
+use std::collections::BTreeMap;
+use std::io::{self, Write as _};
+use std::path::{Path, PathBuf};
+
+use serde::{Deserialize, Serialize};
+
+/// The name of the built-in context, which is this machine's swarmd.
+pub const DEFAULT: &str = "default";
+
+/// How to reach a cluster.
+#[derive(Clone, Debug, Default, Deserialize, PartialEq, Serialize)]
+#[serde(rename_all = "kebab-case")]
+pub struct Context {
+    /// As in `-H`.
+    pub host: String,
+    /// As in `--cert-path`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cert_path: Option<PathBuf>,
+}
+
+/// The contents of the file.
+#[derive(Debug, Default, Deserialize, Serialize)]
+#[serde(default)]
+pub struct Contexts {
+    /// The context that `swarm context use` has selected.
+    pub current: Option<String>,
+    /// All contexts except [`DEFAULT`], by name.
+    pub contexts: BTreeMap<String, Context>,
+}
+
+fn path() -> Option<PathBuf> {
+    let configured = std::env::var_os("XDG_CONFIG_HOME").map(PathBuf::from);
+    let dir = configured.filter(|dir| dir.is_absolute());
+    Some(
+        dir.or_else(|| Some(std::env::home_dir()?.join(".config")))?
+            .join("swarm/contexts.json"),
+    )
+}
+
+impl Contexts {
+    /// Reads the file, if there is one.
+    pub fn load() -> Result<Self, String> {
+        let Some(path) = path().filter(|path| path.exists()) else {
+            return Ok(Self::default());
+        };
+        let text = crate::flag_values::text_file(&path)?;
+        serde_json::from_str(&text).map_err(|error| {
+            format!(
+                "{} is invalid: {error}; correct or delete it",
+                path.display()
+            )
+        })
+    }
+
+    /// Replaces the file atomically.
+    pub fn save(&self) -> Result<(), String> {
+        let path = path().ok_or("cannot store contexts: HOME is not set")?;
+        let path = path.canonicalize().unwrap_or(path);
+        let write = || -> io::Result<()> {
+            let dir = path.parent().unwrap_or(Path::new("/"));
+            std::fs::create_dir_all(dir)?;
+            let mut file = tempfile::NamedTempFile::new_in(dir)?;
+            writeln!(file, "{}", serde_json::to_string_pretty(self)?)?;
+            file.as_file().sync_all()?;
+            file.persist(&path)?;
+            Ok(())
+        };
+        write().map_err(|error| format!("cannot write {}: {error}", path.display()))
+    }
+
+    /// Returns the name of the context that applies if no flag selects one.
+    pub fn active(&self) -> String {
+        let variable = std::env::var("SWARM_CONTEXT")
+            .ok()
+            .filter(|it| !it.is_empty());
+        variable
+            .or(self.current.clone())
+            .unwrap_or_else(|| DEFAULT.to_owned())
+    }
+
+    /// Returns a context by its name; `None` is the built-in one.
+    pub fn get(&self, name: &str) -> Result<Option<&Context>, String> {
+        match self.contexts.get(name) {
+            None if name != DEFAULT => Err(format!(
+                "context {name:?} does not exist: see `swarm context ls`"
+            )),
+            found => Ok(found),
+        }
+    }
+}

@@ -1,0 +1,119 @@
+//! `swarm image …`: the images that are stored in the cluster.
+
+use std::collections::BTreeMap;
+
+use serde_json::json;
+use swarm_proto::v1::{ClusterImage, ListImagesRequest, ListNodesRequest, RemoveImageRequest};
+
+use super::push::Push;
+use crate::daemon::Daemon;
+use crate::failure::{Failure, Result};
+use crate::output::list::{self, Columns, Format, Row};
+use crate::output::{self, human, short};
+
+const COLUMNS: Columns = &[
+    ("Name", "NAME"),
+    ("ID", "DIGEST"),
+    ("PushedSince", "PUSHED"),
+    ("Size", "SIZE"),
+    ("InUse", "IN USE"),
+    ("Nodes", "NODES"),
+];
+
+/// The commands for the cluster's images.
+#[derive(clap::Subcommand, Debug)]
+pub enum Command {
+    Push(Push),
+    /// List the images that are stored in the cluster (`swarm images` lists those on this node)
+    #[command(alias = "list")]
+    Ls {
+        #[command(flatten)]
+        format: Format,
+    },
+    /// Remove one or more unused images from the cluster
+    #[command(alias = "remove")]
+    Rm {
+        /// NAME[:TAG] for all its versions, or NAME@DIGEST for one
+        #[arg(required = true, value_name = "IMAGE")]
+        pushed: Vec<String>,
+    },
+}
+
+/// Runs the subcommand.
+pub async fn run(command: Command, daemon: &Daemon) -> Result {
+    match command {
+        Command::Push(flags) => flags.run(daemon).await,
+        Command::Ls { format } => ls(&format, daemon).await,
+        Command::Rm { pushed } => {
+            let mut errors = Vec::new();
+            for image in pushed {
+                match daemon
+                    .images()
+                    .remove_image(RemoveImageRequest { image })
+                    .await
+                {
+                    Ok(response) => output::lines(response.into_inner().removed)?,
+                    Err(status) => errors.extend(Failure::from(status).text()),
+                }
+            }
+            list::finish(&errors)
+        }
+    }
+}
+
+async fn ls(format: &Format, daemon: &Daemon) -> Result {
+    let found = daemon.images().list_images(ListImagesRequest {}).await?;
+    let images = found.into_inner().images;
+    if format.quiet {
+        return output::lines(
+            images
+                .iter()
+                .map(|it| format!("{}@{}", it.short_name(), it.digest)),
+        );
+    }
+    // A user who may not list the nodes sees their IDs.
+    let nodes = daemon
+        .nodes(ListNodesRequest::default())
+        .await
+        .unwrap_or_default();
+    let hosts = nodes
+        .iter()
+        .map(|node| (node.id.as_str(), node.hostname()))
+        .collect();
+    let rows: Vec<Row> = images.iter().map(|image| row(image, &hosts)).collect();
+    list::show(format, COLUMNS, &rows)
+}
+
+fn row(image: &ClusterImage, hosts: &BTreeMap<&str, &str>) -> Row {
+    let nodes = image
+        .holders()
+        .map(|id| hosts.get(id).copied().unwrap_or(id));
+    let mut nodes: Vec<&str> = nodes.collect();
+    nodes.sort_unstable();
+    let (platform, is_used) = (
+        image.platform.clone().unwrap_or_default(),
+        image.unused_since.is_none(),
+    );
+    Row::new([
+        ("Name", image.short_name().to_owned()),
+        (
+            "ID",
+            short(image.digest.trim_start_matches("sha256:")).to_owned(),
+        ),
+        ("Digest", image.digest.clone()),
+        (
+            "Platform",
+            format!("{}/{}", platform.os, platform.architecture),
+        ),
+        ("PushedAt", human::rfc3339(image.pushed_at.as_ref())),
+        (
+            "PushedSince",
+            human::ago(image.pushed_at.as_ref(), human::now()),
+        ),
+        ("Size", human::show_bytes(image.size_bytes)),
+        ("Nodes", nodes.join(",")),
+    ])
+    .with("InUse", json!(is_used))
+    .displayed_as("InUse", if is_used { "yes" } else { "no" }.to_owned())
+    .with_labels(image.labels.clone())
+}

@@ -1,0 +1,156 @@
+//! The steps that make one machine a node.
+
+use std::fs::File;
+use std::path::Path;
+use std::process::Stdio;
+
+use swarm_proto::v1::{
+    GetJoinTokensRequest, InfoResponse, InitRequest, JoinClusterRequest, LocalState, NodeRole,
+};
+
+use super::facts::{self, Facts};
+use crate::daemon::Daemon;
+use crate::engine::Target;
+use crate::failure::{Failure, Result};
+use crate::output::{self, activity, human};
+use crate::ssh::{self, Destination};
+
+const INSTALL: &str = include_str!("install.sh");
+const START: &str = include_str!("start.sh");
+
+/// A machine that is reached by SSH.
+pub struct Machine {
+    pub name: Destination,
+    pub facts: Facts,
+    /// Its swarmd, if that runs.
+    pub daemon: Option<(Daemon, InfoResponse)>,
+}
+
+impl Machine {
+    /// Connects to a machine and collects its facts. Changes nothing.
+    pub async fn examine(name: Destination) -> Result<Self> {
+        let started = human::now().as_secs();
+        // The first connection may ask about the host key.
+        let text = activity::hidden(ssh::run(&name, facts::SCRIPT, Stdio::null())).await;
+        let text = text.map_err(|cause| format!("{name}: {cause}"))?;
+        let facts = Facts::parse(&text, &(started..=human::now().as_secs()));
+        let mut machine = Self {
+            name,
+            facts,
+            daemon: None,
+        };
+        if machine.facts.is_running {
+            machine.connect().await?;
+        }
+        Ok(machine)
+    }
+
+    async fn connect(&mut self) -> Result {
+        let daemon = Daemon::connect(&Target::by_ssh(&self.name)).await?;
+        let info = daemon
+            .info()
+            .await
+            .map_err(|failure| self.failed(&failure))?;
+        self.daemon = Some((daemon, info));
+        Ok(())
+    }
+
+    /// Returns what its swarmd reports, if the machine belongs to a cluster.
+    pub fn membership(&self) -> Option<&InfoResponse> {
+        let info = self.daemon.as_ref().map(|(_, info)| info);
+        info.filter(|info| info.state() != LocalState::Inactive)
+    }
+
+    /// Prefixes a message with the machine's name.
+    pub fn about(&self, text: &str) -> String {
+        format!("{}: {text}", self.name)
+    }
+
+    fn failed(&self, failure: &Failure) -> Failure {
+        self.about(&failure.text().unwrap_or_default()).into()
+    }
+
+    /// Installs `archive`, if there is one, and starts swarmd unless it runs.
+    pub async fn prepare(&mut self, archive: Option<&Path>) -> Result {
+        if let Some(path) = archive {
+            let file =
+                File::open(path).map_err(|error| format!("open {}: {error}", path.display()))?;
+            let installed = ssh::run(&self.name, INSTALL, file.into()).await;
+            installed.map_err(|cause| self.about(&format!("cannot install swarm: {cause}")))?;
+            output::line(&self.about("installed swarm in /usr/local"))?;
+        }
+        if self.daemon.is_none() {
+            let text = ssh::run(&self.name, START, Stdio::null()).await;
+            let text = text.map_err(|cause| self.about(&cause))?;
+            for warning in text
+                .lines()
+                .filter_map(|line| line.strip_prefix("warning="))
+            {
+                output::warn(&format!("WARNING: {}", self.about(warning)));
+            }
+            self.connect().await?;
+            output::line(&self.about("started swarmd"))?;
+        }
+        Ok(())
+    }
+
+    /// Joins the cluster of `manager` in `role`, or creates a cluster if there is none. Returns the
+    /// machine's swarmd.
+    pub async fn enter(
+        &self,
+        manager: Option<&Daemon>,
+        role: NodeRole,
+        advertise: &str,
+    ) -> Result<Daemon> {
+        let (daemon, _) = self
+            .daemon
+            .as_ref()
+            .ok_or_else(|| self.about("swarmd is not running"))?;
+        let attempt = async |advertise_addr: String| -> Result {
+            let Some(manager) = manager else {
+                let request = InitRequest {
+                    advertise_addr,
+                    ..InitRequest::default()
+                };
+                return Ok(daemon.local().init(request).await.map(drop)?);
+            };
+            let tokens = manager
+                .control()
+                .get_join_tokens(GetJoinTokensRequest {})
+                .await?
+                .into_inner();
+            let request = JoinClusterRequest {
+                token: match role {
+                    NodeRole::Manager => tokens.manager,
+                    NodeRole::Worker => tokens.worker,
+                },
+                remotes: vec![manager.info().await?.advertise_addr],
+                advertise_addr,
+                ..JoinClusterRequest::default()
+            };
+            Ok(daemon.local().join(request).await.map(drop)?)
+        };
+        let is_ambiguous = |failure: &Failure| {
+            failure
+                .text()
+                .is_some_and(|it| it.contains("multiple addresses"))
+        };
+        let mut entered = attempt(advertise.to_owned()).await;
+        // Through a tunnel, SSH reaches the machine at an address that other nodes cannot use.
+        let is_usable = self
+            .facts
+            .address
+            .parse()
+            .is_ok_and(|it: std::net::IpAddr| !it.is_loopback());
+        if advertise.is_empty() && is_usable && entered.as_ref().is_err_and(is_ambiguous) {
+            let text = format!(
+                "has several addresses, and advertises {}",
+                self.facts.address
+            );
+            output::warn(&self.about(&text));
+            entered = attempt(self.facts.address.clone()).await;
+        }
+        entered.map_err(|failure| self.failed(&failure))?;
+        Ok(daemon.clone())
+    }
+}

@@ -1,0 +1,88 @@
+//! The `ImageTransfer` gRPC service: users [`push`] images to the cluster, and managers read blobs
+//! from this node to [`relay`] them to another.
+
+mod push;
+pub(crate) mod relay;
+mod upload;
+
+use std::sync::Arc;
+
+use futures::TryStreamExt as _;
+use futures::stream::BoxStream;
+use swarm_identity::principal_of;
+use swarm_image::ImageService;
+use swarm_proto::v1::image_transfer_server::{ImageTransfer, ImageTransferServer};
+use swarm_proto::v1::{BlobChunk, PushRequest, PushResponse, ReadBlobRequest};
+use swarm_runtime::Runtime;
+use swarm_store::Consensus as _;
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Request, Response, Status, Streaming};
+
+use self::push::Push;
+use crate::node::{Node, runtime_status};
+use crate::router::ManagerSlot;
+
+pub(crate) struct Service {
+    node: Arc<Node>,
+    slot: ManagerSlot,
+}
+
+pub(crate) fn service(node: &Arc<Node>, slot: ManagerSlot) -> ImageTransferServer<Service> {
+    let node = Arc::clone(node);
+    ImageTransferServer::new(Service { node, slot })
+}
+
+fn images_of(runtime: &dyn Runtime) -> Result<&ImageService, Status> {
+    let missing = || Status::unimplemented("this node has no image store");
+    runtime.image_service().ok_or_else(missing)
+}
+
+#[tonic::async_trait]
+impl ImageTransfer for Service {
+    type PushStream = ReceiverStream<Result<PushResponse, Status>>;
+
+    async fn push(
+        &self,
+        request: Request<Streaming<PushRequest>>,
+    ) -> Result<Response<Self::PushStream>, Status> {
+        let (user, (responses, stream)) = (principal_of(&request), mpsc::channel(4));
+        let push = self.node.query_manager(|running| Push {
+            user,
+            node_id: running.node_id(),
+            control: running.manager().control().clone(),
+            store: Arc::clone(running.raft().store()),
+            changed: running.manager().asset_changes().subscribe(),
+            relay: running.relay().clone(),
+            responses: responses.clone(),
+        });
+        let not_a_manager = || Status::unavailable(self.slot.unavailable_reason());
+        let (push, runtime) = (push.await.ok_or_else(not_a_manager)?, self.node.runtime());
+        tokio::spawn(async move {
+            let pushing = async { push.run(images_of(&*runtime)?, request.into_inner()).await };
+            tokio::select! {
+                () = responses.closed() => {}
+                last = pushing => drop(responses.send(last).await),
+            }
+        });
+        Ok(Response::new(ReceiverStream::new(stream)))
+    }
+
+    type ReadBlobStream = BoxStream<'static, Result<BlobChunk, Status>>;
+
+    async fn read_blob(
+        &self,
+        request: Request<ReadBlobRequest>,
+    ) -> Result<Response<Self::ReadBlobStream>, Status> {
+        let ReadBlobRequest { blob, wait } = request.into_inner();
+        let (blob, runtime) = (blob.unwrap_or_default(), self.node.runtime());
+        let found = images_of(&*runtime)?.read_blob(&blob.image, &blob.digest, blob.offset, wait);
+        let found = found.await.map_err(|error| runtime_status(&error.into()))?;
+        let chunks = found.ok_or_else(|| Status::not_found("it does not have the blob"))?;
+        let chunks = chunks.map_ok(|data| BlobChunk {
+            data,
+            ..BlobChunk::default()
+        });
+        Ok(Response::new(Box::pin(chunks.map_err(Status::data_loss))))
+    }
+}

@@ -1,0 +1,179 @@
+//! One push: stores the image on this manager, records it, and waits for its second copy.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use sha2::{Digest as _, Sha256};
+use swarm_identity::Principal;
+use swarm_image::ImageService;
+use swarm_manager::Relay;
+use swarm_manager::control::Control;
+use swarm_manager::images::sources::Source;
+use swarm_manager::images::upkeep::{self, COPIES};
+use swarm_proto::NodeId;
+use swarm_proto::image::ImageRef;
+use swarm_proto::v1::push_response::Message;
+use swarm_proto::v1::{
+    ClusterImage, PushHead, PushRequest, PushResponse, PushedImage, push_request,
+};
+use swarm_store::{State, Store};
+use tokio::sync::watch;
+use tokio::time::{Instant, timeout, timeout_at};
+use tonic::{Status, Streaming};
+
+use super::upload::{Client, Responses, Upload};
+use crate::node::runtime_status;
+use crate::timing::{IMAGE_COPY_TIMEOUT, REQUEST_TIMEOUT};
+
+pub(super) struct Push {
+    pub user: Arc<Principal>,
+    pub node_id: NodeId,
+    pub control: Control,
+    pub store: Arc<Store>,
+    /// Notifies of changes to the image's record.
+    pub changed: watch::Receiver<()>,
+    pub relay: Relay,
+    pub responses: Responses,
+}
+
+impl Push {
+    /// Returns the last response.
+    pub async fn run(
+        mut self,
+        images: &ImageService,
+        mut requests: Streaming<PushRequest>,
+    ) -> Result<PushResponse, Status> {
+        let first = timeout(REQUEST_TIMEOUT, requests.message()).await;
+        let first = first.unwrap_or(Ok(None))?.and_then(|it| it.message);
+        let Some(push_request::Message::Head(head)) = first else {
+            return Err(Status::invalid_argument("a push must begin with its head"));
+        };
+        let mut image = self.describe(&head)?;
+        let state = self.control.admit_image(&image).await?;
+        // Knowing the digest of another team's layer proves no right to it.
+        let rights = &self.user.rights;
+        let visible = || state.images().filter(|it| rights.cover(&it.labels));
+        let only_from =
+            (rights.are_limited()).then(|| visible().map(|it| it.reference()).collect());
+        let upload = Upload {
+            manifest: (head.manifest, image.digest.clone()),
+            elsewhere: self.blobs_elsewhere(&state, visible()).into(),
+            relay: self.relay.clone(),
+            client: Arc::new(tokio::sync::Mutex::new(Client {
+                requests,
+                responses: self.responses.clone(),
+                is_sending: false,
+            })),
+        };
+        // Nothing protects the image from garbage collection before the node has seen its record.
+        let _hold = images.hold().await;
+        let reference = image.reference();
+        let received = images.receive(&reference, Arc::new(upload), only_from.as_ref());
+        let received = received
+            .await
+            .map_err(|error| runtime_status(&error.into()))?;
+        (image.platform, image.volumes) = (Some(received.platform), received.volumes);
+        (image.blobs, image.size_bytes) = (received.blobs, received.size);
+        let id = self
+            .control
+            .record_image(Arc::clone(&self.user), image)
+            .await?;
+        let message = Some(Message::Pushed(self.await_copies(&id).await?));
+        Ok(PushResponse { message })
+    }
+
+    fn describe(&self, head: &PushHead) -> Result<ClusterImage, Status> {
+        let name =
+            ImageRef::parse(&head.name).map_err(|it| Status::invalid_argument(it.to_string()))?;
+        if name.digest().is_some() {
+            return Err(Status::invalid_argument(
+                "push the image under a tag, not a digest",
+            ));
+        }
+        let mut labels = head.labels.clone();
+        labels.extend(self.user.rights.labels.clone());
+        Ok(ClusterImage {
+            name: name.whole(),
+            digest: format!("sha256:{}", hex::encode(Sha256::digest(&head.manifest))),
+            labels,
+            ..ClusterImage::default()
+        })
+    }
+
+    /// Returns another node for each blob of `images`.
+    fn blobs_elsewhere<'a>(
+        &self,
+        state: &State,
+        images: impl Iterator<Item = &'a Arc<ClusterImage>>,
+    ) -> BTreeMap<String, Source> {
+        let mut sources = BTreeMap::new();
+        for image in images {
+            let nodes = image.holders().filter(|id| **id != *self.node_id);
+            let mut nodes = nodes.filter_map(|id| state.node(id));
+            if let Some(node) = nodes.find(|node| upkeep::is_reachable(node)) {
+                let source = Source {
+                    node_id: node.id.clone(),
+                    image: image.reference(),
+                    wait: false,
+                };
+                sources.extend(
+                    image
+                        .blobs
+                        .iter()
+                        .map(|blob| (blob.clone(), source.clone())),
+                );
+            }
+        }
+        sources
+    }
+
+    /// Waits until the image is on enough nodes, or no further node can take it.
+    async fn await_copies(&mut self, id: &str) -> Result<PushedImage, Status> {
+        let (deadline, mut announced) = (Instant::now() + IMAGE_COPY_TIMEOUT, BTreeSet::new());
+        loop {
+            self.changed.mark_unchanged();
+            let state = self.store.state();
+            let removed = || Status::aborted("the image was removed during the push");
+            let mut image = ClusterImage::clone(state.image(id).ok_or_else(removed)?);
+            // Include the nodes that the leader is about to choose.
+            upkeep::place(&state, &mut image);
+            let pending = (image.copies.iter()).filter(|(_, it)| !it.stored && it.error.is_empty());
+            let pending = pending.filter_map(|(id, _)| state.node(id));
+            let pending: Vec<_> = pending.filter(|node| upkeep::is_reachable(node)).collect();
+            let is_safe = image.holders().count() >= COPIES;
+            if is_safe || pending.is_empty() || deadline <= Instant::now() {
+                return outcome(&state, &image);
+            }
+            for node in pending {
+                if node.id != *self.node_id && announced.insert(node.id.clone()) {
+                    let message = Some(Message::CopyingTo(node.hostname().to_owned()));
+                    let _ = self.responses.send(Ok(PushResponse { message })).await;
+                }
+            }
+            if let Ok(Err(_)) = timeout_at(deadline, self.changed.changed()).await {
+                return Err(Status::unavailable("the manager is stopping"));
+            }
+        }
+    }
+}
+
+fn outcome(state: &State, image: &ClusterImage) -> Result<PushedImage, Status> {
+    let host = |id: &str| state.node(id).map_or(id, |it| it.hostname()).to_owned();
+    let nodes: Vec<String> = image.holders().map(host).collect();
+    let failed = image.copies.iter().filter(|(_, it)| !it.error.is_empty());
+    let mut warnings: Vec<String> = failed
+        .map(|(id, copy)| format!("{} cannot store the image: {}", host(id), copy.error))
+        .collect();
+    if nodes.len() < COPIES && state.nodes().nth(1).is_some() {
+        warnings.push("the image has no second copy yet: see `swarm status`".to_owned());
+    }
+    if image.copies.values().all(|copy| !copy.error.is_empty()) {
+        return Err(Status::unavailable(warnings.join("; ")));
+    }
+    Ok(PushedImage {
+        image: format!("{}@{}", image.short_name(), image.digest),
+        platform: image.platform.clone(),
+        nodes,
+        warnings,
+    })
+}

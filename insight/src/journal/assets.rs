@@ -1,0 +1,37 @@
+//! Describes the changes of certificates and of the cluster's images. Pure.
+
+use swarm_proto::v1::{Certificate, ClusterImage};
+use swarm_store::State;
+
+use crate::display;
+
+/// Returns the action and its detail.
+pub(super) fn of_certificate(
+    old: Option<&Certificate>,
+    new: &Certificate,
+) -> Option<(String, String)> {
+    let blank = Certificate::default();
+    let old = old.unwrap_or(&blank);
+    let (action, detail) = match (&new.issued, &new.failure) {
+        (Some(issued), _) if old.issued != new.issued => {
+            ("issue", format!("valid until {}", issued.not_after?))
+        }
+        (_, Some(failure)) if old.failure != new.failure => ("fail", failure.cause.clone()),
+        _ => ("order", String::new()),
+    };
+    Some((action.to_owned(), detail))
+}
+
+/// Returns the action and its detail, unless only the cluster's own bookkeeping has changed.
+pub(super) fn of_image(
+    state: &State,
+    old: Option<&ClusterImage>,
+    new: &ClusterImage,
+) -> Option<(String, String)> {
+    let Some(old) = old.filter(|old| old.push_index == new.push_index) else {
+        return Some(("push".to_owned(), new.digest.clone()));
+    };
+    let hosts: Vec<&str> = new.holders().map(|id| display::host(state, id)).collect();
+    let has_moved = !old.holders().eq(new.holders());
+    has_moved.then(|| ("update".to_owned(), format!("kept on {}", hosts.join(", "))))
+}

@@ -1,0 +1,139 @@
+//! Requests for the images that are stored in the cluster: record, list and remove.
+
+use std::sync::Arc;
+
+use swarm_identity::Principal;
+use swarm_proto::id::random_id;
+use swarm_proto::image::ImageRef;
+use swarm_proto::level::IMAGES;
+use swarm_proto::v1::cluster_images_server::{ClusterImages, ClusterImagesServer};
+use swarm_proto::v1::{
+    ClusterImage, ListImagesRequest, ListImagesResponse, ObjectKind, RemoveImageRequest,
+    RemoveImageResponse, object,
+};
+use swarm_proto::validate::text;
+use swarm_store::State;
+use tonic::{Request, Response, Status};
+
+use super::{Control, bounded, create, error, remove, update};
+use crate::clock::timestamp;
+use crate::images::{self, upkeep};
+
+/// Maximum number of images in a cluster.
+const IMAGES_MAX: usize = 5000;
+
+impl Control {
+    /// Returns the gRPC service that lists and removes the cluster's images.
+    pub(crate) fn cluster_images(&self) -> ClusterImagesServer<Self> {
+        ClusterImagesServer::new(self.clone())
+    }
+
+    /// Checks that `image` could be recorded, before its content is sent. Returns the current state.
+    ///
+    /// # Errors
+    /// Fails without a quorum, if a manager is too old, or if a limit is exceeded.
+    pub async fn admit_image(&self, image: &ClusterImage) -> Result<Arc<State>, Status> {
+        text::labels("label", &image.labels).map_err(error::invalid)?;
+        let state = self.state().await?;
+        state.allows(IMAGES).map_err(Status::failed_precondition)?;
+        if state.images().count() >= IMAGES_MAX {
+            return Err(Status::resource_exhausted(format!(
+                "a cluster can store at most {IMAGES_MAX} images: remove some with `swarm image rm`"
+            )));
+        }
+        Ok(state)
+    }
+
+    /// Records that `user` has pushed `image`, whose content is on this node. Returns the record's ID.
+    ///
+    /// # Errors
+    /// Fails if the write does.
+    pub async fn record_image(
+        &self,
+        user: Arc<Principal>,
+        mut image: ClusterImage,
+    ) -> Result<String, Status> {
+        image.pushed_by = Some(user.rights.clone());
+        image.pushed_at = Some(timestamp((self.clock)()));
+        let control = Self {
+            principal: Some(user),
+            ..self.clone()
+        };
+        let decide = |state: &State| {
+            let old = state.images().find(|old| {
+                (&old.name, &old.digest, &old.labels, &old.pushed_by)
+                    == (&image.name, &image.digest, &image.labels, &image.pushed_by)
+            });
+            let mut new = ClusterImage {
+                id: old.map_or_else(random_id, |old| old.id.clone()),
+                meta: old.and_then(|old| old.meta),
+                copies: old.map(|old| old.copies.clone()).unwrap_or_default(),
+                push_index: state.index(),
+                ..image.clone()
+            };
+            // The earlier copies may all be lost, and failed ones may succeed now.
+            new.copies.retain(|_, copy| copy.error.is_empty());
+            new.copies.entry(self.node_id.to_string()).or_default();
+            upkeep::place(state, &mut new);
+            let (id, new) = (new.id.clone(), object::Object::ClusterImage(new));
+            let action = if old.is_some() {
+                update(new)
+            } else {
+                create(new)
+            };
+            Ok((vec![vec![action]], id))
+        };
+        control.write_decided(|| async {}, decide).await
+    }
+}
+
+#[tonic::async_trait]
+impl ClusterImages for Control {
+    async fn list_images(
+        &self,
+        request: Request<ListImagesRequest>,
+    ) -> Result<Response<ListImagesResponse>, Status> {
+        let state = self.seen_by(&request).state().await?;
+        let shown = state.images().map(|image| ClusterImage {
+            blobs: Vec::new(),
+            ..ClusterImage::clone(image)
+        });
+        let mut images: Vec<ClusterImage> = shown.collect();
+        images.sort_by_key(|image| std::cmp::Reverse(image.push_index));
+        bounded(ListImagesResponse { images }).map(Response::new)
+    }
+
+    async fn remove_image(
+        &self,
+        request: Request<RemoveImageRequest>,
+    ) -> Result<Response<RemoveImageResponse>, Status> {
+        let control = self.changed_by(&request);
+        let name = &request.get_ref().image;
+        let named = ImageRef::parse(name).map_err(|it| Status::invalid_argument(it.to_string()))?;
+        let (state, rights) = (control.state().await?, control.rights());
+        let found = (state.images()).filter(|it| it.is_named(&named) && rights.cover(&it.labels));
+        let (users, mut actions, mut removed) = (images::users(&state), Vec::new(), Vec::new());
+        for image in found {
+            let reference = format!("{}@{}", image.short_name(), image.digest);
+            if let Some(user) = users.get(image.digest.as_str()) {
+                let user = if rights.are_limited() {
+                    "a service"
+                } else {
+                    user
+                };
+                return Err(Status::failed_precondition(format!(
+                    "{reference} is the current or an earlier image of {user}; it is removed by itself once nothing names it"
+                )));
+            }
+            actions.push(remove(ObjectKind::ClusterImage, &image.id, 0));
+            removed.push(reference);
+        }
+        if actions.is_empty() {
+            return Err(Status::not_found(format!(
+                "the cluster stores no image {name}: see `swarm image ls`"
+            )));
+        }
+        control.write(actions).await?;
+        Ok(Response::new(RemoveImageResponse { removed }))
+    }
+}

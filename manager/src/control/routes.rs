@@ -1,0 +1,148 @@
+//! Checks a service's routes against the rest of the cluster before the write.
+//!
+//! The state machine enforces that a route belongs to only one service
+//! (`manager/store/src/draft/routes.rs`).
+
+use swarm_identity::host_certificate;
+use swarm_proto::level::ROUTES;
+use swarm_proto::v1::{Route, ServiceSpec};
+use swarm_store::State;
+use tonic::Status;
+
+use super::ignored::HOST_NETWORK;
+use crate::certificates::secret_named;
+
+/// Maximum number of routes in a cluster. Every node holds all their certificates in memory.
+const CLUSTER_ROUTES_MAX: usize = 2000;
+
+/// Gives the routes of `spec` their stored form, and checks that the cluster can serve them. `old`
+/// is the service's current spec.
+pub(super) fn resolve(
+    state: &State,
+    old: Option<&ServiceSpec>,
+    spec: &mut ServiceSpec,
+) -> Result<(), Status> {
+    if spec.routes.take_if(|list| list.routes.is_empty()).is_some() || spec.routes.is_none() {
+        return Ok(());
+    }
+    state.allows(ROUTES).map_err(Status::failed_precondition)?;
+    let mut hosts = spec.task.iter().flat_map(|task| &task.host);
+    if hosts.any(|host| host.network_mode == HOST_NETWORK) {
+        return Err(Status::invalid_argument(
+            "a service with host networking cannot have routes",
+        ));
+    }
+    let added = (spec.routes().len()).saturating_sub(old.map_or(0, |old| old.routes().len()));
+    if added > 0 && state.routes().count() + added > CLUSTER_ROUTES_MAX {
+        return Err(Status::resource_exhausted(format!(
+            "a cluster can have at most {CLUSTER_ROUTES_MAX} routes"
+        )));
+    }
+    for route in spec.routes().iter().filter(|it| !it.tls_secret.is_empty()) {
+        let secret = secret_named(state, &route.tls_secret).and_then(|it| it.spec.as_ref());
+        let missing = || Status::not_found(format!("secret {} not found", route.tls_secret));
+        check_certificate(route, &secret.ok_or_else(missing)?.data)?;
+    }
+    Ok(())
+}
+
+/// Rejects new data for the secret `id` if a route could not take its certificate from it.
+pub(super) fn check_new_certificate(state: &State, id: &str, data: &[u8]) -> Result<(), Status> {
+    let name = state.secret(id).map(|secret| secret.name());
+    let mut users = (state.routes()).filter(|(_, route)| Some(&*route.tls_secret) == name);
+    users.try_for_each(|(_, route)| check_certificate(route, data))
+}
+
+fn check_certificate(route: &Route, pem: &[u8]) -> Result<(), Status> {
+    let checked = host_certificate::check(pem, &route.host).map(drop);
+    checked.map_err(|why| Status::invalid_argument(format!("secret {} {why}", route.tls_secret)))
+}
+
+#[cfg(test)]
+mod tests {
+    use swarm_proto::v1::{
+        EndpointSpec, PortConfig, RemoveServiceRequest, Routes, Service, UpdateServiceRequest,
+    };
+
+    use super::super::testing::{Fixture, service_spec};
+    use super::*;
+
+    fn routed(name: &str, address: &str) -> ServiceSpec {
+        let route = Route {
+            port: 80,
+            ..Route::at(address)
+        };
+        ServiceSpec {
+            routes: Some(vec![route].into()),
+            ..service_spec(name)
+        }
+    }
+
+    async fn refusal(fixture: &Fixture, spec: ServiceSpec) -> String {
+        let refused = fixture.create_service(spec).await.unwrap_err();
+        refused.message().to_owned()
+    }
+
+    #[tokio::test]
+    async fn a_route_belongs_to_one_service() {
+        let fixture = Fixture::new();
+        let web = fixture.create_service(routed("web", "a.example")).await;
+        assert_ne!(web.unwrap().endpoint.unwrap().ingress_network, "");
+        let taken = refusal(&fixture, routed("other", "a.example")).await;
+        assert!(taken.contains("belongs to service 'web'"), "{taken}");
+        let api = fixture.create_service(routed("api", "a.example/api")).await;
+        api.unwrap();
+    }
+
+    #[tokio::test]
+    async fn routes_and_published_web_ports_exclude_each_other() {
+        let fixture = Fixture::new();
+        let port = PortConfig {
+            published_port: 443,
+            target_port: 443,
+            ..PortConfig::default()
+        };
+        let proxy = ServiceSpec {
+            endpoint: Some(EndpointSpec {
+                ports: vec![port],
+                ..EndpointSpec::default()
+            }),
+            ..service_spec("proxy")
+        };
+        let id = fixture.create_service(proxy.clone()).await.unwrap().id;
+        let blocked = refusal(&fixture, routed("web", "a.example")).await;
+        assert!(blocked.contains("service 'proxy' publishes"), "{blocked}");
+        let request = RemoveServiceRequest { r#ref: id };
+        fixture.control.remove_service(request).await.unwrap();
+        let web = fixture.create_service(routed("web", "a.example")).await;
+        web.unwrap();
+        for address in ["", "0.0.0.0", "::"] {
+            let mut proxy = proxy.clone();
+            proxy.endpoint.as_mut().unwrap().ports[0].address = address.to_owned();
+            assert!(refusal(&fixture, proxy).await.contains("needed for routes"));
+        }
+    }
+
+    #[tokio::test]
+    async fn an_update_without_the_field_keeps_the_routes_and_an_empty_list_removes_them() {
+        let fixture = Fixture::new();
+        let update = async |old: Service, routes| {
+            let request = UpdateServiceRequest {
+                version: old.version(),
+                service_id: old.id,
+                spec: Some(ServiceSpec {
+                    routes,
+                    ..service_spec("web")
+                }),
+            };
+            let updated = fixture.control.update_service(request).await;
+            updated.unwrap().into_inner()
+        };
+        let web = fixture.create_service(routed("web", "a.example")).await;
+        let kept = update(web.unwrap(), None).await;
+        assert_eq!(kept.spec.as_ref().unwrap().routes().len(), 1);
+        let removed = update(kept, Some(Routes::default())).await;
+        assert_eq!(removed.spec.unwrap().routes, None);
+        assert_eq!(removed.endpoint.unwrap().ingress_network, "");
+    }
+}

@@ -1,0 +1,61 @@
+//! The images that users push to the cluster: which one a name means, and who uses it. Pure.
+//!
+//! The managers store only a record of each image. [`upkeep`] chooses the nodes that keep its
+//! content, and [`sources`] those from which another node gets it.
+
+pub mod sources;
+#[cfg(test)]
+mod tests;
+pub mod upkeep;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use swarm_proto::image::ImageRef;
+use swarm_proto::v1::{ClusterImage, PersonRole, Rights, ServiceSpec};
+use swarm_store::State;
+
+/// Returns the image that `named` means for a user with `rights`.
+///
+/// A digest names content, so any image in the user's access scope matches. A tag matches only what
+/// users with at least the same rights have pushed. Otherwise a deployer could push "nginx:latest",
+/// and have an admin's next deployment run it.
+#[must_use]
+pub fn resolve<'a>(
+    state: &'a State,
+    rights: &Rights,
+    named: &ImageRef,
+) -> Option<&'a Arc<ClusterImage>> {
+    let is_trusted = |image: &ClusterImage| {
+        image.pushed_by.as_ref().is_some_and(|pusher| {
+            pusher.include(PersonRole::Admin)
+                || (!rights.include(PersonRole::Admin) && pusher.cover(&rights.labels))
+        })
+    };
+    let found = (state.images()).filter(|it| it.is_named(named) && rights.cover(&it.labels));
+    let found = found.filter(|image| named.digest().is_some() || is_trusted(image));
+    found.max_by_key(|image| image.push_index)
+}
+
+/// Returns the digest of the spec's image, if that is one of the cluster's.
+#[must_use]
+pub fn digest_in_cluster(spec: &ServiceSpec) -> Option<&str> {
+    let container = spec.task.as_ref()?.container.as_ref()?;
+    let (_, digest) = container.image.rsplit_once('@')?;
+    container.image_in_cluster.then_some(digest)
+}
+
+/// Returns a service or stack for the digest of each image that a spec or a history names.
+#[must_use]
+pub fn users(state: &State) -> BTreeMap<&str, String> {
+    let mut users = BTreeMap::new();
+    for revision in state.stack_revisions() {
+        let digests = revision.specs().filter_map(digest_in_cluster);
+        users.extend(digests.map(|digest| (digest, format!("stack {}", revision.stack))));
+    }
+    for service in state.services() {
+        let digests = service.specs().filter_map(digest_in_cluster);
+        users.extend(digests.map(|digest| (digest, format!("service {}", service.name()))));
+    }
+    users
+}

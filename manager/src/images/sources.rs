@@ -1,0 +1,98 @@
+//! Chooses the nodes from which a node gets the blobs of an image. Pure.
+//!
+//! No record says which node has which layer. A node has an image if it must keep it, or if one of
+//! its tasks with that image got past the pull.
+
+use std::collections::BTreeSet;
+use std::hash::{DefaultHasher, Hash as _, Hasher as _};
+
+use swarm_proto::task_state::is_terminal;
+use swarm_proto::v1::{ContainerSpec, Task, TaskState};
+use swarm_store::State;
+
+use super::upkeep::is_reachable;
+
+/// Maximum number of nodes that are asked because of their tasks.
+const TASK_NODES_MAX: usize = 3;
+
+/// A node to ask for a blob.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Source {
+    /// The node's ID.
+    pub node_id: String,
+    /// The reference under which it has the image.
+    pub image: String,
+    /// Whether it is still pulling the image.
+    pub wait: bool,
+}
+
+fn container(task: &Task) -> Option<&ContainerSpec> {
+    task.spec.as_ref()?.container.as_ref()
+}
+
+fn rank(seed: &str, node_id: &str) -> u64 {
+    let mut hasher = DefaultHasher::new();
+    (seed, node_id).hash(&mut hasher);
+    hasher.finish()
+}
+
+/// Returns the nodes that `node_id` may ask for the blobs of `image`, best first. Returns `None` if
+/// the node was not assigned that image.
+#[must_use]
+pub fn of(state: &State, node_id: &str, image: &str) -> Option<Vec<Source>> {
+    let live = (state.tasks_on_node(node_id)).filter(|task| !is_terminal(task.state()));
+    let own = live
+        .filter_map(|task| container(task))
+        .filter(|it| it.image == image);
+    let keeps =
+        (state.images()).any(|it| it.copies.contains_key(node_id) && it.reference() == image);
+    let in_cluster = own
+        .map(|it| it.image_in_cluster)
+        .chain(keeps.then_some(true))
+        .max()?;
+
+    let architecture = |id: &str| {
+        let platform = state.node(id)?.description.as_ref()?.platform.as_ref();
+        Some(&platform?.architecture)
+    };
+    let is_usable = |id: &str| id != node_id && state.node(id).is_some_and(|it| is_reachable(it));
+    let (mut have, mut pulling) = (BTreeSet::new(), BTreeSet::new());
+    for task in state.tasks() {
+        let other = task.node_id.as_str();
+        if container(task).is_none_or(|it| it.image != image || it.image_in_cluster != in_cluster)
+            || !is_usable(other)
+            || architecture(other) != architecture(node_id)
+        {
+            continue;
+        }
+        let now = task.state();
+        if task.running_since.is_some() || (now >= TaskState::Ready && !is_terminal(now)) {
+            have.insert(other);
+        } else if !is_terminal(now) && task.desired_state() <= TaskState::Running {
+            pulling.insert(other);
+        }
+    }
+    let source = |id: &str, image: &str, wait| Source {
+        node_id: id.to_owned(),
+        image: image.to_owned(),
+        wait,
+    };
+    let mut sources: Vec<Source> = have.iter().map(|id| source(id, image, false)).collect();
+    // Each node prefers other sources, which spreads the load.
+    sources.sort_by_key(|it| rank(node_id, &it.node_id));
+    sources.truncate(TASK_NODES_MAX);
+    if in_cluster {
+        let digest = image.rsplit('@').next();
+        for record in state.images().filter(|it| Some(&*it.digest) == digest) {
+            // A copy that is not reported yet is that of the push, or fails quickly.
+            let keepers = record.copies.keys().filter(|id| is_usable(id));
+            sources.extend(keepers.map(|id| source(id, &record.reference(), false)));
+        }
+    } else {
+        // One node downloads for all. The order must not depend on the image: two nodes would wait
+        // for each other while they pull two images with a common layer.
+        let first = pulling.first().filter(|id| **id < node_id);
+        sources.extend(first.map(|id| source(id, image, true)));
+    }
+    Some(sources)
+}

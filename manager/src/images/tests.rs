@@ -1,0 +1,172 @@
+use std::time::Duration;
+
+use swarm_proto::level::LEVEL;
+use swarm_proto::v1::{
+    ContainerSpec, ImageCopy, NodeState, ObjectKind, StoreAction, Task, TaskSpec, TaskState,
+};
+use swarm_store::testing::{
+    create, node, observe, remove, report, service, task, transaction, update,
+};
+
+use super::*;
+
+const HOUR: Duration = Duration::from_secs(3600);
+
+fn after(state: &State, actions: impl IntoIterator<Item = StoreAction>) -> State {
+    let applied = state.apply(state.index() + 1, &transaction(actions));
+    applied.unwrap().state
+}
+
+/// Returns a cluster with the ready nodes n1 to n4.
+fn cluster() -> State {
+    (1..=4).fold(State::default(), |state, number| {
+        let id = format!("n{number}");
+        let mut node = node(&id, "192.0.2.1");
+        node.description.get_or_insert_default().feature_level = LEVEL;
+        after(&state, [create(node), observe(&id, NodeState::Ready)])
+    })
+}
+
+fn rights(role: PersonRole, team: &str) -> Rights {
+    let label = (!team.is_empty()).then(|| ("team".to_owned(), team.to_owned()));
+    Rights {
+        role: role.into(),
+        labels: label.into_iter().collect(),
+    }
+}
+
+/// Returns version `number` of "app:1", stored on `nodes`.
+fn image(number: u64, pusher: &Rights, nodes: &[&str]) -> ClusterImage {
+    let stored = ImageCopy {
+        stored: true,
+        ..ImageCopy::default()
+    };
+    ClusterImage {
+        id: format!("i{number}"),
+        name: "docker.io/library/app:1".into(),
+        digest: format!("sha256:{number:064}"),
+        labels: pusher.labels.clone(),
+        pushed_by: Some(pusher.clone()),
+        push_index: number,
+        copies: (nodes.iter().map(|id| ((*id).to_owned(), stored.clone()))).collect(),
+        ..ClusterImage::default()
+    }
+}
+
+fn spec(image: &str, image_in_cluster: bool) -> TaskSpec {
+    TaskSpec {
+        container: Some(ContainerSpec {
+            image: image.to_owned(),
+            image_in_cluster,
+            ..ContainerSpec::default()
+        }),
+        ..TaskSpec::default()
+    }
+}
+
+/// Adds a service with a task on each of `nodes`; a task has the ID of its node.
+fn with_tasks(state: &State, spec: &TaskSpec, nodes: &[&str]) -> State {
+    let mut web = service("web", "web", &[]);
+    web.spec.as_mut().unwrap().task = Some(spec.clone().into());
+    let tasks = nodes.iter().map(|id| {
+        create(Task {
+            node_id: (*id).to_owned(),
+            spec: Some(spec.clone().into()),
+            ..task(id, "web", &[])
+        })
+    });
+    after(&after(state, [create(web)]), tasks)
+}
+
+fn settled(state: &State, now: Duration) -> State {
+    match upkeep::plan(state, now).0 {
+        actions if actions.is_empty() => state.clone(),
+        actions => after(state, actions),
+    }
+}
+
+#[test]
+fn a_tag_never_resolves_to_the_push_of_a_user_with_fewer_rights() {
+    let admin = rights(PersonRole::Admin, "");
+    let [anyone, shop, blog] = ["", "shop", "blog"].map(|team| rights(PersonRole::Deploy, team));
+    let pushes = [
+        image(1, &admin, &[]),
+        image(2, &anyone, &[]),
+        image(3, &shop, &[]),
+    ];
+    let by_digest = pushes[2].reference();
+    let state = after(&cluster(), pushes.map(create));
+    let found = |rights: &Rights, name: &str| {
+        resolve(&state, rights, &ImageRef::parse(name).unwrap()).map(|image| image.push_index)
+    };
+    let users = [&admin, &anyone, &shop, &blog];
+    assert_eq!(
+        users.map(|it| found(it, "app:1")),
+        [Some(1), Some(2), Some(3), None]
+    );
+    assert_eq!(
+        users.map(|it| found(it, &by_digest)),
+        [Some(3), Some(3), Some(3), None]
+    );
+}
+
+#[test]
+fn a_lost_copy_is_replaced_and_dropped_only_once_its_replacement_is_stored() {
+    let first = image(1, &Rights::default(), &["n1", "n2"]);
+    let state = after(&cluster(), [create(first), observe("n2", NodeState::Down)]);
+    let state = settled(&state, HOUR);
+    let mut record = ClusterImage::clone(state.image("i1").unwrap());
+    assert_eq!(Vec::from_iter(record.copies.keys()), ["n1", "n2", "n3"]);
+    assert_eq!(upkeep::plan(&state, HOUR).0, []);
+
+    record.copies.get_mut("n3").unwrap().error = "the disk is full".into();
+    let state = settled(&after(&state, [update(record)]), HOUR);
+    let mut record = ClusterImage::clone(state.image("i1").unwrap());
+    record.copies.get_mut("n4").unwrap().stored = true;
+    let state = settled(&after(&state, [update(record)]), HOUR);
+    assert_eq!(
+        Vec::from_iter(state.image("i1").unwrap().copies.keys()),
+        ["n1", "n4"]
+    );
+}
+
+#[test]
+fn an_image_expires_only_while_nothing_names_it() {
+    let [old, new] = [1, 2].map(|number| image(number, &Rights::default(), &["n1", "n2"]));
+    let used = spec(&old.reference(), true);
+    let state = with_tasks(&after(&cluster(), [create(old), create(new)]), &used, &[]);
+    let left = |state: &State, hours: u32| {
+        let later = settled(&settled(state, HOUR), HOUR * (1 + hours));
+        Vec::from_iter(later.images().map(|image| image.push_index))
+    };
+    assert_eq!((left(&state, 1), left(&state, 1000)), (vec![1, 2], vec![1]));
+    let state = after(&state, [remove(ObjectKind::Service, "web")]);
+    assert_eq!((left(&state, 1), left(&state, 1000)), (vec![2], vec![]));
+}
+
+#[test]
+fn one_node_downloads_for_all_and_only_assigned_nodes_get_blobs() {
+    let nodes = ["n1", "n2", "n3"];
+    let state = with_tasks(&cluster(), &spec("app:1", false), &nodes);
+    assert_eq!(sources::of(&state, "n4", "app:1"), None);
+    assert_eq!(sources::of(&state, "n1", "other:1"), None);
+    let asked = nodes.map(|id| sources::of(&state, id, "app:1").unwrap());
+    let first = nodes[asked.iter().position(Vec::is_empty).unwrap()];
+    let waits = asked.iter().flatten();
+    assert_eq!(waits.filter(|it| it.wait && it.node_id == first).count(), 2);
+
+    let state = after(&state, [report("n2", TaskState::Running, 1)]);
+    let best = &sources::of(&state, "n1", "app:1").unwrap()[0];
+    assert_eq!((&*best.node_id, best.wait), ("n2", false));
+}
+
+#[test]
+fn a_digest_alone_does_not_lead_to_the_nodes_that_keep_an_image() {
+    let record = image(1, &Rights::default(), &["n1", "n2"]);
+    let reference = record.reference();
+    let state = after(&cluster(), [create(record)]);
+    for (is_permitted, count) in [(true, 2), (false, 0)] {
+        let state = with_tasks(&state, &spec(&reference, is_permitted), &["n3"]);
+        assert_eq!(sources::of(&state, "n3", &reference).unwrap().len(), count);
+    }
+}

@@ -1,0 +1,134 @@
+//! Keeps each of the cluster's images on two nodes, and removes those that are no longer used.
+
+use std::cmp::Reverse;
+use std::time::Duration;
+
+use swarm_proto::level::IMAGES;
+use swarm_proto::v1::{
+    ClusterImage, ImageCopy, Node, NodeAvailability, NodeState, ObjectKind, StoreAction, object,
+};
+use swarm_store::State;
+use tokio::sync::watch;
+use tokio::time::Instant;
+
+use crate::clock::{since_epoch, timestamp};
+use crate::control::{remove, update};
+use crate::leader::{LoopContext, sleep_until};
+
+/// Number of nodes that keep each image.
+pub const COPIES: usize = 2;
+/// How long an image is kept that nothing names.
+const UNUSED_TTL: Duration = Duration::from_secs(7 * 24 * 3600);
+/// The same, if its tag has moved to another image.
+const SUPERSEDED_TTL: Duration = Duration::from_secs(3600);
+
+/// Whether a copy on this node counts. A drained node may be about to leave.
+#[must_use]
+pub fn can_keep(node: &Node) -> bool {
+    is_reachable(node)
+        && (node.spec.iter()).all(|spec| spec.availability() != NodeAvailability::Drain)
+}
+
+/// Whether the node can send and receive images now.
+#[must_use]
+pub fn is_reachable(node: &Node) -> bool {
+    (node.status.as_ref()).is_some_and(|status| status.state() == NodeState::Ready)
+        && (node.description.as_ref()).is_some_and(|known| known.feature_level >= IMAGES)
+}
+
+/// Adds nodes to the image's copies until enough have it or are getting it. Drops the others only
+/// once enough have it.
+pub fn place(state: &State, image: &mut ClusterImage) {
+    let counts = |id: &str| state.node(id).is_some_and(|node| can_keep(node));
+    image.copies.retain(|id, _| state.node(id).is_some());
+    let safe = image.holders().filter(|id| counts(id)).take(COPIES);
+    let safe: Vec<String> = safe.map(str::to_owned).collect();
+    if safe.len() == COPIES {
+        return image.copies.retain(|id, _| safe.contains(id));
+    }
+    let copies = image.copies.iter();
+    let expected = (copies.filter(|(id, copy)| counts(id) && copy.error.is_empty())).count();
+    let free =
+        (state.nodes()).filter(|node| can_keep(node) && !image.copies.contains_key(&node.id));
+    let mut free: Vec<&str> = free.map(|node| node.id.as_str()).collect();
+    if expected >= COPIES {
+        return;
+    }
+    // Prefer a node that has most of the layers, and then one that keeps few images.
+    free.sort_by_cached_key(|id| {
+        let kept = || state.images().filter(|it| it.copies.contains_key(*id));
+        let shared = |other: &ClusterImage| {
+            let same = other.blobs.iter().zip(&image.blobs);
+            same.take_while(|(one, other)| one == other).count()
+        };
+        (
+            Reverse(kept().map(|it| shared(it)).max().unwrap_or(0)),
+            kept().count(),
+        )
+    });
+    let chosen = free.into_iter().take(COPIES - expected);
+    (image.copies).extend(chosen.map(|id| (id.to_owned(), ImageCopy::default())));
+}
+
+/// Returns the changes that are due, and the time since the Unix epoch at which the next one is.
+pub(super) fn plan(state: &State, now: Duration) -> (Vec<StoreAction>, Option<Duration>) {
+    let (mut actions, mut next) = (Vec::new(), None::<Duration>);
+    if state.images().next().is_none() {
+        return (actions, next);
+    }
+    let users = super::users(state);
+    for old in state.images() {
+        let mut new = ClusterImage::clone(old);
+        new.unused_since = match users.contains_key(old.digest.as_str()) {
+            true => None,
+            false => old.unused_since.or(Some(timestamp(now))),
+        };
+        if let Some(since) = &new.unused_since {
+            let end = since_epoch(since) + time_to_live(state, old);
+            if end <= now {
+                actions.push(remove(ObjectKind::ClusterImage, &old.id, old.version()));
+                continue;
+            }
+            next = Some(next.map_or(end, |next| next.min(end)));
+        }
+        place(state, &mut new);
+        if new != **old {
+            actions.push(update(object::Object::ClusterImage(new)));
+        }
+    }
+    (actions, next)
+}
+
+fn time_to_live(state: &State, image: &ClusterImage) -> Duration {
+    let is_superseded = state.images().any(|other| {
+        other.push_index > image.push_index
+            && (&other.name, &other.labels, &other.pushed_by)
+                == (&image.name, &image.labels, &image.pushed_by)
+    });
+    if is_superseded {
+        SUPERSEDED_TTL
+    } else {
+        UNUSED_TTL
+    }
+}
+
+/// Runs until the Raft term ends.
+pub(crate) async fn run(context: LoopContext, mut changed: watch::Receiver<()>) {
+    loop {
+        changed.mark_unchanged();
+        let now = context.now();
+        let (actions, next) = plan(&context.consensus.store().state(), now);
+        let groups = actions.into_iter().map(|action| vec![action]).collect();
+        if let Some(error) = context.propose_groups(groups).await.failed {
+            match context.settle(&error).await {
+                true => continue,
+                false => return,
+            }
+        }
+        tokio::select! {
+            () = context.cancel.cancelled() => return,
+            () = sleep_until(next.map(|at| Instant::now() + at.saturating_sub(now))) => {}
+            woken = changed.changed() => if woken.is_err() { return },
+        }
+    }
+}

@@ -1,0 +1,115 @@
+//! Images that are pushed to the cluster, and layers that nodes get from each other.
+
+use anyhow::{Result, ensure};
+use swarm_tests::cluster::{Cluster, busybox, nginx};
+use swarm_tests::lab::host_dir;
+
+use crate::support::Commands as _;
+
+/// Writes `own.tar`: busybox with a layer that holds `/version`. Leaves no image on the node.
+pub(crate) fn write_archive(cluster: &Cluster, name: &str, version: &str) -> Result<String> {
+    let (dir, base) = (
+        host_dir("h1").join("image").display().to_string(),
+        busybox(),
+    );
+    let script = format!(
+        r#"if [ ! -d {dir} ]; then mkdir {dir}; swarm pull -q {base}; swarm save {base} | tar -xC {dir}; swarm rmi {base}; fi
+        cd {dir}; rm -rf own; mkdir own; echo {version} >own/version; tar -C own -cf own/layer.tar version
+        jq --arg id sha256:$(sha256sum <own/layer.tar | cut -c-64) '.rootfs.diff_ids += [$id] | del(.history)' \
+            $(jq -r '.[0].Config' manifest.json) >own/config.json
+        jq '[.[0] | {{Config: "config.json", RepoTags: ["{name}"], Layers: (.Layers + ["layer.tar"])}}]' manifest.json >own/manifest.json
+        tar -czf own.tar $(jq -r '.[0].Layers[]' manifest.json) -C own manifest.json config.json layer.tar"#
+    );
+    cluster.script("h1", &script)?;
+    Ok(format!("{dir}/own.tar"))
+}
+
+fn holders(cluster: &Cluster, via: &str) -> Result<Vec<String>> {
+    let nodes = cluster.script(via, "swarm image ls --format '{{.Nodes}}' | head -n 1")?;
+    Ok(nodes.split(',').map(str::to_owned).collect())
+}
+
+#[test]
+fn a_pushed_image_runs_everywhere_and_survives_the_loss_of_nodes() -> Result<()> {
+    let mut cluster = Cluster::up(4, 3)?;
+    let archive = write_archive(&cluster, "own:1", "one")?;
+    let push = format!("image push {archive}");
+    let (_, pushed) = cluster.try_cli_merged("h1", &push)?;
+    ensure!(
+        pushed.contains("Sent 2 of 2 layers") && pushed.contains("own:1@sha256:"),
+        "{pushed}"
+    );
+    ensure!(holders(&cluster, "h1")?.len() == 2);
+    cluster.cli_fails("h4", &push, "manager")?;
+
+    // Another manager takes the base layer from the nodes that have it.
+    write_archive(&cluster, "own:1", "two")?;
+    let (_, pushed) = cluster.try_cli_merged("h3", &push)?;
+    ensure!(pushed.contains("Sent 1 of 2 layers"), "{pushed}");
+
+    let (lost, survivor) = ("h3", "h1");
+    let create = format!("--init --constraint node.hostname=={lost} own:1 sleep 600");
+    cluster.create_service(survivor, "own", 1, &create)?;
+    cluster.cli_fails(survivor, "image rm own:1", "own")?;
+    cluster.power_off(lost)?;
+    let update = format!(
+        "service update -d --constraint-rm node.hostname=={lost} --constraint-add node.hostname==h4 own"
+    );
+    cluster.wait_script(survivor, &format!("swarm {update}"))?;
+    cluster.wait_script("h4", "swarm exec own.1 cat /version | grep -x two")?;
+    let copies = format!(
+        "swarm image ls --format '{{{{.Nodes}}}}' | head -n 1 | tr , '\\n' | grep -vc {lost} | grep -x '[23]'"
+    );
+    cluster.wait_script(survivor, &copies)?;
+
+    cluster.cli(survivor, "service rm own")?;
+    cluster.power_on(lost)?;
+    cluster.wait_script(survivor, "swarm image rm own:1")?;
+    ensure!(cluster.cli(survivor, "image ls -q")?.is_empty());
+    Ok(())
+}
+
+#[test]
+fn docker_deploys_a_pushed_image_by_its_tag() -> Result<()> {
+    let cluster = Cluster::up(2, 1)?;
+    let archive = write_archive(&cluster, "own:1", "one")?;
+    cluster.script(
+        "h1",
+        &format!("swarm image push --tag team/other - <{archive}"),
+    )?;
+    cluster.script(
+        "h1",
+        "docker service create -d --name own --init --mode global team/other sleep 600",
+    )?;
+    cluster.wait_running("h1", "own", 2)?;
+    let (_, warned) = cluster.try_cli_merged("h1", "service create -d --replicas 0 team/other")?;
+    ensure!(warned.contains("to use the registry's"), "{warned}");
+    cluster.cli_fails("h1", "image push /etc/passwd", "archive")?;
+    cluster.cli_fails("h1", "image push missing.tar", "No such file")?;
+    Ok(())
+}
+
+#[test]
+fn a_rollout_downloads_each_layer_from_the_registry_once() -> Result<()> {
+    let cluster = Cluster::up(4, 1)?;
+    let sent = || -> Result<u64> {
+        let count = cluster
+            .in_switch("nft -j list counter ip count registry | jq '.nftables[1].counter.bytes'")?;
+        Ok(count.trim().parse()?)
+    };
+    cluster.in_switch("nft 'add table ip count; add counter ip count registry; add chain ip count out { type filter hook output priority 0; }; add rule ip count out tcp sport 5000 counter name registry'")?;
+    cluster.create_service("h1", "web", 4, &format!("--mode global {}", nginx()))?;
+    let rollout = sent()?;
+    let one = format!(
+        r#"url=http://{}/v2/nginx
+        curl -fsS -H 'Accept: application/vnd.oci.image.manifest.v1+json,application/vnd.docker.distribution.manifest.v2+json' \
+            $url/manifests/latest | jq '[.layers[].size] | add'"#,
+        swarm_tests::lab::REGISTRY
+    );
+    let image: u64 = cluster.script("h1", &one)?.parse()?;
+    ensure!(
+        (image..image * 3 / 2).contains(&rollout),
+        "{rollout} bytes for an image of {image}"
+    );
+    Ok(())
+}

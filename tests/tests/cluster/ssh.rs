@@ -1,0 +1,149 @@
+//! `node add` and `-H ssh://` against hosts that have only `sshd`. The host h4 is the user's laptop.
+
+use anyhow::{Context as _, Result, ensure};
+use swarm_tests::acme_ca::Ca;
+use swarm_tests::cluster::busybox;
+use swarm_tests::engine::Engine;
+use swarm_tests::machines::Machines;
+use swarm_tests::visitor::Visitor;
+
+use crate::support::Commands as _;
+use crate::tutorial::{LAPTOP, TUTORIAL, commands};
+
+#[test]
+fn the_tutorial_leads_from_fresh_machines_to_an_https_site() -> Result<()> {
+    let mut lab = Machines::up()?;
+    let ca = Ca::start(&lab.cluster, "h2", 86_400)?;
+    let docker = Engine::start(&lab.cluster, "h4")?;
+    docker.docker(&["pull", &busybox()])?;
+    docker.docker(&["tag", &busybox(), "busybox"])?;
+    lab.env += &format!(
+        "; export DOCKER_HOST=unix://{} CURL_CA_BUNDLE={}",
+        docker.socket().display(),
+        ca.root()
+    );
+    let file = TUTORIAL
+        .split("```yaml\n")
+        .nth(1)
+        .and_then(|rest| rest.split("```").next());
+    std::fs::write(
+        format!("{}/compose.yaml", lab.dir),
+        file.context("no Compose file")?,
+    )?;
+    let steps: Vec<_> = commands(TUTORIAL)?
+        .into_iter()
+        .filter(|(host, _)| *host == LAPTOP)
+        .map(|it| it.1)
+        .collect();
+    let deploy = *steps
+        .iter()
+        .find(|step| step.contains("stack deploy"))
+        .context("no deployment")?;
+    let mut output = String::new();
+    for step in &steps {
+        if *step == deploy {
+            lab.run(&format!(
+                "swarm -H ssh://root@a.example cluster update {}",
+                ca.flags()
+            ))?;
+        }
+        output = lab.run(step)?;
+    }
+    ensure!(output.ends_with("Hello"), "{output}");
+    lab.prints(
+        "swarm -H ssh://b.example node ls | grep -cE 'Ready.*(Leader|Reachable)'",
+        "3",
+    )?;
+    lab.prints(deploy, "Nothing to change.")?;
+
+    // A changed file costs one layer, and no request.
+    let visitor = Visitor::start(&lab.cluster, "h4", "h3", &ca.root())?;
+    lab.run("echo Again >site/index.html")?;
+    lab.prints(&deploy.replace(" -c", " --detach=false -c"), "Sent 1 of ")?;
+    lab.prints("curl -fsS https://shop.example", "Again")?;
+    ensure!(visitor.stop()? == "1 2");
+
+    // The names of failed builds and missing files are reported.
+    lab.prints(
+        &format!("echo BAD >site/Dockerfile; ! {deploy}"),
+        "services.web.build: `docker build` failed",
+    )?;
+    lab.prints(&format!("rm -r site; ! {deploy}"), "--no-build")?;
+    lab.prints(
+        &deploy.replace(" -c", " --no-build -c"),
+        "Nothing to change.",
+    )?;
+    lab.prints(
+        "! swarm -H ssh://a.example image push absent",
+        "`docker save` failed",
+    )?;
+    Ok(())
+}
+
+#[test]
+fn node_add_checks_first_and_changes_nothing_the_second_time() -> Result<()> {
+    let lab = Machines::up()?;
+    let add = "swarm node add root@a.example b.example";
+    lab.prints(
+        "! swarm -H ssh://a.example info",
+        "swarm is not installed there",
+    )?;
+    lab.prints("! swarm node add a.example:23", "check that sshd runs")?;
+    lab.prints("! swarm node add a.example root@a.example", "listed twice")?;
+    lab.prints(
+        &format!("mv user kept; cp other user; mv user.pub kept.pub; ! {add}"),
+        "b.example: the machine refused your SSH key",
+    )?;
+    lab.run("mv kept user; mv kept.pub user.pub")?;
+    lab.cluster.script(
+        "h2",
+        "ip link add taken type vxlan id 1 dstport 4789; ip link set taken up",
+    )?;
+    lab.prints(&format!("! {add}"), "b.example: UDP port 4789 is in use")?;
+    lab.cluster.script("h1", "[ ! -e /usr/local/bin/swarmd ]")?;
+    lab.cluster.script("h2", "ip link del taken")?;
+
+    // A second address does not keep the first machine from choosing one.
+    lab.cluster
+        .script("h1", "ip addr add 192.0.2.9/24 dev eth0")?;
+    lab.prints(add, "b.example: joined the swarm as a worker")?;
+    let state = "ls -li --full-time /usr/local/bin; pgrep --ns $$ --nslist net -f '^swarmd$'";
+    let before = lab.cluster.script("h1", state)?;
+    let again = "root@a.example: is already a manager of the swarm\nb.example: is already a worker of the swarm";
+    lab.prints(&format!("{add} 2>/dev/null"), again)?;
+    lab.prints(&format!("{add} 2>/dev/null | wc -l"), "2")?;
+    ensure!(lab.cluster.script("h1", state)? == before);
+    lab.prints(
+        "! swarm node add b.example c.example",
+        "list a running manager",
+    )?;
+
+    lab.run("swarm context create prod ssh://root@a.example; swarm context use prod")?;
+    lab.prints(
+        "swarm node add --role manager c.example",
+        "joined the swarm as a manager",
+    )?;
+    lab.prints("swarm context ls", "prod *")?;
+    lab.prints(
+        "! swarm --context default node ls",
+        "unix:///run/swarm/swarm.sock",
+    )?;
+    lab.prints(
+        "! swarm node ls --socket /run/swarm/swarm.sock",
+        "unix:///run/swarm/swarm.sock",
+    )?;
+    let image = busybox();
+    lab.prints(
+        &format!("echo abc | swarm run -i --rm {image} tr a-c A-C"),
+        "ABC",
+    )?;
+    lab.prints(&format!("swarm service create -q --update-monitor 0s --init --name far --constraint node.hostname==h2 {image} sleep 600; swarm exec far.1 echo there"), "there")?;
+    lab.run("swarm context rm prod")?;
+    lab.prints("swarm context show", "default")?;
+
+    // Docker's client does not tolerate output from login scripts.
+    lab.cluster.script("h1", "rm /root/.bashrc")?;
+    lab.prints("docker -H ssh://root@a.example service ls", "far")?;
+    lab.prints("! ssh a.example docker ps", "Docker is not installed")?;
+    Ok(())
+}
