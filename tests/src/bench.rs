@@ -8,6 +8,8 @@ pub mod baseline;
 mod docker;
 mod engines;
 mod failover;
+mod first_site;
+mod https;
 mod idle;
 mod layer;
 mod leaders;
@@ -90,6 +92,16 @@ pub const PARTS: &[Part] = &[
         name: "overlay",
         about: "the overlay, in each of its kinds, against VXLAN between the bare hosts",
         run: overlay::run,
+    },
+    Part {
+        name: "https",
+        about: "requests through a route, against Traefik and nginx",
+        run: https::run,
+    },
+    Part {
+        name: "first-site",
+        about: "from fresh machines to an HTTPS site, and an update of one file",
+        run: first_site::run,
     },
     Part {
         name: "failover",
