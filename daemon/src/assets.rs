@@ -121,6 +121,7 @@ impl Follower<'_> {
             failures = if has_all { 0 } else { failures + 1 };
             tokio::select! {
                 _ = kept.changed() => {}
+                () = self.images.lost_blob() => {}
                 _ = pause(failures, &never), if !has_all => {}
             }
         }

@@ -12,7 +12,7 @@ use swarm_image_format::CHUNK_MAX;
 use swarm_proto::v1::Platform;
 use tokio::fs::File;
 use tokio::io::{AsyncReadExt as _, AsyncSeekExt as _};
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 use tokio::time::timeout;
 
 use super::ImageService;
@@ -29,6 +29,8 @@ pub(super) struct Sharing {
     peers: Mutex<Option<Arc<dyn BlobSource>>>,
     /// The image of each pull for a task that is in progress.
     pulling: watch::Sender<Vec<String>>,
+    /// Notified when a damaged blob has been discarded.
+    damaged: Arc<Notify>,
 }
 
 /// Lists a pull as in progress until it is dropped.
@@ -126,6 +128,12 @@ impl ImageService {
         Ok(())
     }
 
+    /// Returns once [`Self::read_blob`] has discarded a damaged blob, which [`Self::replicate`] can
+    /// replace. For one caller.
+    pub async fn lost_blob(&self) {
+        self.sharing.damaged.notified().await;
+    }
+
     /// Streams a blob from `offset`, if it belongs to the image that is stored under `image`. With
     /// `wait`, first waits for this node's own pull of that image.
     pub async fn read_blob(
@@ -154,6 +162,7 @@ impl ImageService {
         (file.seek(SeekFrom::Start(offset)).await).map_err(&unreadable)?;
         let reader = BlobReader {
             store: self.store.clone(),
+            damaged: Arc::clone(&self.sharing.damaged),
             digest: digest.to_owned(),
             hash: (offset == 0).then(Sha256::new),
             file,
@@ -178,6 +187,7 @@ impl ImageService {
 /// goes to another node.
 struct BlobReader {
     store: ImageStore,
+    damaged: Arc<Notify>,
     digest: String,
     /// `None` if only a part is read.
     hash: Option<Sha256>,
@@ -196,6 +206,7 @@ impl BlobReader {
         if found.is_some_and(|found| found != self.digest) {
             tracing::warn!(blob = self.digest, "discarding a damaged blob");
             self.store.discard_content(&self.digest);
+            self.damaged.notify_one();
             return Err(format!(
                 "the other node's copy of {} is damaged",
                 self.digest
