@@ -40,7 +40,10 @@ const COMMANDS: [(&str, &str); 7] = [
         "swarm push",
         "use `swarm image push`, which stores the image in the cluster",
     ),
-    ("swarm image inspect", "use `swarm inspect`"),
+    (
+        "swarm image inspect",
+        "use `swarm inspect` for an image on this node, or `swarm image ls --format json` for a pushed one",
+    ),
     ("swarm image load", "use `swarm load`"),
     ("swarm image pull", "use `swarm pull`"),
     ("swarm image save", "use `swarm save`"),

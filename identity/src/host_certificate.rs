@@ -28,7 +28,10 @@ pub fn check(pem: &[u8], host: &str) -> Result<Period, String> {
     if pem.len() > PEM_MAX {
         return Err(format!("is larger than {} KiB", PEM_MAX >> 10));
     }
-    let pem = without_bom(pem);
+    let pem = normalized(pem);
+    if String::from_utf8_lossy(&pem).contains(",ENCRYPTED") {
+        return Err("has an encrypted key; decrypt it with `openssl pkey`".to_owned());
+    }
     let chain: Vec<_> = CertificateDer::pem_slice_iter(&pem)
         .collect::<Result<_, _>>()
         .map_err(|error| format!("is not valid PEM: {error}"))?;
@@ -38,11 +41,11 @@ pub fn check(pem: &[u8], host: &str) -> Result<Period, String> {
     let invalid = |error: &dyn std::error::Error| format!("has an invalid certificate: {error}");
     let parsed = ParsedCertificate::try_from(&leaf).map_err(|error| invalid(&error))?;
     CertifiedKey::from_der(chain, key, &rustls::crypto::ring::default_provider()).map_err(
-        |error| format!("has a key that is unusable or not that of its first certificate: {error}"),
+        |error| format!("has a key that is not that of its first certificate, or is neither ECDSA, Ed25519 nor RSA of 2048 to 4096 bits: {error}"),
     )?;
     let name = ServerName::try_from(host).map_err(|error| invalid(&error))?;
     rustls::client::verify_server_name(&parsed, &name)
-        .map_err(|_| format!("has a certificate that is not for {host}"))?;
+        .map_err(|error| format!("has a certificate that is not for {host}: {error}"))?;
     let (_, leaf) = x509_parser::parse_x509_certificate(&leaf).map_err(|error| invalid(&error))?;
     let validity = leaf.validity();
     let [not_before, not_after] = [validity.not_before, validity.not_after]
@@ -53,12 +56,14 @@ pub fn check(pem: &[u8], host: &str) -> Result<Period, String> {
     })
 }
 
-/// Removes the byte order marks that files from Windows bring, also in the middle of a
-/// concatenation.
+/// Repairs a concatenation of PEM files: removes the byte order marks that files from Windows bring,
+/// and adds the line break that a file may lack at its end.
 #[must_use]
-pub fn without_bom(pem: &[u8]) -> Vec<u8> {
+pub fn normalized(pem: &[u8]) -> Vec<u8> {
     let text = String::from_utf8_lossy(pem);
-    text.replace('\u{feff}', "").into_bytes()
+    text.replace('\u{feff}', "")
+        .replace("----------BEGIN", "-----\n-----BEGIN")
+        .into_bytes()
 }
 
 #[cfg(test)]
@@ -74,7 +79,12 @@ mod tests {
     fn a_chain_and_its_key_are_accepted_in_any_order_and_from_windows() {
         let (chain, key) = pair("*.example.com");
         let windows = format!("\u{feff}{chain}\u{feff}{key}").replace('\n', "\r\n");
-        for pem in [format!("{chain}{key}"), format!("{key}{chain}"), windows] {
+        for pem in [
+            format!("{chain}{key}"),
+            format!("{key}{chain}"),
+            chain.trim_end().to_owned() + &key,
+            windows,
+        ] {
             let period = check(pem.as_bytes(), "shop.example.com").unwrap();
             assert!(period.not_before < period.not_after);
         }
@@ -84,6 +94,11 @@ mod tests {
     fn each_mistake_is_named() {
         let ((chain, key), (_, other)) = (pair("a.example"), pair("a.example"));
         for (pem, host, cause) in [
+            (
+                format!("{chain}Proc-Type: 4,ENCRYPTED"),
+                "a.example",
+                "decrypt",
+            ),
             (key.clone(), "a.example", "no PEM certificate"),
             (chain.clone(), "a.example", "private key"),
             (format!("{chain}{other}"), "a.example", "not that of"),

@@ -194,7 +194,7 @@ impl Files {
             return Ok(found.collect());
         }
         if !self.0.contains_key(Path::new("index.json")) {
-            return Err("the archive contains neither manifest.json nor index.json".into());
+            return Err("the archive contains neither manifest.json nor index.json: create it with `docker save`".into());
         }
         let index = self.document(Path::new("index.json"))?;
         let mut found: Vec<ArchivedImage> = Vec::new();

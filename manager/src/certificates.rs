@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use swarm_identity::host_certificate::without_bom;
+use swarm_identity::host_certificate::normalized;
 use swarm_proto::v1::{
     AcmeConfig, Certificate, HostCertificate, HostCertificates, ObjectKind, OrderFailure, Secret,
     Service,
@@ -63,7 +63,7 @@ pub fn secret_named<'a>(state: &'a State, name: &str) -> Option<&'a Arc<Secret>>
 pub(crate) fn served(state: &State) -> HostCertificates {
     let certificates = hosts(state).into_iter().filter_map(|(name, host)| {
         let pem = match host.secret {
-            Some(secret) => without_bom(&secret_named(state, secret)?.spec.as_ref()?.data),
+            Some(secret) => normalized(&secret_named(state, secret)?.spec.as_ref()?.data),
             None => {
                 let issued = state.certificate_of(name)?.issued.as_ref()?;
                 [&issued.chain_pem[..], &issued.key_pem].join(&b'\n')

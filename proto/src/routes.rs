@@ -110,6 +110,8 @@ fn host_problem(host: &str) -> Option<&'static str> {
     };
     if host.contains('*') {
         Some("wildcards are not supported; add a route for each name")
+    } else if host.contains(':') {
+        Some("a route has one port, that of the tasks; nodes always serve 80 and 443")
     } else if !host.is_ascii() {
         Some("write an international name in its xn-- form")
     } else if host.len() > 253 || !host.split('.').all(is_label) {

@@ -40,6 +40,12 @@ pub struct Pair<'a> {
     pub field: Field<'a>,
 }
 
+/// Whether an extension key was probably meant to be `x-routes`. Ignoring it silently would take a
+/// site offline.
+fn is_like_routes(name: &str) -> bool {
+    ["x-route", "x-routes", "x-routing"].contains(&&*name.to_ascii_lowercase())
+}
+
 impl<'a> Field<'a> {
     pub fn new(context: &'a Context<'a>, node: &'a Node, key: impl Into<String>) -> Self {
         let key = key.into();
@@ -280,6 +286,13 @@ impl<'a> Field<'a> {
         for (name, node) in map.into_iter().flatten() {
             if !name.starts_with("x-") && !known.contains(&name.as_str()) {
                 self.below(node, name).unknown(name, known);
+            } else if is_like_routes(name)
+                && !known.contains(&name.as_str())
+                && !self.key.is_empty()
+            {
+                // At the top level, it may hold an anchor.
+                self.below(node, name)
+                    .ignore("routes are listed in a service's own `x-routes`");
             }
         }
         fields

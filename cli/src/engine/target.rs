@@ -180,6 +180,11 @@ impl Target {
         let Some(host) = self.tls_host() else {
             return self.open_socket(self.docker_api()).await.map(Either::Left);
         };
+        if host.contains('@') && !host.contains("://") {
+            return Err(
+                format!("invalid host {host:?}: to connect by SSH, use ssh://{host}").into(),
+            );
+        }
         let dir = self
             .cert_path
             .clone()

@@ -69,6 +69,7 @@ mod tests {
             ("shop.example", "HOST[/PATH]:PORT"),
             ("https://shop.example", "HOST[/PATH]:PORT"),
             ("shop.example:70000", "1 to 65535"),
+            ("a.example:8080:80", "one port"),
             ("*.example:80", "wildcards"),
             ("host=a.example", "needs a port"),
             ("host=a.example/b,port=80", "path=/PATH"),

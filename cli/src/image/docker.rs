@@ -89,7 +89,7 @@ pub fn save(image: &str, dir: &Path, platform: &str, quiet: bool) -> Result<Vec<
     let message = String::from_utf8_lossy(&ended.stderr);
     match (ended.status.success(), message.trim()) {
         (false, message) if !message.is_empty() && !message.contains("broken pipe") => {
-            Err(format!("`docker save` failed: {message}"))
+            Err(format!("`docker save` failed for {image}: {message}"))
         }
         _ => bundles,
     }

@@ -154,8 +154,14 @@ pub async fn push(
     });
     let bundles = bundles.await.map_err(|error| error.to_string())??;
     let (name, bundle) = select(bundles, options.name)?;
-    if options.platform.is_none() {
-        architectures.check(&bundle.platform.architecture)?;
+    let architecture = canonical_arch(&bundle.platform.architecture);
+    let asked = options.platform.as_deref();
+    match asked.and_then(|it| it.trim_start_matches("linux/").split('/').next()) {
+        None => architectures.check(architecture)?,
+        Some(asked) if architecture.is_empty() || canonical_arch(asked) == architecture => {}
+        Some(asked) => {
+            return Err(format!("the image is for {architecture}, not for {asked}").into());
+        }
     }
     let head = PushHead {
         name,

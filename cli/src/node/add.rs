@@ -14,7 +14,7 @@ use std::path::PathBuf;
 use futures::{StreamExt as _, stream};
 use swarm_proto::defaults::DATA_PATH_PORT;
 use swarm_proto::keyword::Keyword as _;
-use swarm_proto::v1::{InfoResponse, LocalState, NodeRole};
+use swarm_proto::v1::{InfoResponse, ListNodesRequest, LocalState, NodeRole};
 
 use self::archives::Archives;
 use self::machine::Machine;
@@ -60,6 +60,7 @@ pub async fn run(flags: Add, target: &Target) -> Result {
     let mut archives = Archives::open(&flags.archive)?;
     let selected = selected_manager(target).await?;
     let mut machines = examine(&flags.machines).await?;
+    check_members(&machines, plan(&flags, &machines, selected.as_ref())?.0).await?;
     let needed = check(&flags, &machines, selected.as_ref(), &mut archives).await?;
     let prepared = machines.iter_mut().zip(&needed);
     let prepared = prepared.map(|(machine, archive)| machine.prepare(archive.as_deref()));
@@ -69,6 +70,7 @@ pub async fn run(flags: Add, target: &Target) -> Result {
     ))?;
     // A swarmd that was stopped may turn out to be a member.
     let (manager, roles) = plan(&flags, &machines, selected.as_ref())?;
+    check_members(&machines, manager).await?;
     let mut manager = manager.map(|(daemon, _)| daemon.clone());
     for (machine, role) in machines.iter().zip(roles) {
         let word = role.word();
@@ -156,6 +158,20 @@ fn plan<'a>(
     let managers = manager.map_or(0, |(_, info)| info.manager_count.max(1) as usize);
     let asked = flags.role.as_deref().and_then(NodeRole::from_word);
     Ok((manager, roles::roles(&current, managers, asked)))
+}
+
+/// Fails if a machine still takes itself for a member after `node rm`.
+async fn check_members(machines: &[Machine], manager: Option<&Manager>) -> Result {
+    let Some((daemon, _)) = manager else {
+        return Ok(());
+    };
+    let nodes = daemon.nodes(ListNodesRequest::default()).await?;
+    let is_removed = |own: &InfoResponse| nodes.iter().all(|node| node.id != own.node_id);
+    let removed = machines
+        .iter()
+        .filter(|it| it.membership().is_some_and(is_removed));
+    let text = "it was removed from the swarm: run `swarm leave --force` on it first";
+    list::finish(&Vec::from_iter(removed.map(|it| it.about(text))))
 }
 
 /// Checks the new machines. Returns for each machine the archive to install, if it needs one.

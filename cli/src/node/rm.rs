@@ -1,6 +1,8 @@
 //! `swarm node rm`
 
-use swarm_proto::v1::{ClusterVolume, RemoveNodeRequest, VolumeScope};
+use swarm_proto::v1::{
+    ClusterVolume, GetNodeRequest, ListImagesRequest, RemoveNodeRequest, VolumeScope,
+};
 
 use crate::daemon::Daemon;
 use crate::failure::Result;
@@ -22,8 +24,9 @@ pub struct Rm {
 /// Removes each node, continuing after errors.
 pub async fn run(flags: Rm, daemon: &Daemon) -> Result {
     removal::each(&flags.nodes, async |reference: String| {
-        // The list is only for the warnings, so a manager that cannot provide it is no obstacle.
+        // The lists are only for the warnings, so a manager that cannot provide them is no obstacle.
         let volumes = inventory::volumes(daemon, inventory::on_node(&reference)).await;
+        let images = only_on(daemon, &reference).await;
         let request = RemoveNodeRequest {
             r#ref: reference,
             force: flags.force,
@@ -33,9 +36,26 @@ pub async fn run(flags: Rm, daemon: &Daemon) -> Result {
         for text in volumes.filter_map(|volume| warning(volume, flags.force)) {
             output::warn(&text);
         }
+        for image in images.unwrap_or_default() {
+            output::warn(&format!(
+                "the node had the last kept copy of image {image}: push it again"
+            ));
+        }
         Ok(())
     })
     .await
+}
+
+/// Returns the pushed images in use that no other node keeps.
+async fn only_on(daemon: &Daemon, node: &str) -> Result<Vec<String>> {
+    let request = GetNodeRequest {
+        r#ref: node.to_owned(),
+    };
+    let id = daemon.control().get_node(request).await?.into_inner().id;
+    let images = daemon.images().list_images(ListImagesRequest {}).await?;
+    let images = images.into_inner().images.into_iter();
+    let last = images.filter(|it| it.unused_since.is_none() && it.holders().eq([&*id]));
+    Ok(last.map(|it| it.short_name().to_owned()).collect())
 }
 
 /// Says what happens to the slots of a volume whose node was removed; `None` if it has none.

@@ -6,7 +6,8 @@ use http::StatusCode;
 use swarm_proto::image::ImageRef;
 use swarm_proto::image_volumes;
 use swarm_proto::v1::{
-    ContainerSpec, PullPolicy, RegistryAuth, ResolveImageRequest, ResolveImageResponse, ServiceSpec,
+    ContainerSpec, ListImagesRequest, PullPolicy, RegistryAuth, ResolveImageRequest,
+    ResolveImageResponse, ServiceSpec,
 };
 use tokio::time::timeout;
 use tonic::{Code, Status};
@@ -210,6 +211,9 @@ pub async fn pin(daemon: &Daemon, spec: &mut ServiceSpec, options: Options) -> R
             })
         }
         Err(error) => {
+            if let Some(text) = pushed_instead(daemon, &image).await {
+                output::warn(&text);
+            }
             if error.code() == Code::NotFound
                 && (policy == PullPolicy::Always || is_on_no_node(daemon, &image).await)
             {
@@ -227,6 +231,22 @@ pub async fn pin(daemon: &Daemon, spec: &mut ServiceSpec, options: Options) -> R
             })
         }
     }
+}
+
+/// Names the cluster's latest image of the same repository, for a name that has not resolved.
+async fn pushed_instead(daemon: &Daemon, image: &str) -> Option<String> {
+    let repository = |name: &str| {
+        let name = ImageRef::parse(name).ok()?;
+        Some(format!("{}/{}", name.registry(), name.repository()))
+    };
+    let (wanted, mut client) = (repository(image)?, daemon.images());
+    let listed = timeout(VOLUMES_TIMEOUT, client.list_images(ListImagesRequest {})).await;
+    let mut images = listed.ok()?.ok()?.into_inner().images.into_iter();
+    let found = images.find(|it| repository(&it.name).as_ref() == Some(&wanted))?;
+    let (name, digest) = (found.short_name(), &found.digest);
+    Some(format!(
+        "the cluster has a pushed image with this name: to use it, specify {name}@{digest}"
+    ))
 }
 
 /// Appends ":latest" to an untagged image. An invalid reference is left for the manager to reject.

@@ -260,9 +260,15 @@ fn pretty(service: &Service, networks: &[String]) -> output::Text {
         out.line(&format!(" URL = https://{}", route.address()));
         out.line(&format!("  TargetPort = {}", route.port));
         out.line(&match route.tls_secret.as_str() {
-            "" => "  Certificate = ACME".to_owned(),
+            "" => "  Certificate = ACME, unless another route of the host has a secret".to_owned(),
             secret => format!("  Certificate = secret {secret}"),
         });
+        if route.max_body > 0 {
+            out.line(&format!(
+                "  MaxBody = {}",
+                output::human::show_bytes(route.max_body)
+            ));
+        }
     }
     if let Some(health) = &container.healthcheck {
         health_check(&mut out, health);

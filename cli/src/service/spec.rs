@@ -259,6 +259,12 @@ fn change_routes(spec: &mut ServiceSpec, flags: &Update) -> Result<(), String> {
     let routes = &mut spec.routes.get_or_insert_default().routes;
     for text in &flags.route_rm {
         let gone = flag_values::route(text).unwrap_or_else(|_| Route::at(text));
+        if !routes.iter().any(|old| old.has_address_of(&gone)) {
+            let address = gone.address();
+            return Err(format!(
+                "the service has no route {address}: `swarm service ls` shows its routes"
+            ));
+        }
         routes.retain(|old| !old.has_address_of(&gone));
     }
     for new in each(&flags.route_add, flag_values::route)? {

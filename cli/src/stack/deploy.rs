@@ -224,6 +224,14 @@ pub async fn run(flags: Deploy, daemon: &Daemon) -> Result {
     if flags.format.is_json(flags.dry_run) {
         return output::json(&as_json(&plan));
     }
+    let keeps_all = plan
+        .steps
+        .iter()
+        .all(|step| step.action() == StackAction::Keep);
+    if flags.dry_run && keeps_all && !builds.is_empty() {
+        plan.warnings.iter().for_each(|text| output::warn(text));
+        return output::line("Nothing to change, unless a build gives a new image.");
+    }
     show(&plan, flags.dry_run)?;
     warn_about_volumes(daemon, &plan, flags.dry_run).await;
     if flags.detach || flags.dry_run {

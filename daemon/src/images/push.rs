@@ -83,8 +83,12 @@ impl Push {
     }
 
     fn describe(&self, head: &PushHead) -> Result<ClusterImage, Status> {
-        let name =
-            ImageRef::parse(&head.name).map_err(|it| Status::invalid_argument(it.to_string()))?;
+        let name = ImageRef::parse(&head.name).map_err(|_| {
+            let name = String::from_iter(head.name.chars().take(255));
+            Status::invalid_argument(format!(
+                "invalid image name {name:?}: expected NAME[:TAG], with the name in lower case"
+            ))
+        })?;
         if name.digest().is_some() {
             return Err(Status::invalid_argument(
                 "push the image under a tag, not a digest",

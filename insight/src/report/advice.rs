@@ -37,6 +37,9 @@ pub(super) fn for_replicas(code: Code, service: &str, text: &str) -> String {
         Code::ImageNotFound => format!(
             "check the image name and tag, then run `swarm service update --image IMAGE {service}`"
         ),
+        Code::ImagePullFailed if has("no reachable node has the image") => {
+            "start a node that `swarm image ls` lists for the image, or push or build it again".to_owned()
+        }
         Code::ImagePullFailed if ["401", "403", "authori", "denied", "refuses access"].into_iter().any(has) => {
             format!(
                 "the registry denied access: run `docker login`, then `swarm service update --with-registry-auth {service}`"

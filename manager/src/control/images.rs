@@ -109,13 +109,31 @@ impl ClusterImages for Control {
     ) -> Result<Response<RemoveImageResponse>, Status> {
         let control = self.changed_by(&request);
         let name = &request.get_ref().image;
-        let named = ImageRef::parse(name).map_err(|it| Status::invalid_argument(it.to_string()))?;
+        let named = ImageRef::parse(name).ok();
+        // `image ls` shows the first digits of a digest.
+        let digits = name
+            .rsplit(['@', ':'])
+            .next()
+            .filter(|it| it.len() >= 12 && (*it == name || name.contains('@')));
+        let is_meant = |image: &ClusterImage| {
+            let hex = image.digest.trim_start_matches("sha256:");
+            named.as_ref().is_some_and(|named| image.is_named(named))
+                || digits.is_some_and(|digits| hex.starts_with(digits))
+        };
+        let is_kept_otherwise = |state: &State, image: &ClusterImage| {
+            let mut others = state
+                .images()
+                .filter(|it| it.digest == image.digest && !is_meant(it));
+            others.any(|it| it.holders().count() >= image.holders().count().max(1))
+        };
         let (state, rights) = (control.state().await?, control.rights());
-        let found = (state.images()).filter(|it| it.is_named(&named) && rights.cover(&it.labels));
+        let found = (state.images()).filter(|it| is_meant(it) && rights.cover(&it.labels));
         let (users, mut actions, mut removed) = (images::users(&state), Vec::new(), Vec::new());
         for image in found {
             let reference = format!("{}@{}", image.short_name(), image.digest);
-            if let Some(user) = users.get(image.digest.as_str()) {
+            if let Some(user) = users.get(image.digest.as_str())
+                && !is_kept_otherwise(&state, image)
+            {
                 let user = if rights.are_limited() {
                     "a service"
                 } else {

@@ -95,6 +95,11 @@ fn every_node_routes_by_host_name_and_path() -> Result<()> {
     let curl = curl(&cluster, "h2", &root)?;
     cluster.wait_script("h1", &format!("{curl} -f https://shop.example"))?;
 
+    cluster.cli_fails(
+        "h1",
+        "service update --route-rm shop.example api",
+        "no route shop.example",
+    )?;
     cluster.cli("h1", "service rm api")?;
     cluster.cli("h1", "service update -d --route-rm shop.example web")?;
     cluster.wait_script("h2", "! ss -lnt | grep -E ':(80|443) '")?;

@@ -84,6 +84,18 @@ fn docker_deploys_a_pushed_image_by_its_tag() -> Result<()> {
     cluster.wait_running("h1", "own", 2)?;
     let (_, warned) = cluster.try_cli_merged("h1", "service create -d --replicas 0 team/other")?;
     ensure!(warned.contains("to use the registry's"), "{warned}");
+    // A second tag of an image in use can be removed, but not the last one.
+    cluster.cli("h1", &format!("image push --tag wrong {archive}"))?;
+    cluster.cli("h1", "image rm wrong")?;
+    let by_digits = "swarm image rm $(swarm image ls --format '{{.ID}}')";
+    cluster.script_fails("h1", by_digits, "current or an earlier image")?;
+    let other = format!("image push --platform linux/s390x {archive}");
+    cluster.cli_fails("h1", &other, "not for s390x")?;
+    cluster.cli_fails(
+        "h1",
+        &format!("image push --tag App {archive}"),
+        "lower case",
+    )?;
     cluster.cli_fails("h1", "image push /etc/passwd", "archive")?;
     cluster.cli_fails("h1", "image push missing.tar", "No such file")?;
     Ok(())
@@ -111,5 +123,42 @@ fn a_rollout_downloads_each_layer_from_the_registry_once() -> Result<()> {
         (image..image * 3 / 2).contains(&rollout),
         "{rollout} bytes for an image of {image}"
     );
+    Ok(())
+}
+
+#[test]
+fn a_damaged_last_copy_is_no_longer_listed() -> Result<()> {
+    let cluster = Cluster::up(2, 1)?;
+    let archive = write_archive(&cluster, "own:1", "one")?;
+    cluster.cli("h1", "node update --availability drain h2")?;
+    cluster.cli("h1", &format!("image push {archive}"))?;
+    let layer = archive.replace("own.tar", "own/layer.tar");
+    let damage = format!(
+        "blob=$(find /var/lib/swarm -type f -name $(sha256sum <{layer} | cut -c-64)); printf x | dd of=$blob conv=notrunc"
+    );
+    cluster.script("h1", &damage)?;
+    ensure!(holders(&cluster, "h1")? == ["h1"]);
+    cluster.cli("h1", "node update --availability active h2")?;
+    cluster.wait_script("h1", "[ -z $(swarm image ls --format '{{.Nodes}}') ]")?;
+
+    // Another push repairs it.
+    cluster.cli("h1", &format!("image push {archive}"))?;
+    cluster.wait_output("h1", "image ls", "h1,h2")?;
+    Ok(())
+}
+
+#[test]
+fn removing_the_node_with_the_last_copy_warns() -> Result<()> {
+    let cluster = Cluster::up(3, 1)?;
+    let archive = write_archive(&cluster, "own:1", "one")?;
+    cluster.cli("h1", "node update --availability drain h1")?;
+    cluster.cli("h1", &format!("image push {archive}"))?;
+    cluster.cli("h1", "service create -d --replicas 0 own:1")?;
+    cluster.wait_script("h1", "swarm image ls | grep 'yes *h2,h3$'")?;
+    let (_, text) = cluster.try_cli_merged("h1", "node rm --force h3")?;
+    ensure!(!text.contains("copy"), "{text}");
+    cluster.wait_script("h1", "swarm image ls | grep 'yes *h2$'")?;
+    let (_, text) = cluster.try_cli_merged("h1", "node rm --force h2")?;
+    ensure!(text.contains("last kept copy of image own:1"), "{text}");
     Ok(())
 }

@@ -55,6 +55,13 @@ fn the_tutorial_leads_from_fresh_machines_to_an_https_site() -> Result<()> {
         "3",
     )?;
     lab.prints(deploy, "Nothing to change.")?;
+    let dry_run = deploy.replace(" -c compose", " --dry-run -c other");
+    lab.prints(
+        &format!("cp compose.yaml other.yaml; {dry_run}"),
+        "unless a build",
+    )?;
+    let typo = format!("sed -i s/x-routes/x-route/ other.yaml; {dry_run}");
+    lab.prints(&typo, "x-route: is ignored")?;
 
     // A changed file costs one layer, and no request.
     let visitor = Visitor::start(&lab.cluster, "h4", "h3", &ca.root())?;
@@ -138,6 +145,9 @@ fn node_add_checks_first_and_changes_nothing_the_second_time() -> Result<()> {
         "ABC",
     )?;
     lab.prints(&format!("swarm service create -q --update-monitor 0s --init --name far --constraint node.hostname==h2 {image} sleep 600; swarm exec far.1 echo there"), "there")?;
+    lab.run("swarm node demote h3; swarm node rm --force h3")?;
+    lab.prints("! swarm node add c.example", "run `swarm leave --force`")?;
+    lab.prints("! swarm -H root@a.example ps", "ssh://root@a.example")?;
     lab.run("swarm context rm prod")?;
     lab.prints("swarm context show", "default")?;
 
