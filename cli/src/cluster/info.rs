@@ -34,6 +34,12 @@ pub async fn run(flags: Info, daemon: &Daemon) -> Result {
                 && let Err(failure) = daemon.check_quorum(CLUSTER_TIMEOUT).await
             {
                 output::warn(&format!("WARNING: {}", failure.text().unwrap_or_default()));
+            } else if info.control_available
+                && let Ok(Ok(cluster)) = timeout(CLUSTER_TIMEOUT, daemon.cluster()).await
+                && let Some(acme) = cluster.spec.and_then(|spec| spec.acme)
+            {
+                output::line(&format!(" ACME Directory: {}", acme.url()))?;
+                output::line(&format!(" ACME Email: {}", acme.email))?;
             }
             Ok(())
         }

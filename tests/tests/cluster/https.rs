@@ -209,6 +209,7 @@ fn a_failed_order_shows_its_cause_in_status() -> Result<()> {
         "cluster update --acme-directory https://172.30.99.254:14000/dir",
     )?;
     cluster.wait_output("h1", "status", "--acme-ca FILE")?;
+    cluster.script("h1", "swarm info | grep 'ACME Directory: .*:14000/dir'")?;
     cluster.cli("h1", &format!("cluster update {}", ca.flags()))?;
     cluster.wait_output("h1", "status", "the CA cannot resolve typo.example")?;
     cluster.wait_output(
