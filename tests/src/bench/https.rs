@@ -129,7 +129,10 @@ tls: {{certificates: [{{certFile: {dir}/cert.pem, keyFile: {dir}/key.pem}}]}}"
 fn measure(cluster: &Cluster, port: u16, into: &mut Measured) -> Result<()> {
     let list = format!("ss -lntpH 'sport = {port}' | grep -o 'pid=[0-9]*' | cut -c5- | sort -u");
     let pids = cluster.host_sh("h1", &list)?;
-    let pids: Vec<i32> = pids.lines().map(str::parse).collect::<Result<_, _>>()?;
+    let mut pids: Vec<i32> = pids.lines().map(str::parse).collect::<Result<_, _>>()?;
+    // swarmd holds the listening socket too, but serves no request.
+    let swarmd = cluster.swarmd("h1")?.as_raw();
+    pids.retain(|pid| *pid != swarmd);
     let before = cpu_of(&pids)?;
     let load = format!("wrk -t1 -c{CONNECTIONS} -d{SECONDS}s https://shop.example:{port}/");
     let output = cluster.host_sh("h2", &load)?;
