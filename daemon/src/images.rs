@@ -1,8 +1,7 @@
 //! The `ImageTransfer` gRPC service: users [`push`] images to the cluster, and managers read blobs
-//! from this node to [`relay`] them to another.
+//! from this node to relay them to another (`blob_relay.rs`).
 
 mod push;
-pub(crate) mod relay;
 mod upload;
 
 use std::sync::Arc;

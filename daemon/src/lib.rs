@@ -9,6 +9,7 @@ mod assets;
 mod autolock;
 mod backups;
 mod beside_docker;
+mod blob_relay;
 pub mod config;
 pub mod docker;
 mod docker_events;

@@ -36,7 +36,7 @@ use crate::quorum_recovery::{self, InventoryStore};
 use crate::raft_dir::{RaftDir, Reason};
 use crate::router::ManagerSlot;
 use crate::timing::{DRAIN_TIMEOUT, LEAVE_GROUP_TIMEOUT};
-use crate::{acme, autolock, backups, docker_events, images, volume_backup};
+use crate::{acme, autolock, backups, blob_relay, docker_events, volume_backup};
 
 /// Accept backlog for priority connections (Raft and liveness traffic).
 const URGENT_CONNECTIONS: usize = 64;
@@ -233,7 +233,7 @@ impl RunningManager {
         let routes = manager
             .routes()
             .add_service(raft.service())
-            .add_service(images::relay::service(
+            .add_service(blob_relay::service(
                 Arc::clone(raft.store()),
                 manager.relay().clone(),
             ))

@@ -13,7 +13,7 @@ use swarm_proto::v1::{PushRequest, PushResponse, WantedBlob, push_request, push_
 use tokio::sync::{Mutex, OwnedMutexGuard, mpsc};
 use tonic::{Status, Streaming};
 
-use super::relay;
+use crate::blob_relay;
 
 const BROKEN_OFF: &str = "the client has broken off the upload";
 
@@ -44,7 +44,7 @@ impl BlobSource for Upload {
         }
         let source = self.elsewhere.lock().remove(digest);
         if let Some(source) = source
-            && let Ok(chunks) = relay::read(&self.relay, &source, digest, offset).await
+            && let Ok(chunks) = blob_relay::read(&self.relay, &source, digest, offset).await
         {
             let chunks = chunks.map_err(|status| status.message().to_owned());
             return Ok(Box::pin(chunks.map_ok(|chunk| chunk.data)));

@@ -28,7 +28,7 @@ pub(crate) fn service(store: Arc<Store>, relay: Relay) -> BlobRelayServer<Servic
 }
 
 /// Starts to read a blob from a node.
-pub(super) async fn read(
+pub(crate) async fn read(
     relay: &Relay,
     source: &Source,
     digest: &str,
