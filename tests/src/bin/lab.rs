@@ -61,6 +61,11 @@ enum Verb {
         /// h1, h2…
         host: String,
     },
+    /// Shut a host down cleanly, as systemd does, and boot it
+    Reboot {
+        /// h1, h2…
+        host: String,
+    },
     /// SIGSTOP to a host's swarmd
     Pause {
         /// h1, h2…
@@ -160,6 +165,7 @@ fn run(verb: Verb) -> Result<()> {
         Verb::Kill { host } => Lab::open()?.kill(&host)?,
         Verb::Stop { host } => Lab::open()?.stop(&host)?,
         Verb::Start { host } => Lab::open()?.start(&host)?,
+        Verb::Reboot { host } => Lab::open()?.reboot(&host)?,
         Verb::Pause { host } => Lab::open()?.pause(&host)?,
         Verb::Resume { host } => Lab::open()?.resume(&host)?,
         Verb::Cut {

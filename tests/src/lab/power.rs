@@ -1,4 +1,5 @@
-//! Cuts a host's power. A host with a disk of its own also loses what it has not synced.
+//! Shuts down, boots and clones hosts, and cuts their power. In a power cut, a host with a disk of
+//! its own loses what it has not synced.
 
 use std::fs::{self, File};
 use std::os::fd::AsRawFd as _;
@@ -8,12 +9,14 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 
-use super::processes::{kill_all, remove_cgroups, stop_all};
+use super::processes::{kill_all, remove_cgroups, stop_all, terminate_all};
 use super::{Lab, cgroup, host_dir, wait_until};
 
 const DATA_DIR: &str = "/var/lib/swarm";
 /// The argument of `EXT4_IOC_SHUTDOWN` that flushes neither data nor the journal.
 const NO_LOG_FLUSH: u32 = 2;
+/// Time between the SIGTERM and the SIGKILL that end a shutdown. systemd waits 90 s.
+const FINAL_SIGTERM_WAIT: Duration = Duration::from_secs(10);
 
 nix::ioctl_read!(ext4_shutdown, b'X', 125, u32);
 
@@ -82,6 +85,81 @@ impl Lab {
             self.mount_disk(host)?;
         }
         self.start(host)
+    }
+
+    /// Shuts a host down in systemd's order: `swarmd --shutdown`, swarmd, the network, all remaining
+    /// processes, the disk. [`Lab::power_on`] boots it again.
+    ///
+    /// # Errors
+    /// Fails if `swarmd --shutdown` fails, except in a release that lacks the flag.
+    pub fn shut_down(&mut self, host: &str) -> Result<()> {
+        let output = self.run(host, &["swarmd", "--shutdown"])?;
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        ensure!(
+            output.status.success() || stderr.contains("unexpected argument '--shutdown'"),
+            "swarmd --shutdown on {host}: {stderr}"
+        );
+        if self.swarmd(host).is_ok() {
+            self.stop(host)?;
+        }
+        self.on_host(host, "ip link set eth0 down")?;
+        terminate_all(self.holder(host)?, FINAL_SIGTERM_WAIT)?;
+        if disk_image(host).exists() {
+            self.on_host(host, &format!("sync -f {DATA_DIR}"))?;
+        }
+        self.power_off(host)
+    }
+
+    /// Shuts a host down cleanly and boots it.
+    ///
+    /// # Errors
+    /// Same as [`Lab::shut_down`] and [`Lab::power_on`].
+    pub fn reboot(&mut self, host: &str) -> Result<()> {
+        self.shut_down(host)?;
+        self.power_on(host)
+    }
+
+    /// Like [`Lab::power_on`], but swarmd starts on the empty mount point before the disk is mounted.
+    ///
+    /// # Errors
+    /// Also fails if the host has no disk of its own.
+    pub fn power_on_with_late_disk(&mut self, host: &str) -> Result<()> {
+        ensure!(disk_image(host).exists(), "{host} has no disk of its own");
+        fs::remove_dir_all(host_dir(host).join("lib"))?;
+        self.boot(host)?;
+        self.start(host)?;
+        self.mount_disk(host)
+    }
+
+    /// Adds a host whose disk is a snapshot of the disk of `original`, and returns its name. Its
+    /// swarmd is not started.
+    ///
+    /// # Errors
+    /// Fails if `original` has no disk of its own.
+    pub fn add_clone(&mut self, original: &str) -> Result<String> {
+        let from = disk_image(original);
+        ensure!(from.exists(), "{original} has no disk of its own");
+        let clone = self.add_host(self.hosts.len() + 1)?;
+        let (from, to) = (from.display(), disk_image(&clone));
+        let script = format!(
+            "set -e; [ $(stat -c %d {DATA_DIR}) != $(stat -c %d {from}) ]
+            trap 'fsfreeze -u {DATA_DIR}' EXIT; fsfreeze -f {DATA_DIR}; cp {from} {}",
+            to.display()
+        );
+        self.on_host(original, &script)?;
+        self.mount_disk(&clone)?;
+        Ok(clone)
+    }
+
+    /// Cuts the power of the host that [`Lab::add_clone`] has added last, and deletes it.
+    ///
+    /// # Errors
+    /// Same as [`Lab::power_off`].
+    pub fn remove_clone(&mut self, clone: &str) -> Result<()> {
+        self.power_off(clone)?;
+        self.hosts.remove(clone);
+        fs::remove_dir_all(host_dir(clone))?;
+        self.save()
     }
 
     fn mount_disk(&self, host: &str) -> Result<()> {

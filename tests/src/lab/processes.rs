@@ -240,6 +240,22 @@ pub(super) fn stop_all(holder: i32) -> Result<()> {
     Ok(())
 }
 
+/// Sends SIGTERM to every process in the holder's namespaces except the holder, and waits up to
+/// `limit` for them to exit.
+pub(super) fn terminate_all(holder: i32, limit: Duration) -> Result<()> {
+    let mut processes = processes_in(&namespaces_of(&[holder])?)?;
+    processes.remove(&holder);
+    for &pid in &processes {
+        // It may have exited.
+        let _ = kill(Pid::from_raw(pid), Signal::SIGTERM);
+    }
+    // A process may ignore the signal.
+    let _ = wait_until(limit, "the processes have ended", || {
+        Ok((!processes.iter().any(|&pid| alive(pid))).then_some(()))
+    });
+    Ok(())
+}
+
 /// Kills the holders and every process in their namespaces.
 pub(super) fn kill_all(holders: &[i32]) -> Result<()> {
     // Processes may fork while being killed, so repeat until none is left. Keep the namespaces open

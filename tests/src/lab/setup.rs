@@ -62,7 +62,8 @@ impl Lab {
         self.wait_ready(Duration::from_secs(60))
     }
 
-    fn add_host(&mut self, number: usize) -> Result<()> {
+    /// Creates and boots a host, and returns its name.
+    pub(super) fn add_host(&mut self, number: usize) -> Result<String> {
         let name = format!("h{number}");
         let dir = host_dir(&name);
         fs::create_dir_all(dir.join("etc"))?;
@@ -88,7 +89,8 @@ impl Lab {
             bin_dir: None,
         };
         self.hosts.insert(name.clone(), host);
-        self.boot(&name)
+        self.boot(&name)?;
+        Ok(name)
     }
 
     /// Creates a host's namespaces and connects it to the switch.
