@@ -402,13 +402,19 @@ impl Lab {
         Ok(())
     }
 
+    /// A command on the switch, not yet started.
+    pub(crate) fn switch_command(&self, program: &str) -> Result<Command> {
+        let mut command = Command::new(program);
+        enter(&mut command, self.switch)?;
+        Ok(command)
+    }
+
     /// Runs a script on the switch (172.30.99.254, outside the cluster) and returns its output.
     ///
     /// # Errors
     /// Fails if the script fails; the error includes its standard error.
     pub fn in_switch(&self, script: &str) -> Result<String> {
-        let mut command = Command::new("sh");
-        enter(&mut command, self.switch)?;
+        let mut command = self.switch_command("sh")?;
         let output = command.args(["-c", script]).output()?;
         ensure!(
             output.status.success(),

@@ -1,4 +1,4 @@
-//! Command line of the linearizability, false-alarm and volume tests. See `docs/internals/testing.md`.
+//! Command line of the linearizability, false-alarm and random operator tests. See `docs/internals/testing.md`.
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -54,9 +54,19 @@ enum Part {
         /// Number of operations
         #[arg(long, default_value_t = 2000)]
         steps: usize,
-        /// Random seed for the operations
-        #[arg(long, default_value_t = 1)]
-        seed: u64,
+        #[command(flatten)]
+        draw: operator::Selection,
+    },
+    /// Operate the reference application at random and check what its users see
+    App {
+        /// Number of operations
+        #[arg(long, default_value_t = 170)]
+        steps: usize,
+        #[command(flatten)]
+        draw: operator::Selection,
+        /// How many of the four hosts are managers [default: 1 for an odd seed, else 3]
+        #[arg(long)]
+        managers: Option<usize>,
     },
 }
 
@@ -107,7 +117,17 @@ fn fire(args: Args) -> Result<()> {
                 }
             }
         }
-        Some(Part::Volumes { steps, seed }) => println!("{}", operator::run(seed, steps)?),
+        Some(Part::Volumes { steps, draw }) => {
+            println!("{}", operator::volumes::run(&draw, steps)?)
+        }
+        Some(Part::App {
+            steps,
+            draw,
+            managers,
+        }) => {
+            let managers = managers.unwrap_or(if draw.seed % 2 == 1 { 1 } else { 3 });
+            println!("{}", operator::app::run(&draw, steps, managers)?);
+        }
         Some(Part::Alarms { minutes, stalled }) => {
             let mut cluster = Cluster::up(5, 3)?;
             let options = false_alarms::Options {

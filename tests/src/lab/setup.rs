@@ -3,13 +3,13 @@
 use std::fs;
 use std::os::unix::process::CommandExt as _;
 use std::path::PathBuf;
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 
-use super::processes::{enter, hold, reap_later};
+use super::processes::{hold, reap_later};
 use super::{
     Host, IMAGE_DIR, INTERRUPTED, Lab, LabConfig, REGISTRY, SUBNET, cgroup, host_dir, lab_dir,
     wait_until,
@@ -171,8 +171,7 @@ impl Lab {
 
     fn spawn_on_switch(&self, program: &str, args: &[&str]) -> Result<()> {
         let log = fs::File::create(lab_dir().join(format!("{program}.log")))?;
-        let mut command = Command::new(program);
-        enter(&mut command, self.switch)?;
+        let mut command = self.switch_command(program)?;
         let path = std::env::var("PATH").unwrap_or_default();
         command
             .args(args)

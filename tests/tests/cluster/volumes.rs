@@ -8,6 +8,7 @@ use anyhow::{Result, ensure};
 use swarm_tests::cluster::{Cluster, WAIT_TIMEOUT, busybox};
 use swarm_tests::lab::{REGISTRY, wait_until};
 use swarm_tests::load::container_pid;
+use swarm_tests::operator;
 
 use crate::support::Commands as _;
 
@@ -123,7 +124,7 @@ fn a_database_keeps_its_data_and_its_clients_over_a_restart_of_its_node() -> Res
 #[test]
 fn a_random_operator_loses_no_acknowledged_record() -> Result<()> {
     // One step of each kind. `tests/fire volumes` runs longer.
-    let summary = swarm_tests::operator::run(1, 16)?;
+    let summary = operator::volumes::run(&operator::Selection::new(1, &[]), 16)?;
     ensure!(summary.moves > 0 && summary.records > 0, "{summary}");
     Ok(())
 }

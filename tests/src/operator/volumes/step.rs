@@ -2,14 +2,12 @@
 
 use std::time::Duration;
 
+use rand::Rng as _;
 use rand::rngs::StdRng;
-use rand::seq::SliceRandom as _;
-use rand::{Rng as _, SeedableRng as _};
 
 use super::stack::Service;
-
-/// The lab's hosts. The operator works on the first, and all but the last are managers.
-pub(super) const HOSTS: [&str; 4] = ["h1", "h2", "h3", "h4"];
+use crate::operator::site::HOSTS;
+use crate::operator::steps::{Draw, pick};
 
 /// One operation, together with the repair of any fault that it causes.
 #[derive(Clone, Debug, PartialEq)]
@@ -88,9 +86,12 @@ pub(super) enum Party {
     Leader,
 }
 
-impl Step {
-    /// Returns a name for the summary.
-    pub(super) fn kind(&self) -> &'static str {
+impl Draw for Step {
+    fn choices(rng: &mut StdRng) -> Vec<(usize, Self)> {
+        choices(rng).into()
+    }
+
+    fn kind(&self) -> &'static str {
         match self {
             Self::Deploy => "deploy",
             Self::Update(_) => "update",
@@ -110,38 +111,6 @@ impl Step {
             Self::PowerCut { .. } => "power cut",
         }
     }
-}
-
-/// An endless sequence of steps: one of each kind, and then weighted draws.
-pub(super) struct Steps {
-    rng: StdRng,
-    first_round: Vec<Step>,
-}
-
-impl Steps {
-    pub(super) fn new(seed: u64) -> Self {
-        let mut rng = StdRng::seed_from_u64(seed);
-        let mut first_round: Vec<Step> = choices(&mut rng).map(|(_, step)| step).into();
-        first_round.shuffle(&mut rng);
-        Self { rng, first_round }
-    }
-}
-
-impl Iterator for Steps {
-    type Item = Step;
-
-    fn next(&mut self) -> Option<Step> {
-        self.first_round.pop().or_else(|| {
-            let mut weighted: Vec<Step> = (choices(&mut self.rng).into_iter())
-                .flat_map(|(weight, step)| std::iter::repeat_n(step, weight))
-                .collect();
-            Some(weighted.swap_remove(self.rng.random_range(0..weighted.len())))
-        })
-    }
-}
-
-fn pick<T: Copy>(rng: &mut StdRng, from: &[T]) -> T {
-    from[rng.random_range(0..from.len())]
 }
 
 /// Returns one step of each kind, with its weight.
@@ -218,13 +187,31 @@ mod tests {
     use std::collections::BTreeSet;
 
     use super::*;
+    use crate::operator::steps::Steps;
 
     #[test]
     fn a_seed_determines_the_steps_and_the_first_round_has_every_kind() {
-        let steps = |seed| Steps::new(seed).take(100).collect::<Vec<_>>();
+        let steps = |seed| {
+            Steps::<Step>::new(seed, &[])
+                .unwrap()
+                .take(100)
+                .collect::<Vec<_>>()
+        };
         assert_eq!(steps(1), steps(1));
         assert_ne!(steps(1), steps(2));
         let kinds: BTreeSet<&str> = steps(3)[..16].iter().map(Step::kind).collect();
         assert_eq!(kinds.len(), 16);
+    }
+
+    #[test]
+    fn only_the_named_kinds_are_drawn() {
+        let steps = |kind: &str| Steps::<Step>::new(1, &[kind.to_owned()]);
+        assert!(
+            steps("move")
+                .unwrap()
+                .take(20)
+                .all(|step| step.kind() == "move")
+        );
+        assert!(steps("mov").is_err());
     }
 }

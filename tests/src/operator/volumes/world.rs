@@ -2,16 +2,15 @@
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::path::PathBuf;
+use std::ops::{Deref, DerefMut};
 
 use anyhow::{Context as _, Result, ensure};
-use tempfile::TempDir;
 
 use super::ledger::Ledger;
 use super::stack::{STACK, Service, compose_file};
-use super::step::HOSTS;
-use crate::cluster::{Cluster, WAIT_TIMEOUT};
+use crate::cluster::WAIT_TIMEOUT;
 use crate::lab::wait_until;
+use crate::operator::site::{HOSTS, Site};
 
 const DISK_MEGABYTES: u64 = 1024;
 
@@ -32,55 +31,28 @@ impl Slot {
 
 /// The cluster and what the operator expects of it.
 pub(super) struct World {
-    pub(super) cluster: Cluster,
+    site: Site,
     pub(super) ledger: Ledger,
     pub(super) replicas: BTreeMap<Service, u64>,
     /// The running slots, as of the last check.
     pub(super) slots: Vec<Slot>,
     version: u64,
-    /// Files that all hosts can reach.
-    dir: TempDir,
 }
 
 impl World {
     pub(super) fn start() -> Result<Self> {
-        let mut cluster = Cluster::up(HOSTS.len(), HOSTS.len() - 1)?;
-        for host in HOSTS {
-            cluster.add_disk(host, DISK_MEGABYTES)?;
-        }
-        cluster.wait_ready(WAIT_TIMEOUT)?;
-        let dir = tempfile::tempdir()?;
+        let site = Site::start(HOSTS.len() - 1, DISK_MEGABYTES)?;
         let mut world = Self {
-            cluster,
-            ledger: Ledger(dir.path().join("acknowledged")),
+            ledger: Ledger(site.path("acknowledged")),
             replicas: BTreeMap::new(),
             slots: Vec::new(),
             version: 0,
-            dir,
+            site,
         };
         fs::create_dir(&world.ledger.0)?;
         fs::create_dir(world.path("shared"))?;
         world.check_all_slots()?;
         Ok(world)
-    }
-
-    /// Returns a path that all hosts can reach.
-    pub(super) fn path(&self, name: &str) -> PathBuf {
-        self.dir.path().join(name)
-    }
-
-    /// Runs a script on a host, with the backup passphrase set.
-    pub(super) fn sh(&self, host: &str, script: &str) -> Result<String> {
-        let limit = WAIT_TIMEOUT.as_secs() * 2;
-        let prelude = format!(
-            "set -e; export SWARM_PASSPHRASE=sesame; swarm() {{ timeout -v {limit} swarm \"$@\"; }}"
-        );
-        self.cluster.host_sh(host, &format!("{prelude}\n{script}"))
-    }
-
-    /// Repeats a script until it succeeds.
-    pub(super) fn wait_sh(&self, host: &str, script: &str) -> Result<String> {
-        wait_until(WAIT_TIMEOUT, script, || self.sh(host, script).map(Some))
     }
 
     /// Deploys a new version of the stack, without waiting for its tasks.
@@ -171,12 +143,17 @@ impl World {
         }
         Ok(slots)
     }
+}
 
-    /// Describes the cluster, for the report of a failure.
-    pub(super) fn diagnosis(&self) -> String {
-        let script = format!(
-            "exec 2>&1; swarm node ls; swarm volume ls --all-nodes; swarm stack ps --no-trunc {STACK}; true"
-        );
-        (self.cluster.host_sh(HOSTS[0], &script)).unwrap_or_else(|error| format!("{error:#}"))
+impl Deref for World {
+    type Target = Site;
+    fn deref(&self) -> &Site {
+        &self.site
+    }
+}
+
+impl DerefMut for World {
+    fn deref_mut(&mut self) -> &mut Site {
+        &mut self.site
     }
 }

@@ -5,14 +5,11 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 
 use super::stack::{STACK, Service};
-use super::step::{Fault, HOSTS, Move, Party, Step};
+use super::step::{Fault, Move, Party, Step};
 use super::world::World;
 use crate::cluster::WAIT_TIMEOUT;
-use crate::lab::wait_until;
+use crate::operator::site::{CONSOLE, HOSTS};
 
-/// The manager on which the operator works.
-const CONSOLE: &str = HOSTS[0];
-const OTHER_MANAGERS: [&str; 2] = [HOSTS[1], HOSTS[2]];
 /// Part of the refusal to move a volume to a node that has one of the same name.
 const NAME_TAKEN: &str = "already has";
 
@@ -43,7 +40,7 @@ pub(super) fn perform(world: &mut World, step: &Step) -> Result<bool> {
         Step::Rejoin { host, remove_first } => rejoin(world, host, remove_first)?,
         Step::RestoreVolume => restore_volume(world)?,
         Step::RestoreCluster(which) => return restore_cluster(world, which),
-        Step::Recover => recover(world)?,
+        Step::Recover => world.recover()?,
         Step::Kill(host) => restart(world, host)?,
         Step::PowerCut { host, until_down } => cut_power(world, host, until_down)?,
     }
@@ -80,23 +77,16 @@ fn restart(world: &mut World, host: &str) -> Result<()> {
 fn cut_power(world: &mut World, host: &str, until_down: bool) -> Result<()> {
     world.cluster.power_off(host)?;
     if until_down {
-        wait_down(world, host)?;
+        world.wait_down(host)?;
     }
     world.cluster.power_on(host)?;
     world.cluster.wait_ready(WAIT_TIMEOUT)
 }
 
-fn wait_down(world: &World, host: &str) -> Result<()> {
-    let via = if host == CONSOLE { HOSTS[1] } else { CONSOLE };
-    wait_until(WAIT_TIMEOUT, &format!("{host} is down"), || {
-        Ok((world.cluster.status_of(via, host)? == "Down").then_some(()))
-    })
-}
-
 fn redeploy(world: &mut World, without: Option<&str>) -> Result<()> {
     if let Some(host) = without {
         world.cluster.power_off(host)?;
-        wait_down(world, host)?;
+        world.wait_down(host)?;
     }
     run(world, &format!("swarm stack rm {STACK}"))?;
     world.deploy()?;
@@ -179,10 +169,8 @@ fn strike(world: &mut World, fault: Fault, volume: &str, ends: [&str; 2]) -> Res
         }
         Fault::Isolate(party) => {
             let host = host_of(party)?;
-            for other in HOSTS.iter().filter(|other| **other != host) {
-                world.cluster.cut(&host, other)?;
-            }
-            wait_down(world, &host)?;
+            world.isolate(&host)?;
+            world.wait_down(&host)?;
             world.cluster.heal()?;
             world.cluster.wait_ready(WAIT_TIMEOUT)
         }
@@ -200,16 +188,10 @@ fn strike(world: &mut World, fault: Fault, volume: &str, ends: [&str; 2]) -> Res
     }
 }
 
-fn demote(world: &World, host: &str) -> Result<()> {
-    run(world, &format!("swarm node demote {host}"))?;
-    let is_worker = "swarm node ls 2>&1 | grep 'Worker nodes'";
-    world.wait_sh(host, is_worker).map(drop)
-}
-
 fn rejoin(world: &World, host: &str, remove_first: bool) -> Result<()> {
-    let is_manager = OTHER_MANAGERS.contains(&host);
+    let is_manager = world.managers().contains(&host);
     if is_manager {
-        demote(world, host)?;
+        world.demote(host)?;
     }
     let old = world.wait_sh(
         CONSOLE,
@@ -254,41 +236,8 @@ fn restore_volume(world: &mut World) -> Result<()> {
 }
 
 fn restore_cluster(world: &mut World, which: Move) -> Result<bool> {
-    for host in OTHER_MANAGERS {
-        demote(world, host)?;
-    }
-    let file = world.path("cluster.backup");
-    let file = file.display();
-    run(world, &format!("swarm backup {file}"))?;
+    world.back_up_cluster()?;
     let has_moved = move_volume(world, which, None)?;
-    let addr = world.cluster.addr(CONSOLE)?;
-    let restore = format!("swarm leave --force; swarm restore --advertise-addr {addr} {file}");
-    world.sh(CONSOLE, &restore)?;
-    promote_again(world)?;
+    world.restore_cluster()?;
     Ok(has_moved)
-}
-
-fn recover(world: &mut World) -> Result<()> {
-    for host in OTHER_MANAGERS {
-        world.cluster.kill(host)?;
-    }
-    run(world, "swarm recover --yes")?;
-    for host in OTHER_MANAGERS {
-        world.cluster.start(host)?;
-        world.wait_sh(host, "swarm node ls 2>&1 | grep 'Worker nodes'")?;
-    }
-    promote_again(world)
-}
-
-fn promote_again(world: &World) -> Result<()> {
-    let all = HOSTS.len();
-    run(
-        world,
-        &format!("[ $(swarm node ls | grep -c Ready) = {all} ]"),
-    )?;
-    run(
-        world,
-        &format!("swarm node promote {}", OTHER_MANAGERS.join(" ")),
-    )?;
-    world.cluster.wait_ready(WAIT_TIMEOUT)
 }

@@ -1,0 +1,129 @@
+//! The reference application of `deploy/production` as a workload, judged by what its users see.
+//!
+//! `clients` write through the route, `world` checks the application after each step, and `verdict`
+//! has the rules. To add an operation, write a function in `changes`, `outages` or `disks` that
+//! performs it, repairs its faults and returns the disruption that it may cause. Then list it in
+//! [`OPERATIONS`].
+
+mod changes;
+mod clients;
+mod containers;
+mod disks;
+mod outages;
+mod verdict;
+mod world;
+
+use std::fmt;
+
+use anyhow::{Context as _, Result, ensure};
+use rand::rngs::StdRng;
+use rand::{Rng as _, SeedableRng as _};
+
+use self::verdict::Allowed;
+use self::world::World;
+use super::steps::{Draw, Selection, Steps, Tally};
+
+type Operation = fn(&mut World, &mut StdRng) -> Result<Allowed>;
+
+/// The kinds of step, with their weights.
+const OPERATIONS: &[(&str, usize, Operation)] = &[
+    ("deploy", 3, changes::deploy),
+    ("rollback", 3, changes::rollback),
+    ("broken-update", 3, changes::broken_update),
+    ("scale", 3, changes::scale),
+    ("drain", 3, changes::drain),
+    ("update-etcd", 1, changes::update_etcd),
+    ("start-first", 3, changes::start_first),
+    ("recreate", 2, changes::recreate),
+    ("redeploy", 2, changes::redeploy),
+    ("restore-cluster", 1, changes::restore_cluster),
+    ("restart-swarmd", 10, outages::restart_swarmd),
+    ("outage", 24, outages::of_node),
+    ("manager-outage", 8, outages::of_managers),
+    ("autolock", 2, outages::autolock),
+    ("crash", 6, outages::crash),
+    ("crash-without-manager", 5, outages::crash_without_manager),
+    ("power-cut", 5, outages::power_cut),
+    ("reboot", 5, outages::reboot),
+    ("reboot-during-job", 1, outages::reboot_during_job),
+    ("move", 4, disks::move_volume),
+    ("move-to-full-disk", 2, disks::move_to_full_disk),
+    ("full-disk", 2, disks::full_disk),
+    ("late-mount", 2, disks::late_mount),
+    ("clone", 2, disks::clone),
+    ("backup", 2, disks::backup),
+    ("restore-volume", 1, disks::restore_volume),
+];
+
+/// An operation, and the seed from which it draws its parameters.
+#[derive(Clone)]
+struct Step {
+    kind: &'static str,
+    operation: Operation,
+    seed: u64,
+}
+
+impl Draw for Step {
+    fn choices(rng: &mut StdRng) -> Vec<(usize, Self)> {
+        let step = |&(kind, weight, operation)| {
+            let seed = rng.random();
+            (
+                weight,
+                Self {
+                    kind,
+                    operation,
+                    seed,
+                },
+            )
+        };
+        OPERATIONS.iter().map(step).collect()
+    }
+
+    fn kind(&self) -> &'static str {
+        self.kind
+    }
+}
+
+impl fmt::Debug for Step {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.kind)
+    }
+}
+
+/// The result of a run without a violation.
+#[derive(Debug)]
+pub struct Summary {
+    /// The steps that were performed.
+    pub steps: Tally,
+    /// Number of acknowledged writes that the last check found.
+    pub writes: usize,
+}
+
+impl fmt::Display for Summary {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { steps, writes } = self;
+        write!(f, "{steps}, {writes} acknowledged writes, none lost")
+    }
+}
+
+/// Deploys the application on four hosts, of which `managers` are managers, and runs `count` steps.
+/// The first steps are one of each kind.
+///
+/// # Errors
+/// Fails at the first violation; `docs/internals/testing.md` lists the rules.
+pub fn run(selection: &Selection, count: usize, managers: usize) -> Result<Summary> {
+    ensure!(matches!(managers, 1 | 3), "--managers must be 1 or 3");
+    let steps = Steps::<Step>::new(selection.seed, &selection.only)?;
+    let mut world = World::start(managers)?;
+    operate(&mut world, steps, count).with_context(|| world.diagnosis())
+}
+
+fn operate(world: &mut World, steps: Steps<Step>, count: usize) -> Result<Summary> {
+    world.install().context("the first deployment")?;
+    let steps = steps.run(count, |step| {
+        let allowed = (step.operation)(world, &mut StdRng::seed_from_u64(step.seed))?;
+        world.check(&allowed)
+    })?;
+    let writes = world.finish().context("the final restart")?;
+    Ok(Summary { steps, writes })
+}

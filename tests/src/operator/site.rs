@@ -1,0 +1,129 @@
+//! The operator's lab, and the procedures that do not depend on the workload.
+
+use std::path::PathBuf;
+
+use anyhow::Result;
+use tempfile::TempDir;
+
+use crate::cluster::{Cluster, WAIT_TIMEOUT};
+use crate::lab::wait_until;
+
+/// The lab's hosts. The first ones are managers, and the last is a worker.
+pub(super) const HOSTS: [&str; 4] = ["h1", "h2", "h3", "h4"];
+/// The manager on which the operator works.
+pub(super) const CONSOLE: &str = HOSTS[0];
+const IS_WORKER: &str = "swarm node ls 2>&1 | grep 'Worker nodes'";
+
+/// A cluster whose hosts have disks of their own, so that a power cut loses what was not synced.
+pub(super) struct Site {
+    pub(super) cluster: Cluster,
+    /// Files that all hosts can reach.
+    dir: TempDir,
+}
+
+impl Site {
+    pub(super) fn start(managers: usize, disk_megabytes: u64) -> Result<Self> {
+        let mut cluster = Cluster::up(HOSTS.len(), managers)?;
+        for host in HOSTS {
+            cluster.add_disk(host, disk_megabytes)?;
+        }
+        cluster.wait_ready(WAIT_TIMEOUT)?;
+        let dir = tempfile::tempdir()?;
+        Ok(Self { cluster, dir })
+    }
+
+    pub(super) fn managers(&self) -> &'static [&'static str] {
+        &HOSTS[..self.cluster.managers()]
+    }
+
+    /// Returns a path that all hosts can reach.
+    pub(super) fn path(&self, name: &str) -> PathBuf {
+        self.dir.path().join(name)
+    }
+
+    /// Runs a script on a host, with the backup passphrase set.
+    pub(super) fn sh(&self, host: &str, script: &str) -> Result<String> {
+        let limit = WAIT_TIMEOUT.as_secs() * 2;
+        let prelude = format!(
+            "set -e; export SWARM_PASSPHRASE=sesame; swarm() {{ timeout -v {limit} swarm \"$@\"; }}"
+        );
+        self.cluster.host_sh(host, &format!("{prelude}\n{script}"))
+    }
+
+    /// Repeats a script until it succeeds.
+    pub(super) fn wait_sh(&self, host: &str, script: &str) -> Result<String> {
+        wait_until(WAIT_TIMEOUT, script, || self.sh(host, script).map(Some))
+    }
+
+    /// Cuts a host off from all other hosts.
+    pub(super) fn isolate(&self, host: &str) -> Result<()> {
+        let mut others = HOSTS.iter().filter(|other| **other != host);
+        others.try_for_each(|other| self.cluster.cut(host, other))
+    }
+
+    pub(super) fn wait_down(&self, host: &str) -> Result<()> {
+        let via = if host == CONSOLE { HOSTS[1] } else { CONSOLE };
+        wait_until(WAIT_TIMEOUT, &format!("{host} is down"), || {
+            Ok((self.cluster.status_of(via, host)? == "Down").then_some(()))
+        })
+    }
+
+    pub(super) fn demote(&self, host: &str) -> Result<()> {
+        self.wait_sh(CONSOLE, &format!("swarm node demote {host}"))?;
+        self.wait_sh(host, IS_WORKER).map(drop)
+    }
+
+    /// Makes the console the only manager, and writes the backup for [`Self::restore_cluster`].
+    pub(super) fn back_up_cluster(&self) -> Result<()> {
+        for host in &self.managers()[1..] {
+            self.demote(host)?;
+        }
+        let file = self.path("cluster.backup");
+        self.wait_sh(CONSOLE, &format!("swarm backup {}", file.display()))
+            .map(drop)
+    }
+
+    /// Replaces the cluster's state with the backup, and promotes the former managers.
+    pub(super) fn restore_cluster(&self) -> Result<()> {
+        let (addr, file) = (self.cluster.addr(CONSOLE)?, self.path("cluster.backup"));
+        let file = file.display();
+        let restore = format!("swarm leave --force; swarm restore --advertise-addr {addr} {file}");
+        self.sh(CONSOLE, &restore)?;
+        self.promote_again()
+    }
+
+    /// Loses all managers but the console, recovers there, and promotes them again.
+    pub(super) fn recover(&mut self) -> Result<()> {
+        let others = &self.managers()[1..];
+        for host in others {
+            self.cluster.kill(host)?;
+        }
+        self.wait_sh(CONSOLE, "swarm recover --yes")?;
+        for host in others {
+            self.cluster.start(host)?;
+            self.wait_sh(host, IS_WORKER)?;
+        }
+        self.promote_again()
+    }
+
+    fn promote_again(&self) -> Result<()> {
+        let all = HOSTS.len();
+        self.wait_sh(
+            CONSOLE,
+            &format!("[ $(swarm node ls | grep -c Ready) = {all} ]"),
+        )?;
+        let others = self.managers()[1..].join(" ");
+        if !others.is_empty() {
+            self.wait_sh(CONSOLE, &format!("swarm node promote {others}"))?;
+        }
+        self.cluster.wait_ready(WAIT_TIMEOUT)
+    }
+
+    /// Describes the cluster, for the report of a failure.
+    pub(super) fn diagnosis(&self) -> String {
+        let script = "exec 2>&1; for command in status 'node ls' 'volume ls --all-nodes'; do timeout 10 swarm $command; done
+            timeout 10 sh -c 'swarm service ps --no-trunc $(swarm service ls -q) \\
+                --format \"{{.Name}} {{.ID}} {{.Node}} {{.DesiredState}}/{{.CurrentState}} {{.Error}}\"'; true";
+        (self.cluster.host_sh(CONSOLE, script)).unwrap_or_else(|error| format!("{error:#}"))
+    }
+}
