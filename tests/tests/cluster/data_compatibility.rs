@@ -31,6 +31,20 @@ const INIT: [&str; 5] = [
     "--cert-expiry",
     "87600h",
 ];
+/// Creates a start-first service with a named volume, a route with its own certificate, and a
+/// service with a pushed image. That image takes its programs from the host, to stay small.
+const VOLUME_ROUTE_AND_IMAGE: &str = "set -e; cd $(mktemp -d -p /run)
+    swarm service create -q --name db --update-order start-first --rollback-order start-first \
+        --mount src=rows,dst=/rows nginx
+    swarm exec db.1 sh -c 'echo row >/rows/first'
+    openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 3650 -subj /CN=shop \
+        -addext subjectAltName=DNS:shop.example -keyout key.pem -out /var/lib/swarm/shop.pem
+    cat /var/lib/swarm/shop.pem key.pem | swarm secret create tls -
+    swarm service update -q --route-add host=shop.example,port=80,tls-secret=tls web
+    mkdir files; echo pushed >files/note; ln -s usr/bin usr/lib usr/lib64 files
+    umoci init --layout layout; umoci new --image layout:1; umoci insert --image layout:1 files /
+    tar -C layout -c . | swarm image push --tag note:1 -
+    swarm service create -q --name note --mount type=bind,src=/usr,dst=/usr,ro note:1 /bin/sleep infinity";
 
 fn stored() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("cases/stored")
@@ -86,6 +100,23 @@ fn ensure_kept(path: &str, stored: &Value, current: &Value) -> Result<()> {
     }
 }
 
+/// Checks what [`VOLUME_ROUTE_AND_IMAGE`] has created.
+fn ensure_volume_route_and_image(cluster: &Cluster) -> Result<()> {
+    cluster.cli("h1", &format!("service update -d --image {} db", nginx()))?;
+    for script in [
+        "swarm exec db.1 grep -x row /rows/first",
+        "swarm exec note.1 /bin/grep -x pushed /note",
+        "swarm image ls | grep note",
+        "curl -fsS -m 10 --noproxy '*' --cacert /var/lib/swarm/shop.pem \
+            --resolve shop.example:443:127.0.0.1 https://shop.example",
+    ] {
+        wait_until(WAIT_TIMEOUT, script, || {
+            cluster.host_sh("h1", script).map(Some)
+        })?;
+    }
+    Ok(())
+}
+
 #[test]
 fn manager_reads_the_data_of_every_earlier_version() -> Result<()> {
     let mut archives = Vec::new();
@@ -124,6 +155,9 @@ fn manager_reads_the_data_of_every_earlier_version() -> Result<()> {
         cluster.cli("h1", &format!("service update --image {} web", nginx()))?;
         for task in cluster.wait_running("h1", "web", 2)? {
             cluster.sh("h1", &task.name, "wget -qO- http://web")?;
+        }
+        if level >= 12 {
+            ensure_volume_route_and_image(&cluster)?;
         }
         if level >= 2 {
             // Published ports and previous specs are stored since level 2.
@@ -194,6 +228,7 @@ fn write() -> Result<()> {
          swarm network update --subnet-add auto --allow 'web->fixed' sealed &&
          swarm service create -q --name fixed --network name=sealed,ip=10.77.0.53 nginx",
     )?;
+    cluster.host_sh("h1", VOLUME_ROUTE_AND_IMAGE)?;
     for number in 0..NETWORKS {
         create(&format!("n{number}"))?;
     }
@@ -232,7 +267,8 @@ fn first_release() -> Result<()> {
     archive(&mut cluster, 0)
 }
 
-/// Stops the manager and archives its data directory together with what it lists.
+/// Stops the manager and archives its data directory together with what it lists. Large layers are
+/// left out.
 fn archive(cluster: &mut Cluster, level: u32) -> Result<()> {
     let (listed, inspected) = (listed(cluster, "h1")?, inspected(cluster, "h1")?);
     std::fs::create_dir_all(stored())?;
@@ -243,7 +279,8 @@ fn archive(cluster: &mut Cluster, level: u32) -> Result<()> {
     cluster.host_sh(
         "h1",
         &format!(
-            "cd /var/lib/swarm && tar -czf {} --exclude=runtime/layers --exclude='*.sock' *",
+            "cd /var/lib/swarm && du -s -t 100K runtime/layers/* runtime/content/* | cut -f 2 |
+                tar -czf {} --exclude-from=- --exclude='*.sock' *",
             archive.display()
         ),
     )?;
