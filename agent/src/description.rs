@@ -14,7 +14,7 @@ use swarm_network::host::changes::HostChanges;
 use swarm_network::host::ports::Taken;
 use swarm_network::host::subnets::HostSubnets;
 use swarm_proto::level::LEVEL;
-use swarm_proto::v1::{GenericResource, NodeDescription, Platform, Resources};
+use swarm_proto::v1::{GenericResource, NodeDescription, NodeMachine, Platform, Resources};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::MissedTickBehavior;
@@ -54,6 +54,8 @@ pub enum DescriptionError {
 pub struct DescriptionConfig {
     /// Hostname; empty = the system's hostname.
     pub hostname: String,
+    /// Tells this machine from others with a copy of the node's data directory.
+    pub machine: Option<NodeMachine>,
     /// Address that other nodes send VXLAN traffic to.
     pub data_path_addr: String,
     /// Version of this program.
@@ -230,6 +232,7 @@ fn fixed(config: &DescriptionConfig) -> Result<NodeDescription, DescriptionError
         gateway_subnet: String::new(),
         problems: Vec::new(),
         tasks_max: TASKS_MAX,
+        machine: config.machine.clone(),
         feature_level: config.feature_level.unwrap_or(LEVEL),
         taken_ports: Vec::new(),
         generic_resources: config.generic_resources.clone(),

@@ -12,6 +12,7 @@ mod garbage;
 pub mod locked;
 mod manager_link;
 pub mod meter;
+pub mod offline;
 mod recovery_inventory;
 pub mod relay;
 pub mod session;

@@ -8,8 +8,8 @@ use swarm_disk::{Disk, Threads};
 use swarm_runtime::Runtime;
 use swarm_sys::owner::Owner;
 
-use crate::assignments::store::LocalStore;
 use crate::error::AgentError;
+use crate::offline;
 use crate::tasks::spec::stop_grace;
 
 /// Reads the stored assignments. The returned future stops each task that must not run without a
@@ -24,16 +24,7 @@ pub async fn stop_tasks_without_manager(
     runtime: Arc<dyn Runtime>,
     is_locked: impl Fn() -> bool,
 ) -> Result<impl Future<Output = ()>, AgentError> {
-    let opening = async move {
-        LocalStore::open(&*disk, threads, &data_dir)
-            .await
-            .map(|(_, stored)| stored)
-    };
-    let stored = threads
-        .blocking()
-        .run(opening)
-        .await
-        .map_err(|_| AgentError::Stopped)??;
+    let stored = offline::load(disk, threads, data_dir).await?;
     Ok(async move {
         let (runtime, is_locked) = (&runtime, &is_locked);
         let stops = stored.held.tasks.into_iter().filter_map(|(id, task)| {

@@ -69,6 +69,8 @@ pub struct SessionState {
     pub last_error: Option<String>,
     /// Whether a manager has reported, since the last session, that this node was removed.
     pub is_removed: bool,
+    /// Whether a manager has reported, since the last session, that another machine runs this node.
+    pub is_contested: bool,
 }
 
 impl SessionState {
@@ -111,6 +113,8 @@ enum SessionError {
         "manager {addr} reports that this node was removed from the cluster; the node's tasks are stopped; run `swarm leave` to reset the node: {status}"
     )]
     Removed { addr: String, status: String },
+    #[error("manager {addr} has a session with another machine: {status}")]
+    Contested { addr: String, status: String },
     #[error("manager {addr} did not register this node within {waited:?}")]
     Slow { addr: String, waited: Duration },
     #[error(transparent)]
@@ -136,9 +140,12 @@ enum SessionError {
 impl SessionError {
     fn of(addr: &str, status: &tonic::Status) -> Self {
         let removed = swarm_identity::is_removed(status);
+        let contested = status.code() == tonic::Code::AlreadyExists;
         let (addr, status) = (addr.to_owned(), describe(status));
         if removed {
             Self::Removed { addr, status }
+        } else if contested {
+            Self::Contested { addr, status }
         } else {
             Self::Refused { addr, status }
         }
@@ -203,6 +210,7 @@ impl SessionLoop {
                 state.manager = None;
                 state.session_id = None;
                 state.is_removed |= matches!(error, SessionError::Removed { .. });
+                state.is_contested |= matches!(error, SessionError::Contested { .. });
                 // The operator needs to know why the given manager failed, not the others.
                 if self.given.is_none() || self.given == addr {
                     state.last_error = Some(error.to_string());
@@ -330,6 +338,7 @@ impl SessionLoop {
             state.session_id = Some(SessionId::from(registered.session_id));
             state.last_error = None;
             state.is_removed = false;
+            state.is_contested = false;
         });
         self.given = None;
         if let Some(info) = registered.info {

@@ -31,6 +31,11 @@ pub trait Host: Send + Sync + 'static {
         None
     }
 
+    /// Returns an ID that is new at each boot. Without one, a node is known only by its address.
+    fn boot_id(&self) -> Option<String> {
+        None
+    }
+
     /// Returns whether a program listens on this port.
     fn is_port_taken(&self, _protocol: PortProtocol, _port: u16) -> bool {
         false
@@ -68,8 +73,10 @@ pub trait Host: Send + Sync + 'static {
 }
 
 /// The host that this process runs on.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub struct SystemHost {
+    /// The ID of the current boot.
+    pub boot_id: String,
     /// The feature level that the node reports to the managers.
     pub feature_level: u32,
     /// Whether containers that bind Docker's socket do not get swarmd's.
@@ -97,6 +104,10 @@ impl Host for SystemHost {
                 socket.connect(remote).ok()?;
                 Some(socket.local_addr().ok()?.ip())
             })
+    }
+
+    fn boot_id(&self) -> Option<String> {
+        Some(self.boot_id.clone())
     }
 
     fn is_port_taken(&self, protocol: PortProtocol, port: u16) -> bool {

@@ -31,6 +31,7 @@ use tonic::service::Routes;
 use tonic_health::ServingStatus;
 use tonic_health::server::HealthReporter;
 
+use crate::claim::Claim;
 use crate::environment::Tune;
 use crate::quorum_recovery::{self, InventoryStore};
 use crate::raft_dir::{RaftDir, Reason};
@@ -46,6 +47,8 @@ const URGENT_CONNECTIONS: usize = 64;
 pub struct ManagerContext {
     /// This node's identity.
     pub identity: Arc<Identity>,
+    /// This machine's claim to the identity; `None` if the host has no boot ID.
+    pub(crate) claim: Option<Arc<Claim>>,
     /// Encryption key for the Raft log and snapshots.
     pub(crate) data_key: Arc<Mutex<DataKey>>,
     /// Storage for the node's identity and the Raft log's encryption key.
@@ -84,6 +87,10 @@ impl ManagerContext {
         );
         config.disk = Arc::clone(&self.disk);
         config.threads = self.threads;
+        if let Some(claim) = &self.claim {
+            config.boot_id.clone_from(&claim.machine.boot_id);
+            config.isolated = Arc::clone(&claim.isolated);
+        }
         (self.tune)(&mut config);
         config
     }
@@ -228,6 +235,9 @@ impl RunningManager {
             Arc::clone(&context.identity),
             context.threads,
         ));
+        if let Some(claim) = &context.claim {
+            manager.machines().set_boot_id(&claim.machine.boot_id);
+        }
         let cancel = CancellationToken::new();
         let health = HealthReporter::new();
         let routes = manager

@@ -132,6 +132,7 @@ impl Membership {
                 description: DescriptionConfig {
                     foreign_docker_socket: false,
                     hostname: config.hostname,
+                    machine: context.claim.as_ref().map(|claim| claim.machine.clone()),
                     data_path_addr,
                     engine_version: env!("CARGO_PKG_VERSION").to_owned(),
                     engine_labels,
@@ -287,13 +288,11 @@ fn reported_data_path(
     settings: &Settings,
     mut labels: Vec<(String, String)>,
 ) -> (String, Vec<(String, String)>) {
-    let public = settings.advertise_addr.ip().to_string();
-    match settings.nat {
-        Some(Nat::Always) => return (public, labels),
-        Some(Nat::OutsideSubnet) => labels.push((PUBLIC_ADDR_LABEL.to_owned(), public)),
-        None => {}
+    if settings.nat == Some(Nat::OutsideSubnet) {
+        let public = settings.advertise_addr.ip().to_string();
+        labels.push((PUBLIC_ADDR_LABEL.to_owned(), public));
     }
-    (settings.data_path_addr.to_string(), labels)
+    (settings.reported_data_path().to_string(), labels)
 }
 
 struct AgentParts {

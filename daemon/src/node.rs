@@ -7,7 +7,9 @@
 mod addresses;
 mod adoption;
 mod connection;
+mod copies;
 mod dashboard;
+mod data_dir;
 mod join;
 mod kept_log;
 mod leave;
@@ -29,14 +31,16 @@ use swarm_identity::{DataKey, Identity, KeyStore, KeyStoreError, UnlockKey};
 use swarm_network::Dataplane;
 use swarm_proto::v1::NodeRole;
 use swarm_runtime::RuntimeError;
-use tokio::sync::{OwnedRwLockWriteGuard, RwLock, mpsc};
+use tokio::sync::{OwnedRwLockWriteGuard, RwLock, mpsc, watch};
 use tonic::Status;
 
+use crate::claim::Claim;
 use crate::environment::Environment;
 use crate::manager::{ManagerContext, RunningManager, StartMode};
 use crate::member::{MemberConfig, Membership};
+use crate::pinned::Pinned;
 use crate::raft_dir::{RaftDir, Reason};
-use crate::router::{LOCKED, ManagerSlot, NOT_IN_A_SWARM};
+use crate::router::{COPY, LOCKED, ManagerSlot, NOT_IN_A_SWARM};
 use crate::settings::Settings;
 use crate::timing::LOCK_TIMEOUT;
 
@@ -52,6 +56,12 @@ pub struct Node {
     env: Environment,
     keys: KeyStore,
     raft_dir: RaftDir,
+    /// The data directory that the node was started on.
+    data_dir: Option<Pinned>,
+    /// The database that the running agent has open.
+    agent_store: Mutex<Option<Pinned>>,
+    /// This machine's claim to the node's identity, while it is a member or a copy of one.
+    claim: watch::Sender<Option<Arc<Claim>>>,
     /// The warnings about privileged services and conflicting state that `recover --from-agents`
     /// has already shown to the operator.
     reviewed: Mutex<BTreeSet<String>>,
@@ -79,6 +89,9 @@ impl Node {
         let (disk, data_dir) = (Arc::clone(&environment.disk), environment.data_dir.clone());
         Arc::new(Self {
             raft_dir: RaftDir::new(disk, data_dir, keys.clone()),
+            data_dir: Pinned::new(&environment.data_dir),
+            agent_store: Mutex::default(),
+            claim: watch::Sender::default(),
             reviewed: Mutex::default(),
             keys,
             env: environment,
@@ -122,6 +135,7 @@ impl Node {
         member: &mut Option<Membership>,
         given: Option<String>,
     ) -> anyhow::Result<()> {
+        self.check_same_dir()?;
         self.raft_dir.remove_stray_keys()?;
         let stored = match self.keys.load() {
             Err(KeyStoreError::Locked) => {
@@ -158,14 +172,27 @@ impl Node {
             return Ok(());
         };
         let identity = Identity::on(stored.material, Arc::clone(&self.env.net))?;
+        let claim = self.new_claim(&identity, &settings)?;
+        if let Some(claim) = &claim
+            && self.stands_down(claim, &settings).await
+        {
+            return Ok(());
+        }
         // Start the manager here only if it has a Raft log. Without one (its join was interrupted,
         // or the group removed it), the node may have been demoted meanwhile; a background loop
         // joins later.
         let resumes = identity.role() == NodeRole::Manager && self.raft_dir.has_log();
         let start_mode = resumes.then_some(StartMode::Resume);
         *member = Some(
-            self.start(identity, stored.data_key, settings, start_mode, given)
-                .await?,
+            self.start(
+                identity,
+                claim,
+                stored.data_key,
+                settings,
+                start_mode,
+                given,
+            )
+            .await?,
         );
         Ok(())
     }
@@ -191,7 +218,7 @@ impl Node {
     /// # Errors
     /// Fails if the node is not locked or the key is wrong.
     pub async fn unlock(&self, key: &str) -> Result<(), Status> {
-        let guard = self.lock().await;
+        let guard = self.lock_checked().await?;
         if !self.is_locked() {
             return Err(Status::failed_precondition("swarm is not locked"));
         }
@@ -210,6 +237,7 @@ impl Node {
     async fn start(
         &self,
         identity: Arc<Identity>,
+        claim: Option<Arc<Claim>>,
         data_key: DataKey,
         settings: Settings,
         start_mode: Option<StartMode>,
@@ -234,6 +262,7 @@ impl Node {
         identity.trust().approve(settings.approved_epoch);
         let context = ManagerContext {
             identity,
+            claim: claim.clone(),
             data_key: Arc::new(Mutex::new(data_key)),
             key_store: self.keys.clone(),
             remotes: settings.remotes.clone(),
@@ -265,7 +294,10 @@ impl Node {
             docker_tls: self.env.docker_tls.clone(),
             relay: self.env.relay.clone(),
         };
-        Membership::start(config, start_mode).await
+        let member = Membership::start(config, start_mode).await?;
+        *self.agent_store.lock() = Pinned::new(&self.agent_dir().join("db"));
+        self.claim.send_replace(claim);
+        Ok(member)
     }
 
     /// Stops the node's components. Containers, connections and DNS keep working.
@@ -305,12 +337,24 @@ impl Node {
         &self.keys
     }
 
+    fn is_copy(&self) -> bool {
+        self.slot.unavailable_reason() == COPY
+    }
+
+    fn agent_dir(&self) -> std::path::PathBuf {
+        self.env.data_dir.join("agent")
+    }
+
     fn is_locked(&self) -> bool {
         self.slot.unavailable_reason() == LOCKED
     }
 
-    /// Fails if the node is already in a swarm.
+    /// Fails if the node is already in a swarm, in memory or on disk.
     fn check_not_in_swarm(&self, member: Option<&Membership>) -> Result<(), Status> {
+        self.check_data_dir(member)?;
+        if self.is_copy() {
+            return Err(Status::failed_precondition(COPY));
+        }
         match member.is_some() || self.is_locked() {
             true => Err(Status::failed_precondition(ALREADY_A_MEMBER)),
             false => Ok(()),

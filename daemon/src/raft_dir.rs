@@ -79,6 +79,11 @@ impl RaftDir {
         RaftNode::exists(&*self.disk, &self.path())
     }
 
+    /// Returns whether the directory holds a log, or part of one.
+    pub(crate) fn is_used(&self) -> bool {
+        self.has_data(&self.path())
+    }
+
     /// Returns whether `dir` has any log data, even if the `member` file is missing.
     fn has_data(&self, dir: &Path) -> bool {
         RaftNode::exists(&*self.disk, dir) || self.disk.exists(&dir.join("log"))

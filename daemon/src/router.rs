@@ -21,6 +21,10 @@ pub const NOT_IN_A_SWARM: &str = "This node is not a swarm manager. Use \"swarm 
 pub const WORKER: &str = "This node is not a swarm manager. Worker nodes can't be used to view or modify cluster state. Please run this command on a manager node or promote the current node to a manager.";
 /// Error for manager requests on a manager that is waiting for its unlock key.
 pub const LOCKED: &str = "Swarm is encrypted and needs to be unlocked before it can be used. Please use \"swarm unlock\" to unlock it.";
+/// Error for requests on a machine that has the identity of a node on another machine.
+pub const COPY: &str = "This machine is a copy of a node, and runs no tasks; \"swarm info\" names the other machine. Use \"swarm leave --force\" here, which keeps named volumes and does not affect the node, and then \"swarm join\". To continue with this machine's data instead, shut down the other and use \"swarm node set-address\" here.";
+/// Error for requests on a node whose data directory does not hold the state that swarmd loaded.
+pub const REPLACED: &str = "The data directory was replaced or changed after swarmd started, and swarmd leaves it alone. Once it is mounted or completely copied, restart swarmd (\"systemctl restart swarmd\") to continue with the state in it. A copy over the files of a running swarm member must be repeated while swarmd is stopped.";
 /// Error for manager requests on a manager that is still starting.
 pub const PREPARING: &str = "This node is not a swarm manager. Manager is being prepared or has trouble connecting to the cluster.";
 

@@ -6,9 +6,26 @@ use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, chown};
 use std::path::Path;
 
 use nix::unistd::Gid;
+use swarm_proto::id::{is_id, random_id};
 
 /// Name of the gRPC socket.
 pub(crate) const GRPC_SOCKET: &str = "swarm.sock";
+
+/// Returns the ID of this boot, which is kept in `dir`. The kernel's own is not enough: hosts that
+/// are containers share it. If the ID cannot be saved, a restart of swarmd counts as a reboot.
+pub(crate) fn boot_id(dir: &Path) -> String {
+    let path = dir.join("boot-id");
+    let kernel = fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
+    let saved = fs::read_to_string(&path).unwrap_or_default();
+    if let Some(id) = saved.strip_prefix(&kernel).filter(|id| is_id(id)) {
+        return id.to_owned();
+    }
+    let id = random_id();
+    if let Err(error) = fs::write(&path, kernel + &id) {
+        tracing::warn!(%error, "cannot write {}", path.display());
+    }
+    id
+}
 
 /// Lets `group` reach the sockets in `dir` without listing it. Leaves the directory alone unless
 /// only its owner has access, as after swarmd created it.

@@ -130,6 +130,15 @@ impl Settings {
         listen == addr || (listen.ip().is_unspecified() && listen.port() == addr.port())
     }
 
+    /// Returns the address to which other nodes are told to send overlay traffic.
+    #[must_use]
+    pub fn reported_data_path(&self) -> IpAddr {
+        match self.nat {
+            Some(Nat::Always) => self.advertise_addr.ip(),
+            Some(Nat::OutsideSubnet) | None => self.data_path_addr,
+        }
+    }
+
     /// Resolves the settings against the host's current addresses.
     #[must_use]
     pub fn locate(&self, local: &[LocalAddress]) -> Location {
@@ -215,19 +224,13 @@ impl Settings {
     /// # Errors
     /// Fails if the file cannot be written.
     pub fn save(&self, data_dir: &Path) -> Result<(), SettingsError> {
-        let path = file(data_dir);
-        let write = || -> std::io::Result<()> {
-            let mut temporary = tempfile::NamedTempFile::new_in(data_dir)?;
-            serde_json::to_writer_pretty(&mut temporary, self)?;
-            temporary.flush()?;
-            temporary.as_file().sync_all()?;
-            temporary.persist(&path).map_err(|error| error.error)?;
-            std::fs::File::open(data_dir)?.sync_all()
-        };
-        write().map_err(|source| SettingsError::Io {
-            path: path.clone(),
-            source,
-        })
+        save_json(data_dir, file(data_dir), self)
+    }
+
+    /// Returns whether the settings exist, readable or not.
+    #[must_use]
+    pub fn exist(data_dir: &Path) -> bool {
+        file(data_dir).exists()
     }
 
     /// Deletes the settings, if they exist.
@@ -271,8 +274,28 @@ impl Settings {
     }
 }
 
+/// Replaces a file in the data directory atomically and durably.
+pub(crate) fn save_json(
+    data_dir: &Path,
+    path: PathBuf,
+    value: &impl Serialize,
+) -> Result<(), SettingsError> {
+    let write = || -> std::io::Result<()> {
+        let mut temporary = tempfile::NamedTempFile::new_in(data_dir)?;
+        serde_json::to_writer_pretty(&mut temporary, value)?;
+        temporary.flush()?;
+        temporary.as_file().sync_all()?;
+        temporary.persist(&path).map_err(|error| error.error)?;
+        std::fs::File::open(data_dir)?.sync_all()
+    };
+    write().map_err(|source| SettingsError::Io {
+        path: path.clone(),
+        source,
+    })
+}
+
 /// Removes a file durably. Otherwise a power cut could restore a membership without its identity.
-fn remove(data_dir: &Path, path: PathBuf) -> Result<(), SettingsError> {
+pub(crate) fn remove(data_dir: &Path, path: PathBuf) -> Result<(), SettingsError> {
     let removed =
         std::fs::remove_file(&path).and_then(|()| std::fs::File::open(data_dir)?.sync_all());
     match removed {

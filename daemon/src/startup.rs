@@ -2,6 +2,7 @@
 
 mod components;
 mod configure;
+mod data_watch;
 mod listeners;
 mod servers;
 
@@ -23,6 +24,7 @@ use tokio::sync::mpsc;
 use self::components::Components;
 pub use self::configure::current_binary;
 use self::configure::{docker_link, runtime_config};
+use self::data_watch::DataWatch;
 use self::listeners::Listeners;
 use self::servers::Servers;
 use crate::config::{Args, File};
@@ -50,6 +52,7 @@ pub async fn serve(args: Args, file: File, mut process: Handover) -> Result<()> 
         let config = DataplaneConfig::new(args.run_dir, current_binary());
         return take_down(&runtime, &KernelDataplane::new(config)?, &args.data_dir).await;
     }
+    let data_watch = DataWatch::new(&args.data_dir);
     let listeners = Listeners::bind(&args.run_dir, &file).await?;
     let docker_tls = match listeners.remote_docker.is_some() || listeners.remote_cluster.is_some() {
         true => DockerTls::new(file.docker_names.clone()),
@@ -78,7 +81,12 @@ pub async fn serve(args: Args, file: File, mut process: Handover) -> Result<()> 
     let mut interrupt = signal(SignalKind::interrupt())?;
     // Subscribe before `resume` reads the addresses, so that no change is missed.
     let mut changes = HostChanges::watch().context("cannot watch this host's IP addresses")?;
-    node.resume(guard).await?;
+    if let Err(error) = node.resume(guard).await {
+        return Err(match data_watch.is_remounted(node) {
+            true => start_again(process),
+            false => error,
+        });
+    }
     let following = async {
         while changes.next().await.is_ok() {
             local.docker_tls.addresses_changed();
@@ -92,6 +100,8 @@ pub async fn serve(args: Args, file: File, mut process: Handover) -> Result<()> 
 
     let ended = tokio::select! {
         failed = following => failed,
+        error = node.follow_claim() => Err(error),
+        () = data_watch.follow(node) => return Err(start_again(process)),
         _ = terminate.recv() => Ok(None),
         _ = interrupt.recv() => Ok(None),
         Some(trial) = restarts.recv() => Ok(trial),
@@ -110,6 +120,14 @@ pub async fn serve(args: Args, file: File, mut process: Handover) -> Result<()> 
     process.role = ProcessRole::Supervisor(trial);
     process.unlock_key = node.keys().unlock_key().as_ref().map(UnlockKey::text);
     Err(process.exec())
+}
+
+/// Replaces this process after a mount over the data directory. Skips the graceful shutdown, which
+/// would write this process's state to the new directory. Returns only on failure.
+fn start_again(mut process: Handover) -> anyhow::Error {
+    tracing::warn!("the data directory was mounted after swarmd had started; starting again");
+    process.build = process.builds.current();
+    process.exec()
 }
 
 /// Notifies systemd (`Type=notify`) that the sockets accept requests, if `NOTIFY_SOCKET` is set.

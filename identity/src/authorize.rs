@@ -46,6 +46,8 @@ pub const TABLE: &[(&str, Allowed)] = &[
     ("/swarm.v1.Ca/IssueCertificate", Allowed::Anyone),
     ("/swarm.v1.Ca/IssueServerCertificate", Allowed::Node),
     ("/swarm.v1.Dispatcher/Session", Allowed::Node),
+    ("/swarm.v1.Machines/Claim", Allowed::Node),
+    ("/swarm.v1.Machines/ReportCopy", Allowed::Node),
     ("/swarm.v1.Attachments/ListNetworks", Allowed::Node),
     ("/swarm.v1.Attachments/Attach", Allowed::Node),
     ("/swarm.v1.Attachments/Detach", Allowed::Node),

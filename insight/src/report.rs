@@ -12,6 +12,7 @@ mod assets;
 mod attribution;
 mod certificates;
 mod code;
+mod copies;
 mod facts;
 mod findings;
 mod hosts;
@@ -47,6 +48,7 @@ pub fn report(view: &View<'_>, facts: &Facts) -> Report {
     // No agent can have a session with the managers until `swarm recover` has finished.
     if !state.is_gathering() {
         nodes::check(state, facts, &mut found);
+        copies::check(state, facts, &mut found);
         hosts::check(state, facts, &mut found);
         paths::check(state, facts, &mut found);
     }

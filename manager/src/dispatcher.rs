@@ -10,6 +10,7 @@ mod assignments;
 mod hub;
 mod intake;
 mod liveness;
+mod machines;
 mod relay;
 mod session;
 mod withdrawal;
@@ -21,6 +22,7 @@ pub use assignments::{
     messages,
 };
 pub use liveness::{Connect, LeaderContact, Liveness, Tracker, Verdict, heartbeat_period};
+pub use machines::Machines;
 pub use relay::Relay;
 pub use session::Sessions;
 use swarm_proto::NodeId;
@@ -72,6 +74,7 @@ impl Dispatcher {
             running.clone(),
             cancel.clone(),
         );
+        let machines = Machines::new(consensus.store().clone(), node_id.clone(), relay.clone());
         let liveness = Liveness::new(consensus.clone(), node_id.clone(), connect);
         let (hub, hub_loop) =
             hub::hub(consensus.clone(), liveness.leader_contact(), cancel.clone());
@@ -86,6 +89,7 @@ impl Dispatcher {
             consensus,
             hub,
             intake,
+            machines,
             liveness: liveness.clone(),
             relay: relay.clone(),
             running: running.clone(),
@@ -119,6 +123,12 @@ impl Dispatcher {
     #[must_use]
     pub fn relay_service(&self) -> RelayServer<Relay> {
         self.relay.service()
+    }
+
+    /// Returns the service that keeps each node's identity on one machine.
+    #[must_use]
+    pub fn machines(&self) -> &Machines {
+        &self.sessions.machines
     }
 
     /// Returns the relay, which connects to the nodes' APIs.

@@ -40,7 +40,7 @@ use crate::assets::AssetChanges;
 use crate::ca::CaService;
 use crate::clock::{Clock, system_clock};
 use crate::control::{Control, NodeVolumes};
-use crate::dispatcher::{Connect, Dispatcher, Liveness};
+use crate::dispatcher::{Connect, Dispatcher, Liveness, Machines};
 pub use crate::dispatcher::{LeaderContact, Relay};
 use crate::leader::{Leader, LeaderLoop};
 
@@ -159,6 +159,7 @@ impl Manager {
                 CaServer::from_arc(Arc::clone(&ca)).max_decoding_message_size(CA_MESSAGE_MAX),
             )
             .add_service(dispatcher.service())
+            .add_service(dispatcher.machines().service())
             .add_service(dispatcher.relay_service())
             .add_service(dispatcher.liveness_service());
         let mut loops = deciding_loops();
@@ -210,6 +211,12 @@ impl Manager {
     #[must_use]
     pub fn ca(&self) -> &CaService {
         &self.ca
+    }
+
+    /// Returns the service that keeps each node's identity on one machine.
+    #[must_use]
+    pub fn machines(&self) -> &Machines {
+        self.dispatcher.machines()
     }
 
     /// Returns the relay, which connects to the nodes' APIs.

@@ -35,7 +35,7 @@ use crate::v1::{
 /// - 11: pull policies; images that a user with limits chose; tmpfs options; revisions that did not
 ///   converge.
 /// - 12: routes and their certificates; images in the cluster, and layers from other nodes.
-pub const LEVEL: u32 = 12;
+pub const LEVEL: u32 = 13;
 
 /// First feature level that supports routes and their certificates.
 pub const ROUTES: u32 = 12;
@@ -55,6 +55,9 @@ pub const GATEWAY_SUBNET: u32 = 10;
 
 /// First feature level that supports `NodeDescription::foreign_docker_socket`.
 pub const DOCKER_SOCKET: u32 = 11;
+
+/// First feature level that supports `NodeDescription::machine`.
+pub const MACHINES: u32 = 13;
 
 /// First feature level at which managers record volumes, and agents report and move them.
 pub const VOLUMES: u32 = 9;

@@ -28,6 +28,7 @@ pub mod keyword;
 mod kinds;
 pub mod level;
 pub mod log_driver;
+mod machine;
 pub mod metadata;
 pub mod mount;
 pub mod names;

@@ -109,6 +109,7 @@ async fn selected_manager(target: &Target) -> Result<Option<Manager>> {
     let info = daemon.info().await?;
     match info.state() {
         LocalState::Inactive if target.remote().is_none() => Ok(None),
+        LocalState::Error => Err(format!("{}: {}", info.hostname, info.error).into()),
         _ if info.control_available => Ok(Some((daemon, info))),
         _ => Err(format!(
             "{} is not a swarm manager: select one with -H",
@@ -145,6 +146,7 @@ fn plan<'a>(
         let own = machine.membership()?;
         Some(machine.about(&match manager {
             _ if own.state() == LocalState::Locked => "it is locked: run `swarm unlock` on it".to_owned(),
+            _ if own.state() == LocalState::Error => own.error.clone(),
             Some((_, info)) if info.cluster_id == own.cluster_id => return None,
             Some((_, info)) => format!("it belongs to another swarm than {}: run `swarm leave` on it first", info.hostname),
             None => "it belongs to a swarm: list a running manager of that swarm too, or select one with -H".to_owned(),

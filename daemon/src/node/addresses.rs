@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use swarm_proto::v1::NodeAddresses;
 use tonic::Status;
 
-use super::{Node, NodeGuard, failed, not_in_swarm};
+use super::{Node, NodeGuard, failed};
 use crate::member::Membership;
 use crate::settings::{Nat, Settings};
 use crate::{address, address_flags};
@@ -117,12 +117,16 @@ impl Node {
     }
 
     pub(crate) async fn set_addresses(&self, at: NodeAddresses) -> Result<NodeAddresses, Status> {
-        let guard = self.lock().await;
-        let settings = self
-            .with_addresses(&guard.0.as_ref().ok_or_else(not_in_swarm)?.stored, at)
-            .await?;
-        settings.save(&self.env.data_dir).map_err(failed)?;
-        self.restart(guard).await?;
+        let guard = self.lock_checked().await?;
+        let settings = match &*guard.0 {
+            Some(member) => {
+                let settings = self.with_addresses(&member.stored, at).await?;
+                settings.save(&self.env.data_dir).map_err(failed)?;
+                self.restart(guard).await?;
+                settings
+            }
+            None => self.take_over(guard, at).await?,
+        };
         Ok(NodeAddresses {
             advertise_addr: settings.advertise_addr.to_string(),
             listen_addr: settings.listen_addr.to_string(),

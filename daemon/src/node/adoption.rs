@@ -85,7 +85,7 @@ impl Node {
     /// Makes this worker the manager of a `recover --from-agents`, to which the other nodes upload
     /// their state. The node keeps its ID and its tasks.
     async fn gather_as_worker(&self, at: NodeAddresses) -> Result<(), Status> {
-        let mut guard = self.lock().await;
+        let mut guard = self.lock_checked().await?;
         let member = guard.0.as_ref().ok_or_else(not_in_swarm)?;
         let holdings = self.holdings(member, false).await?;
 
@@ -116,9 +116,11 @@ impl Node {
                 .put(&params.node_id, &holdings)
                 .await?;
             let start_mode = StartMode::Bootstrap(Box::new(new.transaction));
+            let claim = self.new_claim(&identity, &settings)?;
             *guard.0 = Some(
                 self.start(
                     identity,
+                    claim,
                     context.data_key(),
                     settings.clone(),
                     Some(start_mode),
@@ -144,7 +146,7 @@ impl Node {
             .parse()
             .map_err(|error| Status::invalid_argument(format!("{error}")))?;
         let is_gathering = self.is_gathering().await;
-        let guard = self.lock().await;
+        let guard = self.lock_checked().await?;
         let member = guard.0.as_ref().ok_or_else(not_in_swarm)?;
         let holdings = self.holdings(member, is_gathering).await?;
         let mut settings = member.stored.clone();
@@ -183,6 +185,7 @@ impl Node {
             .channel(&remotes[0])
             .map_err(failed)?;
         SurvivorClient::new(channel).hand_over(holdings).await?;
+        self.check_data_dir(Some(member))?;
         settings.save(&self.env.data_dir).map_err(failed)?;
         self.keys.renew(material).map_err(failed)?;
         if is_gathering {

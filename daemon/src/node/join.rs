@@ -7,7 +7,7 @@ use futures::future::BoxFuture;
 use futures::{FutureExt as _, TryFutureExt as _};
 use swarm_agent::session::SessionState;
 use swarm_identity::{
-    DataKey, Identity, JoinError, JoinToken, Stored, fetch_root, request_certificate,
+    DataKey, Identity, JoinError, JoinToken, Stored, UnlockKey, fetch_root, request_certificate,
 };
 use swarm_manager::ca::initial_transaction;
 use swarm_manager::clock::system_clock;
@@ -81,10 +81,16 @@ impl Node {
             material: new.material,
             data_key: data_key.clone(),
         };
-        self.keys.seal_with(params.unlock_key).map_err(failed)?;
         let begin = StartMode::Bootstrap(Box::new(new.transaction));
-        let entered = self.enter(identity, stored, settings, Some(begin), None);
-        let entered = entered.await.map_err(failed)?;
+        let entered = self.enter(
+            identity,
+            stored,
+            params.unlock_key,
+            settings,
+            Some(begin),
+            None,
+        );
+        let entered = entered.await?;
         match gathering {
             // Such a manager accepts no session until the recovery is finished.
             true => *member = Some(entered),
@@ -101,7 +107,7 @@ impl Node {
     /// managers reject the request. Also fails if the node's agent does not connect in time; the
     /// node is then a member, and its agent keeps trying.
     pub async fn join(&self, request: JoinClusterRequest) -> Result<JoinClusterResponse, Status> {
-        let NodeGuard(mut member) = self.lock().await;
+        let NodeGuard(mut member) = self.lock_checked().await?;
         let token: JoinToken = request
             .token
             .parse()
@@ -189,8 +195,8 @@ impl Node {
         };
         let begin = (role == NodeRole::Manager).then_some(StartMode::Join(remotes));
         let node_id = identity.node_id().to_string();
-        let entered = self.enter(identity, stored, settings, begin, Some(given));
-        *member = Some(entered.await.map_err(failed)?);
+        let entered = self.enter(identity, stored, None, settings, begin, Some(given));
+        *member = Some(entered.await?);
         drop(member);
         self.confirm_connection().await?;
         Ok(JoinClusterResponse {
@@ -204,18 +210,25 @@ impl Node {
         &self,
         identity: Arc<Identity>,
         stored: Stored,
+        unlock_key: Option<UnlockKey>,
         settings: Settings,
         start_mode: Option<StartMode>,
         given: Option<String>,
-    ) -> anyhow::Result<Membership> {
+    ) -> Result<Membership, Status> {
+        // Check again, since the caller may have waited for other hosts. Whatever the rollback
+        // finds was then written here.
+        self.check_not_in_swarm(None)?;
         let made = async {
             std::fs::create_dir_all(&self.env.data_dir).with_context(|| {
                 format!("cannot create directory {}", self.env.data_dir.display())
             })?;
+            self.keys.seal_with(unlock_key)?;
             self.keys.save(&stored)?;
             settings.save(&self.env.data_dir)?;
+            let claim = self.new_claim(&identity, &settings)?;
             self.start(
                 identity,
+                claim,
                 stored.data_key.clone(),
                 settings,
                 start_mode,
@@ -229,8 +242,9 @@ impl Node {
                 self.slot.close(NOT_IN_A_SWARM);
                 self.forget(Reason::FailedStart)
                     .await
-                    .with_context(|| format!("cannot roll back after this error: {error:#}"))?;
-                Err(error)
+                    .with_context(|| format!("cannot roll back after this error: {error:#}"))
+                    .map_err(failed)?;
+                Err(failed(error))
             }
         }
     }

@@ -25,7 +25,7 @@ impl Node {
     ///
     /// The log is moved only in the last step, so the command can be repeated after a crash.
     pub(crate) async fn restore_kept(&self, request: RestoreRequest) -> Result<Recovered, Status> {
-        let mut guard = self.lock().await;
+        let mut guard = self.lock_checked().await?;
         let kept = (self.raft_dir.kept(&request.kept_log))
             .map_err(|error| Status::not_found(error.to_string()))?;
         let stored = open_keys(&kept, &request.unlock_key)?;
@@ -86,6 +86,7 @@ impl Node {
             material: certify_self(cluster, &subject, SystemTime::now())?,
             data_key: stored.data_key,
         };
+        self.check_data_dir(guard.0.as_ref())?;
         swarm_raft::found(&config, &state).await.map_err(failed)?;
 
         if let Some(member) = guard.0.take() {

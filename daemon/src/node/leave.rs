@@ -9,7 +9,7 @@ use tonic::Status;
 use super::{Node, failed, not_in_swarm};
 use crate::member::Membership;
 use crate::raft_dir::Reason;
-use crate::router::NOT_IN_A_SWARM;
+use crate::router::{COPY, NOT_IN_A_SWARM};
 use crate::settings::Settings;
 use crate::timing::CLEANUP_TIMEOUT;
 
@@ -29,7 +29,10 @@ impl Node {
     /// Fails if the node is not in a swarm, or is a manager and `force` is not set.
     pub async fn leave(&self, force: bool) -> Result<LeaveClusterResponse, Status> {
         let mut slot = self.member.write().await;
+        self.check_data_dir(slot.as_ref())?;
         match (slot.is_some(), self.is_locked()) {
+            (false, _) if self.is_copy() && (force || !self.raft_dir.has_log()) => {}
+            (false, _) if self.is_copy() => return Err(Status::failed_precondition(COPY)),
             (false, false) => return Err(not_in_swarm()),
             (false, true) if !force => return Err(Status::failed_precondition(LEAVING_LOCKED)),
             _ => {}
@@ -53,6 +56,7 @@ impl Node {
         &self,
         slot: &mut Option<Membership>,
     ) -> Result<LeaveClusterResponse, Status> {
+        self.check_data_dir(slot.as_ref())?;
         // Record the departure on disk first, so that no later failure can restore the membership.
         Settings::leave(&self.env.data_dir).map_err(failed)?;
         if let Some(mut member) = slot.take() {
@@ -140,13 +144,17 @@ impl Node {
 
     /// Deletes the node's membership state. Images and the Raft logs under `kept-logs` remain.
     pub(super) async fn forget(&self, reason: Reason) -> anyhow::Result<()> {
+        self.claim.send_replace(None);
+        *self.agent_store.lock() = None;
+        self.check_same_dir()?;
         // Remove the settings first: without them the node does not resume.
         Settings::remove(&self.env.data_dir)?;
+        crate::claim::record::forget(&self.env.data_dir)?;
         // Delete or archive the Raft log before wiping the keys, because archiving copies the key
         // file.
         self.raft_dir.retire(reason).await?;
         self.keys.wipe()?;
-        let agent_dir = self.env.data_dir.join("agent");
+        let agent_dir = self.agent_dir();
         if self.env.disk.exists(&agent_dir) {
             (self.env.disk.remove_dir(&agent_dir))
                 .with_context(|| format!("cannot remove {}", agent_dir.display()))?;

@@ -54,7 +54,14 @@ impl Node {
             return info;
         };
         let Some(member) = &*member else {
-            if self.is_locked() {
+            let replaced = self
+                .check_data_dir(None)
+                .err()
+                .map(|status| status.message().to_owned());
+            if let Some(error) = replaced.or_else(|| self.copy_error()) {
+                info.set_state(LocalState::Error);
+                info.error = error;
+            } else if self.is_locked() {
                 info.set_state(LocalState::Locked);
             }
             return info;
@@ -76,6 +83,8 @@ impl Node {
             info.node_count = nodes;
             info.manager_count = managers;
         }
+        let copies = member.with_manager(|running| running.manager().machines().copies());
+        info.copies = copies.unwrap_or_default();
         let level = member.with_manager(RunningManager::feature_level);
         info.feature_level = level.unwrap_or_default();
         info.backup_error = member

@@ -129,7 +129,7 @@ impl Node {
     where
         F: Future<Output = Result<State, Status>>,
     {
-        let mut guard = self.lock().await;
+        let mut guard = self.lock_checked().await?;
         let member = guard.0.as_ref().ok_or_else(not_in_swarm)?;
         let (settings, context) = (
             self.with_addresses(&member.stored, at).await?,

@@ -66,9 +66,7 @@ impl Node {
                  join it, or run `swarm recover` there (use --force to restore anyway)",
             )));
         }
-        self.keys
-            .seal_with(UnlockKey::parse(&cluster.unlock_key))
-            .map_err(failed)?;
+        let unlock_key = UnlockKey::parse(&cluster.unlock_key);
         let mut warnings = credential_warnings(cluster, "the backup");
         warnings.extend(swarm_manager::volumes::awaited(&state));
         let (response, stored) = (
@@ -85,12 +83,12 @@ impl Node {
             self.enter(
                 identity,
                 stored,
+                unlock_key,
                 settings,
                 Some(StartMode::Epoch(Box::new(state))),
                 None,
             )
-            .await
-            .map_err(failed)?,
+            .await?,
         );
         drop(member);
         self.confirm_connection().await?;

@@ -96,6 +96,7 @@ impl Components {
             engine_labels: file.engine_labels.clone().into_iter().collect(),
             generic_resources: generic_resources(&file.generic_resources),
             host: Arc::new(SystemHost {
+                boot_id: crate::run_dir::boot_id(&args.run_dir),
                 feature_level: process.feature_level(),
                 foreign_docker_socket: !has_docker_socket,
             }),

@@ -90,6 +90,7 @@ fn description(settings: &mut Settings, description: &NodeDescription) {
         routes: _,
         taken_ports: _,
         tunnel_key: _,
+        machine: _,
         trust_root_digest: _,
         issuer_digest: _,
         gateway_subnet: _,

@@ -57,6 +57,10 @@ codes! {
     NodeProblem = "node-problem", Warning;
     /// Several nodes that are up have the same hostname.
     DuplicateHostname = "duplicate-hostname", Warning;
+    /// A second machine has a node's identity.
+    NodeCloned = "node-cloned", Error;
+    /// A node has run on two copies of its data directory, one after the other.
+    NodeDiverged = "node-diverged", Warning;
     /// A node runs an older `swarmd` than the others.
     OlderVersion = "older-version", Note;
     /// A node's clock is more than 2 s off.

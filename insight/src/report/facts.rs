@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use swarm_manager::clock::since_epoch;
 use swarm_proto::NodeId;
-use swarm_proto::v1::{DiskUse, Hop, InfoResponse, Task};
+use swarm_proto::v1::{DiskUse, Hop, InfoResponse, NodeCopy, Task};
 use swarm_store::Member;
 
 /// Maximum number of network faults accepted from one node.
@@ -55,6 +55,8 @@ pub struct HostFacts {
     pub clock_skew: Duration,
     /// Whether the node's clock is ahead of the local one.
     pub clock_ahead: bool,
+    /// On a manager: the copies of nodes that have contacted it.
+    pub copies: Vec<NodeCopy>,
     /// Expiry time of the node's certificate, as a duration since the Unix epoch.
     pub certificate_expiry: Option<Duration>,
     /// Usage of the disks that the node writes to.
@@ -92,6 +94,7 @@ impl HostFacts {
             logs: BTreeMap::new(),
             clock_skew: off,
             clock_ahead: ahead,
+            copies: info.copies,
             certificate_expiry: info.certificate_expires.as_ref().map(since_epoch),
             disks: info.disks,
             network_faults: info.network_faults,

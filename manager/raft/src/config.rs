@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use openraft::{Config, SnapshotPolicy};
@@ -30,6 +31,11 @@ pub struct RaftConfig {
     pub dir: PathBuf,
     /// The host:port at which other managers reach this manager's API.
     pub addr: String,
+    /// The boot ID of this machine, as in its node's description; empty = unknown.
+    pub boot_id: String,
+    /// While this is true, the member sends no request to other members, because its directory may
+    /// be a copy of a running member's.
+    pub isolated: Arc<AtomicBool>,
     /// This node's identity, which must have a manager certificate.
     pub identity: Arc<Identity>,
     /// The key that encrypts the log and snapshots.
@@ -72,6 +78,8 @@ impl RaftConfig {
         Self {
             dir: dir.into(),
             addr: addr.into(),
+            boot_id: String::new(),
+            isolated: Arc::default(),
             identity,
             data_key,
             timing: RaftTiming::default(),

@@ -64,6 +64,7 @@ pub(crate) struct Group {
     pub(crate) node_id: NodeId,
     pub(crate) cluster_id: ClusterId,
     pub(crate) addr: String,
+    pub(crate) boot_id: String,
     pub(crate) dir: PathBuf,
     pub(crate) timing: RaftTiming,
     /// Snapshot thresholds. The cluster spec can override the number of entries.

@@ -187,6 +187,7 @@ impl RaftNode {
             config.identity.clone(),
             runtime.handle().clone(),
             config.stall,
+            config.isolated.clone(),
         );
         let network = Network {
             pool: pool.clone(),
@@ -213,6 +214,7 @@ impl RaftNode {
             node_id: config.identity.node_id(),
             cluster_id: config.identity.cluster_id(),
             addr: config.addr,
+            boot_id: config.boot_id,
             dir: config.dir,
             timing: config.timing,
             snapshot_thresholds: SnapshotThresholds {
@@ -457,7 +459,12 @@ async fn request_raft_id(
     config: &RaftConfig,
     remotes: &[String],
 ) -> Result<(u64, Vec<String>), StartError> {
-    let pool = Pool::new(config.identity.clone(), Handle::current(), config.stall);
+    let pool = Pool::new(
+        config.identity.clone(),
+        Handle::current(),
+        config.stall,
+        config.isolated.clone(),
+    );
     let deadline = Instant::now() + FIND_GROUP_MAX;
     loop {
         let mut reason = "no manager address is known".to_owned();
@@ -470,6 +477,7 @@ async fn request_raft_id(
             let request = JoinRequest {
                 addr: config.addr.clone(),
                 raft_id: 0,
+                boot_id: config.boot_id.clone(),
             };
             match join_at(&pool, &addr, request, FIND_GROUP_MAX / 2).await {
                 Ok(response) => {

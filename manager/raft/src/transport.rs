@@ -77,10 +77,17 @@ pub(crate) struct Pool {
     progress_deadlines: Arc<Mutex<HashMap<u64, Instant>>>,
     /// Whether heartbeats and entries fail without being sent.
     replication_paused: Arc<AtomicBool>,
+    /// Whether all requests fail without being sent.
+    isolated: Arc<AtomicBool>,
 }
 
 impl Pool {
-    pub(crate) fn new(identity: Arc<Identity>, runtime: Handle, stall: Duration) -> Self {
+    pub(crate) fn new(
+        identity: Arc<Identity>,
+        runtime: Handle,
+        stall: Duration,
+        isolated: Arc<AtomicBool>,
+    ) -> Self {
         Self {
             identity,
             runtime,
@@ -89,6 +96,7 @@ impl Pool {
             stall,
             progress_deadlines: Arc::default(),
             replication_paused: Arc::default(),
+            isolated,
         }
     }
 
@@ -142,6 +150,11 @@ impl Pool {
     }
 
     pub(crate) fn client(&self, addr: &str, lane: Lane) -> Result<RaftClient<Channel>, Status> {
+        if self.isolated.load(Ordering::Relaxed) {
+            return Err(Status::unavailable(
+                "this manager has a new address, and no other manager has confirmed that it is not a copy",
+            ));
+        }
         let mut channels = self.channels.lock();
         let key = (addr.to_owned(), lane);
         let channel = match channels.get(&key) {

@@ -330,9 +330,7 @@ impl Registry {
     fn open(&mut self, node_id: NodeId, session_id: SessionId, reply: oneshot::Sender<Registered>) {
         self.end(
             &node_id,
-            Status::aborted(
-                "a newer session of this node has begun; if this keeps happening, another machine has a copy of this node's /var/lib/swarm: stop swarmd there and empty that directory",
-            ),
+            Status::aborted("a newer session of this node has begun"),
         );
         let (queue, updates) = mpsc::channel(SESSION_QUEUE);
         let (end, ended) = oneshot::channel();

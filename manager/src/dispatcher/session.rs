@@ -41,6 +41,8 @@ use super::assignments::{CommonChanges, messages};
 use super::hub::{Hub, Update, removed};
 use super::intake::Intake;
 use super::liveness::{Liveness, grace, heartbeat_period};
+use super::machines::Machines;
+use super::machines::rules::Tenure;
 use super::relay::{Outbound, Relay};
 
 /// Capacity of the outbound queue. Each message holds at most 128 KiB or one object.
@@ -51,6 +53,7 @@ pub struct Sessions {
     pub(super) consensus: Arc<dyn Consensus>,
     pub(super) hub: Hub,
     pub(super) intake: Intake,
+    pub(super) machines: Machines,
     pub(super) liveness: Liveness,
     pub(super) relay: Relay,
     pub(super) running: TaskTracker,
@@ -94,6 +97,7 @@ impl dispatcher_server::Dispatcher for Sessions {
             node_id: node_id.clone(),
             outbound,
             withheld: Mutex::default(),
+            tenure: Mutex::default(),
             awaited: AtomicU64::new(0),
             sent: AtomicU64::new(0),
         };
@@ -118,6 +122,7 @@ struct Session {
     /// This happens while some managers are too old for its fields, or another node has its
     /// hostname.
     withheld: Mutex<Option<Box<NodeDescription>>>,
+    tenure: Mutex<Tenure>,
     /// The newest assignment revision sent to the agent. Its acknowledgement frees space in the
     /// flow-control window.
     sent: AtomicU64,
@@ -184,6 +189,8 @@ impl Session {
             return Err(Status::unavailable(crate::ca::GATHERING));
         }
         if let Some(described) = register.description {
+            self.admit_machine(&state, &described).await?;
+            let state = self.store_state();
             self.describe(&state, described).await?;
         }
         let hub = &self.sessions.hub;
@@ -272,6 +279,9 @@ impl Session {
                     Missed::Over => return heartbeat_timeout(period * SESSION_MISSED_MAX),
                 }
             };
+            if self.is_displaced() {
+                return Status::aborted("another machine has registered as this node");
+            }
             missed_heartbeats = MissedHeartbeats::default();
             let message = match message {
                 Ok(Some(message)) => message.message,

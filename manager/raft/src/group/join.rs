@@ -59,6 +59,7 @@ impl Group {
                 "the certificate of node {node_id} was issued before it became a manager; it must be renewed first"
             )));
         }
+        self.prepare_move(&node, &request).await?;
         if request.raft_id == 0 {
             let raft_id = self.allocate(node_id, &request.addr).await?;
             return Ok(self.admitted(raft_id));
@@ -74,6 +75,32 @@ impl Group {
         match self.add_member(member).await {
             Ok(()) => Ok(self.admitted(request.raft_id)),
             Err(error) => Err(self.membership_status(&error)),
+        }
+    }
+
+    /// Checks a request that would change the address of a member. While the member responds, only
+    /// the machine that runs its node may do so.
+    async fn prepare_move(&self, node: &Node, request: &JoinRequest) -> Result<(), Status> {
+        let is_moving =
+            |member: &Member| *member.node_id == *node.id && member.addr != request.addr;
+        let Some(member) = self.members().into_iter().find(is_moving) else {
+            return Ok(());
+        };
+        let is_other_machine = node
+            .machine()
+            .is_some_and(|it| it.boot_id != request.boot_id);
+        if member.reachable && is_other_machine {
+            return Err(Status::aborted(format!(
+                "node {} still responds at {}",
+                node.id, member.addr
+            )));
+        }
+        // A machine that was started from a disk image lacks entries that the member acknowledged.
+        let trigger = self.raft.trigger();
+        match trigger.allow_next_revert(&member.raft_id, true).await {
+            Ok(Ok(())) => Ok(()),
+            Ok(Err(error)) => Err(Status::aborted(error.to_string())),
+            Err(error) => Err(Status::aborted(error.to_string())),
         }
     }
 
@@ -253,6 +280,7 @@ impl Group {
             let request = JoinRequest {
                 addr: self.addr.clone(),
                 raft_id: self.raft_id,
+                boot_id: self.boot_id.clone(),
             };
             let asking = join_at(&self.pool, &addr, request, JOIN_MAX);
             let response = tokio::select! {

@@ -647,6 +647,7 @@ async fn a_leader_without_a_quorum_reports_no_removal() {
     let request = JoinRequest {
         addr: hosts[1 - lead].addr.to_string(),
         raft_id: 77,
+        ..JoinRequest::default()
     };
     let status = within("an answer", client.join(request.clone())).await;
     let status = status.unwrap_err();

@@ -8,12 +8,46 @@ use tonic::Status;
 
 use super::Session;
 use crate::dispatcher::intake::Report;
+use crate::dispatcher::machines::ip_of;
+use crate::dispatcher::machines::rules::{Claimant, Tenure};
 use crate::scheduler::constraint::same;
 
 /// Maximum encoded size of a node description.
 const DESCRIPTION_MAX: usize = 256 << 10;
 
 impl Session {
+    fn claimant<'a>(&self, described: &'a NodeDescription) -> Result<Claimant<'a>, Status> {
+        Claimant::new(
+            described.machine.as_ref(),
+            ip_of(self.remote),
+            &described.data_path_addr,
+        )
+    }
+
+    /// Fails while the node may be running on another machine than the described one.
+    pub(super) async fn admit_machine(
+        &self,
+        state: &State,
+        described: &NodeDescription,
+    ) -> Result<(), Status> {
+        let claimant = self.claimant(described)?;
+        if let Some(node) = state.node(&self.node_id) {
+            self.sessions.machines.admit(node, &claimant).await?;
+            *self.tenure.lock() = Tenure::new(node, &claimant);
+        }
+        // The agent may have given up during a probe, and opened a session that this one would end.
+        match self.outbound.is_closed() {
+            true => Err(Status::cancelled("the agent has closed the connection")),
+            false => Ok(()),
+        }
+    }
+
+    /// Whether another machine has registered as the node since this session began.
+    pub(super) fn is_displaced(&self) -> bool {
+        let state = self.store_state();
+        (state.node(&self.node_id)).is_some_and(|node| self.tenure.lock().is_over(node))
+    }
+
     /// Whether another node has this WireGuard public key. Accepting a duplicate would cut off that
     /// node's traffic.
     fn is_key_taken(&self, state: &State, key: &[u8]) -> bool {
@@ -50,6 +84,7 @@ impl Session {
         // would drop them, and its replica would diverge.
         let level = state.feature_level();
         let is_partial = level < level::NETWORKS
+            || (level < level::MACHINES && described.machine.is_some())
             || (level < level::GATEWAY_SUBNET && !described.gateway_subnet.is_empty())
             || (level < level::DOCKER_SOCKET && described.foreign_docker_socket);
         *self.withheld.lock() = is_partial.then(|| Box::new(described.clone()));
@@ -81,11 +116,12 @@ impl Session {
         if level < 2 {
             described.taken_ports.clear();
         }
-        let addr = self
-            .remote
-            .map(|remote| remote.ip().to_canonical().to_string())
-            .unwrap_or_default();
+        let addr = ip_of(self.remote);
         let known = state.node(&self.node_id);
+        described.machine = match known {
+            Some(node) if level >= level::MACHINES => self.claimant(&described)?.to_record(node),
+            _ => None,
+        };
         let known_addr = known.and_then(|node| Some(node.status.as_ref()?.addr.as_str()));
         let same_addr = addr.is_empty() || known_addr == Some(addr.as_str());
         if same_addr && known.and_then(|node| node.description.as_ref()) == Some(&described) {
