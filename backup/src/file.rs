@@ -4,6 +4,7 @@ use std::fs::{self, File};
 use std::io::{self, Read as _, Write};
 use std::path::{Path, PathBuf};
 
+use swarm_space::Guard;
 use tempfile::NamedTempFile;
 
 /// Name prefix of a file that is being written.
@@ -13,6 +14,7 @@ pub(crate) const PARTIAL: &str = ".partial-";
 pub struct NewFile {
     temporary: NamedTempFile,
     path: PathBuf,
+    space: Guard,
 }
 
 impl NewFile {
@@ -37,7 +39,11 @@ impl NewFile {
         // Replace the target of a symbolic link, not the link.
         let path = fs::canonicalize(path).or_else(|_| std::path::absolute(path))?;
         let temporary = NamedTempFile::with_prefix_in(prefix, path.parent().unwrap_or(&path))?;
-        Ok(Self { temporary, path })
+        Ok(Self {
+            temporary,
+            path,
+            space: Guard::default(),
+        })
     }
 
     /// Writes the file to disk and gives it its name.
@@ -53,6 +59,7 @@ impl NewFile {
 
 impl Write for NewFile {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.space.take(&self.temporary, bytes.len() as u64)?;
         self.temporary.as_file_mut().write(bytes)
     }
 

@@ -10,3 +10,4 @@ pub mod encryption;
 pub mod file;
 pub mod selection;
 pub mod terms;
+pub mod turns;

@@ -18,6 +18,7 @@ use swarm_identity::backup::BackupKey;
 use swarm_manager::clock::span;
 use swarm_proto::NodeId;
 use swarm_proto::v1::BackupSchedule;
+use swarm_space::Guarded;
 use swarm_store::{Consensus, State};
 use tokio::sync::watch;
 
@@ -94,7 +95,7 @@ fn write_if_due(state: &State, end: &str, now: Timestamp) -> Result<Duration> {
     let key = BackupKey::from_bytes(&schedule.key)
         .context("the backup schedule has no encryption key")?;
     let mut file = tempfile::NamedTempFile::new_in(dir)?;
-    file.write_all(&key.seal(&state.encode()))?;
+    Guarded::new(&mut file).write_all(&key.seal(&state.encode()))?;
     file.as_file().sync_all()?;
     file.persist(dir.join(format!("{}{end}", now.strftime(NAME))))?;
     File::open(dir)?.sync_all()?;

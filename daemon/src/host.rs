@@ -145,6 +145,9 @@ impl Host for SystemHost {
             // Exclude the blocks reserved for root.
             total_bytes: (found.blocks() - found.blocks_free() + found.blocks_available()) * unit,
             free_bytes: found.blocks_available() * unit,
+            total_inodes: found.files(),
+            free_inodes: found.files_available(),
+            consumers: Vec::new(),
         })
     }
 

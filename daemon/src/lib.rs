@@ -12,6 +12,7 @@ mod beside_docker;
 mod blob_relay;
 mod claim;
 pub mod config;
+mod disk_consumers;
 pub mod docker;
 mod docker_events;
 pub mod docker_import;

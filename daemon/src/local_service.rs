@@ -78,8 +78,10 @@ impl NodeLocal for LocalService {
 
     async fn info(&self, request: Request<InfoRequest>) -> Result<Response<InfoResponse>, Status> {
         let mut info = self.node.info();
-        // The error may name the volumes and containers of any user.
-        if !principal_of(&request).has(Permission::ReadAll) {
+        // Both may name the volumes and containers of any user.
+        if principal_of(&request).has(Permission::ReadAll) {
+            self.node.add_disk_consumers(&mut info).await;
+        } else {
             info.backup_error.clear();
         }
         Ok(Response::new(info))

@@ -35,6 +35,7 @@ use tokio::sync::{OwnedRwLockWriteGuard, RwLock, mpsc, watch};
 use tonic::Status;
 
 use crate::claim::Claim;
+use crate::disk_consumers::DiskConsumers;
 use crate::environment::Environment;
 use crate::manager::{ManagerContext, RunningManager, StartMode};
 use crate::member::{MemberConfig, Membership};
@@ -72,6 +73,7 @@ pub struct Node {
     dashboard: OnceLock<Weak<Dashboard>>,
     member: Arc<RwLock<Option<Membership>>>,
     usage_history: Mutex<UsageHistory>,
+    disk_consumers: DiskConsumers,
     call_reader: Arc<tokio::sync::Mutex<CallReader>>,
 }
 
@@ -100,6 +102,7 @@ impl Node {
             dashboard: OnceLock::new(),
             member: Arc::default(),
             usage_history: Mutex::default(),
+            disk_consumers: DiskConsumers::default(),
             call_reader: Arc::default(),
         })
     }

@@ -288,7 +288,7 @@ pub(crate) fn save_json(
         temporary.persist(&path).map_err(|error| error.error)?;
         std::fs::File::open(data_dir)?.sync_all()
     };
-    write().map_err(|source| SettingsError::Io {
+    swarm_space::spare::retry(write).map_err(|source| SettingsError::Io {
         path: path.clone(),
         source,
     })

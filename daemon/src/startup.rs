@@ -54,6 +54,7 @@ pub async fn serve(args: Args, file: File, mut process: Handover) -> Result<()> 
     }
     let data_watch = DataWatch::new(&args.data_dir);
     let listeners = Listeners::bind(&args.run_dir, &file).await?;
+    swarm_space::spare::set_aside(&args.data_dir).context("cannot set disk space aside")?;
     let docker_tls = match listeners.remote_docker.is_some() || listeners.remote_cluster.is_some() {
         true => DockerTls::new(file.docker_names.clone()),
         false => DockerTls::default(),

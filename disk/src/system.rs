@@ -8,10 +8,13 @@
 //!   of sled's index file durable.
 //! - A crash while sled creates or opens a database leaves partial files. They are removed before
 //!   sled opens the database again.
+//! - sled does not survive a full disk. [`headroom`] allocates its files in advance.
 //! - sled panics on some kinds of corruption. The panics are caught and returned as errors.
 //!
 //! sled stores a page over 128 KiB as a file in `blobs/` and never syncs it, so callers must keep
 //! values far below that size.
+
+mod headroom;
 
 use std::ffi::{CStr, OsStr};
 use std::fs;
@@ -25,6 +28,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use swarm_space::spare;
+
+use self::headroom::Headroom;
 use crate::{Changes, Database, DatabaseError, Disk, File, Pairs, Tree};
 
 /// Maximum wait for the database lock, which an earlier handle holds until it is fully dropped.
@@ -47,7 +53,7 @@ impl SystemDisk {
 #[async_trait::async_trait]
 impl Disk for SystemDisk {
     fn create_dir(&self, dir: &Path) -> io::Result<()> {
-        match fs::DirBuilder::new().mode(0o700).create(dir) {
+        match spare::retry(|| fs::DirBuilder::new().mode(0o700).create(dir)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 self.create_dir(parent(dir)?)?;
                 return self.create_dir(dir);
@@ -85,13 +91,9 @@ impl Disk for SystemDisk {
     }
 
     fn open(&self, path: &Path) -> io::Result<Box<dyn File>> {
-        let file = fs::OpenOptions::new()
-            .read(true)
-            .write(true)
-            .create(true)
-            .truncate(false)
-            .open(path)?;
-        Ok(Box::new(file))
+        let mut options = fs::OpenOptions::new();
+        options.read(true).write(true).create(true).truncate(false);
+        Ok(Box::new(spare::retry(|| options.open(path))?))
     }
 
     fn remove(&self, path: &Path) -> io::Result<()> {
@@ -99,7 +101,7 @@ impl Disk for SystemDisk {
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        fs::rename(from, to)
+        spare::retry(|| fs::rename(from, to))
     }
 
     async fn database(
@@ -112,10 +114,11 @@ impl Disk for SystemDisk {
         if !path.exists() {
             create_sled(self, dir)?;
         }
+        let headroom = Arc::new(Headroom::open(&path)?);
         let db = open_sled(dir, cache_bytes)?;
         // Sync the directory, because sled renames and deletes files while it opens a database.
         sync_dir(dir)?;
-        Ok(Arc::new(Sled { db, path }))
+        Ok(Arc::new(Sled { db, path, headroom }))
     }
 }
 
@@ -270,7 +273,7 @@ pub fn disable_syncs() {
 #[async_trait::async_trait]
 impl File for fs::File {
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
-        self.write_all_at(bytes, offset)
+        spare::retry(|| self.write_all_at(bytes, offset))
     }
 
     async fn sync(&self) -> io::Result<()> {
@@ -347,6 +350,7 @@ fn remove_unfinished(dir: &Path) -> io::Result<()> {
 struct Sled {
     db: sled::Db,
     path: PathBuf,
+    headroom: Arc<Headroom>,
 }
 
 impl std::fmt::Debug for Sled {
@@ -364,13 +368,17 @@ impl Database for Sled {
         };
         Ok(Box::new(SledTree {
             tree,
+            headroom: self.headroom.clone(),
             _db: self.db.clone(),
         }))
     }
 
     async fn sync(&self) -> Result<(), DatabaseError> {
+        self.headroom.add(0);
         // The flush is durable because of the `sync_file_range` override.
-        catch_panic(|| self.db.flush()).map(drop)
+        catch_panic(|| self.db.flush())?;
+        self.headroom.synced();
+        Ok(())
     }
 
     fn path(&self) -> &Path {
@@ -380,6 +388,7 @@ impl Database for Sled {
 
 struct SledTree {
     tree: sled::Tree,
+    headroom: Arc<Headroom>,
     /// Keeps the database open for as long as this tree exists.
     _db: sled::Db,
 }
@@ -400,14 +409,20 @@ impl Tree for SledTree {
     }
 
     fn put(&self, key: &[u8], value: Vec<u8>) -> Result<(), DatabaseError> {
+        self.headroom.add(key.len() + value.len());
         catch_panic(|| self.tree.insert(key, value)).map(drop)
     }
 
     fn remove(&self, key: &[u8]) -> Result<(), DatabaseError> {
+        self.headroom.add(key.len());
         catch_panic(|| self.tree.remove(key)).map(drop)
     }
 
     fn apply(&self, changes: Changes) -> Result<(), DatabaseError> {
+        let sizes = changes
+            .iter()
+            .map(|(key, value)| key.len() + value.as_ref().map_or(0, Vec::len));
+        self.headroom.add(sizes.sum());
         let mut batch = sled::Batch::default();
         for (key, value) in changes {
             match value {

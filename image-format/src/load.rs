@@ -14,6 +14,7 @@ use std::path::{Component, Path, PathBuf};
 
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
+use swarm_space::{Guard, Guarded};
 
 pub use self::origin::{Origin, Selected};
 use crate::MAX_JSON;
@@ -86,7 +87,8 @@ impl Files {
         max_bytes: u64,
     ) -> io::Result<String> {
         let place = dir.join(name);
-        let (digest, size) = digest::copy(contents, File::create_new(&place)?, max_bytes)?;
+        let (digest, size) =
+            digest::copy(contents, Guarded::new(File::create_new(&place)?), max_bytes)?;
         let file = Extracted {
             place,
             digest: digest.clone(),
@@ -262,7 +264,7 @@ fn extract(archive: &mut Archive<impl Read>, place: PathBuf, size: u64) -> io::R
     let file = File::create_new(&place)?;
     let mut hash = Digester::new(io::sink());
     let mut buffer = vec![0; 128 << 10];
-    let mut end = 0;
+    let (mut end, mut space) = (0, Guard::default());
     loop {
         let piece = archive.read_piece(&mut buffer)?;
         let (offset, length) = piece.map_or((size, 0), |piece| (piece.offset, piece.length));
@@ -275,6 +277,7 @@ fn extract(archive: &mut Archive<impl Read>, place: PathBuf, size: u64) -> io::R
             break;
         }
         hash.write_all(&buffer[..length])?;
+        space.take(&file, length as u64)?;
         file.write_all_at(&buffer[..length], offset)?;
         end = offset + length as u64;
     }

@@ -13,6 +13,7 @@ mod attribution;
 mod certificates;
 mod code;
 mod copies;
+mod disks;
 mod facts;
 mod findings;
 mod hosts;

@@ -18,6 +18,7 @@ mod dual_stack;
 mod error;
 mod files;
 mod filter;
+mod full_disk;
 mod grpc;
 mod history;
 mod ignored;
@@ -249,6 +250,7 @@ impl Control {
             return Err(Status::failed_precondition(crate::ca::GATHERING));
         }
         self.check_rights(&here, &actions)?;
+        full_disk::check(&actions)?;
         let transaction = Transaction {
             actions,
             proposed_at: Some(timestamp((self.clock)())),

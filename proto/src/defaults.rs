@@ -94,6 +94,12 @@ pub const ROLE_CLIENT: &str = "swarm-client";
 pub const ROLE_DOCKER: &str = "swarm-docker";
 /// Label on objects that names the stack they belong to.
 pub const STACK_LABEL: &str = "com.docker.stack.namespace";
+/// The label with the command that runs in a container before one of its volumes is backed up.
+pub const BACKUP_BEFORE_LABEL: &str = "swarm.backup.before";
+/// The label with the command that runs afterwards.
+pub const BACKUP_AFTER_LABEL: &str = "swarm.backup.after";
+/// The share of a disk's bytes or inodes, in percent, from which the disk is reported as nearly full.
+pub const DISK_WARNING_PERCENT: u64 = 80;
 
 /// Interval between measurements of a node's resource usage.
 pub const USAGE_INTERVAL: Duration = Duration::from_secs(5);

@@ -12,6 +12,7 @@ pub mod codec;
 pub mod credential_helper;
 pub mod cron;
 pub mod defaults;
+mod disk_use;
 pub mod docker_paths;
 pub mod errors;
 mod explanation;

@@ -7,7 +7,6 @@
 mod error;
 mod manifest;
 mod reader;
-mod space;
 #[cfg(test)]
 mod tests;
 mod unpack;
@@ -24,7 +23,6 @@ pub use self::error::RestoreError;
 use self::manifest::{DATA_DIR, MANIFEST_FILE};
 pub use self::manifest::{FORMAT, Manifest, Owner, Ownership};
 pub use self::reader::Reader;
-pub use self::space::{Space, free_bytes};
 
 /// The zstd level. The fastest regular level keeps containers paused for the shortest time.
 const LEVEL: i32 = 1;

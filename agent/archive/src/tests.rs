@@ -257,12 +257,3 @@ fn an_attribute_of_another_file_system_is_skipped() {
     let error = restore(&archive, &dir.path().join("refused")).unwrap_err();
     assert!(error.to_string().contains("not supported"), "{error}");
 }
-
-#[test]
-fn more_than_the_free_space_is_refused() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut space = Space::new(dir.path());
-    space.take(1).unwrap();
-    let error = space.take(1 << 60).unwrap_err();
-    assert_eq!(error.kind(), io::ErrorKind::StorageFull);
-}

@@ -24,15 +24,13 @@ use nix::sys::stat::{
 use nix::unistd::{Gid, Uid, UnlinkatFlags, fchownat, linkat, symlinkat, unlinkat};
 use percent_encoding::percent_decode;
 use swarm_image_format::archive::{Archive, Entry, Kind};
+use swarm_space::Guard;
 use swarm_sys::tree::{self, DEPTH_MAX};
 use xattr::FileExt as _;
 
 use crate::error::RestoreError;
 use crate::manifest::DATA_DIR;
-use crate::space::Space;
 
-/// The disk space that is accounted for each entry, in addition to its data.
-const ENTRY_BYTES: u64 = 4096;
 /// Maximum bytes of extended attributes that the open directories hold in memory together.
 const PENDING_ATTRIBUTES_MAX: usize = 16 << 20;
 
@@ -49,7 +47,7 @@ struct Level {
 struct Unpacker {
     /// The ancestors of the next entry, from the root.
     levels: Vec<Level>,
-    space: Space,
+    space: Guard,
     buffer: Vec<u8>,
     /// Whether a path has occurred twice. The target of a later hard link may then be gone.
     has_duplicates: bool,
@@ -66,7 +64,7 @@ pub(crate) fn unpack(archive: &mut Archive<impl Read>, target: &Path) -> Result<
     let dir = File::open(target).map_err(|error| cannot_write(target, error))?;
     let mut unpacker = Unpacker {
         levels: Vec::new(),
-        space: Space::new(target),
+        space: Guard::default(),
         buffer: vec![0; 128 << 10],
         has_duplicates: false,
     };
@@ -86,8 +84,8 @@ impl Unpacker {
         }
         self.leave_to(parents.len())?;
         let failed = |error: io::Error| cannot_write(&entry.path, error);
-        self.space.take(ENTRY_BYTES).map_err(failed)?;
         let parent = &self.levels[parents.len() - 1].dir;
+        self.space.take_entry(parent).map_err(failed)?;
         if let Ok(earlier) = fstatat(parent, name, AtFlags::AT_SYMLINK_NOFOLLOW) {
             self.has_duplicates = true;
             let is_dir = tree::kind(&earlier) == SFlag::S_IFDIR.bits();
@@ -124,7 +122,9 @@ impl Unpacker {
                 let file = File::from(file.map_err(|error| failed(error.into()))?);
                 let damaged = RestoreError::Damaged;
                 while let Some(piece) = archive.read_piece(&mut self.buffer).map_err(damaged)? {
-                    self.space.take(piece.length as u64).map_err(failed)?;
+                    self.space
+                        .take(&file, piece.length as u64)
+                        .map_err(failed)?;
                     let data = &self.buffer[..piece.length];
                     file.write_all_at(data, piece.offset).map_err(failed)?;
                 }

@@ -25,6 +25,9 @@ pub enum ImageError {
     /// The image cannot be removed, because a container or another tag refers to it.
     #[error("{0}")]
     Conflict(String),
+    /// The image does not fit on the disk.
+    #[error("cannot store the image: {0}")]
+    NoSpace(String),
     /// Any other failure.
     #[error("{step}: {reason}")]
     Failed {

@@ -17,6 +17,7 @@ mod peers;
 mod remote;
 mod resolve;
 mod select;
+mod space;
 mod task;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -25,6 +26,7 @@ use std::sync::{Arc, Weak};
 use parking_lot::Mutex;
 use swarm_proto::image::ImageRef;
 use swarm_proto::v1::RegistryAuth;
+use swarm_space::Shortfalls;
 use tokio::sync::Semaphore;
 
 use self::documents::RecentDocuments;
@@ -62,6 +64,8 @@ pub(crate) struct Puller {
     /// that wait for it then find it on the node.
     locks: Mutex<HashMap<String, Weak<tokio::sync::Mutex<()>>>>,
     documents: RecentDocuments,
+    /// The images that did not fit on the disk, by ID.
+    shortfalls: Shortfalls,
     /// The pulls for tasks that are in progress.
     pulls: Flights<SharedPull, Result<ImageRecord, Failure>>,
 }
@@ -83,6 +87,7 @@ impl Puller {
             slots: Arc::new(Semaphore::new(PARALLEL_LAYERS)),
             locks: Mutex::default(),
             documents: RecentDocuments::default(),
+            shortfalls: Shortfalls::default(),
             pulls: Flights::default(),
         }
     }
@@ -226,7 +231,10 @@ impl Puller {
                 Ok(done) => return Ok(done),
                 Err(Failure { error, verdict }) => {
                     // The next endpoint cannot help with a wrong platform or a full disk.
-                    if let ImageError::Invalid(_) | ImageError::Failed { .. } = error {
+                    if let ImageError::Invalid(_)
+                    | ImageError::NoSpace(_)
+                    | ImageError::Failed { .. } = error
+                    {
                         return Err(Failure { error, verdict });
                     }
                     tracing::info!(mirror, %error, "a mirror failed; trying the next endpoint");

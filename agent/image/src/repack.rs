@@ -9,6 +9,7 @@ use std::os::fd::OwnedFd;
 use std::path::PathBuf;
 
 use serde_json::{Value, json};
+use swarm_space::Guarded;
 use swarm_sys::pack::Packer;
 
 use crate::archive::Compression;
@@ -79,7 +80,7 @@ fn pack_layer(from: &ImageStore, id: &str, to: &ImageStore) -> io::Result<Descri
     let files = from.layers_dir().join(ImageStore::layer_name(id));
     let files = OwnedFd::from(File::open(files.join("fs"))?);
     let path = to.temporary();
-    let file = BufWriter::with_capacity(128 << 10, File::create_new(&path)?);
+    let file = BufWriter::with_capacity(128 << 10, Guarded::new(File::create_new(&path)?));
     let mut packer = Packer::of_layer(Digester::new(file));
     packer.add_contents(&files)?;
     let mut written = packer.finish()?;

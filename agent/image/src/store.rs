@@ -24,13 +24,15 @@ mod sweep;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
-use std::io::{self, Read as _, Write};
+use std::io::{self, Read as _};
+use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use swarm_image_format::MAX_JSON;
+use swarm_space::spare;
 use swarm_sys::tree;
 use swarm_sys::tree::remove_tree;
 
@@ -294,15 +296,19 @@ impl ImageStore {
     }
 
     fn put(&self, path: &Path, bytes: &[u8]) -> io::Result<()> {
+        let temporary = self.temporary();
+        // Removing a tag also writes a record.
         let put = || {
-            let temporary = self.temporary();
-            let mut file = File::create(&temporary)?;
-            file.write_all(bytes)?;
+            let file = spare::retry(|| File::create(&temporary))?;
+            spare::retry(|| file.write_all_at(bytes, 0))?;
             file.sync_all()?;
-            fs::rename(&temporary, path)?;
+            spare::retry(|| fs::rename(&temporary, path))?;
             sync_dir(path.parent().unwrap_or(path))
         };
-        put().map_err(|err| at(path, err))
+        put().map_err(|err| {
+            let _ = fs::remove_file(&temporary);
+            at(path, err)
+        })
     }
 
     /// Stores `record` under its reference. If this takes the last name from another image that a

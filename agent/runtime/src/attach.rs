@@ -12,6 +12,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use swarm_space::Room;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
 use tokio::sync::mpsc;
@@ -96,7 +97,7 @@ impl Attachment {
                         permit.send(next);
                     }
                 }
-                ready = stream.readable(), if more_output && backlog.len() < BACKLOG_MAX => {
+                ready = stream.readable(), if more_output && backlog.has_room() => {
                     ready?;
                     match stream.try_read(&mut buffer) {
                         Ok(n) if n > 0 => received.extend_from_slice(&buffer[..n]),
@@ -167,6 +168,12 @@ impl Backlog {
 
     fn len(&self) -> u64 {
         self.held as u64 + self.written - self.read
+    }
+
+    /// Whether more output may be read. If not, the container waits for the client.
+    fn has_room(&self) -> bool {
+        let fits_in_memory = self.read == self.written && self.held < IN_MEMORY;
+        fits_in_memory || (self.len() < BACKLOG_MAX && Room::at(&self.scratch).bytes > 0)
     }
 
     async fn push(&mut self, kind: u8, data: Vec<u8>) -> io::Result<()> {

@@ -66,6 +66,10 @@ impl From<ImageError> for RuntimeError {
             ImageError::Pull { image, reason } => Self::Pull { image, reason },
             ImageError::Invalid(reason) => Self::InvalidConfig(reason),
             ImageError::Conflict(reason) => Self::Conflict(reason),
+            ImageError::NoSpace(reason) => Self::Failed {
+                step: "cannot store the image",
+                reason,
+            },
             ImageError::Failed { step, reason } => Self::Failed { step, reason },
         }
     }

@@ -8,12 +8,12 @@ use std::io::{self, Read, Write};
 use std::path::Path;
 
 use nix::fcntl::{Flock, FlockArg};
-use nix::sys::statvfs::statvfs;
 use prost::Message as _;
 use swarm_disk::SystemDisk;
 use swarm_engine::copies::Staged;
 use swarm_identity::net::BoxStream;
 use swarm_proto::v1::TransferReceipt;
+use swarm_space::Room;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, ReadHalf, WriteHalf};
 use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
@@ -38,10 +38,9 @@ impl Transfer for DiskTransfer {
 
     async fn capacity(&self, staged: &Staged) -> Result<Capacity, String> {
         exclusively(staged, |staged, _| {
-            let stat = statvfs(&staged.data).map_err(|error| failed(&staged.data, error))?;
             Ok(Capacity {
                 used: measure(&staged.data)?,
-                free: stat.blocks_available().saturating_mul(stat.fragment_size()),
+                free: Room::at(&staged.data).bytes,
             })
         })
         .await

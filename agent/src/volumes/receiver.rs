@@ -132,8 +132,8 @@ impl<'a> Receiver<'a> {
             return Ok(());
         }
         Err(format!(
-            "not enough free space on the target for {}: {} MiB are needed, but {} MiB are free; \
-             free some space or choose another node",
+            "not enough free space on the target for {}: {} MiB are needed, but {} MiB are free \
+             above the disk's reserve; free some space or choose another node",
             self.attempt.moving.names(),
             needed.div_ceil(1 << 20),
             free >> 20,

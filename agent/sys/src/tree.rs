@@ -296,6 +296,22 @@ pub fn list(dir: impl AsFd) -> io::Result<Vec<PathBuf>> {
 /// Returns the total file size of a directory tree in bytes, counting hard links once. Skips other
 /// mounts and anything deeper than [`DEPTH_MAX`]. Memory use does not grow with the number of files.
 pub fn size(dir: &Path) -> io::Result<u64> {
+    Ok(usage(dir)?.bytes.min(SIZE_MAX))
+}
+
+/// What the contents of a directory tree use.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Usage {
+    /// The lengths of the files, in bytes.
+    pub bytes: u64,
+    /// The disk space of the files, in bytes. Holes take none.
+    pub allocated: u64,
+    /// The number of directory entries.
+    pub entries: u64,
+}
+
+/// Measures a directory tree by the rules of [`size`].
+pub fn usage(dir: &Path) -> io::Result<Usage> {
     let mut total = Total::default();
     let root = Rc::new(OwnedFd::from(File::open(dir)?));
     let mut todo = vec![(root, Unread::Child(PathBuf::from(".")), 0)];
@@ -320,7 +336,7 @@ pub fn size(dir: &Path) -> io::Result<u64> {
         let children = children.into_iter().filter(|_| depth < DEPTH_MAX);
         todo.extend(children.map(|name| (dir.clone(), Unread::Child(name), depth + 1)));
     }
-    Ok(total.bytes.min(SIZE_MAX))
+    Ok(total.usage)
 }
 
 /// What [`size`] has yet to read in an open directory.
@@ -334,7 +350,7 @@ enum Unread {
 /// The sum of file sizes.
 #[derive(Default)]
 struct Total {
-    bytes: u64,
+    usage: Usage,
     /// The inodes with several links that have been counted; at most [`LINKED_MAX`].
     linked: HashSet<u64>,
 }
@@ -353,6 +369,7 @@ impl Total {
             if matches!(name.as_os_str().as_bytes(), b"." | b"..") {
                 continue;
             }
+            self.usage.entries += 1;
             // A directory may be the mount point of an unresponsive file system, so avoid stat(2).
             if entry.file_type() == Some(Type::Directory) {
                 children.push(name.to_owned());
@@ -372,7 +389,7 @@ impl Total {
     }
 
     fn add(&mut self, stat: &FileStat) {
-        let mut bytes = stat.st_size.unsigned_abs();
+        let mut shares = 1;
         if stat.st_nlink > 1 {
             if self.linked.contains(&stat.st_ino) {
                 return;
@@ -381,11 +398,16 @@ impl Total {
                 self.linked.insert(stat.st_ino);
             } else {
                 // Each link counts for its share, which adds up if all links are in the tree.
-                bytes /= u64::from(u32::try_from(stat.st_nlink).unwrap_or(u32::MAX));
+                shares = u64::from(u32::try_from(stat.st_nlink).unwrap_or(u32::MAX));
             }
         }
         // Saturate, because a few huge sparse files can overflow a `u64`.
-        self.bytes = self.bytes.saturating_add(bytes);
+        let Usage {
+            bytes, allocated, ..
+        } = &mut self.usage;
+        *bytes = bytes.saturating_add(stat.st_size.unsigned_abs() / shares);
+        *allocated =
+            allocated.saturating_add(stat.st_blocks.unsigned_abs().saturating_mul(512) / shares);
     }
 }
 

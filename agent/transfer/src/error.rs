@@ -48,11 +48,9 @@ impl Error {
     }
 
     fn io(action: String, cause: io::Error) -> Self {
-        match cause.kind() {
-            io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => Self::NoSpace {
-                detail: format!("{action}: {cause}"),
-            },
-            _ => Self::Io { action, cause },
+        match swarm_space::is_full(&cause) {
+            true => Self::NoSpace { detail: action },
+            false => Self::Io { action, cause },
         }
     }
 }

@@ -4,6 +4,7 @@ use std::fs::File;
 use std::io::{self, IsTerminal as _};
 
 use swarm_docker_api::engine::image::WARNING_HEADER;
+use swarm_space::Guarded;
 
 use super::pull::Progress;
 use crate::engine::{ApiRequest, BodyReader, Engine, JsonLines, upload};
@@ -86,7 +87,7 @@ impl Save {
                     .filter(|parent| !parent.as_os_str().is_empty());
                 let parent = parent.unwrap_or(std::path::Path::new("."));
                 let mut file = tempfile::NamedTempFile::new_in(parent)?;
-                io::copy(&mut reader, &mut file)?;
+                io::copy(&mut reader, &mut Guarded::new(&mut file))?;
                 file.persist(path)?;
                 Ok(())
             }

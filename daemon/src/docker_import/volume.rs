@@ -10,13 +10,13 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use serde_json::Value;
-use swarm_archive::free_bytes;
 use swarm_docker_api::import::{Container, Volume as DockerVolume};
 use swarm_engine::Containers;
 use swarm_engine::copies::{Staged, VolumeCopies as _};
 use swarm_proto::v1::{
     ImportOutcome, ImportPass, ImportVolumeProgress, ImportVolumeRequest, Volume,
 };
+use swarm_space::Room;
 use swarm_transfer::{Mode, Pass};
 use tokio::sync::{Mutex, mpsc};
 use tokio::task::spawn_blocking;
@@ -114,23 +114,18 @@ impl Importer {
     async fn check_space(&self, name: &str, data: PathBuf) -> Result<(u64, u64), Status> {
         let target = self.containers.data_dir(name);
         let staged = self.containers.staged_import(name);
-        let (usage, free) = blocking(move || {
+        let (usage, fits) = blocking(move || {
             let usage = swarm_transfer::measure(&data).map_err(|error| {
                 io::Error::other(format!("cannot read {}: {error}", data.display()))
             })?;
             let copied = staged.and_then(|staged| swarm_transfer::measure(&staged.data).ok());
-            let existing = target.ancestors().find(|path| path.exists());
-            let free = free_bytes(existing.unwrap_or(&target))?;
-            Ok((usage, free.saturating_add(copied.unwrap_or_default().bytes)))
+            let copied = copied.unwrap_or_default();
+            let bytes = usage.bytes.saturating_sub(copied.bytes);
+            let inodes = usage.inodes.saturating_sub(copied.inodes);
+            Ok((usage, Room::at(&target).check(bytes, inodes)))
         })
         .await?;
-        if usage.bytes > free {
-            return Err(Status::resource_exhausted(format!(
-                "not enough space: the volume needs {} MiB, and {} MiB are available; free some space",
-                usage.bytes.div_ceil(1 << 20),
-                free >> 20
-            )));
-        }
+        fits.map_err(|error| Status::resource_exhausted(error.to_string()))?;
         Ok((usage.bytes, usage.inodes))
     }
 }

@@ -30,6 +30,13 @@ impl Node {
         Some(names.collect())
     }
 
+    /// Adds what uses the space of the data disk, if that is nearly full.
+    pub async fn add_disk_consumers(&self, info: &mut InfoResponse) {
+        if let (Some(disk), Some(containers)) = (info.disks.first_mut(), &self.env.containers) {
+            disk.consumers = self.disk_consumers.of(disk, containers).await;
+        }
+    }
+
     /// Returns the node information for `swarm info`.
     pub fn info(&self) -> InfoResponse {
         let mut info = InfoResponse {

@@ -19,6 +19,7 @@ use swarm_proto::v1::{
     BeginTrialRequest, BuildChunk, BuildStatus, EndTrialRequest, NodeRole, ProbeRequest,
 };
 use swarm_runtime::shim_program;
+use swarm_space::Guard;
 use swarm_store::Consensus as _;
 use tempfile::TempPath;
 use tokio::sync::{Mutex, mpsc};
@@ -156,6 +157,7 @@ impl Service {
     ) -> Result<TempPath, Status> {
         let expected = first.build.clone();
         let (mut file, mut digest, mut size) = (self.process.builds.scratch()?, Sha256::new(), 0);
+        let mut space = Guard::default();
         let mut chunks = stream::iter([Ok(first)]).chain(rest);
         while let Some(chunk) = chunks.next().await.transpose()? {
             size += chunk.data.len();
@@ -165,6 +167,10 @@ impl Service {
                 ));
             }
             digest.update(&chunk.data);
+            let admitted = space.take(&file, chunk.data.len() as u64);
+            admitted.map_err(|error| {
+                Status::resource_exhausted(format!("cannot store the build: {error}"))
+            })?;
             file.write_all(&chunk.data)?;
         }
         if hex::encode(digest.finalize()) != expected {

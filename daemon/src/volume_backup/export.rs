@@ -10,9 +10,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use swarm_archive::{Manifest, free_bytes};
+use swarm_archive::Manifest;
 use swarm_backup::terms::Terms;
 use swarm_proto::v1::{BackupVolumeRequest, VolumeArchiveChunk};
+use swarm_space::{Room, spare};
 use swarm_sys::owner::Owner;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
@@ -111,8 +112,8 @@ impl Export {
             let (root, size, spool, room) = blocking(move || {
                 let root = OwnedFd::from(File::open(path)?);
                 let size = swarm_sys::pack::data_size(&root)?;
-                let spool = tempfile::tempfile_in(&data_dir)?;
-                Ok((root, size, spool, free_bytes(&data_dir)?))
+                let spool = spare::retry(|| tempfile::tempfile_in(&data_dir))?;
+                Ok((root, size, spool, Room::at(&data_dir).bytes))
             })
             .await?;
             self.total_bytes.store(size, Ordering::Relaxed);
@@ -260,7 +261,7 @@ fn archive(
     chunks: mpsc::Sender<Bytes>,
 ) -> io::Result<()> {
     let out = BufWriter::with_capacity(CHUNK, Sink(chunks));
-    let scratch = tempfile::tempfile_in(scratch_dir)?;
+    let scratch = spare::retry(|| tempfile::tempfile_in(scratch_dir))?;
     swarm_archive::write(manifest, root, scratch, progress, out)
 }
 

@@ -7,9 +7,10 @@ use std::io;
 use std::path::PathBuf;
 
 use futures::stream;
-use swarm_archive::{Reader, RestoreError, free_bytes};
+use swarm_archive::{Reader, RestoreError};
 use swarm_engine::copies::VolumeCopies as _;
 use swarm_proto::v1::{RestoreVolumeRequest, RestoredVolume, VolumeRole};
+use swarm_space::Room;
 use swarm_sys::byte_stream::{ByteStream, Source, feed};
 use tokio::task::{JoinSet, spawn_blocking};
 use tonic::{Status, Streaming};
@@ -92,14 +93,10 @@ async fn receive(
 
 async fn unpack(reader: Reader<Source>, target: PathBuf) -> Result<(), Status> {
     let (dir, needed) = (target.clone(), reader.manifest().size);
-    let free = blocking(move || free_bytes(&dir)).await?;
-    if needed > free {
-        return Err(Status::resource_exhausted(format!(
-            "not enough space: the volume needs {} MiB, and {} MiB are available; free some space, or choose another node with --node",
-            needed.div_ceil(1 << 20),
-            free >> 20
-        )));
-    }
+    let fits = blocking(move || Ok(Room::at(&dir))).await?.check(needed, 1);
+    fits.map_err(|error| {
+        Status::resource_exhausted(format!("{error}, or choose another node with --node"))
+    })?;
     let unpacked = spawn_blocking(move || reader.unpack(&target)).await;
     unpacked.map_err(internal)?.map_err(refused)
 }

@@ -12,16 +12,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow};
+use futures::StreamExt as _;
+use futures::stream::FuturesUnordered;
 use jiff::Timestamp;
-use swarm_archive::Space;
 use swarm_backup::directory::{Series, Stored};
 use swarm_backup::encryption::ScheduleKey;
 use swarm_backup::selection::{is_ready, select};
 use swarm_backup::terms::Terms;
+use swarm_backup::turns::{Turn, Turns};
 use swarm_manager::Relay;
 use swarm_manager::clock::span;
 use swarm_proto::NodeId;
 use swarm_proto::v1::{BackupSchedule, BackupVolumeRequest, ClusterVolume, Node, NodeRole};
+use swarm_space::{Room, Shortfalls, is_full};
 use swarm_store::{Consensus, State};
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
@@ -38,6 +41,9 @@ struct Scheduler {
     nodes: ViaRelay,
     own: NodeId,
     errors: watch::Sender<String>,
+    turns: Turns,
+    /// The backups that did not fit on the disk, by directory and volume ID.
+    shortfalls: Shortfalls,
 }
 
 fn schedule_of(state: &State) -> Option<&BackupSchedule> {
@@ -59,6 +65,8 @@ pub(crate) async fn run(
         nodes: ViaRelay(relay),
         own,
         errors,
+        turns: Turns::default(),
+        shortfalls: Shortfalls::default(),
     };
     loop {
         let mut state = store.state();
@@ -72,12 +80,7 @@ pub(crate) async fn run(
             let Some(schedule) = &schedule else {
                 return std::future::pending().await;
             };
-            let mut agenda = Agenda::new(span(schedule.every.as_ref(), BACKUP_RETRY));
-            loop {
-                scheduler.pass(schedule, &mut agenda).await;
-                scheduler.publish(&agenda);
-                tokio::time::sleep(agenda.until_due(Instant::now())).await;
-            }
+            scheduler.follow(schedule).await;
         };
         tokio::select! {
             biased;
@@ -89,12 +92,38 @@ pub(crate) async fn run(
 }
 
 impl Scheduler {
-    /// Takes the backups that are due.
-    async fn pass(&self, schedule: &BackupSchedule, agenda: &mut Agenda) {
+    /// Takes the backups as they become due. Never returns.
+    async fn follow(&self, schedule: &BackupSchedule) {
+        let mut agenda = Agenda::new(span(schedule.every.as_ref(), BACKUP_RETRY));
+        let (mut attempts, mut next_pass) = (FuturesUnordered::new(), Instant::now());
+        loop {
+            if next_pass <= Instant::now() {
+                for volume in self.pass(schedule, &mut agenda).await {
+                    attempts.push(self.attempt(schedule, volume));
+                }
+                next_pass = Instant::now() + agenda.until_due(Instant::now());
+            }
+            self.errors.send_replace(agenda.problems(Instant::now()));
+            tokio::select! {
+                biased;
+                Some((id, result)) = attempts.next() => {
+                    let now = Instant::now();
+                    agenda.record(&id, result, now);
+                    next_pass = next_pass.min(now + agenda.until_due(now));
+                }
+                () = tokio::time::sleep_until(next_pass) => {}
+                () = tokio::time::sleep(agenda.until_overdue(Instant::now())) => {}
+            }
+        }
+    }
+
+    /// Brings the agenda up to date, and returns the volumes to visit now.
+    async fn pass(&self, schedule: &BackupSchedule, agenda: &mut Agenda) -> Vec<ClusterVolume> {
         // Use a linearizable read, or a partitioned manager would act on stale records. The backup
         // of the cluster's state reports that failure.
         let (Ok(state), Some(wanted)) = (self.consensus.read().await, &schedule.volumes) else {
-            return agenda.update(Vec::new(), Vec::new(), Instant::now());
+            agenda.update(Vec::new(), Vec::new(), Instant::now());
+            return Vec::new();
         };
         let volumes = state.volumes_after("").map(|volume| &**volume);
         let services = state.services().map(|service| &**service);
@@ -123,66 +152,88 @@ impl Scheduler {
         }
         agenda.update(subjects, obstacles, Instant::now());
         let ids = agenda.pass(Instant::now());
-        for volume in ids.iter().filter_map(|id| kept.get(id)) {
-            let attempt = self.back_up_if_due(&state, schedule, volume);
-            let result = self.while_publishing(agenda, attempt).await;
-            let result = result.map_err(|error| format!("{error:#}"));
-            if let Err(error) = &result {
-                let (volume, node) = (volume.name(), &volume.hostname);
-                tracing::error!(volume, node, error, "scheduled backup failed");
-            }
-            agenda.record(&volume.id, result, Instant::now());
+        ids.iter()
+            .filter_map(|id| kept.get(id).copied().cloned())
+            .collect()
+    }
+
+    /// Visits a volume. Returns its ID, and the time until its next backup or why this one failed.
+    async fn attempt(
+        &self,
+        schedule: &BackupSchedule,
+        volume: ClusterVolume,
+    ) -> (String, Result<Duration, String>) {
+        let result = self.back_up_if_due(schedule, &volume).await;
+        let result = result.map_err(|error| format!("{error:#}"));
+        if let Err(error) = &result {
+            let (volume, node) = (volume.name(), &volume.hostname);
+            tracing::error!(volume, node, error, "scheduled backup failed");
         }
+        (volume.id, result)
     }
 
-    /// Awaits `work`, and meanwhile publishes the problems whenever a volume becomes overdue.
-    async fn while_publishing<T>(&self, agenda: &Agenda, work: impl Future<Output = T>) -> T {
-        let mut work = std::pin::pin!(work);
-        loop {
-            let wait = agenda.until_overdue(Instant::now());
-            self.publish(agenda);
-            if let Ok(done) = timeout(wait, &mut work).await {
-                return done;
-            }
-        }
-    }
-
-    fn publish(&self, agenda: &Agenda) {
-        self.errors.send_replace(agenda.problems(Instant::now()));
-    }
-
-    /// Backs up the volume if that is due, and returns the time until its next backup. Deletes old
-    /// backups only after the new one is durable.
+    /// Backs up the volume if that is due, and returns the time until its next backup.
     async fn back_up_if_due(
         &self,
-        state: &State,
         schedule: &BackupSchedule,
         volume: &ClusterVolume,
     ) -> Result<Duration> {
         let every = span(schedule.every.as_ref(), BACKUP_RETRY);
+        let turn = self.turns.wait().await;
         let (root, record) = (schedule.dir.clone(), volume.clone());
         let listed = spawn_blocking(move || {
             let series = Series::open(Path::new(&root), &record)?;
             series.list().map(|older| (series, older))
         });
         let (series, older) = listed.await?.with_context(|| schedule.dir.clone())?;
-        let now = Timestamp::now();
-        if let Some(wait) = time_until_due(&older, now, every) {
+        if let Some(wait) = time_until_due(&older, Timestamp::now(), every) {
             return Ok(wait);
         }
+        let (dir, key) = (
+            series.dir().to_owned(),
+            format!("{}/{}", schedule.dir, volume.id),
+        );
+        let room = || {
+            let dir = dir.clone();
+            spawn_blocking(move || Room::at(&dir))
+        };
+        // The compressed size is not known in advance.
+        let fits = self.shortfalls.check(&key, room().await?, 1);
+        fits.with_context(|| schedule.dir.clone())?;
+        let taken = self.back_up(schedule, volume, series, older, turn).await;
+        if let Err(error) = &taken
+            && error.downcast_ref().is_some_and(is_full)
+        {
+            self.shortfalls.record(&key, room().await?);
+        }
+        taken.map(|()| every)
+    }
+
+    /// Adds a backup to `series`. Deletes some of the `older` ones once the new one is durable.
+    async fn back_up(
+        &self,
+        schedule: &BackupSchedule,
+        volume: &ClusterVolume,
+        series: Series,
+        older: Vec<Stored>,
+        mut turn: Turn<'_>,
+    ) -> Result<()> {
+        let (now, every) = (
+            Timestamp::now(),
+            span(schedule.every.as_ref(), BACKUP_RETRY),
+        );
         let stored = schedule.volumes.clone().unwrap_or_default();
         let key = ScheduleKey {
             recipient: stored.recipient,
             key_file: stored.key_file.into(),
         };
-        let mut space = Space::new(series.dir());
         let writer = self.own.to_string();
         let created =
             spawn_blocking(move || key.encryption()?.wrap(series.begin(now, &writer, &key)?));
         let mut file = created.await?.with_context(|| schedule.dir.clone())?;
         let request = BackupVolumeRequest {
             name: volume.name().to_owned(),
-            services: remote::service_labels(state, &volume.node_id),
+            services: remote::service_labels(&self.consensus.store().state(), &volume.node_id),
             ..BackupVolumeRequest::default()
         };
         let terms = Terms {
@@ -197,11 +248,9 @@ impl Scheduler {
         loop {
             let chunk = responding(chunks.message()).await?;
             let chunk = chunk.context("the node has aborted the backup")?;
-            let written = spawn_blocking(move || {
-                space.take(chunk.data.len() as u64)?;
-                file.write_all(&chunk.data).map(|()| (file, space))
-            });
-            (file, space) = written.await?.with_context(|| schedule.dir.clone())?;
+            turn.observe(chunk.read_bytes);
+            let written = spawn_blocking(move || file.write_all(&chunk.data).map(|()| file));
+            file = written.await?.with_context(|| schedule.dir.clone())?;
             if chunk.complete {
                 break;
             }
@@ -211,8 +260,7 @@ impl Scheduler {
             file.finish()?.commit()?;
             (older.iter().skip(keep)).try_for_each(|old| std::fs::remove_file(&old.path))
         });
-        committed.await?.with_context(|| schedule.dir.clone())?;
-        Ok(every)
+        committed.await?.with_context(|| schedule.dir.clone())
     }
 }
 

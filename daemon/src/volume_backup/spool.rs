@@ -5,6 +5,7 @@ use std::os::unix::fs::FileExt as _;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use swarm_space::Guard;
 use tonic::Status;
 
 use super::local::blocking;
@@ -19,6 +20,7 @@ pub(super) struct Spool {
     written: u64,
     /// Maximum size of the file, in bytes.
     limit: u64,
+    space: Guard,
     /// The newest chunk, if the file had no room for it.
     overflow: Option<Bytes>,
 }
@@ -30,6 +32,7 @@ impl Spool {
             read: 0,
             written: 0,
             limit,
+            space: Guard::default(),
             overflow: None,
         }
     }
@@ -47,7 +50,10 @@ impl Spool {
         let (file, at, bytes) = (self.file.clone(), self.written, chunk.clone());
         let end = at + chunk.len() as u64;
         // A disk error only means that the spool is full.
-        if end <= self.limit && (blocking(move || file.write_all_at(&bytes, at)).await).is_ok() {
+        if end <= self.limit
+            && self.space.take(&*file, end - at).is_ok()
+            && (blocking(move || file.write_all_at(&bytes, at)).await).is_ok()
+        {
             self.written = end;
         } else {
             self.overflow = Some(chunk);

@@ -42,7 +42,7 @@ pub(super) fn for_replicas(code: Code, service: &str, text: &str) -> String {
         }
         Code::ImagePullFailed if ["401", "403", "authori", "denied", "refuses access"].into_iter().any(has) => {
             format!(
-                "the registry denied access: run `docker login`, then `swarm service update --with-registry-auth {service}`"
+                "the registry denied access: run `swarm login`, then `swarm service update --with-registry-auth {service}`"
             )
         }
         Code::ImagePullFailed => {

@@ -47,8 +47,12 @@ pub(super) fn check(view: &View<'_>, found: &mut Findings) {
     }
     if view.state.images().next().is_some() {
         let users = images::users(view.state);
-        let used = (view.state.images()).filter(|image| users.contains_key(&*image.digest));
-        used.for_each(|image| of_image(view.state, image, found));
+        let matters = |image: &ClusterImage| {
+            users.contains_key(&*image.digest)
+                || image.copies.values().any(|copy| !copy.error.is_empty())
+        };
+        let checked = view.state.images().filter(|image| matters(image));
+        checked.for_each(|image| of_image(view.state, image, found));
     }
 }
 

@@ -3,20 +3,16 @@
 use std::time::Duration;
 
 use swarm_manager::orchestrator::view::is_lost;
-use swarm_proto::v1::{Hop, HopState, Node, Severity};
+use swarm_proto::v1::{Hop, HopState, Node};
 use swarm_store::State;
 
 use super::code::Code;
 use super::facts::{Facts, HostFacts};
 use super::findings::Findings;
-use super::objects;
+use super::{disks, objects};
 use crate::display::format_duration;
 use crate::replica::is_running;
 
-/// Disk usage, in percent, at which a warning is reported.
-const WARNING_PERCENT: u128 = 80;
-/// Disk usage, in percent, at which an error is reported.
-const ERROR_PERCENT: u128 = 95;
 /// Largest clock skew that is not reported.
 const CLOCK_SKEW_MAX: Duration = Duration::from_secs(2);
 /// Maximum number of findings about one node's network setup.
@@ -28,7 +24,9 @@ pub(super) fn check(state: &State, facts: &Facts, found: &mut Findings) {
             continue;
         };
         clock(node, host, found);
-        disks(node, host, found);
+        for disk in &host.disks {
+            disks::check(node, disk, found);
+        }
         network_setup(state, node, host, found);
         for warning in &host.warnings {
             let advice = "fix this on the node's host";
@@ -53,23 +51,6 @@ fn clock(node: &Node, host: &HostFacts, found: &mut Findings) {
         let text = format!("the node's clock is {skew} {direction} this manager's clock");
         let advice = "synchronise both clocks with NTP (chrony, systemd-timesyncd)";
         found.add(Code::ClockSkew, objects::node(node), text, advice);
-    }
-}
-
-fn disks(node: &Node, host: &HostFacts, found: &mut Findings) {
-    for disk in &host.disks {
-        let used = u128::from(disk.total_bytes.saturating_sub(disk.free_bytes)) * 100;
-        let share = used.checked_div(disk.total_bytes.into()).unwrap_or(0);
-        if share < WARNING_PERCENT {
-            continue;
-        }
-        let text = format!("the disk that contains {} is {share} % full", disk.path);
-        let advice =
-            "enlarge the disk, or run `docker image prune -a` on that node to remove unused images";
-        let finding = found.add(Code::DiskFull, objects::node(node), text, advice);
-        if share >= ERROR_PERCENT {
-            found[finding].raise(Severity::Error);
-        }
     }
 }
 

@@ -25,6 +25,7 @@ mod durability;
 mod exec;
 mod faults;
 mod flags;
+mod full_disks;
 mod grpc_api;
 mod https;
 mod import;

@@ -11,8 +11,10 @@
 //! ```
 
 use std::fs::{self, DirBuilder, File, OpenOptions, Permissions};
-use std::io::{self, Write as _};
-use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _, PermissionsExt as _};
+use std::io;
+use std::os::unix::fs::{
+    DirBuilderExt as _, FileExt as _, OpenOptionsExt as _, PermissionsExt as _,
+};
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
@@ -20,6 +22,7 @@ use prost::Message as _;
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use swarm_proto::ContainerId;
 use swarm_proto::v1::Volume;
+use swarm_space::spare;
 
 pub(super) const DATA: &str = "_data";
 const RECORD: &str = "record";
@@ -101,8 +104,11 @@ impl VolumeDir {
     /// Replaces the record atomically and durably.
     pub fn write(&self, volume: &Volume) -> io::Result<()> {
         let new = self.path.join(NEW_RECORD);
-        let mut file = create_private(&new)?;
-        file.write_all(&volume.encode_to_vec())?;
+        let (file, bytes) = (
+            spare::retry(|| create_private(&new))?,
+            volume.encode_to_vec(),
+        );
+        spare::retry(|| file.write_all_at(&bytes, 0))?;
         file.sync_all()?;
         fs::rename(new, self.path.join(RECORD))?;
         sync(&self.path)
@@ -130,7 +136,7 @@ impl VolumeDir {
 
     /// Renames the directory durably. Fails if `target` is a directory that is not empty.
     pub fn rename(&self, target: &Path) -> io::Result<()> {
-        fs::rename(&self.path, target)?;
+        spare::retry(|| fs::rename(&self.path, target))?;
         match target.parent() {
             Some(parent) if parent != self.parent() => sync(parent)?,
             _ => {}

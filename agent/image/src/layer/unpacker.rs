@@ -13,6 +13,7 @@ use nix::fcntl::{AtFlags, OFlag, openat};
 use nix::sys::stat::{Mode, SFlag, UtimensatFlags, fstatat, mkdirat, mknodat, utimensat};
 use nix::sys::time::TimeSpec;
 use nix::unistd::{UnlinkatFlags, linkat, unlinkat};
+use swarm_space::Guard;
 use swarm_sys::tree::{self, OPAQUE_XATTR, is_whiteout};
 
 use super::error::{LayerError, refused, write_error};
@@ -48,6 +49,7 @@ pub(super) struct Unpacker<'a> {
     /// Bytes of file contents that may still be written. Counted separately from the archive size,
     /// because sparse files are larger than their archived data.
     left: u64,
+    space: Guard,
     /// Directory mtimes, applied last because creating files inside a directory changes its mtime.
     times: BTreeMap<PathBuf, TimeSpec>,
     /// Directories created as parents of other entries, without an entry of their own.
@@ -66,6 +68,7 @@ impl<'a> Unpacker<'a> {
             root,
             max_bytes,
             left: max_bytes,
+            space: Guard::default(),
             times: BTreeMap::new(),
             implied: BTreeSet::new(),
             links: Vec::new(),

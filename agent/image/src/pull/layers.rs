@@ -7,6 +7,7 @@ use std::io::{self, Read};
 use std::path::Path;
 use std::sync::{Arc, Weak};
 
+use futures::TryFutureExt as _;
 use swarm_proto::errors::chain;
 use tokio::sync::OwnedMutexGuard;
 
@@ -82,12 +83,16 @@ impl Puller {
                     remote.pull.progress.status(short(key.1), what).await;
                 }
             }
+            let mut layers = Vec::new();
+            let mut fetches = Vec::new();
             // `MAX_BLOBS` limits the number of futures, and `slots` the concurrent downloads.
-            let fetches: Vec<_> = wanted
-                .into_iter()
-                .map(|((diff_id, _), layer)| self.ensure_layer(remote, layer, diff_id))
-                .collect();
-            futures::future::try_join_all(fetches).await?;
+            for ((diff_id, _), layer) in wanted {
+                self.check_layer(remote, layer, diff_id)?;
+                layers.push((diff_id, layer));
+                fetches.push(self.ensure_layer(remote, layer, diff_id));
+            }
+            let fetch = futures::future::try_join_all(fetches).map_ok(drop);
+            self.if_room_for(&image.config, &layers, fetch).await?;
         }
         let stacked = self.stack(needed).await;
         stacked.map_err(|reason| remote.fail(reason))
@@ -108,7 +113,7 @@ impl Puller {
         self.store.has_layer(diff_id) && self.store.blob_file(digest).is_some()
     }
 
-    async fn ensure_layer(
+    fn check_layer(
         &self,
         remote: &Remote<'_>,
         layer: &Descriptor,
@@ -126,6 +131,15 @@ impl Puller {
                 layer.digest, layer.size, self.limits.layer_bytes
             )));
         }
+        Ok(())
+    }
+
+    async fn ensure_layer(
+        &self,
+        remote: &Remote<'_>,
+        layer: &Descriptor,
+        diff_id: &str,
+    ) -> Result<(), ImageError> {
         let (progress, id) = (remote.pull.progress, short(&layer.digest));
         let guard = self.lock(diff_id).await;
         let Pull {
@@ -158,6 +172,11 @@ impl Puller {
             }
         };
         unpacked.map_err(|err| {
+            if let LayerError::Write { source, .. } | LayerError::Io(source) = &err
+                && swarm_space::is_full(source)
+            {
+                return ImageError::NoSpace(source.to_string());
+            }
             let reason = format!("cannot unpack layer {}: {}", layer.digest, chain(&err));
             remote.fail(truncated(reason))
         })?;

@@ -4,6 +4,7 @@ use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
 use sha2::{Digest, Sha256};
+use swarm_space::Guard;
 use tokio::fs::{File, OpenOptions};
 use tokio::io::{AsyncReadExt, AsyncSeekExt, AsyncWriteExt};
 use tokio::sync::watch;
@@ -23,6 +24,7 @@ pub(super) struct Part {
     pub size: u64,
     file: File,
     hash: Sha256,
+    space: Guard,
     /// Also notifies when the file grows.
     pub progress: watch::Sender<Progress>,
 }
@@ -37,6 +39,7 @@ impl Part {
             size: 0,
             file: options.open(path).await?,
             hash: Sha256::new(),
+            space: Guard::default(),
             progress: watch::Sender::default(),
         };
         let mut buffer = vec![0; 128 << 10];
@@ -59,6 +62,7 @@ impl Part {
     }
 
     pub async fn append(&mut self, bytes: &[u8]) -> io::Result<()> {
+        self.space.take(&self.file, bytes.len() as u64)?;
         self.hash.update(bytes);
         self.size += bytes.len() as u64;
         self.file.write_all(bytes).await?;

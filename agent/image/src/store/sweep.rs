@@ -66,7 +66,7 @@ impl ImageStore {
             if !layers.contains(entry.file_name().to_string_lossy().as_ref()) {
                 // Rename first, so that a partly deleted layer never looks complete.
                 let doomed = self.temporary();
-                fs::rename(entry.path(), &doomed)?;
+                swarm_space::spare::retry(|| fs::rename(entry.path(), &doomed))?;
                 swept.layers.push(doomed);
             }
         }

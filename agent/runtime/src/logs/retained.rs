@@ -14,12 +14,13 @@ use prost::Message as _;
 use swarm_proto::TaskId;
 use swarm_proto::defaults::TASK_HISTORY;
 use swarm_proto::v1::Task;
+use swarm_space::Room;
 use swarm_sys::tree::remove_tree;
 
 use crate::shim::record::names;
 
-/// Maximum total size of all retained logs, in bytes. The newest log is retained regardless of its
-/// size.
+/// Maximum total size of all retained logs, in bytes. The newest log is retained even if it is
+/// larger.
 const TOTAL: u64 = 1 << 30;
 /// Name of the file in each log directory that holds the encoded task.
 const TASK: &str = "task";
@@ -74,13 +75,19 @@ impl RetainedLogs {
         if retained.iter().any(|retained| retained.task.id == task.id) || !log.exists() {
             return Ok(());
         }
+        // Removing a task whose log has filled the disk must free that space.
+        let (bytes, room) = (size(&log)?, Room::at(&self.root));
+        if bytes > room.bytes.max(room.reserve) {
+            return Err(io::Error::other(
+                "the log is larger than the disk's free space",
+            ));
+        }
         let number = retained.last().map_or(1, |last| last.number + 1);
         let path = self.path(number, &task.id);
         remove_tree(&path)?;
         fs::create_dir(&path)?;
         fs::write(path.join(TASK), task.encode_to_vec())?;
         fs::rename(log, path.join(names::LOG))?;
-        let bytes = size(&path.join(names::LOG))?;
         let task = task.clone();
         retained.push(RetainedLog {
             number,

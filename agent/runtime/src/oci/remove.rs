@@ -115,7 +115,7 @@ impl OciRuntime {
             }
             // Rename first, so that the container disappears atomically even if the deletion is
             // interrupted.
-            match fs::rename(&dir, &target) {
+            match swarm_space::spare::retry(|| fs::rename(&dir, &target)) {
                 Err(err) if err.kind() == io::ErrorKind::NotFound => Ok(()),
                 renamed => renamed,
             }

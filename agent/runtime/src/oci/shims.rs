@@ -154,8 +154,11 @@ impl OciRuntime {
                 "container {id} was never started"
             )));
         }
-        if read_exit(dir).is_none() {
-            write_exit(dir, UNKNOWN_EXIT).map_err(failed)?;
+        // A container that has filled the disk must remain removable.
+        if read_exit(dir).is_none()
+            && let Err(err) = swarm_space::spare::retry(|| write_exit(dir, UNKNOWN_EXIT))
+        {
+            tracing::warn!(%owner, %err, "cannot record that the container has exited");
         }
         Ok(read_exit(dir).unwrap_or(UNKNOWN_EXIT))
     }

@@ -119,6 +119,7 @@ fn prepare<'a>(config: &'a ShimConfig, dir: &'a Path) -> Result<Shim<'a>, String
     let log =
         LogWriter::open(&dir.join(names::LOG), limits).map_err(step("open the container log"))?;
     let (stdio, pending) = streams::open(config)?;
+    super::record::prepare_exit(dir).map_err(step("create the file for the exit status"))?;
     let init = create::create(config, dir, stdio)?;
     let streams = pending.connect(config)?;
     write_json(&config.run_dir.join(names::INIT), &init)

@@ -105,6 +105,8 @@ pub(crate) mod names {
     pub const CONFIG: &str = "shim.json";
     pub const FILTER: &str = "seccomp.bpf";
     pub const EXIT: &str = "exit";
+    /// Holds the inode and the block for [`EXIT`] while the container runs.
+    pub const EXIT_SPARE: &str = "exit.spare";
     pub const READY: &str = "ready";
     /// Marks a completely created standalone container, which stays until the user removes it.
     pub const ROOTFS_CREATED: &str = "laid-out";
@@ -166,6 +168,11 @@ fn read_json<T: serde::de::DeserializeOwned>(dir: &Path, name: &str) -> Result<T
     serde_json::from_slice(&bytes).map_err(|err| format!("cannot read {name}: {err}"))
 }
 
+/// Allocates the file for the exit status, which can then be recorded on a full disk.
+pub(crate) fn prepare_exit(dir: &Path) -> io::Result<()> {
+    fs::write(dir.join(names::EXIT_SPARE), "\n")
+}
+
 pub(crate) fn write_json(path: &Path, value: &impl Serialize) -> io::Result<()> {
     let temporary = path.with_extension("tmp");
     fs::write(
@@ -178,7 +185,10 @@ pub(crate) fn write_json(path: &Path, value: &impl Serialize) -> io::Result<()> 
 /// Atomically records the container's exit status.
 pub(crate) fn write_exit(dir: &Path, exit: Exit) -> io::Result<()> {
     let temporary = dir.join(format!("exit.{}.tmp", std::process::id()));
-    let mut file = File::create(&temporary)?;
+    let mut file = match fs::rename(dir.join(names::EXIT_SPARE), &temporary) {
+        Ok(()) => File::options().write(true).open(&temporary)?,
+        Err(_) => File::create(&temporary)?,
+    };
     writeln!(file, "{} {}", exit.code, u8::from(exit.oom_killed))?;
     drop(file);
     fs::rename(temporary, dir.join(names::EXIT))

@@ -12,6 +12,7 @@ use std::thread;
 
 use rustix::fs::{FallocateFlags, OFlags};
 use serde::{Deserialize, Serialize};
+use swarm_space::Guard;
 
 use super::index::{Index, Replica, Verified};
 use super::log::{Records, Snapshot, Span};
@@ -61,6 +62,7 @@ pub fn receive(
         heap: &heap,
         buffer: vec![0; CHUNK_SIZE],
         totals: Totals::default(),
+        space: Guard::default(),
         progress,
     };
     // The first error of either thread, except that of a write to the stream: the peer may have
@@ -121,6 +123,7 @@ struct Files<'a> {
     heap: &'a Snapshot,
     buffer: Vec<u8>,
     totals: Totals,
+    space: Guard,
     progress: &'a dyn Fn(u64),
 }
 
@@ -163,6 +166,9 @@ impl Files<'_> {
                     len,
                     checksum,
                 } => {
+                    self.space
+                        .take(self.root, len.into())
+                        .on("write", &job.path)?;
                     patch.write(offset, &self.buffer[..len as usize], checksum, self.index)?;
                     self.totals.sent_bytes += u64::from(len);
                     len

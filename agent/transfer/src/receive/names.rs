@@ -11,6 +11,7 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
 use rustix::fs::{AtFlags, Dir, FileType, OFlags};
 use serde::{Deserialize, Serialize};
+use swarm_space::Guard;
 
 use super::contents::Job;
 use super::index::{Index, Replica, Verified};
@@ -124,6 +125,7 @@ impl Names<'_> {
         let root = self.root.try_clone_to_owned().on("open", b"")?;
         // The open directories, each with the length of its path. `path` starts with all of them.
         let (mut levels, mut path) = (vec![(root, 0)], Vec::new());
+        let mut space = Guard::default();
         while let Some((dir, path_len)) = levels.last() {
             let offer = reader.read()?;
             let (Offer::Enter { name, .. }
@@ -135,6 +137,7 @@ impl Names<'_> {
             };
             check_name(name)?;
             path = tree::join(&path[..*path_len], name);
+            space.take_entry(dir).on("create", &path)?;
             // A directory that changes while it is listed can return a name twice.
             if !self.mark(&Mark::Offered(&path))? {
                 skip(&offer, reader)?;

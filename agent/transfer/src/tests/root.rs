@@ -135,7 +135,7 @@ fn free_space_is_checked_first_and_the_copy_counts() {
         }
     };
     fs::write(pair.source("file"), noise(1, 5 << 20)).unwrap();
-    assert_refused("needs 6 MiB, and 4 MiB are free");
+    assert_refused("needs 6 MiB, and 3 MiB are free above the disk's reserve");
     assert_eq!(fs::read_dir(&pair.target).unwrap().count(), 0);
 
     pair.open("file").set_len(3 << 20).unwrap();

@@ -16,6 +16,7 @@ use nix::errno::Errno;
 use nix::fcntl::{AtFlags, OFlag, open, openat, renameat};
 use nix::sys::stat::{Mode, mkdirat};
 use nix::unistd::{UnlinkatFlags, linkat, mkfifoat, symlinkat, unlinkat};
+use swarm_space::Guarded;
 use tar::{Entry, EntryType, Header};
 
 use super::at;
@@ -161,7 +162,7 @@ impl Extractor<'_> {
             _ => {
                 let flags = OFlag::O_WRONLY | OFlag::O_CREAT | OFlag::O_EXCL | OFlag::O_CLOEXEC;
                 let mut file = File::from(openat(parent, name, flags, Mode::S_IRUSR)?);
-                if io::copy(entry, &mut file)? < entry.size() {
+                if io::copy(entry, &mut Guarded::new(&mut file))? < entry.size() {
                     return Err(invalid(
                         "the archive ended before this file was complete".to_owned(),
                     ));

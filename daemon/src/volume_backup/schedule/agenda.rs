@@ -1,6 +1,6 @@
 //! Decides in which order a manager backs up its volumes, and which problems it reports.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use tokio::time::Instant;
@@ -17,6 +17,8 @@ pub(super) struct Agenda {
     volumes: BTreeMap<String, Entry>,
     /// The problems of volumes that cannot be attempted.
     obstacles: Vec<String>,
+    /// The IDs of the volumes whose visit has begun and not ended.
+    visiting: BTreeSet<String>,
 }
 
 struct Entry {
@@ -42,6 +44,7 @@ impl Agenda {
             every,
             volumes: BTreeMap::new(),
             obstacles: Vec::new(),
+            visiting: BTreeSet::new(),
         }
     }
 
@@ -65,19 +68,26 @@ impl Agenda {
     }
 
     /// Returns the IDs of the volumes to visit in one pass: those that have not failed, then at most
-    /// one retry. So volumes that fail slowly delay the others by only one attempt.
-    pub fn pass(&self, now: Instant) -> Vec<String> {
+    /// one retry. Each is left out of later passes until its result is recorded.
+    pub fn pass(&mut self, now: Instant) -> Vec<String> {
         let (failed, sound): (Vec<_>, Vec<_>) =
-            (self.volumes.iter()).partition(|(_, entry)| entry.failure.is_some());
+            self.idle().partition(|(_, entry)| entry.failure.is_some());
         let retry = (failed.into_iter())
             .filter(|(_, entry)| entry.until_late(Duration::ZERO, now).is_zero())
             .min_by_key(|(_, entry)| entry.since);
         let visited = sound.into_iter().chain(retry);
-        visited.map(|(id, _)| id.clone()).collect()
+        let ids: Vec<String> = visited.map(|(id, _)| id.clone()).collect();
+        self.visiting.extend(ids.iter().cloned());
+        ids
+    }
+
+    fn idle(&self) -> impl Iterator<Item = (&String, &Entry)> {
+        (self.volumes.iter()).filter(|(id, _)| !self.visiting.contains(*id))
     }
 
     /// Records the result of a visit: the time until the volume's next backup, or why it failed.
     pub fn record(&mut self, id: &str, result: Result<Duration, String>, now: Instant) {
+        self.visiting.remove(id);
         let Some(entry) = self.volumes.get_mut(id) else {
             return;
         };
@@ -93,7 +103,9 @@ impl Agenda {
 
     /// Returns the time until the next pass.
     pub fn until_due(&self, now: Instant) -> Duration {
-        let waits = (self.volumes.values()).map(|entry| entry.until_late(Duration::ZERO, now));
+        let waits = self
+            .idle()
+            .map(|(_, entry)| entry.until_late(Duration::ZERO, now));
         waits.fold(BACKUP_RETRY.min(self.every), Duration::min)
     }
 
@@ -149,12 +161,25 @@ mod tests {
         agenda.record("b", Err("no".to_owned()), start);
         agenda.record("c", Ok(HOUR), start);
         assert_eq!(agenda.pass(start), ["c"]);
+        agenda.record("c", Ok(HOUR), start);
         assert_eq!(agenda.pass(later), ["c", "a"]);
+        agenda.record("c", Ok(HOUR), later);
         agenda.record("a", Err("no".to_owned()), later);
         assert_eq!(agenda.until_due(later), Duration::ZERO);
         assert_eq!(agenda.pass(later), ["c", "b"]);
+        agenda.record("c", Ok(HOUR), later);
         agenda.record("b", Ok(HOUR), later);
         assert_eq!(agenda.pass(later + BACKUP_RETRY), ["b", "c"]);
+    }
+
+    #[test]
+    fn a_backup_that_hangs_is_not_repeated_and_delays_no_other() {
+        let start = Instant::now();
+        let mut agenda = agenda(start);
+        assert_eq!(agenda.pass(start), ["a", "b", "c"]);
+        agenda.record("b", Ok(HOUR), start);
+        assert_eq!(agenda.until_due(start), BACKUP_RETRY);
+        assert_eq!(agenda.pass(start + HOUR), ["b"]);
     }
 
     #[test]

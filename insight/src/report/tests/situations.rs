@@ -44,6 +44,7 @@ fn full_disk(world: &mut World) {
         path: "/var/lib/swarm".to_owned(),
         total_bytes: 100,
         free_bytes: 2,
+        ..DiskUse::default()
     });
 }
 

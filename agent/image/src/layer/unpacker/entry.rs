@@ -84,6 +84,9 @@ impl Unpacker<'_> {
         }
         let parent = self.parent(path)?;
         let parent = parent.as_fd();
+        self.space
+            .take_entry(parent)
+            .map_err(|err| write_error(path, err))?;
         if is_layer && name.as_bytes() == OPAQUE {
             if above.as_os_str().is_empty() {
                 // Skip an opaque marker in the layer's root directory, because overlayfs would
@@ -247,7 +250,8 @@ impl Unpacker<'_> {
                 let text = "a sparse file has data beyond its declared size";
                 return Err(damaged(io::Error::other(text)));
             }
-            to.write_all_at(&buffer[..piece.length], piece.offset)
+            (self.space.take(to, piece.length as u64))
+                .and_then(|()| to.write_all_at(&buffer[..piece.length], piece.offset))
                 .map_err(|err| write_error(path, err))?;
         }
         match end == size {

@@ -1,0 +1,46 @@
+//! Refuses a pull that cannot fit on the disk, and cleans up after one that did not.
+
+use swarm_space::Room;
+
+use super::Puller;
+use super::manifest::Descriptor;
+use crate::error::ImageError;
+
+impl Puller {
+    /// Runs `fetch`, which stores the `layers` of the image `id`, unless they are known not to fit.
+    /// Each layer is given with its diff ID.
+    pub(super) async fn if_room_for(
+        &self,
+        id: &str,
+        layers: &[(&String, &Descriptor)],
+        fetch: impl Future<Output = Result<(), ImageError>>,
+    ) -> Result<(), ImageError> {
+        let room = || Room::at(&self.store.layers_dir());
+        let needs = layers.iter().map(|(id, layer)| self.needs(id, layer));
+        let needed = needs.fold(0, u64::saturating_add);
+        if needed > 0 {
+            let checked = self.shortfalls.check(id, room(), needed);
+            checked.map_err(|error| ImageError::NoSpace(error.to_string()))?;
+        }
+        let fetched = fetch.await;
+        if let Err(ImageError::NoSpace(_)) = fetched {
+            for (diff_id, layer) in layers {
+                // The lock also waits until a partly unpacked layer has been deleted.
+                let _unused = self.lock(diff_id).await;
+                let _ = tokio::fs::remove_file(self.store.download(&layer.digest, diff_id)).await;
+            }
+            self.shortfalls.record(id, room());
+        }
+        fetched
+    }
+
+    /// Returns the bytes that a layer needs at least. Manifests do not give the unpacked size.
+    fn needs(&self, diff_id: &str, layer: &Descriptor) -> u64 {
+        let has_blob = self.store.blob_file(&layer.digest).is_some();
+        let copies = u64::from(!has_blob) + u64::from(!self.store.has_layer(diff_id));
+        // Another pull may be writing both copies at this moment.
+        let part = self.store.download(&layer.digest, diff_id).metadata();
+        let rest = layer.size.saturating_sub(part.map_or(0, |part| part.len()));
+        rest.saturating_mul(copies)
+    }
+}

@@ -1,0 +1,14 @@
+//! Free disk space.
+//!
+//! Every bulk writer leaves a reserve: it checks [`Room`] before it starts, if it knows its size, and
+//! uses a [`Guard`] while it writes. One that retries by itself also uses [`Shortfalls`].
+//!
+//! Containers and other programs respect no reserve. When they have filled the disk, the node's own
+//! small writes use the blocks of [`spare`].
+
+mod guard;
+mod shortfalls;
+pub mod spare;
+
+pub use self::guard::{Guard, Guarded, Room, is_full};
+pub use self::shortfalls::Shortfalls;

@@ -1,0 +1,174 @@
+//! Blocks and inodes that a node sets aside for its own writes on a full disk.
+//!
+//! Whatever has filled the disk usually still runs, and takes any space that is freed. So the spare
+//! space consists of small files. A write that has failed frees one, is repeated at once, and takes
+//! back what is left; losing that race costs one file. The files have blocks but no length, so they
+//! add nothing to a copy of the data directory.
+//!
+//! There is one set per process. Before [`set_aside`], the other functions have no effect. All block.
+
+use std::fs::{self, File};
+use std::io;
+use std::os::fd::AsFd;
+use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as _};
+use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
+use std::time::Duration;
+
+use parking_lot::{Condvar, Mutex};
+use rustix::fs::{FallocateFlags, fallocate, statvfs};
+
+use crate::guard::is_full;
+
+/// The subdirectory of the data directory that holds the files.
+pub const DIR: &str = "spare";
+/// The size of the spare space, in bytes.
+const BYTES_MAX: u64 = 64 << 20;
+/// The spare space is at most the file system's size divided by this number.
+const DIVISOR: u64 = 20;
+/// The size of one file, in bytes.
+const FILE_BYTES: u64 = 256 << 10;
+/// The unit in which a file is taken back. Some file systems allocate all of a request or nothing.
+const PIECE_BYTES: u64 = 32 << 10;
+/// Interval between attempts to replace used files. The kernel does not report that space is free.
+const REFILL_INTERVAL: Duration = Duration::from_secs(1);
+
+static SPARE: OnceLock<Spare> = OnceLock::new();
+
+struct Spare {
+    data_dir: PathBuf,
+    /// The number of files when none is used. They are used from the highest number down.
+    files: u64,
+    /// Whether files have yet to be replaced. The lock also serialises all changes to them.
+    is_used: Mutex<bool>,
+    used: Condvar,
+}
+
+/// Allocates the spare space in `data_dir`, and replaces it whenever it has been used.
+///
+/// # Errors
+/// Fails if `data_dir` does not exist or no thread can be started, but not on a full disk.
+pub fn set_aside(data_dir: &Path) -> io::Result<()> {
+    let stat = statvfs(data_dir)?;
+    let bytes = BYTES_MAX.min(stat.f_blocks.saturating_mul(stat.f_frsize) / DIVISOR);
+    let spare = SPARE.get_or_init(|| Spare {
+        data_dir: data_dir.to_owned(),
+        files: bytes / FILE_BYTES,
+        is_used: Mutex::new(true),
+        used: Condvar::new(),
+    });
+    spare.refill(&mut spare.is_used.lock());
+    let thread = std::thread::Builder::new().name("spare".to_owned());
+    thread.spawn(|| spare.keep_filled()).map(drop)
+}
+
+/// Runs a small write to the data directory, and repeats it with spare space if the disk is full.
+/// `write` must be repeatable, should allocate at once, and must not call this function.
+///
+/// # Errors
+/// Returns the last error of `write`.
+pub fn retry<T>(mut write: impl FnMut() -> io::Result<T>) -> io::Result<T> {
+    match (write(), SPARE.get()) {
+        (Err(error), Some(spare)) if is_full(&error) => spare.spend(write),
+        (result, _) => result,
+    }
+}
+
+/// Allocates the first `bytes` of a file without changing its length, for later writes that cannot
+/// be repeated. If that fails, those writes may still succeed, and report their own errors.
+pub fn preallocate(file: impl AsFd, bytes: u64) {
+    if SPARE.get().is_some() {
+        let _ = retry(|| allocate(&file, bytes));
+    }
+}
+
+/// Whether the disk is full and a quarter of the spare space is gone. The rest is for removals.
+#[must_use]
+pub fn is_running_out() -> bool {
+    SPARE.get().is_some_and(|spare| {
+        spare.free_bytes() < spare.files * FILE_BYTES / 4 && !spare.is_whole(spare.files * 3 / 4)
+    })
+}
+
+fn allocate(file: impl AsFd, bytes: u64) -> io::Result<()> {
+    Ok(fallocate(file, FallocateFlags::KEEP_SIZE, 0, bytes)?)
+}
+
+impl Spare {
+    fn path(&self, number: u64) -> PathBuf {
+        self.data_dir.join(DIR).join(number.to_string())
+    }
+
+    fn open(&self, number: u64) -> io::Result<File> {
+        let mut options = File::options();
+        (options.append(true).create(true).mode(0o600)).open(self.path(number))
+    }
+
+    fn is_whole(&self, number: u64) -> bool {
+        fs::metadata(self.path(number)).is_ok_and(|file| file.blocks() * 512 >= FILE_BYTES)
+    }
+
+    fn free_bytes(&self) -> u64 {
+        let stat = statvfs(&self.data_dir);
+        stat.map_or(u64::MAX, |stat| stat.f_bavail.saturating_mul(stat.f_frsize))
+    }
+
+    fn spend<T>(&self, mut write: impl FnMut() -> io::Result<T>) -> io::Result<T> {
+        let mut is_used = self.is_used.lock();
+        if !std::mem::replace(&mut *is_used, true) {
+            tracing::warn!(dir = %self.data_dir.display(), "the disk is full; writing the node's state to spare space");
+            self.used.notify_one();
+        }
+        let mut freed = Vec::new();
+        let mut unused = (0..self.files).rev().filter(|at| self.free(*at).is_ok());
+        let result = loop {
+            // A large write may need its space all at once.
+            let before = freed.len();
+            freed.extend(unused.by_ref().take(1 + before / 4));
+            match write() {
+                Err(error) if is_full(&error) && freed.len() > before => {}
+                result => break result,
+            }
+        };
+        // This fails where the space ends.
+        let _ = freed.into_iter().rev().try_for_each(|number| {
+            let file = self.open(number)?;
+            (1..=FILE_BYTES / PIECE_BYTES)
+                .try_for_each(|count| allocate(&file, count * PIECE_BYTES))
+        });
+        result
+    }
+
+    fn free(&self, number: u64) -> io::Result<()> {
+        let file = File::options().write(true).open(self.path(number))?;
+        let removed = fs::remove_file(self.path(number));
+        // XFS frees the blocks of a deleted file only in the background.
+        file.set_len(0).or(removed)
+    }
+
+    fn keep_filled(&self) {
+        let mut is_used = self.is_used.lock();
+        loop {
+            self.used.wait_while(&mut is_used, |is_used| !*is_used);
+            self.used.wait_for(&mut is_used, REFILL_INTERVAL);
+            self.refill(&mut is_used);
+        }
+    }
+
+    fn refill(&self, is_used: &mut bool) {
+        // If this fails for another reason than that it exists, so does the first file.
+        let _ = (fs::DirBuilder::new().mode(0o700)).create(self.data_dir.join(DIR));
+        let mut missing = (0..self.files).filter(|number| !self.is_whole(*number));
+        let filled = missing.try_for_each(|number| {
+            // Leave the containers at least as much as is set aside.
+            match self.free_bytes() > (number + 2) * FILE_BYTES {
+                true => allocate(self.open(number)?, FILE_BYTES),
+                false => Err(io::ErrorKind::StorageFull.into()),
+            }
+        });
+        *is_used = filled.as_ref().is_err_and(is_full);
+        if let (Err(error), false) = (filled, *is_used) {
+            tracing::warn!(dir = %self.data_dir.display(), %error, "cannot set space aside; swarmd will stop if this disk fills up");
+        }
+    }
+}
