@@ -4,12 +4,14 @@ use std::fs::File;
 use std::io::{self, IsTerminal as _, Write};
 use std::path::{Path, PathBuf};
 
+use futures::future::join_all;
 use jiff::Timestamp;
 use swarm_backup::directory::Series;
 use swarm_backup::encryption::{Encryption, MAGIC};
 use swarm_backup::file::NewFile;
 use swarm_backup::selection::{select, unreported};
 use swarm_backup::terms::Terms;
+use swarm_backup::turns::{Turn, Turns};
 use swarm_proto::v1::{
     BackupConsistency, BackupVolumeRequest, ClusterVolume, ListServicesRequest, ListVolumesRequest,
     Node, VolumeScope,
@@ -77,17 +79,24 @@ pub async fn run(flags: Backup, daemon: &Daemon) -> Result {
     });
     let encryption = Encryption::passphrase(&flags.passphrase.get(true)?);
     let Some(path) = path else {
-        let written = download(daemon, request, &encryption, io::stdout(), "the output");
+        let written = download(
+            daemon,
+            request,
+            &encryption,
+            io::stdout(),
+            "the output",
+            Turn::default(),
+        );
         return written.await.map(drop);
     };
     // Write directly to a device or a pipe, instead of replacing it.
     if path.metadata().is_ok_and(|there| !there.is_file()) || path.starts_with("/dev/stdout") {
         let shown = path.display().to_string();
         let file = File::create(&path).map_err(|error| cannot_write(&shown, &error))?;
-        let written = download(daemon, request, &encryption, file, &shown);
+        let written = download(daemon, request, &encryption, file, &shown, Turn::default());
         return written.await.map(drop);
     }
-    until_interrupted(save(daemon, request, &encryption, &path)).await?;
+    until_interrupted(save(daemon, request, &encryption, &path, Turn::default())).await?;
     output::line(&format!("Volume {name} saved to {}.", path.display()))
 }
 
@@ -136,10 +145,12 @@ impl Directory {
         Ok(Self { volumes, known })
     }
 
-    /// Backs up the volumes one by one. Continues after a failure, and reports all at the end.
+    /// Backs up the volumes in turn. Continues after a failure, and reports all at the end.
     pub async fn write(self, dir: &Path, passphrase: &str, daemon: &Daemon) -> Result {
         let encryption = Encryption::passphrase(passphrase);
+        let turns = Turns::default();
         let one = async |volume: &ClusterVolume| {
+            let turn = turns.wait().await;
             let (name, host) = (volume.name(), &volume.hostname);
             let series = Series::open(dir, volume);
             let series = series.map_err(|error| cannot_read(volume, &error.to_string()))?;
@@ -153,18 +164,19 @@ impl Directory {
                 interval: None,
             };
             let path = series.path_at(Timestamp::now());
-            save(daemon, terms.request(request)?, &encryption, &path).await?;
+            save(daemon, terms.request(request)?, &encryption, &path, turn).await?;
             let path = path.display();
             output::line(&format!("Volume {name} on {host} saved to {path}."))
         };
         until_interrupted(async {
-            let mut errors = Vec::new();
-            for (volume, problem) in &self.volumes {
-                match problem {
-                    Some(why) => errors.push(cannot_read(volume, why)),
-                    None => errors.extend(one(volume).await.err().and_then(|error| error.text())),
-                }
-            }
+            let backups = self
+                .volumes
+                .iter()
+                .map(async |(volume, problem)| match problem {
+                    Some(why) => Some(cannot_read(volume, why)),
+                    None => one(volume).await.err().and_then(|error| error.text()),
+                });
+            let errors: Vec<String> = join_all(backups).await.into_iter().flatten().collect();
             output::list::finish(&errors)
         })
         .await
@@ -187,10 +199,11 @@ async fn save(
     request: Request<BackupVolumeRequest>,
     encryption: &Encryption,
     path: &Path,
+    turn: Turn<'_>,
 ) -> Result {
     let shown = path.display().to_string();
     let file = NewFile::create(path, MAGIC).map_err(|error| cannot_write(&shown, &error))?;
-    let file = download(daemon, request, encryption, file, &shown).await?;
+    let file = download(daemon, request, encryption, file, &shown, turn).await?;
     file.commit().map_err(|error| cannot_write(&shown, &error))
 }
 
@@ -202,6 +215,7 @@ async fn download<W: Write>(
     encryption: &Encryption,
     out: W,
     shown: &str,
+    mut turn: Turn<'_>,
 ) -> Result<W> {
     let failed = |error| cannot_write(shown, &error);
     // Derive the key first, so that no container is paused meanwhile.
@@ -220,6 +234,7 @@ async fn download<W: Write>(
     };
     while let Some(chunk) = chunks.message().await.map_err(interrupted)? {
         file.write_all(&chunk.data).map_err(failed)?;
+        turn.observe(chunk.read_bytes);
         meter.show(chunk.read_bytes, chunk.total_bytes);
         if chunk.complete {
             let mut out = file.finish().map_err(failed)?;

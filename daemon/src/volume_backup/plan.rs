@@ -49,6 +49,10 @@ impl Step {
         }
     }
 
+    pub fn has_commands(&self) -> bool {
+        !self.before.is_empty() || !self.after.is_empty()
+    }
+
     pub fn owner(&self) -> Owner {
         match self.is_task {
             true => Owner::Task(self.id.as_str().into()),
@@ -69,8 +73,8 @@ pub(super) fn check_volume(volume: &Volume, terms: &Terms) -> Result<(), Status>
     Err(Status::failed_precondition(why))
 }
 
-/// Returns the time limit for the commands before a backup, and for those after it. A node takes
-/// one backup at a time, so on a schedule they may together take only half of the interval.
+/// Returns the time limit for the commands before a backup, and for those after it. On a schedule,
+/// they may together take only half of the interval.
 pub(super) fn command_timeout(terms: &Terms) -> Duration {
     let share = terms.interval.map_or(Duration::MAX, |every| every / 4);
     share.clamp(BACKUP_COMMAND_TIMEOUT_MIN, BACKUP_COMMAND_TIMEOUT)

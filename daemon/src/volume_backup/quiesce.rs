@@ -13,15 +13,16 @@ use swarm_runtime::health::run_command;
 use swarm_runtime::standalone::StandaloneRuntime as _;
 use swarm_runtime::{Hold, OciRuntime};
 use swarm_sys::owner::Owner;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 use tonic::{Code, Status};
 
 use super::local::{LocalVolumes, blocking, internal};
 use super::plan::Step;
 use crate::timing::BACKUP_COMMAND_TIMEOUT;
 
-/// The subdirectory of the run directory with one file of [`Step`]s for each backup in progress.
+/// The subdirectory of the run directory with the [`Step`]s of the backups in progress.
 const RECORDS: &str = "volume-backups";
+const BUSY: &str = "a container that uses the volume is busy with another backup; try again";
 
 /// Runs `read` while the containers that mount `dir` are quiet. Gives up with the error that
 /// `aborted` returns. Must itself run to completion. `limit` is the time for all commands before
@@ -41,16 +42,15 @@ pub(super) async fn while_quiet(
     };
     let running = runtime.running_on(dir).await.map_err(internal)?;
     let views = local.containers.list();
-    let (mut steps, mut frozen) = (Vec::new(), BTreeSet::new());
-    for owner in running.keys() {
-        let mut step = Step::new(request, owner, views.iter().find(|v| v.owner == *owner));
-        if step.pause {
-            frozen.insert(owner.clone());
-            // A container that a user has paused stays paused afterwards.
-            step.pause = !runtime.is_paused(owner).await.map_err(internal)?;
-        }
-        steps.push(step);
-    }
+    let plan = |owner| Step::new(request, owner, views.iter().find(|v| v.owner == *owner));
+    let (to_pause, mut steps): (Vec<_>, Vec<_>) =
+        running.keys().map(plan).partition(|step| step.pause);
+    steps.retain(Step::has_commands);
+    let frozen: BTreeSet<Owner> = to_pause.iter().map(Step::owner).collect();
+    let _commanded = tokio::select! {
+        claim = runtime.claim(steps.iter().map(Step::owner).collect()) => claim,
+        status = &mut aborted => return Err(status),
+    };
     let record = store(&local.run_dir, &steps).await?;
 
     let (mut begun, deadline) = (0, Instant::now() + limit);
@@ -62,23 +62,51 @@ pub(super) async fn while_quiet(
                 status = &mut aborted => return Err(status),
             }
         }
-        pause(&mut hold, &steps).await?;
-        tokio::select! {
-            done = read => done?,
+        // These containers are claimed only for the pause, so that a command that hangs does not
+        // delay the backups of their other volumes.
+        let claim = timeout(BACKUP_COMMAND_TIMEOUT, runtime.claim(frozen.clone()));
+        let _frozen = tokio::select! {
+            claim = claim => claim.map_err(|_| Status::aborted(BUSY))?,
             status = &mut aborted => return Err(status),
-        }
-        check_undisturbed(runtime, dir, &running, &frozen).await
+        };
+        let checked_read = async {
+            tokio::select! {
+                done = read => done?,
+                status = &mut aborted => return Err(status),
+            }
+            check_undisturbed(runtime, dir, &running, &frozen).await
+        };
+        while_paused(local, &mut hold, to_pause, checked_read).await
     };
     let result = work.await;
-    hold.resume().await;
     let undone = run_after(runtime, &steps[..begun], limit).await;
     let _ = tokio::fs::remove_file(record).await;
     result.and(undone)
 }
 
-async fn pause(hold: &mut Hold<'_>, steps: &[Step]) -> Result<(), Status> {
-    let owners = steps.iter().filter(|step| step.pause).map(Step::owner);
-    hold.pause(owners.collect()).await.map_err(internal)
+/// Runs `read` while the containers of `wanted` are paused. Must run to completion.
+async fn while_paused(
+    local: &LocalVolumes,
+    hold: &mut Hold<'_>,
+    wanted: Vec<Step>,
+    read: impl Future<Output = Result<(), Status>>,
+) -> Result<(), Status> {
+    let mut steps = Vec::new();
+    for step in wanted {
+        // A container that a user has paused stays paused afterwards.
+        let is_paused = local.runtime.is_paused(&step.owner()).await;
+        if !is_paused.map_err(internal)? {
+            steps.push(step);
+        }
+    }
+    let record = store(&local.run_dir, &steps).await?;
+    let result = match hold.pause(steps.iter().map(Step::owner).collect()).await {
+        Ok(()) => read.await,
+        Err(error) => Err(internal(error)),
+    };
+    hold.resume().await;
+    let _ = tokio::fs::remove_file(record).await;
+    result
 }
 
 /// Fails if a container has been stopped or resumed, because it may then have written to the volume.
@@ -183,13 +211,13 @@ impl Interrupted {
 
     /// Starts running their `after` commands.
     pub fn finish(self, local: &LocalVolumes) {
-        let runtime = local.runtime.clone();
-        local.backups.spawn(async move {
-            for (path, steps) in self.0 {
+        for (path, steps) in self.0 {
+            let runtime = local.runtime.clone();
+            local.backups.spawn(async move {
                 // Failures are logged, and there is no client to tell.
                 let _ = run_after(&runtime, &steps, BACKUP_COMMAND_TIMEOUT).await;
                 let _ = tokio::fs::remove_file(path).await;
-            }
-        });
+            });
+        }
     }
 }

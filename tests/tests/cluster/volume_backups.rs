@@ -105,3 +105,26 @@ fn a_scheduled_backup_restores_the_cluster_and_its_volumes_on_new_hosts() -> Res
     cluster.script("h1", &format!("{all} | grep Skipped"))?;
     Ok(())
 }
+
+#[test]
+fn a_command_that_hangs_holds_up_no_other_volume() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let dir = dir.path().display();
+    let (cluster, image) = (Cluster::up(1, 1)?, busybox());
+    // The second container is paused for the backups of both volumes.
+    let start = format!(
+        "swarm run -d --name hangs -v a:/a -l 'swarm.backup.before=touch /begun; sleep 9999' {image} sleep 9999
+        swarm run -d -v a:/a -v b:/b {image} sleep 9999"
+    );
+    cluster.script("h1", &start)?;
+    cluster.wait_script("h1", "swarm volume ls --all-nodes | grep -w b")?;
+    let all = format!("swarm backup --volumes {dir}/once >/dev/null 2>&1 &");
+    cluster.script("h1", &all)?;
+    cluster.wait_script("h1", "swarm exec hangs ls /begun")?;
+    cluster.wait_script("h1", &format!("ls {dir}/once/volumes/b/*.zst.age"))?;
+    cluster.script("h1", &format!("swarm backup --every 1s --volumes {dir}"))?;
+    let repeated = format!("[ $(ls {dir}/volumes/b/*.zst.age | wc -l) -ge 2 ]");
+    cluster.wait_script("h1", &repeated)?;
+    cluster.script("h1", &format!("! ls {dir}/volumes/a/*.zst.age"))?;
+    Ok(())
+}

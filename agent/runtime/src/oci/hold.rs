@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use swarm_sys::owner::Owner;
-use tokio::sync::{Mutex, MutexGuard, RwLock, RwLockReadGuard, watch};
+use tokio::sync::{RwLock, RwLockReadGuard, watch};
 use tokio::time::timeout;
 
 use super::OciRuntime;
@@ -17,15 +17,15 @@ use crate::{ContainerState, Runtime as _, RuntimeError};
 /// The runtime's state for holds.
 #[derive(Default)]
 pub(super) struct Holds {
-    /// Allows one hold at a time, because a container may mount several held directories.
-    turn: Mutex<()>,
-    /// The held directory.
-    dir: watch::Sender<Option<PathBuf>>,
+    /// The held directories.
+    dirs: watch::Sender<BTreeSet<PathBuf>>,
+    /// The containers that a hold has claimed. A container may mount several held directories.
+    claimed: watch::Sender<BTreeSet<Owner>>,
     /// Each start has a read lock, so the write lock waits for the starts in progress.
     starts: RwLock<()>,
     /// The container of each `docker cp` that is writing.
     uploads: watch::Sender<Vec<Owner>>,
-    /// The containers that the hold has paused.
+    /// The containers that holds have paused.
     pub paused: watch::Sender<BTreeSet<Owner>>,
 }
 
@@ -49,22 +49,55 @@ impl Drop for Upload {
 pub struct Hold<'a> {
     runtime: &'a OciRuntime,
     watchdog: Option<Watchdog>,
-    _turn: MutexGuard<'a, ()>,
+    dir: PathBuf,
+    /// The containers that this hold has paused.
+    paused: BTreeSet<Owner>,
+}
+
+/// The exclusive right to pause some containers, or to run a backup's commands in them.
+pub struct Claim<'a> {
+    holds: &'a Holds,
+    owners: BTreeSet<Owner>,
+}
+
+impl Drop for Claim<'_> {
+    fn drop(&mut self) {
+        self.holds
+            .claimed
+            .send_modify(|all| all.retain(|owner| !self.owners.contains(owner)));
+    }
+}
+
+/// Waits until `all` has none of `wanted`, and then adds them in one step.
+async fn acquire<T: Ord + Clone>(all: &watch::Sender<BTreeSet<T>>, wanted: &BTreeSet<T>) {
+    let mut changes = all.subscribe();
+    let add = |all: &mut BTreeSet<T>| {
+        let is_free = all.is_disjoint(wanted);
+        if is_free {
+            all.extend(wanted.iter().cloned());
+        }
+        is_free
+    };
+    while !all.send_if_modified(add) {
+        // The sender is borrowed, so this cannot fail.
+        let _ = changes.changed().await;
+    }
 }
 
 impl OciRuntime {
-    /// Waits for any other hold to end, then delays the start of containers that mount `dir` or a
-    /// path below it.
+    /// Waits for any other hold of `dir` to end, then delays the start of containers that mount it
+    /// or a path below it.
     ///
     /// # Errors
     /// Fails if a start or an upload that has already begun does not finish.
     pub async fn hold(&self, dir: &Path) -> Result<Hold<'_>, RuntimeError> {
+        acquire(&self.holds.dirs, &BTreeSet::from([dir.to_owned()])).await;
         let hold = Hold {
             runtime: self,
             watchdog: None,
-            _turn: self.holds.turn.lock().await,
+            dir: dir.to_owned(),
+            paused: BTreeSet::new(),
         };
-        self.holds.dir.send_replace(Some(dir.to_owned()));
         let busy = |why| RuntimeError::Conflict(format!("{why}; try again"));
         let started = timeout(HOLD_TIMEOUT, self.holds.starts.write()).await;
         drop(started.map_err(|_| busy("a container on this node is still starting"))?);
@@ -76,6 +109,13 @@ impl OciRuntime {
                 "files are being copied into a container that mounts the volume",
             )),
         }
+    }
+
+    /// Waits until no other backup has claimed any of these containers, and claims them.
+    pub async fn claim(&self, owners: BTreeSet<Owner>) -> Claim<'_> {
+        let holds = &self.holds;
+        acquire(&holds.claimed, &owners).await;
+        Claim { holds, owners }
     }
 
     /// Returns the running containers that mount `dir` or a path below it, with their PIDs.
@@ -112,14 +152,17 @@ impl OciRuntime {
         &self,
         owner: &Owner,
     ) -> Result<RwLockReadGuard<'_, ()>, RuntimeError> {
-        let mut held = self.holds.dir.subscribe();
+        let mut held = self.holds.dirs.subscribe();
         loop {
             let starting = self.holds.starts.read().await;
-            let dir = held.borrow_and_update().clone();
-            match dir {
-                Some(dir) if self.mounting(&dir).await?.contains(owner) => drop(starting),
-                _ => return Ok(starting),
+            let (dirs, mut is_held) = (held.borrow_and_update().clone(), false);
+            for dir in &dirs {
+                is_held |= self.mounting(dir).await?.contains(owner);
             }
+            if !is_held {
+                return Ok(starting);
+            }
+            drop(starting);
             // The sender is part of `self`, so this cannot fail.
             let _ = held.changed().await;
         }
@@ -128,7 +171,7 @@ impl OciRuntime {
 
 impl Hold<'_> {
     /// Pauses these containers and suspends their health checks. They resume even if this process
-    /// is killed. Call it once, and do not cancel it.
+    /// is killed. Call it once, with a [`Claim`] on them, and do not cancel it.
     ///
     /// # Errors
     /// Fails if a container cannot be paused; others may then be paused already.
@@ -139,7 +182,11 @@ impl Hold<'_> {
         let runtime = self.runtime;
         let groups = owners.iter().map(|owner| runtime.cgroup(owner));
         self.watchdog = Some(Watchdog::start(&runtime.shims, groups)?);
-        runtime.holds.paused.send_replace(owners.clone());
+        self.paused.clone_from(&owners);
+        runtime
+            .holds
+            .paused
+            .send_modify(|all| all.extend(owners.iter().cloned()));
         for owner in &owners {
             runtime.pause(owner).await?;
         }
@@ -148,22 +195,31 @@ impl Hold<'_> {
 
     /// Resumes the paused containers. Starts stay delayed until the hold is dropped.
     pub async fn resume(&mut self) {
-        let owners = self.runtime.holds.paused.borrow().clone();
         let mut is_done = true;
-        for owner in &owners {
+        for owner in &self.paused {
             is_done &= self.runtime.thaw(owner).await.is_ok();
         }
         // After a failure, dropping the watchdog makes it try again.
         if let Some(watchdog) = self.watchdog.take().filter(|_| is_done) {
             watchdog.dismiss().await;
         }
-        self.runtime.holds.paused.send_replace(BTreeSet::new());
+        self.forget_paused();
+    }
+
+    fn forget_paused(&mut self) {
+        let (holds, own) = (&self.runtime.holds, std::mem::take(&mut self.paused));
+        holds
+            .paused
+            .send_modify(|all| all.retain(|owner| !own.contains(owner)));
     }
 }
 
 impl Drop for Hold<'_> {
     fn drop(&mut self) {
-        self.runtime.holds.paused.send_replace(BTreeSet::new());
-        self.runtime.holds.dir.send_replace(None);
+        self.forget_paused();
+        self.runtime
+            .holds
+            .dirs
+            .send_if_modified(|all| all.remove(&self.dir));
     }
 }
