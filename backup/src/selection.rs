@@ -2,13 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use swarm_proto::defaults::{BACKUP_AFTER_LABEL, BACKUP_BEFORE_LABEL};
 use swarm_proto::level;
 use swarm_proto::v1::{BackupConsistency, ClusterVolume, Node, NodeState, Service, VolumeScope};
 
 /// With the value "false" on a volume or a service, excludes the volume unless it is named.
 const INCLUDE_LABEL: &str = "swarm.backup";
-const BEFORE_LABEL: &str = "swarm.backup.before";
-const AFTER_LABEL: &str = "swarm.backup.after";
 const PAUSE_LABEL: &str = "swarm.backup.pause";
 
 type Labels = BTreeMap<String, String>;
@@ -21,8 +20,8 @@ fn is_false(labels: &Labels, key: &str) -> bool {
 #[must_use]
 pub fn consistency(labels: &Labels) -> Option<BackupConsistency> {
     let asked = BackupConsistency {
-        before: labels.get(BEFORE_LABEL).cloned().unwrap_or_default(),
-        after: labels.get(AFTER_LABEL).cloned().unwrap_or_default(),
+        before: labels.get(BACKUP_BEFORE_LABEL).cloned().unwrap_or_default(),
+        after: labels.get(BACKUP_AFTER_LABEL).cloned().unwrap_or_default(),
         no_pause: is_false(labels, PAUSE_LABEL),
     };
     (asked != BackupConsistency::default()).then_some(asked)

@@ -28,7 +28,7 @@ use swarm_proto::v1::{
 use swarm_store::{State, uses};
 use tonic::Status;
 
-use self::effects::{Effects, admin_network, rollback_target};
+use self::effects::{Effects, admin_network, changes_code, rollback_target};
 use self::names::Names;
 use self::volumes::Volumes;
 use super::watch::MessageStream;
@@ -313,8 +313,8 @@ impl Deployer<'_> {
         };
         let before = old.and_then(|old| old.spec.as_ref());
         check_unprivileged(&Effects::of(self.state, &new.id, before))?;
-        let has_new_tasks = before.is_none_or(|before| before.task != spec.task);
-        self.may_get(&new.id, spec, has_new_tasks)?;
+        let has_new_code = before.is_none_or(|before| changes_code(before, spec));
+        self.may_get(&new.id, spec, has_new_code)?;
         // Also check the spec that a rollback would restore: the user could trigger the rollback by
         // making the update fail.
         let target = rollback_target(old, new);
@@ -373,7 +373,7 @@ impl Deployer<'_> {
 
     /// Checks that the user may give a service the access that `spec` requests. The service may
     /// keep the networks, remote log destination and volumes of its current spec. Set `with_files`
-    /// if the task spec changes: the user must then also have access to the secrets and configs.
+    /// if [`changes_code`] holds: the user must then also have access to the secrets and configs.
     fn may_get(
         &self,
         service_id: &str,

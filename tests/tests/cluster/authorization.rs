@@ -300,3 +300,40 @@ fn a_team_gets_neither_the_image_nor_the_host_name_of_another() -> Result<()> {
     ensure!(pushed.contains("Sent 2 of 2 layers"), "{pushed}");
     Ok(())
 }
+
+#[test]
+fn backup_commands_need_the_rights_for_a_change_of_the_command() -> Result<()> {
+    const REASON: &str = "adminonly";
+    let mut cluster = Cluster::up(1, 1)?;
+    listen(&mut cluster, "h1")?;
+    let dan = User::new(
+        &cluster,
+        "h1",
+        "dan",
+        &format!("--role deploy --limit {STACK}=a"),
+    )?;
+    let root = User::root(&cluster, "h1");
+    let deploy = |labels: &str| {
+        format!(
+            "echo '{{services: {{db: {{image: busybox, secrets: [adminonly], deploy: {{replicas: 0, labels: [{labels}]}}}}}}, \
+             secrets: {{adminonly: {{external: true}}}}}}' | swarm stack deploy -d -c - a"
+        )
+    };
+    root.run("echo x | swarm secret create adminonly -")?;
+    root.run(&deploy("swarm.backup.after=true"))?;
+    root.run(&deploy(""))?;
+    for command in [
+        "swarm service update -d --label-add swarm.backup.before=true a_db",
+        "docker service update -d --label-add swarm.backup.after=true a_db",
+        "swarm service update -d --container-label-add swarm.backup.before=true a_db",
+        "swarm service rollback -d a_db",
+        "swarm stack undo a",
+        &deploy("swarm.backup.before=true"),
+    ] {
+        dan.fails(command, REASON)?;
+    }
+    dan.run("swarm service update -d --label-add note=1 a_db")?;
+    root.run("swarm service update -d --secret-rm adminonly a_db")?;
+    dan.run("swarm service update -d --label-add swarm.backup.before=true a_db")?;
+    Ok(())
+}

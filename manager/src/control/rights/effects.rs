@@ -1,5 +1,6 @@
 //! Computes the effective privileges, networks, files and volumes of a service spec. Pure.
 
+use swarm_proto::defaults::{BACKUP_AFTER_LABEL, BACKUP_BEFORE_LABEL};
 use swarm_proto::network::Driver;
 use swarm_proto::template::{self, Placeholders};
 use swarm_proto::v1::{
@@ -63,6 +64,16 @@ impl<'a> Effects<'a> {
                 .collect(),
         }
     }
+}
+
+/// Whether a change may alter what runs in a service's containers. Apart from the task spec, which
+/// includes the containers' labels, the service's own labels can hold commands.
+pub(super) fn changes_code(old: &ServiceSpec, new: &ServiceSpec) -> bool {
+    fn commands(spec: &ServiceSpec) -> [Option<&String>; 2] {
+        [BACKUP_BEFORE_LABEL, BACKUP_AFTER_LABEL]
+            .map(|key| spec.annotations.as_ref()?.labels.get(key))
+    }
+    old.task != new.task || commands(old) != commands(new)
 }
 
 /// Returns the field that requests a privilege which [`privileges::host_privilege`] returns.
