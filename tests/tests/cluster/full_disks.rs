@@ -88,7 +88,7 @@ fn bulk_writers_leave_the_reserve() -> Result<()> {
     );
     cluster.script("h1", &prepare)?;
     cluster.wait_output("h1", "volume ls --all-nodes", "data")?;
-    cluster.cli("h2", &format!("create --name c {image} true"))?;
+    cluster.cli("h2", &format!("create --name box {image} true"))?;
     // 8 MiB fit, but not above the reserve of about 9 MiB.
     let fill = format!("fallocate -l $(({FREE} - 13000))KiB /var/lib/swarm/fill");
     cluster.script("h2", &fill)?;
@@ -96,7 +96,7 @@ fn bulk_writers_leave_the_reserve() -> Result<()> {
         ("h1", "volume move data h2"),
         ("h2", "volume restore copy backup"),
         ("h2", "load -i image.tar"),
-        ("h2", "cp big c:/"),
+        ("h2", "cp big box:/"),
     ] {
         cluster.script_fails(host, &format!("cd {dir}; swarm {line}"), "reserve")?;
         cluster.wait_script("h2", &format!("[ {FREE} -gt 11000 ]"))?;
