@@ -48,6 +48,7 @@ const OPERATIONS: &[(&str, usize, Operation)] = &[
     ("reboot-during-job", 1, outages::reboot_during_job),
     ("move", 4, disks::move_volume),
     ("move-to-full-disk", 2, disks::move_to_full_disk),
+    ("push-to-full-disks", 1, disks::push_to_full_disks),
     ("full-disk", 2, disks::full_disk),
     ("late-mount", 2, disks::late_mount),
     ("clone", 2, disks::clone),

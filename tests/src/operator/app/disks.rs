@@ -16,6 +16,7 @@ use crate::operator::steps::pick;
 
 /// Removes the copies that moves and restores leave behind.
 const PRUNE: &str = "swarm volume prune --all --force";
+const BALLAST: &str = "/var/lib/swarm/ballast";
 const MIB: u64 = 1 << 20;
 
 fn pick_other_host(rng: &mut StdRng, host: &str) -> &'static str {
@@ -26,6 +27,14 @@ fn pick_other_host(rng: &mut StdRng, host: &str) -> &'static str {
 fn free_bytes(world: &World, host: &str) -> Result<u64> {
     let script = "df -B1 --output=avail /var/lib/swarm | tail -n 1";
     Ok(world.sh(host, script)?.trim().parse()?)
+}
+
+/// Fills a host's disk with [`BALLAST`] until `bytes` are free.
+fn leave_free(world: &World, host: &str, bytes: u64) -> Result<()> {
+    let size = free_bytes(world, host)?.saturating_sub(bytes);
+    world
+        .sh(host, &format!("fallocate -l {size} {BALLAST}"))
+        .map(drop)
 }
 
 /// Starts `swarmd` if it has exited, as systemd does.
@@ -57,16 +66,34 @@ pub(super) fn move_to_full_disk(world: &mut World, rng: &mut StdRng) -> Result<A
     let target = pick_other_host(rng, source);
     world.sh(target, PRUNE)?;
     let size = world.sh(source, "du -sB1 /var/lib/swarm/volumes/shop_db | cut -f 1")?;
-    let ballast = free_bytes(world, target)?.saturating_sub(size.trim().parse::<u64>()? + 4 * MIB);
-    world.sh(
-        target,
-        &format!("fallocate -l {ballast} /var/lib/swarm/ballast"),
-    )?;
+    leave_free(world, target, size.trim().parse::<u64>()? + 16 * MIB)?;
     world.swarm_fails(
         format_args!("volume move --from {source} shop_db {target}"),
         "free",
     )?;
-    world.sh(target, "rm /var/lib/swarm/ballast")?;
+    world.sh(target, &format!("rm {BALLAST}"))?;
+    Ok(Allowed::default())
+}
+
+/// Pushes an image whose second copy would take almost all the space that the stores have left.
+pub(super) fn push_to_full_disks(world: &mut World, _: &mut StdRng) -> Result<Allowed> {
+    let build = format!(
+        "cd {}; rm -rf big; head -c 20M /dev/urandom >noise
+        umoci init --layout big; umoci new --image big:1; umoci insert --image big:1 noise /noise
+        tar -C big -cf big.tar .",
+        world.path("").display()
+    );
+    world.sh(CONSOLE, &build)?;
+    for host in &HOSTS[1..] {
+        leave_free(world, host, 52 * MIB)?;
+    }
+    world.swarm("image push --tag big:1 big.tar")?;
+    for host in &HOSTS[1..] {
+        let free = free_bytes(world, host)? / MIB;
+        ensure!(free > 24, "the push has left {free} MiB free on {host}");
+        world.sh(host, &format!("rm {BALLAST}"))?;
+    }
+    world.swarm("image rm big:1")?;
     Ok(Allowed::default())
 }
 
