@@ -131,7 +131,7 @@ pub(super) fn full_disk(world: &mut World, rng: &mut StdRng) -> Result<Allowed> 
         supervise(world, host)?;
         Ok(is_free.then_some(()))
     })?;
-    Ok(Allowed::fault().and_off(&[host]))
+    Ok(Allowed::fault().and_off(&[host]).and_crash_recovery())
 }
 
 /// Boots a host whose disk is mounted after `swarmd` has started. The operator takes it for a new
@@ -153,7 +153,7 @@ pub(super) fn late_mount(world: &mut World, rng: &mut StdRng) -> Result<Allowed>
     // It may have noticed the mount and exited. If it still runs, starting it fails.
     let _ = world.cluster.stop(host);
     world.cluster.start(host)?;
-    Ok(Allowed::fault().and_off(&[host]))
+    Ok(Allowed::fault().and_off(&[host]).and_crash_recovery())
 }
 
 /// Boots a snapshot of a host beside the original. Only `swarm status` may notice.
@@ -220,5 +220,5 @@ pub(super) fn restore_volume(world: &mut World, rng: &mut StdRng) -> Result<Allo
     world.ignore_status();
     world.swarm(format_args!("service scale {store}=1"))?;
     world.sh(host, PRUNE)?;
-    Ok(Allowed::replacing(&[store]))
+    Ok(Allowed::replacing(&[store]).and_crash_recovery())
 }

@@ -147,7 +147,9 @@ fn pick_container(world: &World, rng: &mut StdRng, except: &[&str]) -> Container
 pub(super) fn crash(world: &mut World, rng: &mut StdRng) -> Result<Allowed> {
     let container = pick_container(world, rng, &[]);
     container.crash()?;
-    Ok(Allowed::fault().and_restarted(&[container.service]))
+    Ok(Allowed::fault()
+        .and_restarted(&[container.service])
+        .and_crash_recovery())
 }
 
 /// Crashes a container while there is no leader. It must serve again before the managers return.
@@ -173,7 +175,9 @@ pub(super) fn crash_without_manager(world: &mut World, rng: &mut StdRng) -> Resu
         || world.clients.ensure_served(restarted).map(Some),
     )?;
     outage.end(world, &managers)?;
-    Ok(Allowed::fault().and_restarted(&[old.service]))
+    Ok(Allowed::fault()
+        .and_restarted(&[old.service])
+        .and_crash_recovery())
 }
 
 /// Cuts the power of one host, or of all.
@@ -191,24 +195,13 @@ pub(super) fn power_cut(world: &mut World, rng: &mut StdRng) -> Result<Allowed> 
     hosts
         .iter()
         .try_for_each(|host| world.cluster.power_on(host))?;
-    Ok(Allowed::fault().and_off(&hosts))
+    Ok(Allowed::fault().and_off(&hosts).and_crash_recovery())
 }
 
 /// Reboots a host. That is a planned change, in which PostgreSQL shuts down cleanly.
 pub(super) fn reboot(world: &mut World, rng: &mut StdRng) -> Result<Allowed> {
     let host = world.pick_host(rng)?;
-    let allowed = reboot_host(world, host, pick_length(rng))?;
-    if !allowed.failing.contains(&Service::Db) {
-        return Ok(allowed);
-    }
-    world.check(&allowed)?;
-    let name = &world.container(Service::Db)?.name;
-    let logs = world.sh(host, &format!("swarm logs {name} 2>&1"))?;
-    ensure!(
-        logs.contains("database system was shut down at"),
-        "PostgreSQL was not shut down cleanly:\n{logs}"
-    );
-    Ok(Allowed::default())
+    reboot_host(world, host, pick_length(rng))
 }
 
 fn reboot_host(world: &mut World, host: &'static str, length: Duration) -> Result<Allowed> {

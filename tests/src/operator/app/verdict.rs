@@ -19,6 +19,8 @@ pub(super) struct Allowed {
     pub(super) restarted: Vec<Service>,
     /// Hosts that were off. Their containers end, and requests to their addresses fail.
     pub(super) off: Vec<&'static str>,
+    /// Whether PostgreSQL may start on files that were not shut down cleanly.
+    pub(super) crash_recovery: bool,
 }
 
 impl Allowed {
@@ -29,7 +31,7 @@ impl Allowed {
         Self {
             failing,
             restarted: services.to_vec(),
-            off: Vec::new(),
+            ..Self::default()
         }
     }
 
@@ -38,12 +40,17 @@ impl Allowed {
         Self {
             failing: Service::STORES.into(),
             restarted: vec![Service::Web],
-            off: Vec::new(),
+            ..Self::default()
         }
     }
 
     pub(super) fn and_restarted(mut self, services: &[Service]) -> Self {
         self.restarted.extend(services);
+        self
+    }
+
+    pub(super) fn and_crash_recovery(mut self) -> Self {
+        self.crash_recovery = true;
         self
     }
 

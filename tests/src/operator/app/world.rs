@@ -168,6 +168,11 @@ impl World {
         if before.iter().all(|old| old.pid != db.pid) {
             let amcheck = "pg_amcheck -h /tmp --install-missing --heapallindexed postgres";
             self.sh(db.host, &format!("swarm exec {} {amcheck} >&2", db.name))?;
+            let logs = self.sh(db.host, &format!("swarm logs {} 2>&1", db.name))?;
+            ensure!(
+                allowed.crash_recovery || logs.contains("database system was shut down"),
+                "PostgreSQL has started before its predecessor had shut down cleanly:\n{logs}"
+            );
         }
         allowed.judge_requests(&requests)?;
         allowed.judge_restarts(&before, &self.containers)?;
@@ -197,7 +202,11 @@ impl World {
             .iter()
             .filter(|container| container.service != Service::Web);
         stores.try_for_each(Container::crash)?;
-        self.check(&Allowed::fault().and_restarted(&Service::STORES))?;
+        self.check(
+            &Allowed::fault()
+                .and_restarted(&Service::STORES)
+                .and_crash_recovery(),
+        )?;
         Ok(self.acknowledged.values().map(BTreeSet::len).sum())
     }
 }
