@@ -65,6 +65,9 @@ struct Host {
     /// Directory of this host's `swarm` and `swarmd`, if it differs from the lab's.
     #[serde(default)]
     bin_dir: Option<PathBuf>,
+    /// Whether it is a copy of another host, and so no node of its own.
+    #[serde(default)]
+    is_clone: bool,
 }
 
 /// Configuration for [`Lab::up`].
@@ -288,6 +291,7 @@ impl Lab {
     /// Fails if `limit` expires.
     pub fn wait_ready(&self, limit: Duration) -> Result<()> {
         let first = &self.hosts()[0];
+        let nodes = self.hosts.values().filter(|host| !host.is_clone).count();
         time_until(limit, "every node is Ready", || {
             let listing = self.swarm(
                 first,
@@ -306,7 +310,7 @@ impl Lab {
                 .lines()
                 .filter(|l| l.ends_with("Leader") || l.ends_with("Reachable"))
                 .count();
-            Ok((ready == self.hosts.len() && managing == self.managers).then_some(()))
+            Ok((ready == nodes && managing == self.managers).then_some(()))
         })
     }
 

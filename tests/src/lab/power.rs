@@ -140,6 +140,10 @@ impl Lab {
         let from = disk_image(original);
         ensure!(from.exists(), "{original} has no disk of its own");
         let clone = self.add_host(self.hosts.len() + 1)?;
+        if let Some(host) = self.hosts.get_mut(&clone) {
+            host.is_clone = true;
+        }
+        self.save()?;
         let (from, to) = (from.display(), disk_image(&clone));
         let script = format!(
             "set -e; [ $(stat -c %d {DATA_DIR}) != $(stat -c %d {from}) ]

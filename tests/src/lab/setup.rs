@@ -87,6 +87,7 @@ impl Lab {
             swarmd: None,
             addr: format!("{SUBNET}.{number}"),
             bin_dir: None,
+            is_clone: false,
         };
         self.hosts.insert(name.clone(), host);
         self.boot(&name)?;
