@@ -17,7 +17,7 @@ use tonic::Status;
 
 use super::{Node, NodeGuard, failed, not_in_swarm};
 use crate::claim::{Claim, Verdict};
-use crate::router::COPY;
+use crate::router::{COPY, PREPARING};
 use crate::settings::Settings;
 
 /// Interval of a copy's reports, and of the requests of a machine that may be one. Managers must
@@ -54,6 +54,8 @@ impl Node {
         if !is_suspect && (previous.is_some() || !claim.is_manager()) {
             return false;
         }
+        // The check can take seconds, during which clients must not be told to run `swarm init`.
+        self.slot.close(PREPARING);
         let env = &self.env;
         claim.identity.trust().approve(stored.approved_epoch);
         // The agent reports an unreadable store when it starts.
