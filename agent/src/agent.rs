@@ -41,6 +41,7 @@ use crate::relay::Relay;
 use crate::session::reporter::Reporter;
 use crate::session::request::Request;
 use crate::session::{Connector, SessionLoop, SessionState};
+use crate::shutdown::Shutdown;
 use crate::tasks::driver::Deps;
 use crate::tasks::failures::report_failures;
 use crate::tasks::fair_lock::FairLock;
@@ -49,6 +50,7 @@ use crate::tasks::spec::{ingress_sandbox_spec, sandbox_spec};
 use crate::tasks::status_cache::StatusCache;
 use crate::tasks::supervisor::{Adopted, Runner, adopt, data_path_port};
 use crate::tasks::warnings;
+use crate::tasks::writers::Writers;
 use crate::volumes::mover::{MoveConfig, follow_assignments};
 use crate::volumes::report::keep_reported;
 
@@ -109,11 +111,9 @@ async fn adopt_volumes(
     let owners: BTreeSet<&Owner> = containers.iter().map(|found| &found.owner).collect();
     for (task, machine) in tasks.iter().zip(machines) {
         let id = TaskId::from(&task.id);
-        if owners.contains(&Owner::Task(id.clone()))
-            && let Some(reason) =
-                warnings::while_running(&*config.volumes, task, machine.warnings()).await
-        {
-            reporter.note(&id, reason);
+        if owners.contains(&Owner::Task(id.clone())) {
+            let reasons = warnings::by_state(&*config.volumes, task, machine.warnings()).await;
+            reporter.note(&id, reasons);
         }
     }
 }
@@ -132,6 +132,7 @@ pub struct Agent {
     dataplane: Arc<dyn Dataplane>,
     attachments: Attachments,
     status_cache: Arc<StatusCache>,
+    reporter: Arc<Reporter>,
     broken: watch::Receiver<Option<LocalError>>,
     session: watch::Receiver<SessionState>,
     programmed: watch::Receiver<Programmed>,
@@ -259,6 +260,7 @@ impl Agent {
             images: Arc::default(),
             link: link.clone(),
             volumes: config.volumes.clone(),
+            writers: Writers::default(),
             volume_link,
             task_removed: Notify::new(),
         });
@@ -295,7 +297,7 @@ impl Agent {
             remotes: config.remotes,
             given: config.given,
             description: config.description,
-            reporter,
+            reporter: reporter.clone(),
             programmed: programmed_watch.clone(),
             worker: requests.clone(),
             state,
@@ -316,6 +318,7 @@ impl Agent {
             dataplane: config.dataplane,
             attachments: config.attachments,
             status_cache,
+            reporter,
             broken,
             session,
             programmed: programmed_watch,
@@ -482,6 +485,17 @@ impl Agent {
         self.session_leave.cancel();
         self.end().await;
         Ok(())
+    }
+
+    /// Returns the handle with which the tasks are stopped when the host shuts down.
+    #[must_use]
+    pub fn shutdown(&self) -> Shutdown {
+        Shutdown {
+            tasks: self.status_cache.clone(),
+            reporter: self.reporter.clone(),
+            session: self.session.clone(),
+            worker: self.requests.clone(),
+        }
     }
 
     /// Ends all loops. Containers, sandboxes and tables stay as they are.

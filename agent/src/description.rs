@@ -212,6 +212,7 @@ fn fixed(config: &DescriptionConfig) -> Result<NodeDescription, DescriptionError
     let cpus = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
     let memory_bytes = mem_total(&read("/proc/meminfo")?);
     Ok(NodeDescription {
+        departure: Default::default(),
         hostname,
         platform: Some(Platform {
             architecture: std::env::consts::ARCH.to_owned(),

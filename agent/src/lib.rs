@@ -16,6 +16,7 @@ pub mod offline;
 mod recovery_inventory;
 pub mod relay;
 pub mod session;
+pub mod shutdown;
 #[cfg(feature = "testing")]
 pub mod simulated;
 pub mod tasks;

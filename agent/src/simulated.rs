@@ -150,7 +150,7 @@ impl Runner {
                         // The session may have ended meanwhile.
                         let _ = done.send(result.map_err(Into::into));
                     }
-                    Some(Request::Leave(_) | Request::End) | None => return,
+                    Some(Request::Leave(_) | Request::End | Request::Halt) | None => return,
                 },
                 Ok(()) = session.changed() => {
                     let state = session.borrow_and_update();

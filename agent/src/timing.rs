@@ -15,6 +15,11 @@ pub(crate) const FILES_LOCK_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long to wait for the managers to remove a task from load balancing. Longer than the leader
 /// waits for other nodes to confirm the removal, so it expires only when there is no leader.
 pub(crate) const WITHDRAWAL_TIMEOUT: Duration = Duration::from_secs(3);
+/// Minimum delay before a node restarts a container by itself, so that it can first find a manager.
+pub(crate) const LOCAL_RESTART_MIN: Duration = Duration::from_secs(2);
+/// How long a host that shuts down lets its replicas serve while their replacements start. A longer
+/// time suits applications that start slowly, but delays the reboot if a replacement fails.
+pub(crate) const HANDOVER_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Timeout for opening a relay connection. The manager stops waiting after the same time.
 pub(crate) const RELAY_TIMEOUT: Duration = Duration::from_secs(5);

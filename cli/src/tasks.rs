@@ -190,9 +190,11 @@ fn taken_ports(service: &Service, node: &Node) -> Vec<String> {
     found.collect()
 }
 
-/// Returns whether the task is meant to run and has not terminated.
+/// Returns whether the task is meant to run, has not terminated, and is not stranded on a down node.
 pub fn is_wanted(task: &Task) -> bool {
-    task.desired_state() <= TaskState::Running && !task_state::is_terminal(task.state())
+    task.desired_state() <= TaskState::Running
+        && !task_state::is_terminal(task.state())
+        && !task.stranded
 }
 
 /// Returns whether the task matches the service's current spec.
@@ -304,6 +306,9 @@ fn row(
     let image = container.map_or("", |container| &container.image);
     let name = task_short_name(task);
     let mut error = task_error(task);
+    if task.stranded && task.desired_state() == TaskState::Running {
+        "its node is down".clone_into(&mut error);
+    }
     if error.is_empty() {
         error = starts_later(task, now);
     }

@@ -1,15 +1,17 @@
-//! Warnings about a service's volumes: further empty copies, and options that differ from those of
-//! an existing volume.
+//! Warnings about a service's volumes: further empty copies, concurrent writers, and options that
+//! differ from those of an existing volume.
 
 use std::collections::BTreeSet;
 
+use futures::future::join_all;
 use swarm_proto::names::task_short_name;
-use swarm_proto::v1::{GetVolumeWarningsRequest, Task, TaskStatus};
-use tonic::Code;
+use swarm_proto::v1::{GetVolumeWarningsRequest, ImageVolumes, Task, TaskStatus};
+use tonic::{Code, Status};
 
 use crate::daemon::Daemon;
 use crate::failure::Failure;
 use crate::output;
+use crate::service::image::declared_volumes;
 
 /// Maximum number of tasks for which a warning is printed.
 const TASKS_SHOWN: usize = 3;
@@ -20,14 +22,40 @@ pub async fn print(daemon: &Daemon, services: Vec<String>) {
     if services.is_empty() {
         return;
     }
-    let request = GetVolumeWarningsRequest { services };
-    match daemon.volume_control().get_volume_warnings(request).await {
-        Ok(response) => (response.get_ref().warnings.iter()).for_each(|text| output::warn(text)),
+    match fetch(daemon, services).await {
+        Ok(warnings) => warnings.iter().for_each(|text| output::warn(text)),
         Err(status) if matches!(status.code(), Code::Unimplemented | Code::PermissionDenied) => {}
         Err(status) => {
             let reason = Failure::from(status).text().unwrap_or_default();
             output::warn(&format!("cannot check the volumes: {reason}"));
         }
+    }
+}
+
+async fn fetch(daemon: &Daemon, services: Vec<String>) -> Result<Vec<String>, Status> {
+    let mut client = daemon.volume_control();
+    let mut request = GetVolumeWarningsRequest {
+        services,
+        images: Vec::new(),
+    };
+    let first = client
+        .get_volume_warnings(request.clone())
+        .await?
+        .into_inner();
+    let lookups = first.images.into_iter().map(|image| async {
+        let paths = declared_volumes(daemon, &image, true).await?;
+        Some(ImageVolumes { image, paths })
+    });
+    request
+        .images
+        .extend(join_all(lookups).await.into_iter().flatten());
+    match request.images.is_empty() {
+        true => Ok(first.warnings),
+        false => Ok(client
+            .get_volume_warnings(request)
+            .await?
+            .into_inner()
+            .warnings),
     }
 }
 

@@ -113,6 +113,13 @@ impl NodeLocal for Worker {
         Err(Status::unavailable("This node is not a swarm manager."))
     }
 
+    async fn shut_down(
+        &self,
+        _: Request<v1::ShutDownRequest>,
+    ) -> Result<Response<v1::ShutDownResponse>, Status> {
+        Err(Status::unimplemented("the CLI does not call this"))
+    }
+
     async fn close_dashboard(
         &self,
         _: Request<v1::CloseDashboardRequest>,

@@ -32,6 +32,9 @@ pub struct Args {
     /// swarmd
     #[arg(long)]
     pub down: bool,
+    /// Withdraw this node's tasks, stop all containers, and exit; for use when the host shuts down
+    #[arg(long, conflicts_with = "down")]
+    pub shutdown: bool,
     /// Print the feature level of this build and exit
     #[arg(long)]
     pub feature_level: bool,

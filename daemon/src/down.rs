@@ -1,4 +1,4 @@
-//! `swarmd --down`: stops everything that swarmd runs on this host, as a host shutdown would.
+//! Stops the host's containers without an agent, for `swarmd --down` and for a shutdown.
 
 use std::path::Path;
 
@@ -6,12 +6,41 @@ use anyhow::{Context as _, Result};
 use futures::future::join_all;
 use swarm_engine::unmount_all;
 use swarm_network::Dataplane;
+use swarm_runtime::timing::KILL_TIMEOUT;
 use swarm_runtime::{ContainerState, Runtime};
+use tokio::time::timeout;
+
+/// Stops all containers concurrently, each with its own signal and grace period.
+///
+/// # Errors
+/// Fails if the containers cannot be listed.
+pub async fn stop_containers(runtime: &dyn Runtime) -> Result<()> {
+    let stopped = runtime
+        .list()
+        .await?
+        .into_iter()
+        .map(|container| async move {
+            let (owner, grace) = (&container.owner, container.stop_grace);
+            if let Err(error) = runtime.note_shutdown(owner).await {
+                tracing::warn!(%error, owner = owner.describe(), "cannot mark container");
+            }
+            if !matches!(container.state, ContainerState::Running { .. }) {
+                return;
+            }
+            let stop = timeout(
+                grace.saturating_add(KILL_TIMEOUT),
+                runtime.stop(owner, grace),
+            );
+            if let Err(error) = async { anyhow::Ok(stop.await??) }.await {
+                tracing::warn!(%error, owner = owner.describe(), "cannot stop container");
+            }
+        });
+    join_all(stopped).await;
+    Ok(())
+}
 
 /// Stops all task containers and standalone containers, removes their networks and unmounts their
 /// volumes. Their data remains, and the next swarmd starts the containers that should run.
-///
-/// The containers stop concurrently, each with its own stop grace period.
 ///
 /// # Errors
 /// Fails if the containers cannot be listed, or a mount or network cannot be removed.
@@ -20,15 +49,7 @@ pub async fn take_down(
     dataplane: &dyn Dataplane,
     data_dir: &Path,
 ) -> Result<()> {
-    let containers = runtime.list().await?.into_iter();
-    let running =
-        containers.filter(|container| matches!(container.state, ContainerState::Running { .. }));
-    let stopped = running.map(|container| async move {
-        if let Err(error) = runtime.stop(&container.owner, container.stop_grace).await {
-            tracing::warn!(%error, owner = container.owner.describe(), "cannot stop container");
-        }
-    });
-    join_all(stopped).await;
+    stop_containers(runtime).await?;
     // Unmount, so that deleting the data directory does not delete data on mounted file systems.
     unmount_all(&data_dir.join("volumes")).context("cannot unmount volumes")?;
     dataplane

@@ -133,6 +133,14 @@ impl NodeLocal for LocalService {
         Ok(Response::new(CloseDashboardResponse {}))
     }
 
+    async fn shut_down(
+        &self,
+        _: Request<v1::ShutDownRequest>,
+    ) -> Result<Response<v1::ShutDownResponse>, Status> {
+        self.node.shut_down().await?;
+        Ok(Response::new(v1::ShutDownResponse {}))
+    }
+
     async fn list_local_networks(
         &self,
         request: Request<ListLocalNetworksRequest>,

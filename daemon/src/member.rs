@@ -11,6 +11,7 @@
 //! - start or stop the manager to match the certificate's role;
 //! - end the process if the agent's store fails.
 
+mod departure;
 mod session_facts;
 
 use std::sync::Arc;
@@ -91,6 +92,8 @@ pub struct Membership {
     pub agent: Agent,
     managers: watch::Receiver<Vec<String>>,
     description: HostDescription,
+    /// The description that the agent sends to the managers.
+    published: watch::Sender<NodeDescription>,
     runtime: Arc<dyn Runtime>,
     manager: Arc<Mutex<Option<RunningManager>>>,
     pub(crate) context: ManagerContext,
@@ -158,7 +161,7 @@ impl Membership {
             },
         )
         .await;
-        let (agent, description) = match agent {
+        let (agent, description, published) = match agent {
             Ok(parts) => parts,
             Err(error) => {
                 if let Some(manager) = manager {
@@ -220,6 +223,7 @@ impl Membership {
             agent,
             managers,
             description,
+            published,
             runtime,
             manager,
             context,
@@ -318,7 +322,7 @@ async fn start_agent(
     loops: &mut JoinSet<()>,
     cancel: &CancellationToken,
     parts: AgentParts,
-) -> Result<(Agent, HostDescription)> {
+) -> Result<(Agent, HostDescription, watch::Sender<NodeDescription>)> {
     let dataplane = Arc::clone(&parts.dataplane);
     let description = parts.host.describe(parts.description, dataplane).await?;
     let (publisher, described) =
@@ -326,7 +330,7 @@ async fn start_agent(
     loops.spawn(publish_description(
         description.watch(),
         Arc::clone(&parts.identity),
-        publisher,
+        publisher.clone(),
         cancel.clone(),
     ));
     let started = Agent::start(AgentConfig {
@@ -348,7 +352,7 @@ async fn start_agent(
     })
     .await;
     match started {
-        Ok(agent) => Ok((agent, description)),
+        Ok(agent) => Ok((agent, description, publisher)),
         Err(error) => {
             description.stop().await;
             Err(error.into())
@@ -381,10 +385,11 @@ async fn publish_description(
 ) {
     let mut renewed = identity.changed();
     loop {
-        let now = with_roots(&host.borrow_and_update(), &identity);
-        if *publisher.borrow() != now {
-            publisher.send_replace(now);
-        }
+        let mut now = with_roots(&host.borrow_and_update(), &identity);
+        publisher.send_if_modified(|known| {
+            now.departure = known.departure;
+            std::mem::replace(known, now) != *known
+        });
         tokio::select! {
             () = cancel.cancelled() => return,
             Ok(()) = host.changed() => {}

@@ -10,6 +10,7 @@ mod connection;
 mod copies;
 mod dashboard;
 mod data_dir;
+mod departure;
 mod join;
 mod kept_log;
 mod leave;

@@ -5,12 +5,11 @@ mod configure;
 mod data_watch;
 mod listeners;
 mod servers;
+mod shutdown;
+mod systemd;
 
 use std::fs::DirBuilder;
-use std::os::linux::net::SocketAddrExt as _;
-use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::DirBuilderExt as _;
-use std::os::unix::net::{SocketAddr, UnixDatagram};
 
 use anyhow::{Context as _, Result};
 use swarm_identity::UnlockKey;
@@ -46,6 +45,9 @@ pub async fn serve(args: Args, file: File, mut process: Handover) -> Result<()> 
         let made = DirBuilder::new().recursive(true).mode(0o700).create(dir);
         made.with_context(|| format!("cannot create directory {}", dir.display()))?;
     }
+    if args.shutdown {
+        return shutdown::run(&args, &file).await;
+    }
     if args.down {
         docker_link(&args).apply(docker_socket::Mode::Off);
         let runtime = OciRuntime::new(runtime_config(&args, &file))?;
@@ -75,7 +77,7 @@ pub async fn serve(args: Args, file: File, mut process: Handover) -> Result<()> 
     let guard = node.lock().await;
     let (restart, mut restarts) = mpsc::channel(1);
     let servers = Servers::start(&local, listeners, tunnels, args, file, &process, restart).await;
-    if let Err(error) = notify_ready() {
+    if let Err(error) = systemd::notify("READY=1") {
         tracing::warn!(%error, "cannot notify systemd that swarmd is ready");
     }
     let mut terminate = signal(SignalKind::terminate())?;
@@ -108,6 +110,9 @@ pub async fn serve(args: Args, file: File, mut process: Handover) -> Result<()> 
         Some(trial) = restarts.recv() => Ok(trial),
         Some(reason) = fatal_reason.recv() => Err(anyhow::anyhow!("{reason}")),
     };
+    if matches!(ended, Ok(None)) {
+        shutdown::before_exit(node).await;
+    }
     tracing::info!("shutting down; containers keep running");
     tokio::select! {
         () = servers.stop(&local) => {}
@@ -129,17 +134,4 @@ fn start_again(mut process: Handover) -> anyhow::Error {
     tracing::warn!("the data directory was mounted after swarmd had started; starting again");
     process.build = process.builds.current();
     process.exec()
-}
-
-/// Notifies systemd (`Type=notify`) that the sockets accept requests, if `NOTIFY_SOCKET` is set.
-fn notify_ready() -> std::io::Result<()> {
-    let Some(path) = std::env::var_os("NOTIFY_SOCKET") else {
-        return Ok(());
-    };
-    let address = match path.as_bytes() {
-        [b'@', name @ ..] => SocketAddr::from_abstract_name(name)?,
-        _ => SocketAddr::from_pathname(&path)?,
-    };
-    UnixDatagram::unbound()?.send_to_addr(b"READY=1", &address)?;
-    Ok(())
 }

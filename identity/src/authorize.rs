@@ -301,6 +301,7 @@ pub const TABLE: &[(&str, Allowed)] = &[
     ("/swarm.v1.NodeLocal/Init", Allowed::Local(Admin)),
     ("/swarm.v1.NodeLocal/Join", Allowed::Local(Admin)),
     ("/swarm.v1.NodeLocal/Leave", Allowed::Local(Admin)),
+    ("/swarm.v1.NodeLocal/ShutDown", Allowed::Local(Admin)),
     ("/swarm.v1.NodeLocal/Info", Allowed::Local(Read)),
     ("/swarm.v1.NodeLocal/CheckNode", Allowed::Local(Admin)),
     (

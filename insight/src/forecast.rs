@@ -65,7 +65,7 @@ fn slots(state: &State) -> Slots {
     let mut slots = Slots::new();
     for task in state
         .tasks()
-        .filter(|task| is_wanted(task) && task.run == 0)
+        .filter(|task| is_wanted(task) && !task.stranded && task.run == 0)
     {
         let lost = state.node(&task.node_id).is_some_and(|node| is_lost(node));
         let by = if task.slot == 0 { &*task.node_id } else { "" };

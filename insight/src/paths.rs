@@ -64,7 +64,9 @@ fn running_tasks<'a>(state: &'a State, name: &str) -> Result<Vec<&'a Task>, Stat
         }
     };
     tasks.retain(|task| {
-        task.state() == TaskState::Running && task.desired_state() == TaskState::Running
+        task.state() == TaskState::Running
+            && task.desired_state() == TaskState::Running
+            && !task.stranded
     });
     tasks.sort_by_key(|task| task.slot);
     match tasks.is_empty() {

@@ -9,14 +9,13 @@ use swarm_manager::orchestrator::view::{
     created_at, ended_by_itself, has_ended, is_good, is_lost, is_wanted, ran_for,
 };
 use swarm_proto::defaults::{RESTART_DELAYED, WAITS_FOR_SERVICE};
+use swarm_proto::task_restart::STABLE_AFTER;
 use swarm_proto::v1::{RestartCondition, RestartPolicy, Task, TaskState, TaskStatus};
 use swarm_proto::volume_state::WAITS_FOR_VOLUME;
+use swarm_proto::writers::WAITS_FOR_WRITER;
 
 use crate::display::{self, count, for_duration, format_duration};
 use crate::view::View;
-
-/// Uptime after which a restarted task counts as healthy.
-const STABLE_AFTER: Duration = Duration::from_secs(60);
 
 /// Reason code for a service whose program exits successfully instead of staying up.
 const ENDED: &str = "ended";
@@ -126,7 +125,19 @@ struct Failure {
 /// Returns the failure that `task` follows, or `None` if it is the first task or replaces one that
 /// the cluster has stopped. The restart count cannot tell, because a task that moves inherits it.
 fn failure_before(task: &Task, tasks: &[&Arc<Task>]) -> Option<Failure> {
-    task.not_before.as_ref()?;
+    // A task that follows a reboot has no restart delay.
+    let previous = tasks
+        .iter()
+        .rev()
+        .skip_while(|other| other.id != task.id)
+        .nth(1);
+    if !previous
+        .iter()
+        .flat_map(|old| &old.status)
+        .any(TaskStatus::is_ended_by_host)
+    {
+        task.not_before.as_ref()?;
+    }
     let restarts = restarts_in_a_row(task, tasks);
     let Some(last) = failures(tasks).first().copied() else {
         return Some(Failure {
@@ -283,7 +294,12 @@ fn starting(view: &View<'_>, task: &Task, host: &str, failure: Option<&Failure>)
         return delayed(view, task, last);
     }
     let status = task.status.clone().unwrap_or_default();
-    if task.desired_state() < TaskState::Running && status.state() >= TaskState::Ready {
+    let is_held = task.desired_state() < TaskState::Running
+        || status
+            .reason
+            .iter()
+            .any(|reason| reason.code == WAITS_FOR_WRITER);
+    if is_held && status.state() >= TaskState::Ready {
         let text = format!("is ready on {host}, waiting for the previous task to stop");
         return match failure {
             Some(last) => restarted(last, &text),
@@ -343,8 +359,7 @@ fn without_task(view: &View<'_>, tasks: &[&Arc<Task>]) -> ReplicaState {
         return ReplicaState::problem("stopping", "is being stopped", text);
     }
     let (code, how) = ending(last);
-    let policy = last.spec.as_ref().and_then(|spec| spec.restart);
-    let policy = policy.unwrap_or_default();
+    let policy = last.policy();
     let may_complete = last.run > 0 || policy.condition() != RestartCondition::Any;
     match last.state() {
         TaskState::Complete if may_complete => {
@@ -429,5 +444,5 @@ pub(crate) fn ending(task: &Task) -> (String, String) {
 
 /// Returns whether a task is running and should keep running.
 pub(crate) fn is_running(task: &Task) -> bool {
-    task.state() == TaskState::Running && is_wanted(task)
+    task.state() == TaskState::Running && is_wanted(task) && !task.stranded
 }

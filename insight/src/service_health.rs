@@ -119,7 +119,7 @@ pub fn service_health<'a>(view: &View<'a>, service: &'a Service) -> ServiceHealt
         // A node whose task is not restarted after a failure still lacks its replica.
         let eligible = LazyCell::new(|| eligible_nodes(view, service));
         replicas.retain(|(_, node), tasks| {
-            tasks.iter().any(|task| is_wanted(task))
+            tasks.iter().any(|task| is_wanted(task) && !task.stranded)
                 || (has_failed(tasks) && eligible.contains(*node))
         });
     } else {

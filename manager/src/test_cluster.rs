@@ -192,11 +192,13 @@ impl TestCluster {
         tasks
     }
 
-    /// Returns the tasks whose observed and desired states are both running.
+    /// Returns the tasks whose observed and desired states are both running, except stranded ones.
     pub(crate) fn running(&self, service: &str) -> Vec<Task> {
         let mut tasks = self.tasks(service);
         tasks.retain(|task| {
-            task.state() == TaskState::Running && task.desired_state() == TaskState::Running
+            task.state() == TaskState::Running
+                && task.desired_state() == TaskState::Running
+                && !task.stranded
         });
         tasks
     }

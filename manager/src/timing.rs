@@ -31,9 +31,6 @@ pub(crate) const TRANSFER_SEND_MAX: Duration = Duration::from_secs(3);
 /// times, so the cap ensures that a clock adjustment is noticed.
 pub(crate) const TIMER_MAX: Duration = Duration::from_secs(60);
 
-/// Uptime after which a task counts as stable and its restart backoff resets. A window in the
-/// restart policy overrides this value.
-pub(crate) const STABLE_AFTER: Duration = Duration::from_secs(60);
 /// Initial lower bound of the delay between consecutive restarts, regardless of the restart policy.
 /// The bound doubles with each restart.
 pub(crate) const RESTART_MIN: Duration = Duration::from_millis(100);
@@ -82,6 +79,14 @@ pub(crate) const EXPIRED_RENEWAL_WINDOW: Duration = Duration::from_secs(3600);
 /// stops by itself (`--on-silence stop`). The node notices the disconnect some seconds after the
 /// leader does, so with a shorter margin the old and new task may run at once.
 pub(crate) const STOP_MARGIN: Duration = Duration::from_secs(10);
+/// Time for which a node keeps its tasks after it has announced a restart of swarmd. A longer time
+/// delays their replacement if swarmd stays stopped.
+pub(crate) const RESTART_MAX: Duration = Duration::from_secs(30);
+/// Time for which a job's run waits for a task that is on a down node and must not be repeated. A
+/// longer time skips more scheduled runs; a shorter one reports a run as failed that may complete.
+pub(crate) const JOB_OUTAGE_MAX: Duration = Duration::from_secs(60);
+/// Time for which the run of a global job waits for a host that has announced its shutdown.
+pub(crate) const REBOOT_MAX: Duration = Duration::from_secs(10 * 60);
 /// Default time for which the load must stay low before the autoscaler scales a service down.
 pub(crate) const SCALE_DOWN_DELAY: Duration = Duration::from_secs(60);
 /// Time without progress after which a move that has stopped its tasks lets them run again. A

@@ -13,6 +13,7 @@ mod cut_off;
 mod history;
 pub(crate) mod lookup;
 pub(crate) mod options;
+pub mod overlap;
 pub(crate) mod record;
 pub(crate) mod report;
 #[cfg(test)]

@@ -158,6 +158,10 @@ bugs! {
         "a move completes without the last changes to its volumes",
         "xcp-ng/xcp#444",
         "a volume's recorded node has a complete copy";
+    SecondWriter, "second-writer",
+        "a node starts a slot's task while its predecessor still writes to the same volume",
+        "an outage of a few seconds under PostgreSQL",
+        "a slot has one writer on each volume";
 }
 
 /// The enabled bug's index in [`ALL`] plus one; 0 = none.

@@ -200,6 +200,12 @@ impl Node {
         known.filter(|name| !name.is_empty()).unwrap_or(&self.id)
     }
 
+    /// What the node has announced that it is about to do.
+    #[must_use]
+    pub fn departure(&self) -> crate::v1::Departure {
+        (self.description.as_ref()).map_or_else(Default::default, |known| known.departure())
+    }
+
     /// Digests of the root CA that issued the node's certificate, and of the root CA it trusts.
     #[must_use]
     pub fn roots(&self) -> [&str; 2] {

@@ -47,6 +47,10 @@ pub const IMAGES: u32 = 12;
 /// `Mount::tmpfs_options` and `ServiceRevision::unconverged`.
 pub const PULL_POLICY: u32 = 11;
 
+/// First feature level that supports `Mount::consistency`, stranded tasks, restarts without a
+/// manager, and `NodeDescription::departure`.
+pub const OUTAGES: u32 = 13;
+
 /// First feature level that supports `PortConfig::dual_stack`.
 pub const DUAL_STACK: u32 = 10;
 
@@ -328,8 +332,31 @@ fn uses_level_12(object: &object::Object) -> bool {
     }
 }
 
+fn has_consistency(spec: &TaskSpec) -> bool {
+    spec.mounts().iter().any(|mount| mount.consistency != 0)
+}
+
+/// Whether the object uses a field that was introduced at feature level [`OUTAGES`].
+fn uses_outages(object: &object::Object) -> bool {
+    any_spec(object, |spec| {
+        spec.task.as_deref().is_some_and(has_consistency)
+    }) || match object {
+        object::Object::Service(service) => service.protects_mounts,
+        object::Object::Task(task) => {
+            task.stranded
+                || !task.stands_in_for.is_empty()
+                || task.restart_policy.is_some()
+                || task.spec.as_deref().is_some_and(has_consistency)
+        }
+        _ => false,
+    }
+}
+
 /// Returns the feature level that a manager needs to store this object.
 fn of_object(object: &Object) -> u32 {
+    if object.object.as_ref().is_some_and(uses_outages) {
+        return OUTAGES;
+    }
     if object.object.as_ref().is_some_and(uses_level_12) {
         return ROUTES;
     }
@@ -440,6 +467,9 @@ fn of_action(action: &StoreAction) -> u32 {
     match &action.action {
         Some(Action::Create(object) | Action::Update(object)) => of_object(object),
         Some(Action::CreateTasks(wanted)) => (wanted.template.as_ref()).map_or(1, |task| {
+            if task.spec.as_deref().is_some_and(has_consistency) {
+                return OUTAGES;
+            }
             if task.spec.as_deref().is_some_and(has_cluster_image) {
                 return IMAGES;
             }

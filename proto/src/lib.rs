@@ -46,6 +46,7 @@ pub mod routes;
 mod shared;
 pub mod signal;
 pub mod size;
+pub mod task_restart;
 pub mod task_state;
 pub mod template;
 mod tmpfs;
@@ -54,6 +55,7 @@ pub mod validate;
 pub mod volume_record;
 pub mod volume_state;
 pub mod volumes;
+pub mod writers;
 
 /// Messages and services generated from `proto/swarm/v1/*.proto`.
 #[allow(missing_docs, clippy::all)] // generated: the comments are in the .proto files

@@ -7,6 +7,8 @@
 
 mod detector;
 mod filter;
+mod transitions;
 
 pub use self::detector::FailureDetector;
 pub use self::filter::skip_backends;
+pub use self::transitions::{EndpointStates, Transitions};

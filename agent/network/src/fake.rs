@@ -9,12 +9,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ipnet::Ipv4Net;
+use swarm_proto::NetworkId;
 use swarm_proto::v1::{BridgeNetwork, Denial, IpamPool, Network};
-use swarm_proto::{NetworkId, TaskId};
 use swarm_sys::fuse::Fuse;
 use swarm_sys::owner::Owner;
 use tokio::sync::watch;
 
+use super::failover::EndpointStates;
 use super::{Dataplane, Endpoint, NetworkError, NetworkView, Sandbox, SandboxSpec};
 
 /// The recorded state of the fake, and the faults it injects.
@@ -25,7 +26,7 @@ pub struct FakeDataplaneState {
     /// The networks passed to `set_network` since the last `reconcile` call.
     pub networks: BTreeMap<NetworkId, NetworkView>,
     /// The endpoints last passed to `set_failed_endpoints`.
-    pub failed_endpoints: BTreeSet<TaskId>,
+    pub failed_endpoints: EndpointStates,
     /// The existing sandboxes, by the ID of their task, container or node.
     pub sandboxes: BTreeMap<String, SandboxSpec>,
     /// The existing bridges, as returned by `ensure_bridge`.
@@ -248,7 +249,7 @@ impl Dataplane for FakeDataplane {
         Ok(self.look(|state| state.cache_lifetime))
     }
 
-    fn set_failed_endpoints(&self, failed: BTreeSet<TaskId>) {
+    fn set_failed_endpoints(&self, failed: EndpointStates) {
         self.change(|state| state.failed_endpoints = failed);
     }
 

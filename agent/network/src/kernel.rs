@@ -19,7 +19,7 @@
 //! Take a lock only while holding locks of a lower rank. All other locks, such as those of `Tables`
 //! and `DataPath`, are held briefly and may be taken under any of these.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fs;
 use std::net::IpAddr;
 use std::os::unix::fs::DirBuilderExt as _;
@@ -35,7 +35,7 @@ use swarm_proto::v1::{
     BridgeNetwork, CheckNodeResponse, Denial, Hop, HostCertificates, Network, NetworkSpec,
     ProxyMetrics, Trial,
 };
-use swarm_proto::{NetworkId, NodeId, TaskId};
+use swarm_proto::{NetworkId, NodeId};
 use swarm_sys::owner::Owner;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
@@ -45,6 +45,7 @@ use crate::check::{Checker, Subjects};
 pub use crate::config::DataplaneConfig;
 use crate::dns::client::DnsClient;
 use crate::error::{NetworkError, failed_to};
+use crate::failover::EndpointStates;
 use crate::gateway::{BridgePlan, Gateway, GatewayState};
 use crate::host::Host;
 use crate::host::watcher::HostWatcher;
@@ -375,7 +376,7 @@ impl Dataplane for KernelDataplane {
         self.updater.set_network(view).await
     }
 
-    fn set_failed_endpoints(&self, failed: BTreeSet<TaskId>) {
+    fn set_failed_endpoints(&self, failed: EndpointStates) {
         self.tables.set_local_failures(failed);
     }
 

@@ -63,7 +63,7 @@ mod timing;
 mod tunnel;
 mod underlay;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::process::ExitCode;
 use std::time::Duration;
@@ -73,7 +73,7 @@ use swarm_proto::defaults::GATEWAY_BRIDGE as BRIDGE;
 use swarm_proto::v1::{
     BridgeNetwork, CheckNodeResponse, Denial, Hop, HostCertificates, Network, ProxyMetrics, Trial,
 };
-use swarm_proto::{NetworkId, NodeId, TaskId};
+use swarm_proto::{NetworkId, NodeId};
 use swarm_sys::owner::Owner;
 use tokio::sync::watch;
 
@@ -81,6 +81,7 @@ pub use self::error::NetworkError;
 pub use self::model::{Endpoint, NetworkView, Sandbox, SandboxAttachment, SandboxSpec};
 pub use self::naming::mac_of;
 pub use self::sandbox::parse_mac;
+use failover::EndpointStates;
 
 /// Host interfaces that the data plane creates under the same name on every node.
 const OWN_LINKS: [&str; 2] = [BRIDGE, ingress::LINK];
@@ -124,9 +125,9 @@ pub trait Dataplane: Send + Sync + 'static {
     /// long clients may still have removed addresses in their DNS caches.
     async fn set_network(&self, view: NetworkView) -> Result<Duration, NetworkError>;
 
-    /// Sets the endpoints on this node that have stopped serving and never will again. While a table
-    /// still lists one as ready, this node skips it and tells the other nodes to do so.
-    fn set_failed_endpoints(&self, failed: BTreeSet<TaskId>);
+    /// Sets the endpoints on this node that have stopped serving, or have resumed. While a table
+    /// lists one as ready, this node tells the others, and all of them skip it if it is down.
+    fn set_failed_endpoints(&self, failed: EndpointStates);
 
     /// Forgets a network that this node no longer needs. The network's last sandbox must be gone or
     /// being removed.

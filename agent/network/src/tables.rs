@@ -13,7 +13,7 @@ use swarm_proto::{NetworkId, NodeId, TaskId};
 use tokio::sync::{Notify, watch};
 
 use crate::error::NetworkError;
-use crate::failover::skip_backends;
+use crate::failover::{EndpointStates, Transitions, skip_backends};
 use crate::model::NetworkView;
 
 /// A snapshot of the endpoint tables of some networks, by network ID.
@@ -27,9 +27,9 @@ struct Failures {
     /// The nodes that are unreachable over plain VXLAN, and over WireGuard.
     unreachable: [BTreeSet<NodeId>; 2],
     /// The endpoints on this node that have stopped serving.
-    local: BTreeSet<TaskId>,
+    local: EndpointStates,
     /// The endpoints that other nodes have announced as failed.
-    remote: BTreeSet<TaskId>,
+    remote: EndpointStates,
 }
 
 impl Failures {
@@ -42,13 +42,16 @@ impl Failures {
             _ => &none,
         };
         let awaits_handshake = is_encrypted && !self.without_handshake.is_empty();
-        let mut failed = self.local.iter().chain(&self.remote);
+        let states = self.local.iter().chain(&self.remote);
+        let mut failed = states
+            .filter(|(_, state)| state.is_down())
+            .map(|(id, _)| id);
         if unreachable.is_empty() && !awaits_handshake && !failed.any(|id| is_ready(&table, id)) {
             return table;
         }
         let has_failed = |row: &EndpointEntry| {
-            self.local.contains(row.task_id.as_str())
-                || self.remote.contains(row.task_id.as_str())
+            let id = row.task_id.as_str();
+            (self.local.get(id).or(self.remote.get(id))).is_some_and(|state| state.is_down())
                 || (is_encrypted && self.without_handshake.contains(&row.vtep))
         };
         Arc::new(skip_backends(&table, has_failed, unreachable))
@@ -81,7 +84,7 @@ pub struct Tables {
     /// Notified when a network is added to `Reachability::rerouted`.
     reroute: Notify,
     /// The failed endpoints on this node that a table still lists as ready.
-    to_announce: watch::Sender<BTreeSet<TaskId>>,
+    to_announce: watch::Sender<EndpointStates>,
 }
 
 impl Tables {
@@ -211,9 +214,14 @@ impl Tables {
     }
 
     /// See [`Dataplane::set_failed_endpoints`](crate::Dataplane::set_failed_endpoints).
-    pub fn set_local_failures(&self, failed: BTreeSet<TaskId>) {
+    pub fn set_local_failures(&self, failed: EndpointStates) {
         let mut reach = self.reach.lock();
-        let changed = &reach.failures.local ^ &failed;
+        let known = &reach.failures.local;
+        let ids = known.keys().chain(failed.keys());
+        let changed: Vec<TaskId> = ids
+            .filter(|id| known.get(*id) != failed.get(*id))
+            .cloned()
+            .collect();
         if changed.is_empty() {
             return;
         }
@@ -227,25 +235,37 @@ impl Tables {
 
     /// Records the failed endpoints that `node` has announced. Ignores those that no table places on
     /// that node.
-    pub fn add_remote_failures(&self, node: &NodeId, failed: impl Iterator<Item = TaskId>) {
+    pub fn add_remote_failures(
+        &self,
+        node: &NodeId,
+        failed: impl Iterator<Item = (TaskId, Transitions)>,
+    ) {
         let mut reach = self.reach.lock();
         let tables = self.all();
         let is_on_node = |id: &TaskId| {
             let mut rows = tables.iter().filter_map(|table| table.endpoints.get(id));
             rows.any(|row| row.node_id == node.as_str())
         };
-        let new: Vec<TaskId> = failed
-            .filter(|id| !reach.failures.remote.contains(id) && is_on_node(id))
-            .collect();
-        for id in &new {
-            tracing::info!(task = %id, %node, "task has stopped serving; skipping it");
-            Arc::make_mut(&mut reach.failures).remote.insert(id.clone());
+        let mut new = Vec::new();
+        for (id, state) in failed {
+            if reach.failures.remote.get(&id) < Some(&state) && is_on_node(&id) {
+                match state.is_down() {
+                    true => {
+                        tracing::info!(task = %id, %node, "task has stopped serving; skipping it")
+                    }
+                    false => tracing::info!(task = %id, %node, "task serves again"),
+                }
+                Arc::make_mut(&mut reach.failures)
+                    .remote
+                    .insert(id.clone(), state);
+                new.push(id);
+            }
         }
         self.reroute_where(&mut reach, |table| new.iter().any(|id| is_ready(table, id)));
     }
 
     /// Subscribes to the failed endpoints on this node that a table still lists as ready.
-    pub fn failures_to_announce(&self) -> watch::Receiver<BTreeSet<TaskId>> {
+    pub fn failures_to_announce(&self) -> watch::Receiver<EndpointStates> {
         self.to_announce.subscribe()
     }
 
@@ -254,12 +274,14 @@ impl Tables {
         let mut reach = self.reach.lock();
         let views = self.views.lock();
         let is_listed = |id: &TaskId| views.values().any(|table| table.endpoints.contains_key(id));
-        if !reach.failures.remote.iter().all(is_listed) {
-            Arc::make_mut(&mut reach.failures).remote.retain(is_listed);
+        if !reach.failures.remote.keys().all(is_listed) {
+            Arc::make_mut(&mut reach.failures)
+                .remote
+                .retain(|id, _| is_listed(id));
         }
-        let ready: BTreeSet<TaskId> = (reach.failures.local.iter())
-            .filter(|id| views.values().any(|table| is_ready(table, id)))
-            .cloned()
+        let ready: EndpointStates = (reach.failures.local.iter())
+            .filter(|(id, _)| views.values().any(|table| is_ready(table, id)))
+            .map(|(id, state)| (id.clone(), *state))
             .collect();
         if *self.to_announce.borrow() != ready {
             self.to_announce.send_replace(ready);
@@ -367,11 +389,28 @@ mod tests {
         assert_eq!(skipped(&tables), ["10.0.1.2"]);
     }
 
+    fn ended(id: &str) -> (TaskId, Transitions) {
+        (id.into(), Transitions::ENDED)
+    }
+
+    #[test]
+    fn a_restarted_task_is_used_again_whatever_the_order_of_messages() {
+        let tables = Tables::default();
+        tables.insert(service("a", &[1, 2]));
+        for (count, skips) in [(1, 1), (2, 0), (1, 0), (5, 1), (4, 1), (6, 0)] {
+            tables.add_remote_failures(
+                &"n2".into(),
+                [("t2".into(), Transitions(count))].into_iter(),
+            );
+            assert_eq!(skipped(&tables).len(), skips, "{count}");
+        }
+    }
+
     #[test]
     fn only_its_own_node_can_announce_that_a_task_has_failed() {
         let tables = Tables::default();
         tables.insert(service("a", &[1, 2]));
-        tables.add_remote_failures(&"n2".into(), ["t1", "t2", "t9"].into_iter().map(Into::into));
+        tables.add_remote_failures(&"n2".into(), ["t1", "t2", "t9"].into_iter().map(ended));
         assert_eq!(skipped(&tables), ["10.0.1.2"]);
         tables.insert(service("a", &[1]));
         assert!(tables.failures().remote.is_empty());
@@ -381,10 +420,10 @@ mod tests {
     fn a_local_failure_is_announced_only_while_a_table_lists_the_task_as_ready() {
         let tables = Tables::default();
         let announced = tables.failures_to_announce();
-        tables.set_local_failures(["t1".into()].into());
+        tables.set_local_failures([ended("t1")].into());
         assert!(announced.borrow().is_empty());
         tables.insert(service("a", &[1, 2]));
-        assert_eq!(*announced.borrow(), ["t1".into()].into());
+        assert_eq!(*announced.borrow(), [ended("t1")].into());
         assert_eq!(skipped(&tables), ["10.0.1.1"]);
         tables.insert(service("a", &[2]));
         assert!(announced.borrow().is_empty());

@@ -109,6 +109,9 @@ pub struct Container {
     /// The stop grace period that the container was created with, or the default if none was saved
     /// on disk.
     pub stop_grace: Duration,
+    /// Whether the host went down while the container may have been running. Its exit status then
+    /// says nothing about its program.
+    pub interrupted: bool,
 }
 
 /// The lifecycle state of a container.

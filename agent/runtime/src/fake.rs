@@ -48,6 +48,8 @@ pub struct FakeRuntimeState {
     pub details: BTreeMap<String, Image>,
     /// IDs of the containers that are paused.
     pub paused: BTreeSet<String>,
+    /// IDs of the containers that their host has ended.
+    pub interrupted: BTreeSet<String>,
     /// Images whose pull fails with "no such image".
     pub missing_images: BTreeSet<String>,
     /// If set, every pull fails with this reason.
@@ -212,6 +214,29 @@ impl Runtime for FakeRuntime {
         Ok(())
     }
 
+    async fn recreate(&self, config: &ContainerConfig) -> Result<(), RuntimeError> {
+        self.begin(format!("recreate {}", config.owner)).await;
+        let mut result = Err(RuntimeError::NotFound(config.owner.clone()));
+        self.change(|state| {
+            if let Some(container) = state.containers.get_mut(config.owner.as_str()) {
+                container.state = ContainerState::Created;
+                result = Ok(());
+            }
+        });
+        self.end().await;
+        result
+    }
+
+    async fn note_shutdown(&self, owner: &Owner) -> Result<(), RuntimeError> {
+        self.change(|state| {
+            let container = state.containers.get(owner.as_str());
+            if container.is_some_and(|it| matches!(it.state, ContainerState::Running { .. })) {
+                state.interrupted.insert(owner.to_string());
+            }
+        });
+        Ok(())
+    }
+
     async fn start(&self, owner: &Owner) -> Result<i32, RuntimeError> {
         self.begin(format!("start {owner}")).await;
         let mut result = Err(RuntimeError::NotFound(owner.clone()));
@@ -278,6 +303,7 @@ impl Runtime for FakeRuntime {
                     owner: container.config.owner.clone(),
                     state: container.state.clone(),
                     stop_grace: container.config.stop_grace(),
+                    interrupted: state.interrupted.contains(container.config.owner.as_str()),
                 })
                 .collect()
         }))

@@ -97,6 +97,24 @@ pub trait Runtime: Send + Sync + 'static {
     /// Creates the container, ready to start. The image must already be on this node.
     async fn create(&self, config: &ContainerConfig) -> Result<(), RuntimeError>;
 
+    /// Prepares a task's exited container for another start. Like a new task, it gets an empty
+    /// writable layer. It keeps its log, its secrets and its configs; the data in `config.files` is
+    /// ignored.
+    async fn recreate(&self, config: &ContainerConfig) -> Result<(), RuntimeError>;
+
+    /// Whether the secrets and configs that [`Self::recreate`] needs are still in memory.
+    fn can_recreate(&self, _owner: &Owner) -> bool {
+        true
+    }
+
+    /// Returns [`Container::interrupted`] for one container.
+    fn is_interrupted(&self, _owner: &Owner) -> bool {
+        false
+    }
+
+    /// Records that the host is about to stop all containers; see [`Container::interrupted`].
+    async fn note_shutdown(&self, owner: &Owner) -> Result<(), RuntimeError>;
+
     /// Starts the container. Returns the PID of its init process.
     async fn start(&self, owner: &Owner) -> Result<i32, RuntimeError>;
 

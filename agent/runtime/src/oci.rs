@@ -11,8 +11,10 @@ mod fill;
 mod hold;
 mod images;
 mod in_use;
+mod interruption;
 mod rebind;
 mod remove;
+mod restart;
 mod shims;
 mod spawn;
 mod staging;
@@ -35,6 +37,7 @@ use self::directory::private_dir;
 pub use self::hold::Hold;
 use self::hold::Holds;
 use self::in_use::InUse;
+use self::restart::KeptFiles;
 use super::attach::Attachment;
 use super::logs::file::LogLimits;
 use super::logs::follow;
@@ -147,6 +150,7 @@ pub struct OciRuntime {
     logs: Arc<RetainedLogs>,
     senders: Senders,
     holds: Holds,
+    kept_files: KeptFiles,
 }
 
 impl OciRuntime {
@@ -209,6 +213,7 @@ impl OciRuntime {
             logs: Arc::new(logs),
             senders: Senders::default(),
             holds: Holds::default(),
+            kept_files: KeptFiles::default(),
         })
     }
 
@@ -365,11 +370,31 @@ impl Runtime for OciRuntime {
         made
     }
 
+    async fn recreate(&self, config: &ContainerConfig) -> Result<(), RuntimeError> {
+        let _step = self.step_lock(&config.owner).lock_owned().await;
+        self.respawn(&self.with_kept_files(config).await?).await
+    }
+
+    fn can_recreate(&self, owner: &Owner) -> bool {
+        let has_files = self.dir(owner).join(names::FILES).exists();
+        !has_files || self.kept_files.lock().contains_key(owner.as_str())
+    }
+
+    fn is_interrupted(&self, owner: &Owner) -> bool {
+        self.existing(owner)
+            .is_ok_and(|dir| self.was_interrupted(owner, &dir))
+    }
+
+    async fn note_shutdown(&self, owner: &Owner) -> Result<(), RuntimeError> {
+        self.mark_for_shutdown(owner, &self.existing(owner)?)
+    }
+
     async fn start(&self, owner: &Owner) -> Result<i32, RuntimeError> {
         let _admitted = self.admit(owner).await?;
         let lock = self.step_lock(owner);
         let _step = lock.lock().await;
         let dir = self.existing(owner)?;
+        self.keep_files(owner, &dir);
         let started = self.command(owner, "start").await;
         // Begin log forwarding only after the start has deleted the previous run's exit status. The
         // forwarding loop stops when it finds an exit status.
@@ -399,6 +424,8 @@ impl Runtime for OciRuntime {
 
     async fn wait(&self, owner: &Owner) -> Result<Exit, RuntimeError> {
         let dir = self.existing(owner)?;
+        // An earlier process may have started the container.
+        self.keep_files(owner, &dir);
         self.ended(owner, &dir).await
     }
 
@@ -437,6 +464,7 @@ impl Runtime for OciRuntime {
         let lock = self.step_lock(owner);
         let _step = lock.lock().await;
         self.attachments.lock().remove(owner.as_str());
+        self.kept_files.lock().remove(owner.as_str());
         self.erase(owner).await
     }
 
@@ -471,6 +499,7 @@ impl Runtime for OciRuntime {
                     Err(_) => owner,
                 };
                 containers.push(Container {
+                    interrupted: self.was_interrupted(&owner, &dir),
                     owner,
                     state,
                     stop_grace: stop_grace.unwrap_or(STOP_GRACE),

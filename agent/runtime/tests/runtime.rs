@@ -52,6 +52,7 @@ async fn a_pulled_image_runs_and_its_exit_code_and_output_are_known() {
     assert_eq!(
         found,
         [Container {
+            interrupted: false,
             owner: config.owner.clone(),
             state,
             stop_grace

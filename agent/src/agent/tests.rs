@@ -8,6 +8,7 @@ use std::time::Duration;
 use futures::{Stream, StreamExt as _};
 use parking_lot::Mutex;
 use swarm_engine::tasks::spec::container_spec;
+use swarm_network::failover::Transitions;
 use swarm_network::fake::FakeDataplane;
 use swarm_proto::v1::agent_message::Message as ToManager;
 use swarm_proto::v1::assignment_change::Change;
@@ -598,8 +599,15 @@ async fn a_revision_gap_makes_the_agent_reconnect_for_a_complete_set() {
 #[tokio::test]
 async fn a_restart_adopts_running_tasks_without_a_manager() {
     let rig = Rig::new().await;
+    // The node does not restart the tasks of a job.
+    let job = |id, slot| {
+        Change::Task(Task {
+            run: 1,
+            ..task(id, slot, TaskState::Running)
+        })
+    };
     rig.manager
-        .offer(1, vec![network(), row("a"), one("a", 1), one("b", 2)]);
+        .offer(1, vec![network(), row("a"), job("a", 1), job("b", 2)]);
     let agent = rig.agent().await;
     rig.manager
         .received(|h| h.is("a", TaskState::Running) && h.is("b", TaskState::Running))
@@ -629,7 +637,7 @@ async fn a_restart_adopts_running_tasks_without_a_manager() {
     assert_eq!(info.managers.len(), 1);
     // The data plane learns of both exits without a manager.
     rig.dataplane
-        .wait_for(|s| s.failed_endpoints == ["b".into()].into())
+        .wait_for(|s| s.failed_endpoints == [("b".into(), Transitions::ENDED)].into())
         .await;
     // The adopted container is still watched.
     rig.runtime.exit("a", 0);

@@ -31,6 +31,7 @@ const PER_START: u64 = 1 << 40;
 pub struct Reporter {
     queue: Mutex<Queue>,
     changed: Notify,
+    committed: Notify,
 }
 
 impl Reporter {
@@ -45,6 +46,7 @@ impl Reporter {
         Self {
             queue: Mutex::new(queue),
             changed: Notify::new(),
+            committed: Notify::new(),
         }
     }
 
@@ -54,9 +56,9 @@ impl Reporter {
         self.changed.notify_one();
     }
 
-    /// Attaches `reason` to each later RUNNING status of the task that has no other reason.
-    pub fn note(&self, task: &TaskId, reason: Reason) {
-        self.queue.lock().notes.insert(task.clone(), reason);
+    /// Attaches each reason to the task's later statuses in that state, unless they have another.
+    pub fn note(&self, task: &TaskId, reasons: BTreeMap<TaskState, Reason>) {
+        self.queue.lock().notes.insert(task.clone(), reasons);
     }
 
     /// Drops the status of a task that is no longer in the managers' store.
@@ -87,8 +89,20 @@ impl Reporter {
     /// Records that the manager has committed this session's reports up to `sequence`.
     pub fn acknowledged(&self, sequence: u64) {
         self.queue.lock().acknowledged(sequence);
+        self.committed.notify_waiters();
         // Deferred statuses may be sent now.
         self.changed.notify_one();
+    }
+
+    /// Waits until the managers have committed the task's newest status.
+    pub async fn until_committed(&self, task: &TaskId) {
+        loop {
+            let committed = self.committed.notified();
+            if !self.queue.lock().entries.contains_key(task) {
+                return;
+            }
+            committed.await;
+        }
     }
 
     /// Marks all unacknowledged statuses as unsent, for a new session.
@@ -129,7 +143,7 @@ struct Queue {
     /// Entries not sent in this session, oldest change first.
     unsent: BTreeMap<u64, TaskId>,
     /// See [`Reporter::note`].
-    notes: BTreeMap<TaskId, Reason>,
+    notes: BTreeMap<TaskId, BTreeMap<TaskState, Reason>>,
     next_order: u64,
     last_sequence: u64,
     /// Sequence number of the newest acknowledged report in this session.
@@ -154,8 +168,8 @@ impl Queue {
         }
         if status.state() > TaskState::Running {
             self.notes.remove(task);
-        } else if status.state() == TaskState::Running && status.reason.is_none() {
-            status.reason = self.notes.get(task).cloned();
+        } else if let (None, Some(notes)) = (&status.reason, self.notes.get(task)) {
+            status.reason = notes.get(&status.state()).cloned();
         }
         let order = self.next_order;
         self.next_order += 1;

@@ -12,6 +12,8 @@ pub(crate) enum Request {
     Leave(oneshot::Sender<()>),
     /// Like `Leave` without a response, for when the cluster has removed this node.
     End,
+    /// Stop all tasks and start no further ones, because the host shuts down.
+    Halt,
 }
 
 /// The reason why the worker did not apply an assignment set.

@@ -4,8 +4,10 @@
 //! cancelled, steps that change kernel state run to completion, and the container keeps running.
 
 mod drain;
+mod images;
 mod mount;
 mod prepare;
+mod restart;
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -18,27 +20,31 @@ use parking_lot::Mutex;
 use swarm_engine::tasks::expanded::{Expanded, expand};
 use swarm_engine::tasks::view::TaskView;
 use swarm_engine::tasks::volumes::TaskVolumes;
+use swarm_network::failover::Transitions;
 use swarm_network::{Dataplane, Sandbox};
-use swarm_proto::v1::{NodeDescription, PortConfig, Task, TaskStatus};
+use swarm_proto::v1::{NodeDescription, PortConfig, Task, TaskState, TaskStatus};
 use swarm_proto::{NodeId, TaskId};
 use swarm_runtime::supervise::watch_exit;
 use swarm_runtime::timing::{KILL_TIMEOUT, SHUTDOWN_TIMEOUT};
 use swarm_runtime::{Runtime, RuntimeError};
 use swarm_sys::owner::Owner;
 use swarm_sys::retry::pause;
-use tokio::sync::{Notify, OwnedRwLockReadGuard, RwLock, mpsc, watch};
+use tokio::sync::{Notify, mpsc, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use self::drain::drain;
-use self::mount::{Mounted, mount_all};
+pub(crate) use self::images::{Images, Pulling};
+use self::mount::{Mounted, Start, mount_all};
 use self::prepare::{create, pull, sandbox};
 use super::fair_lock::FairLock;
 use super::health;
 use super::machine::{Action, DesiredState, Event, Machine, Prepare, StepFailure};
+use super::restart::History;
 use super::spec::stop_grace;
 use super::status_cache::StatusCache;
 use super::waiting::Waiting;
+use super::writers::Writers;
 use crate::assignments::state::networks_of;
 use crate::assignments::store::{LocalStore, WriteBatch};
 use crate::assignments::tables::Programmed;
@@ -46,38 +52,6 @@ use crate::manager_link::ManagerLink;
 use crate::manager_link::volumes::VolumeLink;
 use crate::session::reporter::Reporter;
 use crate::timing::WITHDRAWAL_TIMEOUT;
-
-/// Mutual exclusion between pulls and image garbage collection.
-///
-/// Only pulls need the lock: once pulled, an image is never collected while a task in the status
-/// cache refers to it, even if that task is slow to start.
-#[derive(Debug, Default)]
-pub(crate) struct Images {
-    /// Read-locked during a pull, write-locked during garbage collection.
-    pub lock: Arc<RwLock<()>>,
-    /// Notified when a read lock is released.
-    pub released: Notify,
-}
-
-/// A guard that blocks image garbage collection during a pull.
-pub(crate) struct Pulling {
-    images: Arc<Images>,
-    guard: Option<OwnedRwLockReadGuard<()>>,
-}
-
-impl Pulling {
-    pub async fn begin(images: Arc<Images>) -> Self {
-        let guard = Some(images.lock.clone().read_owned().await);
-        Self { images, guard }
-    }
-}
-
-impl Drop for Pulling {
-    fn drop(&mut self) {
-        self.guard = None;
-        self.images.released.notify_one();
-    }
-}
 
 /// Dependencies shared by all task loops.
 pub(crate) struct Deps {
@@ -99,6 +73,7 @@ pub(crate) struct Deps {
     pub images: Arc<Images>,
     pub link: ManagerLink,
     pub volumes: Arc<dyn TaskVolumes>,
+    pub writers: Writers,
     /// `None` if the node cannot have volumes.
     pub volume_link: Option<Arc<VolumeLink>>,
     /// Notified when a task has been removed from this node.
@@ -110,12 +85,16 @@ pub(crate) struct Deps {
 pub(crate) struct Assignment {
     pub task: Arc<Task>,
     pub removed: bool,
+    /// Whether the task must stop because the host shuts down.
+    pub halted: bool,
 }
 
 /// The result of a step.
 enum Done {
     Event(Event),
     Mounted(Mounted),
+    /// The container is to start again, with these mounts.
+    Remounted(Mounted),
     /// The result of saving the task's record, and the actions that were waiting for the save.
     Saved(Result<(), StepFailure>, Vec<AfterSave>),
     Nothing,
@@ -146,6 +125,7 @@ struct Driver {
     sandbox: Arc<Mutex<Option<Sandbox>>>,
     /// The mounts for the container that is about to be created.
     mounted: Mounted,
+    restarts: History,
     /// The last published state, and when the task entered it.
     since: (i32, prost_types::Timestamp),
     dirty: bool,
@@ -167,7 +147,13 @@ pub(crate) async fn drive(
         &deps.description.borrow(),
         &wanted.borrow().task,
     );
+    let earlier = wanted
+        .borrow()
+        .task
+        .restarts
+        .saturating_add(machine.status().local_restarts());
     let mut driver = Driver {
+        restarts: History::new(earlier, Instant::now()),
         id,
         expanded,
         deps,
@@ -233,7 +219,14 @@ impl Driver {
             &self.deps.description.borrow(),
             &wanted.task,
         );
-        let target = DesiredState::of(&wanted.task, wanted.removed);
+        let mut target = DesiredState::of(&wanted.task, wanted.removed);
+        if wanted.halted && target.desired <= TaskState::Running.into() {
+            // No manager withdraws the task, so tell the other nodes directly.
+            self.deps
+                .status_cache
+                .set_transitions(&self.id, Transitions::ENDED);
+            target.desired = TaskState::Shutdown.into();
+        }
         let actions = self.machine.on(Event::Desired(target));
         self.perform_all(actions);
         self.show();
@@ -243,7 +236,7 @@ impl Driver {
         match done {
             Done::Nothing => {}
             Done::Event(event) => {
-                if matches!(event, Event::Exited(_)) {
+                if matches!(event, Event::Exited(_) | Event::Interrupted(_)) {
                     self.running.cancel();
                 }
                 let actions = self.machine.on(event);
@@ -255,6 +248,11 @@ impl Driver {
                     image_volumes: mounted.image_volumes.clone(),
                 });
                 self.mounted = mounted;
+                self.perform_all(actions);
+            }
+            Done::Remounted(mounted) => {
+                (self.mounted, self.running) = (mounted, self.stop.child_token());
+                let actions = self.machine.on(Event::Restart);
                 self.perform_all(actions);
             }
             Done::Saved(result, after) => {
@@ -296,8 +294,11 @@ impl Driver {
             status,
             running: self.machine.is_running(),
         };
-        if self.machine.has_stopped_serving() {
-            self.deps.status_cache.mark_failed(&self.id);
+        self.deps
+            .status_cache
+            .set_transitions(&self.id, self.machine.transitions());
+        if self.machine.has_stopped_writing() {
+            self.deps.writers.release(&self.id);
         }
         let before = self.deps.status_cache.set(&self.id, now.clone());
         self.deps.volumes.task_changed(before.as_ref(), Some(&now));
@@ -364,16 +365,10 @@ impl Driver {
                 });
             }
             Action::Mount => self.mount(),
-            Action::Create => {
-                let mounted = std::mem::take(&mut self.mounted);
-                let (sandbox, expanded) = (self.sandbox.lock().clone(), self.expanded.clone());
-                self.step("create", async move {
-                    Done::Event(match create(&deps, expanded, sandbox, mounted).await {
-                        Ok(()) => Event::Created,
-                        Err(failure) => Event::PrepareFailed(Prepare::Container, failure),
-                    })
-                });
-            }
+            Action::Create => self.create(Start::First),
+            Action::Recreate => self.create(Start::Again),
+            Action::AwaitWriters => self.await_writers(),
+            Action::ConsiderRestart(state) => self.consider_restart(state),
             Action::Start => self.step("start", async move {
                 Done::Event(match deps.runtime.start(&owner).await {
                     Ok(pid) => Event::Started(pid),
@@ -385,7 +380,10 @@ impl Driver {
                 self.step("watch", async move {
                     tokio::select! {
                         () = stop.cancelled() => Done::Nothing,
-                        exit = watch_exit(&*deps.runtime, &owner) => Done::Event(Event::Exited(exit)),
+                        exit = watch_exit(&*deps.runtime, &owner) => match deps.runtime.is_interrupted(&owner) {
+                            true => Done::Event(Event::Interrupted(exit)),
+                            false => Done::Event(Event::Exited(exit)),
+                        },
                     }
                 });
             }
@@ -516,8 +514,15 @@ impl Driver {
         let (deps, expanded) = (self.deps.clone(), self.expanded.clone());
         let (cancel, waiting) = (self.prepare.clone(), Waiting(self.notes.0.clone()));
         self.step("mount", async move {
-            let mounting =
-                async { mount_all(&deps, &expanded.map_err(invalid)?.task, &waiting).await };
+            let mounting = async {
+                mount_all(
+                    &deps,
+                    &expanded.map_err(invalid)?.task,
+                    &waiting,
+                    Start::First,
+                )
+                .await
+            };
             match cancel.run_until_cancelled(mounting).await {
                 None => Done::Event(Event::MountAbandoned),
                 Some(Ok(mounted)) => Done::Mounted(mounted),
@@ -525,6 +530,48 @@ impl Driver {
                     Done::Event(Event::PrepareFailed(Prepare::Container, failure))
                 }
             }
+        });
+    }
+
+    fn create(&mut self, start: Start) {
+        let deps = self.deps.clone();
+        let mounted = std::mem::take(&mut self.mounted);
+        let (sandbox, expanded) = (self.sandbox.lock().clone(), self.expanded.clone());
+        self.step("create", async move {
+            Done::Event(
+                match create(&deps, expanded, sandbox, mounted, start).await {
+                    Ok(()) => Event::Created,
+                    Err(failure) => Event::PrepareFailed(Prepare::Container, failure),
+                },
+            )
+        });
+    }
+
+    fn await_writers(&mut self) {
+        let (deps, task) = (self.deps.clone(), self.task());
+        let (cancel, notes) = (self.prepare.clone(), self.notes.0.clone());
+        self.step("writers", async move {
+            let notify = |other: &TaskId| drop(notes.send(Event::WaitingForWriter(other.clone())));
+            let admitted = cancel.run_until_cancelled(deps.writers.admit(&task, notify));
+            admitted
+                .await
+                .map_or(Done::Nothing, |()| Done::Event(Event::Admitted))
+        });
+    }
+
+    fn consider_restart(&mut self, state: TaskState) {
+        let (deps, task) = (self.deps.clone(), self.task());
+        let (cancel, waiting) = (self.prepare.clone(), Waiting(self.notes.0.clone()));
+        let delay = self.restarts.next(&task.policy(), state, Instant::now());
+        let delay = delay.filter(|_| deps.runtime.can_recreate(&Owner::from(&*task)));
+        if delay.is_some() {
+            // Repeat the status, to learn whether a manager commits it.
+            self.report(self.machine.status().clone());
+        }
+        self.step("restart", async move {
+            let prepare = async { restart::prepare(&deps, &task, delay?, &waiting).await };
+            let mounted = cancel.run_until_cancelled(prepare).await.flatten();
+            mounted.map_or(Done::Event(Event::NoRestart), Done::Remounted)
         });
     }
 

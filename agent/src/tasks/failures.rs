@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use swarm_engine::attachments::Attachments;
+use swarm_network::failover::Transitions;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
@@ -21,7 +22,13 @@ pub(crate) async fn report_failures(
     let watch_unused = attachments.watch_unused(&deps.link, |ids| drop(sender.send_replace(ids)));
     let report = async {
         loop {
-            let failed = &*tasks.borrow_and_update() | &*unused.borrow_and_update();
+            let mut failed = tasks.borrow_and_update().clone();
+            failed.extend(
+                unused
+                    .borrow_and_update()
+                    .iter()
+                    .map(|id| (id.clone(), Transitions::ENDED)),
+            );
             deps.dataplane.set_failed_endpoints(failed);
             // Neither call can fail: both senders outlive this loop.
             tokio::select! {

@@ -4,26 +4,29 @@
 //! resulting [`Action`]s. Does no I/O and reads no clock.
 //!
 //! Startup: pull the image and create the sandbox, mount the volumes, create the container, wait
-//! for the desired state RUNNING, start. Shutdown, for any reason: stop the container, remove the
-//! sandbox, then save and report the terminal status. This order keeps an address from being
-//! reassigned while in use.
+//! for the desired state RUNNING and for earlier writers of the volumes to exit, start. Shutdown,
+//! for any reason: stop the container, remove the sandbox, then save and report the terminal status.
+//! This order keeps an address from being reassigned while in use.
 //!
 //! Before a container that receives network traffic is stopped, the machine waits until the
 //! managers withdraw it from load balancing (or a timeout expires), then until its connections
 //! close (or the grace period ends). An exited container is kept for its logs until the task is
-//! unassigned. A task is never started twice.
+//! unassigned. A container starts again only as [`restart`] describes.
 
 mod messages;
+mod restart;
+mod status;
 
 use swarm_proto::TaskId;
 use swarm_proto::bug_injection::Bug;
-use swarm_proto::task_state::is_terminal;
-use swarm_proto::v1::{ContainerStatus, HealthResult, PortConfig, Reason, TaskState, TaskStatus};
-use swarm_runtime::health::NO_EXIT_CODE;
+use swarm_proto::task_restart::{CONTAINER_LOST, HOST_RESTARTED};
+use swarm_proto::v1::{PortConfig, Reason, TaskState, TaskStatus};
+use swarm_proto::volume_state::WAITS_FOR_VOLUME;
+use swarm_proto::writers::WAITS_FOR_WRITER;
 use swarm_runtime::{ContainerState, Exit};
 
 pub use self::messages::{Action, DesiredState, Event, Prepare, StepFailure};
-use super::warnings;
+use self::status::{describe_last_check, reason, terminal};
 use crate::assignments::store::TaskRecord;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -60,6 +63,14 @@ enum ContainerStep {
     Removing,
 }
 
+/// The progress of a wait.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Wait {
+    NotBegun,
+    Pending,
+    Over,
+}
+
 /// The lifecycle state of one task.
 #[derive(Clone, Debug)]
 pub struct Machine {
@@ -82,6 +93,9 @@ pub struct Machine {
     ending: Option<TaskStatus>,
     /// Whether the preparation steps have been cancelled.
     cancelled: bool,
+    writers: Wait,
+    /// The wait for a decision about a restart; `Over` if there is to be none.
+    restart: Wait,
     saving_start: bool,
     start_saved: bool,
     watching: bool,
@@ -133,6 +147,8 @@ impl Machine {
             sandbox_networks: 0,
             ending: None,
             cancelled: false,
+            writers: Wait::NotBegun,
+            restart: Wait::NotBegun,
             saving_start: false,
             start_saved: record.started,
             watching: false,
@@ -150,7 +166,7 @@ impl Machine {
         match container {
             None if machine.started && !ended => machine.fail(
                 TaskState::Failed,
-                "container-lost",
+                CONTAINER_LOST,
                 "task: the container no longer exists on this node".to_owned(),
             ),
             None => {}
@@ -171,6 +187,15 @@ impl Machine {
             }
         }
         machine
+    }
+
+    /// Records that the host has ended the container that has just been found exited.
+    pub fn interrupted(&mut self) {
+        if self.container == ContainerStep::Exited && self.ending.take().is_some() {
+            self.restart = Wait::Over;
+            let text = "task: the host went down".to_owned();
+            self.fail(TaskState::Failed, HOST_RESTARTED, text);
+        }
     }
 
     /// The newest status.
@@ -223,12 +248,21 @@ impl Machine {
         )
     }
 
-    /// Whether the task can serve no new connection, now or later. A task that is waiting for its
-    /// withdrawal or draining its connections still serves.
+    /// Whether none of the task's processes runs, or will run without waiting for other writers.
     #[must_use]
-    pub fn has_stopped_serving(&self) -> bool {
+    pub fn has_stopped_writing(&self) -> bool {
+        self.container == ContainerStep::Exited || terminal(&self.status)
+    }
+
+    /// Whether the task can serve no new connection. A task that is waiting for its withdrawal or
+    /// draining its connections still serves.
+    fn has_stopped_serving(&self) -> bool {
         let is_ending = self.ending.is_some() || terminal(&self.status);
         is_ending && (self.container != ContainerStep::Running || self.out_of_rotation.is_some())
+    }
+
+    fn is_unwanted(&self) -> bool {
+        self.target.removed || self.target.desired >= TaskState::Shutdown as i32
     }
 
     /// Handles an event and returns the resulting actions.
@@ -268,7 +302,18 @@ impl Machine {
                 self.ports = ports;
             }
             Event::SandboxAbandoned => self.net = SandboxStep::Absent,
-            Event::WaitingForVolume(text) => return self.report_waiting(&text),
+            Event::WaitingForVolume(text) if self.container == ContainerStep::Mounting => {
+                return self.report_waiting(WAITS_FOR_VOLUME, &text);
+            }
+            Event::WaitingForWriter(task) if self.writers == Wait::Pending => {
+                let text =
+                    format!("waiting for task {task} to exit, which writes to the same data");
+                return self.report_waiting(WAITS_FOR_WRITER, &text);
+            }
+            Event::WaitingForVolume(_) | Event::WaitingForWriter(_) => return Vec::new(),
+            Event::Admitted => (self.writers, self.status.reason) = (Wait::Over, None),
+            Event::Restart => return self.begin_restart(),
+            Event::NoRestart => self.restart = Wait::Over,
             Event::Mounted {
                 warnings,
                 image_volumes,
@@ -283,7 +328,12 @@ impl Machine {
                     Prepare::Sandbox => self.net = SandboxStep::Unknown,
                     Prepare::Container => self.container = ContainerStep::Broken,
                 }
-                self.fail(TaskState::Rejected, failure.code, failure.text);
+                let state = if self.is_restarting() {
+                    TaskState::Failed
+                } else {
+                    TaskState::Rejected
+                };
+                self.fail(state, failure.code, failure.text);
             }
             Event::StartSaved => {
                 self.saving_start = false;
@@ -303,13 +353,13 @@ impl Machine {
             }
             Event::Healthy => {
                 self.checking = false;
-                if self.ending.is_none() && self.status.state < TaskState::Running as i32 {
+                if self.ending.is_none() && !self.has_been_healthy() {
                     return self.report_running();
                 }
                 self.status.healthy = true;
             }
             Event::NotHealthyYet(results) => {
-                if self.ending.is_none() && self.status.state < TaskState::Running as i32 {
+                if self.ending.is_none() && !self.has_been_healthy() {
                     let why = describe_last_check(&results).unwrap_or_default();
                     let text = format!("the container is not healthy yet: {why}");
                     self.status.reason = Some(reason("not-healthy-yet", &self.id, &text));
@@ -345,6 +395,13 @@ impl Machine {
                 self.exit = Some(exit)
             }
             Event::Exited(exit) => self.exited(exit),
+            Event::Interrupted(exit) if self.ending.is_some() => {
+                return self.on(Event::Exited(exit));
+            }
+            Event::Interrupted(exit) => {
+                self.exited(exit);
+                self.interrupted();
+            }
             Event::Stopped(exit) => {
                 self.exit.get_or_insert(exit);
                 self.container = ContainerStep::Exited;
@@ -375,9 +432,9 @@ impl Machine {
         self.steps()
     }
 
-    fn report_waiting(&mut self, text: &str) -> Vec<Action> {
-        let waiting = Some(reason("waiting-for-volume", &self.id, text));
-        if self.container != ContainerStep::Mounting || self.status.reason == waiting {
+    fn report_waiting(&mut self, code: &str, text: &str) -> Vec<Action> {
+        let waiting = Some(reason(code, &self.id, text));
+        if self.status.reason == waiting {
             return Vec::new();
         }
         self.status.reason = waiting;
@@ -403,7 +460,7 @@ impl Machine {
         self.status.healthy = true;
         self.status.err.clear();
         self.status.reason = None;
-        self.report(TaskState::Running, "started", &mut actions);
+        self.enter(TaskState::Running, "started", &mut actions);
         actions.extend(self.steps());
         actions
     }
@@ -411,8 +468,7 @@ impl Machine {
     /// Returns the actions that follow from the current state.
     pub fn steps(&mut self) -> Vec<Action> {
         let mut actions = Vec::new();
-        let unwanted = self.target.removed || self.target.desired >= TaskState::Shutdown as i32;
-        if unwanted && self.ending.is_none() && !terminal(&self.status) {
+        if self.is_unwanted() && self.ending.is_none() && !terminal(&self.status) {
             self.ending = Some(TaskStatus {
                 state: TaskState::Shutdown as i32,
                 message: "shutdown".to_owned(),
@@ -455,7 +511,11 @@ impl Machine {
             }
             ContainerStep::Mounted => {
                 self.container = ContainerStep::Creating;
-                actions.push(Action::Create);
+                actions.push(if self.is_restarting() {
+                    Action::Recreate
+                } else {
+                    Action::Create
+                });
             }
             ContainerStep::Created => {
                 self.report(TaskState::Ready, "ready to start", actions);
@@ -466,7 +526,7 @@ impl Machine {
             ContainerStep::Running if !self.checking => {
                 self.checking = true;
                 actions.push(Action::CheckHealth {
-                    passed: self.status.state >= TaskState::Running as i32,
+                    passed: self.has_been_healthy(),
                 });
             }
             _ => {}
@@ -474,6 +534,12 @@ impl Machine {
     }
 
     fn start(&mut self, actions: &mut Vec<Action>) {
+        if self.target.writes && self.writers != Wait::Over {
+            if std::mem::replace(&mut self.writers, Wait::Pending) == Wait::NotBegun {
+                actions.push(Action::AwaitWriters);
+            }
+            return;
+        }
         self.report(TaskState::Starting, "starting", actions);
         if self.start_saved {
             self.container = ContainerStep::Starting;
@@ -486,7 +552,11 @@ impl Machine {
     }
 
     fn plan_shutdown(&mut self, actions: &mut Vec<Action>) {
+        if self.awaits_restart(actions) {
+            return;
+        }
         let is_waiting = self.image == Image::Pulling
+            || [self.writers, self.restart].contains(&Wait::Pending)
             || self.net == SandboxStep::Creating
             || self.container == ContainerStep::Mounting;
         if is_waiting && !self.cancelled {
@@ -580,112 +650,6 @@ impl Machine {
                 .as_ref()
                 .is_some_and(|ending| ending.state == TaskState::Shutdown as i32)
     }
-
-    fn final_status(&self) -> TaskStatus {
-        let mut status = self.ending.clone().unwrap_or_default();
-        // A job may end before anyone has seen it running.
-        if status.state() == TaskState::Complete {
-            status.reason = warnings::join(self.warnings.iter().cloned());
-        }
-        if self.started {
-            let exit = self.exit.unwrap_or(Exit {
-                code: 0,
-                oom_killed: false,
-            });
-            status.container = Some(ContainerStatus {
-                container_id: self.id.to_string(),
-                pid: 0,
-                exit_code: exit.code,
-                oom_killed: exit.oom_killed,
-            });
-        }
-        status
-    }
-
-    fn exited(&mut self, exit: Exit) {
-        self.exit = Some(exit);
-        self.container = ContainerStep::Exited;
-        let unwanted = self.target.removed || self.target.desired >= TaskState::Shutdown as i32;
-        if unwanted || self.ending.is_some() || terminal(&self.status) {
-            return;
-        }
-        if exit.code == 0 {
-            self.ending = Some(TaskStatus {
-                state: TaskState::Complete as i32,
-                message: "finished".to_owned(),
-                ..Default::default()
-            });
-            return;
-        }
-        let (code, why) = if exit.oom_killed {
-            ("out-of-memory", ": out of memory")
-        } else {
-            ("non-zero-exit", "")
-        };
-        let text = format!("task: non-zero exit ({}){why}", exit.code);
-        self.fail(TaskState::Failed, code, text);
-    }
-
-    /// Sets the terminal status, unless one is already decided.
-    fn fail(&mut self, state: TaskState, code: &str, text: String) {
-        if self.ending.is_some() || terminal(&self.status) {
-            return;
-        }
-        self.ending = Some(TaskStatus {
-            state: state as i32,
-            message: self.status.message.clone(),
-            reason: Some(reason(code, &self.id, &text)),
-            err: text,
-            ..Default::default()
-        });
-    }
-
-    fn report(&mut self, state: TaskState, message: &str, actions: &mut Vec<Action>) {
-        if self.status.state >= state as i32 {
-            return;
-        }
-        self.status.state = state as i32;
-        self.status.message = message.to_owned();
-        if state >= TaskState::Ready {
-            self.status.ports = self.ports.clone();
-        }
-        if state >= TaskState::Running {
-            self.status.container = Some(ContainerStatus {
-                container_id: self.id.to_string(),
-                pid: self.pid,
-                ..Default::default()
-            });
-        }
-        actions.push(Action::Report(self.status.clone()));
-    }
-}
-
-fn terminal(status: &TaskStatus) -> bool {
-    TaskState::try_from(status.state).is_ok_and(is_terminal)
-}
-
-fn reason(code: &str, task: &TaskId, text: &str) -> Reason {
-    Reason {
-        code: code.to_owned(),
-        object: format!("task {task}"),
-        message: text.to_owned(),
-        since: None,
-    }
-}
-
-/// Describes the last failed health check for the user.
-fn describe_last_check(results: &[HealthResult]) -> Option<String> {
-    let last = results.last()?;
-    let answer = match last.exit_code {
-        NO_EXIT_CODE => "the health check did not complete".to_owned(),
-        code => format!("the health check exited with code {code}"),
-    };
-    Some(
-        match last.output.lines().rfind(|line| !line.trim().is_empty()) {
-            Some(line) => format!("{answer}: {}", line.trim()),
-            None => answer,
-        },
-    )
 }
 
 #[cfg(test)]

@@ -48,7 +48,7 @@ pub(super) async fn drive_or_fail(
         let mut status = shown
             .filter(|shown| shown.state >= initial.state)
             .unwrap_or(initial);
-        let Assignment { task, removed } = wanted.borrow().clone();
+        let Assignment { task, removed, .. } = wanted.borrow().clone();
         if !is_terminal(status.state()) {
             match fail(deps, &task, status, reason, &cancel).await {
                 Some(failed) => status = failed,
@@ -109,6 +109,7 @@ async fn fail(
         pid: 0,
         exit_code: exit.code,
         oom_killed: exit.oom_killed,
+        restarts: status.local_restarts(),
     });
     let record = TaskRecord {
         status: Some(status.clone()),

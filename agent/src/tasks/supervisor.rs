@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use swarm_engine::tasks::expanded::expand;
 use swarm_proto::TaskId;
 use swarm_proto::defaults::DATA_PATH_PORT;
 use swarm_proto::names::is_attachment;
@@ -40,21 +41,28 @@ pub(crate) struct Adopted {
 pub(crate) fn adopt(stored: &LocalState, containers: Vec<Container>) -> Vec<Adopted> {
     let mut containers: BTreeMap<_, _> = containers
         .into_iter()
-        .map(|container| (container.owner, container.state))
+        .map(|container| (container.owner.clone(), container))
         .collect();
     stored
         .tasks
         .iter()
         .filter(|(_, stored)| !is_attachment(&stored.task))
-        .map(|(id, stored)| Adopted {
-            task: stored.task.clone(),
-            removed: stored.removed,
-            machine: Machine::new(
+        .map(|(id, stored)| {
+            let container = containers.remove(&Owner::Task(id.clone()));
+            let mut machine = Machine::new(
                 id.clone(),
                 DesiredState::of(&stored.task, stored.removed),
                 &stored.record,
-                containers.remove(&Owner::Task(id.clone())),
-            ),
+                container.as_ref().map(|found| found.state.clone()),
+            );
+            if container.is_some_and(|found| found.interrupted) {
+                machine.interrupted();
+            }
+            Adopted {
+                task: stored.task.clone(),
+                removed: stored.removed,
+                machine,
+            }
         })
         .collect()
 }
@@ -78,6 +86,8 @@ pub(crate) struct Runner {
     underlay: (IpAddr, u16),
     collect: Arc<Notify>,
     leaving: Option<oneshot::Sender<()>>,
+    /// Whether the host shuts down, so that no task may start.
+    halted: bool,
     /// When the node lost contact with the leader; `None` while it has contact.
     leaderless_since: Option<Instant>,
     cancel: CancellationToken,
@@ -104,12 +114,20 @@ impl Runner {
             underlay,
             collect,
             leaving: None,
+            halted: false,
             leaderless_since: Some(Instant::now()),
             cancel,
         }
     }
 
     pub async fn run(mut self, mut inbox: mpsc::Receiver<Request>, adopted: Vec<Adopted>) {
+        self.deps.writers.set_assigned(&self.held.tasks);
+        for Adopted { task, .. } in adopted.iter().filter(|it| it.machine.is_running()) {
+            let expanded = expand(&self.deps.node, &self.deps.description.borrow(), task);
+            self.deps
+                .writers
+                .adopt(expanded.map_or_else(|_| task.clone(), |it| it.task));
+        }
         for task in adopted {
             let id = TaskId::from(&task.task.id);
             // The status may not have been acknowledged. Resending is safe: merging is idempotent.
@@ -134,6 +152,7 @@ impl Runner {
                         self.leave(nobody).await;
                     }
                     Request::End => {}
+                    Request::Halt => self.halt(),
                 },
                 Some(ended) = self.loops.join_next() => match ended {
                     Ok((id, true)) => self.gone(&id).await,
@@ -181,6 +200,13 @@ impl Runner {
         waiting.min()
     }
 
+    fn halt(&mut self) {
+        self.halted = true;
+        for actor in self.actors.values() {
+            actor.send_modify(|wanted| wanted.halted = true);
+        }
+    }
+
     async fn apply(&mut self, set: &AssignmentSet) -> Result<(), ApplyError> {
         // An error would end the session, which has yet to tell the managers that this node leaves.
         if self.leaving.is_some() {
@@ -198,6 +224,7 @@ impl Runner {
         self.deps.local.commit(batch).await?;
         let plan = Plan::between(&self.held, &next);
         self.held = next;
+        self.deps.writers.set_assigned(&self.held.tasks);
         for task in plan.update {
             self.update_task(&TaskId::from(&task.id), Some(task), false);
         }
@@ -223,6 +250,9 @@ impl Runner {
             self.update_task(&id, Some(task), false);
             return;
         }
+        if self.halted {
+            return;
+        }
         let record = known_record(&task);
         let machine = Machine::new(id.clone(), DesiredState::of(&task, false), &record, None);
         self.spawn(id, task, false, machine);
@@ -230,7 +260,11 @@ impl Runner {
 
     fn spawn(&mut self, id: TaskId, task: Arc<Task>, removed: bool, machine: Machine) {
         let span = tracing::info_span!("task", id = %id);
-        let (wanted, watch) = watch::channel(Assignment { task, removed });
+        let (wanted, watch) = watch::channel(Assignment {
+            task,
+            removed,
+            halted: self.halted,
+        });
         let deps = self.deps.clone();
         let cancel = self.cancel.clone();
         self.actors.insert(id.clone(), wanted);

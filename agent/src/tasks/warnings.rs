@@ -1,24 +1,30 @@
 //! The warnings about a task's volumes that its status carries.
 
+use std::collections::BTreeMap;
+
 use swarm_engine::tasks::spec::container_spec;
 use swarm_engine::tasks::volumes::TaskVolumes;
 use swarm_proto::image_volumes;
-use swarm_proto::v1::{Mount, Reason, Task, Volume};
+use swarm_proto::v1::{Mount, Reason, Task, TaskState, Volume};
 use swarm_proto::volume_record::{OPTIONS_DIFFER, is_built_in};
 use swarm_proto::volumes::UNMOUNTED_VOLUME;
+use swarm_proto::writers::bound_volume;
 
 /// Maximum number of warnings in one status. Managers drop the reason of an oversized status.
 const JOINED_MAX: usize = 6;
 
-/// Returns the reason for a running task's status: the warning about its image's `VOLUME`s without
-/// a mount, if there are any, and then the `others`. The task's container must exist.
-pub(crate) async fn while_running(
+/// Returns the reasons for the task's statuses. A running task has the warning about its image's
+/// `VOLUME`s without a mount, if there are any, and then the `others`. Both a ready and a running
+/// task report a bind mount over a `VOLUME`. The task's container must exist.
+pub(crate) async fn by_state(
     volumes: &dyn TaskVolumes,
     task: &Task,
     others: &[Reason],
-) -> Option<Reason> {
+) -> BTreeMap<TaskState, Reason> {
     let mounts = container_spec(task).map_or(&[][..], |spec| &spec.mounts);
-    let message = match volumes.image_volumes(&task.into()).await {
+    let declared = volumes.image_volumes(&task.into()).await;
+    let bound = bound_volume(declared.as_deref().unwrap_or_default(), mounts);
+    let message = match declared {
         Ok(declared) => image_volumes::warning(&declared, mounts),
         Err(error) => Some(format!(
             "cannot check whether the image has a VOLUME without a mount: {error}"
@@ -30,7 +36,16 @@ pub(crate) async fn while_running(
         ..Reason::default()
     });
     // This warning goes first, because rebalancing looks for its code.
-    join(unmounted.into_iter().chain(others.iter().cloned()))
+    let mut running = join(unmounted.into_iter().chain(others.iter().cloned())).or(bound.clone());
+    if let (Some(running), Some(bound)) =
+        (running.as_mut().filter(|it| it.object.is_empty()), &bound)
+    {
+        running.object.clone_from(&bound.object);
+    }
+    let reasons = [(TaskState::Ready, bound), (TaskState::Running, running)].into_iter();
+    reasons
+        .filter_map(|(state, reason)| Some((state, reason?)))
+        .collect()
 }
 
 /// Joins warnings into one reason, which has the first code and the first object that is set.

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use swarm_proto::keyword::Keyword as _;
 use swarm_proto::mount::{self, PROPAGATIONS, RECURSIVE_MODES};
-use swarm_proto::v1::{Mount, MountType};
+use swarm_proto::v1::{Mount, MountConsistency, MountType};
 use swarm_proto::validate;
 
 use super::context::clean;
@@ -166,6 +166,10 @@ fn long(field: &Field<'_>, volumes: &Volumes) -> Option<Mount> {
     };
     mount.target = fields.text("target");
     mount.read_only = fields.boolean("read_only");
+    match MountConsistency::parse(&fields.text("consistency")) {
+        Ok(consistency) => mount.set_consistency(consistency),
+        Err(error) => field.warn(format!("ignoring the {error}")),
+    }
     for &(key, of) in MountType::WORDS {
         let Some(options) = fields.get(key).filter(|field| !field.is_empty_or_false()) else {
             continue;

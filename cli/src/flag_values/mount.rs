@@ -1,7 +1,7 @@
 //! Parses `--mount`.
 
 use swarm_proto::keyword::Keyword as _;
-use swarm_proto::v1::{Mount, MountType};
+use swarm_proto::v1::{Mount, MountConsistency, MountType};
 
 use super::csv;
 use super::pairs::key_value;
@@ -48,6 +48,7 @@ pub fn mount(text: &str) -> Result<Mount, String> {
             }
             "bind-nonrecursive" => {}
             "bind-recursive" => mount.bind_recursive = value,
+            "consistency" => mount.set_consistency(MountConsistency::parse(&value.to_lowercase())?),
             "volume-subpath" => mount.sub_path = value,
             "volume-driver" => mount.volume_driver = value,
             "volume-label" => mount.volume_labels.extend([key_value(&value)?]),

@@ -55,16 +55,9 @@ pub struct Findings {
 }
 
 impl Findings {
-    /// Looks up the volumes of an image on this node or, if `registry` is set and the node does not
-    /// have the image, in its registry.
+    /// Looks up the [`declared_volumes`] of an image.
     pub async fn look_up(daemon: &Daemon, image: &str, registry: bool) -> Self {
-        let volumes = match local_volumes(daemon, image).await {
-            None if registry => {
-                let found = resolve(daemon, image, auth::for_image(image), VOLUMES_TIMEOUT).await;
-                found.ok().map(|found| found.volumes)
-            }
-            found => found,
-        };
+        let volumes = declared_volumes(daemon, image, registry).await;
         Self {
             warning: None,
             volumes: volumes.unwrap_or_default(),
@@ -86,6 +79,18 @@ impl Findings {
 /// Returns the container settings of a service.
 pub fn container(spec: &ServiceSpec) -> Option<&ContainerSpec> {
     spec.task.as_ref()?.container.as_ref()
+}
+
+/// Looks up the `VOLUME` paths of an image on this node or, if `registry` is set and the node does
+/// not have the image, in its registry.
+pub async fn declared_volumes(daemon: &Daemon, image: &str, registry: bool) -> Option<Vec<String>> {
+    match local_volumes(daemon, image).await {
+        None if registry => {
+            let found = resolve(daemon, image, auth::for_image(image), VOLUMES_TIMEOUT).await;
+            found.ok().map(|found| found.volumes)
+        }
+        found => found,
+    }
 }
 
 /// Returns the `VOLUME` paths of an image, or `None` if this node does not have it.

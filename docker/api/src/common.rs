@@ -106,7 +106,7 @@ pub struct Mount {
     /// Whether the container cannot write to the mount.
     #[serde(skip_serializing_if = "is_default")]
     pub read_only: bool,
-    /// Accepted but ignored, as in Docker on Linux.
+    /// "overlap" or "exclusive". Other values are ignored, as in Docker on Linux.
     #[serde(skip_serializing_if = "is_default")]
     pub consistency: String,
     /// Options of a bind mount.
@@ -214,6 +214,7 @@ impl From<&v1::Mount> for Mount {
             source: mount.source.clone(),
             target: mount.target.clone(),
             read_only: mount.read_only,
+            consistency: mount.consistency().word().to_owned(),
             bind_options: non_default(BindOptions {
                 propagation: mount.bind_propagation.clone(),
                 non_recursive: mount.bind_recursive == "disabled",
@@ -283,6 +284,9 @@ impl TryFrom<Mount> for v1::Mount {
             tmpfs_size_bytes: tmpfs.size_bytes,
             tmpfs_mode: tmpfs.mode,
             tmpfs_options: tmpfs.joined_options()?,
+            consistency: v1::MountConsistency::parse(&mount.consistency)
+                .unwrap_or_default()
+                .into(),
         })
     }
 }

@@ -88,6 +88,7 @@ fn description(settings: &mut Settings, description: &NodeDescription) {
         foreign_docker_socket,
         // These change in normal operation.
         routes: _,
+        departure: _,
         taken_ports: _,
         tunnel_key: _,
         machine: _,

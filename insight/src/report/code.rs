@@ -49,6 +49,8 @@ codes! {
     NodeUnreachable = "node-unreachable", Warning;
     /// A reboot has ended the tasks of a node.
     NodeRestarted = "node-restarted", Warning;
+    /// A node's host is shutting down.
+    ShuttingDown = "shutting-down", Warning;
     /// A node is drained or draining. The severity rises if tasks cannot leave it.
     Drained = "drained", Note;
     /// A node accepts no new tasks.
@@ -107,6 +109,8 @@ codes! {
     Diverged = "diverged", Warning;
     /// A task is stopped while its volume moves; a warning after 5 s.
     VolumeMoving = "volume-moving", Note;
+    /// The updates of a service from an earlier release run two writers on its data.
+    WritersOverlap = "writers-overlap", Warning;
     /// Tasks are being scheduled, pulled or started, or are in their start period.
     Starting = "starting", Note;
     /// An update or a rollback is in progress.
@@ -199,6 +203,7 @@ impl Code {
                 | Self::NetworkRepaired
                 | Self::PolicyUnknownService
                 | Self::RolledBack
+                | Self::WritersOverlap
         )
     }
 

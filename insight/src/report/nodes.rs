@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use swarm_manager::clock::since_epoch;
-use swarm_manager::orchestrator::view::{availability, is_lost};
+use swarm_manager::orchestrator::view::{availability, is_lost, is_shutting_down};
 use swarm_manager::scheduler::volume_affinity::{Affinity, affinity};
 use swarm_proto::names::is_attachment;
 use swarm_proto::v1::{HopState, Node, NodeAvailability, NodeRole, Severity, TaskState};
@@ -27,6 +27,8 @@ pub(super) fn check(state: &State, facts: &Facts, found: &mut Findings) {
         if found.node_cause(&node.id).is_none() {
             if is_lost(node) {
                 down(state, node, found);
+            } else if is_shutting_down(node) {
+                shutting_down(state, node, found);
             } else if let Some(error) = facts.query_error(&node.id) {
                 unreachable(state, facts, node, error, found);
             }
@@ -100,6 +102,13 @@ pub(super) fn record_outage(state: &State, node: &Node, finding: Handle, found: 
     }
 }
 
+fn shutting_down(state: &State, node: &Node, found: &mut Findings) {
+    let text = "the host is shutting down, and stops its tasks";
+    let advice = "wait for the host to return; if it stays up, restart its swarmd";
+    let finding = found.add(Code::ShuttingDown, objects::node(node), text, advice);
+    record_outage(state, node, finding, found);
+}
+
 /// Reports a node that the managers have marked as down.
 pub(super) fn down(state: &State, node: &Node, found: &mut Findings) -> Handle {
     let namesakes = state
@@ -124,6 +133,10 @@ pub(super) fn down(state: &State, node: &Node, found: &mut Findings) -> Handle {
         true => (
             "down: the node has left the swarm",
             format!("join the host again; if it will not return, {removal}"),
+        ),
+        false if is_shutting_down(node) => (
+            "down: the host was shut down or is rebooting",
+            format!("start the host; if it will not return, {removal}"),
         ),
         false => (
             "down: no heartbeat: the host or its swarmd is stopped, or it cannot reach the managers",

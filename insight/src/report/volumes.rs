@@ -1,6 +1,7 @@
 //! Findings about volumes: data that is out of reach, and tasks that may run on the wrong copy.
 
 use swarm_manager::scheduler::volume_affinity::{Affinity, affinity, has_departed, next_task};
+use swarm_manager::volumes::overlap;
 use swarm_proto::v1::service_mode::Mode;
 use swarm_proto::v1::{ClusterVolume, Service, Severity, Task, VolumeScope};
 use swarm_proto::volume_state::VolumeState;
@@ -63,6 +64,14 @@ pub(super) fn check(state: &State, found: &mut Findings) {
     for service in state.services() {
         empty_copies(state, service, found);
         diverged_copies(state, service, found);
+        if let Some(text) = overlap::unprotected(state, service) {
+            found.add(
+                Code::WritersOverlap,
+                objects::service(service),
+                text,
+                overlap::CHOICE,
+            );
+        }
     }
 }
 

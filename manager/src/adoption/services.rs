@@ -309,7 +309,12 @@ impl Adoption {
 fn service_spec(task: &Task, replicas: u64) -> ServiceSpec {
     let mut spec = ServiceSpec {
         annotations: task.service_annotations.as_deref().cloned(),
-        task: task.spec.clone(),
+        task: task.spec.clone().map(|mut spec| {
+            if task.restart_policy.is_some() {
+                spec.restart = task.restart_policy;
+            }
+            spec
+        }),
         endpoint: task
             .endpoint
             .as_ref()

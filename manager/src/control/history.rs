@@ -43,6 +43,7 @@ impl Control {
         privileges::check(&state, old.spec.as_ref(), &spec)?;
         super::routes::resolve(&state, old.spec.as_ref(), &mut spec)?;
         let new = Service {
+            protects_mounts: crate::volumes::overlap::protects(&state, Some(&old), &spec),
             spec: Some(spec),
             revision: old.revision + 1,
             rolled_back: true,

@@ -30,6 +30,7 @@ use super::{
 };
 use crate::orchestrator::convergence::history_mark;
 use crate::orchestrator::view::is_lost;
+use crate::volumes::overlap;
 
 /// The valid values of the `mode` filter.
 const MODES: [&str; 4] = ["replicated", "global", "replicated-job", "global-job"];
@@ -209,6 +210,7 @@ pub(super) fn creation(
     let new = Service {
         id,
         revision: revisions::first(state),
+        protects_mounts: overlap::protects(state, None, &spec),
         spec: Some(spec),
         ..Service::default()
     };
@@ -246,6 +248,7 @@ pub(super) fn change(
     let revision = revisions::next(state, &old, &spec);
     let only_scaled = revisions::is_scaled(&old, &spec);
     let new = Service {
+        protects_mounts: overlap::protects(state, Some(&old), &spec),
         spec: Some(spec),
         revision,
         rolled_back: old.rolled_back && revision == old.revision,
@@ -378,7 +381,7 @@ fn status(state: &State, service: &Arc<Service>) -> ServiceStatus {
         .filter(|task| task.run == run && task.slot <= last)
     {
         // A task that waits for its restart delay counts as desired.
-        desired += u64::from(task.desired_state() <= TaskState::Running);
+        desired += u64::from(task.desired_state() <= TaskState::Running && !task.stranded);
         let observed = task.status.as_ref().map(TaskStatus::state);
         // The last status of a task on a down node says nothing about the present.
         let is_down = state.node(&task.node_id).is_some_and(|node| is_lost(node));

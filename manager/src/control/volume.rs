@@ -15,7 +15,7 @@ use tonic::{Code, Request, Response, Status};
 
 use super::page::Page;
 use super::{Control, bounded, error, found, rights, service, update, written};
-use crate::volumes::{admin, lookup, options, warnings};
+use crate::volumes::{admin, lookup, options, overlap, warnings};
 
 /// Maximum attempts of a write that conflicts with concurrent changes to volume records.
 const ATTEMPTS: usize = 10;
@@ -23,6 +23,8 @@ const ATTEMPTS: usize = 10;
 const PAGE_SIZE: u32 = 1000;
 /// Maximum number of services in one request for warnings: as many as a stack can have.
 const SERVICES_MAX: usize = 10_000;
+/// Maximum number of `VOLUME` paths of one image that are examined for warnings.
+const PATHS_MAX: usize = 256;
 
 impl Control {
     /// Returns the gRPC service for users' requests about volumes.
@@ -138,16 +140,29 @@ impl VolumeControl for Control {
         }
         let state = self.seen_by(&request).state().await?;
         let mut ids = std::collections::BTreeSet::new();
-        let mut warnings = Vec::new();
+        let (mut warnings, mut images) = (Vec::new(), std::collections::BTreeSet::new());
         for reference in services {
             let id = (state.resolve(ObjectKind::Service, reference)).map_err(error::resolve)?;
             if let Some(service) = state.service(&id).filter(|_| ids.insert(id)) {
                 warnings.extend(warnings::of_service(&state, service));
                 let spec = service.spec.iter();
                 warnings.extend(spec.flat_map(|spec| super::binds::warnings(&state, spec)));
+                let task = service.spec.as_ref().and_then(|spec| spec.task.as_ref());
+                let image = task.and_then(|task| Some(&task.container.as_ref()?.image));
+                let mut known = request.get_ref().images.iter().take(SERVICES_MAX);
+                let declared = known.find(|known| Some(&known.image) == image);
+                let declared =
+                    declared.map(|known| &known.paths[..known.paths.len().min(PATHS_MAX)]);
+                warnings.extend(overlap::warnings(&state, service, declared));
+                images.extend(
+                    image
+                        .filter(|_| overlap::depends_on_image(service))
+                        .cloned(),
+                );
             }
         }
-        bounded(GetVolumeWarningsResponse { warnings }).map(Response::new)
+        let images = images.into_iter().collect();
+        bounded(GetVolumeWarningsResponse { warnings, images }).map(Response::new)
     }
 
     async fn adopt_volume(

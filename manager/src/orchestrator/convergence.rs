@@ -40,7 +40,10 @@ fn has_converged(state: &State, service: &Service, now: Duration) -> bool {
         tasks.partition(|task| is_dirty(task, service, &compared));
     let (forced_out, outdated): (Vec<&Task>, Vec<&Task>) =
         (dirty.into_iter()).partition(|task| differs_only_by_force(task, service));
-    if outdated.into_iter().any(is_live) {
+    if outdated
+        .into_iter()
+        .any(|task| is_live(task) && !task.stranded)
+    {
         return false;
     }
     let monitor = span(config(service).monitor.as_ref(), UPDATE_MONITOR);

@@ -65,7 +65,7 @@ fn is_met(state: &State, other: &Service, dependency: &Dependency) -> bool {
     }
     let mut wanted = state
         .tasks_of_service(&other.id)
-        .filter(|task| task.desired_state() <= TaskState::Running)
+        .filter(|task| task.desired_state() <= TaskState::Running && !task.stranded)
         .peekable();
     if wanted.peek().is_none() {
         // The other service has no task that should be running. The dependency is still met if that

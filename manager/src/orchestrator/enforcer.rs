@@ -1,12 +1,14 @@
 //! Finds tasks that must leave their nodes.
 //!
-//! A node loses its tasks when it is drained, down or removed, has left, or no longer meets the
-//! service's constraints. A task also leaves when its volume moves to another node.
+//! A node loses its tasks when it is drained, down, removed or shutting down, has left, or no
+//! longer meets the service's constraints. A task also leaves when its volume moves to another node.
 
-use swarm_proto::v1::{Node, NodeAvailability, Service, Task, TaskState};
+use swarm_proto::level;
+use swarm_proto::v1::{Node, NodeAvailability, RestartCondition, Service, Task, TaskState};
 use swarm_store::State;
 
-use super::view::{availability, is_draining_gradually, is_live, is_lost};
+use super::node_down::awaits_reboot_until;
+use super::view::{availability, is_draining_gradually, is_live, is_lost, is_shutting_down};
 use crate::scheduler::constraint::Constraint;
 use crate::scheduler::volume_affinity::{Affinity, affinity, stopping_move};
 
@@ -30,10 +32,30 @@ pub(crate) fn may_stay(node: &Node, constraints: &[Constraint]) -> bool {
 
 /// Like [`may_stay`], ignoring a drain.
 fn is_suitable(node: &Node, constraints: &[Constraint]) -> bool {
-    !is_lost(node)
-        && constraints
-            .iter()
-            .all(|constraint| constraint.matches(node))
+    !is_lost(node) && !is_shutting_down(node) && meets(node, constraints)
+}
+
+fn meets(node: &Node, constraints: &[Constraint]) -> bool {
+    constraints
+        .iter()
+        .all(|constraint| constraint.matches(node))
+}
+
+/// Whether the task may be running on a down node, and could go on there if the node returned.
+pub(crate) fn is_stranded(state: &State, task: &Task, constraints: &[Constraint]) -> bool {
+    let could_stay = |node: &Node| {
+        let is_replica = task.slot > 0 && task.run == 0;
+        (availability(node) != NodeAvailability::Drain
+            || (is_replica && is_draining_gradually(node)))
+            && meets(node, constraints)
+    };
+    task.desired_state() == TaskState::Running
+        && (TaskState::Assigned..=TaskState::Running).contains(&task.state())
+        && state
+            .node(&task.node_id)
+            .is_some_and(|node| is_lost(node) && could_stay(node))
+        && !blocks_volume_move(state, task)
+        && state.feature_level() >= level::OUTAGES
 }
 
 /// Whether the task is assigned to a node that it must leave.
@@ -68,9 +90,16 @@ pub(crate) fn is_moving(state: &State, task: &Task, constraints: &[Constraint]) 
     is_replica
         && state.node(&task.node_id).is_some_and(|node| {
             let should_move = match availability(node) {
-                NodeAvailability::Drain => is_draining_gradually(node),
+                NodeAvailability::Drain if !is_draining_gradually(node) => false,
+                // A task with a volume stops at once, and its successor follows the volume.
+                _ if is_shutting_down(node) => {
+                    task.named_volumes().next().is_none()
+                        && awaits_reboot_until(state, task).is_none()
+                        && task.policy().condition() != RestartCondition::None
+                }
+                NodeAvailability::Drain => true,
                 _ => task.moving,
             };
-            should_move && is_suitable(node, constraints)
+            should_move && !is_lost(node) && meets(node, constraints)
         })
 }

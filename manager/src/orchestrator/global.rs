@@ -8,7 +8,7 @@ use swarm_proto::v1::{Node, NodeAvailability, NodeState, Service, Task, TaskStat
 use super::CREATE_MAX;
 use super::enforcer::may_stay;
 use super::slot::{Pass, Slot, SlotKey};
-use super::view::{availability, desire, is_wanted};
+use super::view::{availability, desire, is_shutting_down, is_wanted};
 use crate::scheduler::platform_fits;
 
 /// Keeps one task on each eligible node and none on the others.
@@ -26,7 +26,9 @@ pub(crate) fn decide<'a>(pass: &mut Pass<'a>) -> Vec<Slot<'a>> {
     let mut made = 0;
     for node in pass.state.nodes() {
         let tasks = by_node.remove(node.id.as_str()).unwrap_or_default();
-        let is_awaited = tasks.iter().any(|task| pass.keeps(task));
+        let is_awaited = tasks
+            .iter()
+            .any(|task| pass.keeps(task) || pass.is_stranded(task));
         if !(is_awaited || may_stay(node, &pass.constraints)) || !fits(node, pass.service) {
             stop(pass, &tasks);
             continue;
@@ -59,7 +61,7 @@ fn stop(pass: &mut Pass<'_>, tasks: &[&Arc<Task>]) {
 /// Whether the node accepts new tasks.
 pub(crate) fn takes_new(node: &Node) -> bool {
     let ready = node.status.as_ref().map(|status| status.state()) == Some(NodeState::Ready);
-    ready && availability(node) == NodeAvailability::Active
+    ready && !is_shutting_down(node) && availability(node) == NodeAvailability::Active
 }
 
 /// Whether the node's platform matches the service's image, as far as is known.

@@ -13,8 +13,9 @@ use super::CREATE_MAX;
 use super::enforcer::may_stay;
 use super::global::{fits, takes_new};
 use super::slot::{Pass, Slot, SlotKey};
-use super::view::{created_at, desire, is_wanted, update};
+use super::view::{created_at, desire, is_shutting_down, is_wanted, update};
 use crate::clock::{since_epoch, timestamp};
+use crate::timing::REBOOT_MAX;
 
 /// A list of tasks, in the state's order.
 type Tasks<'a> = Vec<&'a Arc<Task>>;
@@ -174,13 +175,20 @@ fn on_nodes<'a>(
     for node in pass.state.nodes() {
         let tasks = places.remove(node.id.as_str()).unwrap_or_default();
         let place = SlotKey::Node(&node.id);
-        let is_awaited = tasks.iter().any(|task| pass.keeps(task));
+        let is_awaited = tasks
+            .iter()
+            .any(|task| pass.keeps(task) || pass.is_stranded(task))
+            || (is_shutting_down(node) && !tasks.is_empty() && !pass.has_waited(node, REBOOT_MAX));
         if !(is_awaited || may_stay(node, &pass.constraints)) || !fits(node, pass.service) {
             for task in tasks.iter().filter(|task| is_wanted(task)) {
                 pass.decision.push(vec![desire(task, TaskState::Shutdown)]);
             }
         } else if !tasks.is_empty() {
-            slots.push(pass.settle(place, tasks, takes_new(node)));
+            let slot = pass.settle(place, tasks, takes_new(node));
+            // A node that stays down does not count, like one that is not eligible.
+            if !(slot.finished && slot.stranded.is_some()) {
+                slots.push(slot);
+            }
         } else if takes_new(node) && !is_over && made < CREATE_MAX {
             made += 1;
             let before = earlier.iter().filter(|task| task.node_id == node.id);

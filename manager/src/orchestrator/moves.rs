@@ -1,16 +1,16 @@
-//! Moves tasks off nodes that are draining or overloaded, and takes tasks on down nodes out of load
-//! balancing.
+//! Moves tasks off nodes that are draining, shutting down or overloaded, and takes tasks on down
+//! nodes out of load balancing.
 //!
 //! A task itself never moves: its slot gets a new task, as in an update and with the same
 //! parallelism.
 
-use swarm_proto::v1::{Task, UpdateOrder, object};
+use swarm_proto::v1::{Task, object};
 
-use super::dirty::{config, move_order};
+use super::dirty::config;
 use super::node_down::excused_until;
 use super::slot::{Pass, Slot};
 use super::update::{has_old_and_new, is_in_progress};
-use super::view::{is_good, is_lost, update};
+use super::view::{has_no_place, is_good, is_lost, on_departing_node, update};
 
 /// Starts as many moves as the service's parallelism allows.
 pub(crate) fn decide<'a>(pass: &mut Pass<'a>, slots: &[Slot<'a>]) {
@@ -34,11 +34,11 @@ pub(crate) fn decide<'a>(pass: &mut Pass<'a>, slots: &[Slot<'a>]) {
             }))]);
         }
     }
-    let busy = match move_order(pass.service) {
-        UpdateOrder::StartFirst => slots.iter().filter(|slot| has_old_and_new(slot)).count(),
+    let busy = match pass.moves_overlap() {
+        true => slots.iter().filter(|slot| has_old_and_new(slot)).count(),
         // The parallelism limits how many replicas may be unavailable, so count every replica that
         // is missing for any reason or that a rolling update may stop.
-        UpdateOrder::StopFirst => slots
+        false => slots
             .iter()
             .filter(|slot| {
                 is_in_progress(slot) || !slot.may_start || (slot.dirty.is_some() && !slot.moves)
@@ -52,7 +52,19 @@ pub(crate) fn decide<'a>(pass: &mut Pass<'a>, slots: &[Slot<'a>]) {
     let due = slots.iter().filter(|slot| {
         slot.moves && slot.clean.is_none() && !slot.touched && !pass.has_given_up(slot)
     });
-    for slot in due.take(at_once).collect::<Vec<_>>() {
+    // A host that shuts down waits for one task after another only if that keeps replicas serving.
+    let hurries = pass.moves_overlap()
+        || slots
+            .iter()
+            .flat_map(|slot| slot.clean)
+            .any(|task| has_no_place(task));
+    let (urgent, others): (Vec<_>, Vec<_>) = due.partition(|slot| {
+        hurries
+            && slot
+                .dirty
+                .is_some_and(|task| on_departing_node(pass.state, task))
+    });
+    for slot in urgent.into_iter().chain(others.into_iter().take(at_once)) {
         pass.renew(slot);
     }
 }
@@ -66,7 +78,7 @@ pub(crate) fn sideline(pass: &mut Pass<'_>, slots: &[Slot<'_>]) {
         state
             .node(&task.node_id)
             .filter(|node| is_lost(node))
-            .map(|node| excused_until(node))
+            .map(|node| excused_until(node, task))
     };
     let others_serve = slots
         .iter()
@@ -75,7 +87,7 @@ pub(crate) fn sideline(pass: &mut Pass<'_>, slots: &[Slot<'_>]) {
     for task in slots
         .iter()
         .filter(|slot| !slot.touched)
-        .filter_map(|slot| slot.clean.or(slot.dirty))
+        .filter_map(|slot| slot.stranded.or(slot.clean).or(slot.dirty))
     {
         let sidelined = match excuse(task) {
             None => false,

@@ -3,20 +3,26 @@
 use std::time::Duration;
 
 use swarm_proto::defaults::STOP_GRACE;
-use swarm_proto::v1::{Node, NodeAvailability, SilenceAction, Task, TaskState};
+use swarm_proto::v1::{Departure, Node, NodeAvailability, SilenceAction, Task, TaskState};
 use swarm_store::State;
 
-use super::view::{availability, has_ended, is_live, is_lost};
+use super::view::{availability, has_ended, is_live, is_lost, is_shutting_down};
 use crate::clock::{since_epoch, span};
-use crate::timing::STOP_MARGIN;
+use crate::timing::{RESTART_MAX, STOP_MARGIN};
 
 /// Returns the Unix time until which the node is expected to be down for a planned restart.
-pub(crate) fn excused_until(node: &Node) -> Duration {
+pub(crate) fn excused_until(node: &Node, task: &Task) -> Duration {
     let until = node
         .spec
         .as_ref()
         .and_then(|spec| spec.excused_until.as_ref());
-    until.map_or(Duration::ZERO, since_epoch)
+    // Any write to the node moves `down_since`, which must not renew an excuse that has expired.
+    let is_announced = node.departure() == Departure::Restart
+        && !task.stranded
+        && availability(node) != NodeAvailability::Drain;
+    let announced = down_since(node).filter(|_| is_announced);
+    let announced = announced.map(|since| since + RESTART_MAX);
+    until.map(since_epoch).max(announced).unwrap_or_default()
 }
 
 /// Returns the Unix time until which a live task on a down node keeps its slot; [`Duration::MAX`]
@@ -29,7 +35,7 @@ pub fn kept_until(state: &State, task: &Task, now: Duration) -> Option<Duration>
     let until = runs_until(state, task)
         .or_else(|| by_policy(state, node, task))
         .unwrap_or_default()
-        .max(excused_until(node));
+        .max(excused_until(node, task));
     (until > now).then_some(until)
 }
 
@@ -52,8 +58,19 @@ pub(crate) fn runs_until(state: &State, task: &Task) -> Option<Duration> {
     Some(since + after + 2 * span(grace, STOP_GRACE) + STOP_MARGIN)
 }
 
+/// Returns the Unix time until which a slot gets no other task after the host of `task` has
+/// announced its shutdown, if `--on-silence` delays the replacement.
+pub(crate) fn awaits_reboot_until(state: &State, task: &Task) -> Option<Duration> {
+    let node = state
+        .node(&task.node_id)
+        .filter(|node| is_shutting_down(node))?;
+    // The delay of `stop` only ensures that the task has ended.
+    let stops = task.spec.as_ref()?.stops_after().is_some();
+    by_policy(state, node, task).filter(|until| !stops && Some(*until) > down_since(node))
+}
+
 /// Returns an upper bound of the time at which the node was marked down.
-fn down_since(node: &Node) -> Option<Duration> {
+pub(super) fn down_since(node: &Node) -> Option<Duration> {
     node.meta.as_ref()?.updated_at.as_ref().map(since_epoch)
 }
 

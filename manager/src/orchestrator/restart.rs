@@ -6,17 +6,18 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use swarm_proto::defaults::{RESTART_BACKOFF_MAX, RESTART_DELAY};
+use swarm_proto::defaults::RESTART_DELAY;
+use swarm_proto::task_restart::{STABLE_AFTER, default_delay};
 use swarm_proto::v1::{RestartCondition, RestartPolicy, Service, ServiceSpec, Task, TaskState};
 
-use super::view::{created_at, ended_by_itself, ran_for, updated_at};
+use super::view::{created_at, ended_by_itself, ended_by_program, ran_for, updated_at};
 use crate::clock::{CLOCK_SKEW_MAX, since_epoch, span};
-use crate::timing::{RESTART_MIN, RESTART_MIN_CAP, STABLE_AFTER};
+use crate::timing::{RESTART_MIN, RESTART_MIN_CAP};
 
 /// The restart decision for an ended task.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Next {
-    /// Restart immediately, because the cluster stopped the task or its spec changed.
+    /// Restart immediately, because the cluster or the host stopped the task, or its spec changed.
     Now {
         /// The successor's restart count.
         restarts: u32,
@@ -64,13 +65,12 @@ pub(crate) fn next(
     if policy.condition() == RestartCondition::None {
         return Next::Never;
     }
-    if !ended_by_itself(last) {
+    if !ended_by_program(last) {
         return Next::Now {
             restarts: if same_spec { last.restarts } else { 0 },
         };
     }
-    let completed = last.state() == TaskState::Complete;
-    if completed && policy.condition() == RestartCondition::OnFailure {
+    if !policy.restarts_after(last.state()) {
         return Next::Never;
     }
     if !same_spec {
@@ -88,7 +88,7 @@ pub(crate) fn next(
     // With a maximum number of attempts but no window, the restart count is never reset.
     let counts_for_ever = policy.max_attempts > 0 && window.is_zero();
     let counted = if counts_for_ever {
-        last.restarts
+        last.restarts.saturating_add(local_restarts(last))
     } else {
         in_a_row
     };
@@ -136,7 +136,7 @@ fn crashes(policy: &RestartPolicy, last: &Task, slot: &[&Arc<Task>]) -> u32 {
     let before = slot.iter().rev().filter(|task| task.id != last.id);
     let in_a_row = before
         .take_while(|task| task.spec_version == last.spec_version && !ran_stably(policy, task))
-        .filter(|task| ended_by_itself(task) && !was_rejected(task));
+        .filter(|task| ended_by_program(task) && !was_rejected(task));
     u32::try_from(in_a_row.count())
         .unwrap_or(u32::MAX)
         .saturating_add(1)
@@ -157,14 +157,14 @@ fn delay(policy: &RestartPolicy, in_a_row: u32, crashes: u32) -> Duration {
             };
             span(Some(chosen), RESTART_DELAY).max(least.min(RESTART_MIN_CAP))
         }
-        None => RESTART_DELAY * doubled(crashes.saturating_sub(1)).min(RESTART_BACKOFF_MAX),
+        None => default_delay(crashes),
     }
 }
 
 /// Counts the restarts within the window that ends when the newest task ended.
 fn attempts(last: &Task, slot: &[&Arc<Task>], window: Duration) -> u64 {
     if window.is_zero() {
-        return u64::from(last.restarts);
+        return u64::from(last.restarts) + u64::from(local_restarts(last));
     }
     let until = created_at(last).max(updated_at(last));
     let within = |task: &&&Arc<Task>| {
@@ -174,7 +174,18 @@ fn attempts(last: &Task, slot: &[&Arc<Task>], window: Duration) -> u64 {
             && at <= until
             && until - at < window
     };
-    slot.iter().filter(within).count() as u64
+    // The times of a node's own restarts are unknown, except that they follow the task's creation.
+    let young = slot
+        .iter()
+        .filter(|task| until.saturating_sub(created_at(task)) < window);
+    let local: u64 = young.map(|task| u64::from(local_restarts(task))).sum();
+    slot.iter().filter(within).count() as u64 + local
+}
+
+fn local_restarts(task: &Task) -> u32 {
+    task.status
+        .as_ref()
+        .map_or(0, |status| status.local_restarts())
 }
 
 #[cfg(test)]

@@ -18,7 +18,7 @@ use tokio::time::Instant;
 
 use super::decide;
 use super::enforcer::blocks_volume_move;
-use super::view::{availability, is_good, is_lost};
+use super::view::{availability, is_good, is_lost, on_departing_node};
 use crate::leader::{ActionGroup, Feed, LoopContext, YieldBudget, sleep_until, weight};
 use crate::timing::{RETRY, TIMER_MAX};
 
@@ -303,6 +303,7 @@ fn task_differs(old: Option<&Task>, new: Option<&Task>) -> bool {
         (
             task.desired_state,
             task.moving,
+            (task.stranded, task.restart_policy),
             milestone,
             waits,
             is_good(task),
@@ -322,6 +323,7 @@ fn is_normal_progress(state: &State, old: Option<&Task>, new: Option<&Task>) -> 
         return false;
     };
     let progresses = old.desired_state == new.desired_state
+        && (old.stranded, old.restart_policy) == (new.stranded, new.restart_policy)
         && !new.moving
         && new.desired_state() == TaskState::Running
         && !is_terminal(new.state())
@@ -337,6 +339,7 @@ fn is_normal_progress(state: &State, old: Option<&Task>, new: Option<&Task>) -> 
         && !updating
         && new.spec_version == service.spec_version
         && !is_constrained(service)
+        && !on_departing_node(state, new)
         && !blocks_volume_move(state, new)
         && state
             .node(&new.node_id)
@@ -370,6 +373,7 @@ fn node_differs(old: Option<&Node>, new: Option<&Node>) -> bool {
         })
     };
     old.spec != new.spec
+        || old.departure() != new.departure()
         || old.role != new.role
         || old.volumes_recorded != new.volumes_recorded
         || seen(old) != seen(new)

@@ -1,25 +1,30 @@
 //! Reconciles one slot: which of its tasks to keep, which to stop, and which to create.
 
+mod order;
+mod stranded;
+
 use std::sync::Arc;
 use std::time::Duration;
 
-use swarm_proto::Shared;
 use swarm_proto::bug_injection::Bug;
-use swarm_proto::defaults::{RESTART_DELAYED, WAITS_FOR_SERVICE};
+use swarm_proto::defaults::RESTART_DELAYED;
 use swarm_proto::v1::{
-    CreateTasks, NewTask, PublishMode, Reason, RestartPolicy, Service, StoreAction, Task,
-    TaskState, TaskStatus, UpdateOrder, store_action,
+    CreateTasks, NewTask, Reason, RestartPolicy, Service, StoreAction, Task, TaskState, TaskStatus,
+    UpdateOrder, object, store_action,
 };
+use swarm_proto::{Shared, level};
 use swarm_store::State;
 
 use super::restart::{self, Next};
 use super::view::{
-    create, created_at, desire, ended_by_itself, is_good, is_live, is_wanted, occupies, report,
+    create, created_at, desire, ended_by_itself, is_good, is_live, is_wanted, occupies, remove,
+    report, update,
 };
 use super::{Decision, Ids, dirty, enforcer, node_down};
 use crate::clock::timestamp;
 use crate::leader::ActionGroup;
 use crate::scheduler::constraint::Constraint;
+use crate::volumes::overlap::{self, Protection};
 
 /// Maximum number of tasks that one action creates atomically.
 const CREATE_TOGETHER: usize = 500;
@@ -50,7 +55,8 @@ pub(crate) struct Pass<'a> {
     pub(crate) service: &'a Arc<Service>,
     pub(crate) now: Duration,
     pub(crate) constraints: Vec<Constraint>,
-    pub(crate) order: UpdateOrder,
+    order: UpdateOrder,
+    protection: Protection,
     policy: RestartPolicy,
     /// The unmet dependency that the service's first tasks are waiting for.
     pub(crate) held: Option<Reason>,
@@ -74,6 +80,8 @@ pub(crate) struct Slot<'a> {
     pub(crate) clean: Option<&'a Arc<Task>>,
     /// The live task that stays until it is replaced: it has an older spec, or is moving.
     pub(crate) dirty: Option<&'a Arc<Task>>,
+    /// The task on a down node that stays until a replacement is assigned.
+    pub(crate) stranded: Option<&'a Arc<Task>>,
     /// Whether the task in `dirty` has the newest spec and is being replaced only to move it to
     /// another node.
     pub(crate) moves: bool,
@@ -87,6 +95,23 @@ pub(crate) struct Slot<'a> {
     pub(crate) touched: bool,
     /// Whether the slot has no live task and the restart policy forbids another.
     pub(crate) finished: bool,
+}
+
+impl<'a> Slot<'a> {
+    fn new(place: SlotKey<'a>, tasks: Vec<&'a Arc<Task>>) -> Self {
+        Self {
+            place,
+            tasks,
+            clean: None,
+            dirty: None,
+            stranded: None,
+            moves: false,
+            renewed: false,
+            may_start: true,
+            touched: false,
+            finished: false,
+        }
+    }
 }
 
 impl<'a> Pass<'a> {
@@ -103,6 +128,7 @@ impl<'a> Pass<'a> {
             now,
             constraints: enforcer::constraints(service),
             order: dirty::config(service).order(),
+            protection: overlap::protection(state, service),
             policy: restart::policy(service),
             held: None,
             run: service.current_run().map_or(0, |run| run.number),
@@ -139,14 +165,6 @@ impl<'a> Pass<'a> {
         occupies(self.state, task) || node_down::runs_until(self.state, task) > Some(self.now)
     }
 
-    /// Returns the order in which `old` is replaced.
-    fn order_for(&self, old: &Task) -> UpdateOrder {
-        match self.is_dirty(old) {
-            true => self.order,
-            false => dirty::move_order(self.service),
-        }
-    }
-
     /// Adds actions to the decision that create the tasks collected for empty slots, in batches.
     pub(crate) fn create_new(&mut self) {
         let mut new = std::mem::take(&mut self.new).into_iter();
@@ -180,20 +198,14 @@ impl<'a> Pass<'a> {
                 self.new.push(NewTask { id, slot });
             }
             SlotKey::Number(_) | SlotKey::Node(_) => {
-                let action = self.make(place, Succession::default(), waits);
+                let action = create(self.make(place, Succession::default(), waits));
                 self.decision.push(vec![action]);
             }
         }
         Slot {
-            place,
-            tasks,
-            clean: None,
-            dirty: None,
-            moves: false,
             renewed: true,
-            may_start: true,
             touched: true,
-            finished: false,
+            ..Slot::new(place, tasks)
         }
     }
 
@@ -213,7 +225,21 @@ impl<'a> Pass<'a> {
         {
             self.decision.wake(until);
         }
-        let mut group: ActionGroup = Vec::new();
+        if let Some(stranded) = self
+            .find_stranded(&tasks)
+            .filter(|_| !Bug::SlotTwice.enabled())
+        {
+            return self.settle_stranded(place, tasks, stranded);
+        }
+        let stand_ins = tasks.extract_if(.., |task| self.state.original_of(task).is_some());
+        let mut group: ActionGroup = stand_ins.map(|task| remove(task)).collect();
+        let rebooted = tasks
+            .last()
+            .and_then(|last| node_down::awaits_reboot_until(self.state, last));
+        if let Some(until) = rebooted.filter(|until| *until > self.now) {
+            self.decision.wake(until);
+            may_start = false;
+        }
         let (mut clean, mut dirty): (Vec<_>, Vec<_>) = (Vec::new(), Vec::new());
         let mut stopped_now = Vec::new();
         for &task in tasks.iter().filter(|task| is_wanted(task)) {
@@ -260,16 +286,19 @@ impl<'a> Pass<'a> {
                 .map(|task| desire(task, TaskState::Shutdown)),
         );
 
+        group.extend(
+            keep_clean
+                .into_iter()
+                .chain(keep_dirty)
+                .filter_map(|task| self.refresh(task)),
+        );
+
         let mut slot = Slot {
-            place,
-            tasks,
             clean: keep_clean,
             dirty: keep_dirty,
             moves: keep_dirty.is_some_and(|task| !self.is_dirty(task)),
-            renewed: false,
             may_start,
-            touched: false,
-            finished: false,
+            ..Slot::new(place, tasks)
         };
         if keep_clean.is_none() && keep_dirty.is_none() {
             match self.successor(&slot) {
@@ -291,6 +320,24 @@ impl<'a> Pass<'a> {
         slot
     }
 
+    /// Updates a task that keeps running: it is not stranded, and has the service's restart policy.
+    fn refresh(&self, task: &Task) -> Option<StoreAction> {
+        let has_old_policy = task.run == 0
+            && task.desired_state() == TaskState::Running
+            && task.policy() != self.policy
+            && self.state.feature_level() >= level::OUTAGES;
+        (task.stranded || has_old_policy).then(|| {
+            update(object::Object::Task(Task {
+                stranded: false,
+                restart_policy: has_old_policy
+                    .then_some(self.policy)
+                    .or(task.restart_policy),
+                spec: None,
+                ..task.clone()
+            }))
+        })
+    }
+
     /// Replaces the slot's task with one of the newest spec.
     pub(crate) fn renew(&mut self, slot: &Slot<'a>) {
         let mut group: ActionGroup = Vec::new();
@@ -299,7 +346,7 @@ impl<'a> Pass<'a> {
             .iter()
             .any(|task| !is_wanted(task) && self.occupies(task));
         if let Some(old) = slot.dirty
-            && self.order_for(old) == UpdateOrder::StopFirst
+            && self.order_for(old, None) == UpdateOrder::StopFirst
         {
             // Stop a running task only once its successor is ready: the image pull may take
             // minutes, or fail.
@@ -314,59 +361,18 @@ impl<'a> Pass<'a> {
             }
             // An unassigned task has no container to wait for.
             waits |= runs_on || (old.state() >= TaskState::Assigned && self.occupies(old));
+        } else {
+            waits |= slot.dirty.is_some() && self.protection == Protection::DependsOnImage;
         }
         let succession = self
             .failed_beside(slot)
             .and_then(|failed| self.succession(failed, slot, true));
-        group.push(self.make(slot.place, succession.unwrap_or_default(), waits));
+        group.push(create(self.make(
+            slot.place,
+            succession.unwrap_or_default(),
+            waits,
+        )));
         self.decision.push(group);
-    }
-
-    /// Whether the old task may be stopped: the new task can take over, or cannot be scheduled
-    /// while the old one runs.
-    fn old_may_go(&self, old: &Task, new: &Task) -> bool {
-        let status = new.status.as_ref();
-        let waits = status.and_then(|status| status.reason.as_ref());
-        let held = [RESTART_DELAYED, WAITS_FOR_SERVICE];
-        // Stop the old task early if the new one cannot be scheduled. That does not help if the old
-        // task is leaving its node, because it would free room only there.
-        let has_no_place = !enforcer::is_moving(self.state, old, &self.constraints)
-            && new.node_id.is_empty()
-            && waits.is_some_and(|reason| !held.contains(&reason.code.as_str()));
-        match self.order_for(old) {
-            UpdateOrder::StartFirst => {
-                is_good(new) || (has_no_place && self.conflicts_with_old_task())
-            }
-            UpdateOrder::StopFirst => {
-                new.desired_state() >= TaskState::Running
-                    || new.state() >= TaskState::Ready
-                    || has_no_place
-            }
-        }
-    }
-
-    /// Whether a slot's old and new task may conflict over a fixed IP address, a host port or the
-    /// per-node replica limit.
-    fn conflicts_with_old_task(&self) -> bool {
-        let spec = self.service.spec.as_ref();
-        let task = spec.and_then(|spec| spec.task.as_ref());
-        let placement = task.and_then(|task| task.placement.as_ref());
-        let ports = spec.and_then(|spec| spec.endpoint.as_ref());
-        let mut ports = ports.into_iter().flat_map(|endpoint| &endpoint.ports);
-        self.has_slot_addresses()
-            || placement.is_some_and(|placement| placement.max_replicas > 0)
-            || ports
-                .any(|port| port.publish_mode() == PublishMode::Host && port.published_port != 0)
-    }
-
-    fn has_slot_addresses(&self) -> bool {
-        let task = self
-            .service
-            .spec
-            .as_ref()
-            .and_then(|spec| spec.task.as_ref());
-        let mut networks = task.into_iter().flat_map(|task| &task.networks);
-        networks.any(|network| network.slot_addresses().next().is_some())
     }
 
     /// Returns the most recent replacement task that failed while the old task kept running
@@ -424,10 +430,7 @@ impl<'a> Pass<'a> {
             }
             // In a stop-first update, only prepare the new task. The old one is stopped once the
             // new one is ready.
-            _ if slot
-                .dirty
-                .is_some_and(|old| self.order_for(old) == UpdateOrder::StopFirst) =>
-            {
+            _ if slot.dirty.is_some_and(|old| self.must_wait_for(old, task)) => {
                 let held = task.desired_state() < TaskState::Ready;
                 held.then(|| desire(task, TaskState::Ready))
             }
@@ -458,7 +461,7 @@ impl<'a> Pass<'a> {
             false => self.succession(last, slot, same_spec)?,
         };
         let waits = slot.tasks.iter().any(|task| self.occupies(task));
-        Some(self.make(slot.place, succession, waits))
+        Some(create(self.make(slot.place, succession, waits)))
     }
 
     /// Returns the predecessor of an unassigned `task`, if it has ended by itself on the draining
@@ -499,7 +502,7 @@ impl<'a> Pass<'a> {
         }
     }
 
-    fn make(&mut self, place: SlotKey<'_>, succession: Succession, waits: bool) -> StoreAction {
+    fn make(&mut self, place: SlotKey<'_>, succession: Succession, waits: bool) -> Task {
         let Succession {
             restarts,
             not_before,
@@ -537,7 +540,7 @@ impl<'a> Pass<'a> {
                 ..TaskStatus::default()
             });
         }
-        create(task)
+        task
     }
 
     fn task(

@@ -2,5 +2,6 @@
 
 mod job;
 mod moves;
+mod outages;
 mod rollback;
 mod rules;

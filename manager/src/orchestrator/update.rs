@@ -20,7 +20,7 @@ use super::convergence::history_mark;
 use super::dirty::config;
 use super::restart;
 use super::slot::{Pass, Slot};
-use super::view::{created_at, ended_by_itself, is_good, ran_for, update};
+use super::view::{created_at, ended_by_program, is_good, ran_for, update};
 use crate::certificates::secret_named;
 use crate::clock::{CLOCK_SKEW_MAX, since_epoch, span, timestamp};
 
@@ -290,7 +290,7 @@ fn failures<'a>(
         // A successful exit is no failure, unless the restart condition is `any`.
         let succeeded = task.state() == TaskState::Complete && condition != RestartCondition::Any;
         task.spec_version == service.spec_version
-            && ended_by_itself(task)
+            && ended_by_program(task)
             && !succeeded
             && created_at(task) >= started
             && ran_for(task).is_none_or(|ran| ran < monitor)

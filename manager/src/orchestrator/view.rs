@@ -2,11 +2,12 @@
 
 use std::time::Duration;
 
+use swarm_proto::defaults::{RESTART_DELAYED, WAITS_FOR_SERVICE};
 use swarm_proto::network::Driver;
 use swarm_proto::task_state::is_terminal;
 use swarm_proto::v1::{
-    Node, NodeAvailability, NodeState, Object, ObjectKind, ObjectRef, RemoveObject, StoreAction,
-    Task, TaskState, TaskStatus, TaskStatusUpdate, object, store_action,
+    Departure, Node, NodeAvailability, NodeState, Object, ObjectKind, ObjectRef, RemoveObject,
+    StoreAction, Task, TaskState, TaskStatus, TaskStatusUpdate, object, store_action,
 };
 use swarm_store::State;
 
@@ -37,6 +38,11 @@ pub fn ended_by_itself(task: &Task) -> bool {
         task.state(),
         TaskState::Complete | TaskState::Failed | TaskState::Rejected
     )
+}
+
+/// Whether the task has ended by itself, and not because its host went down.
+pub(crate) fn ended_by_program(task: &Task) -> bool {
+    ended_by_itself(task) && !task.status.iter().any(TaskStatus::is_ended_by_host)
 }
 
 /// Whether the task is running and has passed its health check, if it has one.
@@ -73,6 +79,29 @@ pub fn ran_for(task: &Task) -> Option<Duration> {
 pub fn is_lost(node: &Node) -> bool {
     let state = node.status.as_ref().map(|status| status.state());
     matches!(state, Some(NodeState::Down | NodeState::Disconnected))
+}
+
+/// Whether the node's host has announced its shutdown.
+#[must_use]
+pub fn is_shutting_down(node: &Node) -> bool {
+    node.departure() == Departure::Shutdown
+}
+
+/// Whether the host of the task's node has announced its shutdown.
+pub(crate) fn on_departing_node(state: &State, task: &Task) -> bool {
+    state
+        .node(&task.node_id)
+        .is_some_and(|node| is_shutting_down(node))
+}
+
+/// Whether the scheduler has found no node for the task.
+pub(crate) fn has_no_place(task: &Task) -> bool {
+    let reason = task
+        .status
+        .as_ref()
+        .and_then(|status| status.reason.as_ref());
+    let held = [RESTART_DELAYED, WAITS_FOR_SERVICE];
+    task.node_id.is_empty() && reason.is_some_and(|reason| !held.contains(&reason.code.as_str()))
 }
 
 /// Whether the node is in a rolling drain: its tasks run on until others have replaced them.

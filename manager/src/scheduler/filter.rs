@@ -6,7 +6,7 @@ use std::sync::Arc;
 use swarm_proto::architecture::canonical_arch;
 use swarm_proto::level;
 use swarm_proto::v1::{
-    Node, NodeAvailability, NodeState, Platform, PublishMode, Task, placement_preference,
+    Departure, Node, NodeAvailability, NodeState, Platform, PublishMode, Task, placement_preference,
 };
 
 use super::HashMap;
@@ -21,7 +21,7 @@ pub(crate) type HostPort = (i32, u32);
 /// The first reason found why a node cannot run a task.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Obstacle {
-    /// The node is not in the Ready state, or was removed.
+    /// The node is not in the Ready state, is shutting down, or was removed.
     Down,
     Paused,
     Drained,
@@ -180,7 +180,7 @@ impl Needs {
 pub(crate) fn closed(node: &Node) -> Option<Obstacle> {
     let ready = node.status.as_ref().map(|status| status.state()) == Some(NodeState::Ready);
     match node.spec.as_ref().map(|spec| spec.availability()) {
-        _ if !ready => Some(Obstacle::Down),
+        _ if !ready || node.departure() == Departure::Shutdown => Some(Obstacle::Down),
         Some(NodeAvailability::Pause) => Some(Obstacle::Paused),
         Some(NodeAvailability::Drain) => Some(Obstacle::Drained),
         Some(NodeAvailability::Active) | None => None,

@@ -4,13 +4,14 @@
 use std::collections::BTreeSet;
 
 use swarm_proto::v1::{
-    AdoptVolumeRequest, ClusterVolume, StoreAction, TaskState, VolumeBinding, VolumeRef,
+    AdoptVolumeRequest, ClusterVolume, StoreAction, Task, TaskState, VolumeBinding, VolumeRef,
     VolumeScope,
 };
 use swarm_store::State;
 use tonic::{Code, Status};
 
 use super::{bindings, lookup, record};
+use crate::orchestrator::view::desire;
 use crate::scheduler::volume_affinity::copies::with_revive_advice;
 
 /// The changes that make slots use another volume.
@@ -70,9 +71,13 @@ pub(crate) fn adopt(state: &State, request: &AdoptVolumeRequest) -> Result<Adopt
     let (mut from, mut to) = (source.clone(), target.clone());
     to.created_beside.clear();
     for slot in (from.bindings).extract_if(.., |slot| follows(source, slot)) {
-        adoption
-            .outdated
-            .extend(outdated_service(state, &slot, source));
+        match task_on(state, &slot, source) {
+            // It must not go on with the former volume when its node returns.
+            Some(task) if task.stranded => adoption.actions.push(desire(task, TaskState::Shutdown)),
+            task => adoption
+                .outdated
+                .extend(task.map(|task| task.service_id.clone())),
+        }
         bindings::add(state, &mut to, slot);
     }
     match from.bindings.is_empty() && is_lost(state, source) {
@@ -96,15 +101,18 @@ fn suggest_revive(state: &State, name: &str, status: Status) -> Status {
     }
 }
 
-/// Returns the ID of the slot's service, if the slot has a task on the node of `former`. A job's
-/// task is left to finish.
-fn outdated_service(state: &State, slot: &VolumeBinding, former: &ClusterVolume) -> Option<String> {
+/// Returns the slot's task on the node of `former`. A job's task is left to finish.
+fn task_on<'a>(
+    state: &'a State,
+    slot: &VolumeBinding,
+    former: &'a ClusterVolume,
+) -> Option<&'a Task> {
     let service = state.service_by_name(&slot.service_name)?;
     let task = state.tasks_on_node(&former.node_id).find(|task| {
         let is_wanted = task.desired_state() <= TaskState::Running;
         is_wanted && task.run == 0 && task.service_id == service.id && task.slot == slot.slot
     });
-    task.map(|task| task.service_id.clone())
+    task.map(|task| &**task)
 }
 
 /// Releases a volume's slots, and returns them. Removes the record if the volume is unavailable.

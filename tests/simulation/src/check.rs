@@ -141,6 +141,11 @@ pub fn started(host: HostId, task: &TaskId) {
     }
 }
 
+/// Allows one more start of a task whose node restarts its container.
+pub fn restarting(task: &TaskId) {
+    with(|checker| checker.started.remove(task));
+}
+
 /// Returns whether the node was removed from the cluster.
 pub fn removed(node: &str) -> bool {
     with(|checker| checker.removed.contains(node))
@@ -698,7 +703,8 @@ fn check_state(state: &State, start_first: &BTreeSet<String>) -> Result<(), Stri
                 }
             }
         }
-        if task.desired_state == TaskState::Running as i32 {
+        let stands_in = state.original_of(task).is_some();
+        if task.desired_state == TaskState::Running as i32 && !stands_in {
             let node = if task.slot == 0 { &*task.node_id } else { "" };
             let key = (task.service_id.as_str(), task.slot, node);
             *slots.entry(key).or_default() += 1;

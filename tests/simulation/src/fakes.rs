@@ -1,5 +1,6 @@
 //! Wraps the agent's fake runtime to add realistic latencies, and to check task starts.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,7 +13,7 @@ use swarm_runtime::{
 };
 use swarm_sys::owner::Owner;
 
-use crate::failover::host::record_stop;
+use crate::failover::host::{record_healthy, record_restart, record_stop};
 use crate::rng::Rng;
 use crate::units::{HostId, MILLI};
 use crate::volumes::ledger;
@@ -22,12 +23,16 @@ use crate::{check, world};
 pub const JOB_IMAGE: &str = "registry.example/job";
 /// Mean run time of a job's container, in nanoseconds.
 const JOB_DURATION: u64 = 800 * MILLI;
+/// Mean time that a slow program takes to pass its health check, or to exit, in nanoseconds.
+const SLOW: u64 = 1500 * MILLI;
 
 /// The container runtime of one host.
 pub struct SimRuntime {
     host: HostId,
     inner: Arc<FakeRuntime>,
     rng: Mutex<Rng>,
+    /// When each started container begins to pass its health check.
+    healthy_at: Mutex<BTreeMap<Owner, u64>>,
 }
 
 impl SimRuntime {
@@ -37,6 +42,7 @@ impl SimRuntime {
         Arc::new(Self {
             host,
             inner,
+            healthy_at: Mutex::default(),
             rng: Mutex::new(Rng::new(seed, &format!("runtime {host} {boot}"))),
         })
     }
@@ -44,6 +50,12 @@ impl SimRuntime {
     /// Lets a container write to its volumes.
     fn write(&self, owner: &Owner) {
         ledger::write(self.host, owner.as_str()).unwrap_or_else(check::report_violation);
+    }
+
+    /// Draws the time that a program takes to start or to stop. One in three is slow.
+    fn program_delay(&self) -> u64 {
+        let mut rng = self.rng.lock();
+        if rng.once_in(3) { rng.around(SLOW) } else { 0 }
     }
 
     async fn takes(&self, millis: u64) {
@@ -74,13 +86,33 @@ impl Runtime for SimRuntime {
         self.inner.resolve(image, auth).await
     }
 
-    async fn image_health(&self, _: &str) -> Result<Option<HealthConfig>, RuntimeError> {
-        Ok(None)
+    async fn image_health(&self, image: &str) -> Result<Option<HealthConfig>, RuntimeError> {
+        Ok((!image.starts_with(JOB_IMAGE)).then(|| HealthConfig {
+            test: vec!["CMD".to_owned(), "check".to_owned()],
+            start_interval: Duration::from_millis(100).try_into().ok(),
+            ..HealthConfig::default()
+        }))
     }
 
     async fn create(&self, config: &ContainerConfig) -> Result<(), RuntimeError> {
         self.takes(15).await;
         self.inner.create(config).await
+    }
+
+    async fn recreate(&self, config: &ContainerConfig) -> Result<(), RuntimeError> {
+        self.takes(15).await;
+        if let Owner::Task(task) = &config.owner {
+            if config.spec.image.starts_with(JOB_IMAGE) {
+                check::report_violation(format!("h{} restarts task {task} of a job", self.host));
+            }
+            check::restarting(task);
+            record_restart(task);
+        }
+        self.inner.recreate(config).await
+    }
+
+    async fn note_shutdown(&self, owner: &Owner) -> Result<(), RuntimeError> {
+        self.inner.note_shutdown(owner).await
     }
 
     async fn start(&self, owner: &Owner) -> Result<i32, RuntimeError> {
@@ -89,6 +121,9 @@ impl Runtime for SimRuntime {
             check::started(self.host, task);
             ledger::check_start(self.host, task).unwrap_or_else(check::report_violation);
         }
+        self.healthy_at
+            .lock()
+            .insert(owner.clone(), world::now() + self.program_delay());
         let pid = self.inner.start(owner).await;
         self.write(owner);
         self.takes(5).await;
@@ -119,12 +154,14 @@ impl Runtime for SimRuntime {
             record_stop(task);
         }
         self.takes(60).await;
+        world::sleep(self.program_delay().min(grace.as_nanos() as u64)).await;
         self.write(owner);
         self.inner.stop(owner, grace).await
     }
 
     async fn remove(&self, owner: &Owner) -> Result<(), RuntimeError> {
         self.takes(10).await;
+        self.healthy_at.lock().remove(owner);
         self.inner.remove(owner).await
     }
 
@@ -133,6 +170,12 @@ impl Runtime for SimRuntime {
     }
 
     async fn exec(&self, owner: &Owner, config: ExecConfig) -> Result<ExecSession, RuntimeError> {
+        let is_healthy = self.healthy_at.lock().get(owner) <= Some(&world::now());
+        if let (Owner::Task(task), true) = (owner, is_healthy) {
+            record_healthy(task);
+        }
+        self.inner
+            .change(|state| state.exec_exit = i32::from(!is_healthy));
         self.inner.exec(owner, config).await
     }
 

@@ -1,10 +1,10 @@
 //! Exchanges [`FailedEndpoints`] with the other nodes of a mesh, over UDP.
 //!
-//! An endpoint that has failed never serves again, because its replacement has another ID. So a
-//! message only adds to what the receiver knows, and loss, duplication and reordering are harmless.
+//! The receiver keeps the highest count of [`Transitions`] for each endpoint, so duplication and
+//! reordering are harmless, and repetition makes up for loss.
 //! The receiver forgets a failure when the managers remove the endpoint.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
 use std::time::Duration;
@@ -16,6 +16,7 @@ use swarm_proto::{NodeId, TaskId};
 use tokio::net::UdpSocket;
 use tokio::time::{Instant, sleep};
 
+use crate::failover::{EndpointStates, Transitions};
 use crate::host::ping::enlarge_buffers;
 use crate::tables::Tables;
 use crate::timing::{ANNOUNCE_DURATION_MIN, ANNOUNCE_INTERVAL, ANNOUNCE_RETRY};
@@ -24,7 +25,7 @@ use crate::timing::{ANNOUNCE_DURATION_MIN, ANNOUNCE_INTERVAL, ANNOUNCE_RETRY};
 /// encrypted mesh also contains VXLAN sockets.
 const PORT: u16 = 790;
 /// Maximum IDs per message, so that it fits a path with an MTU of 576 bytes.
-const IDS_MAX: usize = 16;
+const IDS_MAX: usize = 14;
 /// Size of the receive buffer in bytes. A longer message is truncated.
 const MESSAGE_MAX: usize = 1500;
 /// Maximum number of messages that are sent at once, and the pause that follows them.
@@ -60,20 +61,27 @@ pub async fn announce(socket: &UdpSocket, tables: &Tables, peers: impl Fn() -> V
     }
 }
 
-/// The endpoints being announced, each with the time of its first announcement.
+/// The endpoints being announced, each with its state and when that was first announced.
 #[derive(Default)]
-struct Announced(BTreeMap<TaskId, Instant>);
+struct Announced(BTreeMap<TaskId, (Transitions, Instant)>);
 
 impl Announced {
     /// Returns the endpoints to announce: those in `failed`, and those that were in it recently.
     /// This node may get the managers' new table at once, while a peer that cannot reach the
     /// managers has only these messages, and may lose the first.
-    fn update(&mut self, failed: &BTreeSet<TaskId>, now: Instant) -> BTreeSet<TaskId> {
-        for id in failed {
-            self.0.entry(id.clone()).or_insert(now);
+    fn update(&mut self, failed: &EndpointStates, now: Instant) -> EndpointStates {
+        for (id, state) in failed {
+            if self.0.get(id).is_none_or(|(known, _)| known != state) {
+                self.0.insert(id.clone(), (*state, now));
+            }
         }
-        (self.0).retain(|id, since| failed.contains(id) || now - *since < ANNOUNCE_DURATION_MIN);
-        self.0.keys().cloned().collect()
+        (self.0).retain(|id, (_, since)| {
+            failed.contains_key(id) || now - *since < ANNOUNCE_DURATION_MIN
+        });
+        self.0
+            .iter()
+            .map(|(id, (state, _))| (id.clone(), *state))
+            .collect()
     }
 }
 
@@ -104,18 +112,40 @@ pub async fn receive(
             && let Some(node) = node_at(*from.ip())
             && let Ok(message) = FailedEndpoints::decode(&buffer[..length])
         {
-            tables.add_remote_failures(&node, message.task_ids.iter().map(TaskId::from));
+            tables.add_remote_failures(&node, states_in(message));
         }
     }
 }
 
-fn encode(failed: &BTreeSet<TaskId>) -> Vec<Vec<u8>> {
-    let ids: Vec<String> = failed.iter().map(ToString::to_string).collect();
-    let message = |ids: &[String]| FailedEndpoints {
-        task_ids: ids.to_vec(),
+fn states_in(message: FailedEndpoints) -> impl Iterator<Item = (TaskId, Transitions)> {
+    let ended = message
+        .task_ids
+        .into_iter()
+        .map(|id| (id.into(), Transitions::ENDED));
+    ended.chain(
+        message
+            .transitions
+            .into_iter()
+            .map(|(id, count)| (id.into(), Transitions(count))),
+    )
+}
+
+fn encode(failed: &EndpointStates) -> Vec<Vec<u8>> {
+    let encode_page = |page: &[(&TaskId, &Transitions)]| {
+        let mut message = FailedEndpoints::default();
+        for (id, state) in page {
+            // An older node reads only `task_ids`, and never uses those endpoints again.
+            match **state {
+                Transitions::ENDED => message.task_ids.push(id.to_string()),
+                Transitions(count) => drop(message.transitions.insert(id.to_string(), count)),
+            }
+        }
+        message.encode_to_vec()
     };
-    let pages = ids.chunks(IDS_MAX);
-    pages.map(|ids| message(ids).encode_to_vec()).collect()
+    Vec::from_iter(failed)
+        .chunks(IDS_MAX)
+        .map(encode_page)
+        .collect()
 }
 
 #[cfg(test)]
@@ -124,7 +154,10 @@ mod tests {
 
     #[test]
     fn a_failure_is_repeated_for_a_while_after_the_managers_have_learned_of_it() {
-        let (failed, none) = (BTreeSet::from(["t1".into()]), BTreeSet::new());
+        let (failed, none) = (
+            BTreeMap::from([("t1".into(), Transitions::ENDED)]),
+            BTreeMap::new(),
+        );
         let (mut announced, start) = (Announced::default(), Instant::now());
         assert_eq!(announced.update(&failed, start), failed);
         assert_eq!(announced.update(&none, start + ANNOUNCE_INTERVAL), failed);
@@ -135,14 +168,15 @@ mod tests {
 
     #[test]
     fn a_large_set_is_split_into_small_messages() {
-        let failed: BTreeSet<TaskId> = (0..1000).map(|n| format!("{n:025}").into()).collect();
-        let mut decoded = BTreeSet::new();
+        let failed: EndpointStates = (0..1000)
+            .map(|n| (format!("{n:025}").into(), Transitions(u32::MAX - n / 500)))
+            .collect();
+        let mut decoded = BTreeMap::new();
         for message in encode(&failed) {
             assert!(message.len() <= 512);
-            let ids = FailedEndpoints::decode(&message[..]).unwrap().task_ids;
-            decoded.extend(ids.iter().map(TaskId::from));
+            decoded.extend(states_in(FailedEndpoints::decode(&message[..]).unwrap()));
         }
         assert_eq!(decoded, failed);
-        assert!(encode(&BTreeSet::new()).is_empty());
+        assert!(encode(&BTreeMap::new()).is_empty());
     }
 }

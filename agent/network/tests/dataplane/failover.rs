@@ -241,9 +241,10 @@ async fn a_failed_task_is_skipped_by_every_node() {
     let cluster = Cluster::new(false).await;
     cluster.await_backends(&NAMES);
     // Host 2 cannot speak for the task on host 1.
-    cluster.lab.hosts[1].set_failed_endpoints([task_id(11), task_id(12)].into());
+    let ended = |number| (task_id(number), swarm_network::failover::Transitions::ENDED);
+    cluster.lab.hosts[1].set_failed_endpoints([ended(11), ended(12)].into());
     cluster.await_backends(&["one", "three"]);
-    cluster.lab.hosts[0].set_failed_endpoints([task_id(11)].into());
+    cluster.lab.hosts[0].set_failed_endpoints([ended(11)].into());
     cluster.await_backends(&["three"]);
     cluster.lab.end().await;
 }

@@ -93,8 +93,18 @@ impl OciRuntime {
         .await
     }
 
-    /// Kills the container and deletes all its files. This is the only code that deletes a
-    /// container's writable layer.
+    /// Deletes the writable layer of a task's ended container, in which a stale PID file could keep
+    /// the program from starting again. Leaves a standalone container alone.
+    pub(super) async fn reset_task_layer(&self, owner: &Owner) -> Result<(), RuntimeError> {
+        let Owner::Task(_) = owner else { return Ok(()) };
+        let parts = ["upper", "work"].map(|part| self.dir(owner).join(part));
+        blocking("remove container files", move || {
+            parts.iter().try_for_each(|part| remove_tree(part))
+        })
+        .await
+    }
+
+    /// Kills the container and deletes all its files. Only this module deletes writable layers.
     pub(super) async fn erase(&self, owner: &Owner) -> Result<(), RuntimeError> {
         let (dir, run_dir) = (self.dir(owner), self.run_dir(owner));
         if !dir.exists() && !run_dir.exists() {

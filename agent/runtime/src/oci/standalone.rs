@@ -160,28 +160,7 @@ impl StandaloneRuntime for OciRuntime {
     async fn prepare_start(&self, config: &ContainerConfig) -> Result<(), RuntimeError> {
         let owner = &config.owner;
         let _step = self.step_lock(owner).lock_owned().await;
-        let dir = self.existing(owner)?;
-        if let ContainerState::Running { .. } = self.state(owner, &dir) {
-            let id = docker_id(owner.as_str());
-            return Err(RuntimeError::Conflict(format!("container {id} is running")));
-        }
-        let known = record::load(&dir);
-        let known =
-            known.map_err(|reason| failed("prepare container start")(io::Error::other(reason)))?;
-        // Kill any leftover shim before the container. Otherwise the shim would record that kill
-        // and overwrite the exit status of the container's last run.
-        if let Some(shim) = self.process(owner, names::SHIM) {
-            shim.kill().map_err(failed("prepare container start"))?;
-        }
-        remove_tree(&dir.join(names::READY)).map_err(failed("prepare container start"))?;
-        self.end(owner).await?;
-        let (dir, _) = self.prepare(config, Some(known)).await?;
-        if let Err(err) = self.spawn_shim(config, &dir).await {
-            if let Err(err) = self.end(owner).await {
-                tracing::warn!(%owner, %err, "cannot clean up after failing to prepare a container");
-            }
-            return Err(err);
-        }
+        self.respawn(config).await?;
         self.connect_attachments(owner).await;
         Ok(())
     }

@@ -125,6 +125,10 @@ pub(crate) mod names {
     pub const INIT: &str = "init.json";
     pub const INIT_PID: &str = "init.pid";
     pub const STARTED: &str = "started";
+    /// In the run directory: marks a container that a shutdown of the host stops.
+    pub const INTERRUPTED: &str = "interrupted";
+    /// Marks a container that had exited before the host began to shut down.
+    pub const FINISHED: &str = "finished";
 }
 
 /// Reads the shim configuration of the container in `dir`. Also accepts the formats of earlier

@@ -12,11 +12,20 @@ use swarm_runtime::Fill;
 use super::{Deps, invalid, runtime_failure};
 use crate::tasks::binding::Binding;
 use crate::tasks::machine::StepFailure;
+use crate::tasks::restart;
 use crate::tasks::waiting::Waiting;
 use crate::tasks::warnings::options_differ;
 
 /// Maximum number of anonymous volumes that a task gets for its image.
 const IMAGE_VOLUMES_MAX: usize = 256;
+
+/// Which start of a container is being prepared.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Start {
+    First,
+    /// A restart, which must not need a manager.
+    Again,
+}
 
 /// A task's mounts, ready for the runtime.
 #[derive(Clone, Debug, Default)]
@@ -34,6 +43,7 @@ pub(super) async fn mount_all(
     deps: &Deps,
     task: &Task,
     waiting: &Waiting,
+    start: Start,
 ) -> Result<Mounted, StepFailure> {
     let spec = container_spec(task).map_err(invalid)?;
     let declared = deps.runtime.image_volumes(&spec.image).await;
@@ -52,7 +62,7 @@ pub(super) async fn mount_all(
         ..Mounted::default()
     };
     for mount in mounts {
-        let added = mounted.add(deps, task, mount, waiting).await;
+        let added = mounted.add(deps, task, mount, waiting, start).await;
         added.map_err(|text| StepFailure {
             code: "volume-unavailable",
             text,
@@ -68,9 +78,10 @@ impl Mounted {
         task: &Task,
         mut mount: Mount,
         waiting: &Waiting,
+        start: Start,
     ) -> Result<(), String> {
         if mount.r#type() == MountType::Volume {
-            let (volume, warning) = volume_for(deps, task, &mount, waiting).await?;
+            let (volume, warning) = volume_for(deps, task, &mount, waiting, start).await?;
             for warning in warning.into_iter().chain(options_differ(&mount, &volume)) {
                 self.warn(&volume, warning);
             }
@@ -109,8 +120,16 @@ async fn volume_for(
     task: &Task,
     mount: &Mount,
     waiting: &Waiting,
+    start: Start,
 ) -> Result<(Volume, Option<Reason>), String> {
     let volumes = &*deps.volumes;
+    if start == Start::Again && !mount.source.is_empty() {
+        let volume = volumes
+            .find(&mount.source)
+            .filter(|volume| restart::is_safe(mount, volume));
+        let refusal = || format!("volume {} is shared, moving or missing", mount.source);
+        return Ok((volume.ok_or_else(refusal)?, None));
+    }
     if let Some(link) = (deps.volume_link.as_deref()).filter(|_| !mount.source.is_empty()) {
         let binding = Binding {
             link,

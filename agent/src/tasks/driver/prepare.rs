@@ -15,7 +15,7 @@ use swarm_sys::retry::pause;
 use tokio_util::sync::CancellationToken;
 use tonic::Code;
 
-use super::mount::Mounted;
+use super::mount::{Mounted, Start};
 use super::{Deps, invalid, runtime_failure};
 use crate::assignments::state::networks_of;
 use crate::tasks::machine::StepFailure;
@@ -106,8 +106,8 @@ pub(super) async fn sandbox(
 }
 
 /// Fetches the task's secrets and configs from a manager. The node keeps them only in memory, for
-/// the container.
-async fn files(deps: &Deps, task: &Task) -> Result<Vec<ContainerFile>, StepFailure> {
+/// the container. For a restart, the runtime supplies the data.
+async fn files(deps: &Deps, task: &Task, start: Start) -> Result<Vec<ContainerFile>, StepFailure> {
     let spec = container_spec(task).map_err(invalid)?;
     let secrets = spec.secrets.iter().map(|file| (ObjectKind::Secret, file));
     let configs = spec.configs.iter().map(|file| (ObjectKind::Config, file));
@@ -121,6 +121,9 @@ async fn files(deps: &Deps, task: &Task) -> Result<Vec<ContainerFile>, StepFailu
         };
         let mut attempt = 0;
         let data = loop {
+            if start == Start::Again {
+                break Default::default();
+            }
             match deps.link.file(request.clone()).await {
                 Ok(data) => break data,
                 Err(status) => {
@@ -157,6 +160,7 @@ pub(super) async fn create(
     expanded: Result<Expanded, String>,
     sandbox: Option<Sandbox>,
     mounted: Mounted,
+    start: Start,
 ) -> Result<(), StepFailure> {
     let sandbox =
         sandbox.ok_or_else(|| invalid("the task's network sandbox is missing".to_owned()))?;
@@ -175,9 +179,9 @@ pub(super) async fn create(
     if has_files || env_size > SMALL_FILES_MAX {
         guard = deps.files_lock.take().await;
     }
-    config.files = files(deps, &task).await?;
+    config.files = files(deps, &task, start).await?;
     let size: usize = config.files.iter().map(|file| file.data.len()).sum();
-    let _guard = guard.filter(|_| size + env_size > SMALL_FILES_MAX);
+    let _guard = guard.filter(|_| start == Start::Again || size + env_size > SMALL_FILES_MAX);
     if let Some(env) = env {
         let env = env.expand().map_err(invalid)?;
         // Replace only the leading variables, which come from the spec. Keep those that
@@ -185,10 +189,12 @@ pub(super) async fn create(
         config.spec.env.splice(..env.len(), env);
     }
     (config.spec.mounts, config.filled) = (mounted.mounts, mounted.filled);
-    let created = deps.runtime.create(&config).await;
-    created.map_err(|error| runtime_failure("create-failed", &error))?;
-    if let Some(reason) = warnings::while_running(&*deps.volumes, &task, &mounted.warnings).await {
-        deps.reporter.note(&TaskId::from(&task.id), reason);
+    let failed = |error| runtime_failure("create-failed", &error);
+    if start == Start::Again {
+        return deps.runtime.recreate(&config).await.map_err(failed);
     }
+    deps.runtime.create(&config).await.map_err(failed)?;
+    let reasons = warnings::by_state(&*deps.volumes, &task, &mounted.warnings).await;
+    deps.reporter.note(&TaskId::from(&task.id), reasons);
     Ok(())
 }

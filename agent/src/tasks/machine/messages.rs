@@ -1,6 +1,9 @@
 //! The inputs and outputs of the state machine.
 
-use swarm_proto::v1::{HealthResult, PortConfig, Reason, Task, TaskStatus};
+use swarm_proto::TaskId;
+use swarm_proto::v1::{
+    HealthResult, PortConfig, Reason, RestartCondition, Task, TaskState, TaskStatus,
+};
 use swarm_runtime::Exit;
 
 /// The permanent failure of a step.
@@ -23,6 +26,10 @@ pub struct DesiredState {
     pub networks: usize,
     /// Whether the task has been withdrawn from DNS and load balancing.
     pub withdrawn: bool,
+    /// Whether the task writes to a volume or a bound directory.
+    pub writes: bool,
+    /// Whether it is a kind of task that the node restarts while no manager answers.
+    pub restartable: bool,
 }
 
 impl DesiredState {
@@ -34,6 +41,10 @@ impl DesiredState {
             removed,
             networks: task.networks.len(),
             withdrawn: task.withdrawn,
+            writes: task.written_mounts().next().is_some(),
+            restartable: task.run == 0
+                && task.policy().condition() != RestartCondition::None
+                && task.spec.iter().all(|spec| spec.stops_after().is_none()),
         }
     }
 }
@@ -70,6 +81,14 @@ pub enum Event {
     MountAbandoned,
     /// The container has been created.
     Created,
+    /// The task waits for this earlier writer of its mounts to exit.
+    WaitingForWriter(TaskId),
+    /// No earlier writer of the task's mounts is left.
+    Admitted,
+    /// The exited container is to start again, and its volumes are mounted.
+    Restart,
+    /// The node does not restart the container.
+    NoRestart,
     /// A preparation step has failed permanently.
     PrepareFailed(Prepare, StepFailure),
     /// The task's `started` flag, which prevents a second start, has been written to disk.
@@ -88,6 +107,8 @@ pub enum Event {
     Unhealthy(Vec<HealthResult>),
     /// The container has ended.
     Exited(Exit),
+    /// A shutdown of the host has stopped the container without the agent.
+    Interrupted(Exit),
     /// The container has been stopped.
     Stopped(Exit),
     /// The container did not exit, even after SIGKILL.
@@ -131,6 +152,12 @@ pub enum Action {
     Mount,
     /// Create the container.
     Create,
+    /// Prepare the exited container for another start.
+    Recreate,
+    /// Yield [`Event::Admitted`] once the earlier writers of the task's mounts have exited.
+    AwaitWriters,
+    /// Yield [`Event::Restart`] or [`Event::NoRestart`] for a task that would end in this state.
+    ConsiderRestart(TaskState),
     /// Persist the `started` flag, so that the container is never started twice.
     SaveStart,
     /// Start the container.

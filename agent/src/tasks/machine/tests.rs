@@ -33,6 +33,8 @@ fn desired_state(desired: i32) -> DesiredState {
         removed: false,
         networks: 1,
         withdrawn: false,
+        writes: false,
+        restartable: false,
     }
 }
 

@@ -10,7 +10,13 @@ use flate2::read::GzDecoder;
 use flate2::write::GzEncoder;
 use tempfile::{NamedTempFile, TempPath};
 
-const UNIT: &str = include_str!("../../../../deploy/swarmd.service");
+const UNITS: [(&str, &str); 2] = [
+    ("swarmd", include_str!("../../../../deploy/swarmd.service")),
+    (
+        "swarmd-shutdown",
+        include_str!("../../../../deploy/swarmd-shutdown.service"),
+    ),
+];
 /// The values of `e_machine` in an ELF header, each with the kernel's name for it.
 const MACHINES: [(u16, &str); 2] = [(62, "x86_64"), (183, "aarch64")];
 
@@ -94,12 +100,11 @@ fn pack(own: &Path) -> io::Result<TempPath> {
     header.set_uid(0);
     header.set_gid(0);
     header.set_mtime(1);
-    header.set_size(UNIT.len() as u64);
-    archive.append_data(
-        &mut header,
-        "lib/systemd/system/swarmd.service",
-        UNIT.as_bytes(),
-    )?;
+    for (name, unit) in UNITS {
+        header.set_size(unit.len() as u64);
+        let path = format!("lib/systemd/system/{name}.service");
+        archive.append_data(&mut header, path, unit.as_bytes())?;
+    }
     archive.into_inner()?.finish()?;
     Ok(file.into_temp_path())
 }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use swarm_proto::image_volumes;
-use swarm_proto::v1::{GetVolumeWarningsRequest, ResolveImageRequest, Service};
+use swarm_proto::v1::{GetVolumeWarningsRequest, ImageVolumes, ResolveImageRequest, Service};
 
 use crate::api::Api;
 
@@ -17,22 +17,29 @@ pub(super) async fn collect(
     service: &Service,
     mut warnings: Vec<String>,
 ) -> Option<Vec<String>> {
-    let (image, named) = tokio::join!(of_image(api, service), of_mounts(api, service));
-    warnings.extend(image.into_iter().chain(named));
+    let task = service.spec.as_ref().and_then(|spec| spec.task.as_ref());
+    if let Some(container) = task.and_then(|task| task.container.as_ref()) {
+        let declared = declared(api, &container.image).await;
+        let unmounted =
+            (declared.as_ref()).and_then(|it| image_volumes::warning(&it.paths, &container.mounts));
+        warnings.extend(unmounted.map(|text| format!("service {}: {text}", service.name())));
+        if !container.mounts.is_empty() {
+            warnings.extend(of_mounts(api, service, declared).await);
+        }
+    }
     let escaped = (warnings.iter()).map(|text| swarm_text::escape(text).into_owned());
     (!warnings.is_empty()).then(|| escaped.collect())
 }
 
-/// Returns the warning about the image's `VOLUME`s without a mount, if this node has the image or
-/// has recently resolved it. Does not contact a registry.
-async fn of_image(api: &Api, service: &Service) -> Option<String> {
-    let container = service.spec.as_ref()?.task.as_ref()?.container.as_ref()?;
-    let declared = match api.declared_volumes().get(&container.image) {
+/// Returns the image's `VOLUME` paths, if this node has the image or has recently resolved it. Does
+/// not contact a registry.
+async fn declared(api: &Api, image: &str) -> Option<ImageVolumes> {
+    let paths = match api.declared_volumes().get(image) {
         Some(declared) => declared,
-        None => declared_in_store(api, &container.image).await?,
+        None => declared_in_store(api, image).await?,
     };
-    let warning = image_volumes::warning(&declared, &container.mounts)?;
-    Some(format!("service {}: {warning}", service.name()))
+    let image = image.to_owned();
+    Some(ImageVolumes { image, paths })
 }
 
 /// Returns the `VOLUME` paths of an image in this node's store.
@@ -47,15 +54,11 @@ async fn declared_in_store(api: &Api, image: &str) -> Option<Vec<String>> {
     Some(found.ok()?.ok()?.into_inner().volumes)
 }
 
-/// Returns the managers' warnings about further empty copies, conflicting options and bind mounts.
-async fn of_mounts(api: &Api, service: &Service) -> Vec<String> {
-    let tasks = service.spec.iter().flat_map(|spec| &spec.task);
-    if (tasks.flat_map(|task| &task.container)).all(|container| container.mounts.is_empty()) {
-        return Vec::new();
-    }
-    let services = vec![service.id.clone()];
+/// Returns the managers' warnings about the service's mounts.
+async fn of_mounts(api: &Api, service: &Service, declared: Option<ImageVolumes>) -> Vec<String> {
+    let (services, images) = (vec![service.id.clone()], Vec::from_iter(declared));
     let mut client = api.volume_control();
-    let response = client.get_volume_warnings(GetVolumeWarningsRequest { services });
+    let response = client.get_volume_warnings(GetVolumeWarningsRequest { services, images });
     let warnings = response
         .await
         .map(|response| response.into_inner().warnings);

@@ -120,6 +120,7 @@ fn mount(settings: &mut Settings, mount: &Mount) {
         volume_options,
         sub_path,
         bind_recursive,
+        consistency: _,
         tmpfs_options,
     } = mount;
     let text = |name: &str, value: &str| (!value.is_empty(), format!("{name}={value}"));
@@ -128,6 +129,7 @@ fn mount(settings: &mut Settings, mount: &Mount) {
         text("source", source),
         text("target", target),
         (*read_only, "readonly".to_owned()),
+        text("consistency", mount.consistency().word()),
         text("bind-propagation", bind_propagation),
         text("bind-recursive", bind_recursive),
         (*create_source, "bind-create-src".to_owned()),

@@ -191,6 +191,7 @@ fn same_work(old: &Task, new: &Task) -> bool {
         && old.slot == new.slot
         && old.desired_state == new.desired_state
         && old.withdrawn == new.withdrawn
+        && old.restart_policy == new.restart_policy
         && old.not_before == new.not_before
         && old.networks == new.networks
         && old.endpoint == new.endpoint

@@ -2,7 +2,9 @@
 
 use prost::Message as _;
 use swarm_proto::level;
-use swarm_proto::v1::{NodeDescription, NodeObservation, NodeStatus, StoreAction, store_action};
+use swarm_proto::v1::{
+    Departure, Node, NodeDescription, NodeObservation, NodeStatus, StoreAction, store_action,
+};
 use swarm_store::State;
 use tonic::Status;
 
@@ -10,6 +12,7 @@ use super::Session;
 use crate::dispatcher::intake::Report;
 use crate::dispatcher::machines::ip_of;
 use crate::dispatcher::machines::rules::{Claimant, Tenure};
+use crate::orchestrator::view::is_lost;
 use crate::scheduler::constraint::same;
 
 /// Maximum encoded size of a node description.
@@ -113,6 +116,20 @@ impl Session {
             described.gateway_subnet.clear();
         }
         described.foreign_docker_socket &= level >= level::DOCKER_SOCKET;
+        if level < level::OUTAGES {
+            described.set_departure(Departure::None);
+        }
+        // Keep the announcement of a restart until the node is Ready, or its tasks would be replaced.
+        let is_returning = |node: &Node| is_lost(node) && node.departure() == Departure::Restart;
+        if state
+            .node(&self.node_id)
+            .is_some_and(|node| is_returning(node))
+        {
+            self.withheld
+                .lock()
+                .get_or_insert_with(|| Box::new(described.clone()));
+            described.set_departure(Departure::Restart);
+        }
         if level < 2 {
             described.taken_ports.clear();
         }

@@ -8,8 +8,8 @@ use swarm_proto::network::is_ipv6;
 use swarm_proto::task_state::{is_terminal, may_advance};
 use swarm_proto::v1::rejection::Code;
 use swarm_proto::v1::{
-    AssignTasks, CreateTasks, Endpoint, ObjectKind, Rejection, Service, Task, TaskAssignment,
-    TaskSpec, TaskState, TaskStatus, TaskStatusUpdate,
+    AssignTasks, CreateTasks, Endpoint, NodeState, ObjectKind, Rejection, Service, Task,
+    TaskAssignment, TaskSpec, TaskState, TaskStatus, TaskStatusUpdate,
 };
 use swarm_proto::{Shared, TaskId};
 
@@ -171,7 +171,8 @@ impl Kind for Task {
                         0 => task.node_id.clone(),
                         slot => slot.to_string(),
                     };
-                    let meant = task.desired_state <= TaskState::Running as i32;
+                    let meant = task.desired_state <= TaskState::Running as i32
+                        && state.original_of(task).is_none();
                     (meant && rest == slot_name)
                         || rest
                             .strip_prefix(&slot_name)
@@ -189,6 +190,15 @@ impl State {
     #[must_use]
     pub fn task(&self, id: &str) -> Option<&Arc<Task>> {
         self.objects.tasks.get(id)
+    }
+
+    /// Returns the task that `stand_in` is waiting to replace, while that task keeps its slot.
+    #[must_use]
+    pub fn original_of(&self, stand_in: &Task) -> Option<&Arc<Task>> {
+        let original = self.task(&stand_in.stands_in_for);
+        original.filter(|task| {
+            stand_in.node_id.is_empty() && task.desired_state() <= TaskState::Running
+        })
     }
 
     /// Returns all tasks in ID order.
@@ -312,6 +322,9 @@ impl Draft {
         if !free || !pending || decided.node_id.is_empty() {
             return;
         }
+        if !self.take_over_slot(&old) {
+            return;
+        }
         self.put(Task {
             node_id: decided.node_id.clone(),
             generic_resources: decided.generic_resources.clone(),
@@ -324,6 +337,26 @@ impl Draft {
             meta: self.updated_meta(&old.meta),
             ..(*old).clone()
         });
+    }
+
+    /// Shuts down the stranded task that `new` stands in for, if there is one. If that task's node
+    /// has returned, deletes `new` instead and returns false.
+    fn take_over_slot(&mut self, new: &Task) -> bool {
+        let Some(old) = self.state.original_of(new).cloned() else {
+            return true;
+        };
+        let node = self.state.node(&old.node_id);
+        let status = node.and_then(|node| node.status.as_ref());
+        if is_terminal(old.state()) || status.is_some_and(|it| it.state() == NodeState::Ready) {
+            self.delete::<Task>(&new.id);
+            return false;
+        }
+        self.put(Task {
+            desired_state: TaskState::Shutdown.into(),
+            meta: self.updated_meta(&old.meta),
+            ..(*old).clone()
+        });
+        true
     }
 
     pub(crate) fn merge_status(&mut self, update: &TaskStatusUpdate) -> Result<(), Rejection> {

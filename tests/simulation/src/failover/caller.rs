@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use swarm_network::NetworkView;
-use swarm_network::failover::{FailureDetector, skip_backends};
+use swarm_network::failover::{EndpointStates, FailureDetector, skip_backends};
 use swarm_proto::v1::EndpointEntry;
 use swarm_proto::{NodeId, TaskId};
 
@@ -19,7 +19,7 @@ enum Message {
     /// The reply to a probe that was sent at this time.
     Reply { sent: u64 },
     /// The sender's failed endpoints.
-    Failed(BTreeSet<TaskId>),
+    Failed(EndpointStates),
 }
 
 /// The failover state of one agent, which is lost with its process.
@@ -31,15 +31,24 @@ pub struct Caller {
     /// The datagrams in flight or unread, each with its arrival time and sender.
     inbox: Vec<(u64, NodeId, Message)>,
     /// The failed endpoints that this node's agent has reported or other nodes have announced.
-    failed: BTreeSet<TaskId>,
+    failed: EndpointStates,
     pub peers: BTreeMap<NodeId, Peer>,
     /// The backends that do not serve although their own node lists them as ready, and for how long.
     pub dead_for: BTreeMap<TaskId, u64>,
+    /// Likewise, those that serve.
+    pub serving_for: BTreeMap<TaskId, u64>,
 }
 
 /// Returns the transit time of a datagram, or `None` if it is lost.
 fn transit(from: HostId, to: HostId, rng: &mut Rng) -> Option<u64> {
     world::with(|world| world.fabric.datagram_delay(from, to, rng))
+}
+
+fn merge(known: &mut EndpointStates, reported: &EndpointStates) {
+    for (task, state) in reported {
+        let known = known.entry(task.clone()).or_default();
+        *known = *state.max(known);
+    }
 }
 
 impl Caller {
@@ -49,9 +58,10 @@ impl Caller {
             agent,
             detector: FailureDetector::default(),
             inbox: Vec::new(),
-            failed: BTreeSet::new(),
+            failed: EndpointStates::new(),
             peers: BTreeMap::new(),
             dead_for: BTreeMap::new(),
+            serving_for: BTreeMap::new(),
         }
     }
 
@@ -78,7 +88,7 @@ impl Caller {
                         peer.is_measured = now - sent <= TICK;
                     }
                 }
-                Message::Failed(tasks) => self.failed.extend(tasks),
+                Message::Failed(tasks) => merge(&mut self.failed, &tasks),
             }
         }
     }
@@ -99,7 +109,7 @@ impl Caller {
     }
 
     /// Sends an announcement from `sender` to this caller.
-    pub fn send_failures(&mut self, sender: &Host, failed: &BTreeSet<TaskId>, rng: &mut Rng) {
+    pub fn send_failures(&mut self, sender: &Host, failed: &EndpointStates, rng: &mut Rng) {
         if let Some(node) = sender.node.clone()
             && let Some(delay) = transit(sender.machine.host, self.host, rng)
         {
@@ -113,25 +123,31 @@ impl Caller {
     pub fn read_tables(&mut self, hosts: &[Host], elapsed: u64) -> Vec<NetworkView> {
         let own = &hosts[self.host];
         let tables: Vec<NetworkView> = own.dataplane(|state| {
-            self.failed.extend(state.failed_endpoints.iter().cloned());
+            merge(&mut self.failed, &state.failed_endpoints);
             state.networks.values().cloned().collect()
         });
         let is_listed = |task: &TaskId| tables.iter().any(|it| it.endpoints.contains_key(task));
-        self.failed.retain(is_listed);
+        self.failed.retain(|task, _| is_listed(task));
 
         let rows = || tables.iter().flat_map(backends);
         let nodes: BTreeSet<&str> = rows().map(|(_, row)| row.node_id.as_str()).collect();
         let others = nodes.into_iter().map(NodeId::from);
         self.set_peers(others.filter(|id| own.node.as_ref() != Some(id)).collect());
 
-        let dead = rows().filter(|(task, row)| {
-            let host = self.host_of(row, hosts);
-            host.is_some_and(|host| !host.serves(task) && host.lists_as_ready(task))
-        });
-        let duration = |task| self.dead_for.get(task).map_or(0, |before| before + elapsed);
-        self.dead_for = dead
-            .map(|(task, _)| (task.clone(), duration(task)))
-            .collect();
+        let durations = |serves: bool, before: &BTreeMap<TaskId, u64>| {
+            let matching = rows().filter(|(task, row)| {
+                let host = self.host_of(row, hosts);
+                host.is_some_and(|host| host.serves(task) == serves && host.lists_as_ready(task))
+            });
+            let duration = |task| before.get(task).map_or(0, |before| before + elapsed);
+            matching
+                .map(|(task, _)| (task.clone(), duration(task)))
+                .collect()
+        };
+        (self.dead_for, self.serving_for) = (
+            durations(false, &self.dead_for),
+            durations(true, &self.serving_for),
+        );
         tables
     }
 
@@ -156,7 +172,9 @@ impl Caller {
 
     /// Whether this node has been told that the endpoint has failed.
     pub fn has_failed(&self, row: &EndpointEntry) -> bool {
-        self.failed.contains(row.task_id.as_str())
+        self.failed
+            .get(row.task_id.as_str())
+            .is_some_and(|state| state.is_down())
     }
 
     /// Returns `table` as this node's load balancers would use it.

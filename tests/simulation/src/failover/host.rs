@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use swarm_network::NetworkView;
+use swarm_network::failover::EndpointStates;
 use swarm_network::fake::FakeDataplaneState;
 use swarm_proto::v1::EndpointEntry;
 use swarm_proto::{NodeId, TaskId};
@@ -20,13 +21,30 @@ const ANNOUNCE_RETRY: u64 = 50 * MILLI;
 pub(super) const ANNOUNCE_INTERVAL: u64 = SECOND;
 
 thread_local! {
-    /// The tasks that have received their stop signal.
+    /// The tasks that have received their stop signal, or are restarting.
     static STOPPED: RefCell<BTreeSet<TaskId>> = RefCell::default();
+    /// The tasks whose nodes have restarted their containers.
+    static RESTARTED: RefCell<BTreeSet<TaskId>> = RefCell::default();
 }
 
 /// Records that a task has received its stop signal.
 pub fn record_stop(task: &TaskId) {
     STOPPED.with_borrow_mut(|stopped| stopped.insert(task.clone()));
+}
+
+/// Records that a task's container is about to start again.
+pub fn record_restart(task: &TaskId) {
+    record_stop(task);
+    RESTARTED.with_borrow_mut(|restarted| restarted.insert(task.clone()));
+}
+
+/// Records that a task has passed its health check.
+pub fn record_healthy(task: &TaskId) {
+    STOPPED.with_borrow_mut(|stopped| stopped.remove(task));
+}
+
+pub(super) fn was_restarted(task: &TaskId) -> bool {
+    RESTARTED.with_borrow(|restarted| restarted.contains(task))
 }
 
 /// Returns the endpoints to which `table` balances new connections.
@@ -52,7 +70,7 @@ pub(super) struct Host {
 #[derive(Default)]
 struct Announcer {
     agent: Option<u64>,
-    failed: BTreeSet<TaskId>,
+    failed: EndpointStates,
     due: u64,
     pause: u64,
 }
@@ -106,12 +124,12 @@ impl Host {
 
     /// Returns the failed endpoints that the agent has reported, if they are due to be sent: when
     /// they change, and then at growing intervals.
-    pub fn announcement(&mut self) -> Option<BTreeSet<TaskId>> {
+    pub fn announcement(&mut self) -> Option<EndpointStates> {
         if !self.is_running {
             return None;
         }
         let mut failed = self.dataplane(|state| state.failed_endpoints.clone());
-        failed.retain(|task| self.lists_as_ready(task));
+        failed.retain(|task, _| self.lists_as_ready(task));
         let (announcer, now) = (&mut self.announcer, world::now());
         if (announcer.agent, &announcer.failed) != (self.agent, &failed) {
             *announcer = Announcer {

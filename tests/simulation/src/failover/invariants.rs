@@ -7,7 +7,7 @@ use swarm_proto::TaskId;
 use swarm_proto::v1::EndpointEntry;
 
 use super::caller::Caller;
-use super::host::{ANNOUNCE_INTERVAL, Host, backends};
+use super::host::{ANNOUNCE_INTERVAL, Host, backends, was_restarted};
 use super::peer::Path;
 use crate::units::{MILLI, SECOND};
 
@@ -43,10 +43,10 @@ fn condition(
 ) -> Option<Condition> {
     // A backend on the caller's own node has no peer.
     let peer = caller.peers.get(row.node_id.as_str());
-    if let Some(dead_for) = caller.dead_for.get(task)
-        && *dead_for > DEAD_LIMIT
-        && peer.is_none_or(|peer| peer.heard_for > DEAD_LIMIT)
-    {
+    let is_announced = |since: Option<&u64>| {
+        since > Some(&DEAD_LIMIT) && peer.is_none_or(|peer| peer.heard_for > DEAD_LIMIT)
+    };
+    if is_announced(caller.dead_for.get(task)) {
         return Some(Condition::Dead);
     }
     if let Some(peer) = peer.filter(|peer| peer.path == Path::Down) {
@@ -55,6 +55,9 @@ fn condition(
             false => UNMEASURED_LIMIT,
         };
         return (peer.path_for >= limit).then_some(Condition::Unreachable);
+    }
+    if was_restarted(task) && !is_announced(caller.serving_for.get(task)) {
+        return None;
     }
     let is_up = peer.is_none_or(|peer| peer.path == Path::Up && peer.path_for >= FAILOVER_LIMIT);
     (is_up && caller.host_of(row, hosts)?.serves(task)).then_some(Condition::Healthy)

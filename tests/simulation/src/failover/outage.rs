@@ -13,8 +13,9 @@ use crate::world::after;
 
 /// Time between the loss of the quorum and the other faults; enough for the leader to step down.
 const QUORUM_LOSS: u64 = SECOND;
-/// Duration of the other faults; longer than the time limits for skipping a backend.
-const OUTAGE: u64 = 2 * SECOND;
+/// Duration of the other faults; longer than the time limits for skipping a backend, and for using
+/// it again after a restart.
+const OUTAGE: u64 = 6 * SECOND;
 /// Delay before stopped hosts would restart, which is after the end of the seed.
 const DOWNTIME: u64 = 2 * (QUORUM_LOSS + OUTAGE);
 

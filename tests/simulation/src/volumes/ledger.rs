@@ -104,7 +104,8 @@ pub fn counts() -> Counts {
     LEDGER.with_borrow(|ledger| ledger.counts)
 }
 
-/// Checks that the volumes of a starting task have everything that its slot has written.
+/// Checks that the volumes of a starting task have everything that its slot has written, and no
+/// other writer from that slot.
 pub fn check_start(host: HostId, task: &str) -> Result<(), String> {
     LEDGER.with_borrow_mut(|ledger| ledger.check_start(host, task))
 }
@@ -237,6 +238,17 @@ impl Ledger {
         };
         for name in &user.volumes {
             let (claim, copy) = (Claim::new(host, user, name), &contents.copies[name]);
+            let writer = contents.users.iter().find(|(id, other)| {
+                Claim::new(host, other, name) == claim
+                    && other.volumes.contains(name)
+                    && self.stores[host].is_running(id)
+            });
+            if let Some((other, _)) = writer.filter(|_| copy.volume.scope() == VolumeScope::Local) {
+                return Err(format!(
+                    "task {task} of {}.{} starts on h{host} while task {other} writes to volume {name}",
+                    user.service, user.slot
+                ));
+            }
             if let Some((_, records)) = self.claims.get(&claim)
                 && self.acts_for_slot(task, &copy.volume.id())
             {

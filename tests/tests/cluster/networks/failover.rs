@@ -15,7 +15,7 @@ fn without_manager(network_flags: &str) -> Result<Cluster> {
     let web = format!(
         "--mode global --constraint node.role==worker --network net -p 8080:80 \
          --hostname on-{{{{.Node.Hostname}}}} --health-cmd '[ ! -e /sick ]' \
-         --health-interval 200ms --health-timeout 20s --health-retries 1 {}",
+         --health-interval 200ms --health-timeout 20s --health-retries 1 --restart-delay 1h {}",
         nginx()
     );
     cluster.create_service("h1", "web", 3, &web)?;
@@ -75,6 +75,10 @@ fn nodes_skip_dead_and_unhealthy_tasks_without_a_manager() -> Result<()> {
     cluster.script("h4", &format!("swarm exec {task} kill 1 || true"))?;
     expect_backends(&cluster, &["h2"])?;
     cluster.start("h1")?;
+    cluster.wait_script(
+        "h1",
+        "swarm service update -d --force --restart-delay 0s --update-parallelism 0 web",
+    )?;
     expect_backends(&cluster, &["h2", "h3", "h4"])
 }
 

@@ -1,0 +1,76 @@
+//! Stops the node's tasks in order before its host shuts down.
+
+use std::sync::Arc;
+
+use swarm_proto::TaskId;
+use swarm_proto::task_state::is_terminal;
+use swarm_proto::v1::TaskState;
+use swarm_runtime::timing::KILL_TIMEOUT;
+use tokio::sync::{mpsc, watch};
+use tokio::time::timeout;
+
+use crate::session::SessionState;
+use crate::session::reporter::Reporter;
+use crate::session::request::Request;
+use crate::tasks::spec::stop_grace;
+use crate::tasks::status_cache::StatusCache;
+use crate::timing::{GOODBYE_TIMEOUT, HANDOVER_TIMEOUT, WITHDRAWAL_TIMEOUT};
+
+/// The parts of an agent that a shutdown needs.
+pub struct Shutdown {
+    pub(crate) tasks: Arc<StatusCache>,
+    pub(crate) reporter: Arc<Reporter>,
+    pub(crate) session: watch::Receiver<SessionState>,
+    pub(crate) worker: mpsc::Sender<Request>,
+}
+
+impl Shutdown {
+    /// Waits for the managers, which know of the shutdown, to take the tasks off this node.
+    pub async fn await_handover(&self) {
+        let released = self
+            .tasks
+            .until_all(|view| !view.running || view.task.desired_state() > TaskState::Running);
+        self.while_led(HANDOVER_TIMEOUT, released).await;
+    }
+
+    /// Withdraws, drains and stops all tasks, with or without a manager. The agent then starts no
+    /// further task.
+    pub async fn stop_tasks(&self) {
+        if self.worker.send(Request::Halt).await.is_err() {
+            return;
+        }
+        let tasks = self.tasks.all();
+        let grace = tasks
+            .iter()
+            .map(|view| stop_grace(&view.task))
+            .max()
+            .unwrap_or_default();
+        // One grace period is for draining connections, and one for the program.
+        let limit = grace
+            .saturating_mul(2)
+            .saturating_add(WITHDRAWAL_TIMEOUT + KILL_TIMEOUT);
+        let ended = self
+            .tasks
+            .until_all(|view| is_terminal(view.status.state()));
+        if timeout(limit, ended).await.is_err() {
+            tracing::warn!("some tasks did not stop within {limit:?}");
+        }
+        let reported = async {
+            for view in self.tasks.all() {
+                self.reporter
+                    .until_committed(&TaskId::from(&view.task.id))
+                    .await;
+            }
+        };
+        self.while_led(GOODBYE_TIMEOUT, reported).await;
+    }
+
+    /// Waits for `work`, but at most for `limit`, and only while the node reaches a leader.
+    async fn while_led(&self, limit: std::time::Duration, work: impl Future<Output = ()>) {
+        let mut session = self.session.clone();
+        tokio::select! {
+            _ = timeout(limit, work) => {}
+            _ = session.wait_for(|state| !state.has_leader()) => {}
+        }
+    }
+}

@@ -1,0 +1,123 @@
+//! Builds the statuses that the machine reports.
+
+use swarm_proto::TaskId;
+use swarm_proto::task_state::is_terminal;
+use swarm_proto::v1::{ContainerStatus, HealthResult, Reason, TaskState, TaskStatus};
+use swarm_runtime::Exit;
+use swarm_runtime::health::NO_EXIT_CODE;
+
+use super::{Action, ContainerStep, Machine};
+use crate::tasks::warnings;
+
+impl Machine {
+    pub(super) fn final_status(&self) -> TaskStatus {
+        let mut status = self.ending.clone().unwrap_or_default();
+        // A job may end before anyone has seen it running.
+        if status.state() == TaskState::Complete {
+            status.reason = warnings::join(self.warnings.iter().cloned());
+        }
+        if self.started {
+            let exit = self.exit.unwrap_or(Exit {
+                code: 0,
+                oom_killed: false,
+            });
+            status.container = Some(ContainerStatus {
+                container_id: self.id.to_string(),
+                pid: 0,
+                exit_code: exit.code,
+                oom_killed: exit.oom_killed,
+                restarts: self.status.local_restarts(),
+            });
+        }
+        status
+    }
+
+    pub(super) fn exited(&mut self, exit: Exit) {
+        self.exit = Some(exit);
+        self.container = ContainerStep::Exited;
+        if self.is_unwanted() || self.ending.is_some() || terminal(&self.status) {
+            return;
+        }
+        if exit.code == 0 {
+            self.ending = Some(TaskStatus {
+                state: TaskState::Complete as i32,
+                message: "finished".to_owned(),
+                ..Default::default()
+            });
+            return;
+        }
+        let (code, why) = if exit.oom_killed {
+            ("out-of-memory", ": out of memory")
+        } else {
+            ("non-zero-exit", "")
+        };
+        let text = format!("task: non-zero exit ({}){why}", exit.code);
+        self.fail(TaskState::Failed, code, text);
+    }
+
+    /// Sets the terminal status, unless one is already decided.
+    pub(super) fn fail(&mut self, state: TaskState, code: &str, text: String) {
+        if self.ending.is_some() || terminal(&self.status) {
+            return;
+        }
+        self.ending = Some(TaskStatus {
+            state: state as i32,
+            message: self.status.message.clone(),
+            reason: Some(reason(code, &self.id, &text)),
+            err: text,
+            ..Default::default()
+        });
+    }
+
+    pub(super) fn report(&mut self, state: TaskState, message: &str, actions: &mut Vec<Action>) {
+        if self.status.state < state as i32 {
+            self.enter(state, message, actions);
+        }
+    }
+
+    /// Reports `state`, even if the task is in it already.
+    pub(super) fn enter(&mut self, state: TaskState, message: &str, actions: &mut Vec<Action>) {
+        self.status.state = state as i32;
+        self.status.message = message.to_owned();
+        if state >= TaskState::Ready {
+            self.status.ports = self.ports.clone();
+        }
+        if state >= TaskState::Running {
+            self.status.container = Some(ContainerStatus {
+                container_id: self.id.to_string(),
+                pid: self.pid,
+                restarts: self.status.local_restarts(),
+                ..Default::default()
+            });
+        }
+        actions.push(Action::Report(self.status.clone()));
+    }
+}
+
+pub(super) fn terminal(status: &TaskStatus) -> bool {
+    TaskState::try_from(status.state).is_ok_and(is_terminal)
+}
+
+pub(super) fn reason(code: &str, task: &TaskId, text: &str) -> Reason {
+    Reason {
+        code: code.to_owned(),
+        object: format!("task {task}"),
+        message: text.to_owned(),
+        since: None,
+    }
+}
+
+/// Describes the last failed health check for the user.
+pub(super) fn describe_last_check(results: &[HealthResult]) -> Option<String> {
+    let last = results.last()?;
+    let answer = match last.exit_code {
+        NO_EXIT_CODE => "the health check did not complete".to_owned(),
+        code => format!("the health check exited with code {code}"),
+    };
+    Some(
+        match last.output.lines().rfind(|line| !line.trim().is_empty()) {
+            Some(line) => format!("{answer}: {}", line.trim()),
+            None => answer,
+        },
+    )
+}

@@ -1,0 +1,165 @@
+//! Lets one task of a slot at a time write to a volume or a bound directory.
+//!
+//! The managers cannot ensure this: they do not know what runs on a node that was down, or what is
+//! left of a removed service. Two tasks of a slot overlap only while the managers want both to run,
+//! which is how they ask for a `start-first` update.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use imbl::OrdMap;
+use swarm_proto::TaskId;
+use swarm_proto::bug_injection::Bug;
+use swarm_proto::v1::{Task, TaskState};
+use tokio::sync::watch;
+
+/// The node's tasks that write to mounts. All tasks must have their templates expanded.
+#[derive(Debug, Default)]
+pub(crate) struct Writers(watch::Sender<State>);
+
+#[derive(Debug, Default)]
+struct State {
+    /// The tasks whose containers run, or may start.
+    admitted: BTreeMap<TaskId, Arc<Task>>,
+    assigned: OrdMap<TaskId, Arc<Task>>,
+}
+
+impl State {
+    /// Returns a task that must exit before `new` starts.
+    fn predecessor(&self, new: &Task) -> Option<&TaskId> {
+        let found = self.admitted.iter().find(|(_, old)| self.blocks(old, new));
+        found
+            .map(|(id, _)| id)
+            .filter(|_| !Bug::SecondWriter.enabled())
+    }
+
+    fn blocks(&self, old: &Task, new: &Task) -> bool {
+        // A service that was created again may number its slots differently.
+        let precedes = old.service_id != new.service_id
+            || (old.slot == new.slot && !(self.is_wanted(old) && self.is_wanted(new)));
+        precedes
+            && old.id != new.id
+            && old.service_name() == new.service_name()
+            && (old.written_mounts()).any(|one| {
+                new.written_mounts()
+                    .any(|other| one.shares_data_with(other))
+            })
+    }
+
+    fn is_wanted(&self, task: &Task) -> bool {
+        (self.assigned.get(task.id.as_str()))
+            .is_some_and(|it| it.desired_state() <= TaskState::Running)
+    }
+}
+
+impl Writers {
+    /// Sets the node's assignments. Call it before any task acts on them.
+    pub fn set_assigned(&self, tasks: &OrdMap<TaskId, Arc<Task>>) {
+        self.0.send_modify(|state| state.assigned = tasks.clone());
+    }
+
+    /// Registers a task that is already running.
+    pub fn adopt(&self, task: Arc<Task>) {
+        self.0
+            .send_modify(|state| drop(state.admitted.insert((&task.id).into(), task)));
+    }
+
+    /// Waits until the task's predecessors have exited, and registers it. `on_wait` gets the one
+    /// that it waits for.
+    pub async fn admit(&self, task: &Arc<Task>, on_wait: impl Fn(&TaskId)) {
+        let mut changes = self.0.subscribe();
+        loop {
+            let mut predecessor = None;
+            self.0.send_if_modified(|state| {
+                predecessor = state.predecessor(task).cloned();
+                if predecessor.is_none() {
+                    state.admitted.insert((&task.id).into(), task.clone());
+                }
+                // A further writer unblocks no task.
+                false
+            });
+            let Some(predecessor) = predecessor else {
+                return;
+            };
+            on_wait(&predecessor);
+            // The sender is part of `self`, so this cannot fail.
+            let _ = changes.changed().await;
+        }
+    }
+
+    /// Records that the task's container does not run.
+    pub fn release(&self, id: &TaskId) {
+        self.0
+            .send_if_modified(|state| state.admitted.remove(id).is_some());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use swarm_proto::v1::{Annotations, ContainerSpec, Mount, MountType, TaskSpec};
+
+    use super::*;
+
+    fn task(id: &str) -> Task {
+        let mounts = vec![Mount {
+            r#type: MountType::Volume.into(),
+            source: "data".to_owned(),
+            ..Mount::default()
+        }];
+        let container = Some(ContainerSpec {
+            mounts,
+            ..ContainerSpec::default()
+        });
+        Task {
+            id: id.to_owned(),
+            slot: 1,
+            desired_state: TaskState::Running.into(),
+            spec: Some(
+                TaskSpec {
+                    container,
+                    ..TaskSpec::default()
+                }
+                .into(),
+            ),
+            ..Task::default()
+        }
+    }
+
+    fn mount(task: &mut Task) -> &mut Mount {
+        &mut task
+            .spec
+            .as_mut()
+            .unwrap()
+            .container
+            .as_mut()
+            .unwrap()
+            .mounts[0]
+    }
+
+    fn blocks(is_assigned: bool, change: impl FnOnce(&mut Task)) -> bool {
+        let (mut state, mut old) = (State::default(), task("old"));
+        change(&mut old);
+        state.assigned.insert("new".into(), task("new").into());
+        if is_assigned {
+            state.assigned.insert("old".into(), old.clone().into());
+        }
+        state.blocks(&old, &task("new"))
+    }
+
+    #[test]
+    fn only_a_predecessor_on_the_same_data_blocks() {
+        assert!(blocks(false, |_| {}));
+        assert!(blocks(true, |old| old.set_desired_state(TaskState::Shutdown)));
+        assert!(blocks(true, |old| (old.service_id, old.slot) =
+            ("removed".into(), 2)));
+        assert!(!blocks(true, |_| {}));
+        assert!(!blocks(false, |old| old.slot = 2));
+        assert!(!blocks(false, |old| mount(old).read_only = true));
+        assert!(!blocks(false, |old| mount(old).source = "other".into()));
+        let other = Annotations {
+            name: "other".into(),
+            ..Annotations::default()
+        };
+        assert!(!blocks(false, |old| old.service_annotations = Some(other.into())));
+    }
+}

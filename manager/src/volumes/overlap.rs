@@ -1,0 +1,185 @@
+//! Decides whether a `start-first` update may run two writers on a slot's data, and warns about it.
+
+use std::collections::BTreeSet;
+
+use swarm_proto::level;
+use swarm_proto::v1::{
+    Mount, MountConsistency, MountType, Node, Service, ServiceSpec, Task, UpdateOrder, VolumeScope,
+};
+use swarm_store::State;
+
+use super::uses;
+use crate::scheduler::volume_affinity::mounts::{fixed_name, is_local_for, may_be_local};
+use crate::scheduler::volume_affinity::next_task;
+
+/// What a service's mounts mean for its `start-first` updates.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Protection {
+    /// The old and the new task overlap.
+    None,
+    /// They overlap, unless the new task's node finds a bind mount over a `VOLUME` of the image.
+    DependsOnImage,
+    /// The old task stops first.
+    StopFirst,
+}
+
+/// Whether the spec's updates, and whether its rollbacks, are `start-first`.
+fn starts_first(spec: &ServiceSpec) -> [bool; 2] {
+    [spec.update, spec.rollback].map(|config| {
+        !spec.is_job() && config.is_some_and(|it| it.order() == UpdateOrder::StartFirst)
+    })
+}
+
+fn mounts(spec: &ServiceSpec) -> impl Iterator<Item = &Mount> {
+    spec.task.iter().flat_map(|task| task.mounts())
+}
+
+/// Returns the mounts that the service's old and new tasks would both write to.
+fn exposed(service: &Service) -> impl Iterator<Item = &Mount> {
+    let spec = service
+        .spec
+        .iter()
+        .filter(|spec| starts_first(spec).contains(&true));
+    spec.flat_map(mounts).filter(|mount| mount.is_written())
+}
+
+/// Returns `Service::protects_mounts` for a service that gets `spec`. A service of an earlier
+/// release remains unprotected until it has nothing left to decide, or exposes further data.
+pub(crate) fn protects(state: &State, old: Option<&Service>, spec: &ServiceSpec) -> bool {
+    fn exposure(spec: &ServiceSpec) -> BTreeSet<(usize, &str)> {
+        let orders = (0..)
+            .zip(starts_first(spec))
+            .filter(|(_, overlaps)| *overlaps);
+        let undecided = || mounts(spec).filter(|mount| mount.is_undecided());
+        orders
+            .flat_map(|(order, _)| undecided().map(move |mount| (order, &*mount.source)))
+            .collect()
+    }
+    let before = old
+        .and_then(|old| old.spec.as_ref())
+        .map(exposure)
+        .unwrap_or_default();
+    let after = exposure(spec);
+    let has_chosen = !after.is_subset(&before) || (after.is_empty() && !before.is_empty());
+    old.is_some_and(|old| old.protects_mounts)
+        || (has_chosen && state.feature_level() >= level::OUTAGES)
+}
+
+pub(crate) fn protection(state: &State, service: &Service) -> Protection {
+    let mut protection = Protection::None;
+    for mount in exposed(service) {
+        match mount.consistency() {
+            MountConsistency::Exclusive => return Protection::StopFirst,
+            MountConsistency::Default if service.protects_mounts => match mount.r#type() {
+                MountType::Bind => protection = Protection::DependsOnImage,
+                _ if is_local_volume(state, service, mount) => return Protection::StopFirst,
+                _ => {}
+            },
+            _ => {}
+        }
+    }
+    protection
+}
+
+/// Whether a slot's successive tasks get the same local volume from this volume mount.
+fn is_local_volume(state: &State, service: &Service, mount: &Mount) -> bool {
+    let task = next_task(service, 1);
+    let name = fixed_name(&task, mount).unwrap_or_default();
+    let mut known = state.volumes_named(&name).peekable();
+    !uses::is_per_task(&task, mount)
+        && match known.peek() {
+            // An existing volume keeps its settings, whatever the mount says.
+            Some(_) => known.any(|volume| is_local_for(&task, volume)),
+            None => may_be_local(mount),
+        }
+}
+
+/// Returns an undecided mount with data that a `start-first` update would give two writers.
+/// `declared` are the image's `VOLUME` paths; without them, the tasks' reports are used.
+fn at_risk<'a>(
+    state: &State,
+    service: &'a Service,
+    declared: Option<&[String]>,
+) -> Option<&'a Mount> {
+    let is_reported = |mount: &Mount| {
+        (state.tasks_of_service(&service.id)).any(|task| task.bound_volume() == Some(&mount.target))
+    };
+    exposed(service)
+        .filter(|mount| mount.is_undecided())
+        .find(|mount| match (mount.r#type(), declared) {
+            (MountType::Bind, Some(declared)) => mount.covers_any(declared),
+            (MountType::Bind, None) => is_reported(mount),
+            _ => is_local_volume(state, service, mount),
+        })
+}
+
+/// The remedy for [`unprotected`].
+pub const CHOICE: &str = "set the update and rollback order to stop-first, or add the mount option `consistency=exclusive`; if two tasks may write there at once, add `consistency=overlap`";
+
+/// Describes how the updates of a service from an earlier release endanger its data, if they do.
+#[must_use]
+pub fn unprotected(state: &State, service: &Service) -> Option<String> {
+    let mount = (!service.protects_mounts).then(|| at_risk(state, service, None))??;
+    (protection(state, service) == Protection::None).then(|| two_writers(mount))
+}
+
+fn two_writers(mount: &Mount) -> String {
+    format!(
+        "in a start-first update, the old and the new task both write to {}, which can corrupt a database",
+        mount.source
+    )
+}
+
+/// Returns the undecided mounts that several replicas may write to at once.
+fn shared_by_replicas(service: &Service) -> impl Iterator<Item = &Mount> {
+    let spec = service.spec.iter().filter(|spec| {
+        !spec.is_job() && (spec.autoscale().is_some() || uses::slot_count(service) > Some(1))
+    });
+    spec.flat_map(mounts)
+        .filter(|mount| mount.is_undecided())
+        .filter(|mount| {
+            let [first, second] = [1, 2].map(|slot| Task {
+                id: slot.to_string(),
+                ..next_task(service, slot)
+            });
+            let placement = first.spec.as_ref().and_then(|spec| spec.placement.as_ref());
+            let is_apart = placement.is_some_and(|placement| placement.max_replicas == 1)
+                && mount.volume_scope() != Some(VolumeScope::Shared);
+            let node = Node::default();
+            !is_apart && first.volume_name_on(mount, &node) == second.volume_name_on(mount, &node)
+        })
+}
+
+/// Whether the [`warnings`] depend on the image's `VOLUME` paths.
+pub(crate) fn depends_on_image(service: &Service) -> bool {
+    exposed(service).any(|mount| mount.is_undecided() && mount.r#type() == MountType::Bind)
+        || shared_by_replicas(service).next().is_some()
+}
+
+/// Returns the warnings about concurrent writers. `declared` are the image's `VOLUME` paths, if
+/// they are known.
+pub(crate) fn warnings(
+    state: &State,
+    service: &Service,
+    declared: Option<&[String]>,
+) -> Vec<String> {
+    let order = at_risk(state, service, declared).and_then(|mount| match service.protects_mounts {
+        true => Some(format!(
+            "start-first runs as stop-first, because the old and the new task would both write to {}: to allow the overlap, add the mount option `consistency=overlap`",
+            mount.source
+        )),
+        false => (protection(state, service) == Protection::None)
+            .then(|| format!("{}: {CHOICE}", two_writers(mount))),
+    });
+    let shared =
+        shared_by_replicas(service).find(|mount| mount.covers_any(declared.unwrap_or_default()));
+    let shared = shared.map(|Mount { source, target, .. }| {
+        format!(
+            "its replicas may share {source} at the image's VOLUME {target}, which can corrupt a database: give each its own with {source}-{{{{.Task.Slot}}}}, or confirm with the mount option `consistency=overlap`"
+        )
+    });
+    let texts = order.into_iter().chain(shared);
+    texts
+        .map(|text| format!("service {}: {text}", service.name()))
+        .collect()
+}

@@ -1,0 +1,63 @@
+//! The parts of a task's restart policy that both managers and agents apply. Pure.
+
+use std::time::Duration;
+
+use crate::defaults::{RESTART_BACKOFF_MAX, RESTART_DELAY};
+use crate::v1::{RestartCondition, RestartPolicy, Task, TaskState, TaskStatus};
+
+/// Reason code of a task whose container a reboot or a power cut has ended.
+pub const HOST_RESTARTED: &str = "host-restarted";
+/// Reason code of a task whose container has disappeared, as it can in a power cut.
+pub const CONTAINER_LOST: &str = "container-lost";
+
+/// Uptime after which a task counts as stable and its restart backoff resets. A window in the
+/// restart policy overrides this value.
+pub const STABLE_AFTER: Duration = Duration::from_secs(60);
+
+/// Returns the restart delay of a policy without one, after this many consecutive early exits.
+#[must_use]
+pub fn default_delay(crashes: u32) -> Duration {
+    RESTART_DELAY
+        * 2_u32
+            .saturating_pow(crashes.saturating_sub(1))
+            .min(RESTART_BACKOFF_MAX)
+}
+
+impl RestartPolicy {
+    /// Whether the condition asks for a restart after a program has ended in this state.
+    #[must_use]
+    pub fn restarts_after(&self, state: TaskState) -> bool {
+        match self.condition() {
+            RestartCondition::None => false,
+            RestartCondition::OnFailure => state != TaskState::Complete,
+            RestartCondition::Any => true,
+        }
+    }
+}
+
+impl TaskStatus {
+    /// Whether the host ended the task, so that its end says nothing about its program.
+    #[must_use]
+    pub fn is_ended_by_host(&self) -> bool {
+        (self.reason.iter()).any(|reason| [HOST_RESTARTED, CONTAINER_LOST].contains(&&*reason.code))
+    }
+
+    /// Returns how often the node has restarted the task's container.
+    #[must_use]
+    pub fn local_restarts(&self) -> u32 {
+        self.container
+            .as_ref()
+            .map_or(0, |container| container.restarts)
+    }
+}
+
+impl Task {
+    /// Returns the restart policy that the task's node applies.
+    #[must_use]
+    pub fn policy(&self) -> RestartPolicy {
+        let created_with = || self.spec.as_ref()?.restart;
+        self.restart_policy
+            .or_else(created_with)
+            .unwrap_or_default()
+    }
+}

@@ -1,0 +1,187 @@
+//! Which mounts the successive tasks of a slot must not write to at once. Pure.
+
+use std::path::Path;
+
+use crate::v1::{Mount, MountConsistency, MountType, Reason, Task, TaskSpec};
+use crate::{docker_paths, mount};
+
+/// Reason code of a task that waits for an earlier writer of its mounts to exit.
+pub const WAITS_FOR_WRITER: &str = "waiting-for-writer";
+
+/// Prefix of `Reason::object` in [`bound_volume`]. The object survives when reasons are joined.
+const BIND: &str = "bind ";
+
+impl MountConsistency {
+    /// Parses the mount option `consistency`. Docker Desktop's values have no effect.
+    ///
+    /// # Errors
+    /// Fails with the valid values.
+    pub fn parse(word: &str) -> Result<Self, String> {
+        match word {
+            "overlap" => Ok(Self::Overlap),
+            "exclusive" => Ok(Self::Exclusive),
+            "" | "default" | "consistent" | "cached" | "delegated" => Ok(Self::Default),
+            _ => Err(format!(
+                "invalid consistency {word:?}: use overlap or exclusive"
+            )),
+        }
+    }
+
+    /// Returns the value of the mount option; empty for the default.
+    #[must_use]
+    pub fn word(self) -> &'static str {
+        match self {
+            Self::Default => "",
+            Self::Overlap => "overlap",
+            Self::Exclusive => "exclusive",
+        }
+    }
+}
+
+impl Mount {
+    /// Whether a task can write data to it that the next task finds.
+    #[must_use]
+    pub fn is_written(&self) -> bool {
+        !self.read_only
+            && match self.r#type() {
+                MountType::Volume => !self.source.is_empty(),
+                MountType::Bind => !docker_paths::is_socket(&self.source),
+                MountType::Tmpfs => false,
+            }
+    }
+
+    /// Whether it is written, and the user has not chosen its consistency.
+    #[must_use]
+    pub fn is_undecided(&self) -> bool {
+        self.is_written() && self.consistency() == MountConsistency::Default
+    }
+
+    /// Whether it holds all or part of a path that the image has `declared` with `VOLUME`.
+    #[must_use]
+    pub fn covers_any(&self, declared: &[String]) -> bool {
+        (declared.iter())
+            .filter_map(|path| mount::target(&format!("/{path}")))
+            .any(|path| are_nested(&path, Path::new(&self.target)))
+    }
+
+    /// Whether both mounts reach the same files on one node. Templates must be expanded.
+    #[must_use]
+    pub fn shares_data_with(&self, other: &Self) -> bool {
+        let paths = self.host_path().zip(other.host_path());
+        self.source == other.source || paths.is_some_and(|(one, other)| are_nested(one, other))
+    }
+
+    fn host_path(&self) -> Option<&Path> {
+        let path = match self.r#type() {
+            MountType::Volume => self.volume_options.get("device")?,
+            _ => &self.source,
+        };
+        Some(Path::new(path)).filter(|path| path.is_absolute())
+    }
+}
+
+fn are_nested(one: &Path, other: &Path) -> bool {
+    one.starts_with(other) || other.starts_with(one)
+}
+
+impl TaskSpec {
+    /// Returns the mounts of the task's container.
+    #[must_use]
+    pub fn mounts(&self) -> &[Mount] {
+        self.container
+            .as_ref()
+            .map_or(&[], |container| &container.mounts)
+    }
+}
+
+impl Task {
+    /// Returns the mounts for which [`Mount::is_written`] is true.
+    pub fn written_mounts(&self) -> impl Iterator<Item = &Mount> {
+        let mounts = self.spec.iter().flat_map(|spec| spec.mounts());
+        mounts.filter(|mount| mount.is_written())
+    }
+
+    /// Returns the target of the bind mount that the task's node has reported with [`bound_volume`].
+    #[must_use]
+    pub fn bound_volume(&self) -> Option<&str> {
+        self.status
+            .as_ref()?
+            .reason
+            .as_ref()?
+            .object
+            .strip_prefix(BIND)
+    }
+}
+
+/// Returns the reason with which a node reports an undecided bind mount over one of the image's
+/// `declared` volumes. Managers do not read images.
+#[must_use]
+pub fn bound_volume(declared: &[String], mounts: &[Mount]) -> Option<Reason> {
+    let mut binds = mounts
+        .iter()
+        .filter(|mount| mount.r#type() == MountType::Bind);
+    let target = &binds
+        .find(|mount| mount.is_undecided() && mount.covers_any(declared))?
+        .target;
+    Some(Reason {
+        code: "bound-volume".to_owned(),
+        object: format!("{BIND}{target}"),
+        message: "a VOLUME of the image is a bind mount".to_owned(),
+        since: None,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn mount(source: &str, target: &str) -> Mount {
+        let kind = if source.starts_with('/') {
+            MountType::Bind
+        } else {
+            MountType::Volume
+        };
+        Mount {
+            r#type: kind.into(),
+            source: source.to_owned(),
+            target: target.to_owned(),
+            ..Mount::default()
+        }
+    }
+
+    #[test]
+    fn mounts_share_data_by_name_or_by_nested_paths() {
+        let mut device = mount("named", "/d");
+        device
+            .volume_options
+            .insert("device".into(), "/srv/db/".into());
+        for (other, shares) in [
+            ("named", true),
+            ("other", false),
+            ("/srv", true),
+            ("/srv/db/x", true),
+            ("/srv/db2", false),
+        ] {
+            assert_eq!(
+                device.shares_data_with(&mount(other, "/e")),
+                shares,
+                "{other}"
+            );
+        }
+    }
+
+    #[test]
+    fn only_a_bind_at_above_or_below_an_image_volume_is_reported() {
+        let declared = ["/var/db/".to_owned()];
+        for (source, target, is_reported) in [
+            ("/srv", "/var/db", true),
+            ("/srv", "/var", true),
+            ("/srv", "/var/db/16", true),
+            ("/srv", "/var/db2", false),
+            ("named", "/var/db", false),
+        ] {
+            let reason = bound_volume(&declared, &[mount(source, target)]);
+            assert_eq!(reason.is_some(), is_reported, "{source}:{target}");
+        }
+    }
+}

@@ -1,0 +1,115 @@
+//! A slot's tasks write to its data one after the other.
+
+use anyhow::{Result, ensure};
+use swarm_tests::cluster::Cluster;
+
+use crate::support::Commands as _;
+
+/// A program that takes 3 s to stop, in an image with `VOLUME /data`. It logs its start and its end.
+const WRITER: &str = r#"--constraint node.hostname==h2 --update-monitor 1ms redis sh -c '
+    trap "sleep 3; echo -n \> >>$DIR/log; exit" TERM; echo -n \< >>$DIR/log; sleep 9999 & wait'"#;
+
+/// Creates a writer, and returns what the command prints.
+fn create(cluster: &Cluster, name: &str, mount: &str, dir: &str) -> Result<String> {
+    let flags =
+        format!("--name {name} -e DIR={dir} --mount {mount},dst={dir} --update-order start-first");
+    cluster.script(
+        "h1",
+        &format!("swarm service create -d {flags} {WRITER} 2>&1"),
+    )
+}
+
+/// Waits until the writer's log has the length of `expected`, and compares them.
+fn expect_log(cluster: &Cluster, name: &str, expected: &str) -> Result<()> {
+    let read = format!("log=$(swarm exec {name} sh -c 'cat $DIR/log')");
+    let log = cluster.wait_script(
+        "h2",
+        &format!("{read}; [ ${{#log}} -ge {} ]; echo $log", expected.len()),
+    )?;
+    ensure!(log == expected, "{name}: {log} instead of {expected}");
+    Ok(())
+}
+
+#[test]
+fn a_task_waits_for_a_predecessor_that_the_managers_have_given_up() -> Result<()> {
+    let mut cluster = Cluster::up(2, 1)?;
+    let writers = [
+        ("named", "src=data-{{.Task.Slot}}"),
+        ("bound", "type=bind,bind-create-src,src=/run/data"),
+    ];
+    let expect = |cluster: &Cluster, log| {
+        writers
+            .iter()
+            .try_for_each(|(name, _)| expect_log(cluster, name, log))
+    };
+    for log in ["<", "<><"] {
+        cluster.try_cli("h1", "service rm named bound")?;
+        for (name, mount) in writers {
+            create(&cluster, name, mount, "/d")?;
+        }
+        expect(&cluster, log)?;
+    }
+    cluster.kill("h2")?;
+    cluster.wait_ready_nodes("h1", 1)?;
+    cluster.cli("h1", "node update --availability drain h2")?;
+    cluster.wait_script(
+        "h1",
+        "[ $(swarm service ps named bound | grep -c Shutdown) = 2 ]",
+    )?;
+    cluster.cli("h1", "node update --availability active h2")?;
+    cluster.start("h2")?;
+    expect(&cluster, "<><><")
+}
+
+#[test]
+fn start_first_overlaps_only_where_that_is_safe_or_allowed() -> Result<()> {
+    let cluster = Cluster::up(2, 1)?;
+    let cases = [
+        ("named", "src=named", "/d", "<><"),
+        (
+            "database",
+            "type=bind,bind-create-src,src=/run/a",
+            "/data",
+            "<><",
+        ),
+        (
+            "uploads",
+            "type=bind,bind-create-src,src=/run/b",
+            "/d",
+            "<<>",
+        ),
+        ("allowed", "src=allowed,consistency=overlap", "/data", "<<>"),
+    ];
+    for (name, mount, dir, log) in cases {
+        let output = create(&cluster, name, mount, dir)?;
+        ensure!(
+            output.contains("consistency=overlap") == (log == "<><"),
+            "{name}: {output}"
+        );
+    }
+    for (name, .., log) in cases {
+        expect_log(&cluster, name, "<")?;
+        cluster.wait_running("h1", name, 1)?;
+        // The option must survive a client that does not know it.
+        let output = cluster.script(
+            "h1",
+            &format!("docker service update -d --force {name} 2>&1"),
+        )?;
+        ensure!(
+            output.contains("consistency=overlap") == (log == "<><"),
+            "{name}: {output}"
+        );
+    }
+    for (name, .., log) in cases {
+        expect_log(&cluster, name, log)?;
+    }
+    let output = cluster.script(
+        "h1",
+        "swarm service scale -d database=2 uploads=2 allowed=2 2>&1",
+    )?;
+    ensure!(
+        output.matches("replicas may share").count() == 1 && output.contains("share /run/a"),
+        "{output}"
+    );
+    cluster.wait_running("h1", "database", 2).map(drop)
+}
