@@ -55,8 +55,8 @@ pub(crate) struct Claim {
     contested: AtomicBool,
     /// The settings, resolved against the host's addresses.
     settings: Settings,
-    /// Whether the host lacks an address that the operator gave the node.
-    pub lacks_addr: bool,
+    /// The advertised address, if it is one of the host's own.
+    advertised: Option<IpAddr>,
     has_network: bool,
     data_dir: PathBuf,
     record: Mutex<Record>,
@@ -76,18 +76,20 @@ impl Claim {
         let has = |addr: IpAddr| addr.is_loopback() || local.iter().any(|it| it.addr == addr);
         let last_addr = *record.accepted_addr.get_or_insert(stored.data_path_addr);
         let location = stored.locate(local);
+        let advertised = location.settings.advertise_addr.ip();
+        let is_in_place = has(last_addr) && record.accepted_advertised.is_none_or(has);
         let claim = Self {
             identity,
             machine: NodeMachine {
                 earlier_boots: record.begin_boot(&boot_id),
-                relocated: record.accepted_boot != boot_id && !has(last_addr),
+                relocated: record.accepted_boot != boot_id && !is_in_place,
                 boot_id,
                 ..NodeMachine::default()
             },
             isolated: Arc::default(),
             contested: AtomicBool::default(),
             settings: location.settings,
-            lacks_addr: location.address_error.is_some(),
+            advertised: has(advertised).then_some(advertised),
             has_network: local.iter().any(|it| !is_container_bridge(&it.interface)),
             data_dir,
             record: Mutex::new(known),
@@ -158,6 +160,7 @@ impl Claim {
             self.update(|record| {
                 record.accepted_boot.clone_from(&self.machine.boot_id);
                 record.accepted_addr = Some(self.settings.data_path_addr);
+                record.accepted_advertised = self.advertised;
             });
         }
     }
@@ -190,9 +193,10 @@ impl Claim {
         match verdict {
             Verdict::HeldBy(holder) => self.update(|record| record.copy_of = Some(holder)),
             Verdict::Free => {}
-            _ => self
-                .isolated
-                .store(is_moved_manager && self.has_peers(), Ordering::Relaxed),
+            _ => self.isolated.store(
+                !is_routine && self.is_manager() && self.has_peers(),
+                Ordering::Relaxed,
+            ),
         }
     }
 

@@ -31,6 +31,8 @@ pub(crate) enum Reason {
     LaterEpoch,
     /// The operator is replacing the log with one from `kept-logs`.
     Replaced,
+    /// The node has run on two machines, whose logs may differ.
+    Copied,
     /// A membership file is missing or the log is unreadable, so the log may still be needed.
     Unexplained,
 }
@@ -39,7 +41,7 @@ impl Reason {
     fn keeps_log(self) -> bool {
         match self {
             Self::Left | Self::FailedStart | Self::AbandonedRecovery | Self::Demoted => false,
-            Self::LaterEpoch | Self::Replaced | Self::Unexplained => true,
+            Self::LaterEpoch | Self::Replaced | Self::Copied | Self::Unexplained => true,
         }
     }
 }

@@ -35,6 +35,8 @@ use crate::v1::{
 /// - 11: pull policies; images that a user with limits chose; tmpfs options; revisions that did not
 ///   converge.
 /// - 12: routes and their certificates; images in the cluster, and layers from other nodes.
+/// - 13: one writer per slot; stranded tasks; restarts without a manager; announced restarts and
+///   shutdowns; copies of nodes.
 pub const LEVEL: u32 = 13;
 
 /// First feature level that supports routes and their certificates.

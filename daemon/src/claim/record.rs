@@ -23,6 +23,8 @@ pub(super) struct Record {
     pub accepted_boot: String,
     /// The data path address of that boot.
     pub accepted_addr: Option<IpAddr>,
+    /// The advertised address of that boot, if it was one of the host's own.
+    pub accepted_advertised: Option<IpAddr>,
     /// The address (host:port) that this manager had before the current boot found it gone.
     pub former_addr: Option<String>,
     /// The address of the machine that this one was found to be a copy of.

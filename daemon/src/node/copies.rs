@@ -101,6 +101,19 @@ impl Node {
             .with_addresses(&stored.ok_or_else(not_in_swarm)?, at)
             .await?;
         settings.save(&self.env.data_dir).map_err(failed)?;
+        // The log may lack votes and entries that the original acknowledged, so its Raft ID must
+        // not vote again. Without a log, the manager joins under a new one.
+        if claim.has_peers() && self.raft_dir.has_log() {
+            if matches!(claim.ask(false).await, Verdict::HeldBy(_))
+                && let Some(error) = self.copy_error()
+            {
+                return Err(Status::failed_precondition(error));
+            }
+            self.raft_dir
+                .retire(crate::raft_dir::Reason::Copied)
+                .await
+                .map_err(failed)?;
+        }
         claim.renew().map_err(failed)?;
         claim.contest();
         self.restart(guard).await?;
@@ -158,6 +171,8 @@ impl Node {
             };
             if !claim.has_peers() {
                 claim.isolated.store(false, Ordering::Relaxed);
+            } else if is_refused && claim.is_manager() {
+                claim.isolated.store(true, Ordering::Relaxed);
             }
             if is_connected {
                 let member = self.member.read().await;
@@ -167,9 +182,7 @@ impl Node {
             }
             if is_refused || claim.isolated.load(Ordering::Relaxed) || claim.may_have_twin() {
                 match claim.ask(false).await {
-                    Verdict::HeldBy(twin)
-                        if claim.may_have_twin() && claim.has_run() && !claim.lacks_addr =>
-                    {
+                    Verdict::HeldBy(twin) if claim.may_have_twin() && claim.has_run() => {
                         self.report_twin(claim, twin).await
                     }
                     Verdict::HeldBy(_) => return claim.contest(),

@@ -51,12 +51,27 @@ impl Node {
         self.depart(&mut slot).await
     }
 
+    /// Whether both this machine and another have been the node, so that their logs may differ.
+    fn has_run_twice(&self, member: Option<&Membership>) -> bool {
+        let Some(member) = member else {
+            let claim = self.claim.borrow().clone();
+            return claim.is_some_and(|it| it.copy_of().is_some() && it.has_run());
+        };
+        let own = member.identity.node_id();
+        let copies = member.with_manager(|running| running.manager().machines().copies());
+        (copies.iter().flatten()).any(|copy| copy.has_run && copy.node_id == *own)
+    }
+
     /// Ends the membership in `slot`, whatever the node's role.
     pub(super) async fn depart(
         &self,
         slot: &mut Option<Membership>,
     ) -> Result<LeaveClusterResponse, Status> {
         self.check_data_dir(slot.as_ref())?;
+        let reason = match self.has_run_twice(slot.as_ref()) {
+            true => Reason::Copied,
+            false => Reason::Left,
+        };
         // Record the departure on disk first, so that no later failure can restore the membership.
         Settings::leave(&self.env.data_dir).map_err(failed)?;
         if let Some(mut member) = slot.take() {
@@ -70,7 +85,7 @@ impl Node {
             Err(_) => None,
         };
         let forgotten = self
-            .forget(Reason::Left)
+            .forget(reason)
             .await
             .err()
             .map(|error| format!("{error:#}"));

@@ -33,7 +33,7 @@ pub struct RaftConfig {
     pub addr: String,
     /// The boot ID of this machine, as in its node's description; empty = unknown.
     pub boot_id: String,
-    /// While this is true, the member sends no request to other members, because its directory may
+    /// While this is true, the member neither sends nor serves requests, because its directory may
     /// be a copy of a running member's.
     pub isolated: Arc<AtomicBool>,
     /// This node's identity, which must have a manager certificate.

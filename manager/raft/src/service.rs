@@ -48,6 +48,7 @@ impl RaftService {
             Some(peer)
                 if peer.role == NodeRole::Manager && peer.cluster_id == self.group.cluster_id =>
             {
+                self.group.pool.check_not_isolated()?;
                 Ok(peer.clone())
             }
             Some(peer) => Err(Status::permission_denied(format!(

@@ -149,12 +149,18 @@ impl Pool {
         self.addresses.lock().get(&raft_id).cloned()
     }
 
-    pub(crate) fn client(&self, addr: &str, lane: Lane) -> Result<RaftClient<Channel>, Status> {
+    /// Fails while this member may be a copy of another.
+    pub(crate) fn check_not_isolated(&self) -> Result<(), Status> {
         if self.isolated.load(Ordering::Relaxed) {
             return Err(Status::unavailable(
-                "this manager has a new address, and no other manager has confirmed that it is not a copy",
+                "no other manager has confirmed that this manager is not a copy",
             ));
         }
+        Ok(())
+    }
+
+    pub(crate) fn client(&self, addr: &str, lane: Lane) -> Result<RaftClient<Channel>, Status> {
+        self.check_not_isolated()?;
         let mut channels = self.channels.lock();
         let key = (addr.to_owned(), lane);
         let channel = match channels.get(&key) {

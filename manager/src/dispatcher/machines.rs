@@ -2,7 +2,7 @@
 //!
 //! The machine that responds as the node keeps it. [`rules`] decides when a caller may be another
 //! machine; the manager then probes the node's session, on whichever manager it is. Copies report
-//! themselves repeatedly, so nothing here needs to outlive this manager.
+//! themselves repeatedly, so only the fact that two machines have run is stored.
 
 pub(super) mod rules;
 
@@ -15,13 +15,14 @@ use parking_lot::Mutex;
 use swarm_identity::Caller;
 use swarm_proto::NodeId;
 use swarm_proto::v1::machines_server::{self, MachinesServer};
-use swarm_proto::v1::{ClaimRequest, ClaimResponse, Node, NodeCopy, ReportCopyResponse};
-use swarm_store::Store;
+use swarm_proto::v1::{ClaimRequest, ClaimResponse, Node, NodeCopy, Object, ReportCopyResponse, StoreAction, Transaction, object, store_action};
+use swarm_store::Consensus;
 use tokio::time::{Instant, timeout};
 use tonic::{Request, Response, Status};
 
 use self::rules::{Claimant, Suspicion};
 use super::relay::Relay;
+use crate::clock::{Clock, timestamp};
 use crate::orchestrator::view::is_lost;
 
 /// Timeout of a probe if the node has probably just changed its address. Its tasks are running, so
@@ -29,6 +30,8 @@ use crate::orchestrator::view::is_lost;
 const BRIEF_PROBE: Duration = Duration::from_millis(500);
 /// Timeout of any other probe; shorter than an agent's timeout for registering.
 const PROBE: Duration = Duration::from_secs(2);
+/// How long a response waits for a divergence to be stored.
+const WRITE_MAX: Duration = Duration::from_millis(500);
 /// How long another machine waits for a node that neither responds nor is marked down, as without a
 /// quorum.
 const SILENCE_MAX: Duration = Duration::from_secs(10);
@@ -42,7 +45,8 @@ const MESSAGE_MAX: usize = 4 << 10;
 /// The `Machines` gRPC service. Clones share their state.
 #[derive(Clone)]
 pub struct Machines {
-    store: Arc<Store>,
+    consensus: Arc<dyn Consensus>,
+clock: Clock,
     /// This manager's node.
     node_id: NodeId,
     boot_id: Arc<OnceLock<String>>,
@@ -67,9 +71,9 @@ enum Verdict {
 }
 
 impl Machines {
-    pub(super) fn new(store: Arc<Store>, node_id: NodeId, relay: Relay) -> Self {
+    pub(super) fn new(consensus: Arc<dyn Consensus>, clock: Clock, node_id: NodeId, relay: Relay) -> Self {
         Self {
-            store,
+consensus, clock,
             node_id,
             boot_id: Arc::default(),
             relay,
@@ -175,6 +179,7 @@ impl Machines {
         let limit = if is_likely { PROBE } else { BRIEF_PROBE };
         let node_id = NodeId::from(&node.id);
         if let Ok(Ok(_tunnel)) = timeout(limit, self.relay.connect(&node_id)).await {
+            self.store_divergence(node, claimant).await;
             return Verdict::Held;
         }
         let is_free = self.with_contact(&node.id, &claimant.addr, |contact| {
@@ -192,9 +197,27 @@ impl Machines {
         }
     }
 
+    /// Stores that a refused machine has been the node too. The node's version guards against
+    /// concurrent changes; a failed write is repeated at the machine's next claim.
+    async fn store_divergence(&self, node: &Node, claimant: &Claimant<'_>) {
+        let Some(marked) = claimant.mark_diverged(node) else {
+            return;
+        };
+        let action = Some(store_action::Action::Update(Object {
+            object: Some(object::Object::Node(marked)),
+        }));
+        let transaction = Transaction {
+            actions: vec![StoreAction { action }],
+            proposed_at: Some(timestamp((self.clock)())),
+            proposer: self.node_id.to_string(),
+            ..Transaction::default()
+        };
+        let _ = timeout(WRITE_MAX, self.consensus.propose(transaction)).await;
+    }
+
     /// Returns the caller's node and IP address.
     fn caller<T>(&self, request: &Request<T>) -> Result<(Arc<Node>, String), Status> {
-        let (caller, state) = (Caller::of(request), self.store.state());
+        let (caller, state) = (Caller::of(request), self.consensus.store().state());
         let node = caller.peer().and_then(|peer| state.node(&peer.node_id));
         let node =
             node.ok_or_else(|| Status::not_found("this manager does not know the caller's node"))?;
@@ -231,7 +254,7 @@ impl machines_server::Machines for Machines {
                 Verdict::Free | Verdict::Undecided => String::new(),
             },
             undecided: verdict == Verdict::Undecided,
-            epoch: self.store.state().epoch(),
+            epoch: self.consensus.store().state().epoch(),
         }))
     }
 

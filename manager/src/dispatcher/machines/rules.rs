@@ -68,18 +68,31 @@ impl<'a> Claimant<'a> {
         match self.machine.zip(node.machine()) {
             // A copy of a machine's memory has its boot ID too.
             Some((own, last)) if own.boot_id == last.boot_id => {
-                match self.has_other_data_path(node) {
+                match self.is_elsewhere(node) {
                     true => Suspicion::Slight,
                     false => Suspicion::None,
                 }
             }
-            Some(_) if relocated || self.diverges_from(node).is_some() => Suspicion::Strong,
+            Some(_) if relocated || self.is_elsewhere(node) => Suspicion::Strong,
             // Behind a NAT, two machines can appear with the same addresses.
             Some(_) => Suspicion::Slight,
             None if !self.is_elsewhere(node) => Suspicion::None,
             None if relocated => Suspicion::Strong,
             None => Suspicion::Slight,
         }
+    }
+
+    /// Returns `node` with this refused machine recorded, if it has run and is not recorded yet.
+    pub(super) fn mark_diverged(&self, node: &Node) -> Option<Node> {
+        let own = self.machine.filter(|own| !own.relocated)?;
+        let mut marked = node.clone();
+        let record = marked.description.as_mut()?.machine.as_mut()?;
+        if own.boot_id == record.diverged_boot || own.earlier_boots.contains(&record.diverged_boot) {
+            return None;
+        }
+        record.diverged_boot.clone_from(&own.boot_id);
+        record.diverged_addr.clone_from(&self.addr);
+        Some(marked)
     }
 
     /// Returns what to store about this machine once it runs `node`.
@@ -212,6 +225,27 @@ mod tests {
             let record = claimant.to_record(&node).unwrap_or_default();
             assert_eq!(record.diverged_addr, diverged, "{case}");
         }
+    }
+
+    #[test]
+    fn another_source_address_is_suspect_despite_the_same_data_path() {
+        for (boots, suspicion) in [("a", Suspicion::Slight), ("ab", Suspicion::Strong)] {
+            let own = machine(boots, false);
+            let claimant = Claimant { data_path_addr: HERE, ..at(THERE, own.as_ref()) };
+            assert_eq!(claimant.suspicion(&node("a")), suspicion, "{boots}");
+        }
+    }
+
+    #[test]
+    fn a_refused_machine_is_recorded_once_and_only_if_it_has_run() {
+        let mark = |boots: &str, relocated: bool, known: &Node| {
+            let own = machine(boots, relocated);
+            at(THERE, own.as_ref()).mark_diverged(known)
+        };
+        assert!(mark("ab", true, &node("a")).is_none());
+        let marked = mark("a", false, &node("b")).unwrap();
+        assert_eq!(marked.machine().unwrap().diverged_addr, THERE);
+        assert!(mark("ac", false, &marked).is_none());
     }
 
     #[test]
