@@ -2,13 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use swarm_proto::defaults::{BACKUP_AFTER_LABEL, BACKUP_BEFORE_LABEL};
+use swarm_proto::defaults::{BACKUP_AFTER_LABEL, BACKUP_BEFORE_LABEL, BACKUP_PAUSE_LABEL};
 use swarm_proto::level;
 use swarm_proto::v1::{BackupConsistency, ClusterVolume, Node, NodeState, Service, VolumeScope};
 
 /// With the value "false" on a volume or a service, excludes the volume unless it is named.
 const INCLUDE_LABEL: &str = "swarm.backup";
-const PAUSE_LABEL: &str = "swarm.backup.pause";
 
 type Labels = BTreeMap<String, String>;
 
@@ -22,7 +21,7 @@ pub fn consistency(labels: &Labels) -> Option<BackupConsistency> {
     let asked = BackupConsistency {
         before: labels.get(BACKUP_BEFORE_LABEL).cloned().unwrap_or_default(),
         after: labels.get(BACKUP_AFTER_LABEL).cloned().unwrap_or_default(),
-        no_pause: is_false(labels, PAUSE_LABEL),
+        no_pause: is_false(labels, BACKUP_PAUSE_LABEL),
     };
     (asked != BackupConsistency::default()).then_some(asked)
 }

@@ -98,6 +98,8 @@ pub const STACK_LABEL: &str = "com.docker.stack.namespace";
 pub const BACKUP_BEFORE_LABEL: &str = "swarm.backup.before";
 /// The label with the command that runs afterwards.
 pub const BACKUP_AFTER_LABEL: &str = "swarm.backup.after";
+/// With the value "false", a backup does not pause the containers that have this label.
+pub const BACKUP_PAUSE_LABEL: &str = "swarm.backup.pause";
 /// The share of a disk's bytes or inodes, in percent, from which the disk is reported as nearly full.
 pub const DISK_WARNING_PERCENT: u64 = 80;
 

@@ -20,6 +20,7 @@ use swarm_identity::principal::Permission;
 use swarm_proto::defaults::STACK_LABEL;
 use swarm_proto::metadata::{with_field, with_object};
 use swarm_proto::routes::is_route_port;
+use swarm_proto::task_state::is_terminal;
 use swarm_proto::v1::object::Object as Kind;
 use swarm_proto::v1::store_action::Action;
 use swarm_proto::v1::{
@@ -28,7 +29,9 @@ use swarm_proto::v1::{
 use swarm_store::{State, uses};
 use tonic::Status;
 
-use self::effects::{Effects, admin_network, changes_code, rollback_target};
+use self::effects::{
+    Effects, admin_network, changes_backup_commands, changes_code, rollback_target,
+};
 use self::names::Names;
 use self::volumes::Volumes;
 use super::watch::MessageStream;
@@ -330,6 +333,38 @@ impl Deployer<'_> {
         })
     }
 
+    /// Checks the privileges and files of each task whose backup commands `spec` changes. A service's
+    /// current labels also apply to the tasks that still have an earlier spec.
+    fn may_command_tasks(&self, service_id: &str, spec: &ServiceSpec) -> Result<(), Denial> {
+        let Some(before) = self
+            .state
+            .service(service_id)
+            .and_then(|old| old.spec.as_ref())
+        else {
+            return Ok(());
+        };
+        let mut affected = self.state.tasks_of_service(service_id).filter(|task| {
+            !is_terminal(task.state())
+                && changes_backup_commands(before, spec, task.spec.as_deref())
+        });
+        let checked = affected.try_for_each(|task| -> Result<(), Denial> {
+            let of_task = ServiceSpec {
+                task: task.spec.clone(),
+                ..ServiceSpec::default()
+            };
+            let has = Effects::of(self.state, service_id, Some(&of_task));
+            for (kind, id) in &has.files {
+                self.may_touch(*kind, id)?;
+            }
+            check_unprivileged(&has)
+        });
+        checked.map_err(|Denial { why, .. }| {
+            Denial::new(format!(
+                "{why} (in an earlier task: change the backup labels after it has ended)"
+            ))
+        })
+    }
+
     /// Checks the routes that `spec` adds to the service `old`: every service on their host names,
     /// and their secrets, must be in the user's access scope.
     fn may_route(&self, old: Option<&Service>, spec: &ServiceSpec) -> Result<(), Denial> {
@@ -408,6 +443,7 @@ impl Deployer<'_> {
             let checked = self.may_touch(*kind, id);
             checked.map_err(|denial| denial.in_field(field))?;
         }
+        self.may_command_tasks(service_id, spec)?;
         let mut volumes = gets.volumes.iter();
         volumes.try_for_each(|volume| {
             let checked = self

@@ -333,6 +333,23 @@ fn backup_commands_need_the_rights_for_a_change_of_the_command() -> Result<()> {
         dan.fails(command, REASON)?;
     }
     dan.run("swarm service update -d --label-add note=1 a_db")?;
+    dan.run("swarm service update -d --label-add swarm.backup.pause=false a_db")?;
+    root.run("swarm service update -d --container-label-add swarm.backup.before=true a_db")?;
+    dan.fails(
+        "swarm service update -d --label-rm swarm.backup.pause a_db",
+        REASON,
+    )?;
+
+    // The command would run in the task that still has the secret.
+    let image = swarm_tests::cluster::busybox();
+    root.run(&format!(
+        "swarm service create --name a_old --label {STACK}=a --secret adminonly {image} sleep 1000"
+    ))?;
+    dan.fails(
+        "swarm service update -d --secret-rm adminonly --label-add swarm.backup.before=true a_old",
+        "in an earlier task",
+    )?;
+
     root.run("swarm service update -d --secret-rm adminonly a_db")?;
     dan.run("swarm service update -d --label-add swarm.backup.before=true a_db")?;
     Ok(())

@@ -1,11 +1,11 @@
 //! Computes the effective privileges, networks, files and volumes of a service spec. Pure.
 
-use swarm_proto::defaults::{BACKUP_AFTER_LABEL, BACKUP_BEFORE_LABEL};
+use swarm_proto::defaults::{BACKUP_AFTER_LABEL, BACKUP_BEFORE_LABEL, BACKUP_PAUSE_LABEL};
 use swarm_proto::network::Driver;
 use swarm_proto::template::{self, Placeholders};
 use swarm_proto::v1::{
     ContainerSpec, FailureAction, LogDriver, Mount, Network, NetworkSpec, NodeDescription,
-    ObjectKind, Platform, Service, ServiceSpec, Task,
+    ObjectKind, Platform, Service, ServiceSpec, Task, TaskSpec,
 };
 use swarm_proto::{privileges, volumes};
 use swarm_store::{State, files_of};
@@ -69,11 +69,27 @@ impl<'a> Effects<'a> {
 /// Whether a change may alter what runs in a service's containers. Apart from the task spec, which
 /// includes the containers' labels, the service's own labels can hold commands.
 pub(super) fn changes_code(old: &ServiceSpec, new: &ServiceSpec) -> bool {
-    fn commands(spec: &ServiceSpec) -> [Option<&String>; 2] {
-        [BACKUP_BEFORE_LABEL, BACKUP_AFTER_LABEL]
-            .map(|key| spec.annotations.as_ref()?.labels.get(key))
+    old.task != new.task || changes_backup_commands(old, new, new.task.as_deref())
+}
+
+/// Whether a change of a service's labels may alter what a backup runs in a task with spec `task`.
+pub(super) fn changes_backup_commands(
+    old: &ServiceSpec,
+    new: &ServiceSpec,
+    task: Option<&TaskSpec>,
+) -> bool {
+    fn label<'a>(spec: &'a ServiceSpec, key: &str) -> Option<&'a String> {
+        spec.annotations.as_ref()?.labels.get(key)
     }
-    old.task != new.task || commands(old) != commands(new)
+    let differs = |key: &str| label(old, key) != label(new, key);
+    let container = task.and_then(|task| task.container.as_ref());
+    [BACKUP_BEFORE_LABEL, BACKUP_AFTER_LABEL]
+        .into_iter()
+        .any(|key| {
+            // The service's pause label overrides the commands in the container's labels.
+            let has_own = container.is_some_and(|it| it.labels.contains_key(key));
+            differs(key) || (has_own && differs(BACKUP_PAUSE_LABEL))
+        })
 }
 
 /// Returns the field that requests a privilege which [`privileges::host_privilege`] returns.
