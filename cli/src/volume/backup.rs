@@ -150,7 +150,7 @@ impl Directory {
         let encryption = Encryption::passphrase(passphrase);
         let turns = Turns::default();
         let one = async |volume: &ClusterVolume| {
-            let turn = turns.wait().await;
+            let turn = turns.wait(volume).await;
             let (name, host) = (volume.name(), &volume.hostname);
             let series = Series::open(dir, volume);
             let series = series.map_err(|error| cannot_read(volume, &error.to_string()))?;

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::pin::pin;
 use std::time::Duration;
 
+use futures::FutureExt as _;
 use futures::future::join_all;
 use swarm_proto::v1::BackupVolumeRequest;
 use swarm_runtime::health::run_command;
@@ -36,21 +37,31 @@ pub(super) async fn while_quiet(
     read: impl Future<Output = Result<(), Status>>,
 ) -> Result<(), Status> {
     let (runtime, mut aborted) = (&*local.runtime, pin!(aborted));
-    let mut hold = tokio::select! {
-        hold = runtime.hold(dir) => hold.map_err(internal)?,
-        status = &mut aborted => return Err(status),
+    let (mut hold, running, to_pause, steps, _commanded) = loop {
+        let hold = tokio::select! {
+            hold = runtime.hold(dir) => hold.map_err(internal)?,
+            status = &mut aborted => return Err(status),
+        };
+        let running = runtime.running_on(dir).await.map_err(internal)?;
+        let views = local.containers.list();
+        let (to_pause, mut steps): (Vec<_>, Vec<_>) = running
+            .keys()
+            .map(|owner| Step::new(request, owner, views.iter().find(|v| v.owner == *owner)))
+            .partition(|step| step.pause);
+        steps.retain(Step::has_commands);
+        let commanded: BTreeSet<Owner> = steps.iter().map(Step::owner).collect();
+        if let Some(claim) = runtime.claim(commanded.clone()).now_or_never() {
+            break (hold, running, to_pause, steps, claim);
+        }
+        // Containers may start while another backup's command runs. The claim is not kept, because
+        // the next holder of `dir` may need it.
+        drop(hold);
+        tokio::select! {
+            claim = runtime.claim(commanded) => drop(claim),
+            status = &mut aborted => return Err(status),
+        }
     };
-    let running = runtime.running_on(dir).await.map_err(internal)?;
-    let views = local.containers.list();
-    let plan = |owner| Step::new(request, owner, views.iter().find(|v| v.owner == *owner));
-    let (to_pause, mut steps): (Vec<_>, Vec<_>) =
-        running.keys().map(plan).partition(|step| step.pause);
-    steps.retain(Step::has_commands);
     let frozen: BTreeSet<Owner> = to_pause.iter().map(Step::owner).collect();
-    let _commanded = tokio::select! {
-        claim = runtime.claim(steps.iter().map(Step::owner).collect()) => claim,
-        status = &mut aborted => return Err(status),
-    };
     let record = store(&local.run_dir, &steps).await?;
 
     let (mut begun, deadline) = (0, Instant::now() + limit);

@@ -179,7 +179,7 @@ impl Scheduler {
         volume: &ClusterVolume,
     ) -> Result<Duration> {
         let every = span(schedule.every.as_ref(), BACKUP_RETRY);
-        let turn = self.turns.wait().await;
+        let turn = self.turns.wait(volume).await;
         let (root, record) = (schedule.dir.clone(), volume.clone());
         let listed = spawn_blocking(move || {
             let series = Series::open(Path::new(&root), &record)?;
