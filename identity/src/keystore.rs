@@ -273,7 +273,7 @@ impl KeyStore {
         for directory in above.filter(|above| !above.as_os_str().is_empty()) {
             sync_directory(directory).map_err(failed)?;
         }
-        replace(&path, &text).map_err(failed)
+        swarm_space::spare::retry(|| replace(&path, &text)).map_err(failed)
     }
 
     /// Deletes the key file and drops the unlock key, after the node has left its cluster.

@@ -201,6 +201,7 @@ impl Journal {
         }
         let (files, count) = (Arc::clone(&self.files), page.entries.len());
         let writing = async move { files.lock().await.append(&page).await };
+        let writing = swarm_space::spare::without(writing);
         let written = self.threads.blocking().run(writing).await;
         let written = written.map_err(io::Error::other).flatten();
         let mut pending = self.pending.lock();

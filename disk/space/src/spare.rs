@@ -7,11 +7,14 @@
 //!
 //! There is one set per process. Before [`set_aside`], the other functions have no effect. All block.
 
+use std::cell::Cell;
 use std::fs::{self, File};
+use std::future::poll_fn;
 use std::io;
 use std::os::fd::AsFd;
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
+use std::pin::pin;
 use std::sync::OnceLock;
 use std::time::Duration;
 
@@ -34,6 +37,20 @@ const PIECE_BYTES: u64 = 32 << 10;
 const REFILL_INTERVAL: Duration = Duration::from_secs(1);
 
 static SPARE: OnceLock<Spare> = OnceLock::new();
+
+thread_local! {
+    /// Whether this thread is polling the work of [`without`].
+    static IS_DENIED: Cell<bool> = const { Cell::new(false) };
+}
+
+/// Restores the earlier value of [`IS_DENIED`], also after a panic.
+struct Denied(bool);
+
+impl Drop for Denied {
+    fn drop(&mut self) {
+        IS_DENIED.set(self.0);
+    }
+}
 
 struct Spare {
     data_dir: PathBuf,
@@ -69,9 +86,20 @@ pub fn set_aside(data_dir: &Path) -> io::Result<()> {
 /// Returns the last error of `write`.
 pub fn retry<T>(mut write: impl FnMut() -> io::Result<T>) -> io::Result<T> {
     match (write(), SPARE.get()) {
-        (Err(error), Some(spare)) if is_full(&error) => spare.spend(write),
+        (Err(error), Some(spare)) if is_full(&error) && !IS_DENIED.get() => spare.spend(write),
         (result, _) => result,
     }
+}
+
+/// Runs `work`, whose data may be dropped, without spare space: its writes fail on a full disk.
+/// This does not extend to tasks or threads that it starts.
+pub async fn without<F: Future>(work: F) -> F::Output {
+    let mut work = pin!(work);
+    poll_fn(|context| {
+        let _denied = Denied(IS_DENIED.replace(true));
+        work.as_mut().poll(context)
+    })
+    .await
 }
 
 /// Allocates the first `bytes` of a file without changing its length, for later writes that cannot
@@ -170,5 +198,36 @@ impl Spare {
         if let (Err(error), false) = (filled, *is_used) {
             tracing::warn!(dir = %self.data_dir.display(), %error, "cannot set space aside; swarmd will stop if this disk fills up");
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::task::{Context, Poll, Waker};
+
+    use super::*;
+
+    fn attempts_on_a_full_disk() -> u32 {
+        let mut attempts = 0;
+        let result: io::Result<()> = retry(|| {
+            attempts += 1;
+            Err(rustix::io::Errno::NOSPC.into())
+        });
+        assert!(result.is_err());
+        attempts
+    }
+
+    #[test]
+    fn a_droppable_write_gets_no_spare_space() {
+        SPARE.get_or_init(|| Spare {
+            data_dir: PathBuf::new(),
+            files: 0,
+            is_used: Mutex::new(true),
+            used: Condvar::new(),
+        });
+        let work = pin!(without(async { attempts_on_a_full_disk() }));
+        let attempts = work.poll(&mut Context::from_waker(Waker::noop()));
+        assert_eq!(attempts, Poll::Ready(1));
+        assert_eq!(attempts_on_a_full_disk(), 2);
     }
 }

@@ -41,6 +41,11 @@ fn manager_exits_on_a_full_disk_and_restarts_once_there_is_space() -> Result<()>
     );
     // The other managers continue. This one fails to start, with the cause, until there is space.
     cluster.cli(other, "network create --driver overlay without")?;
+    // A remainder of the spare space that was too small for the log could suffice for a start.
+    cluster.host_sh(
+        full,
+        "rm -f /var/lib/swarm/spare/*; cat /dev/zero >>/var/lib/swarm/fill || true",
+    )?;
     let error = cluster
         .start(full)
         .err()
