@@ -67,10 +67,14 @@ pub(super) fn move_to_full_disk(world: &mut World, rng: &mut StdRng) -> Result<A
     world.sh(target, PRUNE)?;
     let size = world.sh(source, "du -sB1 /var/lib/swarm/volumes/shop_db | cut -f 1")?;
     leave_free(world, target, size.trim().parse::<u64>()? + 16 * MIB)?;
-    world.swarm_fails(
+    let error = world.swarm_fails(
         format_args!("volume move --from {source} shop_db {target}"),
         "free",
     )?;
+    ensure!(
+        !error.contains("No space left on device"),
+        "the move has filled the disk: {error}"
+    );
     world.sh(target, &format!("rm {BALLAST}"))?;
     Ok(Allowed::default())
 }

@@ -83,7 +83,9 @@ impl World {
         self.wait_sh(CONSOLE, "swarm volume ls --all-nodes | grep shop_db")?;
         self.deploy()?;
         // The image does not sync pg_hba.conf, which it changes at its first start.
-        self.sh(HOSTS[3], "sync -f /var/lib/swarm")?;
+        for host in HOSTS {
+            self.sh(host, "sync -f /var/lib/swarm")?;
+        }
         self.ignore_status();
         self.check(&Allowed::fault())
     }
@@ -106,14 +108,14 @@ impl World {
         )
     }
 
-    /// Like [`Self::swarm`], for a command that must fail and mention `cause`.
-    pub(super) fn swarm_fails(&self, args: impl Display, cause: &str) -> Result<()> {
+    /// Like [`Self::swarm`], for a command that must fail and mention `cause`. Returns its output.
+    pub(super) fn swarm_fails(&self, args: impl Display, cause: &str) -> Result<String> {
         let output = self.swarm(format_args!("{args} 2>&1 || echo exit $?"))?;
         ensure!(
             output.ends_with("exit 1\n") && output.contains(cause),
             "swarm {args} has not failed with {cause:?}: {output}"
         );
-        Ok(())
+        Ok(output)
     }
 
     /// Deploys the current release, and checks that its migration has run when the command returns.
