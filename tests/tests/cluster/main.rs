@@ -44,6 +44,7 @@ mod operations;
 mod outages;
 mod overlay;
 mod ports;
+mod production;
 mod pull_policy;
 mod pushed_images;
 mod registries;
