@@ -11,6 +11,12 @@ struct Node {
     container: Option<ContainerState>,
     sandbox: bool,
     starts: u32,
+    restarts: u32,
+    /// As in [`DesiredState`].
+    writes: bool,
+    restartable: bool,
+    /// Whether the agent's current process has admitted the task as a writer.
+    admitted: bool,
     reported: Vec<i32>,
     forgotten: bool,
 }
@@ -50,9 +56,18 @@ impl Node {
         matches!(self.container, Some(ContainerState::Running { .. }))
     }
 
+    fn desired(&self, desired: i32) -> DesiredState {
+        DesiredState {
+            writes: self.writes,
+            restartable: self.restartable,
+            ..desired_state(desired)
+        }
+    }
+
     fn begin(&mut self, desired: i32) -> Life {
         let id = TaskId::from("a");
-        let desired_state = desired_state(desired);
+        let desired_state = self.desired(desired);
+        self.admitted = false;
         let mut machine = Machine::new(id, desired_state, &self.saved, self.container.clone());
         // Reconciling removes a sandbox that no task claims.
         self.sandbox &= machine.has_sandbox();
@@ -109,12 +124,27 @@ impl Node {
                 warnings: Vec::new(),
                 image_volumes: Vec::new(),
             },
-            Action::Create if fail => Event::PrepareFailed(Prepare::Container, failure()),
+            Action::Create | Action::Recreate if fail => {
+                Event::PrepareFailed(Prepare::Container, failure())
+            }
             Action::Create => {
                 assert!(self.sandbox, "a container without its sandbox");
                 assert!(self.container.is_none(), "made twice");
                 self.container = Some(ContainerState::Created);
                 Event::Created
+            }
+            Action::Recreate => {
+                assert!(self.restartable && self.sandbox);
+                assert!(matches!(self.container, Some(ContainerState::Exited(_))));
+                self.container = Some(ContainerState::Created);
+                (self.restarts, self.admitted) = (self.restarts + 1, false);
+                Event::Created
+            }
+            Action::ConsiderRestart(_) if fail => Event::NoRestart,
+            Action::ConsiderRestart(_) => Event::Restart,
+            Action::AwaitWriters => {
+                self.admitted = true;
+                Event::Admitted
             }
             Action::SaveStart if fail => Event::SaveFailed(failure()),
             Action::SaveStart => {
@@ -124,6 +154,7 @@ impl Node {
             Action::Start => {
                 assert!(self.saved.started, "started before that was on disk");
                 assert_eq!(self.container, Some(ContainerState::Created));
+                assert!(self.admitted || !self.writes, "started beside a writer");
                 self.starts += 1;
                 if fail {
                     self.container = Some(ContainerState::Exited(ENDED));
@@ -177,6 +208,11 @@ impl Node {
         let waits = matches!(action, Action::Watch | Action::CheckHealth { passed: true });
         match self.effect(&action, &life.machine, fail) {
             Some(event) => {
+                if event == Event::Restart {
+                    // These steps end with the container, before the restart delay does.
+                    life.in_flight
+                        .retain(|step| !matches!(step, Action::Watch | Action::CheckHealth { .. }));
+                }
                 let actions = life.machine.on(event);
                 self.take(life, actions);
                 true
@@ -218,13 +254,14 @@ fn any_step() -> impl Strategy<Value = Step> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(2000))]
+    #![proptest_config(ProptestConfig::with_cases(8000))]
 
     #[test]
     fn crashes_anywhere_neither_start_twice_nor_leave_anything(
-        steps in prop::collection::vec(any_step(), 0..60)
+        steps in prop::collection::vec(any_step(), 0..60),
+        (writes, restartable) in any::<(bool, bool)>(),
     ) {
-        let mut node = Node::default();
+        let mut node = Node { writes, restartable, ..Node::default() };
         let mut desired = TaskState::Ready as i32;
         let mut life = node.begin(desired);
         for step in steps {
@@ -246,7 +283,7 @@ proptest! {
                 }
                 Step::Want(state) => {
                     desired = desired.max(state);
-                    let event = Event::Desired(desired_state(desired));
+                    let event = Event::Desired(node.desired(desired));
                     let actions = life.machine.on(event);
                     node.take(&mut life, actions);
                 }
@@ -262,10 +299,10 @@ proptest! {
                     }
                 }
             }
-            prop_assert!(node.starts <= 1, "started twice");
+            prop_assert!(node.starts <= 1 + node.restarts, "started twice");
         }
         // Once unassigned, the task must be removed completely, whatever happened before.
-        let actions = life.machine.on(Event::Desired(DesiredState { removed: true, ..desired_state(desired) }));
+        let actions = life.machine.on(Event::Desired(DesiredState { removed: true, ..node.desired(desired) }));
         node.take(&mut life, actions);
         for _ in 0..100 {
             let ready = (0..life.in_flight.len()).any(|which| node.finish(&mut life, which, false));
@@ -275,7 +312,7 @@ proptest! {
         }
         prop_assert!(node.forgotten, "stuck with {:?} in {:?}", life.in_flight, life.machine);
         prop_assert!(node.container.is_none() && !node.sandbox);
-        prop_assert!(node.starts <= 1);
+        prop_assert!(node.starts <= 1 + node.restarts);
     }
 }
 

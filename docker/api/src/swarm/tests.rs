@@ -60,7 +60,7 @@ prop_compose! {
             },
             no_copy: false, volume_labels: BTreeMap::new(), volume_driver: String::new(), volume_options: BTreeMap::new(),
             tmpfs_options: Vec::new(),
-            consistency: v1::MountConsistency::Overlap.into(),
+            consistency: swarm_proto::v1::MountConsistency::Overlap.into(),
         }
     }
 }
