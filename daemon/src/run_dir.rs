@@ -21,7 +21,8 @@ pub(crate) fn boot_id(dir: &Path) -> String {
         return id.to_owned();
     }
     let id = random_id();
-    if let Err(error) = fs::write(&path, kernel + &id) {
+    let make_private = |()| fs::set_permissions(&path, Permissions::from_mode(0o600));
+    if let Err(error) = fs::write(&path, kernel + &id).and_then(make_private) {
         tracing::warn!(%error, "cannot write {}", path.display());
     }
     id
