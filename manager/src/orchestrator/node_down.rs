@@ -19,6 +19,7 @@ pub(crate) fn excused_until(node: &Node, task: &Task) -> Duration {
     // Any write to the node moves `down_since`, which must not renew an excuse that has expired.
     let is_announced = node.departure() == Departure::Restart
         && !task.stranded
+        && task.state() >= TaskState::Starting
         && availability(node) != NodeAvailability::Drain;
     let announced = down_since(node).filter(|_| is_announced);
     let announced = announced.map(|since| since + RESTART_MAX);

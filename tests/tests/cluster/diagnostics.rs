@@ -157,8 +157,8 @@ fn why_and_the_dashboard_explain_ten_failures() -> Result<()> {
     create("sick", check, &busybox, "sleep 1000")?;
     let text = explained(&cluster, "h1", &["service", "sick"], "health check")?;
     ensure!(text.contains("too slow"), "{text}");
-    // A node that is down.
-    cluster.stop("h3")?;
+    // A node that is down. A stop would announce a restart, and keep the tasks there.
+    cluster.kill("h3")?;
     let text = explained(&cluster, "h1", &["node", "h3"], "h3 is down")?;
     ensure!(text.contains("systemctl start swarmd"), "{text}");
     let page = cluster.host_sh("h1", "swarm status; echo status $?")?;

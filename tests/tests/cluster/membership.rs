@@ -237,7 +237,7 @@ fn init_flags_set_addresses_ports_and_pools() -> Result<()> {
         );
         ensure!(cluster.cli("h1", "info")?.contains("Swarm: inactive"));
     }
-    ensure!(cluster.host_sh("h1", "ls /var/lib/swarm")? == "certificates\nruntime\n");
+    ensure!(cluster.host_sh("h1", "ls /var/lib/swarm")? == "certificates\nruntime\nspare\n");
     cluster.cli(
         "h1",
         "init --advertise-addr 172.30.99.1:2400 --listen-addr 172.30.99.1:2400 \

@@ -96,7 +96,15 @@ fn an_announced_restart_delays_the_replacement() {
     world.service("web", 2, |_| {});
     world.settle();
     announce(&mut world, "n0", Departure::Restart);
+    world.service("new", 2, |_| {});
+    world.managers();
     world.set_node_state("n0", NodeState::Down);
+    world.settle();
+    assert_eq!(
+        world.running("new").len(),
+        2,
+        "a task that has not started does not wait"
+    );
     for (seconds, tasks) in [(29, 2), (1, 3)] {
         world.settle_for(seconds);
         assert_eq!(world.tasks("web").len(), tasks);
