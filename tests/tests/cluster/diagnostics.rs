@@ -161,6 +161,8 @@ fn why_and_the_dashboard_explain_ten_failures() -> Result<()> {
     cluster.kill("h3")?;
     let text = explained(&cluster, "h1", &["node", "h3"], "h3 is down")?;
     ensure!(text.contains("systemctl start swarmd"), "{text}");
+    // If it ran on h3, its replacement has yet to fail.
+    cluster.wait_output("h1", "status", "service crash")?;
     let page = cluster.host_sh("h1", "swarm status; echo status $?")?;
     ensure!(page.ends_with("status 2\n"), "{page}");
     for expected in [
