@@ -74,7 +74,12 @@ impl Dispatcher {
             running.clone(),
             cancel.clone(),
         );
-        let machines = Machines::new(consensus.clone(), clock.clone(), node_id.clone(), relay.clone());
+        let machines = Machines::new(
+            consensus.clone(),
+            clock.clone(),
+            node_id.clone(),
+            relay.clone(),
+        );
         let liveness = Liveness::new(consensus.clone(), node_id.clone(), connect);
         let (hub, hub_loop) =
             hub::hub(consensus.clone(), liveness.leader_contact(), cancel.clone());

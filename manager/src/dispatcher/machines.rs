@@ -15,7 +15,10 @@ use parking_lot::Mutex;
 use swarm_identity::Caller;
 use swarm_proto::NodeId;
 use swarm_proto::v1::machines_server::{self, MachinesServer};
-use swarm_proto::v1::{ClaimRequest, ClaimResponse, Node, NodeCopy, Object, ReportCopyResponse, StoreAction, Transaction, object, store_action};
+use swarm_proto::v1::{
+    ClaimRequest, ClaimResponse, Node, NodeCopy, Object, ReportCopyResponse, StoreAction,
+    Transaction, object, store_action,
+};
 use swarm_store::Consensus;
 use tokio::time::{Instant, timeout};
 use tonic::{Request, Response, Status};
@@ -46,7 +49,7 @@ const MESSAGE_MAX: usize = 4 << 10;
 #[derive(Clone)]
 pub struct Machines {
     consensus: Arc<dyn Consensus>,
-clock: Clock,
+    clock: Clock,
     /// This manager's node.
     node_id: NodeId,
     boot_id: Arc<OnceLock<String>>,
@@ -71,9 +74,15 @@ enum Verdict {
 }
 
 impl Machines {
-    pub(super) fn new(consensus: Arc<dyn Consensus>, clock: Clock, node_id: NodeId, relay: Relay) -> Self {
+    pub(super) fn new(
+        consensus: Arc<dyn Consensus>,
+        clock: Clock,
+        node_id: NodeId,
+        relay: Relay,
+    ) -> Self {
         Self {
-consensus, clock,
+            consensus,
+            clock,
             node_id,
             boot_id: Arc::default(),
             relay,

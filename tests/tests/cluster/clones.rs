@@ -137,7 +137,7 @@ fn a_cloned_manager_takes_no_seat_while_the_original_answers() -> Result<()> {
     cluster.pause("h3")?;
     cluster.cli("h4", "node set-address eth0")?;
     cluster.wait_output("h4", "config ls", "later")?;
-cluster.script("h4", "ls /var/lib/swarm/kept-logs/*/raft/member")?;
+    cluster.script("h4", "ls /var/lib/swarm/kept-logs/*/raft/member")?;
     wait_seats(&cluster, "124")?;
     cluster.resume("h3")?;
     wait_finding(&cluster, "h1", "both have run", ["h3", "h4"])?;
@@ -161,7 +161,7 @@ fn a_sole_manager_starts_on_another_machine_only_while_its_original_is_off() -> 
     for host in ["h1", "h2"] {
         wait_finding(&cluster, host, "both have run", ["h1", "h2"])?;
     }
-cluster.cli("h2", "leave --force")?;
-cluster.script("h2", "ls /var/lib/swarm/kept-logs/*/raft/member")?;
+    cluster.cli("h2", "leave --force")?;
+    cluster.script("h2", "ls /var/lib/swarm/kept-logs/*/raft/member")?;
     Ok(())
 }

@@ -67,12 +67,10 @@ impl<'a> Claimant<'a> {
         let relocated = self.machine.is_some_and(|own| own.relocated);
         match self.machine.zip(node.machine()) {
             // A copy of a machine's memory has its boot ID too.
-            Some((own, last)) if own.boot_id == last.boot_id => {
-                match self.is_elsewhere(node) {
-                    true => Suspicion::Slight,
-                    false => Suspicion::None,
-                }
-            }
+            Some((own, last)) if own.boot_id == last.boot_id => match self.is_elsewhere(node) {
+                true => Suspicion::Slight,
+                false => Suspicion::None,
+            },
             Some(_) if relocated || self.is_elsewhere(node) => Suspicion::Strong,
             // Behind a NAT, two machines can appear with the same addresses.
             Some(_) => Suspicion::Slight,
@@ -87,7 +85,8 @@ impl<'a> Claimant<'a> {
         let own = self.machine.filter(|own| !own.relocated)?;
         let mut marked = node.clone();
         let record = marked.description.as_mut()?.machine.as_mut()?;
-        if own.boot_id == record.diverged_boot || own.earlier_boots.contains(&record.diverged_boot) {
+        if own.boot_id == record.diverged_boot || own.earlier_boots.contains(&record.diverged_boot)
+        {
             return None;
         }
         record.diverged_boot.clone_from(&own.boot_id);
@@ -231,7 +230,10 @@ mod tests {
     fn another_source_address_is_suspect_despite_the_same_data_path() {
         for (boots, suspicion) in [("a", Suspicion::Slight), ("ab", Suspicion::Strong)] {
             let own = machine(boots, false);
-            let claimant = Claimant { data_path_addr: HERE, ..at(THERE, own.as_ref()) };
+            let claimant = Claimant {
+                data_path_addr: HERE,
+                ..at(THERE, own.as_ref())
+            };
             assert_eq!(claimant.suspicion(&node("a")), suspicion, "{boots}");
         }
     }
