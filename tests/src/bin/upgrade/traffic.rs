@@ -12,6 +12,8 @@ const FETCH_IPV6: &str = "curl -gsSf -m 2 -o /dev/null 'http://[::1]:8080/'";
 pub(crate) struct Traffic {
     /// The host of the clients.
     host: &'static str,
+    /// Whether the old build has opened the port on IPv6.
+    was_dual_stack: bool,
     published: ExternalClients,
     encrypted: Fetcher,
 }
@@ -39,6 +41,9 @@ impl Traffic {
         })?;
         Ok(Some(Self {
             host,
+            was_dual_stack: cluster
+                .host_sh(host, &format!("{FETCH_IPV6} --retry 3 --retry-all-errors"))
+                .is_ok(),
             published: ExternalClients::start(cluster, &[port])?,
             encrypted: Fetcher::start(cluster, host, "caller.1", "http://sealed")?,
         }))
@@ -53,7 +58,10 @@ impl Traffic {
 
         cluster.swarm("h1", &["service", "update", "--env-add=NEW=1", "sealed"])?;
         let opened = cluster.host_sh(self.host, FETCH_IPV6).is_ok();
-        ensure!(!opened, "an update has opened an old port on IPv6");
+        ensure!(
+            opened == self.was_dual_stack,
+            "an update has changed an old port; open on IPv6: {opened}"
+        );
         let opt_in = "--label-add=swarm.publish.ipv6=true";
         cluster.swarm("h1", &["service", "update", opt_in, "sealed"])?;
         wait_until(WAIT_TIMEOUT, "the port is open on IPv6", || {
