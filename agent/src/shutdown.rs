@@ -14,7 +14,7 @@ use crate::session::reporter::Reporter;
 use crate::session::request::Request;
 use crate::tasks::spec::stop_grace;
 use crate::tasks::status_cache::StatusCache;
-use crate::timing::{GOODBYE_TIMEOUT, HANDOVER_TIMEOUT, WITHDRAWAL_TIMEOUT};
+use crate::timing::{GOODBYE_TIMEOUT, HANDOVER_TIMEOUT, RECONNECT_TIMEOUT, WITHDRAWAL_TIMEOUT};
 
 /// The parts of an agent that a shutdown needs.
 pub struct Shutdown {
@@ -67,10 +67,40 @@ impl Shutdown {
 
     /// Waits for `work`, but at most for `limit`, and only while the node reaches a leader.
     async fn while_led(&self, limit: std::time::Duration, work: impl Future<Output = ()>) {
-        let mut session = self.session.clone();
         tokio::select! {
             _ = timeout(limit, work) => {}
-            _ = session.wait_for(|state| !state.has_leader()) => {}
+            () = leader_lost(self.session.clone()) => {}
         }
+    }
+}
+
+/// Waits until the node has been without a leader for longer than it takes to reconnect.
+async fn leader_lost(mut session: watch::Receiver<SessionState>) {
+    while session.wait_for(|state| !state.has_leader()).await.is_ok() {
+        let back = timeout(
+            RECONNECT_TIMEOUT,
+            session.wait_for(SessionState::has_leader),
+        );
+        if !matches!(back.await, Ok(Ok(_))) {
+            return;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_reconnection_is_not_the_loss_of_the_leader() {
+        let (state, session) = watch::channel(SessionState::default());
+        let mut lost = std::pin::pin!(leader_lost(session));
+        assert!(timeout(RECONNECT_TIMEOUT / 2, &mut lost).await.is_err());
+        state.send_modify(|state| {
+            (state.manager, state.info) = (Some(String::new()), Some(Default::default()));
+        });
+        assert!(timeout(RECONNECT_TIMEOUT * 2, &mut lost).await.is_err());
+        state.send_modify(|state| state.manager = None);
+        assert!(timeout(RECONNECT_TIMEOUT * 2, lost).await.is_ok());
     }
 }

@@ -19,7 +19,9 @@ pub(crate) const WITHDRAWAL_TIMEOUT: Duration = Duration::from_secs(3);
 pub(crate) const LOCAL_RESTART_MIN: Duration = Duration::from_secs(2);
 /// How long a host that shuts down lets its replicas serve while their replacements start. A longer
 /// time suits applications that start slowly, but delays the reboot if a replacement fails.
-pub(crate) const HANDOVER_TIMEOUT: Duration = Duration::from_secs(30);
+pub(crate) const HANDOVER_TIMEOUT: Duration = Duration::from_secs(90);
+/// Time without a leader after which such a host stops waiting for the replacements.
+pub(crate) const RECONNECT_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Timeout for opening a relay connection. The manager stops waiting after the same time.
 pub(crate) const RELAY_TIMEOUT: Duration = Duration::from_secs(5);
