@@ -50,6 +50,8 @@ const PAUSE: u64 = 700 * MILLI;
 enum Operation {
     Deploy,
     RemoveService,
+    /// Removes a service and creates it again while its tasks stop.
+    Recreate,
     Move,
     Cancel,
     Evacuate,
@@ -73,7 +75,11 @@ impl Client {
     /// doing what the cluster leaves to its user.
     pub async fn use_volumes(mut self) {
         let mut operations = self.rng.stress(&OPERATIONS);
-        operations.extend([(Operation::Deploy, 8), (Operation::Move, 8)]);
+        operations.extend([
+            (Operation::Deploy, 8),
+            (Operation::Move, 8),
+            (Operation::Recreate, 12),
+        ]);
         while !scenario::healing() {
             world::sleep(self.rng.around(PAUSE)).await;
             if let Some(state) = check::newest() {
@@ -98,11 +104,15 @@ impl Client {
                 let template = *self.rng.pick(&SERVICES)?;
                 self.deploy(template, state).await;
             }
-            Operation::RemoveService => {
-                let r#ref = self.rng.pick(&SERVICES)?.0.to_owned();
+            Operation::RemoveService | Operation::Recreate => {
+                let template = *self.rng.pick(&SERVICES)?;
+                let r#ref = template.0.to_owned();
                 let request = RemoveServiceRequest { r#ref };
                 self.write(|mut client| async move { client.remove_service(request).await })
                     .await;
+                if let Operation::Recreate = operation {
+                    self.deploy(template, &*check::newest()?).await;
+                }
             }
             Operation::Move => {
                 let volume = self.some_volume(state)?;
