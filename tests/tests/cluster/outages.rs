@@ -173,7 +173,9 @@ fn a_shutdown_fails_no_request_with_or_without_a_manager() -> Result<()> {
     cluster.wait_output("h1", "status", "shutting down")?;
     cluster.power_off("h2")?;
     cluster.power_on("h2")?;
-    cluster.wait_script("h1", "! swarm status | grep 'node h2'")?;
+    // The hosts share the disk of the machine that runs the test.
+    let findings = "swarm status | grep 'node h2' | grep -v disk-full";
+    cluster.wait_script("h1", &format!("! {findings} >&2"))?;
     cluster.cli("h1", "service scale -d web=3")?;
     ensure!(
         cluster
