@@ -32,6 +32,26 @@ const NETWORK_FILE_SYSTEMS: [&str; 8] = [
     "beegfs",
 ];
 
+/// FUSE drivers whose data is on other hosts. Only a host can mount them, not a volume's options.
+const NETWORK_FUSE_DRIVERS: [&str; 7] = [
+    "ceph-fuse",
+    "glusterfs",
+    "juicefs",
+    "rclone",
+    "s3fs",
+    "seaweedfs",
+    "sshfs",
+];
+
+/// Whether other hosts may mount the same data. `kind` is the type in a host's mount table.
+#[must_use]
+pub fn is_network_file_system(kind: &str) -> bool {
+    match kind.strip_prefix("fuse.") {
+        Some(driver) => NETWORK_FUSE_DRIVERS.contains(&driver),
+        None => NETWORK_FILE_SYSTEMS.contains(&kind),
+    }
+}
+
 /// Returns the public ID of the volume with this secret identity.
 #[must_use]
 pub fn volume_id(identity: &str) -> String {

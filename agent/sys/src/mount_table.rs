@@ -2,7 +2,7 @@
 
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt as _;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 /// One mount.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -17,6 +17,8 @@ pub struct MountEntry {
     pub point: PathBuf,
     /// Whether the mount is read-only.
     pub is_read_only: bool,
+    /// The file system's type, such as "ext4" or "fuse.sshfs".
+    pub file_system: String,
 }
 
 /// Returns the mounts in `table`, in its order.
@@ -31,8 +33,23 @@ pub fn parse(table: &[u8]) -> impl Iterator<Item = MountEntry> {
             is_deleted: former.is_some(),
             point: unescape(point),
             is_read_only: fields.next()?.starts_with(b"ro"),
+            file_system: String::from_utf8_lossy(
+                fields
+                    .skip_while(|it| it != b"-")
+                    .nth(1)
+                    .unwrap_or_default(),
+            )
+            .into_owned(),
         })
     })
+}
+
+/// Returns the mount that contains `path`, which must be canonical.
+#[must_use]
+pub fn containing<'a>(mounts: &'a [MountEntry], path: &Path) -> Option<&'a MountEntry> {
+    // Of several mounts at one point, the last is on top.
+    let above = mounts.iter().filter(|mount| path.starts_with(&mount.point));
+    above.max_by_key(|mount| mount.point.as_os_str().len())
 }
 
 /// Decodes the octal escapes that the kernel writes for white space and backslashes.
@@ -60,7 +77,18 @@ mod tests {
             is_deleted: true,
             point: "/m\\n".into(),
             is_read_only: true,
+            file_system: "tmpfs".to_owned(),
         };
         assert_eq!(parse(table).collect::<Vec<_>>(), [expected]);
+    }
+
+    #[test]
+    fn a_path_is_in_the_top_mount_of_its_closest_mount_point() {
+        let table = b"2 1 0:2 / /nas rw shared:2 - autofs systemd-1 rw\n\
+            3 2 0:3 / /nas rw shared:3 - nfs4 nas:/ rw\n\
+            1 0 8:1 / / rw - ext4 /dev/sda1 rw\n";
+        let mounts: Vec<_> = parse(table).collect();
+        let kind = |path| &containing(&mounts, Path::new(path)).unwrap().file_system;
+        assert_eq!(["/nas/db", "/nasa"].map(kind), ["nfs4", "ext4"]);
     }
 }

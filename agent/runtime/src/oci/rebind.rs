@@ -29,8 +29,7 @@ struct Socket {
 impl Socket {
     /// Locates the canonical `path` among the host's `mounts`.
     fn locate(path: PathBuf, mounts: &[MountEntry]) -> Option<Self> {
-        let above = mounts.iter().filter(|mount| path.starts_with(&mount.point));
-        let mount = above.max_by_key(|mount| mount.point.as_os_str().len())?;
+        let mount = mount_table::containing(mounts, &path)?;
         Some(Self {
             root: mount.root.join(path.strip_prefix(&mount.point).ok()?),
             device: mount.device.clone(),

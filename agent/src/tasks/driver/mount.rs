@@ -7,7 +7,9 @@ use swarm_engine::tasks::spec::{container_spec, image_volume_mount};
 use swarm_engine::tasks::volumes::make_source;
 use swarm_proto::image_volumes;
 use swarm_proto::v1::{Mount, MountType, Reason, Task, Volume};
+use swarm_proto::volume_record::is_network_file_system;
 use swarm_runtime::Fill;
+use swarm_sys::mount_table;
 
 use super::{Deps, invalid, runtime_failure};
 use crate::tasks::binding::Binding;
@@ -99,6 +101,9 @@ impl Mounted {
             }
             let what = format!("the mount source {} to be created", mount.source);
             waiting.on(what, make_source(&mount)).await?;
+            if start == Start::Again && mount.is_written() && is_shared(&mount.source).await {
+                return Err(format!("{} is on a network file system", mount.source));
+            }
         }
         self.mounts.push(mount);
         Ok(())
@@ -112,6 +117,15 @@ impl Mounted {
             self.warnings.push(warning);
         }
     }
+}
+
+/// Whether a task on another node may have bound the same directory.
+async fn is_shared(source: &str) -> bool {
+    let path = tokio::fs::canonicalize(source).await;
+    let table = tokio::fs::read("/proc/self/mountinfo").await;
+    let mounts: Vec<_> = mount_table::parse(&table.unwrap_or_default()).collect();
+    mount_table::containing(&mounts, &path.unwrap_or(source.into()))
+        .is_some_and(|mount| is_network_file_system(&mount.file_system))
 }
 
 /// Returns the mount's volume, and the managers' warning about it.
