@@ -73,8 +73,12 @@ impl Control {
         self.execute(&wanted.stack, wanted.dry_run, 0, |state, now, budget| {
             let mut plan = wanted.plan(state, now, budget)?;
             // After a real deployment, clients ask for these with the warnings about volumes.
-            for spec in wanted.services.iter().filter(|_| wanted.dry_run) {
-                plan.warnings.extend(super::binds::warnings(state, spec));
+            if wanted.dry_run {
+                for spec in &wanted.services {
+                    plan.warnings.extend(super::binds::warnings(state, spec));
+                }
+                let overlaps = self.writer_warnings(state, &plan.actions);
+                plan.warnings.extend(overlaps);
             }
             Ok(plan)
         })

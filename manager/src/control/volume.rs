@@ -8,7 +8,7 @@ use swarm_proto::v1::volume_control_server::{VolumeControl, VolumeControlServer}
 use swarm_proto::v1::{
     AdoptVolumeRequest, ClusterVolume, ForgetVolumeRequest, ForgetVolumeResponse,
     GetVolumeWarningsRequest, GetVolumeWarningsResponse, ListVolumesRequest, ListVolumesResponse,
-    Object, ObjectKind, StoreAction, object,
+    Object, ObjectKind, Service, StoreAction, object,
 };
 use swarm_store::State;
 use tonic::{Code, Request, Response, Status};
@@ -66,21 +66,9 @@ impl Control {
         state: &Arc<State>,
         actions: &[StoreAction],
     ) -> Result<(), Status> {
-        let services = actions.iter().filter_map(|action| match &action.action {
-            Some(Action::Create(Object { object }) | Action::Update(Object { object })) => {
-                match object {
-                    Some(object::Object::Service(new)) => Some(new),
-                    _ => None,
-                }
-            }
-            _ => None,
-        });
         let mut seen = None;
-        for new in services.filter(|new| warnings::has_options(new)) {
-            let seen = seen.get_or_insert_with(|| match &self.principal {
-                Some(principal) => rights::seen(Arc::clone(state), &principal.rights),
-                None => Arc::clone(state),
-            });
+        for new in written_services(actions).filter(|new| warnings::has_options(new)) {
+            let seen = seen.get_or_insert_with(|| self.in_scope(state));
             let old = state.service(&new.id).map(|old| &**old);
             if let Err(conflict) = warnings::check_options(seen, old, new) {
                 // A user who may not make the change at all gets that error instead.
@@ -94,6 +82,36 @@ impl Control {
         }
         Ok(())
     }
+
+    /// Returns the warnings about concurrent writers that the services would have after `actions`.
+    pub(super) fn writer_warnings(
+        &self,
+        state: &Arc<State>,
+        actions: &[StoreAction],
+    ) -> Vec<String> {
+        let seen = self.in_scope(state);
+        written_services(actions)
+            .flat_map(|service| overlap::warnings(&seen, service, None))
+            .collect()
+    }
+
+    fn in_scope(&self, state: &Arc<State>) -> Arc<State> {
+        match &self.principal {
+            Some(principal) => rights::seen(Arc::clone(state), &principal.rights),
+            None => Arc::clone(state),
+        }
+    }
+}
+
+fn written_services(actions: &[StoreAction]) -> impl Iterator<Item = &Service> {
+    actions.iter().filter_map(|action| match &action.action {
+        Some(Action::Create(Object { object }) | Action::Update(Object { object })) => match object
+        {
+            Some(object::Object::Service(new)) => Some(new),
+            _ => None,
+        },
+        _ => None,
+    })
 }
 
 /// Whether a write failed because an object was changed, created or removed since it was read.
