@@ -30,6 +30,8 @@ pub(crate) const ATTACH_TIMEOUT: Duration = Duration::from_secs(20);
 
 // Volumes.
 
+/// Time to follow the symbolic links in a mount's source, whose file system may hang.
+pub(crate) const RESOLVE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a service's last task drains its connections when it stops for a move of its volumes.
 /// Requests in progress can finish in that time, but it adds to the service's downtime.
 pub(crate) const MOVE_DRAIN_TIMEOUT: Duration = Duration::from_millis(250);

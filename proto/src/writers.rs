@@ -63,24 +63,11 @@ impl Mount {
             .filter_map(|path| mount::target(&format!("/{path}")))
             .any(|path| are_nested(&path, Path::new(&self.target)))
     }
-
-    /// Whether both mounts reach the same files on one node. Templates must be expanded.
-    #[must_use]
-    pub fn shares_data_with(&self, other: &Self) -> bool {
-        let paths = self.host_path().zip(other.host_path());
-        self.source == other.source || paths.is_some_and(|(one, other)| are_nested(one, other))
-    }
-
-    fn host_path(&self) -> Option<&Path> {
-        let path = match self.r#type() {
-            MountType::Volume => self.volume_options.get("device")?,
-            _ => &self.source,
-        };
-        Some(Path::new(path)).filter(|path| path.is_absolute())
-    }
 }
 
-fn are_nested(one: &Path, other: &Path) -> bool {
+/// Whether the paths are equal, or one is below the other.
+#[must_use]
+pub fn are_nested(one: &Path, other: &Path) -> bool {
     one.starts_with(other) || other.starts_with(one)
 }
 
@@ -146,27 +133,6 @@ mod tests {
             source: source.to_owned(),
             target: target.to_owned(),
             ..Mount::default()
-        }
-    }
-
-    #[test]
-    fn mounts_share_data_by_name_or_by_nested_paths() {
-        let mut device = mount("named", "/d");
-        device
-            .volume_options
-            .insert("device".into(), "/srv/db/".into());
-        for (other, shares) in [
-            ("named", true),
-            ("other", false),
-            ("/srv", true),
-            ("/srv/db/x", true),
-            ("/srv/db2", false),
-        ] {
-            assert_eq!(
-                device.shares_data_with(&mount(other, "/e")),
-                shares,
-                "{other}"
-            );
         }
     }
 

@@ -552,7 +552,8 @@ impl Driver {
         let (cancel, notes) = (self.prepare.clone(), self.notes.0.clone());
         self.step("writers", async move {
             let notify = |other: &TaskId| drop(notes.send(Event::WaitingForWriter(other.clone())));
-            let admitted = cancel.run_until_cancelled(deps.writers.admit(&task, notify));
+            let admitted =
+                cancel.run_until_cancelled(deps.writers.admit(&task, &*deps.volumes, notify));
             admitted
                 .await
                 .map_or(Done::Nothing, |()| Done::Event(Event::Admitted))

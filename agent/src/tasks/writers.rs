@@ -5,13 +5,22 @@
 //! which is how they ask for a `start-first` update.
 
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use imbl::OrdMap;
+use swarm_engine::tasks::volumes::TaskVolumes;
 use swarm_proto::TaskId;
 use swarm_proto::bug_injection::Bug;
-use swarm_proto::v1::{Task, TaskState};
+use swarm_proto::v1::{Mount, MountType, Task, TaskState};
+use swarm_proto::writers::are_nested;
 use tokio::sync::watch;
+use tokio::time::timeout;
+
+use crate::timing::RESOLVE_TIMEOUT;
+
+/// The directory on the host of each mount source. One directory can have several names.
+type Places = BTreeMap<String, PathBuf>;
 
 /// The node's tasks that write to mounts. All tasks must have their templates expanded.
 #[derive(Debug, Default)]
@@ -26,30 +35,50 @@ struct State {
 
 impl State {
     /// Returns a task that must exit before `new` starts.
-    fn predecessor(&self, new: &Task) -> Option<&TaskId> {
-        let found = self.admitted.iter().find(|(_, old)| self.blocks(old, new));
+    fn predecessor(&self, new: &Task, places: &Places) -> Option<&TaskId> {
+        let found = self
+            .admitted
+            .iter()
+            .find(|(_, old)| self.blocks(old, new, places));
         found
             .map(|(id, _)| id)
             .filter(|_| !Bug::SecondWriter.enabled())
     }
 
-    fn blocks(&self, old: &Task, new: &Task) -> bool {
-        // A service that was created again may number its slots differently.
-        let precedes = old.service_id != new.service_id
-            || (old.slot == new.slot && !(self.is_wanted(old) && self.is_wanted(new)));
-        precedes
-            && old.id != new.id
-            && old.service_name() == new.service_name()
-            && (old.written_mounts()).any(|one| {
-                new.written_mounts()
-                    .any(|other| one.shares_data_with(other))
-            })
+    fn blocks(&self, old: &Task, new: &Task, places: &Places) -> bool {
+        let share_data = |one: &Mount, other: &Mount| {
+            let paths = places.get(&one.source).zip(places.get(&other.source));
+            one.source == other.source || paths.is_some_and(|(one, other)| are_nested(one, other))
+        };
+        let may_overlap =
+            old.service_id == new.service_id && self.is_wanted(old) && self.is_wanted(new);
+        are_of_one_slot(old, new)
+            && !may_overlap
+            && (old.written_mounts())
+                .any(|one| new.written_mounts().any(|other| share_data(one, other)))
     }
 
     fn is_wanted(&self, task: &Task) -> bool {
         (self.assigned.get(task.id.as_str()))
             .is_some_and(|it| it.desired_state() <= TaskState::Running)
     }
+}
+
+fn are_of_one_slot(old: &Task, new: &Task) -> bool {
+    // A service that was created again may number its slots differently.
+    (old.slot == new.slot || old.service_id != new.service_id)
+        && old.id != new.id
+        && old.service_name() == new.service_name()
+}
+
+/// Returns the directory on the host that has the mount's data.
+async fn locate(volumes: &dyn TaskVolumes, mount: &Mount) -> Option<PathBuf> {
+    let path = match mount.r#type() {
+        MountType::Volume => volumes.directory(&mount.source)?,
+        _ => PathBuf::from(&mount.source),
+    };
+    let resolved = timeout(RESOLVE_TIMEOUT, tokio::fs::canonicalize(&path)).await;
+    Some(resolved.ok().and_then(Result::ok).unwrap_or(path))
 }
 
 impl Writers {
@@ -66,12 +95,18 @@ impl Writers {
 
     /// Waits until the task's predecessors have exited, and registers it. `on_wait` gets the one
     /// that it waits for.
-    pub async fn admit(&self, task: &Arc<Task>, on_wait: impl Fn(&TaskId)) {
+    pub async fn admit(
+        &self,
+        task: &Arc<Task>,
+        volumes: &dyn TaskVolumes,
+        on_wait: impl Fn(&TaskId),
+    ) {
         let mut changes = self.0.subscribe();
         loop {
+            let places = self.places(task, volumes).await;
             let mut predecessor = None;
             self.0.send_if_modified(|state| {
-                predecessor = state.predecessor(task).cloned();
+                predecessor = state.predecessor(task, &places).cloned();
                 if predecessor.is_none() {
                     state.admitted.insert((&task.id).into(), task.clone());
                 }
@@ -87,6 +122,25 @@ impl Writers {
         }
     }
 
+    /// Locates the data of the task and of its possible predecessors, if it has any.
+    async fn places(&self, task: &Task, volumes: &dyn TaskVolumes) -> Places {
+        let others: Vec<_> = (self.0.borrow().admitted.values())
+            .filter(|old| are_of_one_slot(old, task))
+            .cloned()
+            .collect();
+        let mut places = Places::new();
+        for old in &others {
+            for mount in old.written_mounts().chain(task.written_mounts()) {
+                if !places.contains_key(&mount.source)
+                    && let Some(path) = locate(volumes, mount).await
+                {
+                    places.insert(mount.source.clone(), path);
+                }
+            }
+        }
+        places
+    }
+
     /// Records that the task's container does not run.
     pub fn release(&self, id: &TaskId) {
         self.0
@@ -96,7 +150,7 @@ impl Writers {
 
 #[cfg(test)]
 mod tests {
-    use swarm_proto::v1::{Annotations, ContainerSpec, Mount, MountType, TaskSpec};
+    use swarm_proto::v1::{Annotations, ContainerSpec, TaskSpec};
 
     use super::*;
 
@@ -143,7 +197,14 @@ mod tests {
         if is_assigned {
             state.assigned.insert("old".into(), old.clone().into());
         }
-        state.blocks(&old, &task("new"))
+        let places = [
+            ("data", "/srv/db"),
+            ("/link", "/srv/db/wal"),
+            ("/srv", "/srv"),
+            ("other", "/srv/db2"),
+        ];
+        let places = places.map(|(source, path)| (source.into(), path.into()));
+        state.blocks(&old, &task("new"), &places.into())
     }
 
     #[test]
@@ -152,6 +213,8 @@ mod tests {
         assert!(blocks(true, |old| old.set_desired_state(TaskState::Shutdown)));
         assert!(blocks(true, |old| (old.service_id, old.slot) =
             ("removed".into(), 2)));
+        assert!(blocks(false, |old| mount(old).source = "/link".into()));
+        assert!(blocks(false, |old| mount(old).source = "/srv".into()));
         assert!(!blocks(true, |_| {}));
         assert!(!blocks(false, |old| old.slot = 2));
         assert!(!blocks(false, |old| mount(old).read_only = true));

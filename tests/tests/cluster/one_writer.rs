@@ -58,7 +58,18 @@ fn a_task_waits_for_a_predecessor_that_the_managers_have_given_up() -> Result<()
     )?;
     cluster.cli("h1", "node update --availability active h2")?;
     cluster.start("h2")?;
-    expect(&cluster, "<><><")
+    expect(&cluster, "<><><")?;
+
+    // The same directories have other names.
+    cluster.script(
+        "h2",
+        "ln -s /var/lib/swarm/volumes/data-1/_data /run/link
+        swarm volume create -o type=none -o o=bind -o device=/run/data alias",
+    )?;
+    cluster.cli("h1", "service rm named bound")?;
+    create(&cluster, "named", "type=bind,src=/run/link", "/d")?;
+    create(&cluster, "bound", "src=alias", "/d")?;
+    expect(&cluster, "<><><><")
 }
 
 #[test]
@@ -111,5 +122,10 @@ fn start_first_overlaps_only_where_that_is_safe_or_allowed() -> Result<()> {
         output.matches("replicas may share").count() == 1 && output.contains("share /run/a"),
         "{output}"
     );
+    let stack = r#"{services: {db: {image: redis, volumes: ["db:/data"],
+        deploy: {update_config: {order: start-first}}}}, volumes: {db: {}}}"#;
+    let dry_run = format!("echo '{stack}' | swarm stack deploy --dry-run -c - shop 2>&1");
+    let output = cluster.script("h1", &dry_run)?;
+    ensure!(output.contains("runs as stop-first"), "{output}");
     cluster.wait_running("h1", "database", 2).map(drop)
 }

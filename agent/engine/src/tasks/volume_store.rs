@@ -55,6 +55,15 @@ impl TaskVolumes for Containers {
         self.shared().volumes.get(name).ok()
     }
 
+    fn directory(&self, name: &str) -> Option<PathBuf> {
+        let device = TaskVolumes::find(self, name)?
+            .options
+            .remove("device")
+            .map(PathBuf::from);
+        (device.filter(|path| path.is_absolute()))
+            .or_else(|| Some(self.shared().volumes.path(name)))
+    }
+
     async fn ensure(&self, task: &Task, mount: &Mount) -> Result<Volume, String> {
         let shared = self.shared();
         let volume = (find_or_create(shared, task, mount).await).map_err(|error| error.message)?;

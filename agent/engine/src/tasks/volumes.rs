@@ -19,6 +19,11 @@ pub trait TaskVolumes: Send + Sync + 'static {
         None
     }
 
+    /// Returns the path on the host at which a volume keeps its data.
+    fn directory(&self, _name: &str) -> Option<PathBuf> {
+        None
+    }
+
     /// Creates the mount's volume if necessary, checks that the task may use it, and returns it. A
     /// superseded copy of that name is kept under another name.
     ///
