@@ -22,7 +22,7 @@ use swarm_store::State;
 use tonic::Status;
 
 use super::plan;
-use crate::orchestrator::view::{has_ended, is_live, is_lost, update};
+use crate::orchestrator::view::{has_ended, is_live, is_lost, is_shutting_down, update};
 use crate::scheduler::volume_affinity::{hostname, mounts_volume};
 use crate::volumes::record::MOVE_CUT_OFF;
 
@@ -189,12 +189,14 @@ fn member<'a>(state: &'a State, id: &str, role: &str) -> Result<&'a Node, String
     Ok(node)
 }
 
-/// Returns the move's message if one of its nodes is down.
+/// Returns the move's message if one of its nodes is down or shutting down.
 fn waiting_message(state: &State, moving: &VolumeMove) -> Option<String> {
     let mut nodes = [&moving.source, &moving.target]
         .into_iter()
         .filter_map(|id| state.node(id));
-    let host = nodes.find(|node| is_lost(node))?.hostname();
+    let host = nodes
+        .find(|node| is_lost(node) || is_shutting_down(node))?
+        .hostname();
     Some(format!("waiting for node {host}, which is down"))
 }
 

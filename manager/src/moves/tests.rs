@@ -3,7 +3,7 @@
 use proptest::prelude::*;
 use swarm_proto::v1::move_update::Update;
 use swarm_proto::v1::{
-    MovePhase, MoveProgress, NodeAvailability, NodeState, ObjectKind, RestartCondition,
+    Departure, MovePhase, MoveProgress, NodeAvailability, NodeState, ObjectKind, RestartCondition,
     RestartPolicy, TaskState, TransferEndpoint, VolumeMove, VolumeScope,
 };
 use swarm_store::testing;
@@ -255,6 +255,25 @@ fn only_the_target_advances_a_move_and_only_in_the_current_attempt() {
     assert_eq!(report(&world, "n1", &verified), Err(Code::Aborted));
     let caught_up = send(&mut world, &id, &Update::CaughtUp(true));
     assert_eq!(caught_up, Err(Code::Unavailable));
+}
+
+#[test]
+fn a_move_waits_for_a_target_that_reboots() {
+    let mut world = with_db();
+    let id = start(&mut world, "n1").unwrap();
+    for (departure, result) in [
+        (Departure::Shutdown, Err(Code::Unavailable)),
+        (Departure::None, Ok(())),
+    ] {
+        world.change_node("n1", |node| {
+            node.description
+                .get_or_insert_default()
+                .set_departure(departure)
+        });
+        world.settle();
+        assert_eq!(send(&mut world, &id, &Update::CaughtUp(true)), result);
+        assert!(get(&world, &id).is_active());
+    }
 }
 
 #[test]

@@ -91,9 +91,10 @@ pub(crate) fn is_moving(state: &State, task: &Task, constraints: &[Constraint]) 
         && state.node(&task.node_id).is_some_and(|node| {
             let should_move = match availability(node) {
                 NodeAvailability::Drain if !is_draining_gradually(node) => false,
-                // A task with a volume stops at once, and its successor follows the volume.
+                // A task with a local volume stops at once, and its successor follows the volume.
                 _ if is_shutting_down(node) => {
-                    task.named_volumes().next().is_none()
+                    (task.named_volumes().next().is_none()
+                        || matches!(affinity(state, task), Affinity::Free | Affinity::Shared(_)))
                         && awaits_reboot_until(state, task).is_none()
                         && task.policy().condition() != RestartCondition::None
                 }

@@ -1,12 +1,13 @@
 //! Determines how long a task on a down node keeps its slot (`--on-silence`). Pure.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use swarm_proto::defaults::STOP_GRACE;
 use swarm_proto::v1::{Departure, Node, NodeAvailability, SilenceAction, Task, TaskState};
 use swarm_store::State;
 
-use super::view::{availability, has_ended, is_live, is_lost, is_shutting_down};
+use super::view::{availability, created_at, has_ended, is_live, is_lost, is_shutting_down};
 use crate::clock::{since_epoch, span};
 use crate::timing::{RESTART_MAX, STOP_MARGIN};
 
@@ -70,8 +71,33 @@ pub(crate) fn awaits_reboot_until(state: &State, task: &Task) -> Option<Duration
     by_policy(state, node, task).filter(|until| !stops && Some(*until) > down_since(node))
 }
 
+/// Returns the node of each slot whose last task was stopped without a replacement, as in a reboot,
+/// if `--on-silence` makes the slots wait for their nodes. Their data may be in a bound directory.
+pub(crate) fn awaited_nodes<'a>(state: &'a State, new: &Task) -> BTreeMap<u64, &'a str> {
+    let policy = new.spec.as_ref().and_then(|spec| spec.silence);
+    let waits = policy.is_some_and(|policy| match policy.action() {
+        SilenceAction::Keep => true,
+        SilenceAction::Replace => !policy.delay().is_zero(),
+        SilenceAction::Stop => false,
+    });
+    if !waits {
+        return BTreeMap::new();
+    }
+    let tasks = state.tasks_of_service(&new.service_id);
+    let mut assigned: Vec<_> = tasks.filter(|task| !task.node_id.is_empty()).collect();
+    assigned.sort_by_key(|task| created_at(task));
+    let last: BTreeMap<u64, _> = assigned.into_iter().map(|task| (task.slot, task)).collect();
+    let was_stopped = |task: &Task| {
+        task.state() == TaskState::Shutdown || task.status.iter().any(|it| it.is_ended_by_host())
+    };
+    (last.into_iter())
+        .filter(|(_, task)| was_stopped(task) && !task.moving)
+        .map(|(slot, task)| (slot, task.node_id.as_str()))
+        .collect()
+}
+
 /// Returns an upper bound of the time at which the node was marked down.
-pub(super) fn down_since(node: &Node) -> Option<Duration> {
+pub(crate) fn down_since(node: &Node) -> Option<Duration> {
     node.meta.as_ref()?.updated_at.as_ref().map(since_epoch)
 }
 

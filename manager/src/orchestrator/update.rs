@@ -20,7 +20,7 @@ use super::convergence::history_mark;
 use super::dirty::config;
 use super::restart;
 use super::slot::{Pass, Slot};
-use super::view::{created_at, ended_by_program, is_good, ran_for, update};
+use super::view::{created_at, ended_by_program, is_good, on_departing_node, ran_for, update};
 use crate::certificates::secret_named;
 use crate::clock::{CLOCK_SKEW_MAX, since_epoch, span, timestamp};
 
@@ -71,8 +71,21 @@ pub(crate) fn decide<'a>(pass: &mut Pass<'a>, slots: &[Slot<'a>]) {
         .update_status
         .as_ref()
         .filter(|status| status.spec_version == service.spec_version);
+    // A host that shuts down waits for neither a delay nor a pause.
+    let state = pass.state;
+    let departs = |slot: &Slot<'_>| {
+        slot.dirty
+            .is_some_and(|task| on_departing_node(state, task))
+    };
     match status.map(UpdateStatus::state) {
-        Some(state) if state == operation.paused => {}
+        Some(state) if state == operation.paused => {
+            for slot in needs
+                .into_iter()
+                .filter(|slot| !slot.touched && departs(slot))
+            {
+                pass.renew(slot);
+            }
+        }
         Some(state) if state == operation.begun => {
             let status = status.cloned().unwrap_or_default();
             let started = status
@@ -126,14 +139,15 @@ pub(crate) fn decide<'a>(pass: &mut Pass<'a>, slots: &[Slot<'a>]) {
             let pause = newest.map_or(Duration::ZERO, |at| {
                 at + span(config.delay.as_ref(), Duration::ZERO)
             });
-            if pause > pass.now {
-                pass.decision.wake(pause);
-                return;
-            }
-            // Replace unhealthy tasks first, because that costs no capacity.
             let mut waiting: Vec<&Slot<'_>> =
                 needs.into_iter().filter(|slot| !slot.touched).collect();
-            waiting.sort_by_key(|slot| slot.dirty.is_some_and(|task| is_good(task)));
+            if pause > pass.now {
+                pass.decision.wake(pause);
+                waiting.retain(|slot| departs(slot));
+            }
+            // Replace unhealthy tasks before healthy ones, because that costs no capacity.
+            waiting
+                .sort_by_key(|slot| (!departs(slot), slot.dirty.is_some_and(|task| is_good(task))));
             let at_once = match usize::try_from(config.parallelism).unwrap_or(usize::MAX) {
                 0 => usize::MAX,
                 limit => limit.saturating_sub(in_progress),

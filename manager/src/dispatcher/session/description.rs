@@ -3,7 +3,7 @@
 use prost::Message as _;
 use swarm_proto::level;
 use swarm_proto::v1::{
-    Departure, Node, NodeDescription, NodeObservation, NodeStatus, StoreAction, store_action,
+    Departure, NodeDescription, NodeObservation, NodeStatus, StoreAction, store_action,
 };
 use swarm_store::State;
 use tonic::Status;
@@ -119,16 +119,15 @@ impl Session {
         if level < level::OUTAGES {
             described.set_departure(Departure::None);
         }
-        // Keep the announcement of a restart until the node is Ready, or its tasks would be replaced.
-        let is_returning = |node: &Node| is_lost(node) && node.departure() == Departure::Restart;
-        if state
-            .node(&self.node_id)
-            .is_some_and(|node| is_returning(node))
+        // Keep the announcement until the node is Ready, or its slots would stop waiting for it.
+        if let Some(node) = state.node(&self.node_id)
+            && is_lost(node)
+            && node.departure() != Departure::None
         {
             self.withheld
                 .lock()
                 .get_or_insert_with(|| Box::new(described.clone()));
-            described.set_departure(Departure::Restart);
+            described.set_departure(node.departure());
         }
         if level < 2 {
             described.taken_ports.clear();

@@ -10,8 +10,8 @@ use swarm_proto::v1::dispatcher_client::DispatcherClient;
 use swarm_proto::v1::liveness_server::Liveness as _;
 use swarm_proto::v1::{
     AgentMessage, AllocateRaftId, Assignments, AssignmentsAck, AssignmentsType, ClusterSpec,
-    Goodbye, Heartbeat, LivenessReport, ManagerMessage, Node, NodeDescription, NodeRole, NodeState,
-    ObjectKind, Register, SessionInfo, StatusReport, StoreAction, TaskState, TaskStatus,
+    Departure, Goodbye, Heartbeat, LivenessReport, ManagerMessage, Node, NodeDescription, NodeRole,
+    NodeState, ObjectKind, Register, SessionInfo, StatusReport, StoreAction, TaskState, TaskStatus,
     TaskStatusUpdate, agent_message, assignment_change, manager_message, store_action,
 };
 use swarm_proto::{ClusterId, NodeId};
@@ -630,6 +630,28 @@ async fn a_node_without_heartbeats_is_down_until_they_resume() {
         .until(|state| is(state, "w1", NodeState::Down, "left"))
         .await;
     served.stop().await;
+}
+
+#[tokio::test]
+async fn a_returning_node_keeps_its_departure_until_it_is_ready() {
+    for departure in [Departure::Restart, Departure::Shutdown] {
+        let served = Served::start(TIMEOUT, &[]).await;
+        let mut away = node("w1", "192.0.2.7");
+        away.status
+            .get_or_insert_default()
+            .set_state(NodeState::Down);
+        away.description
+            .get_or_insert_default()
+            .set_departure(departure);
+        served.consensus.write([create(away)]).expect("valid");
+        let _w1 = served.agent("w1").await;
+        let is_described = |node: &Arc<Node>| node.hostname() == "host";
+        let state = served
+            .until(|state| state.node("w1").is_some_and(is_described))
+            .await;
+        assert_eq!(state.node("w1").unwrap().departure(), departure);
+        served.stop().await;
+    }
 }
 
 #[tokio::test]

@@ -1,8 +1,10 @@
 //! Tests of stranded tasks, of nodes that announce their departure, and of protected mounts.
 
+use std::time::Duration;
+
 use swarm_proto::v1::{
     Departure, MountConsistency, NodeState, RestartCondition, RunState, Service, SilenceAction,
-    TaskState, UpdateConfig, UpdateOrder, service_mode,
+    Task, TaskState, UpdateConfig, UpdateOrder, service_mode,
 };
 
 use crate::test_cluster::volumes::{mount, mounts};
@@ -153,6 +155,72 @@ fn a_reboot_neither_completes_a_global_job_nor_moves_a_kept_task() {
         );
         let run = world.state().service("job").unwrap().current_run();
         assert_eq!(run.unwrap().state(), RunState::Running);
+    }
+}
+
+#[test]
+fn a_slot_that_has_waited_for_a_reboot_returns_to_its_node() {
+    let mut world = TestCluster::new(2);
+    world.set_node_state("n0", NodeState::Down);
+    world.service("kept", 2, |service| {
+        let silence = task_spec(service).silence.get_or_insert_default();
+        silence.set_action(SilenceAction::Keep);
+    });
+    world.settle();
+    world.set_node_state("n0", NodeState::Ready);
+    for departure in [Departure::Shutdown, Departure::None] {
+        announce(&mut world, "n1", departure);
+        world.settle_for(60);
+    }
+    assert_eq!(nodes(&world, "kept"), ["n1", "n1"]);
+}
+
+fn nodes(world: &TestCluster, service: &str) -> Vec<String> {
+    let tasks = world.running(service).into_iter();
+    tasks.map(|task| task.node_id).collect()
+}
+
+#[test]
+fn a_replica_with_a_shared_volume_serves_until_its_replacement_does() {
+    let mut world = TestCluster::with_volumes(2);
+    world.service("web", 1, |service| {
+        mount(service, "uploads").volume_options = [("type".into(), "nfs".into())].into();
+        set_order(service, UpdateOrder::StartFirst);
+    });
+    world.settle_volumes();
+    announce(&mut world, "n0", Departure::Shutdown);
+    world.managers();
+    let desired: Vec<_> = world.tasks("web").iter().map(Task::desired_state).collect();
+    assert_eq!(desired, [TaskState::Running; 2]);
+    world.settle_volumes();
+    assert_eq!(nodes(&world, "web"), ["n1"]);
+}
+
+#[test]
+fn a_shutdown_does_not_wait_for_a_slow_or_paused_update() {
+    for order in [UpdateOrder::StartFirst, UpdateOrder::StopFirst] {
+        for is_paused in [false, true] {
+            let mut world = TestCluster::new(2);
+            world.service("web", 6, |service| {
+                set_order(service, order);
+                let update = service.spec.as_mut().unwrap().update.as_mut().unwrap();
+                update.delay = Duration::from_secs(600).try_into().ok();
+            });
+            world.settle();
+            let old = ids(&world, "web");
+            world.set_image("web", "v2");
+            world.settle();
+            if is_paused {
+                let new = ids(&world, "web").into_iter().find(|id| !old.contains(id));
+                world.report(&new.unwrap(), TaskState::Failed);
+            }
+            world.settle_for(30);
+            announce(&mut world, "n1", Departure::Shutdown);
+            world.settle_for(1);
+            assert_eq!(nodes(&world, "web"), ["n0"; 6], "{order:?}, {is_paused}");
+            let kept = world.running("web").into_iter();
+            assert_eq!(kept.filter(|task| old.contains(&task.id)).count(), 2);
+        }
     }
 }
 

@@ -9,6 +9,7 @@ use swarm_proto::v1::{Task, TaskState};
 use swarm_store::State;
 
 use super::{PASS_MAX, Pass, explain_to};
+use crate::orchestrator::node_down::awaited_nodes;
 use crate::orchestrator::view::{is_live, is_wanted};
 use crate::scheduler::HashMap;
 use crate::scheduler::explain::{self, Tally};
@@ -163,6 +164,8 @@ impl Group<'_> {
 
     /// Places tasks that may run on several nodes.
     fn place_free(&mut self, shared: &SharedNames, mut tasks: Tasks) {
+        self.needs.nodes = mounts::shared_holders(self.state, &shared.required);
+        tasks = self.place_on_awaited_nodes(tasks);
         if shared.preferred != shared.required {
             self.needs.nodes = mounts::shared_holders(self.state, &shared.preferred);
             tasks = self.place_with_volumes(tasks);
@@ -184,6 +187,20 @@ impl Group<'_> {
         for task in tasks {
             self.leave_pending(task, error.clone());
         }
+    }
+
+    /// Assigns tasks to the nodes that their slots have waited for. Returns the remaining tasks.
+    fn place_on_awaited_nodes(&mut self, mut tasks: Tasks) -> Tasks {
+        let Some(first) = tasks.first().filter(|_| self.needs.invalid.is_none()) else {
+            return tasks;
+        };
+        let awaited = awaited_nodes(self.state, first);
+        tasks.retain(|task| {
+            let node = awaited.get(&task.slot).map(|id| self.scheduler.index(id));
+            let node = node.filter(|node| self.room(*node).is_ok());
+            node.inspect(|node| self.assign(task, *node)).is_none()
+        });
+        tasks
     }
 
     /// Assigns tasks to nodes that hold local volumes of their names. Returns the remaining tasks.
