@@ -7,7 +7,7 @@ use std::sync::Arc;
 use swarm_manager::orchestrator::view::{created_at, is_wanted};
 use swarm_manager::scheduler::volume_affinity::next_task;
 use swarm_proto::v1::service_mode::Mode;
-use swarm_proto::v1::{Service, Task, TaskState};
+use swarm_proto::v1::{RestartCondition, Service, Task, TaskState};
 
 use crate::display;
 use crate::replica::{ReplicaState, by_age, current, replica_state};
@@ -65,12 +65,15 @@ impl<'a> ServiceHealth<'a> {
     }
 }
 
-/// Whether the newest of the tasks has failed.
+/// Whether the newest of the tasks has failed, or was stopped and gets no successor.
 fn has_failed(tasks: &[&Arc<Task>]) -> bool {
     let newest = tasks
         .iter()
         .max_by_key(|task| (created_at(task), task.restarts));
-    newest.is_some_and(|task| matches!(task.state(), TaskState::Failed | TaskState::Rejected))
+    newest.is_some_and(|task| match task.state() {
+        TaskState::Shutdown => task.policy().condition() == RestartCondition::None,
+        state => matches!(state, TaskState::Failed | TaskState::Rejected),
+    })
 }
 
 /// Returns the IDs of the nodes that could run a new task of a global service.

@@ -7,7 +7,7 @@ use swarm_manager::clock::timestamp;
 use swarm_proto::network::SLOT_ADDRESSES;
 use swarm_proto::v1::service_mode::Mode;
 use swarm_proto::v1::{
-    Cluster, GlobalMode, Node, NodeAvailability, RestartCondition, Service, ServiceSpec,
+    Cluster, Departure, GlobalMode, Node, NodeAvailability, RestartCondition, Service, ServiceSpec,
     UpdateState,
 };
 use swarm_store::testing::{create, update};
@@ -93,6 +93,25 @@ pub(super) const COMBINATIONS: &[Situation] = &[
         prepare: fail_global_task_on_h3,
         findings: &["error non-zero-exit service agent"],
         verdicts: &[("agent", "non-zero-exit")],
+    },
+    Situation {
+        name: "a reboot has stopped such a task",
+        prepare: |world| {
+            world.deploy("agent", &[], |spec| {
+                set_global(spec);
+                never_restart(spec);
+            });
+            for departure in [Departure::Shutdown, Departure::None] {
+                let mut node = Node::clone(world.state().node("h3").unwrap());
+                node.description
+                    .get_or_insert_default()
+                    .set_departure(departure);
+                world.write(update(node));
+                world.wait(60);
+            }
+        },
+        findings: &["error task-failed service agent"],
+        verdicts: &[("agent", "task-failed")],
     },
     Situation {
         name: "the node of that task is drained",
