@@ -72,6 +72,15 @@ impl Node {
             true => Reason::Copied,
             false => Reason::Left,
         };
+        // A record follows its volume's identity when its node is down, here to outdated data.
+        if let Some(copies) = self.env.volumes.copies().filter(|_| self.is_copy()) {
+            for volume in copies.volumes() {
+                copies
+                    .renew_identity(&volume.name)
+                    .await
+                    .map_err(Status::internal)?;
+            }
+        }
         // Record the departure on disk first, so that no later failure can restore the membership.
         Settings::leave(&self.env.data_dir).map_err(failed)?;
         if let Some(mut member) = slot.take() {

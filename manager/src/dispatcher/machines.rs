@@ -16,8 +16,8 @@ use swarm_identity::Caller;
 use swarm_proto::NodeId;
 use swarm_proto::v1::machines_server::{self, MachinesServer};
 use swarm_proto::v1::{
-    ClaimRequest, ClaimResponse, Node, NodeCopy, Object, ReportCopyResponse, StoreAction,
-    Transaction, object, store_action,
+    ClaimRequest, ClaimResponse, Departure, Node, NodeCopy, Object, ReportCopyResponse,
+    StoreAction, Transaction, object, store_action,
 };
 use swarm_store::Consensus;
 use tokio::time::{Instant, timeout};
@@ -26,7 +26,9 @@ use tonic::{Request, Response, Status};
 use self::rules::{Claimant, Suspicion};
 use super::relay::Relay;
 use crate::clock::{Clock, timestamp};
+use crate::orchestrator::node_down::down_since;
 use crate::orchestrator::view::is_lost;
+use crate::timing::RESTART_MAX;
 
 /// Timeout of a probe if the node has probably just changed its address. Its tasks are running, so
 /// the delay must not get it marked down.
@@ -196,7 +198,7 @@ impl Machines {
                 .silent_since
                 .get_or_insert_with(Instant::now)
                 .elapsed();
-            let is_free = !is_likely || is_lost(node) || silence >= SILENCE_MAX;
+            let is_free = !is_likely || silence >= patience(node, (self.clock)());
             contact.copy.take_if(|_| is_free);
             is_free
         });
@@ -234,6 +236,18 @@ impl Machines {
             Arc::clone(node),
             ip_of(swarm_identity::remote_addr(request)),
         ))
+    }
+}
+
+/// Returns how long another machine waits for a node that does not respond.
+fn patience(node: &Node, now: Duration) -> Duration {
+    // The containers of a swarmd that restarts still run and write.
+    let restarts = node.departure() == Departure::Restart
+        && down_since(node).is_some_and(|since| now < since + RESTART_MAX);
+    match (restarts, is_lost(node)) {
+        (true, _) => RESTART_MAX,
+        (false, true) => Duration::ZERO,
+        (false, false) => SILENCE_MAX,
     }
 }
 

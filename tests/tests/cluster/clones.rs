@@ -58,7 +58,12 @@ fn a_cloned_worker_runs_nothing_until_it_is_chosen_and_both_copies_are_kept() ->
     wait_starts(&cluster, "h2", 1)?;
     snapshot(&mut cluster, "h2", "h3")?;
     let before = cluster.script("h3", STARTS)?;
+    // The copy boots while the original's swarmd restarts.
+    cluster.stop("h2")?;
+    cluster.wait_ready_nodes("h1", 1)?;
     cluster.start("h3")?;
+    cluster.wait_output("h3", "info", "whether that machine returns")?;
+    cluster.start("h2")?;
     wait_finding(&cluster, "h1", "runs nothing", ["h2", "h3"])?;
     cluster.cli_fails("h3", "node set-address eth0", COPY)?;
     cluster.cli_fails("h3", "init", COPY)?;
@@ -93,8 +98,14 @@ fn a_cloned_worker_runs_nothing_until_it_is_chosen_and_both_copies_are_kept() ->
     cluster.power_on("h3")?;
     cluster.wait_output("h3", "info", COPY)?;
     let token = cluster.cli("h1", "join-token -q worker")?;
+    // As a new node, the copy does not get the slot, even if the original is down.
+    cluster.pause("h2")?;
+    cluster.wait_ready_nodes("h1", 1)?;
     cluster.cli("h3", "leave --force")?;
     cluster.cli("h3", &format!("join --token {token} 172.30.99.1"))?;
+    let volumes = cluster.wait_script("h1", "swarm volume ls --all-nodes | grep 'data .*h3'")?;
+    ensure!(!volumes.contains("db.1"), "{volumes}");
+    cluster.resume("h2")?;
     wait_starts(&cluster, "h3", 2)?;
     cluster.script(
         "h1",
