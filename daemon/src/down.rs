@@ -39,17 +39,12 @@ pub async fn stop_containers(runtime: &dyn Runtime) -> Result<()> {
     Ok(())
 }
 
-/// Stops all task containers and standalone containers, removes their networks and unmounts their
-/// volumes. Their data remains, and the next swarmd starts the containers that should run.
+/// Removes the networks of the stopped containers, unmounts their volumes and ends the helper
+/// processes. The data remains, and the next swarmd starts the containers that should run.
 ///
 /// # Errors
-/// Fails if the containers cannot be listed, or a mount or network cannot be removed.
-pub async fn take_down(
-    runtime: &dyn Runtime,
-    dataplane: &dyn Dataplane,
-    data_dir: &Path,
-) -> Result<()> {
-    stop_containers(runtime).await?;
+/// Fails if a mount or network cannot be removed.
+pub async fn release_host(dataplane: &dyn Dataplane, data_dir: &Path) -> Result<()> {
     // Unmount, so that deleting the data directory does not delete data on mounted file systems.
     unmount_all(&data_dir.join("volumes")).context("cannot unmount volumes")?;
     dataplane
@@ -100,7 +95,8 @@ mod tests {
             runtime.start(&config.owner).await.unwrap();
         }
         let (dataplane, dir) = (FakeDataplane::default(), tempfile::tempdir().unwrap());
-        take_down(&runtime, &dataplane, dir.path()).await.unwrap();
+        stop_containers(&runtime).await.unwrap();
+        release_host(&dataplane, dir.path()).await.unwrap();
         let graces = runtime.state().stop_graces;
         assert_eq!((graces["db"], graces["web"]), (long, STOP_GRACE));
     }

@@ -26,6 +26,7 @@ mod grpc_routes;
 pub mod host;
 mod images;
 mod init;
+mod interruptible;
 mod local_connector;
 mod local_service;
 pub mod log_filter;

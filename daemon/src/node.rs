@@ -20,6 +20,7 @@ mod recovery;
 mod restore;
 
 use std::collections::BTreeSet;
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock, Weak};
 
 use anyhow::Context as _;
@@ -38,6 +39,7 @@ use tonic::Status;
 use crate::claim::Claim;
 use crate::disk_consumers::DiskConsumers;
 use crate::environment::Environment;
+use crate::interruptible::Interruptible;
 use crate::manager::{ManagerContext, RunningManager, StartMode};
 use crate::member::{MemberConfig, Membership};
 use crate::pinned::Pinned;
@@ -68,6 +70,10 @@ pub struct Node {
     /// has already shown to the operator.
     reviewed: Mutex<BTreeSet<String>>,
     slot: ManagerSlot,
+    /// The backups of volumes in progress.
+    pub(crate) backups: Interruptible,
+    /// Whether the containers were stopped because the host shuts down.
+    has_shut_down: AtomicBool,
     /// Reports a fatal error to `main`, which then exits.
     fatal: mpsc::Sender<String>,
     /// The dashboard, if this node has one. Owned by `main`.
@@ -95,6 +101,8 @@ impl Node {
             data_dir: Pinned::new(&environment.data_dir),
             agent_store: Mutex::default(),
             claim: watch::Sender::default(),
+            backups: Interruptible::default(),
+            has_shut_down: AtomicBool::default(),
             reviewed: Mutex::default(),
             keys,
             env: environment,

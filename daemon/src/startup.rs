@@ -13,23 +13,19 @@ use std::os::unix::fs::DirBuilderExt as _;
 
 use anyhow::{Context as _, Result};
 use swarm_identity::UnlockKey;
-use swarm_network::config::DataplaneConfig;
 use swarm_network::host::changes::HostChanges;
-use swarm_network::kernel::KernelDataplane;
-use swarm_runtime::OciRuntime;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
 
 use self::components::Components;
 pub use self::configure::current_binary;
-use self::configure::{docker_link, runtime_config};
+use self::configure::docker_link;
 use self::data_watch::DataWatch;
 use self::listeners::Listeners;
 use self::servers::Servers;
 use crate::config::{Args, File};
 use crate::docker_socket;
 use crate::docker_tls::DockerTls;
-use crate::down::take_down;
 use crate::timing::SHUTDOWN_TIMEOUT;
 use crate::upgrade::process::{Handover, ProcessRole, reap_inherited};
 
@@ -50,9 +46,7 @@ pub async fn serve(args: Args, file: File, mut process: Handover) -> Result<()> 
     }
     if args.down {
         docker_link(&args).apply(docker_socket::Mode::Off);
-        let runtime = OciRuntime::new(runtime_config(&args, &file))?;
-        let config = DataplaneConfig::new(args.run_dir, current_binary());
-        return take_down(&runtime, &KernelDataplane::new(config)?, &args.data_dir).await;
+        return shutdown::without_daemon(&args, &file).await;
     }
     let data_watch = DataWatch::new(&args.data_dir);
     let listeners = Listeners::bind(&args.run_dir, &file).await?;
@@ -122,7 +116,15 @@ pub async fn serve(args: Args, file: File, mut process: Handover) -> Result<()> 
             return ended.map(drop);
         }
     }
-    let Some(trial) = ended? else { return Ok(()) };
+    let Some(trial) = ended? else {
+        if tokio::time::timeout(SHUTDOWN_TIMEOUT, node.release_host())
+            .await
+            .is_err()
+        {
+            tracing::warn!("removing the networks and mounts timed out after {SHUTDOWN_TIMEOUT:?}");
+        }
+        return Ok(());
+    };
     process.role = ProcessRole::Supervisor(trial);
     process.unlock_key = node.keys().unlock_key().as_ref().map(UnlockKey::text);
     Err(process.exec())

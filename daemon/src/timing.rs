@@ -27,9 +27,12 @@ pub(crate) const LOCAL_CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for acquiring the membership lock, which is held during address and role changes. Bounds
 /// how long a dashboard request waits while the node is leaving the swarm.
 pub(crate) const LOCK_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long a node waits for the managers to record that it restarts or shuts down. Managers of an
-/// earlier release never do.
+/// How long a node waits for the managers to record that swarmd restarts. Managers of an earlier
+/// release never do.
 pub(crate) const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(2);
+/// The same for a shutdown of the host. Covers a reconnection and an election, but delays a shutdown
+/// without a manager.
+pub(crate) const SHUTDOWN_ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a shutdown of the host waits for a swarmd that is busy or hangs, before it stops the
 /// containers without withdrawing them.
 pub(crate) const UNRESPONSIVE_AFTER: Duration = Duration::from_secs(10);

@@ -449,6 +449,7 @@ impl Dataplane for KernelDataplane {
     async fn teardown(&self) -> Result<(), NetworkError> {
         // Clear the desired state first, or the repair loop would recreate the networks.
         self.tables.clear();
+        self.https.end().await;
         let sandboxes = self.reconcile(Vec::new()).await;
         self.dns.end().await;
         self.set_certificates(HostCertificates::default()).await;

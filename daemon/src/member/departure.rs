@@ -4,13 +4,14 @@ use swarm_agent::session::SessionState;
 use swarm_proto::v1::Departure;
 
 use super::Membership;
-use crate::timing::ANNOUNCE_TIMEOUT;
+use crate::timing::{ANNOUNCE_TIMEOUT, SHUTDOWN_ANNOUNCE_TIMEOUT};
 
 impl Membership {
     /// Announces the departure, unless a shutdown is announced already. The future returns whether
     /// the managers have recorded it.
     pub fn announce(&self, departure: Departure) -> impl Future<Output = bool> + use<> {
-        let departure = departure.max(self.published.borrow().departure());
+        let announced = self.published.borrow().departure();
+        let (is_new, departure) = (departure > announced, departure.max(announced));
         self.published
             .send_modify(|known| known.set_departure(departure));
         let mut session = self.agent.session();
@@ -18,9 +19,15 @@ impl Membership {
             (state.info.iter().flat_map(|info| &info.node))
                 .any(|node| node.departure() == departure)
         };
+        // The containers of a restarting swarmd keep running, so it does not wait for a leader.
+        let (awaits_leader, limit) = match departure == Departure::Shutdown && is_new {
+            true => (true, SHUTDOWN_ANNOUNCE_TIMEOUT),
+            false => (false, ANNOUNCE_TIMEOUT),
+        };
         async move {
-            let settled = session.wait_for(|state| !state.has_leader() || is_recorded(state));
-            matches!(tokio::time::timeout(ANNOUNCE_TIMEOUT, settled).await, Ok(Ok(state)) if is_recorded(&state))
+            let settled = session
+                .wait_for(|state| is_recorded(state) || !(awaits_leader || state.has_leader()));
+            matches!(tokio::time::timeout(limit, settled).await, Ok(Ok(state)) if is_recorded(&state))
         }
     }
 }

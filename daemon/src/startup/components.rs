@@ -80,18 +80,9 @@ impl Components {
         })
         .await
         .context("cannot restore this node's standalone containers")?;
-        let volumes = LocalVolumes::open(
-            containers.clone(),
-            runtime.clone(),
-            hostname.clone(),
-            args.data_dir.clone(),
-            args.run_dir.clone(),
-        )
-        .await;
-        interrupted.finish(&volumes);
         let (relay, tunnels) = Relay::new();
         let environment = Environment {
-            hostname,
+            hostname: hostname.clone(),
             data_dir: args.data_dir.clone(),
             engine_labels: file.engine_labels.clone().into_iter().collect(),
             generic_resources: generic_resources(&file.generic_resources),
@@ -109,7 +100,7 @@ impl Components {
                 port: file.volume_port,
                 ..MoveConfig::default()
             },
-            runtime,
+            runtime: runtime.clone(),
             volumes: Arc::new(containers.clone()),
             containers: Some(containers.clone()),
             dataplane,
@@ -119,6 +110,16 @@ impl Components {
         };
         let slot = ManagerSlot::default();
         let node = Node::new(environment, slot.clone(), fatal);
+        let volumes = LocalVolumes::open(
+            containers.clone(),
+            runtime,
+            hostname,
+            args.data_dir.clone(),
+            args.run_dir.clone(),
+            node.backups.clone(),
+        )
+        .await;
+        interrupted.finish(&volumes);
         containers.show_tasks({
             let node = Arc::downgrade(&node);
             move || {

@@ -112,7 +112,7 @@ impl Servers {
     pub(super) async fn stop(&self, local: &Components) {
         self.usage_reporter.abort();
         tokio::join!(
-            local.volumes.stop(),
+            local.node.backups.stop(),
             local.node.stop(),
             local.containers.close()
         );

@@ -3,15 +3,17 @@
 use std::path::Path;
 
 use anyhow::Result;
+use swarm_network::config::DataplaneConfig;
+use swarm_network::kernel::KernelDataplane;
 use swarm_proto::v1::ShutDownRequest;
 use swarm_proto::v1::node_local_client::NodeLocalClient;
 use swarm_runtime::OciRuntime;
 use tonic::transport::Endpoint;
 
-use super::configure::runtime_config;
+use super::configure::{current_binary, runtime_config};
 use super::systemd;
 use crate::config::{Args, File};
-use crate::down::stop_containers;
+use crate::down::{release_host, stop_containers};
 use crate::node::Node;
 use crate::run_dir::GRPC_SOCKET;
 use crate::timing::UNRESPONSIVE_AFTER;
@@ -22,7 +24,15 @@ pub(super) async fn run(args: &Args, file: &File) -> Result<()> {
         return Ok(());
     };
     tracing::warn!("swarmd does not answer ({error:#}); stopping the containers without it");
-    stop_containers(&OciRuntime::new(runtime_config(args, file))?).await
+    without_daemon(args, file).await
+}
+
+/// Stops the containers, and removes their networks and mounts.
+pub(super) async fn without_daemon(args: &Args, file: &File) -> Result<()> {
+    let runtime = OciRuntime::new(runtime_config(args, file))?;
+    stop_containers(&runtime).await?;
+    let config = DataplaneConfig::new(args.run_dir.clone(), current_binary());
+    release_host(&KernelDataplane::new(config)?, &args.data_dir).await
 }
 
 async fn request(socket: &Path) -> Result<()> {

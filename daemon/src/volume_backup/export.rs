@@ -56,7 +56,7 @@ pub(super) fn start(
         read_bytes: Arc::default(),
         total_bytes: AtomicU64::default(),
     };
-    local.backups.spawn(export.run());
+    local.backups.tasks.spawn(export.run());
     messages
 }
 
@@ -82,7 +82,7 @@ impl Export {
         tokio::select! {
             biased;
             _ = timeout(BACKUP_IDLE_MAX, self.client.send(last)) => {}
-            () = self.local.stopping.cancelled() => {}
+            () = self.local.backups.stopping.cancelled() => {}
         }
     }
 
@@ -204,7 +204,7 @@ impl Export {
     async fn aborted(&self) -> Status {
         tokio::select! {
             () = self.client.closed() => gone(),
-            () = self.local.stopping.cancelled() => Status::unavailable("swarmd is stopping"),
+            () = self.local.backups.stopping.cancelled() => Status::unavailable("swarmd is stopping"),
         }
     }
 

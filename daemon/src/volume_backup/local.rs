@@ -7,9 +7,9 @@ use std::sync::Arc;
 use swarm_engine::copies::VolumeCopies as _;
 use swarm_engine::{ContainerError, Containers, ErrorKind};
 use swarm_runtime::OciRuntime;
-use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
 use tonic::Status;
+
+use crate::interruptible::Interruptible;
 
 /// This node's volumes and containers, with the backups in progress. Clones share state.
 #[derive(Clone)]
@@ -21,8 +21,7 @@ pub struct LocalVolumes {
     pub(super) data_dir: PathBuf,
     /// Holds the records of what must be undone if swarmd is killed.
     pub(super) run_dir: PathBuf,
-    pub(super) stopping: CancellationToken,
-    pub(super) backups: TaskTracker,
+    pub(super) backups: Interruptible,
 }
 
 impl LocalVolumes {
@@ -33,6 +32,7 @@ impl LocalVolumes {
         hostname: String,
         data_dir: PathBuf,
         run_dir: PathBuf,
+        backups: Interruptible,
     ) -> Self {
         for staged in containers.staged() {
             // A staged copy of a higher generation belongs to a move.
@@ -48,16 +48,8 @@ impl LocalVolumes {
             hostname,
             data_dir,
             run_dir,
-            stopping: CancellationToken::new(),
-            backups: TaskTracker::new(),
+            backups,
         }
-    }
-
-    /// Aborts the backups in progress, and waits until their containers have resumed.
-    pub async fn stop(&self) {
-        self.stopping.cancel();
-        self.backups.close();
-        self.backups.wait().await;
     }
 }
 

@@ -224,7 +224,7 @@ impl Interrupted {
     pub fn finish(self, local: &LocalVolumes) {
         for (path, steps) in self.0 {
             let runtime = local.runtime.clone();
-            local.backups.spawn(async move {
+            local.backups.tasks.spawn(async move {
                 // Failures are logged, and there is no client to tell.
                 let _ = run_after(&runtime, &steps, BACKUP_COMMAND_TIMEOUT).await;
                 let _ = tokio::fs::remove_file(path).await;

@@ -103,6 +103,11 @@ impl Lab {
             self.stop(host)?;
         }
         self.on_host(host, "ip link set eth0 down")?;
+        if disk_image(host).exists() && output.status.success() {
+            // systemd unmounts the disks before its final SIGTERM.
+            self.on_host(host, &format!("umount {DATA_DIR}"))?;
+            self.mount_disk(host)?;
+        }
         terminate_all(self.holder(host)?, FINAL_SIGTERM_WAIT)?;
         if disk_image(host).exists() {
             self.on_host(host, &format!("sync -f {DATA_DIR}"))?;

@@ -62,7 +62,12 @@ fn a_node_restarts_a_crashed_container_without_a_manager() -> Result<()> {
     let server = "--secret key --mount src=data,dst=/data busybox sh -ec \
         'mkdir /lock; echo $(cat /run/secrets/key) $(hostname -i) >>/data/index.html; exec httpd -f -h /data'";
     cluster.create_service("h1", "web", 1, &format!("{flags} {server}"))?;
+    cluster.script(
+        "h2",
+        "mkdir /run/nas; rclone --config /dev/null mount --daemon :memory: /run/nas",
+    )?;
     for (name, kind) in [
+        ("bound", "--mount type=bind,src=/run/nas,dst=/d"),
         (
             "shared",
             "--mount src=all,dst=/d,volume-label=swarm.scope=shared",
@@ -169,7 +174,14 @@ fn a_shutdown_fails_no_request_with_or_without_a_manager() -> Result<()> {
     )?;
 
     // Both replicas are on h2, and then one each is on h1 and h3.
-    cluster.script("h2", "swarmd --shutdown")?;
+    // The shutdown begins while h2 has no session.
+    cluster.stop("h1")?;
+    cluster.script(
+        "h2",
+        "(swarmd --shutdown && touch /run/down) >/dev/null 2>&1 &",
+    )?;
+    cluster.start("h1")?;
+    cluster.wait_script("h2", "ls /run/down")?;
     cluster.wait_output("h1", "status", "shutting down")?;
     cluster.power_off("h2")?;
     cluster.power_on("h2")?;

@@ -113,18 +113,24 @@ fn a_command_that_hangs_holds_up_no_other_volume() -> Result<()> {
     let (cluster, image) = (Cluster::up(1, 1)?, busybox());
     // The second container is paused for the backups of both volumes.
     let start = format!(
-        "swarm run -d --name hangs -v aa:/a -l 'swarm.backup.before=touch /begun; sleep 9999' {image} sleep 9999
-        swarm run -d -v aa:/a -v bb:/b {image} sleep 9999"
+        "swarm run -d --name hangs -v aa:/a --init -l 'swarm.backup.before=touch /a/lock; sleep 9999' \
+            -l 'swarm.backup.after=rm /a/lock' {image} sleep 9999
+        swarm run -d --init -v aa:/a -v bb:/b {image} sleep 9999"
     );
     cluster.script("h1", &start)?;
     cluster.wait_script("h1", "swarm volume ls --all-nodes | grep -w bb")?;
     let all = format!("swarm backup --volumes {dir}/once >/dev/null 2>&1 &");
     cluster.script("h1", &all)?;
-    cluster.wait_script("h1", "swarm exec hangs ls /begun")?;
+    cluster.wait_script("h1", "swarm exec hangs ls /a/lock")?;
     cluster.wait_script("h1", &format!("ls {dir}/once/volumes/bb/*.zst.age"))?;
     cluster.script("h1", &format!("swarm backup --every 1s --volumes {dir}"))?;
     let repeated = format!("[ $(ls {dir}/volumes/bb/*.zst.age | wc -l) -ge 2 ]");
     cluster.wait_script("h1", &repeated)?;
     cluster.script("h1", &format!("! ls {dir}/volumes/aa/*.zst.age"))?;
+    // A shutdown of the host runs the `after` command first.
+    cluster.script(
+        "h1",
+        "swarmd --shutdown; ! ls /var/lib/swarm/volumes/aa/_data/lock",
+    )?;
     Ok(())
 }

@@ -26,7 +26,7 @@ use crate::helper;
 use crate::host::netns::run_in;
 use crate::host::ports::{HTTPS_SOCKET, program_at};
 use crate::sync::blocking;
-use crate::timing::HTTPS_RETRY;
+use crate::timing::{HTTPS_END_TIMEOUT, HTTPS_RETRY};
 
 /// The process that serves this node's routes.
 #[derive(Debug)]
@@ -128,6 +128,21 @@ impl Https {
             let sent = control::attachment(&certificates);
             state.certificates = Some(certificates);
             self.update(&mut state, Request::SetCertificates, sent);
+        }
+    }
+
+    /// Stops the proxy, and waits for it to exit. Requests in progress get a few seconds to finish.
+    pub async fn end(self: &Arc<Self>) {
+        let process = self.process.borrow().clone();
+        let stop = |https: &Self| {
+            https.set_routes(ProxyRoutes::default());
+            Ok(())
+        };
+        let _ = blocking(self, stop).await;
+        let exit = || tokio::time::timeout(HTTPS_END_TIMEOUT, helper::exit_of(process.clone()));
+        if exit().await.is_err() {
+            helper::kill(process.as_deref());
+            let _ = exit().await;
         }
     }
 
