@@ -35,6 +35,7 @@ pub(crate) mod run;
 mod slot;
 mod slot_data;
 pub(crate) mod subnet_growth;
+mod throttle;
 mod update;
 pub mod view;
 

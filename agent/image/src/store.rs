@@ -299,6 +299,11 @@ impl ImageStore {
         let temporary = self.temporary();
         // Removing a tag also writes a record.
         let put = || {
+            // On a full disk, each repeated pull would otherwise cost spare space.
+            if fs::read(path).is_ok_and(|stored| stored == bytes) {
+                File::open(path)?.set_modified(std::time::SystemTime::now())?;
+                return sync_dir(path.parent().unwrap_or(path));
+            }
             let file = spare::retry(|| File::create(&temporary))?;
             spare::retry(|| file.write_all_at(bytes, 0))?;
             file.sync_all()?;

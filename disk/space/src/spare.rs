@@ -11,6 +11,7 @@ use std::cell::Cell;
 use std::fs::{self, File};
 use std::future::poll_fn;
 use std::io;
+use std::ops::Range;
 use std::os::fd::AsFd;
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
@@ -102,12 +103,12 @@ pub async fn without<F: Future>(work: F) -> F::Output {
     .await
 }
 
-/// Allocates the first `bytes` of a file without changing its length, for later writes that cannot
-/// be repeated. If that fails, those writes may still succeed, and report their own errors.
-pub fn preallocate(file: impl AsFd, bytes: u64) {
-    if SPARE.get().is_some() {
-        let _ = retry(|| allocate(&file, bytes));
-    }
+/// Allocates a range of a file without changing its length, for later writes that cannot
+/// be repeated. Returns false if that fails; those writes may still succeed.
+///
+/// XFS needs free space for the whole range, also for the parts that are allocated already.
+pub fn preallocate(file: impl AsFd, range: Range<u64>) -> bool {
+    SPARE.get().is_some() && retry(|| allocate(&file, range.clone())).is_ok()
 }
 
 /// Whether the disk is full and a quarter of the spare space is gone. The rest is for removals.
@@ -118,8 +119,13 @@ pub fn is_running_out() -> bool {
     })
 }
 
-fn allocate(file: impl AsFd, bytes: u64) -> io::Result<()> {
-    Ok(fallocate(file, FallocateFlags::KEEP_SIZE, 0, bytes)?)
+fn allocate(file: impl AsFd, Range { start, end }: Range<u64>) -> io::Result<()> {
+    Ok(fallocate(
+        file,
+        FallocateFlags::KEEP_SIZE,
+        start,
+        end - start,
+    )?)
 }
 
 impl Spare {
@@ -136,9 +142,14 @@ impl Spare {
         fs::metadata(self.path(number)).is_ok_and(|file| file.blocks() * 512 >= FILE_BYTES)
     }
 
+    /// Returns the bytes that new files can use, which is none without a free inode.
     fn free_bytes(&self) -> u64 {
-        let stat = statvfs(&self.data_dir);
-        stat.map_or(u64::MAX, |stat| stat.f_bavail.saturating_mul(stat.f_frsize))
+        statvfs(&self.data_dir).map_or(u64::MAX, |stat| {
+            match stat.f_files > 0 && stat.f_favail == 0 {
+                true => 0,
+                false => stat.f_bavail.saturating_mul(stat.f_frsize),
+            }
+        })
     }
 
     fn spend<T>(&self, mut write: impl FnMut() -> io::Result<T>) -> io::Result<T> {
@@ -161,8 +172,9 @@ impl Spare {
         // This fails where the space ends.
         let _ = freed.into_iter().rev().try_for_each(|number| {
             let file = self.open(number)?;
-            (1..=FILE_BYTES / PIECE_BYTES)
-                .try_for_each(|count| allocate(&file, count * PIECE_BYTES))
+            (0..FILE_BYTES / PIECE_BYTES)
+                .map(|piece| piece * PIECE_BYTES)
+                .try_for_each(|start| allocate(&file, start..start + PIECE_BYTES))
         });
         result
     }
@@ -190,7 +202,7 @@ impl Spare {
         let filled = missing.try_for_each(|number| {
             // Leave the containers at least as much as is set aside.
             match self.free_bytes() > (number + 2) * FILE_BYTES {
-                true => allocate(self.open(number)?, FILE_BYTES),
+                true => allocate(self.open(number)?, 0..FILE_BYTES),
                 false => Err(io::ErrorKind::StorageFull.into()),
             }
         });

@@ -50,8 +50,16 @@ impl Headroom {
         };
         let end = file.len() + UNSYNCED_MAX.min(unsynced * AMPLIFICATION);
         let wanted = end.next_multiple_of(SEGMENT) + SEGMENT;
-        if file.blocks() * 512 < wanted {
-            spare::preallocate(&self.file, wanted);
+        let lacks = |file: fs::Metadata| file.blocks() * 512 < wanted;
+        if !lacks(file) {
+            return;
+        }
+        // Begin at the end, where the blocks are missing unless the file has holes.
+        for start in (0..wanted / SEGMENT).rev().map(|segment| segment * SEGMENT) {
+            let allocated = spare::preallocate(&self.file, start..start + SEGMENT);
+            if !allocated || !self.file.metadata().is_ok_and(lacks) {
+                return;
+            }
         }
     }
 
@@ -99,6 +107,6 @@ pub unsafe extern "C" fn open64(
     let database = fs::metadata(path.with_file_name("db")).map_or(0, |file| file.len());
     let bytes = (database / INDEX_DIVISOR).clamp(INDEX_BYTES.0, INDEX_BYTES.1);
     // SAFETY: the descriptor has just been opened, and nothing else knows it yet.
-    spare::preallocate(unsafe { BorrowedFd::borrow_raw(file) }, bytes);
+    spare::preallocate(unsafe { BorrowedFd::borrow_raw(file) }, 0..bytes);
     file
 }

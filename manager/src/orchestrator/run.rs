@@ -13,11 +13,13 @@ use swarm_proto::v1::{
     Node, NodeAvailability, Service, StoreAction, Task, TaskState, UpdateState, service_mode,
 };
 use swarm_proto::{ServiceId, Siblings, TaskId};
+use swarm_space::spare;
 use swarm_store::{Event, State};
 use tokio::time::Instant;
 
 use super::decide;
 use super::enforcer::blocks_volume_move;
+use super::throttle::Throttle;
 use super::view::{availability, is_good, is_lost, on_departing_node};
 use crate::leader::{ActionGroup, Feed, LoopContext, YieldBudget, sleep_until, weight};
 use crate::timing::{RETRY, TIMER_MAX};
@@ -85,6 +87,7 @@ struct WorkQueue {
     timer_of: BTreeMap<ServiceId, Instant>,
     /// For each service name, the services to reconcile when that service's tasks change.
     waiting: BTreeMap<String, BTreeSet<ServiceId>>,
+    throttle: Throttle,
 }
 
 impl WorkQueue {
@@ -116,7 +119,9 @@ impl WorkQueue {
             && looked < LOOKED_MAX
             && let Some(service) = self.dirty.pop_first()
         {
-            let decision = decide(&state, &service, now, &mut next_id);
+            let mut decision = decide(&state, &service, now, &mut next_id);
+            self.throttle
+                .apply(&mut decision, now, spare::is_running_out);
             let decided: usize = decision.groups.iter().flatten().map(weight).sum();
             let tasks = state.count_of_service(&service) + 1;
             budget.spent(tasks + decided).await;

@@ -73,6 +73,36 @@ fn on_a_full_disk_a_node_restarts_and_names_and_removes_the_cause() -> Result<()
 }
 
 #[test]
+fn a_large_log_grows_on_a_full_xfs_disk() -> Result<()> {
+    let (disk, mut cluster) = (tempfile::NamedTempFile::new()?, Cluster::unformed(1)?);
+    let (disk, image) = (disk.path().display(), busybox());
+    cluster.stop("h1")?;
+    let format =
+        format!("truncate -s 300M {disk}; mkfs.xfs -q {disk}; mount -o loop {disk} /var/lib/swarm");
+    cluster.script("h1", &format)?;
+    cluster.start("h1")?;
+    cluster.cli("h1", "init")?;
+    let add = |numbers| {
+        format!(
+            "for n in $(seq {numbers}); do head -c 50000 /dev/urandom | swarm config create c$n -; done"
+        )
+    };
+    // The log becomes larger than the spare space.
+    cluster.script("h1", &add("1 250"))?;
+    cluster.cli(
+        "h1",
+        &format!("service create -d --init --name hog {image} {HOG}"),
+    )?;
+    cluster.wait_script("h1", &format!("[ {FREE} -lt 256 ]"))?;
+    cluster.script("h1", &format!("({}) || true", add("251 280")))?;
+    cluster.kill("h1")?;
+    cluster.start("h1")?;
+    cluster.wait_output("h1", "config ls", "c251")?;
+    cluster.cli("h1", "service rm hog")?;
+    wait_freed(&cluster, "h1")
+}
+
+#[test]
 fn bulk_writers_leave_the_reserve() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let dir = dir.path().display();

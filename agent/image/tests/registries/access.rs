@@ -1,6 +1,7 @@
 //! The rights of users with limits to the images on a node.
 
 use std::fs;
+use std::os::unix::fs::MetadataExt as _;
 
 use futures::{StreamExt as _, TryStreamExt as _};
 use serde_json::{Value, json};
@@ -116,6 +117,24 @@ async fn public_and_loaded_images_run_while_the_registry_is_down() {
     take_down(&registry);
     node.limited(&name, None).await.unwrap();
     node.limited(&loaded, None).await.unwrap();
+}
+
+#[tokio::test]
+async fn a_repeated_pull_replaces_no_file() {
+    let (node, registry) = (Node::new(), public());
+    let (name, _) = put(&registry, "app");
+    node.task(&name).await.unwrap();
+    let dirs = ["store/images", "store/blobs/sha256"].map(|dir| node.dir.path().join(dir));
+    let entries = dirs.iter().flat_map(|dir| fs::read_dir(dir).unwrap());
+    let files: Vec<_> = entries
+        .map(|entry| fs::File::open(entry.unwrap().path()).unwrap())
+        .collect();
+    node.task(&name).await.unwrap();
+    let links: Vec<_> = files
+        .iter()
+        .map(|file| file.metadata().unwrap().nlink())
+        .collect();
+    assert_eq!(links, [1; 3]);
 }
 
 #[tokio::test]
