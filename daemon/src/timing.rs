@@ -32,7 +32,7 @@ pub(crate) const LOCK_TIMEOUT: Duration = Duration::from_secs(1);
 pub(crate) const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The same for a shutdown of the host. Covers a reconnection and an election, but delays a shutdown
 /// without a manager.
-pub(crate) const SHUTDOWN_ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(10);
+pub(crate) const SHUTDOWN_ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long a shutdown of the host waits for a swarmd that is busy or hangs, before it stops the
 /// containers without withdrawing them.
 pub(crate) const UNRESPONSIVE_AFTER: Duration = Duration::from_secs(10);

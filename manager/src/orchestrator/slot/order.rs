@@ -17,7 +17,7 @@ impl Pass<'_> {
             Protection::DependsOnImage if new.is_some_and(|new| self.may_bind_volume(new)) => {
                 UpdateOrder::StopFirst
             }
-            _ if self.is_dirty(old) => self.order,
+            _ if self.is_dirty(old) && !on_departing_node(self.state, old) => self.order,
             _ => dirty::move_order(self.service),
         }
     }

@@ -225,6 +225,18 @@ fn a_shutdown_does_not_wait_for_a_slow_or_paused_update() {
 }
 
 #[test]
+fn a_shutdown_hands_over_an_outdated_replica_in_the_order_of_a_drain() {
+    let mut world = TestCluster::new(2);
+    world.service("web", 1, |_| {});
+    world.settle();
+    world.set_image("web", "v2");
+    announce(&mut world, "n0", Departure::Shutdown);
+    world.managers();
+    let desired: Vec<_> = world.tasks("web").iter().map(Task::desired_state).collect();
+    assert_eq!(desired, [TaskState::Running; 2]);
+}
+
+#[test]
 fn an_update_replaces_a_stranded_task_that_is_never_restarted() {
     let mut world = TestCluster::new(2);
     world.service("once", 1, |service| {
