@@ -125,7 +125,19 @@ impl Lab {
     /// # Errors
     /// Fails if swarmd is not running.
     pub fn pause(&self, host: &str) -> Result<()> {
-        Ok(kill(self.swarmd(host)?, Signal::SIGSTOP)?)
+        let pid = self.swarmd(host)?;
+        kill(pid, Signal::SIGSTOP)?;
+        // The other threads keep running until the one that has received the signal is scheduled.
+        time_until(Duration::from_secs(30), "swarmd is paused", || {
+            let mut threads = fs::read_dir(format!("/proc/{pid}/task"))?.flatten();
+            let has_stopped = |thread: fs::DirEntry| {
+                let status = fs::read_to_string(thread.path().join("status"));
+                status.is_ok_and(|status| {
+                    status.contains("T (stopped)") || status.contains("t (tracing stop)")
+                })
+            };
+            Ok(threads.any(has_stopped).then_some(()))
+        })
     }
 
     /// SIGCONT to the host's swarmd.

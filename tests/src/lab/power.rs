@@ -105,7 +105,13 @@ impl Lab {
         self.on_host(host, "ip link set eth0 down")?;
         if disk_image(host).exists() && output.status.success() {
             // systemd unmounts the disks before its final SIGTERM.
-            self.on_host(host, &format!("umount {DATA_DIR}"))?;
+            let users = format!(
+                "find /proc/[0-9]*/root /proc/[0-9]*/cwd /proc/[0-9]*/fd/* -maxdepth 0 -lname '{DATA_DIR}*' -ls"
+            );
+            self.on_host(
+                host,
+                &format!("umount -R {DATA_DIR} || {{ {users} >&2; false; }}"),
+            )?;
             self.mount_disk(host)?;
         }
         terminate_all(self.holder(host)?, FINAL_SIGTERM_WAIT)?;
