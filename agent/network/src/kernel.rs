@@ -451,6 +451,8 @@ impl Dataplane for KernelDataplane {
         self.tables.clear();
         self.https.end().await;
         let sandboxes = self.reconcile(Vec::new()).await;
+        // A repair that was in progress may have started the proxy again.
+        self.https.end().await;
         self.dns.end().await;
         self.set_certificates(HostCertificates::default()).await;
         self.checker.clear();

@@ -52,6 +52,8 @@ struct State {
     listeners: BTreeMap<u16, OwnedFd>,
     /// Whether the process is that of another version.
     is_outdated: bool,
+    /// The last process that was told to stop. It may still be finishing its requests.
+    stopped: Option<Arc<Handle>>,
 }
 
 impl Https {
@@ -133,12 +135,11 @@ impl Https {
 
     /// Stops the proxy, and waits for it to exit. Requests in progress get a few seconds to finish.
     pub async fn end(self: &Arc<Self>) {
-        let process = self.process.borrow().clone();
         let stop = |https: &Self| {
             https.set_routes(ProxyRoutes::default());
-            Ok(())
+            Ok(https.state.lock().stopped.take())
         };
-        let _ = blocking(self, stop).await;
+        let process = blocking(self, stop).await.ok().flatten();
         let exit = || tokio::time::timeout(HTTPS_END_TIMEOUT, helper::exit_of(process.clone()));
         if exit().await.is_err() {
             helper::kill(process.as_deref());
@@ -229,7 +230,7 @@ impl Https {
             if self.call(Request::Stop, None).is_err() {
                 helper::kill(self.process.borrow().as_deref());
             }
-            self.process.send_replace(None);
+            state.stopped = self.process.send_replace(None);
             // A leftover file is harmless: connecting to it fails.
             let _ = fs::remove_file(&self.socket);
         }
