@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use swarm_proto::level;
 use swarm_proto::v1::{
-    ClusterVolume, MovedVolume, Node, NodeAvailability, NodeState, VolumeMove, VolumeScope,
+    ClusterVolume, Departure, MovedVolume, Node, NodeAvailability, NodeState, VolumeMove,
+    VolumeScope,
 };
 use swarm_store::State;
 
@@ -267,7 +268,9 @@ fn source_of<'a>(state: &'a State, volume: &ClusterVolume) -> Result<&'a Node, S
 /// Checks that the node can take part in a move.
 pub(super) fn check_node(node: &Node) -> Result<(), String> {
     let host = node.hostname();
-    if node.status.as_ref().map(|status| status.state()) != Some(NodeState::Ready) {
+    if node.status.as_ref().map(|status| status.state()) != Some(NodeState::Ready)
+        || node.departure() == Departure::Shutdown
+    {
         return Err(format!("node {host} is not ready"));
     }
     let has = node.description.as_ref().map_or(0, |one| one.feature_level);
