@@ -32,7 +32,7 @@ const ROUTINE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a relocated manager looks for others. Covers a restart of the original's swarmd.
 const SEARCH_TIME: Duration = Duration::from_secs(4);
 /// How long a node waits for managers that are undecided; longer than they stay so.
-const DECISION_TIME: Duration = Duration::from_secs(35);
+const DECISION_TIME: Duration = Duration::from_secs(13);
 /// Interval between requests while the node waits to start.
 const RETRY: Duration = Duration::from_millis(300);
 
@@ -177,14 +177,9 @@ impl Claim {
                 record.former_addr.get_or_insert(former);
             });
         }
-        let (began, mut is_logged) = (Instant::now(), false);
+        let began = Instant::now();
         let verdict = loop {
             let verdict = self.ask(is_routine).await;
-            if verdict == Verdict::Undecided && !std::mem::replace(&mut is_logged, true) {
-                tracing::warn!(
-                    "this node last ran on another machine; waiting to see whether that machine returns"
-                );
-            }
             let patience = match verdict {
                 Verdict::Undecided => DECISION_TIME,
                 Verdict::Unreachable if is_moved_manager && self.has_network => SEARCH_TIME,

@@ -1,8 +1,8 @@
 //! Machines that boot with a copy of another node's data directory.
 
 use anyhow::{Result, ensure};
-use swarm_tests::cluster::{Cluster, WAIT_TIMEOUT};
-use swarm_tests::lab::{host_dir, wait_until};
+use swarm_tests::cluster::Cluster;
+use swarm_tests::lab::host_dir;
 
 use crate::support::Commands as _;
 
@@ -62,9 +62,7 @@ fn a_cloned_worker_runs_nothing_until_it_is_chosen_and_both_copies_are_kept() ->
     cluster.stop("h2")?;
     cluster.wait_ready_nodes("h1", 1)?;
     cluster.start("h3")?;
-    wait_until(WAIT_TIMEOUT, "the copy waits for the original", || {
-        Ok(cluster.log("h3")?.find("whether that machine returns"))
-    })?;
+    cluster.wait_output("h3", "info", "whether that machine returns")?;
     cluster.start("h2")?;
     wait_finding(&cluster, "h1", "runs nothing", ["h2", "h3"])?;
     cluster.cli_fails("h3", "node set-address eth0", COPY)?;
