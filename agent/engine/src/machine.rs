@@ -66,6 +66,8 @@ pub(crate) struct Machine {
     starting: Vec<(RequestId, bool)>,
     /// Requests that wait for the removal.
     removing: Vec<RequestId>,
+    /// Responses to a failed start. They wait for auto-removal, so that a retry finds the name free.
+    deferred: Vec<Action>,
     delay: Duration,
     /// The delay after the latest failed attempt at the pending restart; zero if none has failed.
     retry_delay: Duration,
@@ -87,6 +89,7 @@ impl Machine {
             ending: Vec::new(),
             starting: Vec::new(),
             removing: Vec::new(),
+            deferred: Vec::new(),
             delay: Duration::ZERO,
             retry_delay: Duration::ZERO,
             waits: 0,
@@ -301,6 +304,7 @@ impl Machine {
             Event::Removed => {
                 self.gone = true;
                 actions.push(Action::Emit(LifecycleEvent::Destroy));
+                actions.append(&mut self.deferred);
                 for request_id in self.removing.drain(..) {
                     actions.push(Action::Respond(request_id, Ok(true)));
                 }
@@ -323,6 +327,7 @@ impl Machine {
                 let progress = self.progress_mut();
                 progress.set_phase(ContainerPhase::Dead);
                 progress.error = error.to_string();
+                actions.append(&mut self.deferred);
                 for request_id in self.removing.drain(..) {
                     actions.push(Action::Respond(request_id, Err(error.clone())));
                 }
@@ -586,8 +591,11 @@ impl Machine {
     fn start_failed(&mut self, code: i32, error: ContainerError, actions: &mut Vec<Action>) {
         self.busy = None;
         self.progress_mut().error = error.to_string();
-        for (request_id, _) in self.starting.drain(..) {
-            actions.push(Action::Respond(request_id, Err(error.clone())));
+        let responses = (self.starting.drain(..))
+            .map(|(request_id, _)| Action::Respond(request_id, Err(error.clone())));
+        match self.container.auto_remove {
+            true => self.deferred.extend(responses),
+            false => actions.extend(responses),
         }
         if error.is_temporary && self.phase() == ContainerPhase::Restarting {
             // The program has not run, so this attempt does not count toward `on-failure:N`.

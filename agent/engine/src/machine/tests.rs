@@ -391,6 +391,24 @@ fn auto_remove_applies_after_an_exit_but_not_after_a_restart() {
 }
 
 #[test]
+fn a_failed_start_is_answered_after_auto_remove() {
+    for is_removed in [true, false] {
+        let mut world = World::new(Container {
+            auto_remove: true,
+            ..container(RestartWhen::No, 0)
+        });
+        let request_id = world.ask(Request::Start);
+        world.steps.clear();
+        world.on(port_taken());
+        assert_eq!(world.responses[&request_id], None);
+        assert!(world.step(0, is_removed));
+        assert_eq!(world.machine.is_gone(), is_removed);
+        let error = world.response(request_id).as_ref().unwrap_err();
+        assert_eq!(error.to_string(), "port is already allocated");
+    }
+}
+
+#[test]
 fn a_running_container_is_removed_only_by_force() {
     let mut world = World::started(container(RestartWhen::No, 0));
     let request_id = world.ask(Request::Remove(Remove::default()));
