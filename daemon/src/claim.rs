@@ -31,7 +31,8 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 const ROUTINE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a relocated manager looks for others. Covers a restart of the original's swarmd.
 const SEARCH_TIME: Duration = Duration::from_secs(4);
-/// How long a node waits for managers that are undecided; longer than they stay so.
+/// How long a node waits for managers that are undecided. They stay so for longer only during an
+/// announced restart of the original.
 const DECISION_TIME: Duration = Duration::from_secs(13);
 /// Interval between requests while the node waits to start.
 const RETRY: Duration = Duration::from_millis(300);
