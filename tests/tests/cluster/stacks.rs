@@ -1,6 +1,6 @@
 //! Stacks: deploying a Compose file as a whole, start order and undo.
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 use swarm_tests::cluster::{Cluster, WAIT_TIMEOUT, busybox, nginx};
 use swarm_tests::lab::wait_until;
 
@@ -145,12 +145,19 @@ fn typical_published_stacks_work() -> Result<()> {
         cluster.host_sh("h1", &deploy)?;
     }
     for name in &names {
-        let check = format!("cd /run/swarm/stacks/{name} && bash -eo pipefail check 2>&1");
+        let check = format!("cd /run/swarm/stacks/{name} && bash -eo pipefail check >&2");
         wait_until(
             WAIT_TIMEOUT * 2,
             &format!("the stack {name} does its work"),
             || cluster.host_sh("h1", &check).map(Some),
-        )?;
+        )
+        .with_context(|| {
+            let tasks_and_logs = format!(
+                "swarm stack ps --no-trunc {name}
+                 swarm stack services -q {name} | xargs -n 1 swarm service logs -n 10 2>&1"
+            );
+            (cluster.host_sh("h1", &tasks_and_logs)).unwrap_or_else(|error| error.to_string())
+        })?;
     }
     for name in &names {
         cluster.cli("h1", &format!("stack rm {name}"))?;
