@@ -34,6 +34,15 @@ struct State {
 }
 
 impl State {
+    /// Returns the possible predecessors of `new`.
+    fn of_slot(&self, new: &Task) -> Vec<Arc<Task>> {
+        let admitted = self.admitted.values();
+        admitted
+            .filter(|old| are_of_one_slot(old, new))
+            .cloned()
+            .collect()
+    }
+
     /// Returns a task that must exit before `new` starts.
     fn predecessor(&self, new: &Task, places: &Places) -> Option<&TaskId> {
         let found = self
@@ -81,6 +90,21 @@ async fn locate(volumes: &dyn TaskVolumes, mount: &Mount) -> Option<PathBuf> {
     Some(resolved.ok().and_then(Result::ok).unwrap_or(path))
 }
 
+/// Locates the data of the task and of its possible predecessors, if it has any.
+async fn places(task: &Task, others: &[Arc<Task>], volumes: &dyn TaskVolumes) -> Places {
+    let mut places = Places::new();
+    for old in others {
+        for mount in old.written_mounts().chain(task.written_mounts()) {
+            if !places.contains_key(&mount.source)
+                && let Some(path) = locate(volumes, mount).await
+            {
+                places.insert(mount.source.clone(), path);
+            }
+        }
+    }
+    places
+}
+
 impl Writers {
     /// Sets the node's assignments. Call it before any task acts on them.
     pub fn set_assigned(&self, tasks: &OrdMap<TaskId, Arc<Task>>) {
@@ -103,16 +127,22 @@ impl Writers {
     ) {
         let mut changes = self.0.subscribe();
         loop {
-            let places = self.places(task, volumes).await;
-            let mut predecessor = None;
+            let others = self.0.borrow().of_slot(task);
+            let places = places(task, &others, volumes).await;
+            let (mut predecessor, mut is_stale) = (None, false);
             self.0.send_if_modified(|state| {
                 predecessor = state.predecessor(task, &places).cloned();
-                if predecessor.is_none() {
+                is_stale = state.of_slot(task) != others;
+                if predecessor.is_none() && !is_stale {
                     state.admitted.insert((&task.id).into(), task.clone());
                 }
                 // A further writer unblocks no task.
                 false
             });
+            // A task that was admitted during the lookup has not been located.
+            if is_stale {
+                continue;
+            }
             let Some(predecessor) = predecessor else {
                 return;
             };
@@ -120,25 +150,6 @@ impl Writers {
             // The sender is part of `self`, so this cannot fail.
             let _ = changes.changed().await;
         }
-    }
-
-    /// Locates the data of the task and of its possible predecessors, if it has any.
-    async fn places(&self, task: &Task, volumes: &dyn TaskVolumes) -> Places {
-        let others: Vec<_> = (self.0.borrow().admitted.values())
-            .filter(|old| are_of_one_slot(old, task))
-            .cloned()
-            .collect();
-        let mut places = Places::new();
-        for old in &others {
-            for mount in old.written_mounts().chain(task.written_mounts()) {
-                if !places.contains_key(&mount.source)
-                    && let Some(path) = locate(volumes, mount).await
-                {
-                    places.insert(mount.source.clone(), path);
-                }
-            }
-        }
-        places
     }
 
     /// Records that the task's container does not run.
@@ -150,7 +161,7 @@ impl Writers {
 
 #[cfg(test)]
 mod tests {
-    use swarm_proto::v1::{Annotations, ContainerSpec, TaskSpec};
+    use swarm_proto::v1::{Annotations, ContainerSpec, TaskSpec, Volume};
 
     use super::*;
 
@@ -205,6 +216,48 @@ mod tests {
         ];
         let places = places.map(|(source, path)| (source.into(), path.into()));
         state.blocks(&old, &task("new"), &places.into())
+    }
+
+    /// Gives all volumes one directory, and admits a task while it is asked for it.
+    struct Racing(Arc<Writers>, Arc<Task>);
+
+    #[async_trait::async_trait]
+    impl TaskVolumes for Racing {
+        fn directory(&self, _: &str) -> Option<PathBuf> {
+            if self
+                .0
+                .0
+                .borrow()
+                .admitted
+                .contains_key(&TaskId::from("old"))
+            {
+                self.0.release(&"old".into());
+                self.0.adopt(self.1.clone());
+            }
+            Some("/srv/db".into())
+        }
+        async fn ensure(&self, _: &Task, _: &Mount) -> Result<Volume, String> {
+            unreachable!()
+        }
+        async fn acquire(&self, _: &Task, _: &Volume) -> Result<PathBuf, String> {
+            unreachable!()
+        }
+        async fn release(&self, _: &Task) {}
+    }
+
+    #[tokio::test]
+    async fn a_task_that_is_admitted_during_a_lookup_blocks_too() {
+        let (writers, mut rival) = (Arc::new(Writers::default()), task("rival"));
+        mount(&mut rival).source = "alias".into();
+        writers.adopt(task("old").into());
+        let volumes = Racing(writers.clone(), rival.into());
+        let awaited = std::cell::RefCell::new(Vec::new());
+        let on_wait = |id: &TaskId| {
+            awaited.borrow_mut().push(id.clone());
+            writers.release(id);
+        };
+        writers.admit(&task("new").into(), &volumes, on_wait).await;
+        assert_eq!(awaited.take(), [TaskId::from("rival")]);
     }
 
     #[test]
