@@ -74,7 +74,7 @@ fn a_database_keeps_its_data_and_its_clients_over_a_restart_of_its_node() -> Res
         "--secret password --env POSTGRES_PASSWORD_FILE=/run/secrets/password \
          --mount source=pgdata,target=/var/lib/postgresql/data \
          --health-cmd 'pg_isready -q -h 127.0.0.1' --health-interval 500ms \
-         --health-start-period 1m --restart-delay 100ms --network net \
+         --health-start-period 5m --restart-delay 100ms --network net \
          --constraint node.role==worker {image}"
     );
     let db = cluster.create_service("h1", "db", 1, &args)?;

@@ -6,7 +6,7 @@ services:
     secrets: [pg]
     shm_size: 128mb
     volumes: ["db:/var/lib/postgresql/data"]
-    healthcheck: {test: "pg_isready -h 127.0.0.1", interval: 1s, retries: 60}
+    healthcheck: {test: "pg_isready -h 127.0.0.1", interval: 1s, start_period: 5m, start_interval: 1s, retries: 60}
 
   dump:
     image: postgres

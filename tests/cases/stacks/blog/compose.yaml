@@ -13,6 +13,8 @@ services:
       test: ["CMD-SHELL", "pg_isready -h 127.0.0.1 -U postgres"]
       interval: 1s
       timeout: 5s
+      start_period: 5m
+      start_interval: 1s
       retries: 60
 
   blog:

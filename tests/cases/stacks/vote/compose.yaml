@@ -46,7 +46,7 @@ services:
     environment: {POSTGRES_PASSWORD_FILE: /password}
     configs: [{source: password, target: /password}]
     volumes: ["db-data:/var/lib/postgresql/data"]
-    healthcheck: {test: pg_isready -h 127.0.0.1, interval: "5s", start_period: 60s, start_interval: 500ms}
+    healthcheck: {test: pg_isready -h 127.0.0.1, interval: "5s", start_period: 5m, start_interval: 500ms}
     networks: [back-tier]
 
   # Only with the profile "seed": votes that nobody gave.
