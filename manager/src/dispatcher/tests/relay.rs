@@ -15,7 +15,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tonic::{Code, Request, Status};
 
-use super::session::{Agent, Served, TIMEOUT};
+use super::harness::{Agent, Served, TIMEOUT};
 
 /// Starts a cluster with the manager m1 and the workers w1 and w2.
 async fn served() -> Served {
