@@ -68,12 +68,15 @@ pub(crate) fn view_of_task(view: &TaskView) -> Option<ContainerView> {
     let status = view.status.container.as_ref();
     let meta = task.meta.as_ref();
     let at = view.status.timestamp;
+    let restarts = view.status.local_restarts();
     let mut progress = ContainerProgress {
         pid: status.map_or(0, |status| status.pid),
         exit_code: status.map_or(0, |status| status.exit_code),
         oom_killed: status.is_some_and(|status| status.oom_killed),
-        // The status timestamp changes when the agent restarts, so prefer `running_since`.
-        started_at: task.running_since.or(at),
+        // The status timestamp changes when the agent restarts, so prefer `running_since`, unless
+        // the node has restarted the container since.
+        started_at: task.running_since.filter(|_| restarts == 0).or(at),
+        restarts,
         ..ContainerProgress::default()
     };
     if phase == ContainerPhase::Exited {
@@ -165,6 +168,34 @@ mod tests {
             ["create", "start", "die"]
         );
         assert!(event_actions(Some(Running), Some(Running)).is_empty());
+    }
+
+    #[test]
+    fn a_local_restart_is_counted_and_resets_the_uptime() {
+        let at = |seconds| Some(prost_types::Timestamp { seconds, nanos: 0 });
+        let mut task = Task::default();
+        task.spec
+            .get_or_insert_default()
+            .container
+            .get_or_insert_default();
+        task.running_since = at(1);
+        for (restarts, started_at) in [(0, at(1)), (2, at(9))] {
+            let mut status = TaskStatus::default();
+            status.container.get_or_insert_default().restarts = restarts;
+            status.timestamp = at(9);
+            let view = view_of_task(&TaskView {
+                task: Arc::new(task.clone()),
+                env_template: None,
+                image_volumes: Vec::new(),
+                status,
+                running: true,
+            });
+            let progress = view.unwrap().container.progress.clone().unwrap();
+            assert_eq!(
+                (progress.restarts, progress.started_at),
+                (restarts, started_at)
+            );
+        }
     }
 
     #[test]
