@@ -3,11 +3,12 @@
 use std::cell::OnceCell;
 use std::time::Duration;
 
-use swarm_manager::orchestrator::view::{availability, is_lost};
+use swarm_manager::orchestrator::view::{availability, is_lost, is_shutting_down};
 use swarm_manager::scheduler::Scheduler;
 use swarm_proto::v1::store_action::Action;
 use swarm_proto::v1::{
-    Node, NodeAvailability, NodeObservation, NodeState, NodeStatus, StoreAction, Transaction,
+    Departure, Node, NodeAvailability, NodeObservation, NodeState, NodeStatus, StoreAction,
+    Transaction,
 };
 use swarm_store::State;
 
@@ -69,14 +70,18 @@ fn make_available(node: &Node) -> Vec<Action> {
         spec.rolling_drain = false;
         actions.push(Action::Update(active.into()));
     }
-    if is_lost(node) {
+    if is_lost(node) || is_shutting_down(node) {
+        let mut description = node.description.clone();
+        if let Some(description) = &mut description {
+            description.set_departure(Departure::None);
+        }
         actions.push(Action::NodeObservation(NodeObservation {
             node_id: node.id.clone(),
             status: Some(NodeStatus {
                 state: NodeState::Ready.into(),
                 ..NodeStatus::default()
             }),
-            description: None,
+            description,
         }));
     }
     actions

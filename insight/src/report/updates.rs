@@ -47,9 +47,12 @@ pub(super) fn check(
             if view.now.saturating_sub(at) < ROLLBACK_NOTICE {
                 let (cause, at) = (cause(view, service, status), display::time_of_day(at));
                 let text = format!("the last update was rolled back{cause} (at {at})");
-                let advice = format!(
-                    "fix the cause and update again; `swarm service ps --no-trunc {name}` lists the failed tasks"
-                );
+                let advice = match cause.is_empty() {
+                    true => format!("`swarm service history {name}` shows what was undone"),
+                    false => format!(
+                        "fix the cause and update again; `swarm service ps --no-trunc {name}` lists the failed tasks"
+                    ),
+                };
                 found.add(Code::RolledBack, objects::service(service), text, advice);
             }
             return;

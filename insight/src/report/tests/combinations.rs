@@ -49,6 +49,36 @@ fn announce_upgrade(world: &mut World, id: &str) {
     world.write(update(node));
 }
 
+fn announce_departure(world: &mut World, id: &str, departure: Departure) {
+    let mut node = Node::clone(world.state().node(id).unwrap());
+    let description = node.description.get_or_insert_default();
+    description.set_departure(departure);
+    world.write(update(node));
+    world.wait(60);
+}
+
+#[test]
+fn a_service_that_is_pinned_to_a_rebooting_host_is_told_to_wait() {
+    let mut world = World::new();
+    world.deploy("pinned", &[], |spec| constrain(spec, "node.hostname==h3"));
+    announce_departure(&mut world, "h3", Departure::Shutdown);
+    let findings = super::report_of(&world).findings;
+    let codes: Vec<_> = findings.iter().map(|finding| &finding.code).collect();
+    assert_eq!(codes, ["shutting-down"]);
+}
+
+#[test]
+fn a_rollback_without_a_failure_names_no_failed_tasks() {
+    let mut world = World::new();
+    let mut service = Service::clone(world.state().service("web").unwrap());
+    service.rolled_back = true;
+    let status = service.update_status.get_or_insert_default();
+    status.set_state(UpdateState::RollbackCompleted);
+    world.write(update(service));
+    let advice = super::report_of(&world).findings.remove(0).advice;
+    assert!(advice.contains("service history web"), "{advice}");
+}
+
 #[test]
 fn a_gap_between_slots_is_no_missing_replica() {
     let mut world = World::new();
@@ -102,12 +132,7 @@ pub(super) const COMBINATIONS: &[Situation] = &[
                 never_restart(spec);
             });
             for departure in [Departure::Shutdown, Departure::None] {
-                let mut node = Node::clone(world.state().node("h3").unwrap());
-                node.description
-                    .get_or_insert_default()
-                    .set_departure(departure);
-                world.write(update(node));
-                world.wait(60);
+                announce_departure(world, "h3", departure);
             }
         },
         findings: &["error task-failed service agent"],
