@@ -103,6 +103,23 @@ fn a_large_log_grows_on_a_full_xfs_disk() -> Result<()> {
 }
 
 #[test]
+fn without_free_inodes_a_manager_restarts_and_removes_the_cause() -> Result<()> {
+    let (mut cluster, image) = (cluster()?, busybox());
+    let hog = "sh -c 'n=0; while :; do true >/tmp/$n && n=$((n + 1)); done 2>/dev/null'";
+    let create = "service create -d --init --name hog --constraint node.hostname==h1";
+    cluster.cli("h1", &format!("{create} {image} {hog}"))?;
+    let inodes = "$(df --output=iavail /var/lib/swarm | tail -n 1)";
+    cluster.wait_script("h1", &format!("[ {inodes} = 0 ]"))?;
+    cluster.kill("h1")?;
+    cluster.start("h1")?;
+    cluster.wait_output("h1", "service ls", "hog")?;
+    cluster.wait_output("h1", "status", "inodes")?;
+    cluster.cli("h1", "service rm hog")?;
+    cluster.wait_script("h1", &format!("[ {inodes} -gt 10000 ]"))?;
+    Ok(())
+}
+
+#[test]
 fn bulk_writers_leave_the_reserve() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let dir = dir.path().display();
