@@ -87,7 +87,8 @@ pub fn restart_delay(last: Duration, uptime: Duration) -> Duration {
 pub async fn exit_of(process: Option<Arc<Handle>>) -> Option<Arc<Handle>> {
     let process = process?;
     let exited = async {
-        let pidfd = watcher::register(Arc::clone(&process), Interest::READABLE)?;
+        // The reactor accepts a descriptor only once, and several tasks may be waiting.
+        let pidfd = watcher::register(process.as_fd().try_clone_to_owned()?, Interest::READABLE)?;
         pidfd.readable().await.map(drop)
     };
     match exited.await {
@@ -96,5 +97,20 @@ pub async fn exit_of(process: Option<Arc<Handle>>) -> Option<Arc<Handle>> {
             tracing::warn!(%error, "cannot watch a helper process; it will not be restarted if it exits");
             None
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn several_tasks_can_wait_for_one_exit() {
+        let mut command = Command::new("sleep");
+        command.arg("infinity");
+        let process = Arc::new(spawn(command, None, Vec::new()).unwrap());
+        let exit = || exit_of(Some(Arc::clone(&process)));
+        let (first, second, ()) = tokio::join!(exit(), exit(), async { kill(Some(&process)) });
+        assert!(first.is_some() && second.is_some());
     }
 }
