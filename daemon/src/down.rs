@@ -43,14 +43,13 @@ pub async fn stop_containers(runtime: &dyn Runtime) -> Result<()> {
 /// processes. The data remains, and the next swarmd starts the containers that should run.
 ///
 /// # Errors
-/// Fails if a mount or network cannot be removed.
+/// Fails if a mount or network cannot be removed, after trying the remaining steps.
 pub async fn release_host(dataplane: &dyn Dataplane, data_dir: &Path) -> Result<()> {
     // Unmount, so that deleting the data directory does not delete data on mounted file systems.
-    unmount_all(&data_dir.join("volumes")).context("cannot unmount volumes")?;
-    dataplane
-        .reconcile_standalone(Vec::new(), Vec::new())
-        .await?;
-    Ok(dataplane.teardown().await?)
+    let volumes = unmount_all(&data_dir.join("volumes")).context("cannot unmount volumes");
+    let standalone = dataplane.reconcile_standalone(Vec::new(), Vec::new()).await;
+    let networks = standalone.and(dataplane.teardown().await);
+    volumes.and(networks.map_err(Into::into))
 }
 
 #[cfg(test)]
@@ -65,6 +64,14 @@ mod tests {
     use swarm_sys::owner::Owner;
 
     use super::*;
+
+    #[tokio::test]
+    async fn the_networks_are_removed_even_if_the_volumes_cannot_be_unmounted() {
+        let (dataplane, dir) = (FakeDataplane::default(), tempfile::tempdir().unwrap());
+        std::fs::write(dir.path().join("volumes"), "not a directory").unwrap();
+        assert!(release_host(&dataplane, dir.path()).await.is_err());
+        assert!(dataplane.state().calls.contains(&"teardown".to_owned()));
+    }
 
     #[tokio::test]
     async fn each_container_stops_with_its_own_grace_period() {
