@@ -18,6 +18,9 @@ const KINDS: [(&str, &str, &str); 8] = [
     ("plugin", "plugins", "/json"),
 ];
 
+/// The start of the Docker API's message for a lost quorum, which has no status code of its own.
+const NO_LEADER: &str = "The swarm does not have a leader";
+
 /// Return low-level information on containers, images and other objects
 #[derive(clap::Args, Clone, Debug)]
 pub struct Inspect {
@@ -55,7 +58,12 @@ impl Inspect {
         let wanted = KINDS
             .iter()
             .filter(|(kind, ..)| self.r#type.is_empty() || self.r#type == *kind);
-        for (_, collection, end) in wanted {
+        let mut no_leader = None;
+        for (kind, collection, end) in wanted {
+            // Each of these would wait for a leader again.
+            if no_leader.is_some() && ["service", "task"].contains(kind) {
+                continue;
+            }
             let path = [*collection, name, end.trim_start_matches('/')];
             let path = &path[..if end.is_empty() { 2 } else { 3 }];
             match engine
@@ -71,6 +79,9 @@ impl Inspect {
                 .await
             {
                 Ok(found) => return Ok(found),
+                Err(Failure::Engine { status, message }) if message.contains(NO_LEADER) => {
+                    no_leader = Some(Failure::Engine { status, message });
+                }
                 // Try the next object type. A worker or a node outside a swarm returns 503 for
                 // swarm objects.
                 Err(Failure::Engine { status, .. })
@@ -82,6 +93,6 @@ impl Inspect {
             "" => "object",
             kind => kind,
         };
-        Err(format!("Error: No such {kind}: {name}").into())
+        Err(no_leader.unwrap_or_else(|| format!("Error: No such {kind}: {name}").into()))
     }
 }
