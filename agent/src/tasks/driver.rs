@@ -126,8 +126,8 @@ struct Driver {
     /// The mounts for the container that is about to be created.
     mounted: Mounted,
     restarts: History,
-    /// The last published state, and when the task entered it.
-    since: (i32, prost_types::Timestamp),
+    /// The last published state, whether the container ran, and when either last changed.
+    since: ((i32, bool), prost_types::Timestamp),
     dirty: bool,
     saving: bool,
     after_save: Vec<AfterSave>,
@@ -281,9 +281,10 @@ impl Driver {
     }
 
     fn show(&mut self) {
-        let mut status = self.machine.status().clone();
-        if self.since.0 != status.state {
-            self.since = (status.state, SystemTime::now().into());
+        let mut status = self.machine.local_status();
+        let stage = (status.state, self.machine.is_running());
+        if self.since.0 != stage {
+            self.since = (stage, SystemTime::now().into());
         }
         status.timestamp = Some(self.since.1);
         let expanded = self.expanded.as_ref().ok();

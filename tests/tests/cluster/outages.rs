@@ -52,6 +52,38 @@ fn a_task_that_was_not_replaced_outlives_the_outage_of_its_node() -> Result<()> 
 }
 
 #[test]
+fn a_crashed_container_can_be_inspected_without_a_quorum() -> Result<()> {
+    let mut cluster = Cluster::up(2, 2)?;
+    for (name, delay) in [("waits", "1h"), ("returns", "0s")] {
+        let flags = format!("{ON_H2} --restart-delay {delay} {POLITE}");
+        cluster.create_service("h1", name, 1, &flags)?;
+    }
+    let inspect =
+        |name, format| format!("docker inspect -f '{format}' $(docker ps -aqf name={name})");
+    let started = inspect("returns", "{{.State.StartedAt}}");
+    let first_start = cluster.script("h2", &started)?;
+    cluster.kill("h1")?;
+    cluster.script(
+        "h2",
+        "kill -9 $(docker inspect -f '{{.State.Pid}}' $(docker ps -q))",
+    )?;
+    for (name, expected) in [("returns", "running 0 1"), ("waits", "exited 137 0")] {
+        let state = inspect(
+            name,
+            "{{.State.Status}} {{.State.ExitCode}} {{.RestartCount}}",
+        );
+        cluster.wait_script("h2", &format!("{state} | grep -x '{expected}'"))?;
+    }
+    assert_ne!(cluster.script("h2", &started)?, first_start);
+    let events = "docker events --since 1 --until $(($(date +%s) + 1)) --format '{{.Action}}' \
+        -f container=$(docker ps -q --no-trunc) | xargs";
+    assert_eq!(cluster.script("h2", events)?, "create start die start");
+    // The name may be that of a service.
+    cluster.script_fails("h2", "swarm inspect waits", "does not have a leader")?;
+    Ok(())
+}
+
+#[test]
 fn a_node_restarts_a_crashed_container_without_a_manager() -> Result<()> {
     let mut cluster = Cluster::up(3, 1)?;
     cluster.script(

@@ -30,8 +30,10 @@ pub struct TaskView {
 
 /// Returns the phase of the task's container, or `None` if it has no container.
 pub(crate) fn phase(view: &TaskView) -> Option<ContainerPhase> {
+    let has_exited = view.status.container.iter().any(|it| it.pid == 0);
     match (view.running, view.status.state()) {
         (true, _) => Some(ContainerPhase::Running),
+        (false, TaskState::Running) if has_exited => Some(ContainerPhase::Exited),
         (false, TaskState::Ready | TaskState::Starting) => Some(ContainerPhase::Created),
         (false, TaskState::Complete | TaskState::Shutdown | TaskState::Failed)
             if view.status.container.is_some() =>
@@ -52,7 +54,7 @@ pub(crate) fn event_actions(
         (None, Some(Created)) => &["create"],
         (None, Some(Running)) => &["create", "start"],
         (None, Some(Exited)) => &["create", "start", "die"],
-        (Some(Created), Some(Running)) => &["start"],
+        (Some(Created | Exited), Some(Running)) => &["start"],
         (Some(Created), Some(Exited)) => &["start", "die"],
         (Some(Running), Some(Exited)) => &["die"],
         (Some(Running), None) => &["die", "destroy"],

@@ -116,10 +116,10 @@ impl TaskVolumes for Containers {
     }
 
     fn task_changed(&self, before: Option<&TaskView>, now: Option<&TaskView>) {
-        // Go by the status alone: after an agent restart, a RUNNING task has `running` unset until
-        // its process is found again, and that must not emit events.
+        // After an agent restart, a RUNNING task has no phase until its process is found again, and
+        // that must not emit events.
         let known = |view: &TaskView| match view.status.state() {
-            TaskState::Running => Some(ContainerPhase::Running),
+            TaskState::Running => phase(view).or(Some(ContainerPhase::Running)),
             _ => phase(view),
         };
         let actions = event_actions(before.and_then(known), now.and_then(known));

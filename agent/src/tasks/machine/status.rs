@@ -10,6 +10,20 @@ use super::{Action, ContainerStep, Machine};
 use crate::tasks::warnings;
 
 impl Machine {
+    /// Returns the status with the container's process as it is now. The reported status keeps the
+    /// former process until the task has ended, or is healthy again after a restart.
+    #[must_use]
+    pub fn local_status(&self) -> TaskStatus {
+        let mut status = self.status.clone();
+        if let (TaskState::Running, Some(container)) = (status.state(), &mut status.container) {
+            container.pid = if self.is_running() { self.pid } else { 0 };
+            if let Some(exit) = self.exit {
+                (container.exit_code, container.oom_killed) = (exit.code, exit.oom_killed);
+            }
+        }
+        status
+    }
+
     pub(super) fn final_status(&self) -> TaskStatus {
         let mut status = self.ending.clone().unwrap_or_default();
         // A job may end before anyone has seen it running.
