@@ -223,8 +223,10 @@ impl Agent {
                 task: task.task.clone(),
                 env_template: None,
                 image_volumes: task.machine.image_volumes().to_vec(),
+                // The loop publishes an exit that happened meanwhile, and so emits its event.
                 status: task.machine.status().clone(),
                 running: task.machine.is_running(),
+                restarted_at: task.machine.restarted_at(),
             };
             status_cache.set(&TaskId::from(&task.task.id), view);
         }
@@ -463,6 +465,7 @@ impl Agent {
                     env_template: None,
                     image_volumes: Vec::new(),
                     running: false,
+                    restarted_at: None,
                 }),
         );
         tasks

@@ -126,8 +126,8 @@ struct Driver {
     /// The mounts for the container that is about to be created.
     mounted: Mounted,
     restarts: History,
-    /// The last published state, whether the container ran, and when either last changed.
-    since: ((i32, bool), prost_types::Timestamp),
+    /// The last published state, or `None` if the container has exited, and when that began.
+    since: (Option<i32>, prost_types::Timestamp),
     dirty: bool,
     saving: bool,
     after_save: Vec<AfterSave>,
@@ -166,7 +166,7 @@ pub(crate) async fn drive(
         stop,
         sandbox: Arc::default(),
         mounted: Mounted::default(),
-        since: Default::default(),
+        since: (None, SystemTime::now().into()),
         dirty: false,
         saving: false,
         after_save: Vec::new(),
@@ -252,7 +252,7 @@ impl Driver {
             }
             Done::Remounted(mounted) => {
                 (self.mounted, self.running) = (mounted, self.stop.child_token());
-                let actions = self.machine.on(Event::Restart);
+                let actions = self.machine.on(Event::Restart(SystemTime::now().into()));
                 self.perform_all(actions);
             }
             Done::Saved(result, after) => {
@@ -282,7 +282,8 @@ impl Driver {
 
     fn show(&mut self) {
         let mut status = self.machine.local_status();
-        let stage = (status.state, self.machine.is_running());
+        let has_exited = status.container.iter().any(|it| it.pid == 0);
+        let stage = (!has_exited).then_some(status.state);
         if self.since.0 != stage {
             self.since = (stage, SystemTime::now().into());
         }
@@ -294,6 +295,7 @@ impl Driver {
             image_volumes: self.machine.image_volumes().to_vec(),
             status,
             running: self.machine.is_running(),
+            restarted_at: self.machine.restarted_at(),
         };
         self.deps
             .status_cache

@@ -312,7 +312,7 @@ impl Machine {
             }
             Event::WaitingForVolume(_) | Event::WaitingForWriter(_) => return Vec::new(),
             Event::Admitted => (self.writers, self.status.reason) = (Wait::Over, None),
-            Event::Restart => return self.begin_restart(),
+            Event::Restart(at) => return self.begin_restart(at),
             Event::NoRestart => self.restart = Wait::Over,
             Event::Mounted {
                 warnings,

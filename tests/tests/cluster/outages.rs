@@ -58,26 +58,38 @@ fn a_crashed_container_can_be_inspected_without_a_quorum() -> Result<()> {
         let flags = format!("{ON_H2} --restart-delay {delay} {POLITE}");
         cluster.create_service("h1", name, 1, &flags)?;
     }
+    let starting =
+        format!("{ON_H2} --restart-delay 1h --health-cmd false --health-start-period 1h");
+    cluster.cli(
+        "h1",
+        &format!("service create -d --name early {starting} {POLITE}"),
+    )?;
+    cluster.wait_script("h2", "docker ps | grep early")?;
     let inspect =
         |name, format| format!("docker inspect -f '{format}' $(docker ps -aqf name={name})");
     let started = inspect("returns", "{{.State.StartedAt}}");
     let first_start = cluster.script("h2", &started)?;
     cluster.kill("h1")?;
-    cluster.script(
-        "h2",
-        "kill -9 $(docker inspect -f '{{.State.Pid}}' $(docker ps -q))",
-    )?;
-    for (name, expected) in [("returns", "running 0 1"), ("waits", "exited 137 0")] {
+    cluster.script("h2", "docker kill $(docker ps -q)")?;
+    for (name, expected) in [
+        ("returns", "running 0 1"),
+        ("waits", "exited 137 0"),
+        ("early", "exited 137 0"),
+    ] {
         let state = inspect(
             name,
             "{{.State.Status}} {{.State.ExitCode}} {{.RestartCount}}",
         );
         cluster.wait_script("h2", &format!("{state} | grep -x '{expected}'"))?;
     }
-    assert_ne!(cluster.script("h2", &started)?, first_start);
+    let second_start = cluster.script("h2", &started)?;
+    assert_ne!(second_start, first_start);
     let events = "docker events --since 1 --until $(($(date +%s) + 1)) --format '{{.Action}}' \
-        -f container=$(docker ps -q --no-trunc) | xargs";
+        -f container=$(docker ps -q --no-trunc) | grep -vx kill | xargs";
     assert_eq!(cluster.script("h2", events)?, "create start die start");
+    cluster.kill("h2")?;
+    cluster.start("h2")?;
+    assert_eq!(cluster.wait_script("h2", &started)?, second_start);
     // The name may be that of a service.
     cluster.script_fails("h2", "swarm inspect waits", "does not have a leader")?;
     Ok(())

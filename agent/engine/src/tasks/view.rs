@@ -26,6 +26,8 @@ pub struct TaskView {
     pub status: TaskStatus,
     /// Whether its container's main process is running.
     pub running: bool,
+    /// When the node last restarted its container.
+    pub restarted_at: Option<prost_types::Timestamp>,
 }
 
 /// Returns the phase of the task's container, or `None` if it has no container.
@@ -33,7 +35,9 @@ pub(crate) fn phase(view: &TaskView) -> Option<ContainerPhase> {
     let has_exited = view.status.container.iter().any(|it| it.pid == 0);
     match (view.running, view.status.state()) {
         (true, _) => Some(ContainerPhase::Running),
-        (false, TaskState::Running) if has_exited => Some(ContainerPhase::Exited),
+        (false, TaskState::Starting | TaskState::Running) if has_exited => {
+            Some(ContainerPhase::Exited)
+        }
         (false, TaskState::Ready | TaskState::Starting) => Some(ContainerPhase::Created),
         (false, TaskState::Complete | TaskState::Shutdown | TaskState::Failed)
             if view.status.container.is_some() =>
@@ -70,15 +74,13 @@ pub(crate) fn view_of_task(view: &TaskView) -> Option<ContainerView> {
     let status = view.status.container.as_ref();
     let meta = task.meta.as_ref();
     let at = view.status.timestamp;
-    let restarts = view.status.local_restarts();
     let mut progress = ContainerProgress {
         pid: status.map_or(0, |status| status.pid),
         exit_code: status.map_or(0, |status| status.exit_code),
         oom_killed: status.is_some_and(|status| status.oom_killed),
-        // The status timestamp changes when the agent restarts, so prefer `running_since`, unless
-        // the node has restarted the container since.
-        started_at: task.running_since.filter(|_| restarts == 0).or(at),
-        restarts,
+        // The status timestamp changes when the agent restarts, so prefer `running_since`.
+        started_at: view.restarted_at.or(task.running_since).or(at),
+        restarts: view.status.local_restarts(),
         ..ContainerProgress::default()
     };
     if phase == ContainerPhase::Exited {
@@ -181,7 +183,7 @@ mod tests {
             .container
             .get_or_insert_default();
         task.running_since = at(1);
-        for (restarts, started_at) in [(0, at(1)), (2, at(9))] {
+        for (restarts, started_at) in [(0, at(1)), (2, at(5))] {
             let mut status = TaskStatus::default();
             status.container.get_or_insert_default().restarts = restarts;
             status.timestamp = at(9);
@@ -191,6 +193,7 @@ mod tests {
                 image_volumes: Vec::new(),
                 status,
                 running: true,
+                restarted_at: at(5).filter(|_| restarts > 0),
             });
             let progress = view.unwrap().container.progress.clone().unwrap();
             assert_eq!(
@@ -217,6 +220,7 @@ mod tests {
             image_volumes: Vec::new(),
             status: TaskStatus::default(),
             running: true,
+            restarted_at: None,
         });
         let view = view.unwrap();
         assert_eq!(view.container.spec.as_ref().unwrap().env, env);

@@ -116,8 +116,8 @@ impl TaskVolumes for Containers {
     }
 
     fn task_changed(&self, before: Option<&TaskView>, now: Option<&TaskView>) {
-        // After an agent restart, a RUNNING task has no phase until its process is found again, and
-        // that must not emit events.
+        // A RUNNING task whose process ended while the agent was down has no phase at first. It
+        // counts as running, so that its exit emits one event.
         let known = |view: &TaskView| match view.status.state() {
             TaskState::Running => phase(view).or(Some(ContainerPhase::Running)),
             _ => phase(view),

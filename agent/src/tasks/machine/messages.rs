@@ -85,8 +85,8 @@ pub enum Event {
     WaitingForWriter(TaskId),
     /// No earlier writer of the task's mounts is left.
     Admitted,
-    /// The exited container is to start again, and its volumes are mounted.
-    Restart,
+    /// The exited container is to start again at this time, and its volumes are mounted.
+    Restart(prost_types::Timestamp),
     /// The node does not restart the container.
     NoRestart,
     /// A preparation step has failed permanently.

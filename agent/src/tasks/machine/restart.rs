@@ -3,6 +3,7 @@
 //! When the program exits or turns unhealthy, the task keeps its state and its sandbox until it is
 //! known whether a manager can replace it. If none can, the same container starts again.
 
+use prost_types::Timestamp;
 use swarm_network::failover::Transitions;
 use swarm_proto::v1::TaskState;
 
@@ -21,6 +22,13 @@ impl Machine {
             false if self.is_restarting() => Transitions::stopped(restarts - 1),
             false => Transitions::serving(restarts),
         }
+    }
+
+    /// Returns when the last restart began, until the task has ended.
+    #[must_use]
+    pub fn restarted_at(&self) -> Option<Timestamp> {
+        let applies = self.status.local_restarts() > 0 && !terminal(&self.status);
+        self.status.timestamp.filter(|_| applies)
     }
 
     /// Whether a restart has begun, and the container is not healthy yet.
@@ -58,12 +66,13 @@ impl Machine {
         waits
     }
 
-    pub(super) fn begin_restart(&mut self) -> Vec<Action> {
+    pub(super) fn begin_restart(&mut self, at: Timestamp) -> Vec<Action> {
         if !self.may_restart() {
             self.restart = Wait::Over;
             return self.steps();
         }
-        let mut status = self.status.clone();
+        let mut status = self.local_status();
+        status.timestamp = Some(at);
         status.healthy = false;
         "restarting without a manager".clone_into(&mut status.message);
         let container = status.container.get_or_insert_default();

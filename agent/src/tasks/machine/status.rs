@@ -15,12 +15,19 @@ impl Machine {
     #[must_use]
     pub fn local_status(&self) -> TaskStatus {
         let mut status = self.status.clone();
-        if let (TaskState::Running, Some(container)) = (status.state(), &mut status.container) {
-            container.pid = if self.is_running() { self.pid } else { 0 };
-            if let Some(exit) = self.exit {
-                (container.exit_code, container.oom_killed) = (exit.code, exit.oom_killed);
-            }
-        }
+        let (pid, exit_code, oom_killed) = match self.exit {
+            _ if terminal(&status) => return status,
+            _ if self.is_running() => (self.pid, 0, false),
+            Some(exit) => (0, exit.code, exit.oom_killed),
+            None => return status,
+        };
+        status.container = Some(ContainerStatus {
+            container_id: self.id.to_string(),
+            pid,
+            exit_code,
+            oom_killed,
+            restarts: status.local_restarts(),
+        });
         status
     }
 

@@ -141,7 +141,7 @@ impl Node {
                 Event::Created
             }
             Action::ConsiderRestart(_) if fail => Event::NoRestart,
-            Action::ConsiderRestart(_) => Event::Restart,
+            Action::ConsiderRestart(_) => Event::Restart(Default::default()),
             Action::AwaitWriters => {
                 self.admitted = true;
                 Event::Admitted
@@ -208,7 +208,7 @@ impl Node {
         let waits = matches!(action, Action::Watch | Action::CheckHealth { passed: true });
         match self.effect(&action, &life.machine, fail) {
             Some(event) => {
-                if event == Event::Restart {
+                if matches!(event, Event::Restart(_)) {
                     // These steps end with the container, before the restart delay does.
                     life.in_flight
                         .retain(|step| !matches!(step, Action::Watch | Action::CheckHealth { .. }));
