@@ -114,12 +114,14 @@ fn node_add_checks_first_and_changes_nothing_the_second_time() -> Result<()> {
     lab.cluster
         .script("h1", "ip addr add 192.0.2.9/24 dev eth0")?;
     lab.prints(add, "b.example: joined the swarm as a worker")?;
-    let state = "ls -li --full-time /usr/local/bin; pgrep --ns $$ --nslist net -f '^swarmd$'";
+    // A child of swarmd has the same command line until it executes its program.
+    let state = "stat -c '%n %i %s %z' /usr/local/bin /usr/local/bin/*; pgrep --oldest --ns $$ --nslist net -f '^swarmd$'";
     let before = lab.cluster.script("h1", state)?;
     let again = "root@a.example: is already a manager of the swarm\nb.example: is already a worker of the swarm";
-    lab.prints(&format!("{add} 2>/dev/null"), again)?;
-    lab.prints(&format!("{add} 2>/dev/null | wc -l"), "2")?;
-    ensure!(lab.cluster.script("h1", state)? == before);
+    for _ in 0..2 {
+        assert_eq!(lab.run(&format!("{add} 2>/dev/null"))?.trim(), again);
+        assert_eq!(lab.cluster.script("h1", state)?, before);
+    }
     lab.prints(
         "! swarm node add b.example c.example",
         "list a running manager",
