@@ -4,7 +4,7 @@
 const js = require("@eslint/js");
 const globals = require("globals");
 
-const browser = ["dashboard/web/**"];
+const browser = ["manager/dashboard/web/**"];
 
 module.exports = [
   js.configs.recommended,

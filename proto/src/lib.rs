@@ -3,59 +3,25 @@
 //! Everything that is stored, replicated, sent or shown is one of these types.
 //! Touches neither network, disk nor clock.
 
+mod accessors;
 pub mod architecture;
-mod assignments;
 pub mod bug_injection;
-pub mod capability;
-mod cluster_image;
-pub mod codec;
 pub mod credential_helper;
-pub mod cron;
 pub mod defaults;
-mod disk_use;
-pub mod docker_paths;
 pub mod errors;
-mod explanation;
-pub mod extra_host;
 pub mod generic_resources;
-mod happening;
-mod hop;
-pub mod host;
 pub mod id;
 pub mod image;
-pub mod image_volumes;
 pub mod jobs;
-pub mod keyword;
 mod kinds;
 pub mod level;
-pub mod log_driver;
-mod machine;
-pub mod metadata;
-pub mod mount;
 pub mod names;
 pub mod network;
-pub mod policy;
-pub mod ports;
-pub mod privileges;
-mod redaction;
-pub mod replace;
-mod restart;
-mod revisions;
-mod rights;
-pub mod routes;
-mod shared;
-pub mod signal;
 pub mod size;
-pub mod task_restart;
+mod spec;
+mod storage;
 pub mod task_state;
-pub mod template;
-mod tmpfs;
-mod usage;
-pub mod validate;
-pub mod volume_record;
-pub mod volume_state;
-pub mod volumes;
-pub mod writers;
+mod wire;
 
 /// Messages and services generated from `proto/swarm/v1/*.proto`.
 #[allow(missing_docs, clippy::all)] // generated: the comments are in the .proto files
@@ -67,14 +33,20 @@ pub mod v1 {
 pub const FILE_DESCRIPTOR_SET: &[u8] =
     include_bytes!(concat!(env!("OUT_DIR"), "/swarm_descriptor.bin"));
 
-pub use assignments::{ChangesError, pack};
 pub use id::{
     CertificateId, ClusterContainerId, ClusterId, ClusterImageId, ConfigId, ContainerId, NetworkId,
     NodeId, SecretId, ServiceId, SessionId, Siblings, StackRevisionId, StagedPartId, TaskId,
     VolumeId, VolumeMoveId,
 };
 pub use kinds::KINDS;
-pub use shared::Shared;
+pub use spec::{
+    capability, cron, docker_paths, extra_host, host, keyword, log_driver, mount, policy, ports,
+    privileges, replace, routes, signal, task_restart, template, validate,
+};
+pub use storage::{image_volumes, volume_record, volume_state, volumes, writers};
+pub use wire::assignments::{ChangesError, pack};
+pub use wire::shared::Shared;
+pub use wire::{codec, metadata};
 
 // These types contain no floats, so equality is reflexive. With `Eq`, `Arc` compares pointers
 // first, which is fast because successive cluster states share most of their objects.

@@ -6,8 +6,8 @@
 
 use std::collections::BTreeMap;
 
+use crate::accessors::rights::covers;
 use crate::privileges;
-use crate::rights::covers;
 use crate::v1::{
     MountType, Service, ServiceSpec, Task, Volume, VolumeAccess, VolumeClaim, VolumeOwner,
     VolumeOwnership,

@@ -1,5 +1,5 @@
 //! Prepared situations on real hosts: `status`, `why`, the metrics and the dashboard give the same
-//! codes. This file has the checks, and its children have the situations. insight/src/report/tests
+//! codes. This file has the checks, and its children have the situations. manager/insight/src/report/tests
 //! has further ones in a simulated cluster.
 
 mod healthy;

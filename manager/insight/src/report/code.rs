@@ -228,7 +228,7 @@ mod tests {
 
     #[test]
     fn the_manual_has_exactly_one_entry_for_each_code() {
-        let manual = include_str!("../../../docs/troubleshooting.md");
+        let manual = include_str!("../../../../docs/troubleshooting.md");
         let (_, section) = manual.split_once("\n## Finding codes\n").unwrap();
         let section = section.split("\n## ").next().unwrap();
         let entries = section.lines().filter_map(|line| line.strip_prefix("| `"));

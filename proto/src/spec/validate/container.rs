@@ -316,7 +316,7 @@ pub fn tmpfs_options(options: &[String]) -> Result<(), Invalid> {
     each(
         "tmpfs option",
         options,
-        |option| match crate::tmpfs::is_option(option) {
+        |option| match crate::spec::tmpfs::is_option(option) {
             true => Ok(()),
             false => Err(Invalid::argument(format!(
                 "invalid tmpfs option {}: expected a mount option such as exec, uid=1000 or size=64m",

@@ -1,0 +1,13 @@
+//! Methods and trait implementations of the generated messages.
+
+mod cluster_image;
+mod disk_use;
+mod explanation;
+mod happening;
+mod hop;
+mod machine;
+mod redaction;
+mod restart;
+mod revisions;
+pub(crate) mod rights;
+mod usage;

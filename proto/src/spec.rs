@@ -1,0 +1,20 @@
+//! Parsers and rules for the fields of a spec, shared by clients, managers and agents.
+
+pub mod capability;
+pub mod cron;
+pub mod docker_paths;
+pub mod extra_host;
+pub mod host;
+pub mod keyword;
+pub mod log_driver;
+pub mod mount;
+pub mod policy;
+pub mod ports;
+pub mod privileges;
+pub mod replace;
+pub mod routes;
+pub mod signal;
+pub mod task_restart;
+pub mod template;
+mod tmpfs;
+pub mod validate;

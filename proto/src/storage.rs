@@ -1,0 +1,7 @@
+//! Rules for volumes: their identity, owners, states and writers.
+
+pub mod image_volumes;
+pub mod volume_record;
+pub mod volume_state;
+pub mod volumes;
+pub mod writers;
