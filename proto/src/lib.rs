@@ -5,6 +5,7 @@
 
 mod accessors;
 pub mod architecture;
+pub mod backoff;
 pub mod bug_injection;
 pub mod credential_helper;
 pub mod defaults;
