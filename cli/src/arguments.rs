@@ -9,9 +9,10 @@ use std::ffi::OsString;
 use clap::builder::BoolishValueParser;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{Arg, ArgAction, Command, CommandFactory as _, FromArgMatches as _};
+use swarm_text::spelling;
 
 pub use self::invocation::Invocation;
-use crate::{Cli, spelling};
+use crate::Cli;
 
 /// The hint shown when a service command is given `-v` or `--volume`, which only `run` accepts.
 const MOUNT: &str =

@@ -45,7 +45,7 @@ impl Contexts {
         let Some(path) = path().filter(|path| path.exists()) else {
             return Ok(Self::default());
         };
-        let text = crate::flag_values::text_file(&path)?;
+        let text = swarm_flag_values::text_file(&path)?;
         serde_json::from_str(&text).map_err(|error| {
             format!(
                 "{} is invalid: {error}; correct or delete it",

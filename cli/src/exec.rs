@@ -77,7 +77,7 @@ pub async fn run(flags: Exec, target: &Target) -> Result {
         .ok_or("a container and a command are required")?;
     let mut env = Vec::new();
     for file in &flags.env_file {
-        env.extend(crate::flag_values::env_file(file)?);
+        env.extend(swarm_flag_values::env_file(file)?);
     }
     env.extend(environment(&flags.env, |name| std::env::var(name).ok()));
     let (task, target, unknown) = match locate::one(reference, target).await? {

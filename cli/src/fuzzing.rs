@@ -6,11 +6,12 @@
 use std::time::Duration;
 
 use serde_json::json;
+use swarm_flag_values as flag_values;
 use swarm_proto::v1::{NetworkSpec, ServiceSpec};
 
 use crate::output::human;
 use crate::output::template::Template;
-use crate::{ClusterCommand, Command, auth, filter, flag_values, network, service};
+use crate::{ClusterCommand, Command, auth, filter, network, service};
 
 /// Checks that a `--format` template that parses renders deterministically or returns an error.
 pub fn template(data: &[u8]) {

@@ -4,6 +4,7 @@ use std::fs::File;
 use std::io::Read as _;
 
 use swarm_docker_api::swarm::file;
+use swarm_flag_values::key_value;
 use swarm_proto::v1::{
     Annotations, Config, CreateFileRequest, FileSpec, GetFileRequest, ListFilesRequest,
     ListServicesRequest, Meta, ObjectKind, RemoveFileRequest, Secret, Service, UpdateFileRequest,
@@ -13,7 +14,6 @@ use tonic::{Code, Status};
 use crate::daemon::Daemon;
 use crate::failure::{Failure, Result};
 use crate::filter::ParsedFilters;
-use crate::flag_values::key_value;
 use crate::output::human;
 use crate::output::list::{self, Columns, Format, Row};
 use crate::pretty::Pretty;

@@ -3,11 +3,12 @@
 
 use std::collections::BTreeSet;
 
+use swarm_text::spelling;
+
 use crate::arguments::Invocation;
 use crate::engine::Target;
 use crate::failure::Failure;
 use crate::names::{self, Kind};
-use crate::spelling;
 
 /// The phrases, in lower case, with which swarmd and the CLI report a missing object.
 const MISSING: [&str; 8] = [

@@ -16,13 +16,13 @@ use std::collections::BTreeMap;
 
 use swarm_docker_api::engine::prune::{PruneReport as _, VolumePruneReport};
 use swarm_docker_api::engine::volume::{Volume, VolumeCreateRequest, VolumeList};
+use swarm_flag_values::key_value;
 
 use self::all_nodes::with_location;
 use crate::container::filters;
 use crate::daemon::Daemon;
 use crate::engine::{ApiRequest, Engine, Target};
 use crate::failure::Result;
-use crate::flag_values::key_value;
 use crate::output;
 use crate::output::human::show_bytes;
 use crate::output::list::{self, Columns, Format, Row};

@@ -1,10 +1,10 @@
 //! Converts a service's `entrypoint`, `command` and `healthcheck`.
 
+use swarm_flag_values as flag_values;
 use swarm_proto::v1::HealthConfig;
 use swarm_proto::validate::container as validate;
 
 use super::fields::{Field, Fields};
-use crate::flag_values;
 
 /// Returns the entrypoint and the arguments.
 pub fn program(service: &Fields<'_>) -> (Vec<String>, Vec<String>) {

@@ -5,8 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Component, Path, PathBuf};
 use std::{fmt, io};
 
+use swarm_flag_values::Decoded;
+
 use super::Input;
-use crate::flag_values::Decoded;
 
 /// Maximum number of problems reported.
 const PROBLEMS_MAX: usize = 20;

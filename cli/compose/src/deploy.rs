@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 
+use swarm_flag_values::{gpu, restart_policy, silence};
 use swarm_proto::defaults::UPDATE_PARALLELISM;
 use swarm_proto::keyword::Keyword as _;
 use swarm_proto::v1::service_mode::Mode;
@@ -14,8 +15,6 @@ use swarm_proto::v1::{
 };
 
 use super::fields::{Field, Fields};
-use crate::flag_values::{gpu, restart_policy};
-use crate::service::autoscale::silence;
 
 /// The keys of `deploy`. `autoscale`, `on_silence` and `schedule` are not in the Compose spec.
 pub const KEYS: [&str; 12] = [

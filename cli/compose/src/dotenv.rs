@@ -2,9 +2,10 @@
 
 use std::collections::BTreeMap;
 
+use swarm_flag_values::{self as flag_values, Decoded};
+
 use super::context::{Context, Location};
 use super::interpolate::{self, Interpolator, Lookup};
-use crate::flag_values::{self, Decoded};
 
 /// Maximum total size of the values in one file after interpolation, in bytes.
 const VALUES_BYTES_MAX: usize = 16 << 20;

@@ -4,12 +4,12 @@
 use std::collections::BTreeMap;
 use std::str::FromStr;
 
+use swarm_flag_values::{parse_cpus, parse_duration, parse_size};
 use swarm_proto::validate::{self, Invalid};
 
 use super::context::{Context, Problem};
 use super::mode;
 use super::yaml::{Map, Node, Value, scalar};
-use crate::output::human;
 
 /// Maximum number of characters of a value quoted in a message.
 const SHOWN: usize = 60;
@@ -171,16 +171,16 @@ impl<'a> Field<'a> {
     }
 
     pub fn duration(&self) -> Option<prost_types::Duration> {
-        let span = self.read("must be a duration, e.g. 1m30s", human::parse_duration)?;
+        let span = self.read("must be a duration, e.g. 1m30s", parse_duration)?;
         span.try_into().ok()
     }
 
     pub fn size(&self) -> Option<i64> {
-        self.read("must be a size, e.g. 512M", human::parse_size)
+        self.read("must be a size, e.g. 512M", parse_size)
     }
 
     pub fn cpus(&self) -> Option<i64> {
-        self.read("must be a number of CPUs, e.g. 0.5", human::parse_cpus)
+        self.read("must be a number of CPUs, e.g. 0.5", parse_cpus)
     }
 
     /// Parses a file mode, and warns about a decimal one that was probably meant to be octal.
@@ -319,7 +319,7 @@ impl<'a> Field<'a> {
     fn unknown(&self, name: &str, known: &[&str]) {
         let near = match self.context.is_full() {
             true => None,
-            false => crate::spelling::nearest(name, known),
+            false => swarm_text::spelling::nearest(name, known),
         };
         self.problem(match near {
             Some(near) => format!("unknown key: did you mean `{near}`?"),

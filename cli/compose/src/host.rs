@@ -2,14 +2,13 @@
 
 use std::collections::BTreeMap;
 
+use swarm_flag_values as flag_values;
 use swarm_proto::host::{SecurityOption, is_device_access};
 use swarm_proto::log_driver::{self, LogError};
 use swarm_proto::v1::{CpuMemoryOptions, HostDevice, HostOptions, LogDriver, Ulimit};
 use swarm_proto::validate::{host as validate, text};
 
 use super::fields::{Field, Fields};
-use crate::flag_values;
-use crate::output::human;
 
 /// The keyword for a namespace of the host, and its value in the spec.
 const HOST: (&str, &str) = ("host", "host");
@@ -108,7 +107,7 @@ fn limits(service: &Fields<'_>) -> CpuMemoryOptions {
 fn microseconds(service: &Fields<'_>, key: &str) -> i64 {
     let read = |text: &str| match text.parse() {
         Ok(number) => Ok(number),
-        Err(_) => human::parse_duration(text)
+        Err(_) => flag_values::parse_duration(text)
             .and_then(|span| i64::try_from(span.as_micros()).map_err(|error| error.to_string())),
     };
     let value = service.get(key);

@@ -73,9 +73,13 @@ pub struct Input<'a> {
 /// The specs of all objects of a stack, with their cluster-wide names (e.g. "shop_web").
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Stack {
+    /// The networks that the services use, except external ones.
     pub networks: Vec<NetworkSpec>,
+    /// The secrets with their data, except external ones.
     pub secrets: Vec<FileSpec>,
+    /// The configs with their data, except external ones.
     pub configs: Vec<FileSpec>,
+    /// The services that the profiles enable.
     pub services: Vec<ServiceSpec>,
     /// The images to build, by the name of their service.
     pub builds: BTreeMap<String, Build>,
@@ -284,4 +288,4 @@ fn mount_sources(service: &ServiceSpec) -> impl Iterator<Item = &str> {
 }
 
 #[cfg(test)]
-pub(crate) mod tests;
+mod tests;

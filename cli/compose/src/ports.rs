@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 
+use swarm_flag_values as flag_values;
 use swarm_proto::keyword::Keyword as _;
 use swarm_proto::v1::{PortConfig, PublishMode};
 
 use super::fields::{Field, Fields};
-use crate::flag_values;
 
 /// The host address that restricts a port to IPv4.
 const ANY_IPV4: &str = "0.0.0.0";

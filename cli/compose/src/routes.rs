@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 
+use swarm_flag_values as flag_values;
 use swarm_proto::v1::{Route, Routes};
 
 use super::fields::{Field, Fields};
 use super::objects::File;
-use crate::flag_values;
 
 /// The key. Its prefix keeps the file valid for Docker Compose.
 pub const KEY: &str = "x-routes";

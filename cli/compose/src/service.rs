@@ -1,5 +1,6 @@
 //! Converts one Compose service into a `ServiceSpec`.
 
+use swarm_flag_values as flag_values;
 use swarm_proto::image::ImageRef;
 use swarm_proto::v1::{
     Annotations, ContainerSpec, EndpointMode, EndpointSpec, HostOptions, PullPolicy, ServiceSpec,
@@ -14,7 +15,6 @@ use super::objects::{HOST, Objects, is_name, with_stack};
 use super::{
     attachments, build, command, environment, host, keys, mounts, ports, references, routes,
 };
-use crate::flag_values;
 
 /// The label that records the image reference as written in the file, without a resolved digest.
 const IMAGE_LABEL: &str = "com.docker.stack.image";

@@ -8,7 +8,7 @@ use swarm_proto::host::{SecurityOption, is_cdi_name, is_device_access};
 use swarm_proto::v1::{HostDevice, Ulimit};
 
 use super::text_file::text_file;
-use crate::output::human;
+use super::units::parse_size;
 
 /// Parses `--security-opt` of a container. Replaces the path in "seccomp=FILE" with the file's
 /// contents, as Docker's CLI does; a profile that is given as JSON stays as it is.
@@ -92,7 +92,7 @@ pub fn gpu(id: &str) -> HostDevice {
 pub fn memory_swap(text: &str) -> Result<i64, String> {
     match text {
         "-1" => Ok(-1),
-        text => human::parse_size(text),
+        text => parse_size(text),
     }
 }
 

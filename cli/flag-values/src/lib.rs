@@ -6,7 +6,6 @@
 mod csv;
 mod file;
 mod gpus;
-mod health;
 mod host;
 mod keyword;
 mod lines;
@@ -18,12 +17,12 @@ mod port;
 mod restart;
 mod route;
 mod text_file;
+mod units;
 mod words;
 
 pub use csv::fields as csv_fields;
 pub use file::file_reference;
 pub use gpus::{gpu_request, gpus};
-pub use health::Health;
 pub use host::{capabilities, device, gpu, memory_swap, security_option, service_device, ulimit};
 pub use keyword::{keyword, one_of};
 pub use lines::{lines, numbered_lines};
@@ -32,9 +31,10 @@ pub use network::{NetworkField, extra_host, network, network_fields};
 pub use pairs::{env, env_file, key_value};
 pub use placement::{generic_resources, preference};
 pub use port::{protocol, publish};
-pub use restart::restart_policy;
+pub use restart::{restart_policy, silence};
 pub use route::route;
 pub use text_file::{Decoded, text_file};
+pub use units::{parse_cpus, parse_duration, parse_size};
 pub use words::words;
 
 #[cfg(test)]

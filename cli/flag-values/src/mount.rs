@@ -5,7 +5,7 @@ use swarm_proto::v1::{Mount, MountConsistency, MountType};
 
 use super::csv;
 use super::pairs::key_value;
-use crate::output::human;
+use super::units::parse_size;
 
 /// Parses a mount, e.g. "type=bind,source=/a,target=/b,readonly".
 pub fn mount(text: &str) -> Result<Mount, String> {
@@ -55,8 +55,8 @@ pub fn mount(text: &str) -> Result<Mount, String> {
             "volume-opt" => mount.volume_options.extend([key_value(&value)?]),
             "bind-propagation" => mount.bind_propagation = value.to_lowercase(),
             "tmpfs-size" => {
-                mount.tmpfs_size_bytes = human::parse_size(&value)
-                    .map_err(|_| format!("invalid value for {key}: {value}"))?;
+                mount.tmpfs_size_bytes =
+                    parse_size(&value).map_err(|_| format!("invalid value for {key}: {value}"))?;
             }
             "tmpfs-mode" => {
                 mount.tmpfs_mode = u32::from_str_radix(&value, 8)

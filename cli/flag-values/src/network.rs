@@ -8,10 +8,15 @@ use super::pairs::key_value;
 
 /// A field of `--network`, other than the network's name.
 pub enum NetworkField {
+    /// `alias`: a further DNS name.
     Alias(String),
+    /// `ip`: a fixed IPv4 address.
     Ip(String),
+    /// `ip6`: a fixed IPv6 address.
     Ip6(String),
+    /// `mac-address`: a fixed MAC address.
     MacAddress(String),
+    /// `driver-opt`: the key and value of a driver option.
     DriverOpt(String, String),
 }
 

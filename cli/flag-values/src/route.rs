@@ -3,7 +3,7 @@
 use swarm_proto::v1::Route;
 
 use super::csv;
-use crate::output::human::parse_size;
+use super::units::parse_size;
 
 /// Parses "shop.example/api:8080", or "host=shop.example,path=/api,port=8080,tls-secret=pem,
 /// max-body=10m".

@@ -42,7 +42,7 @@ pub async fn run(flags: Ca, daemon: &Daemon) -> Result {
     if flags.rotate {
         let read = |path: Option<PathBuf>| {
             path.map_or(Ok(Vec::new()), |path| {
-                crate::flag_values::text_file(path).map(String::into_bytes)
+                swarm_flag_values::text_file(path).map(String::into_bytes)
             })
         };
         let request = RotateRootRequest {

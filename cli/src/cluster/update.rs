@@ -2,12 +2,13 @@
 
 use std::time::Duration;
 
+use swarm_flag_values as flag_values;
 use swarm_proto::v1::{AcmeConfig, ClusterSpec, UpdateClusterRequest};
 
 use crate::daemon::Daemon;
 use crate::failure::Result;
+use crate::output;
 use crate::output::human::parse_duration;
-use crate::{flag_values, output};
 
 /// Update the settings of the swarm
 #[derive(clap::Args, Debug, Default)]

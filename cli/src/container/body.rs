@@ -14,10 +14,11 @@ use swarm_docker_api::engine::create::CreateRequest;
 use swarm_docker_api::engine::endpoint::NetworkingConfig;
 use swarm_docker_api::engine::host_config::{DeviceMapping, HostConfig, LogConfig, RestartPolicy};
 use swarm_docker_api::serialize::non_default;
+use swarm_flag_values as flag_values;
 
 pub use self::network::endpoint_settings;
 use super::flags::{Create, Limits, Process};
-use crate::flag_values::{self, Health};
+use crate::health_flags::Health;
 use crate::terminal;
 
 /// Builds the body of `POST /containers/create`.

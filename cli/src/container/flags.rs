@@ -1,6 +1,8 @@
 //! The flags of `run` and `create`. [`super::body`] converts them into a request.
 
-use crate::flag_values::{Health, memory_swap};
+use swarm_flag_values::memory_swap;
+
+use crate::health_flags::Health;
 use crate::output::human;
 
 /// The flags that `run` and `create` share.

@@ -4,9 +4,9 @@ use std::io::{self, Read as _, Write as _};
 use std::path::Path;
 use std::process::{Command, Stdio};
 
+use swarm_compose::Build;
 use swarm_image_format::Bundle;
 
-use crate::compose::Build;
 use crate::output::meter::Metered;
 
 fn docker() -> Command {

@@ -5,6 +5,7 @@ use std::fs::File;
 use std::io::{self, Read};
 use std::path::Path;
 
+use swarm_flag_values as flag_values;
 use swarm_image_format::Bundle;
 use swarm_proto::architecture::canonical_arch;
 use swarm_proto::image::ImageRef;
@@ -13,8 +14,8 @@ use swarm_proto::v1::{ListNodesRequest, PushHead, PushedImage};
 use super::{docker, upload};
 use crate::daemon::Daemon;
 use crate::failure::Result;
+use crate::output;
 use crate::output::meter::Metered;
-use crate::{flag_values, output};
 
 /// Store an image in the cluster, from the local Docker or from an archive
 #[derive(clap::Args, Clone, Debug)]

@@ -4,6 +4,7 @@
 use std::str::FromStr;
 use std::time::Duration;
 
+use swarm_flag_values::silence;
 use swarm_proto::v1::{Autoscale, ServiceSpec, SilenceAction, SilencePolicy, Usage};
 
 use crate::output::human::{parse_cpus, parse_duration, parse_size, show_duration, show_size};
@@ -78,21 +79,6 @@ pub fn show_target(target: Usage) -> String {
         return "70 % of a task's CPU limit, its reservation or one CPU".to_owned();
     }
     format!("{} per task", parts.join(", "))
-}
-
-/// Parses `--on-silence`: "keep", "replace", "replace:5m" or "stop:30s".
-pub fn silence(text: &str) -> Result<SilencePolicy, String> {
-    let (action, after) = match text.split_once([':', '=']) {
-        None if text == "keep" => (SilenceAction::Keep, None),
-        None if text == "replace" => (SilenceAction::Replace, None),
-        Some(("replace", after)) => (SilenceAction::Replace, Some(parse_duration(after)?)),
-        Some(("stop", after)) => (SilenceAction::Stop, Some(parse_duration(after)?)),
-        _ => return Err("the policy must be keep, replace, replace:TIME or stop:TIME".to_owned()),
-    };
-    Ok(SilencePolicy {
-        action: action.into(),
-        after: after.and_then(|after| after.try_into().ok()),
-    })
 }
 
 /// Formats a policy in the syntax that [`silence`] parses.

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use swarm_flag_values as flag_values;
 use swarm_proto::defaults::UPDATE_PARALLELISM;
 use swarm_proto::keyword::Keyword as _;
 use swarm_proto::v1::{
@@ -11,7 +12,6 @@ use swarm_proto::v1::{
 
 use super::flags::{Common, RollbackConfigFlags, UpdateConfigFlags};
 use super::{autoscale, host, host_flags};
-use crate::flag_values;
 
 pub(super) const NOT_REPLICATED: &str = "can only be used with replicated or replicated-job mode";
 

@@ -2,9 +2,8 @@
 
 use std::collections::HashSet;
 
+use swarm_flag_values::file_reference;
 use swarm_proto::v1::FileReference;
-
-use crate::flag_values::file_reference;
 
 /// Parses the `--secret` or `--config` values of a new service, and rejects duplicate target paths.
 /// `kind` is "secret" or "config".

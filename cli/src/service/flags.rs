@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::autoscale::{AutoscaleFlags, Replicas};
 use super::host_flags::Host;
-use crate::flag_values::Health;
+use crate::health_flags::Health;
 use crate::output::human;
 
 /// The flags that `create` and `update` share. An omitted flag leaves its setting unchanged.

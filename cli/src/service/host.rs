@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use swarm_flag_values::{generic_resources, gpus, key_value, keyword, service_device, ulimit};
 use swarm_proto::cron::CronSchedule;
 use swarm_proto::v1::service_mode::Mode;
 use swarm_proto::v1::{
@@ -10,7 +11,6 @@ use swarm_proto::v1::{
 
 use super::flags::{Create, Update};
 use super::host_flags::Host;
-use crate::flag_values::{generic_resources, gpus, key_value, keyword, service_device, ulimit};
 use crate::output::human;
 
 /// Applies the flags that `create` and `update` share. `replicas` is a fixed `--replicas` value.

@@ -1,6 +1,7 @@
 //! The service flags for host options (logging, memory, privileges) and for jobs.
 
-use crate::flag_values;
+use swarm_flag_values as flag_values;
+
 use crate::output::human;
 
 /// The host and job flags that `create` and `update` share.

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use swarm_flag_values as flag_values;
 use swarm_proto::v1::{
     Annotations, ContainerSpec, EndpointSpec, GlobalJob, GlobalMode, PortConfig, PortProtocol,
     ReplicatedJob, ReplicatedMode, Route, ServiceMode, ServiceSpec, TaskSpec, service_mode,
@@ -11,7 +12,6 @@ use swarm_proto::validate::{CONSTRAINT_KEYS, is_constraint_key};
 use super::common::common;
 use super::flags::{Create, Update};
 use super::{files, host as host_options};
-use crate::flag_values;
 
 /// Builds the spec of a new service.
 pub fn create(flags: &Create) -> Result<ServiceSpec, String> {

@@ -25,7 +25,7 @@ pub async fn run(mut flags: Update, daemon: &Daemon) -> Result {
         *name = found.network.unwrap_or_default().id;
     }
     for text in flags.network_add.iter_mut().filter(others) {
-        let target = crate::flag_values::network(text)?.target;
+        let target = swarm_flag_values::network(text)?.target;
         let request = GetNetworkRequest {
             r#ref: target.clone(),
             verbose: false,

@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 
+use swarm_compose::{Build, Problem};
 use swarm_proto::v1::{PushedImage, ServiceSpec};
 
 use super::NAMESPACE;
-use crate::compose::{Build, Problem};
 use crate::daemon::Daemon;
 use crate::failure::{Failure, Result};
 use crate::image::docker;

@@ -5,6 +5,7 @@ use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
 use serde_json::{Value, json};
+use swarm_compose as compose;
 use swarm_proto::v1::stack_part::Part;
 use swarm_proto::v1::{
     GetNetworkRequest, ObjectKind, PullPolicy, ServiceSpec, StackAction, StackHead, StackPart,
@@ -18,7 +19,7 @@ use crate::failure::{Failure, Result};
 use crate::output::DryRunFormat;
 use crate::service::{self, image, progress};
 use crate::volume::inventory;
-use crate::{compose, output, volume_warnings};
+use crate::{output, volume_warnings};
 
 /// The flags that select the Compose files, variables and profiles.
 #[derive(clap::Args, Debug)]

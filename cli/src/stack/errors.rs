@@ -1,9 +1,9 @@
 //! Words a manager's or a registry's error about a stack in terms of the Compose file.
 
+use swarm_compose::Places;
 use swarm_proto::metadata;
 use swarm_proto::v1::ObjectKind;
 
-use crate::compose::Places;
 use crate::failure::Failure;
 
 /// The metadata that says what an error concerns.
@@ -72,7 +72,6 @@ mod tests {
     use tonic::Status;
 
     use super::*;
-    use crate::compose::tests::load::loaded;
 
     const FILE: &str = "\
 services:
@@ -93,13 +92,27 @@ networks:
   lan: {driver: macvlan}
 ";
 
+    fn places() -> Places {
+        let input = swarm_compose::Input {
+            files: &["compose.yaml".into()],
+            current_dir: "/srv/app".as_ref(),
+            env: &|_| None,
+            env_files: &[],
+            profiles: &[],
+            read: &|path| match path.ends_with("compose.yaml") {
+                true => Ok(FILE.into()),
+                false => Err(std::io::ErrorKind::NotFound.into()),
+            },
+        };
+        swarm_compose::load("shop", &input).unwrap().places
+    }
+
     fn shown(message: &str, metadata: &[&'static str]) -> String {
         let mut status = Status::invalid_argument(message);
         for (key, value) in KEYS.into_iter().zip(metadata) {
             status.metadata_mut().insert(key, value.parse().unwrap());
         }
-        let places = loaded(FILE, &[], &[]).unwrap().places;
-        located(status.into(), &places).text().unwrap()
+        located(status.into(), &places()).text().unwrap()
     }
 
     #[test]
@@ -150,8 +163,7 @@ networks:
 
     #[test]
     fn an_unresolved_image_names_its_line() {
-        let places = loaded(FILE, &[], &[]).unwrap().places;
-        let failure = of_image("no such image".into(), "shop_web", &places);
+        let failure = of_image("no such image".into(), "shop_web", &places());
         assert_eq!(
             failure.text().unwrap(),
             "compose.yaml:3: services.web.image: no such image"

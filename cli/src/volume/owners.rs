@@ -41,7 +41,7 @@ pub async fn assign(flags: Assign, target: &Target) -> Result {
                     .into(),
             ),
         };
-        let fields = crate::flag_values::csv_fields(owner)?;
+        let fields = swarm_flag_values::csv_fields(owner)?;
         fields.iter().map(|field| label(field)).collect()
     };
     let owners: Vec<_> = match (flags.admins, flags.deployers) {

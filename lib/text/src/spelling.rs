@@ -1,5 +1,7 @@
 //! Finds the names that a misspelt one may mean. No I/O.
 
+use strsim::osa_distance;
+
 /// Maximum length in bytes of a name that is compared by edit distance.
 const NAME_MAX: usize = 128;
 /// Minimum length of an object's name for a guess. Shorter ones are similar to almost anything.
@@ -28,32 +30,13 @@ pub fn similar<'k>(name: &str, known: impl Iterator<Item = &'k str> + Clone) -> 
 pub fn all_nearest<'k>(name: &str, known: impl Iterator<Item = &'k str>) -> Vec<&'k str> {
     let far = 1 + name.len() / 4;
     let known = known.filter(|one| name.len() <= NAME_MAX && one.len().abs_diff(name.len()) <= far);
-    let measured: Vec<_> = known.map(|one| (distance(name, one), one)).collect();
+    let measured: Vec<_> = known.map(|one| (osa_distance(name, one), one)).collect();
     let least = measured.iter().map(|(distance, _)| *distance).min();
     let near = measured
         .into_iter()
         .filter(|(distance, _)| *distance <= far);
     near.filter_map(|(distance, one)| (Some(distance) == least).then_some(one))
         .collect()
-}
-
-/// Counts the insertions, deletions, replacements and swaps of neighbours that turn `a` into `b`.
-fn distance(a: &str, b: &str) -> usize {
-    let (a, b) = (a.as_bytes(), b.as_bytes());
-    let mut rows = vec![Vec::from_iter(0..=b.len())];
-    for i in 0..a.len() {
-        let mut row = vec![i + 1];
-        for j in 0..b.len() {
-            let replaced = rows[i][j] + usize::from(a[i] != b[j]);
-            let mut least = replaced.min(rows[i][j + 1] + 1).min(row[j] + 1);
-            if i > 0 && j > 0 && a[i] == b[j - 1] && a[i - 1] == b[j] {
-                least = least.min(rows[i - 1][j - 1] + 1);
-            }
-            row.push(least);
-        }
-        rows.push(row);
-    }
-    rows[a.len()][b.len()]
 }
 
 #[cfg(test)]

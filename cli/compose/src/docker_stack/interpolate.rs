@@ -1,7 +1,7 @@
 //! Variable interpolation as in `docker stack deploy`: defaults are literal and end at the first
 //! `}`, and a name without braces can have a default too, as in `$TAG-latest`.
 
-use crate::compose::interpolate::{LENGTH_MAX, Lookup, name};
+use crate::interpolate::{LENGTH_MAX, Lookup, name};
 
 /// Interpolates a string. Returns `None` if Docker rejects it.
 pub fn interpolate(text: &str, variable: Lookup<'_>) -> Option<String> {

@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use crate::compose::context::Context;
-use crate::compose::fields::Field;
-use crate::compose::yaml::{Mark, Node, Value};
+use crate::context::Context;
+use crate::fields::Field;
+use crate::yaml::{Mark, Node, Value};
 
 /// Warns where Docker would merge `over` into `base` differently. Also removes from `base` each
 /// port that `over` publishes again: Compose keeps both, which cannot be deployed.

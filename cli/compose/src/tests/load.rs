@@ -11,8 +11,8 @@ use swarm_proto::v1::{
     TaskSpec,
 };
 
-use crate::compose::test_files::{SUPPORT_FILES, VALID};
-use crate::compose::{Input, Problem, Stack, deploy, keys, load, merged};
+use crate::test_files::{SUPPORT_FILES, VALID};
+use crate::{Input, Problem, Stack, deploy, keys, load, merged};
 
 /// Loads `/srv/app/compose.yaml` with `others` next to it. Problems are formatted as for the user.
 pub fn loaded(text: &str, others: &[(&str, &str)], args: &[&str]) -> Result<Stack, Vec<String>> {

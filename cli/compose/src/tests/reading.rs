@@ -3,8 +3,8 @@
 use swarm_proto::v1::ContainerSpec;
 
 use super::load::{loaded, read};
-use crate::compose::test_files::VALID;
-use crate::compose::{Stack, merged};
+use crate::test_files::VALID;
+use crate::{Stack, merged};
 
 /// Returns a file with the service `web`. Its keys start on line 4.
 fn file(keys: &str) -> String {

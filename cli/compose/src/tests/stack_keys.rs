@@ -6,7 +6,7 @@ use swarm_proto::v1::{
 };
 
 use super::load::loaded;
-use crate::compose::{Stack, restrict};
+use crate::{Stack, restrict};
 
 /// Loads a service `web` with `keys` in flow style, followed by the top-level lines `rest`.
 fn stack(keys: &str, rest: &str) -> Stack {

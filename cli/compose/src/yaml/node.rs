@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::compose::context::{Location, TEXT_UNIT};
+use crate::context::{Location, TEXT_UNIT};
 
 pub type Map = BTreeMap<String, Node>;
 

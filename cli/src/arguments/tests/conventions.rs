@@ -1,8 +1,9 @@
 //! Checks what all commands have in common: examples, JSON output and the global options.
 
+use swarm_flag_values::words;
+
 use super::read;
 use crate::arguments::{all_commands, examples, program};
-use crate::flag_values::words;
 
 /// The commands that change something, or whose output is a stream or a file. All others read.
 const NOT_READING: &str = "attach, cert create, cert revoke, cluster update, completion, \

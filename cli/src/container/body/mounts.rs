@@ -5,9 +5,8 @@ use std::path::{Path, PathBuf};
 
 use swarm_docker_api::common::Mount;
 use swarm_docker_api::engine::config::{KeySet, key_set};
+use swarm_flag_values as flag_values;
 use swarm_proto::v1::MountType;
-
-use crate::flag_values;
 
 /// Splits `--volume` values into anonymous volumes and `Binds` entries.
 pub fn volumes(texts: &[String], here: &Path) -> Result<(KeySet, Vec<String>), String> {

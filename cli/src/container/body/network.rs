@@ -6,9 +6,9 @@ use swarm_docker_api::engine::config::{KeySet, key_set};
 use swarm_docker_api::engine::endpoint::{EndpointIpamConfig, EndpointSettings};
 use swarm_docker_api::engine::port::PortBinding;
 use swarm_docker_api::serialize::non_default;
+use swarm_flag_values::{self as flag_values, NetworkField};
 
 use crate::container::flags::Networking;
-use crate::flag_values::{self, NetworkField};
 
 /// Returns `ExposedPorts` and `PortBindings`.
 pub fn ports(
