@@ -1,5 +1,6 @@
 //! Reserves published host ports by binding them, and lists the ports of other programs.
 
+use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::{fs, io, process};
@@ -139,19 +140,10 @@ pub struct Taken {
 impl Taken {
     /// Rescans the calling thread's namespace. Searches `/proc` only if the sockets have changed.
     pub fn look(mut self) -> io::Result<Self> {
-        let range = fs::read_to_string("/proc/sys/net/ipv4/ip_local_port_range")?;
-        let first = range.split_whitespace().next();
-        let chosen_from: u16 = first
-            .and_then(|first| first.parse().ok())
-            .unwrap_or(u16::MAX);
-        let mut waiting = sockets::owned_by_processes(libc::IPPROTO_TCP as u8)?;
-        let datagrams = sockets::owned_by_processes(libc::IPPROTO_UDP as u8)?.into_iter();
-        // Skip ephemeral ports, which UDP clients bind only briefly.
-        waiting.extend(datagrams.filter(|socket| socket.port < chosen_from));
-        waiting.retain(SocketInfo::is_listening);
+        let waiting = listening()?;
         let seen = waiting.iter().map(|socket| socket.inode).collect();
         if seen != self.seen {
-            self.ports = described(&waiting);
+            self.ports = described(&waiting)?;
             self.seen = seen;
         }
         Ok(self)
@@ -163,14 +155,45 @@ impl Taken {
     }
 }
 
-fn described(sockets: &[SocketInfo]) -> Vec<TakenPort> {
-    let owners = sockets::owners(&sockets.iter().map(|socket| socket.inode).collect());
+/// Lists the listening sockets of the calling thread's namespace.
+fn listening() -> io::Result<Vec<SocketInfo>> {
+    let range = fs::read_to_string("/proc/sys/net/ipv4/ip_local_port_range")?;
+    let first = range.split_whitespace().next();
+    let chosen_from: u16 = first
+        .and_then(|first| first.parse().ok())
+        .unwrap_or(u16::MAX);
+    let mut waiting = sockets::owned_by_processes(libc::IPPROTO_TCP as u8)?;
+    let datagrams = sockets::owned_by_processes(libc::IPPROTO_UDP as u8)?.into_iter();
+    // Skip ephemeral ports, which UDP clients bind only briefly.
+    waiting.extend(datagrams.filter(|socket| socket.port < chosen_from));
+    waiting.retain(SocketInfo::is_listening);
+    Ok(waiting)
+}
+
+/// Returns the program of each socket that is not ours, by inode; empty if none is visible.
+fn foreign(sockets: &[SocketInfo]) -> BTreeMap<u32, String> {
+    let mut owners = sockets::owners(&sockets.iter().map(|socket| socket.inode).collect());
+    let programs = sockets
+        .iter()
+        .filter_map(|socket| match owners.remove(&socket.inode) {
+            Some((pid, program)) => (!is_ours(pid)).then_some((socket.inode, program)),
+            None => Some((socket.inode, String::new())),
+        });
+    programs.collect()
+}
+
+/// Describes the sockets of other programs. One of ours also looks foreign if it is closed or passed
+/// to a proxy during the search for its owner, so a socket must be found foreign twice.
+fn described(listed: &[SocketInfo]) -> io::Result<Vec<TakenPort>> {
+    let suspects = foreign(listed);
+    let mut sockets = listening()?;
+    sockets.retain(|socket| suspects.contains_key(&socket.inode));
+    let mut programs = foreign(&sockets);
     let mut taken = Vec::new();
     for socket in sockets {
-        let owner = owners.get(&socket.inode);
-        if owner.is_some_and(|(pid, _)| is_ours(*pid)) {
+        let Some(program) = programs.remove(&socket.inode) else {
             continue;
-        }
+        };
         let protocol = match i32::from(socket.protocol) {
             libc::IPPROTO_UDP => PortProtocol::Udp,
             _ => PortProtocol::Tcp,
@@ -178,7 +201,7 @@ fn described(sockets: &[SocketInfo]) -> Vec<TakenPort> {
         taken.push(TakenPort {
             protocol: protocol.into(),
             port: socket.port.into(),
-            program: owner.map_or_else(String::new, |(_, program)| program.clone()),
+            program,
             address: socket.at.map_or_else(String::new, |at| at.to_string()),
         });
     }
@@ -186,5 +209,23 @@ fn described(sockets: &[SocketInfo]) -> Vec<TakenPort> {
     taken.sort_by_cached_key(key);
     taken.dedup_by_key(|port| key(port));
     taken.truncate(TAKEN_MAX);
-    taken
+    Ok(taken)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::TcpListener;
+
+    use super::*;
+
+    #[test]
+    fn a_port_that_we_release_during_a_scan_is_not_that_of_another_program() {
+        let ours = TcpListener::bind("127.0.0.1:0").unwrap();
+        let port = ours.local_addr().unwrap().port();
+        let mut listed = listening().unwrap();
+        listed.retain(|socket| socket.port == port);
+        assert_eq!(listed.len(), 1);
+        drop(ours);
+        assert_eq!(described(&listed).unwrap(), []);
+    }
 }
