@@ -30,12 +30,14 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument as _;
 
+use crate::assets;
 use crate::assignments::store::{LocalError, LocalState, LocalStore, WriteBatch};
 use crate::assignments::tables;
 use crate::assignments::tables::{Goal, Programmed};
 use crate::error::AgentError;
 use crate::garbage::{collect_garbage, collect_volumes};
 use crate::manager_link::ManagerLink;
+use crate::manager_link::attachments::AttachmentLink;
 use crate::manager_link::volumes::VolumeLink;
 use crate::relay::Relay;
 use crate::session::reporter::Reporter;
@@ -134,7 +136,7 @@ pub struct Agent {
     status_cache: Arc<StatusCache>,
     reporter: Arc<Reporter>,
     broken: watch::Receiver<Option<LocalError>>,
-    session: watch::Receiver<SessionState>,
+    link: ManagerLink,
     programmed: watch::Receiver<Programmed>,
     goal: watch::Receiver<Goal>,
     requests: mpsc::Sender<Request>,
@@ -239,9 +241,9 @@ impl Agent {
             ..Default::default()
         });
         let broken = local.broken();
-        let link = ManagerLink {
-            connector: config.connector.clone(),
-            session: session.clone(),
+        let link = ManagerLink::new(config.connector.clone(), session.clone());
+        let attaching = AttachmentLink {
+            link: link.clone(),
             goal: goal_watch.clone(),
             programmed: programmed_watch.clone(),
             reporter: reporter.clone(),
@@ -266,9 +268,10 @@ impl Agent {
             volume_link,
             task_removed: Notify::new(),
         });
-        config.attachments.begin(Arc::new(link.clone()));
+        config.attachments.begin(Arc::new(attaching.clone()));
         let releaser = {
             let (attachments, cancel) = (config.attachments.clone(), cancel.clone());
+            let link = attaching.clone();
             async move {
                 let release = attachments.release_unused(&link);
                 cancel.run_until_cancelled(release).await;
@@ -292,7 +295,13 @@ impl Agent {
             cancel.clone(),
         );
         let volumes = report_and_collect_volumes(deps.clone(), cancel.clone());
-        let failures = report_failures(deps.clone(), config.attachments.clone(), cancel.clone());
+        let failures = report_failures(
+            deps.clone(),
+            config.attachments.clone(),
+            attaching,
+            cancel.clone(),
+        );
+        let assets = assets::follow(deps.clone(), cancel.clone());
         let collector = collect_garbage(deps, collect, cancel.clone());
         let session_loop = SessionLoop {
             connector: config.connector,
@@ -322,7 +331,7 @@ impl Agent {
             status_cache,
             reporter,
             broken,
-            session,
+            link,
             programmed: programmed_watch,
             goal: goal_watch,
             requests,
@@ -337,6 +346,7 @@ impl Agent {
                 ("failed endpoints", tokio::spawn(failures)),
                 ("image collector", tokio::spawn(collector)),
                 ("volume records", tokio::spawn(volumes)),
+                ("assets", tokio::spawn(assets)),
                 ("attachments", tokio::spawn(releaser)),
             ],
         }
@@ -346,7 +356,13 @@ impl Agent {
     /// daemon renews the node's certificate when the role differs from the certificate's.
     #[must_use]
     pub fn session(&self) -> watch::Receiver<SessionState> {
-        self.session.clone()
+        self.link.state.clone()
+    }
+
+    /// Returns the link to the session's manager.
+    #[must_use]
+    pub fn link(&self) -> ManagerLink {
+        self.link.clone()
     }
 
     /// Watches for a fatal failure of the local store. After such a failure, the agent accepts no
@@ -377,7 +393,7 @@ impl Agent {
         let containers = self.runtime.list().await?;
         let (held, info) = (
             self.goal.borrow().held.clone(),
-            self.session.borrow().info.clone(),
+            self.link.state.borrow().info.clone(),
         );
         Ok(Holdings {
             info,
@@ -496,7 +512,7 @@ impl Agent {
         Shutdown {
             tasks: self.status_cache.clone(),
             reporter: self.reporter.clone(),
-            session: self.session.clone(),
+            session: self.link.state.clone(),
             worker: self.requests.clone(),
         }
     }

@@ -1,50 +1,45 @@
 //! Follows this node's assets: passes the certificates of routes to the HTTPS proxy, and keeps the
 //! images that the managers have placed here.
 
-mod link;
-
 use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::sync::Arc;
 
-use swarm_image::ImageService;
-use swarm_network::Dataplane;
+use futures::TryStreamExt as _;
+use swarm_image::{BlobSource, BlobStream, SharedImages};
+use swarm_proto::v1::blob_relay_client::BlobRelayClient;
 use swarm_proto::v1::node_assets_client::NodeAssetsClient;
-use swarm_proto::v1::{ImageCopy, KeptImage, ReportImageRequest, WatchAssetsRequest};
+use swarm_proto::v1::{
+    Assets, GetBlobRequest, ImageCopy, KeptImage, ReportImageRequest, WatchAssetsRequest,
+};
 use swarm_runtime::Runtime;
 use swarm_sys::retry::pause;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
-use tonic::{Code, Status};
+use tonic::Status;
 
-pub(crate) use self::link::SessionLink;
+use crate::manager_link::ManagerLink;
+use crate::tasks::driver::Deps;
 
 /// Maximum size of a node's assets, in bytes: the largest certificate for each possible route.
 const ASSETS_MAX: usize = 128 << 20;
 
 struct Follower<'a> {
-    link: SessionLink,
-    images: &'a ImageService,
-    dataplane: Arc<dyn Dataplane>,
+    deps: &'a Deps,
+    images: &'a dyn SharedImages,
     /// The images that this node must keep.
     kept: watch::Sender<Vec<KeptImage>>,
 }
 
-/// Runs until cancelled. Does nothing on a node whose runtime is simulated.
-pub(crate) async fn follow(
-    link: SessionLink,
-    runtime: Arc<dyn Runtime>,
-    dataplane: Arc<dyn Dataplane>,
-    cancel: CancellationToken,
-) {
-    let Some(images) = runtime.image_service() else {
+/// Runs until cancelled.
+pub(crate) async fn follow(deps: Arc<Deps>, cancel: CancellationToken) {
+    let Some(images) = deps.runtime.shared_images() else {
         return;
     };
-    images.set_peers(Some(Arc::new(link.clone())));
+    images.set_peers(Some(Arc::new(deps.link.clone())));
     let follower = Follower {
-        link,
+        deps: &deps,
         images,
-        dataplane,
         kept: watch::Sender::default(),
     };
     tokio::select! {
@@ -56,8 +51,8 @@ pub(crate) async fn follow(
 }
 
 /// Makes the cluster's images ordinary ones, when the node leaves.
-pub(crate) async fn release(runtime: &dyn Runtime) {
-    if let Some(images) = runtime.image_service()
+pub async fn release(runtime: &dyn Runtime) {
+    if let Some(images) = runtime.shared_images()
         && let Err(error) = images.set_reserved(BTreeSet::new()).await
     {
         tracing::warn!(%error, "cannot release the cluster's images");
@@ -66,45 +61,26 @@ pub(crate) async fn release(runtime: &dyn Runtime) {
 
 impl Follower<'_> {
     async fn watch(&self) -> Infallible {
-        loop {
-            let (manager, ended) = self.link.next_session().await;
-            let retrying = async {
-                for attempt in 0.. {
-                    pause(attempt, &CancellationToken::new()).await;
-                    let Err(status) = self.receive(&manager).await;
-                    tracing::debug!(%status, "the watch of certificates and images has ended");
-                    // An older manager refuses methods that it does not know.
-                    if matches!(status.code(), Code::PermissionDenied | Code::Unimplemented) {
-                        std::future::pending::<()>().await;
-                    }
-                }
-            };
-            tokio::select! {
-                () = ended => {}
-                () = retrying => {}
-            }
-        }
+        let open = |channel| async {
+            let mut client = NodeAssetsClient::new(channel).max_decoding_message_size(ASSETS_MAX);
+            let certificates = self.deps.dataplane.serves_routes();
+            client
+                .watch_assets(WatchAssetsRequest { certificates })
+                .await
+        };
+        let apply = |_, assets| self.apply(assets);
+        self.deps.link.follow("assets", open, apply).await
     }
 
-    async fn receive(&self, manager: &str) -> Result<Infallible, Status> {
-        let channel = self.link.channel_to(manager)?;
-        let mut client = NodeAssetsClient::new(channel).max_decoding_message_size(ASSETS_MAX);
-        let certificates = self.dataplane.serves_routes();
-        let messages = client.watch_assets(WatchAssetsRequest { certificates });
-        let mut messages = messages.await?.into_inner();
-        while let Some(assets) = messages.message().await? {
-            (self
-                .dataplane
-                .set_certificates(assets.certificates.unwrap_or_default()))
-            .await;
-            let references = assets.images.iter().map(|it| it.reference.clone());
-            let reserved = self.images.set_reserved(references.collect()).await;
-            reserved.map_err(|error| Status::internal(error.to_string()))?;
-            if *self.kept.borrow() != assets.images {
-                self.kept.send_replace(assets.images);
-            }
+    async fn apply(&self, assets: Assets) -> Result<(), Status> {
+        let certificates = assets.certificates.unwrap_or_default();
+        self.deps.dataplane.set_certificates(certificates).await;
+        let references = assets.images.iter().map(|it| it.reference.clone());
+        self.images.set_reserved(references.collect()).await?;
+        if *self.kept.borrow() != assets.images {
+            self.kept.send_replace(assets.images);
         }
-        Err(Status::unavailable("the manager has closed the stream"))
+        Ok(())
     }
 
     async fn keep(&self) -> Infallible {
@@ -143,11 +119,30 @@ impl Follower<'_> {
             id: image.id,
             copy: Some(copy),
         };
-        let reported = async {
-            NodeAssetsClient::new(self.link.channel()?)
-                .report_image(request)
+        let report = |channel| async {
+            NodeAssetsClient::new(channel)
+                .report_image(request.clone())
                 .await
         };
-        reported.await.is_ok() && is_stored
+        self.deps.link.request(report).await.is_ok() && is_stored
+    }
+}
+
+#[async_trait::async_trait]
+impl BlobSource for ManagerLink {
+    async fn open(&self, image: &str, digest: &str, offset: u64) -> Result<BlobStream, String> {
+        let reason = |status: Status| status.message().to_owned();
+        let request = GetBlobRequest {
+            image: image.to_owned(),
+            digest: digest.to_owned(),
+            offset,
+        };
+        // A pull turns to the registry instead of waiting for a session.
+        let session = self
+            .current()
+            .ok_or("this node is not connected to a manager")?;
+        let mut client = BlobRelayClient::new(self.connect(&session.addr).map_err(reason)?);
+        let chunks = client.get_blob(request).await.map_err(reason)?.into_inner();
+        Ok(Box::pin(chunks.map_ok(|chunk| chunk.data).map_err(reason)))
     }
 }

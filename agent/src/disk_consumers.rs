@@ -26,7 +26,7 @@ const IMAGE_DIRS: [&str; 5] = ["layers", "content", "blobs", "images", "download
 
 /// The latest measurement.
 #[derive(Default)]
-pub(crate) struct DiskConsumers {
+pub struct DiskConsumers {
     /// The earliest time of the next measurement. Locked during one.
     next: Arc<tokio::sync::Mutex<Option<Instant>>>,
     found: Arc<Mutex<Vec<DiskConsumer>>>,

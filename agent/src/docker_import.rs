@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use futures::StreamExt as _;
 use futures::stream::BoxStream;
-use swarm_docker_http::nodes::{Nodes, channel};
+use swarm_node_client::{Nodes, channel, needing};
 use swarm_proto::v1::docker_import_client::DockerImportClient;
 use swarm_proto::v1::docker_import_server::{DockerImport, DockerImportServer};
 use swarm_proto::v1::{
@@ -25,8 +25,7 @@ use tonic::{Request, Response, Status};
 
 use self::engine::Engine;
 use self::volume::Importer;
-use crate::router::is_unknown_service;
-use crate::volume_backup::LocalVolumes;
+use crate::backups::LocalVolumes;
 
 /// The implementation of `DockerImport`.
 pub struct Service {
@@ -66,13 +65,6 @@ impl Service {
     }
 }
 
-fn explained(status: Status) -> Status {
-    match is_unknown_service(&status, "DockerImport") {
-        true => Status::unimplemented("the node's swarmd is too old for imports; upgrade it"),
-        false => status,
-    }
-}
-
 #[tonic::async_trait]
 impl DockerImport for Service {
     async fn call_docker(
@@ -86,7 +78,7 @@ impl DockerImport for Service {
             }
             Route::Forward(mut node) => {
                 let response = node.call_docker(request).await;
-                response.map_err(explained)?.into_inner()
+                response.map_err(needing("imports"))?.into_inner()
             }
         };
         Ok(Response::new(response))
@@ -101,7 +93,7 @@ impl DockerImport for Service {
             Route::Local(engine) => image::import(&engine, &*self.runtime, &request).await?,
             Route::Forward(mut node) => {
                 let response = node.import_image(request).await;
-                response.map_err(explained)?.into_inner()
+                response.map_err(needing("imports"))?.into_inner()
             }
         };
         Ok(Response::new(response))
@@ -118,7 +110,7 @@ impl DockerImport for Service {
             Route::Local(engine) => self.volumes.start(engine, request).boxed(),
             Route::Forward(mut node) => {
                 let response = node.import_volume(request).await;
-                response.map_err(explained)?.into_inner().boxed()
+                response.map_err(needing("imports"))?.into_inner().boxed()
             }
         };
         Ok(Response::new(messages))

@@ -2,9 +2,13 @@
 //! Does not depend on Raft or the cluster store.
 
 pub mod agent;
+pub mod assets;
 pub mod assignments;
+pub mod backups;
 pub mod calls;
 pub mod description;
+pub mod disk_consumers;
+pub mod docker_import;
 mod error;
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;
@@ -25,3 +29,4 @@ pub mod volumes;
 
 pub use agent::{Agent, AgentConfig};
 pub use error::AgentError;
+pub use manager_link::ManagerLink;

@@ -3,6 +3,7 @@
 mod counters;
 pub mod history;
 mod host;
+pub mod report;
 
 use std::collections::BTreeMap;
 use std::time::Instant;

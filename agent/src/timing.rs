@@ -4,6 +4,8 @@
 
 use std::time::Duration;
 
+use swarm_proto::backoff::Backoff;
+
 use swarm_proto::defaults::SESSION_BACKOFF_MAX;
 
 // Tasks.
@@ -26,7 +28,10 @@ pub(crate) const RECONNECT_TIMEOUT: Duration = Duration::from_secs(15);
 /// Timeout for opening a relay connection. The manager stops waiting after the same time.
 pub(crate) const RELAY_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout of manager requests such as attaching a standalone container to a network, as in Docker.
-pub(crate) const ATTACH_TIMEOUT: Duration = Duration::from_secs(20);
+pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
+/// Delays before a watch or a step of a move is retried. They start short, because tasks may wait.
+pub(crate) const LINK_BACKOFF: Backoff =
+    Backoff::new(Duration::from_millis(100), Duration::from_secs(3));
 
 // Volumes.
 
@@ -39,7 +44,7 @@ pub(crate) const MOVE_DRAIN_TIMEOUT: Duration = Duration::from_millis(250);
 pub(crate) const VOLUME_WAIT_NOTICE: Duration = Duration::from_secs(1);
 /// Delay between a change to the node's volumes and its report, so that changes share a report.
 pub(crate) const VOLUME_REPORT_DELAY: Duration = Duration::from_millis(100);
-/// Interval of reports to managers that are too old to record volumes. It bounds the time from the
+/// Interval of requests to managers that are too old to know them. It bounds the time from the
 /// last manager's upgrade until the node's volumes are recorded.
 pub(crate) const OLD_MANAGER_RETRY: Duration = Duration::from_secs(10);
 /// Longest interval for asking whether the ended tasks that have anonymous volumes on this node are
@@ -80,3 +85,18 @@ pub(crate) const GOODBYE_TIMEOUT: Duration = Duration::from_secs(2);
 pub(crate) const PORTS_INTERVAL: Duration = Duration::from_secs(5);
 
 // Logs.
+
+/// Interval at which a node tells the client of a volume's backup that it is still at work.
+pub(crate) const BACKUP_HEARTBEAT: Duration = Duration::from_secs(1);
+/// How long a volume's backup or restore may make no progress while no container waits for it.
+pub(crate) const BACKUP_IDLE_MAX: Duration = Duration::from_secs(600);
+/// Timeout for the commands that run in containers before a backup, such as dumps, and again for
+/// those that run after it.
+pub(crate) const BACKUP_COMMAND_TIMEOUT: Duration = Duration::from_secs(3600);
+/// The lower bound of that timeout for a schedule with a short interval.
+pub(crate) const BACKUP_COMMAND_TIMEOUT_MIN: Duration = Duration::from_secs(30);
+/// How long a backup may make no progress while containers are paused for it.
+pub(crate) const QUIET_IDLE_MAX: Duration = Duration::from_secs(30);
+/// Maximum total time that paused containers wait for a slow client once the spool is full. A lower
+/// value makes the backups of large volumes fail on nodes with little free space.
+pub(crate) const QUIET_WAIT_MAX: Duration = Duration::from_secs(300);

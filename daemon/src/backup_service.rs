@@ -4,8 +4,10 @@ use std::sync::Arc;
 
 use futures::StreamExt as _;
 use futures::stream::{self, BoxStream};
+use swarm_agent::backups::{LocalVolumes, export, import};
 use swarm_backup::terms::Terms;
-use swarm_docker_http::nodes::Nodes;
+use swarm_backup_schedule::remote;
+use swarm_node_client::Nodes;
 use swarm_proto::v1::volume_backups_server::{VolumeBackups, VolumeBackupsServer};
 use swarm_proto::v1::{
     BackupVolumeRequest, RestoreVolumeRequest, RestoredVolume, VolumeArchiveChunk,
@@ -14,8 +16,6 @@ use swarm_store::Consensus as _;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::local::LocalVolumes;
-use super::{export, import, remote};
 use crate::local_service::finish;
 use crate::node::Node;
 

@@ -63,7 +63,7 @@ pub struct File {
     /// Log files kept per container; default 5.
     pub log_max_files: Option<u32>,
     /// Whether swarmd answers at /var/run/docker.sock: "auto" (default), "tasks" or "off".
-    pub docker_socket: crate::docker_socket::Mode,
+    pub docker_socket: swarm_docker::listen::link::Mode,
     /// Address for the Docker API over TLS, such as "0.0.0.0:2376"; disabled by default.
     pub docker_listen: Option<std::net::SocketAddr>,
     /// Address for the cluster-wide Docker API over TLS, such as "0.0.0.0:3376".

@@ -1,58 +1,28 @@
-//! Connects the Docker API to this node: unix sockets, gRPC backend and access to other nodes.
+//! Connects the Docker API to this node: its gRPC backend and access to other nodes.
 
-mod hijack_gate;
-
-use std::io;
 use std::path::Path;
 use std::sync::{Arc, Weak};
 
 use futures::future::BoxFuture;
-use futures::stream::{Stream, StreamExt as _, select};
-use nix::unistd::{Group, chown};
-use swarm_docker::{Client, EngineInfo};
-use swarm_docker_http::nodes::{Io, Nodes};
+use swarm_docker::EngineInfo;
 use swarm_docker_http::{Services, on_behalf_of};
-use swarm_identity::{AuthorizeLayer, Connection, LocalListener, Principal, Tunnel};
+use swarm_identity::{AuthorizeLayer, Principal};
+use swarm_node_client::{Io, Nodes};
 use swarm_proto::NodeId;
 use tokio::io::DuplexStream;
 use tokio::sync::mpsc;
-use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 use tower::Layer as _;
 use tower::util::BoxCloneSyncService;
 
-use self::hijack_gate::HijackGate;
 use crate::Node;
 use crate::router::{LocalRouter, ManagerSlot};
 use crate::timing::LOCAL_CONNECT_TIMEOUT;
 
-/// Group that owns the Docker sockets, if it exists. As with Docker, its members are effectively
-/// root.
-const GROUP: &str = "docker";
 /// Buffer size of an in-process connection, in bytes per direction.
 const BUFFER: usize = 64 << 10;
 /// Accept backlog for in-process connections.
 const BACKLOG: usize = 64;
-
-/// Name of the socket for this node's Docker API, in the run directory.
-pub const NODE_SOCKET: &str = "docker.sock";
-/// Name of the socket for the cluster-wide Docker API, in the run directory.
-pub const CLUSTER_SOCKET: &str = "cluster.sock";
-
-/// Binds a unix socket for the Docker API.
-///
-/// # Errors
-/// Fails if the socket cannot be bound, or its group cannot be set.
-pub async fn listen(path: &Path) -> io::Result<LocalListener> {
-    let listener = LocalListener::bind(path).await?;
-    if let Ok(Some(group)) = Group::from_name(GROUP) {
-        chown(path, None, Some(group.gid))?;
-        if let Some(dir) = path.parent() {
-            crate::run_dir::admit(dir, group.gid)?;
-        }
-    }
-    Ok(listener)
-}
 
 /// Returns the version and data directory that the Docker API reports.
 #[must_use]
@@ -84,7 +54,7 @@ pub struct NodeConnector {
 
 impl NodeConnector {
     /// Creates the connector. Also returns a receiver for the connections that it opens to this
-    /// node itself; pass that receiver to [`incoming`].
+    /// node itself; pass that receiver to [`swarm_docker::listen::unix::incoming`].
     #[must_use]
     pub fn new(node: &Arc<Node>, slot: ManagerSlot) -> (Arc<Self>, mpsc::Receiver<DuplexStream>) {
         let (own, connections) = mpsc::channel(BACKLOG);
@@ -113,36 +83,7 @@ impl Nodes for NodeConnector {
             if own == node_id {
                 return self.connect_local().await;
             }
-            Ok(Box::new(relay.connect(&node_id).await?) as Box<dyn Io>)
+            Nodes::connect(&relay, &node_id).await
         })
     }
-}
-
-/// Accepts Docker API clients on a unix socket.
-pub fn local(socket: LocalListener) -> impl Stream<Item = io::Result<Client>> {
-    let client = |connection: Connection| {
-        let principal = connection.info().principal.clone();
-        let gone = connection.hung_up();
-        let connection = HijackGate::new(connection, Connection::as_unix);
-        let client = match gone {
-            Some(gone) => Client::with_disconnect_signal(connection, gone),
-            None => Client::new(connection),
-        };
-        client.with_principal(principal)
-    };
-    socket
-        .incoming()
-        .map(move |connection| connection.map(client))
-}
-
-/// Merges the connections to this node's Docker API from the unix socket, from tunnels opened by
-/// managers, and from this process.
-pub fn incoming(
-    socket: LocalListener,
-    managers: mpsc::Receiver<Tunnel>,
-    own: mpsc::Receiver<DuplexStream>,
-) -> impl Stream<Item = io::Result<Client>> {
-    let managers = ReceiverStream::new(managers).map(|tunnel| Ok(Client::new(tunnel)));
-    let own = ReceiverStream::new(own).map(|near| Ok(Client::new(near)));
-    select(local(socket), select(managers, own))
 }

@@ -8,16 +8,17 @@ use std::sync::Arc;
 use swarm_agent::relay::Relay;
 use swarm_agent::volumes::MoveConfig;
 use swarm_disk::{Disk, Threads};
+use swarm_docker::listen::tls::DockerTls;
 use swarm_engine::Containers;
 use swarm_engine::attachments::Attachments;
 use swarm_engine::tasks::volumes::TaskVolumes;
 use swarm_identity::Net;
+use swarm_manager::acme::Web;
 use swarm_network::Dataplane;
 use swarm_proto::v1::GenericResource;
 use swarm_raft::RaftConfig;
 use swarm_runtime::Runtime;
 
-use crate::docker_tls::DockerTls;
 use crate::host::Host;
 
 /// A hook that adjusts the Raft configuration: heartbeats, elections, snapshots.
@@ -39,6 +40,8 @@ pub struct Environment {
     pub host: Arc<dyn Host>,
     /// Transport for connections to other hosts.
     pub net: Arc<dyn Net>,
+    /// Reaches the CA that issues the certificates of routes.
+    pub web: Arc<dyn Web>,
     /// Storage for the Raft log, snapshots and the agent's store.
     pub disk: Arc<dyn Disk>,
     /// Threads for Raft and for blocking disk I/O.

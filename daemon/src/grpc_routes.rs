@@ -2,16 +2,16 @@
 
 use std::sync::Arc;
 
-use swarm_docker_http::nodes::Nodes;
 use swarm_insight::InsightService;
 use swarm_manager::clock::system_clock;
+use swarm_node_client::Nodes;
 use swarm_proto::defaults::MESSAGE_MAX;
 use swarm_proto::v1::insight_server::InsightServer;
 use swarm_proto::v1::node_local_server::NodeLocalServer;
 use tonic::service::Routes;
 use tonic_health::server::HealthReporter;
 
-use crate::images;
+use crate::image_service;
 use crate::local_service::LocalService;
 use crate::node::Node;
 use crate::query_context::NodeQueryContext;
@@ -43,7 +43,7 @@ pub fn local_services(node: &Arc<Node>, slot: ManagerSlot, nodes: Arc<dyn Nodes>
     let insight = InsightServer::new(InsightService::new(context, system_clock()));
     let routes = Routes::new(local)
         .add_service(insight)
-        .add_service(images::service(node, slot.clone()))
+        .add_service(image_service::service(node, slot.clone()))
         .add_service(recovery_service::service(node));
     // The default reporter marks the server as a whole (the empty service name) as serving.
     let routes = with_reflection(routes, HealthReporter::new());

@@ -8,11 +8,11 @@ use std::time::{Duration, SystemTime};
 
 use nix::sys::statvfs::statvfs;
 use swarm_agent::description::{DescriptionConfig, DescriptionError, HostDescription};
+use swarm_docker::listen::link::Docker;
 use swarm_network::Dataplane;
 use swarm_proto::v1::{DiskUse, PortProtocol};
 
 use crate::address::{self, LocalAddress};
-use crate::docker_socket::Docker;
 
 /// swarmd's runtime directory, which does not outlive a boot.
 const RUN_DIR: &str = "/run/swarm";

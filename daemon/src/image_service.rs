@@ -1,25 +1,22 @@
-//! The `ImageTransfer` gRPC service: users [`push`] images to the cluster, and managers read blobs
-//! from this node to relay them to another (`blob_relay.rs`).
-
-mod push;
-mod upload;
+//! The `ImageTransfer` gRPC service: users push images to the cluster, and managers read blobs
+//! from this node to relay them to another.
 
 use std::sync::Arc;
 
 use futures::TryStreamExt as _;
 use futures::stream::BoxStream;
 use swarm_identity::principal_of;
-use swarm_image::ImageService;
+use swarm_image::SharedImages;
 use swarm_proto::v1::image_transfer_server::{ImageTransfer, ImageTransferServer};
 use swarm_proto::v1::{BlobChunk, PushRequest, PushResponse, ReadBlobRequest};
+use swarm_push::Push;
 use swarm_runtime::Runtime;
 use swarm_store::Consensus as _;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
-use self::push::Push;
-use crate::node::{Node, runtime_status};
+use crate::node::Node;
 use crate::router::ManagerSlot;
 
 pub(crate) struct Service {
@@ -32,9 +29,9 @@ pub(crate) fn service(node: &Arc<Node>, slot: ManagerSlot) -> ImageTransferServe
     ImageTransferServer::new(Service { node, slot })
 }
 
-fn images_of(runtime: &dyn Runtime) -> Result<&ImageService, Status> {
+fn images_of(runtime: &dyn Runtime) -> Result<&dyn SharedImages, Status> {
     let missing = || Status::unimplemented("this node has no image store");
-    runtime.image_service().ok_or_else(missing)
+    runtime.shared_images().ok_or_else(missing)
 }
 
 #[tonic::async_trait]
@@ -46,14 +43,15 @@ impl ImageTransfer for Service {
         request: Request<Streaming<PushRequest>>,
     ) -> Result<Response<Self::PushStream>, Status> {
         let (user, (responses, stream)) = (principal_of(&request), mpsc::channel(4));
-        let push = self.node.query_manager(|running| Push {
-            user,
-            node_id: running.node_id(),
-            control: running.manager().control().clone(),
-            store: Arc::clone(running.raft().store()),
-            changed: running.manager().asset_changes().subscribe(),
-            relay: running.relay().clone(),
-            responses: responses.clone(),
+        let push = self.node.query_manager(|running| {
+            let store = Arc::clone(running.raft().store());
+            Push::new(
+                running.manager(),
+                running.node_id(),
+                store,
+                user,
+                responses.clone(),
+            )
         });
         let not_a_manager = || Status::unavailable(self.slot.unavailable_reason());
         let (push, runtime) = (push.await.ok_or_else(not_a_manager)?, self.node.runtime());
@@ -75,8 +73,9 @@ impl ImageTransfer for Service {
     ) -> Result<Response<Self::ReadBlobStream>, Status> {
         let ReadBlobRequest { blob, wait } = request.into_inner();
         let (blob, runtime) = (blob.unwrap_or_default(), self.node.runtime());
-        let found = images_of(&*runtime)?.read_blob(&blob.image, &blob.digest, blob.offset, wait);
-        let found = found.await.map_err(|error| runtime_status(&error.into()))?;
+        let found = images_of(&*runtime)?
+            .read_blob(&blob.image, &blob.digest, blob.offset, wait)
+            .await?;
         let chunks = found.ok_or_else(|| Status::not_found("it does not have the blob"))?;
         let chunks = chunks.map_ok(|data| BlobChunk {
             data,

@@ -2,31 +2,23 @@
 //!
 //! [`Node`] owns all components; [`Environment`] supplies their external dependencies.
 
-mod acme;
 pub mod address;
 mod address_flags;
-mod assets;
 mod autolock;
-mod backups;
+mod backup_service;
 mod beside_docker;
-mod blob_relay;
 mod claim;
 pub mod config;
-mod disk_consumers;
 pub mod docker;
 mod docker_events;
-pub mod docker_import;
-pub mod docker_socket;
-pub mod docker_tls;
 pub mod down;
 pub mod environment;
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;
 mod grpc_routes;
 pub mod host;
-mod images;
+mod image_service;
 mod init;
-mod interruptible;
 mod local_connector;
 mod local_service;
 pub mod log_filter;
@@ -46,9 +38,6 @@ pub mod settings;
 pub mod startup;
 pub mod timing;
 pub mod upgrade;
-pub mod usage;
-mod via_relay;
-pub mod volume_backup;
 
 pub use crate::environment::{Environment, Tune};
 pub use crate::grpc_routes::local_services;

@@ -23,7 +23,7 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
-use crate::node::{Node, runtime_status};
+use crate::node::Node;
 
 /// Maximum length of a media type, as in RFC 6838.
 const MEDIA_TYPE_MAX: usize = 255;
@@ -163,8 +163,7 @@ impl NodeLocal for LocalService {
         request: Request<ResolveImageRequest>,
     ) -> Result<Response<ResolveImageResponse>, Status> {
         let rights = swarm_identity::principal_of(&request).rights.clone();
-        let resolved = self.node.resolve_image(request.get_ref(), &rights).await;
-        let resolved = resolved.map_err(|error| runtime_status(&error))?;
+        let resolved = self.node.resolve_image(request.get_ref(), &rights).await?;
         let mut response = Response::new(ResolveImageResponse {
             image: resolved.image,
             platforms: resolved.platforms,
@@ -230,7 +229,7 @@ impl NodeLocal for LocalService {
             for line in ready {
                 match line {
                     Ok(line) => lines.push(log_line(line)),
-                    Err(error) => failed = Some(Err(runtime_status(&error))),
+                    Err(error) => failed = Some(Err(error.into())),
                 }
             }
             futures::stream::iter([Ok(LogsResponse { lines })].into_iter().chain(failed))

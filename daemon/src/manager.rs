@@ -14,8 +14,8 @@ use swarm_identity::{
     AuthorizeLayer, Check, Connection, DataKey, Identity, KeyStore, Listener, grpc_server,
 };
 use swarm_insight::journal::Journal;
+use swarm_manager::acme::Web;
 use swarm_manager::clock::system_clock;
-use swarm_manager::leader::Leader;
 use swarm_manager::{LeaderContact, Manager, ManagerConfig, Relay, ca};
 use swarm_proto::NodeId;
 use swarm_proto::v1::dispatcher_server::SERVICE_NAME as DISPATCHER;
@@ -37,7 +37,7 @@ use crate::quorum_recovery::{self, InventoryStore};
 use crate::raft_dir::{RaftDir, Reason};
 use crate::router::ManagerSlot;
 use crate::timing::{DRAIN_TIMEOUT, LEAVE_GROUP_TIMEOUT};
-use crate::{acme, autolock, backups, blob_relay, docker_events, volume_backup};
+use crate::{autolock, docker_events};
 
 /// Accept backlog for priority connections (Raft and liveness traffic).
 const URGENT_CONNECTIONS: usize = 64;
@@ -61,6 +61,8 @@ pub struct ManagerContext {
     pub disk: Arc<dyn Disk>,
     /// Threads for Raft and for blocking disk I/O.
     pub threads: Threads,
+    /// Reaches the CA that issues the certificates of routes.
+    pub web: Arc<dyn Web>,
     /// Overrides for the default Raft configuration.
     pub tune: Tune,
     /// Address at which other nodes reach this manager.
@@ -176,8 +178,6 @@ impl StartMode {
 pub struct RunningManager {
     raft: Arc<RaftNode>,
     manager: Manager,
-    /// Orders certificates while this manager leads.
-    acme: Leader,
     cancel: CancellationToken,
     server: JoinHandle<()>,
     /// Serves the priority connections (Raft and liveness traffic) of other managers.
@@ -234,6 +234,7 @@ impl RunningManager {
             raft.clone(),
             Arc::clone(&context.identity),
             context.threads,
+            Arc::clone(&context.web),
         ));
         if let Some(claim) = &context.claim {
             manager.machines().set_boot_id(&claim.machine.boot_id);
@@ -243,10 +244,6 @@ impl RunningManager {
         let routes = manager
             .routes()
             .add_service(raft.service())
-            .add_service(blob_relay::service(
-                Arc::clone(raft.store()),
-                manager.relay().clone(),
-            ))
             .add_service(quorum_recovery::service(&raft, context.inventories()));
         let routes = crate::reflection::with_reflection(routes, health.clone());
         let (urgent, urgent_connections) = mpsc::channel(URGENT_CONNECTIONS);
@@ -291,12 +288,12 @@ impl RunningManager {
         let mut background = JoinSet::new();
         background.spawn(autolock::follow(raft.clone(), context.key_store.clone()));
         background.spawn(docker_events::follow(raft.clone(), context.slot.events()));
-        background.spawn(backups::run_schedule(
+        background.spawn(swarm_backup_schedule::state::run(
             raft.clone(),
             context.identity.node_id(),
             backup_errors,
         ));
-        background.spawn(volume_backup::schedule::run(
+        background.spawn(swarm_backup_schedule::volumes::run(
             raft.clone(),
             manager.relay().clone(),
             context.identity.node_id(),
@@ -308,14 +305,7 @@ impl RunningManager {
             context.key_store.clone(),
             context.remotes.clone(),
         ));
-        let ordering = vec![acme::leader_loop(manager.asset_changes().clone())];
         let running = Self {
-            acme: Leader::start(
-                raft.clone(),
-                context.identity.node_id(),
-                system_clock(),
-                ordering,
-            ),
             background,
             backup_errors: [backup_error, volume_error],
             raft,
@@ -441,7 +431,6 @@ impl RunningManager {
     pub async fn stop(mut self, context: &ManagerContext) {
         self.background.shutdown().await;
         context.slot.close(crate::router::PREPARING);
-        self.acme.stop().await;
         self.manager.stop().await;
         self.raft.shutdown().await;
         self.identity.trust().set_replica(None);

@@ -1,13 +1,12 @@
 //! The components that run while this node is in a swarm: the agent, certificate renewal, and the
 //! manager if the certificate has the manager role.
 //!
-//! Starts seven loops, which:
+//! Starts six loops, which:
 //!
 //! - report to the managers which root CA this node trusts and which issued its certificate;
 //! - pass the role and the manager addresses from the session to certificate renewal;
 //! - renew the node certificate;
 //! - maintain the certificate and client list of the Docker API over TLS;
-//! - follow the certificates of routes and the images that this node must keep;
 //! - start or stop the manager to match the certificate's role;
 //! - end the process if the agent's store fails.
 
@@ -17,26 +16,23 @@ mod session_facts;
 use std::sync::Arc;
 
 use anyhow::Result;
+use futures::StreamExt as _;
 use swarm_agent::agent::{Agent, AgentConfig};
 use swarm_agent::assignments::store::LocalError;
 use swarm_agent::description::{DescriptionConfig, HostDescription};
-use swarm_agent::relay::Relay;
-use swarm_agent::volumes::MoveConfig;
-use swarm_disk::{Disk, Threads};
-use swarm_engine::attachments::Attachments;
-use swarm_engine::tasks::volumes::TaskVolumes;
 use swarm_identity::{Granted, Identity, keep_renewed};
 use swarm_manager::dispatcher::PUBLIC_ADDR_LABEL;
-use swarm_network::Dataplane;
-use swarm_proto::v1::{GenericResource, NodeDescription, NodeRole};
+use swarm_proto::backoff::Backoff;
+use swarm_proto::v1::{NodeDescription, NodeRole};
 use swarm_runtime::Runtime;
 use tokio::sync::{Mutex, mpsc, watch};
 use tokio::task::JoinSet;
+use tokio_stream::wrappers::WatchStream;
 use tokio_util::sync::CancellationToken;
 
 use self::session_facts::publish_session;
-use crate::assets::{self, SessionLink};
-use crate::docker_tls::DockerTls;
+use crate::address::is_container_bridge;
+use crate::environment::Environment;
 use crate::host::Host;
 use crate::local_connector::LocalConnector;
 use crate::manager::{ManagerContext, RunningManager, StartMode};
@@ -54,30 +50,8 @@ pub struct MemberConfig {
     pub location: Location,
     /// The manager address that the operator has just given, if any. The agent tries it first.
     pub given: Option<String>,
-    /// Directory for the agent's persistent state.
-    pub data_dir: std::path::PathBuf,
-    /// The node's hostname.
-    pub hostname: String,
-    /// Labels set by the operator.
-    pub engine_labels: Vec<(String, String)>,
-    /// Resources that tasks reserve exclusively.
-    pub generic_resources: Vec<GenericResource>,
-    /// Source of the host's addresses and node description.
-    pub host: Arc<dyn Host>,
-    /// The container runtime.
-    pub runtime: Arc<dyn Runtime>,
-    /// Named volumes.
-    pub volumes: Arc<dyn TaskVolumes>,
-    /// How volumes move to and from other nodes.
-    pub moves: MoveConfig,
-    /// The network data plane.
-    pub dataplane: Arc<dyn Dataplane>,
-    /// Attachments of standalone containers to cluster networks.
-    pub attachments: Attachments,
-    /// The Docker API over TLS.
-    pub docker_tls: DockerTls,
-    /// Receives the tunnels that managers open to this node's Docker API.
-    pub relay: Relay,
+    /// The node's dependencies.
+    pub env: Environment,
 }
 
 /// The running components of a node that is in a swarm.
@@ -123,45 +97,43 @@ impl Membership {
             remotes.insert(0, config.location.local_manager.to_string());
         }
         let connector = LocalConnector::new(Arc::clone(&identity), &config.location);
-        let (data_path_addr, engine_labels) = reported_data_path(settings, config.engine_labels);
-        let (host, hostname) = (Arc::clone(&config.host), config.hostname.clone());
-        let (runtime, dataplane) = (Arc::clone(&config.runtime), Arc::clone(&config.dataplane));
+        let env = config.env;
+        let (data_path_addr, engine_labels) = reported_data_path(settings, env.engine_labels);
         let cancel = CancellationToken::new();
         let mut loops = JoinSet::new();
-        let agent = start_agent(
-            &mut loops,
-            &cancel,
-            AgentParts {
-                description: DescriptionConfig {
-                    foreign_docker_socket: false,
-                    hostname: config.hostname,
-                    machine: context.claim.as_ref().map(|claim| claim.machine.clone()),
-                    data_path_addr,
-                    engine_version: env!("CARGO_PKG_VERSION").to_owned(),
-                    engine_labels,
-                    generic_resources: config.generic_resources,
-                    feature_level: None,
-                    problems: config.location.address_error.iter().cloned().collect(),
-                },
-                host: config.host,
-                disk: Arc::clone(&context.disk),
-                threads: context.threads,
-                identity: Arc::clone(&identity),
-                connector: connector.clone(),
-                remotes: remotes.clone(),
-                given: config.given,
-                data_dir: config.data_dir,
-                data_path_addr: settings.data_path_addr,
-                runtime: config.runtime,
-                volumes: config.volumes,
-                moves: config.moves,
-                dataplane: config.dataplane,
-                attachments: config.attachments,
-                relay: config.relay,
-            },
-        )
-        .await;
-        let (agent, description, published) = match agent {
+        let known = DescriptionConfig {
+            foreign_docker_socket: false,
+            hostname: env.hostname.clone(),
+            machine: context.claim.as_ref().map(|claim| claim.machine.clone()),
+            data_path_addr,
+            engine_version: env!("CARGO_PKG_VERSION").to_owned(),
+            engine_labels,
+            generic_resources: env.generic_resources,
+            feature_level: None,
+            problems: config.location.address_error.iter().cloned().collect(),
+        };
+        let agent = |description| AgentConfig {
+            data_dir: env.data_dir,
+            node_id: identity.node_id(),
+            remotes: remotes.clone(),
+            given: config.given,
+            data_path_addr: settings.data_path_addr,
+            description,
+            moves: Some((Arc::clone(&identity), env.moves)),
+            connector: Arc::new(connector.clone()),
+            runtime: Arc::clone(&env.runtime),
+            volumes: env.volumes,
+            dataplane: Arc::clone(&env.dataplane),
+            attachments: env.attachments,
+            relay: env.relay,
+            disk: env.disk,
+            threads: env.threads,
+        };
+        let started = match env.host.describe(known, Arc::clone(&env.dataplane)).await {
+            Ok(host) => start_agent(&mut loops, &cancel, host, &identity, agent).await,
+            Err(error) => Err(error.into()),
+        };
+        let (agent, description, published) = match started {
             Ok(parts) => parts,
             Err(error) => {
                 if let Some(manager) = manager {
@@ -173,13 +145,6 @@ impl Membership {
         loops.spawn(watch_store(
             agent.broken(),
             context.fatal.clone(),
-            cancel.clone(),
-        ));
-        let link = SessionLink::new(connector.clone(), agent.session());
-        loops.spawn(assets::follow(
-            link,
-            Arc::clone(&runtime),
-            dataplane,
             cancel.clone(),
         ));
         let (role_sender, role) = watch::channel(Granted {
@@ -201,12 +166,12 @@ impl Membership {
             role,
             cancel.clone(),
         ));
-        loops.spawn(config.docker_tls.maintain(
+        loops.spawn(env.docker_tls.maintain(
             Arc::clone(&identity),
-            host,
-            hostname,
+            move || client_facing(&*env.host),
+            env.hostname,
             managers.clone(),
-            agent.session(),
+            WatchStream::new(agent.session()).map(|session| session.info),
             cancel.clone(),
         ));
         let manager = Arc::new(Mutex::new(manager));
@@ -224,7 +189,7 @@ impl Membership {
             managers,
             description,
             published,
-            runtime,
+            runtime: env.runtime,
             manager,
             context,
             cancel,
@@ -264,7 +229,7 @@ impl Membership {
                  next start of swarmd"
             ),
         }
-        assets::release(&*self.runtime).await;
+        swarm_agent::assets::release(&*self.runtime).await;
         // Skip a manager that is still starting: either it has not joined the Raft group yet, or
         // the other managers will remove it.
         if let Ok(manager) = self.manager.try_lock()
@@ -287,6 +252,14 @@ impl Membership {
     }
 }
 
+/// Returns the host's addresses except those of container bridges, which change often and through
+/// which clients do not connect.
+fn client_facing(host: &dyn Host) -> Vec<std::net::IpAddr> {
+    let addresses = host.addresses().unwrap_or_default().into_iter();
+    let addresses = addresses.filter(|address| !is_container_bridge(&address.interface));
+    addresses.map(|address| address.addr).collect()
+}
+
 /// Returns the data path address and the engine labels for the node's description.
 fn reported_data_path(
     settings: &Settings,
@@ -299,62 +272,25 @@ fn reported_data_path(
     (settings.reported_data_path().to_string(), labels)
 }
 
-struct AgentParts {
-    description: DescriptionConfig,
-    host: Arc<dyn Host>,
-    disk: Arc<dyn Disk>,
-    threads: Threads,
-    identity: Arc<Identity>,
-    connector: LocalConnector,
-    remotes: Vec<String>,
-    given: Option<String>,
-    data_dir: std::path::PathBuf,
-    data_path_addr: std::net::IpAddr,
-    runtime: Arc<dyn Runtime>,
-    volumes: Arc<dyn TaskVolumes>,
-    moves: MoveConfig,
-    dataplane: Arc<dyn Dataplane>,
-    attachments: Attachments,
-    relay: Relay,
-}
-
+/// Starts to publish the node's description, and then the agent that `config` builds from it.
 async fn start_agent(
     loops: &mut JoinSet<()>,
     cancel: &CancellationToken,
-    parts: AgentParts,
+    host: HostDescription,
+    identity: &Arc<Identity>,
+    config: impl FnOnce(watch::Receiver<NodeDescription>) -> AgentConfig,
 ) -> Result<(Agent, HostDescription, watch::Sender<NodeDescription>)> {
-    let dataplane = Arc::clone(&parts.dataplane);
-    let description = parts.host.describe(parts.description, dataplane).await?;
-    let (publisher, described) =
-        watch::channel(with_roots(&description.watch().borrow(), &parts.identity));
+    let (publisher, described) = watch::channel(with_roots(&host.watch().borrow(), identity));
     loops.spawn(publish_description(
-        description.watch(),
-        Arc::clone(&parts.identity),
+        host.watch(),
+        Arc::clone(identity),
         publisher.clone(),
         cancel.clone(),
     ));
-    let started = Agent::start(AgentConfig {
-        data_dir: parts.data_dir,
-        node_id: parts.identity.node_id(),
-        remotes: parts.remotes,
-        given: parts.given,
-        data_path_addr: parts.data_path_addr,
-        description: described,
-        moves: Some((parts.identity, parts.moves)),
-        connector: Arc::new(parts.connector),
-        runtime: parts.runtime,
-        volumes: parts.volumes,
-        dataplane: parts.dataplane,
-        attachments: parts.attachments,
-        relay: parts.relay,
-        disk: parts.disk,
-        threads: parts.threads,
-    })
-    .await;
-    match started {
-        Ok(agent) => Ok((agent, description, publisher)),
+    match Agent::start(config(described)).await {
+        Ok(agent) => Ok((agent, host, publisher)),
         Err(error) => {
-            description.stop().await;
+            host.stop().await;
             Err(error.into())
         }
     }
@@ -424,7 +360,7 @@ async fn follow_role(
     cancel: CancellationToken,
 ) {
     let mut changed = context.identity.changed();
-    let mut retry = START_RETRY;
+    let mut retry = Backoff::new(START_RETRY, START_RETRY_MAX);
     loop {
         changed.borrow_and_update();
         let remotes = managers.borrow().clone();
@@ -447,17 +383,17 @@ async fn follow_role(
                         error = format!("{error:#}"),
                         "cannot start the manager; retrying"
                     );
-                    tokio::time::sleep(retry).await;
+                    tokio::time::sleep(retry.next_delay()).await;
                 }
                 None => std::future::pending().await,
             }
         };
         tokio::select! {
             () = cancel.cancelled() => return,
-            () = again => retry = (retry * 2).min(START_RETRY_MAX),
-            () = expelled => retry = START_RETRY,
+            () = again => {}
+            () = expelled => retry.reset(),
             result = changed.changed() => {
-                retry = START_RETRY;
+                retry.reset();
                 if result.is_err() {
                     return;
                 }

@@ -25,21 +25,20 @@ use std::sync::{Arc, OnceLock, Weak};
 
 use anyhow::Context as _;
 use parking_lot::Mutex;
+use swarm_agent::backups::Interruptible;
 use swarm_agent::calls::CallReader;
+use swarm_agent::disk_consumers::DiskConsumers;
 use swarm_agent::meter::history::UsageHistory;
 use swarm_agent::session::SessionState;
 use swarm_dashboard::Dashboard;
 use swarm_identity::{DataKey, Identity, KeyStore, KeyStoreError, UnlockKey};
 use swarm_network::Dataplane;
 use swarm_proto::v1::NodeRole;
-use swarm_runtime::RuntimeError;
 use tokio::sync::{OwnedRwLockWriteGuard, RwLock, mpsc, watch};
 use tonic::Status;
 
 use crate::claim::Claim;
-use crate::disk_consumers::DiskConsumers;
 use crate::environment::Environment;
-use crate::interruptible::Interruptible;
 use crate::manager::{ManagerContext, RunningManager, StartMode};
 use crate::member::{MemberConfig, Membership};
 use crate::pinned::Pinned;
@@ -281,6 +280,7 @@ impl Node {
             raft_dir: self.raft_dir.clone(),
             disk: Arc::clone(&self.env.disk),
             threads: self.env.threads,
+            web: Arc::clone(&self.env.web),
             tune: Arc::clone(&self.env.tune),
             advertise_addr: location.settings.advertise_addr,
             listen_addr: location.settings.listen_addr,
@@ -293,18 +293,7 @@ impl Node {
             stored: settings,
             location,
             given,
-            data_dir: self.env.data_dir.clone(),
-            hostname: self.env.hostname.clone(),
-            engine_labels: self.env.engine_labels.clone(),
-            generic_resources: self.env.generic_resources.clone(),
-            host: Arc::clone(&self.env.host),
-            runtime: Arc::clone(&self.env.runtime),
-            dataplane: Arc::clone(&self.env.dataplane),
-            attachments: self.env.attachments.clone(),
-            volumes: self.env.volumes.clone(),
-            moves: self.env.moves.clone(),
-            docker_tls: self.env.docker_tls.clone(),
-            relay: self.env.relay.clone(),
+            env: self.env.clone(),
         };
         let member = Membership::start(config, start_mode).await?;
         *self.agent_store.lock() = Pinned::new(&self.agent_dir().join("db"));
@@ -371,22 +360,6 @@ impl Node {
             true => Err(Status::failed_precondition(ALREADY_A_MEMBER)),
             false => Ok(()),
         }
-    }
-}
-
-/// Converts a runtime error to a gRPC status.
-pub fn runtime_status(error: &RuntimeError) -> Status {
-    let text = error.to_string();
-    match error {
-        RuntimeError::NoSuchImage { .. }
-        | RuntimeError::NotFound(_)
-        | RuntimeError::NoSuchPath(_) => Status::not_found(text),
-        RuntimeError::Conflict(_) => Status::failed_precondition(text),
-        RuntimeError::InvalidConfig(_) | RuntimeError::ServiceDown(_) => {
-            Status::invalid_argument(text)
-        }
-        RuntimeError::Pull { .. } => Status::unavailable(text),
-        RuntimeError::Failed { .. } => Status::internal(text),
     }
 }
 

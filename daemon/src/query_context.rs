@@ -4,8 +4,8 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use swarm_docker_http::nodes::{Nodes, local};
 use swarm_insight::{ClusterAccess, QueryContext};
+use swarm_node_client::{Nodes, local};
 use swarm_proto::v1::{
     CheckNodeRequest, CheckNodeResponse, InfoRequest, InfoResponse, LogsRequest, Trial,
 };

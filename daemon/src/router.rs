@@ -9,11 +9,11 @@ use std::task::{Context, Poll};
 
 use arc_swap::{ArcSwap, ArcSwapOption};
 use swarm_docker::EventLog;
+use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::Service;
 use tonic::codegen::http::{Request, Response};
 use tonic::service::Routes;
-use tonic::{Code, Status};
 
 /// Error for manager requests on a node that is not in a swarm.
 pub const NOT_IN_A_SWARM: &str = "This node is not a swarm manager. Use \"swarm init\" or \"swarm join\" to connect this node to swarm and try again.";
@@ -27,14 +27,6 @@ pub const COPY: &str = "This machine is a copy of a node, and runs no tasks; \"s
 pub const REPLACED: &str = "The data directory was replaced or changed after swarmd started, and swarmd leaves it alone. Once it is mounted or completely copied, restart swarmd (\"systemctl restart swarmd\") to continue with the state in it. A copy over the files of a running swarm member must be repeated while swarmd is stopped.";
 /// Error for manager requests on a manager that is still starting.
 pub const PREPARING: &str = "This node is not a swarm manager. Manager is being prepared or has trouble connecting to the cluster.";
-
-/// Whether `status` comes from a node that is too old to have the node-local `service`. Such a node
-/// treats the request as one for a manager.
-pub(crate) fn is_unknown_service(status: &Status, service: &str) -> bool {
-    status.code() == Code::Unimplemented
-        || status.message() == WORKER
-        || (status.code() == Code::PermissionDenied && status.message().contains(service))
-}
 
 /// Holds the manager's gRPC services, or the reason why they are unavailable. The node updates it
 /// as the manager starts and stops.

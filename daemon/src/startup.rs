@@ -12,6 +12,8 @@ use std::fs::DirBuilder;
 use std::os::unix::fs::DirBuilderExt as _;
 
 use anyhow::{Context as _, Result};
+use swarm_docker::listen::link;
+use swarm_docker::listen::tls::DockerTls;
 use swarm_identity::UnlockKey;
 use swarm_network::host::changes::HostChanges;
 use tokio::signal::unix::{SignalKind, signal};
@@ -24,8 +26,6 @@ use self::data_watch::DataWatch;
 use self::listeners::Listeners;
 use self::servers::Servers;
 use crate::config::{Args, File};
-use crate::docker_socket;
-use crate::docker_tls::DockerTls;
 use crate::timing::SHUTDOWN_TIMEOUT;
 use crate::upgrade::process::{Handover, ProcessRole, reap_inherited};
 
@@ -45,7 +45,7 @@ pub async fn serve(args: Args, file: File, mut process: Handover) -> Result<()> 
         return shutdown::run(&args, &file).await;
     }
     if args.down {
-        docker_link(&args).apply(docker_socket::Mode::Off);
+        docker_link(&args).apply(link::Mode::Off);
         return shutdown::without_daemon(&args, &file).await;
     }
     let data_watch = DataWatch::new(&args.data_dir);

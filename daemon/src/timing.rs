@@ -9,8 +9,6 @@ pub(crate) const START_RETRY: Duration = Duration::from_millis(200);
 pub(crate) const START_RETRY_MAX: Duration = Duration::from_secs(10);
 /// How long `init`, `join` and recovery wait for the node's agent to connect, as in Docker.
 pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
-/// Idle time in seconds before TCP keepalives probe a Docker API client.
-pub(crate) const KEEP_ALIVE: u32 = 30;
 /// Grace period for in-flight requests when the manager stops. It can lengthen `systemctl restart`
 /// by this much.
 pub(crate) const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
@@ -46,39 +44,7 @@ pub(crate) const QUORUM_TIMEOUT: Duration = Duration::from_secs(2);
 /// Interval at which a manager polls unreachable managers to detect that the cluster was recovered
 /// without it. A higher value lets former managers act on stale state for longer.
 pub(crate) const EPOCH_POLL_INTERVAL: Duration = Duration::from_secs(2);
-/// Maximum sleep of the backup loop: before retrying a failed backup, and before rereading the wall
-/// clock, which may jump.
-pub(crate) const BACKUP_RETRY: Duration = Duration::from_secs(60);
-/// Interval at which a node tells the client of a volume's backup that it is still at work.
-pub(crate) const BACKUP_HEARTBEAT: Duration = Duration::from_secs(1);
-/// How long a manager waits for any message of a scheduled backup before it gives up on the node.
-pub(crate) const BACKUP_SILENCE_MAX: Duration = Duration::from_secs(60);
-/// How long a volume's backup or restore may make no progress while no container waits for it.
-pub(crate) const BACKUP_IDLE_MAX: Duration = Duration::from_secs(600);
-/// Timeout for the commands that run in containers before a backup, such as dumps, and again for
-/// those that run after it.
-pub(crate) const BACKUP_COMMAND_TIMEOUT: Duration = Duration::from_secs(3600);
-/// The lower bound of that timeout for a schedule with a short interval.
-pub(crate) const BACKUP_COMMAND_TIMEOUT_MIN: Duration = Duration::from_secs(30);
-/// How long a backup may make no progress while containers are paused for it.
-pub(crate) const QUIET_IDLE_MAX: Duration = Duration::from_secs(30);
-/// Maximum total time that paused containers wait for a slow client once the spool is full. A lower
-/// value makes the backups of large volumes fail on nodes with little free space.
-pub(crate) const QUIET_WAIT_MAX: Duration = Duration::from_secs(300);
 /// Timeout for each test run (`--feature-level`, `--check-config`) of an uploaded swarmd binary.
 pub(crate) const CHECK_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum time that an upgraded swarmd may run without being confirmed before it is rolled back.
 pub(crate) const TRIAL_MAX: Duration = Duration::from_secs(3600);
-
-/// How long a push waits for the image's second copy.
-pub(crate) const IMAGE_COPY_TIMEOUT: Duration = Duration::from_secs(600);
-/// Timeout for one request to an ACME server, and for the first message of a push.
-pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long an ACME server may take to validate a host name, and to issue its certificate.
-pub(crate) const ACME_STEP_TIMEOUT: Duration = Duration::from_secs(120);
-/// How long an order waits for all nodes to answer challenges, before the CA is asked to validate.
-pub(crate) const CHALLENGE_PROBE_TIMEOUT: Duration = Duration::from_secs(3);
-/// Interval between the probes of a node that does not answer challenges yet.
-pub(crate) const CHALLENGE_PROBE_INTERVAL: Duration = Duration::from_millis(100);
-/// Maximum time between two looks at the wall clock while a renewal is awaited.
-pub(crate) const RENEWAL_CHECK_INTERVAL: Duration = Duration::from_secs(3600);

@@ -57,6 +57,7 @@ async fn start_with(
         net: Tcp::shared(),
         disk: SystemDisk::shared(),
         threads: Threads::Dedicated,
+        web: Arc::new(swarm_manager::acme::Internet),
         tune: Arc::new(|_| ()),
         journal_max: 0,
         moves: Default::default(),

@@ -4,10 +4,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use http::StatusCode;
-use swarm_docker_http::nodes::Nodes;
 use swarm_docker_http::{Services, on_behalf_of};
 use swarm_engine::Containers;
 use swarm_identity::Principal;
+use swarm_node_client::Nodes;
 use swarm_proto::defaults::MESSAGE_MAX;
 use swarm_proto::v1::control_client::ControlClient;
 use swarm_proto::v1::insight_client::InsightClient;

@@ -6,7 +6,7 @@ use http::header::{CONNECTION, CONTENT_TYPE, HeaderValue, UPGRADE};
 use http::{StatusCode, Version};
 use http_body_util::BodyExt as _;
 use hyper_util::rt::TokioIo;
-pub use swarm_docker_http::nodes::Io;
+pub use swarm_node_client::Io;
 use tokio::io::AsyncWriteExt as _;
 use tokio_util::io::ReaderStream;
 

@@ -16,6 +16,7 @@ pub mod filters;
 pub mod fuzzing;
 pub mod hijack;
 mod json_error;
+pub mod listen;
 pub mod node;
 mod nodes;
 mod paging;

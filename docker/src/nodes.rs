@@ -5,7 +5,7 @@ use hyper::body::Incoming;
 use hyper::server::conn::http2;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo};
-pub use swarm_docker_http::nodes::{GRPC, local, send_request};
+pub use swarm_node_client::{GRPC, local, send_request};
 use tower::ServiceExt as _;
 
 use crate::hijack;

@@ -1,6 +1,6 @@
 //! The leader's loop that orders and renews the certificates of routes (RFC 8555, with HTTP-01).
 //!
-//! `swarm_manager::certificates` decides when. An [`order`] stores its progress in the cluster state,
+//! [`certificates`] decides when. An order stores its progress in the cluster state,
 //! so the next leader finishes it instead of ordering a second certificate.
 
 mod client;
@@ -9,26 +9,29 @@ mod order;
 mod probe;
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
-use swarm_manager::assets::AssetChanges;
-use swarm_manager::certificates;
-use swarm_manager::control::remove;
-use swarm_manager::leader::{LeaderLoop, LoopContext, sleep_until};
 use swarm_proto::v1::ObjectKind;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+pub use self::client::{Internet, Web};
 use self::order::Orders;
+use crate::assets::AssetChanges;
+use crate::certificates;
+use crate::control::remove;
+use crate::leader::{LeaderLoop, LoopContext, sleep_until};
 use crate::timing::RENEWAL_CHECK_INTERVAL;
 
 /// Maximum number of concurrent orders.
 const ORDERS_MAX: usize = 4;
 
-pub(crate) fn leader_loop(changes: AssetChanges) -> LeaderLoop {
+pub(crate) fn leader_loop(changes: AssetChanges, web: Arc<dyn Web>) -> LeaderLoop {
     LeaderLoop::new("certificates", move |context: LoopContext| {
-        let (cancel, running) = (context.cancel.clone(), run(context, changes.subscribe()));
+        let cancel = context.cancel.clone();
+        let running = run(context, changes.subscribe(), web.clone());
         async move {
             cancel
                 .run_until_cancelled(running)
@@ -38,8 +41,8 @@ pub(crate) fn leader_loop(changes: AssetChanges) -> LeaderLoop {
     })
 }
 
-async fn run(context: LoopContext, mut changed: watch::Receiver<()>) {
-    let orders = &Orders::new(context.clone());
+async fn run(context: LoopContext, mut changed: watch::Receiver<()>, web: Arc<dyn Web>) {
+    let orders = &Orders::new(context.clone(), web);
     let (mut running, mut ordering) = (FuturesUnordered::new(), BTreeSet::new());
     loop {
         changed.mark_unchanged();

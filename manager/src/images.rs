@@ -1,8 +1,9 @@
 //! The images that users push to the cluster: which one a name means, and who uses it. Pure.
 //!
 //! The managers store only a record of each image. [`upkeep`] chooses the nodes that keep its
-//! content, and [`sources`] those from which another node gets it.
+//! content, and [`sources`] those from which another node gets it through the [`blob_relay`].
 
+pub mod blob_relay;
 pub mod sources;
 #[cfg(test)]
 mod tests;

@@ -4,6 +4,7 @@
 //! replica, and the loops that run on the leader. It sees the Raft group only as a [`Consensus`],
 //! and touches neither disk nor kernel.
 
+pub mod acme;
 pub mod adoption;
 pub mod assets;
 pub mod ca;
@@ -42,6 +43,7 @@ use crate::clock::{Clock, system_clock};
 use crate::control::{Control, NodeVolumes};
 use crate::dispatcher::{Connect, Dispatcher, Liveness, Machines};
 pub use crate::dispatcher::{LeaderContact, Relay};
+use crate::images::blob_relay;
 use crate::leader::{Leader, LeaderLoop};
 
 /// Maximum size of a CA request. Requests are small, and their senders may be unauthenticated.
@@ -63,6 +65,8 @@ pub struct ManagerConfig {
     pub reach: Connect,
     /// The threads that expand templates.
     pub threads: Threads,
+    /// Reaches the CA that issues the certificates of routes.
+    pub web: Arc<dyn acme::Web>,
 }
 
 impl std::fmt::Debug for ManagerConfig {
@@ -76,13 +80,19 @@ impl std::fmt::Debug for ManagerConfig {
 impl ManagerConfig {
     /// Creates the configuration of a manager with this identity and the system clock.
     #[must_use]
-    pub fn new(consensus: Arc<dyn Consensus>, identity: Arc<Identity>, threads: Threads) -> Self {
+    pub fn new(
+        consensus: Arc<dyn Consensus>,
+        identity: Arc<Identity>,
+        threads: Threads,
+        web: Arc<dyn acme::Web>,
+    ) -> Self {
         let caller = Arc::clone(&identity);
         Self {
             consensus,
             node_id: identity.node_id(),
             clock: system_clock(),
             threads,
+            web,
             reach: Arc::new(move |addr| caller.channel(addr).map_err(|error| error.to_string())),
             connect: Arc::new(move |addr| {
                 let channel = identity.urgent_channel(addr);
@@ -117,6 +127,7 @@ impl Manager {
             connect,
             reach,
             threads,
+            web,
         } = config;
         let stopping = CancellationToken::new();
         let control = Control::new(
@@ -146,9 +157,11 @@ impl Manager {
         let volume_control = control.volume_control();
         let (attachments, tasks) = (control.attachments(), control.tasks());
         let (moves, transfers) = (control.volume_moves(), control.volume_transfers());
+        let blobs = blob_relay::service(consensus.store().clone(), dispatcher.relay().clone());
         let routes = Routes::new(control.clone().into_server())
             .add_service(control.cluster_images())
             .add_service(control.node_assets(asset_changes.clone()))
+            .add_service(blobs)
             .add_service(moves)
             .add_service(transfers)
             .add_service(attachments)
@@ -164,6 +177,7 @@ impl Manager {
             .add_service(dispatcher.liveness_service());
         let mut loops = deciding_loops();
         loops.extend(dispatcher.leader_loops());
+        loops.push(acme::leader_loop(asset_changes.clone(), web));
         let changes = asset_changes.clone();
         loops.push(LeaderLoop::new("images", move |context| {
             images::upkeep::run(context, changes.subscribe())

@@ -98,3 +98,16 @@ pub(crate) const SLOW_MOVE_STALL_MAX: Duration = Duration::from_secs(30 * 60);
 /// Time beyond the stop grace period by which the last uses of volumes may differ although their
 /// tasks were stopped together. It allows for slow nodes, and for clocks that differ.
 pub(crate) const LAST_USE_TOLERANCE: Duration = Duration::from_secs(15);
+
+/// Timeout for one request to an ACME server.
+pub(crate) const ACME_REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long an ACME server may take to validate a host name, and to issue its certificate.
+pub(crate) const ACME_STEP_TIMEOUT: Duration = Duration::from_secs(120);
+/// How long an order waits for all nodes to answer challenges, before the CA is asked to validate.
+pub(crate) const CHALLENGE_PROBE_TIMEOUT: Duration = Duration::from_secs(3);
+/// Interval between the probes of a node that does not answer challenges yet.
+pub(crate) const CHALLENGE_PROBE_INTERVAL: Duration = Duration::from_millis(100);
+/// Maximum time between two looks at the wall clock while a renewal is awaited.
+pub(crate) const RENEWAL_CHECK_INTERVAL: Duration = Duration::from_secs(3600);
+/// Delay before an order reads the state again, if there was no quorum.
+pub(crate) const ORDER_RETRY: Duration = Duration::from_millis(500);

@@ -2,6 +2,8 @@
 
 use std::io;
 
+use tonic::Code;
+
 /// An error from an image operation.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum ImageError {
@@ -36,6 +38,19 @@ pub enum ImageError {
         /// The cause of the failure.
         reason: String,
     },
+}
+
+impl From<ImageError> for tonic::Status {
+    fn from(error: ImageError) -> Self {
+        let code = match error {
+            ImageError::NoSuchImage { .. } => Code::NotFound,
+            ImageError::Pull { .. } => Code::Unavailable,
+            ImageError::Invalid(_) => Code::InvalidArgument,
+            ImageError::Conflict(_) => Code::FailedPrecondition,
+            ImageError::NoSpace(_) | ImageError::Failed { .. } => Code::Internal,
+        };
+        Self::new(code, error.to_string())
+    }
 }
 
 /// Runs image store I/O on the blocking thread pool.

@@ -44,6 +44,6 @@ pub use progress::{Progress, ProgressStream};
 pub use proxy::Proxies;
 pub use pull::{BlobSource, BlobStream, PullRules, ResolvedImage};
 pub use reference::{familiar, repository_of};
-pub use service::{ExportScope, ImageService, Received};
+pub use service::{ExportScope, ImageService, Received, SharedImages};
 pub use settings::{ImageLimits, ImageSettings};
 pub use store::{ImageRecord, ImageStore};

@@ -18,8 +18,8 @@ use tokio::sync::{RwLock, RwLockReadGuard};
 
 pub use self::export::ExportScope;
 use self::lookup::{NamedImage, all, describe, find, raw_config};
-pub use self::sharing::Received;
 use self::sharing::Sharing;
+pub use self::sharing::{Received, SharedImages};
 use crate::config::{ImageConfig, declared_volumes};
 use crate::error::{ImageError, blocking, failed};
 use crate::model::{HistoryEntry, Image, ImagesInUse};

@@ -75,6 +75,23 @@ impl From<ImageError> for RuntimeError {
     }
 }
 
+impl From<RuntimeError> for tonic::Status {
+    fn from(error: RuntimeError) -> Self {
+        let text = error.to_string();
+        match error {
+            RuntimeError::NoSuchImage { .. }
+            | RuntimeError::NotFound(_)
+            | RuntimeError::NoSuchPath(_) => Self::not_found(text),
+            RuntimeError::Conflict(_) => Self::failed_precondition(text),
+            RuntimeError::InvalidConfig(_) | RuntimeError::ServiceDown(_) => {
+                Self::invalid_argument(text)
+            }
+            RuntimeError::Pull { .. } => Self::unavailable(text),
+            RuntimeError::Failed { .. } => Self::internal(text),
+        }
+    }
+}
+
 /// Returns a function that reports an I/O error as a failure of `step`.
 pub(crate) fn failed(step: &'static str) -> impl Fn(io::Error) -> RuntimeError {
     move |err| RuntimeError::Failed {

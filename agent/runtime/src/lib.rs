@@ -80,8 +80,8 @@ pub trait Runtime: Send + Sync + 'static {
         self.pull_with(image, auth, PullRules::default()).await
     }
 
-    /// Returns the node's images, unless the runtime only simulates them.
-    fn image_service(&self) -> Option<&swarm_image::ImageService> {
+    /// Returns the node's images, unless the runtime has no image store.
+    fn shared_images(&self) -> Option<&dyn swarm_image::SharedImages> {
         None
     }
 

@@ -327,7 +327,7 @@ impl Runtime for OciRuntime {
         Ok(self.images.pull(image, auth, rules).await?)
     }
 
-    fn image_service(&self) -> Option<&ImageService> {
+    fn shared_images(&self) -> Option<&dyn swarm_image::SharedImages> {
         Some(&self.images)
     }
 

@@ -42,7 +42,7 @@ struct Export {
 }
 
 /// Starts a backup, and returns the messages for its client. Dropping the receiver aborts it.
-pub(super) fn start(
+pub fn start(
     local: &LocalVolumes,
     request: BackupVolumeRequest,
     terms: Terms,

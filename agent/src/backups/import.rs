@@ -20,7 +20,7 @@ use super::manifest;
 use crate::timing::BACKUP_IDLE_MAX;
 
 /// Restores the archive that starts in `first` and continues in `rest`. Must run to completion.
-pub(super) async fn restore(
+pub async fn restore(
     local: &LocalVolumes,
     first: RestoreVolumeRequest,
     rest: Streaming<RestoreVolumeRequest>,

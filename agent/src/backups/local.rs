@@ -9,7 +9,7 @@ use swarm_engine::{ContainerError, Containers, ErrorKind};
 use swarm_runtime::OciRuntime;
 use tonic::Status;
 
-use crate::interruptible::Interruptible;
+use super::interruptible::Interruptible;
 
 /// This node's volumes and containers, with the backups in progress. Clones share state.
 #[derive(Clone)]

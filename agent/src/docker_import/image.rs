@@ -7,7 +7,6 @@ use swarm_runtime::image_service::{Images, Progress};
 use tonic::Status;
 
 use super::engine::{Engine, escaped};
-use crate::node::runtime_status;
 
 pub(super) async fn import(
     engine: &Engine,
@@ -37,10 +36,9 @@ pub(super) async fn import(
     }
     let loaded = load(engine, images, &source).await?;
     let loaded = images.inspect(&loaded).await;
-    response.image_id = loaded.map_err(|error| runtime_status(&error))?.id;
+    response.image_id = loaded?.id;
     if let Some(tag) = own_tag {
-        let tagged = images.tag(&response.image_id, &tag).await;
-        tagged.map_err(|error| runtime_status(&error))?;
+        images.tag(&response.image_id, &tag).await?;
     }
     Ok(response)
 }
@@ -53,10 +51,9 @@ async fn load(engine: &Engine, images: &dyn Images, source: &Image) -> Result<St
     };
     let query = names.iter().map(|name| format!("names={}", escaped(name)));
     let path = format!("/images/get?{}", query.collect::<Vec<_>>().join("&"));
-    let progress = images.load(engine.download(&path).await?, "").await;
-    let mut progress = progress.map_err(|error| runtime_status(&error))?;
+    let mut progress = images.load(engine.download(&path).await?, "").await?;
     let mut loaded = source.repo_tags.first().cloned();
-    while let Some(message) = (progress.try_next().await).map_err(|error| runtime_status(&error))? {
+    while let Some(message) = progress.try_next().await? {
         // With the containerd store, Docker's ID is another digest than ours.
         if let Progress::Text(line) = message
             && let Some(id) = line.strip_prefix("Loaded image ID: ")

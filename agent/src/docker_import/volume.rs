@@ -24,7 +24,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
 use super::engine::{Engine, escaped};
-use crate::volume_backup::local::{blocking, internal, status};
+use crate::backups::local::{blocking, internal, status};
 
 type Message = Result<ImportVolumeProgress, Status>;
 

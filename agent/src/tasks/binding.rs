@@ -118,7 +118,8 @@ impl Binding<'_> {
                     _ => tracing::info!(volume = name, %status, "cannot bind the volume; retrying"),
                 }
                 attempt += 1;
-                (self.link.or_new_session(pause(attempt, &never))).await;
+                let (link, pausing) = (&self.link.manager, pause(attempt, &never));
+                link.during(link.current().as_ref(), pausing).await;
             }
         };
         let what = format!("a manager to confirm that the task may use volume {name}");

@@ -10,16 +10,18 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use super::driver::Deps;
+use crate::manager_link::attachments::AttachmentLink;
 
 /// Passes on the failed tasks and the attachments of stopped containers, until cancelled.
 pub(crate) async fn report_failures(
     deps: Arc<Deps>,
     attachments: Attachments,
+    link: AttachmentLink,
     cancel: CancellationToken,
 ) {
     let mut tasks = deps.status_cache.failed();
     let (sender, mut unused) = watch::channel(BTreeSet::new());
-    let watch_unused = attachments.watch_unused(&deps.link, |ids| drop(sender.send_replace(ids)));
+    let watch_unused = attachments.watch_unused(&link, |ids| drop(sender.send_replace(ids)));
     let report = async {
         loop {
             let mut failed = tasks.borrow_and_update().clone();

@@ -9,15 +9,15 @@ use swarm_proto::v1::{AssignedImage, AssignedVolume, MoveUpdate, Volume, VolumeM
 use swarm_runtime::Runtime;
 use tokio::sync::{Mutex, watch};
 
-use super::managers::Managers;
 use super::port::Port;
 use super::transfer::Transfer;
+use crate::manager_link::ManagerLink;
 use crate::tasks::driver::Images;
 
 /// The dependencies shared by all moves.
 pub(super) struct Node {
     pub identity: Arc<Identity>,
-    pub managers: Managers,
+    pub managers: ManagerLink,
     pub port: Port,
     pub copies: Arc<dyn VolumeCopies>,
     pub transfer: Arc<dyn Transfer>,
@@ -58,7 +58,7 @@ impl Attempt {
             attempt: self.moving.attempt,
             update: Some(update),
         };
-        self.node.managers.update(update).await
+        self.node.managers.update_move(update).await
     }
 
     /// Waits until `find` returns something for the move's state.

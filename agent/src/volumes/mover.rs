@@ -9,7 +9,6 @@ use tokio_util::sync::CancellationToken;
 
 use super::attempt::Node;
 use super::disk_transfer::DiskTransfer;
-use super::managers::Managers;
 use super::port::Port;
 use super::reconciler::Reconciler;
 use super::transfer::Transfer;
@@ -47,7 +46,7 @@ pub(crate) async fn follow_assignments(
     let node = Node {
         port: Port::new(identity.clone(), SocketAddr::new(addr, config.port)),
         identity,
-        managers: Managers::new(deps.link.connector.clone(), deps.link.session.clone()),
+        managers: deps.link.clone(),
         copies,
         transfer: config.transfer,
         runtime: deps.runtime.clone(),
@@ -63,6 +62,6 @@ pub(super) async fn run(node: Arc<Node>) {
         // The reconciler goes first, so that the first request names the staged copies.
         biased;
         never = Reconciler::new(node.clone()).run(assigned, staged_ids) => match never {},
-        never = node.managers.watch(staged, publisher) => match never {},
+        never = node.managers.watch_volumes(staged, publisher) => match never {},
     }
 }

@@ -19,8 +19,8 @@ use tokio::sync::mpsc;
 use tokio_util::task::AbortOnDropHandle;
 use tracing::Instrument as _;
 
-use super::managers::Backoff;
 use super::wire;
+use crate::timing::LINK_BACKOFF;
 
 /// Maximum number of connections that have not yet identified their move.
 const UNIDENTIFIED_MAX: usize = 16;
@@ -88,10 +88,12 @@ impl Port {
 
     async fn bind(&self) -> io::Result<Box<dyn Acceptor>> {
         let (net, addr) = (self.gate.identity.net(), self.addr.to_string());
-        let mut backoff = Backoff::default();
+        let mut backoff = LINK_BACKOFF;
         for _ in 1..BIND_TRIES {
             match net.listen(&addr).await {
-                Err(error) if error.kind() == io::ErrorKind::AddrInUse => backoff.wait().await,
+                Err(error) if error.kind() == io::ErrorKind::AddrInUse => {
+                    tokio::time::sleep(backoff.next_delay()).await
+                }
                 bound => return bound,
             }
         }

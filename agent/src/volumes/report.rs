@@ -16,27 +16,29 @@ pub(crate) async fn keep_reported(link: Arc<VolumeLink>, cancel: CancellationTok
     let reporting = async {
         let mut failures = 0;
         loop {
-            link.session_after(None).await;
-            let session = link.session();
-            match report(&link).await {
-                Ok(known) => {
-                    failures = 0;
-                    tokio::select! {
-                        () = link.session_after(session) => {}
-                        () = link.bound.notified() => sleep(VOLUME_REPORT_DELAY).await,
-                        () = differs_from(&link, &known) => {}
+            let session = link.manager.session().await;
+            let reported = report(&link).await;
+            let waiting = async {
+                match reported {
+                    Ok(known) => {
+                        failures = 0;
+                        tokio::select! {
+                            () = link.bound.notified() => sleep(VOLUME_REPORT_DELAY).await,
+                            () = differs_from(&link, &known) => {}
+                        }
+                    }
+                    Err(status) if status.code() == Code::Unimplemented => {
+                        tracing::debug!("the managers do not record volumes yet");
+                        sleep(OLD_MANAGER_RETRY).await;
+                    }
+                    Err(status) => {
+                        tracing::info!(%status, "cannot report the node's volumes; retrying");
+                        failures += 1;
+                        pause(failures, &cancel).await;
                     }
                 }
-                Err(status) if status.code() == Code::Unimplemented => {
-                    tracing::debug!("the managers do not record volumes yet");
-                    link.or_new_session(sleep(OLD_MANAGER_RETRY)).await;
-                }
-                Err(status) => {
-                    tracing::info!(%status, "cannot report the node's volumes; retrying");
-                    failures += 1;
-                    link.or_new_session(pause(failures, &cancel)).await;
-                }
-            }
+            };
+            link.manager.during(Some(&session), waiting).await;
         }
     };
     cancel.run_until_cancelled(reporting).await;

@@ -14,9 +14,9 @@ use swarm_proto::v1::{
 use tokio::time::{Instant, timeout};
 
 use super::attempt::{Attempt, MoveState};
-use super::managers::Backoff;
 use super::transfer::{Mode, Retries, TransferError};
 use super::wire;
+use crate::timing::LINK_BACKOFF;
 
 /// Timeout of a direct connection. A firewall that drops packets delays each connection this long.
 const DIRECT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -39,7 +39,7 @@ pub(super) async fn run(attempt: &Attempt) -> Result<(), String> {
         let size = size.map_err(|error| format!("volume {}: {error}", volume.name))?;
         size_bytes = size_bytes.saturating_add(size);
     }
-    let (mut backoff, mut outage) = (Backoff::default(), None);
+    let (mut backoff, mut outage) = (LINK_BACKOFF, None);
     let mut retries = Retries::default();
     loop {
         let Err(error) = serve(attempt, size_bytes).await;
@@ -52,7 +52,7 @@ pub(super) async fn run(attempt: &Attempt) -> Result<(), String> {
         if attempt.stops_tasks() && outage.get_or_insert_with(Instant::now).elapsed() > OUTAGE_MAX {
             return Err(format!("the source cannot reach the target: {error}"));
         }
-        backoff.wait().await;
+        tokio::time::sleep(backoff.next_delay()).await;
     }
 }
 

@@ -12,9 +12,9 @@ use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::attempt::Attempt;
-use super::managers::Backoff;
 use super::receiver::Receiver;
 use crate::tasks::driver::Pulling;
+use crate::timing::LINK_BACKOFF;
 
 /// Minimum time between two progress reports, each of which is a Raft write.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
@@ -95,14 +95,14 @@ async fn receive(attempt: &Attempt) -> Result<Vec<Staged>, String> {
 async fn stay_reachable(attempt: &Attempt, direct: Vec<String>) -> Infallible {
     let Attempt { node, moving, .. } = attempt;
     loop {
-        let manager = node.managers.current().await;
+        let manager = node.managers.session().await;
         let serving = async {
             let endpoint = TransferEndpoint {
                 direct: direct.clone(),
                 manager: manager.advertised.clone(),
             };
             attempt.update(Update::Endpoint(endpoint)).await;
-            let mut backoff = Backoff::default();
+            let mut backoff = LINK_BACKOFF;
             loop {
                 let admitted = match node.managers.pair(&manager.addr, &moving.id).await {
                     Ok(stream) => node.port.admit(stream).await,
@@ -110,14 +110,11 @@ async fn stay_reachable(attempt: &Attempt, direct: Vec<String>) -> Infallible {
                 };
                 if let Err(error) = admitted {
                     tracing::debug!(%error, "the source did not connect through the manager");
-                    backoff.wait().await;
+                    tokio::time::sleep(backoff.next_delay()).await;
                 }
             }
         };
-        tokio::select! {
-            () = serving => {}
-            () = node.managers.lost(&manager) => {}
-        }
+        node.managers.during::<()>(Some(&manager), serving).await;
     }
 }
 

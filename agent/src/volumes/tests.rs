@@ -18,8 +18,8 @@ use tokio_util::task::AbortOnDropHandle;
 use self::fakes::{Cluster, Copies, Manager, Plain};
 use super::attempt::Node;
 use super::disk_transfer::DiskTransfer;
-use super::managers::Managers;
 use super::port::Port;
+use crate::manager_link::ManagerLink;
 use crate::session::SessionState;
 
 struct Rig {
@@ -95,7 +95,7 @@ impl Rig {
         let node = Node {
             port: Port::new(identity.clone(), ([127, 0, 0, 1], 0).into()),
             identity,
-            managers: Managers::new(Arc::new(Plain), self.session.subscribe()),
+            managers: ManagerLink::new(Arc::new(Plain), self.session.subscribe()),
             copies: copies.clone(),
             transfer: Arc::new(DiskTransfer),
             runtime: FakeRuntime::new(Arc::default()),

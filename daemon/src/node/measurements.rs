@@ -3,7 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use swarm_agent::meter::Measurement;
+use swarm_agent::meter::{Measurement, report};
+use swarm_engine::Containers;
 use swarm_manager::clock::{since_epoch, system_clock};
 use swarm_proto::v1::{GetUsageHistoryRequest, ListCallsResponse, TaskCalls, UsageSample};
 use swarm_runtime::ContainerState;
@@ -12,10 +13,14 @@ use swarm_sys::owner::Owner;
 use super::Node;
 
 impl Node {
-    /// Adds a measurement that has just been taken to the usage history.
-    pub(crate) fn record_usage(&self, measured: &Measurement) {
-        let mut history = self.usage_history.lock();
-        history.record(system_clock()(), measured.host, &measured.tasks);
+    /// Measures, records and reports the resource usage until the future is dropped.
+    pub(crate) async fn measure(self: Arc<Self>, containers: Containers) {
+        let link = || self.with_membership(|member| member.agent.link());
+        let record = |measured: &Measurement| {
+            let mut history = self.usage_history.lock();
+            history.record(system_clock()(), measured.host, &measured.tasks);
+        };
+        report::run(&containers, link, record).await;
     }
 
     /// Returns the requested samples from the last hour.

@@ -12,7 +12,7 @@ use swarm_runtime::{ExecConfig, ExecSession, LogOptions, LogStream, ResolvedImag
 use swarm_store::Consensus as _;
 use tonic::Status;
 
-use super::{Node, is_disconnected, not_in_swarm, runtime_status};
+use super::{Node, is_disconnected, not_in_swarm};
 use crate::manager::RunningManager;
 use crate::member::Membership;
 use crate::timing::LOCK_TIMEOUT;
@@ -176,10 +176,7 @@ impl Node {
     pub async fn exec(&self, task: &str, config: ExecConfig) -> Result<ExecSession, Status> {
         let member = self.member.read().await;
         let agent = &member.as_ref().ok_or_else(not_in_swarm)?.agent;
-        agent
-            .exec(task, config)
-            .await
-            .map_err(|error| agent_status(&error))
+        agent.exec(task, config).await.map_err(agent_status)
     }
 
     /// Streams the logs of a task on this node.
@@ -189,10 +186,7 @@ impl Node {
     pub async fn logs(&self, task: &str, options: LogOptions) -> Result<LogStream, Status> {
         let member = self.member.read().await;
         let agent = &member.as_ref().ok_or_else(not_in_swarm)?.agent;
-        agent
-            .logs(task, options)
-            .await
-            .map_err(|error| agent_status(&error))
+        agent.logs(task, options).await.map_err(agent_status)
     }
 }
 
@@ -235,9 +229,9 @@ fn gateway_id(node: &NodeId) -> String {
     ))
 }
 
-fn agent_status(error: &AgentError) -> Status {
+fn agent_status(error: AgentError) -> Status {
     match error {
-        AgentError::Runtime(error) => runtime_status(error),
+        AgentError::Runtime(error) => error.into(),
         AgentError::NoSuchTask(_) => Status::not_found(error.to_string()),
         AgentError::Ambiguous(_) | AgentError::SeveralTasks { .. } => {
             Status::invalid_argument(error.to_string())

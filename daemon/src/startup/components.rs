@@ -5,9 +5,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
+use swarm_agent::backups::{Interrupted, LocalVolumes};
 use swarm_agent::relay::Relay;
 use swarm_agent::volumes::MoveConfig;
 use swarm_disk::{SystemDisk, Threads};
+use swarm_docker::listen::tls::DockerTls;
+use swarm_docker::listen::unix;
 use swarm_engine::attachments::Attachments;
 use swarm_engine::{Containers, ContainersConfig};
 use swarm_identity::{Tcp, Tunnel};
@@ -18,15 +21,11 @@ use tokio::sync::mpsc;
 
 use super::configure::{current_binary, docker_link, runtime_config};
 use crate::config::{Args, File, generic_resources};
-use crate::docker;
-use crate::docker_tls::DockerTls;
 use crate::environment::Environment;
 use crate::host::SystemHost;
 use crate::node::Node;
 use crate::router::ManagerSlot;
-use crate::run_dir::GRPC_SOCKET;
 use crate::upgrade::process::Handover;
-use crate::volume_backup::{Interrupted, LocalVolumes};
 
 /// Default directory of the sockets of volume plugins; the same as Docker's.
 const PLUGIN_DIR: &str = "/run/docker/plugins";
@@ -94,6 +93,7 @@ impl Components {
             net: Tcp::shared(),
             disk: SystemDisk::shared(),
             threads: Threads::Dedicated,
+            web: Arc::new(swarm_manager::acme::Internet),
             tune: Arc::new(|_| ()),
             journal_max: swarm_insight::journal::BYTES_MAX,
             moves: MoveConfig {
@@ -142,7 +142,7 @@ impl Components {
 
 /// Gives the new sockets to the containers that have those of an earlier swarmd process mounted.
 async fn rebind_sockets(runtime: Arc<OciRuntime>, run_dir: &Path) {
-    let names = [GRPC_SOCKET, docker::NODE_SOCKET, docker::CLUSTER_SOCKET];
+    let names = [unix::GRPC_SOCKET, unix::NODE_SOCKET, unix::CLUSTER_SOCKET];
     let sockets = names.map(|name| run_dir.join(name));
     let rebinding = tokio::task::spawn_blocking(move || {
         if let Err(error) = runtime.rebind_sockets(&sockets) {

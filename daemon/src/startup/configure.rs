@@ -2,14 +2,15 @@
 
 use std::path::{Path, PathBuf};
 
+use swarm_docker::listen::{link, unix};
 use swarm_runtime::{OciEngine, RuntimeConfig};
 
 use crate::config::{Args, File};
-use crate::{docker, docker_socket};
+use crate::docker;
 
-pub(super) fn docker_link(args: &Args) -> docker_socket::Link {
-    let socket = args.run_dir.join(docker::NODE_SOCKET);
-    docker_socket::Link::new(Path::new(swarm_proto::docker_paths::SOCKET), &socket)
+pub(super) fn docker_link(args: &Args) -> link::Link {
+    let socket = args.run_dir.join(unix::NODE_SOCKET);
+    link::Link::new(Path::new(swarm_proto::docker_paths::SOCKET), &socket)
 }
 
 /// Returns the settings that `docker info` reports.
@@ -40,8 +41,8 @@ pub(super) fn runtime_config(args: &Args, file: &File) -> RuntimeConfig {
     if let Some(dirs) = &file.cdi_spec_dirs {
         config.device_descriptions.clone_from(dirs);
     }
-    if file.docker_socket == docker_socket::Mode::Tasks {
-        config.docker_socket = Some(args.run_dir.join(docker::NODE_SOCKET));
+    if file.docker_socket == link::Mode::Tasks {
+        config.docker_socket = Some(args.run_dir.join(unix::NODE_SOCKET));
     }
     config.shim_exe = current_binary();
     if let Some(path) = file

@@ -3,12 +3,11 @@
 use std::path::Path;
 
 use anyhow::{Context as _, Result};
+use swarm_docker::listen::unix;
 use swarm_identity::LocalListener;
 use tokio::net::TcpListener;
 
 use crate::config::File;
-use crate::docker;
-use crate::run_dir::GRPC_SOCKET;
 
 /// The sockets that swarmd listens on. The TCP listeners exist only if they are configured.
 pub(super) struct Listeners {
@@ -23,9 +22,9 @@ pub(super) struct Listeners {
 impl Listeners {
     pub(super) async fn bind(run_dir: &Path, file: &File) -> Result<Self> {
         Ok(Self {
-            grpc: LocalListener::bind(&run_dir.join(GRPC_SOCKET)).await?,
-            docker: docker::listen(&run_dir.join(docker::NODE_SOCKET)).await?,
-            cluster: docker::listen(&run_dir.join(docker::CLUSTER_SOCKET)).await?,
+            grpc: LocalListener::bind(&run_dir.join(unix::GRPC_SOCKET)).await?,
+            docker: unix::listen(&run_dir.join(unix::NODE_SOCKET)).await?,
+            cluster: unix::listen(&run_dir.join(unix::CLUSTER_SOCKET)).await?,
             remote_docker: listen("docker-listen", file.docker_listen).await?,
             remote_cluster: listen("cluster-listen", file.cluster_listen).await?,
             metrics: listen("metrics-listen", file.metrics_listen).await?,

@@ -3,7 +3,9 @@
 use std::sync::Arc;
 
 use futures::stream::select;
+use swarm_agent::docker_import;
 use swarm_dashboard::{Dashboard, DashboardConfig};
+use swarm_docker::listen::unix;
 use swarm_docker::{Api, serve as serve_docker, serve_cluster};
 use swarm_identity::{AuthorizeLayer, LocalListener, Tunnel, grpc_server};
 use tokio::sync::mpsc;
@@ -20,7 +22,7 @@ use crate::query_context::NodeQueryContext;
 use crate::router::LocalRouter;
 use crate::upgrade::process::{Handover, Trial};
 use crate::upgrade::service::Service as Upgrade;
-use crate::{docker, docker_import, usage, volume_backup};
+use crate::{backup_service, docker};
 
 /// HTTP/2 frame size limit on the local socket. Large frames speed up `exec`, which can carry
 /// gigabytes, and delay no other client, since each has its own connection.
@@ -63,7 +65,7 @@ impl Servers {
             args.config,
             restart,
         );
-        let backups = volume_backup::server(Arc::clone(node), nodes.clone(), volumes.clone());
+        let backups = backup_service::server(Arc::clone(node), nodes.clone(), volumes.clone());
         let import = docker_import::server(nodes.clone(), volumes);
         let services = local_services(node, slot.clone(), nodes.clone())
             .with(|own| own.add_service(upgrade).add_service(backups))
@@ -85,11 +87,11 @@ impl Servers {
         );
         let api = Arc::new(api.with_nodes(nodes).with_events(slot.events()));
         let docker_clients = select(
-            docker::incoming(listeners.docker, tunnels, own),
+            unix::incoming(listeners.docker, tunnels, own),
             docker_tls.clone().incoming(listeners.remote_docker),
         );
         let cluster_clients = select(
-            docker::local(listeners.cluster),
+            unix::local(listeners.cluster),
             docker_tls.clone().incoming(listeners.remote_cluster),
         );
         let metrics = MetricsServer::new(Arc::clone(node), containers.clone(), metrics_access);
@@ -102,7 +104,7 @@ impl Servers {
                 tokio::spawn(serve_cluster(cluster_clients, api)),
                 tokio::spawn(metrics.serve(listeners.metrics)),
             ],
-            usage_reporter: tokio::spawn(usage::run(Arc::clone(node), containers.clone())),
+            usage_reporter: tokio::spawn(Arc::clone(node).measure(containers.clone())),
             _dashboard: dashboard,
         }
     }

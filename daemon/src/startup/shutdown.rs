@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use anyhow::Result;
+use swarm_docker::listen::unix;
 use swarm_network::config::DataplaneConfig;
 use swarm_network::kernel::KernelDataplane;
 use swarm_proto::v1::ShutDownRequest;
@@ -15,12 +16,11 @@ use super::systemd;
 use crate::config::{Args, File};
 use crate::down::{release_host, stop_containers};
 use crate::node::Node;
-use crate::run_dir::GRPC_SOCKET;
 use crate::timing::UNRESPONSIVE_AFTER;
 
 /// Runs `swarmd --shutdown`: asks the running swarmd to stop the containers, or else stops them.
 pub(super) async fn run(args: &Args, file: &File) -> Result<()> {
-    let Err(error) = request(&args.run_dir.join(GRPC_SOCKET)).await else {
+    let Err(error) = request(&args.run_dir.join(unix::GRPC_SOCKET)).await else {
         return Ok(());
     };
     tracing::warn!("swarmd does not answer ({error:#}); stopping the containers without it");

@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use futures::{StreamExt as _, stream};
 use sha2::{Digest as _, Sha256};
-use swarm_docker_http::nodes::{Nodes, channel};
 use swarm_identity::principal_of;
+use swarm_node_client::{Nodes, channel};
 use swarm_proto::level;
 use swarm_proto::v1::upgrade_client::UpgradeClient;
 use swarm_proto::v1::upgrade_server::{Upgrade, UpgradeServer};

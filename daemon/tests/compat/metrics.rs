@@ -168,6 +168,7 @@ async fn start_manager(dir: &Path, runtime: &Arc<FakeRuntime>) -> SocketAddr {
         net: Tcp::shared(),
         disk: SystemDisk::shared(),
         threads: Threads::Dedicated,
+        web: Arc::new(swarm_manager::acme::Internet),
         tune: Arc::new(|_| ()),
         journal_max: 1 << 20,
         moves: Default::default(),

@@ -17,14 +17,15 @@ use swarm_agent::relay::Relay;
 use swarm_daemon::address::LocalAddress;
 use swarm_daemon::{Environment, Host, ManagerSlot, Node, docker, local_services};
 use swarm_disk::{SystemDisk, Threads};
+use swarm_docker::listen::unix;
 use swarm_docker::{Api, serve};
-use swarm_docker_http::nodes;
 use swarm_docker_http::response::http_status;
 use swarm_engine::attachments::Attachments;
 use swarm_engine::{Containers, ContainersConfig};
 use swarm_identity::Tcp;
 use swarm_network::Dataplane;
 use swarm_network::fake::FakeDataplane;
+use swarm_node_client as nodes;
 use swarm_proto::v1::{NodeDescription, Platform, Resources};
 use swarm_runtime::fake::FakeRuntime;
 use swarm_sys::fuse::Fuse;
@@ -111,6 +112,7 @@ impl Engine {
             net: Tcp::shared(),
             disk: SystemDisk::shared(),
             threads: Threads::Dedicated,
+            web: Arc::new(swarm_manager::acme::Internet),
             tune: Arc::new(|_| ()),
             journal_max: 1 << 20,
             moves: Default::default(),
@@ -132,7 +134,7 @@ impl Engine {
             tasks.unwrap_or_default()
         });
         node.resume(node.lock().await).await.unwrap();
-        let listener = docker::listen(&dir.path().join(docker::NODE_SOCKET))
+        let listener = unix::listen(&dir.path().join(unix::NODE_SOCKET))
             .await
             .unwrap();
         let (nodes, own) = docker::NodeConnector::new(&node, slot.clone());
@@ -142,7 +144,7 @@ impl Engine {
         let api = Api::new(services, Some(containers.clone()), about)
             .with_nodes(nodes.clone())
             .with_events(events);
-        let incoming = docker::incoming(listener, managers, own);
+        let incoming = unix::incoming(listener, managers, own);
         Self {
             server: tokio::spawn(serve(incoming, Arc::new(api))),
             dir,

@@ -1,10 +1,9 @@
 //! HTTP building blocks that the Docker API server and the dashboard share.
 //!
-//! Both translate HTTP requests to gRPC requests, either for this node ([`Services`]) or for
-//! another one ([`nodes`]). Errors are therefore gRPC statuses, which [`response::http_status`]
-//! maps to HTTP. This crate opens no socket and does not depend on the agent.
+//! Both translate HTTP requests to gRPC requests ([`Services`]). Errors are therefore gRPC
+//! statuses, which [`response::http_status`] maps to HTTP. This crate opens no socket and does not
+//! depend on the agent.
 
-pub mod nodes;
 mod query;
 pub mod response;
 mod services;

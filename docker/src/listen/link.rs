@@ -7,7 +7,7 @@ use std::{fs, io};
 
 use serde::Deserialize;
 
-use crate::run_dir::GRPC_SOCKET;
+use super::unix::GRPC_SOCKET;
 
 /// Where packages install Docker's daemon.
 const DOCKERD: [&str; 4] = [
@@ -34,7 +34,8 @@ pub enum Mode {
 
 /// Whether this host has Docker Engine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Docker {
+pub enum Docker {
+    /// It is not installed.
     Absent,
     /// Only its program is there.
     Installed,
@@ -43,7 +44,8 @@ pub(crate) enum Docker {
 }
 
 impl Docker {
-    pub(crate) fn on_this_host() -> Self {
+    /// Looks for Docker's program and for systemd.
+    pub fn on_this_host() -> Self {
         let exists = |path: &&str| Path::new(path).exists();
         match (DOCKERD.iter().any(exists), exists(&SYSTEMD_MARKER)) {
             (false, _) => Self::Absent,

@@ -13,16 +13,15 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant, SystemTime};
 
-use futures::stream::{self, Stream};
+use futures::stream::{self, Stream, StreamExt as _};
 use nix::sys::socket::{Shutdown, setsockopt, shutdown, sockopt};
-use swarm_agent::session::SessionState;
-use swarm_docker as docker;
 use swarm_identity::admission::{HANDSHAKE_TIMEOUT, Pool, Quota, QuotaPermit, Ticket, is_eviction};
 use swarm_identity::docker::{Client, DockerServer, Fingerprint, client_of, request_server};
 use swarm_identity::{Identity, Principal, Renewal};
 use swarm_proto::ClusterId;
+use swarm_proto::backoff::Backoff;
 use swarm_proto::errors::chain;
-use swarm_proto::v1::{Author, Rights};
+use swarm_proto::v1::{Author, Rights, SessionInfo};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
@@ -31,9 +30,12 @@ use tokio_rustls::server::TlsStream;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::host::Host;
-use crate::timing::{KEEP_ALIVE, START_RETRY, START_RETRY_MAX};
+use crate::server;
 
+/// Idle time in seconds before TCP keepalives probe a Docker API client.
+const KEEP_ALIVE: u32 = 30;
+/// Delays between attempts to get the server certificate.
+const RETRY: Backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(10));
 /// Limit of authenticated connections per listener. It is half of the Docker API's total connection
 /// limit, so that the unix socket stays usable.
 const CONNECTIONS_MAX: usize = 2048;
@@ -92,16 +94,16 @@ impl DockerTls {
     pub async fn maintain(
         self,
         identity: Arc<Identity>,
-        host: Arc<dyn Host>,
+        addresses: impl Fn() -> Vec<IpAddr>,
         hostname: String,
         managers: watch::Receiver<Vec<String>>,
-        session: watch::Receiver<SessionState>,
+        session: impl Stream<Item = Option<SessionInfo>> + Unpin,
         cancel: CancellationToken,
     ) {
         let Some(names) = self.names.clone() else {
             return;
         };
-        let names = || names_of(&hostname, &names, &*host);
+        let names = || names_of(&hostname, &names, addresses());
         tokio::select! {
             () = cancel.cancelled() => {}
             () = self.follow_clients(session) => {}
@@ -110,9 +112,9 @@ impl DockerTls {
         self.access.send_replace(Access::default());
     }
 
-    async fn follow_clients(&self, mut session: watch::Receiver<SessionState>) {
-        loop {
-            let info = session.borrow_and_update().info.clone();
+    async fn follow_clients(&self, mut session: impl Stream<Item = Option<SessionInfo>> + Unpin) {
+        // The stream ends when the agent has left the cluster.
+        while let Some(info) = session.next().await {
             if let Some(info) = info {
                 let admins = info
                     .docker_clients
@@ -132,10 +134,6 @@ impl DockerTls {
                     changed
                 });
             }
-            if session.changed().await.is_err() {
-                // The agent has left the cluster.
-                return;
-            }
         }
     }
 
@@ -147,7 +145,7 @@ impl DockerTls {
     ) {
         let mut moved = self.moved.subscribe();
         let mut renewed = identity.changed();
-        let mut retry = START_RETRY;
+        let mut retry = RETRY;
         let mut known = None;
         let mut since = Instant::now();
         loop {
@@ -176,7 +174,7 @@ impl DockerTls {
                                 "the Docker API certificate omits host names or addresses that another node also uses"
                             );
                         }
-                        retry = START_RETRY;
+                        retry.reset();
                         since = Instant::now();
                         known = Some((wanted, server.validity));
                         let cluster = identity.cluster_id();
@@ -191,13 +189,10 @@ impl DockerTls {
                 }
             }
             tokio::select! {
-                () = tokio::time::sleep(if wait.is_zero() { retry } else { wait }) => {}
+                () = tokio::time::sleep(if wait.is_zero() { retry.next_delay() } else { wait }) => {}
                 Ok(()) = moved.changed() => {}
                 Ok(()) = renewed.changed() => {}
                 Ok(()) = managers.changed(), if wait.is_zero() => {}
-            }
-            if wait.is_zero() {
-                retry = (retry * 2).min(START_RETRY_MAX);
             }
         }
     }
@@ -207,7 +202,7 @@ impl DockerTls {
     pub fn incoming(
         self,
         listener: Option<TcpListener>,
-    ) -> impl Stream<Item = io::Result<docker::Client>> + Send {
+    ) -> impl Stream<Item = io::Result<server::Client>> + Send {
         let acceptor = listener.map(|listener| Acceptor {
             docker_tls: self,
             listener,
@@ -221,24 +216,19 @@ impl DockerTls {
             };
             let connection = acceptor.next().await;
             let person = Arc::clone(&connection.person);
-            let client = docker::Client::new(connection).with_principal(Some(person));
+            let client = server::Client::new(connection).with_principal(Some(person));
             Some((Ok(client), Some(acceptor)))
         })
     }
 }
 
 /// Lists the names and addresses to include in the server certificate.
-fn names_of(hostname: &str, more: &[String], host: &dyn Host) -> Vec<String> {
+fn names_of(hostname: &str, more: &[String], mut addresses: Vec<IpAddr>) -> Vec<String> {
     let mut names: Vec<String> = LOOPBACK_NAMES.map(str::to_owned).to_vec();
     names.extend(more.iter().cloned());
     if swarm_identity::docker::is_server_name(hostname) {
         names.push(hostname.to_owned());
     }
-    let addresses = host.addresses().unwrap_or_default().into_iter();
-    // Skip container bridges: they change often, and clients do not connect through them.
-    let addresses =
-        addresses.filter(|address| !crate::address::is_container_bridge(&address.interface));
-    let mut addresses: Vec<IpAddr> = addresses.map(|address| address.addr).collect();
     addresses.sort_unstable();
     names.extend(addresses.iter().map(IpAddr::to_string));
     let mut seen = BTreeSet::new();

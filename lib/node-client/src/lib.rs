@@ -14,6 +14,7 @@ use hyper::body::{Body, Incoming};
 use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
 use swarm_proto::defaults::MESSAGE_MAX;
+use swarm_proto::errors::is_unknown_method;
 use swarm_proto::v1::node_local_client::NodeLocalClient;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tonic::Status;
@@ -123,6 +124,16 @@ pub async fn channel_with_window(
         .initial_connection_window_size(CONNECTION_WINDOW);
     let channel = endpoint.connect_with_connector(connector).await;
     channel.map_err(|error| connection_lost(node_id, &error))
+}
+
+/// Returns a function that explains the error of a node whose release lacks `feature`.
+pub fn needing(feature: &'static str) -> impl Fn(Status) -> Status {
+    move |status| match is_unknown_method(&status) {
+        true => Status::unimplemented(format!(
+            "the node's swarmd is too old for {feature}; upgrade it"
+        )),
+        false => status,
+    }
 }
 
 fn connection_lost(node_id: &str, error: &dyn std::error::Error) -> Status {

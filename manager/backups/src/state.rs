@@ -34,11 +34,7 @@ fn schedule_of(state: &State) -> Option<&BackupSchedule> {
 
 /// Writes backups on the cluster's schedule. Publishes the last attempt's error to `errors`, or an
 /// empty string on success. Runs until the future is dropped.
-pub(crate) async fn run_schedule(
-    consensus: Arc<dyn Consensus>,
-    node: NodeId,
-    errors: watch::Sender<String>,
-) {
+pub async fn run(consensus: Arc<dyn Consensus>, node: NodeId, errors: watch::Sender<String>) {
     let store = consensus.store();
     loop {
         let mut state = store.state();

@@ -32,13 +32,12 @@ use tokio::time::{Instant, timeout};
 use tonic::Status;
 
 use self::agenda::Agenda;
-use super::remote;
+use crate::remote;
 use crate::timing::{BACKUP_RETRY, BACKUP_SILENCE_MAX};
-use crate::via_relay::ViaRelay;
 
 struct Scheduler {
     consensus: Arc<dyn Consensus>,
-    nodes: ViaRelay,
+    relay: Relay,
     own: NodeId,
     errors: watch::Sender<String>,
     turns: Turns,
@@ -53,7 +52,7 @@ fn schedule_of(state: &State) -> Option<&BackupSchedule> {
 
 /// Backs up the volumes that this manager keeps. Publishes the current failures to `errors`, or an
 /// empty string. Runs until the future is dropped.
-pub(crate) async fn run(
+pub async fn run(
     consensus: Arc<dyn Consensus>,
     relay: Relay,
     own: NodeId,
@@ -62,7 +61,7 @@ pub(crate) async fn run(
     let store = consensus.store().clone();
     let scheduler = Scheduler {
         consensus,
-        nodes: ViaRelay(relay),
+        relay,
         own,
         errors,
         turns: Turns::default(),
@@ -241,7 +240,7 @@ impl Scheduler {
             interval: Some(every),
         };
         let request = terms.request(request)?;
-        let mut holder = responding(remote::connect(&self.nodes, &volume.node_id)).await?;
+        let mut holder = responding(remote::connect(&self.relay, &volume.node_id)).await?;
         let mut chunks = responding(holder.backup_volume(request))
             .await?
             .into_inner();

@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::{StreamExt as _, stream};
-use swarm_docker_http::nodes::{Nodes, local};
 use swarm_manager::orchestrator::view::is_lost;
+use swarm_node_client::{Nodes, local};
 use swarm_proto::v1::Node;
 use swarm_proto::v1::node_local_client::NodeLocalClient;
 use tonic::transport::Channel;

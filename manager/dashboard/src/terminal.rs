@@ -7,7 +7,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures::{Stream, StreamExt as _};
 use parking_lot::Mutex;
-use swarm_docker_http::nodes::{Nodes, local};
+use swarm_node_client::{Nodes, local};
 use swarm_proto::v1::exec_request::Message as Input;
 use swarm_proto::v1::exec_response::Message as Output;
 use swarm_proto::v1::{ExecRequest, ExecResize, ExecStart};

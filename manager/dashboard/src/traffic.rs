@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 
 use serde_json::{Value, json};
-use swarm_docker_http::nodes::Nodes;
+use swarm_node_client::Nodes;
 use swarm_proto::network::without_prefix;
 use swarm_proto::v1::{ListCallsRequest, ListCallsResponse};
 use swarm_store::State;

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use serde_json::{Value, json};
-use swarm_docker_http::nodes::Nodes;
+use swarm_node_client::Nodes;
 use swarm_proto::v1::get_usage_history_request::Subject;
 use swarm_proto::v1::{GetUsageHistoryRequest, UsageSample};
 use swarm_store::State;

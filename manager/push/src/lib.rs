@@ -1,15 +1,19 @@
-//! One push: stores the image on this manager, records it, and waits for its second copy.
+//! The push of an image to the cluster: stores it on this manager, records it, and waits for its
+//! second copy.
+
+mod upload;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 use sha2::{Digest as _, Sha256};
 use swarm_identity::Principal;
-use swarm_image::ImageService;
-use swarm_manager::Relay;
+use swarm_image::SharedImages;
 use swarm_manager::control::Control;
 use swarm_manager::images::sources::Source;
 use swarm_manager::images::upkeep::{self, COPIES};
+use swarm_manager::{Manager, Relay};
 use swarm_proto::NodeId;
 use swarm_proto::image::ImageRef;
 use swarm_proto::v1::push_response::Message;
@@ -21,29 +25,52 @@ use tokio::sync::watch;
 use tokio::time::{Instant, timeout, timeout_at};
 use tonic::{Status, Streaming};
 
-use super::upload::{Client, Responses, Upload};
-use crate::node::runtime_status;
-use crate::timing::{IMAGE_COPY_TIMEOUT, REQUEST_TIMEOUT};
+use self::upload::{Client, Responses, Upload};
 
-pub(super) struct Push {
-    pub user: Arc<Principal>,
-    pub node_id: NodeId,
-    pub control: Control,
-    pub store: Arc<Store>,
+/// How long a push waits for the image's second copy.
+const IMAGE_COPY_TIMEOUT: Duration = Duration::from_secs(600);
+/// Timeout for the first message of a push.
+const HEAD_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// One push.
+pub struct Push {
+    user: Arc<Principal>,
+    node_id: NodeId,
+    control: Control,
+    store: Arc<Store>,
     /// Notifies of changes to the image's record.
-    pub changed: watch::Receiver<()>,
-    pub relay: Relay,
-    pub responses: Responses,
+    changed: watch::Receiver<()>,
+    relay: Relay,
+    responses: Responses,
 }
 
 impl Push {
-    /// Returns the last response.
+    /// Prepares a push by `user` to the manager on the node `node_id`.
+    pub fn new(
+        manager: &Manager,
+        node_id: NodeId,
+        store: Arc<Store>,
+        user: Arc<Principal>,
+        responses: Responses,
+    ) -> Self {
+        Self {
+            user,
+            node_id,
+            control: manager.control().clone(),
+            store,
+            changed: manager.asset_changes().subscribe(),
+            relay: manager.relay().clone(),
+            responses,
+        }
+    }
+
+    /// Receives the image into `images`, and returns the last response.
     pub async fn run(
         mut self,
-        images: &ImageService,
+        images: &dyn SharedImages,
         mut requests: Streaming<PushRequest>,
     ) -> Result<PushResponse, Status> {
-        let first = timeout(REQUEST_TIMEOUT, requests.message()).await;
+        let first = timeout(HEAD_TIMEOUT, requests.message()).await;
         let first = first.unwrap_or(Ok(None))?.and_then(|it| it.message);
         let Some(push_request::Message::Head(head)) = first else {
             return Err(Status::invalid_argument("a push must begin with its head"));
@@ -68,10 +95,9 @@ impl Push {
         // Nothing protects the image from garbage collection before the node has seen its record.
         let _hold = images.hold().await;
         let reference = image.reference();
-        let received = images.receive(&reference, Arc::new(upload), only_from.as_ref());
-        let received = received
-            .await
-            .map_err(|error| runtime_status(&error.into()))?;
+        let received = images
+            .receive(&reference, Arc::new(upload), only_from.as_ref())
+            .await?;
         (image.platform, image.volumes) = (Some(received.platform), received.volumes);
         (image.blobs, image.size_bytes) = (received.blobs, received.size);
         let id = self

@@ -8,12 +8,11 @@ use futures::{TryStreamExt as _, stream};
 use swarm_image::{BlobSource, BlobStream};
 use swarm_image_format::CHUNK_MAX;
 use swarm_manager::Relay;
+use swarm_manager::images::blob_relay;
 use swarm_manager::images::sources::Source;
 use swarm_proto::v1::{PushRequest, PushResponse, WantedBlob, push_request, push_response};
 use tokio::sync::{Mutex, OwnedMutexGuard, mpsc};
 use tonic::{Status, Streaming};
-
-use crate::blob_relay;
 
 const BROKEN_OFF: &str = "the client has broken off the upload";
 

@@ -1,22 +1,25 @@
-//! The HTTP client of the ACME library.
+//! The HTTP clients for the CA, and for the challenges that nodes answer.
 
+use std::net::{IpAddr, SocketAddr};
 use std::pin::Pin;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use http::header::HOST;
 use http_body_util::{BodyExt as _, Full, Limited};
-use instant_acme::{Account, AccountBuilder, BodyWrapper, BytesResponse, Error, HttpClient};
+use instant_acme::{BodyWrapper, BytesResponse, Error, HttpClient};
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::{ClientConfig, RootCertStore};
+use swarm_proto::routes::{CHALLENGE_PATH, PORTS};
 
-use crate::timing::REQUEST_TIMEOUT;
+use crate::timing::ACME_REQUEST_TIMEOUT;
 
 /// Maximum size of a response, in bytes.
 const RESPONSE_MAX: usize = 256 << 10;
 
 /// Returns a client builder that trusts only `roots`.
-pub(super) fn builder(roots: RootCertStore) -> Result<reqwest::ClientBuilder, Error> {
+fn builder(roots: RootCertStore) -> Result<reqwest::ClientBuilder, Error> {
     let tls =
         ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
             .with_safe_default_protocol_versions()
@@ -27,21 +30,39 @@ pub(super) fn builder(roots: RootCertStore) -> Result<reqwest::ClientBuilder, Er
     Ok(builder.redirect(reqwest::redirect::Policy::none()))
 }
 
-/// Returns a builder of accounts that trusts the system's roots and those in `trusted_pem`.
-pub(super) async fn accounts(trusted_pem: &str) -> Result<AccountBuilder, Error> {
-    let system = tokio::task::spawn_blocking(rustls_native_certs::load_native_certs);
-    let mut roots = RootCertStore::empty();
-    roots.add_parsable_certificates(system.await.map_err(other)?.certs);
-    roots.add_parsable_certificates(
-        CertificateDer::pem_slice_iter(trusted_pem.as_bytes()).flatten(),
-    );
-    let client = builder(roots)?
-        .https_only(true)
-        .timeout(REQUEST_TIMEOUT)
-        .build();
-    Ok(Account::builder_with_http(Box::new(Client(
-        client.map_err(other)?,
-    ))))
+/// The HTTP requests that an order needs.
+#[async_trait::async_trait]
+pub trait Web: Send + Sync {
+    /// Returns a client for a CA, which trusts the system's roots and those in `trusted_pem`.
+    async fn acme(&self, trusted_pem: &str) -> Result<Box<dyn HttpClient>, Error>;
+
+    /// Returns the start of the response of the node at `addr` to a challenge for `host`.
+    async fn challenge(&self, addr: IpAddr, host: &str, token: &str) -> Option<Bytes>;
+}
+
+/// The real network.
+pub struct Internet;
+
+#[async_trait::async_trait]
+impl Web for Internet {
+    async fn acme(&self, trusted_pem: &str) -> Result<Box<dyn HttpClient>, Error> {
+        let system = tokio::task::spawn_blocking(rustls_native_certs::load_native_certs);
+        let mut roots = RootCertStore::empty();
+        roots.add_parsable_certificates(system.await.map_err(other)?.certs);
+        let trusted = CertificateDer::pem_slice_iter(trusted_pem.as_bytes());
+        roots.add_parsable_certificates(trusted.flatten());
+        let builder = builder(roots)?.https_only(true);
+        let client = builder.timeout(ACME_REQUEST_TIMEOUT).build();
+        Ok(Box::new(Client(client.map_err(other)?)))
+    }
+
+    async fn challenge(&self, addr: IpAddr, host: &str, token: &str) -> Option<Bytes> {
+        let client = builder(RootCertStore::empty()).ok()?.no_proxy().build();
+        let addr = SocketAddr::new(addr, PORTS[0]);
+        let url = format!("http://{addr}{CHALLENGE_PATH}{token}");
+        let request = client.ok()?.get(url).header(HOST, host);
+        request.send().await.ok()?.chunk().await.ok()?
+    }
 }
 
 pub(super) fn other(error: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> Error {

@@ -10,7 +10,31 @@ const DETAIL_MAX: usize = 400;
 /// Returns the last part of a problem's type, such as "dns".
 pub(super) fn kind(problem: &Problem) -> &str {
     let full = problem.r#type.as_deref().unwrap_or_default();
-    full.rsplit(':').next().unwrap_or_default()
+    let detail = problem.detail.as_deref().unwrap_or_default();
+    match full.rsplit(':').next().unwrap_or_default() {
+        // Some CAs report a failed lookup as a failed connection, and say so only in the text.
+        "connection"
+            if ["could not resolve", "no such host"]
+                .iter()
+                .any(|it| detail.contains(it)) =>
+        {
+            "dns"
+        }
+        kind => kind,
+    }
+}
+
+/// Whether the TLS handshake failed because of the server's certificate.
+fn is_untrusted(error: &(dyn std::error::Error + 'static)) -> bool {
+    // The `source` of an I/O error skips the error that it wraps.
+    let wrapped = error.downcast_ref().and_then(std::io::Error::get_ref);
+    matches!(
+        error.downcast_ref(),
+        Some(rustls::Error::InvalidCertificate(_))
+    ) || wrapped
+        .map(|it| it as _)
+        .or(error.source())
+        .is_some_and(is_untrusted)
 }
 
 /// `closed` has the hostnames of the nodes that did not answer the leader's own challenge.
@@ -26,10 +50,7 @@ pub(super) fn explain(
     let (cause, advice) = match error {
         Error::Api(problem) => {
             let detail = shortened(problem.detail.as_deref().unwrap_or(kind(problem)));
-            // Some CAs report a failed lookup as a failed connection.
-            let is_dns = ["could not resolve", "no such host"].iter().any(|it| detail.contains(it));
-            let kind = if is_dns { "dns" } else { kind(problem) };
-            let (cause, advice) = of_problem(kind, host, closed);
+            let (cause, advice) = of_problem(kind(problem), host, closed);
             (format!("{cause}: {detail}"), advice)
         }
         Error::Timeout(_) => (
@@ -41,7 +62,7 @@ pub(super) fn explain(
             "correct the URL with `swarm cluster update --acme-directory`".to_owned(),
         ),
         Error::Other(error) => match shortened(&chain(&**error)) {
-            reason if reason.contains("certificate") => (
+            reason if is_untrusted(&**error) => (
                 format!("the CA at {url} is not trusted: {reason}"),
                 "install ca-certificates on the managers, or run `swarm cluster update --acme-ca FILE`".to_owned(),
             ),
@@ -114,6 +135,7 @@ mod tests {
 
     #[test]
     fn each_failure_names_its_cause() {
+        let untrusted = rustls::Error::from(rustls::CertificateError::UnknownIssuer);
         for (error, cause) in [
             (problem("dns"), "cannot resolve a.example: why"),
             (problem("connection"), "port 80 of a.example: why"),
@@ -124,7 +146,11 @@ mod tests {
                 other("connection refused"),
                 "is unreachable: connection refused",
             ),
-            (other("invalid peer certificate"), "is not trusted"),
+            (
+                other("cannot resolve certificates.example"),
+                "is unreachable",
+            ),
+            (other(std::io::Error::other(untrusted)), "is not trusted"),
         ] {
             let failure = explain(&error, "a.example", &AcmeConfig::default(), &[]);
             assert!(failure.cause.contains(cause), "{}", failure.cause);

@@ -9,10 +9,6 @@ use instant_acme::{
 };
 use rcgen::{CertificateParams, DistinguishedName, KeyPair};
 use swarm_identity::host_certificate;
-use swarm_manager::certificates;
-use swarm_manager::clock::timestamp;
-use swarm_manager::control::{create, update};
-use swarm_manager::leader::LoopContext;
 use swarm_proto::id::random_id;
 use swarm_proto::v1::object::Object;
 use swarm_proto::v1::{
@@ -22,9 +18,13 @@ use swarm_proto::v1::{
 use swarm_store::{ProposeError, State};
 use tokio::sync::Mutex;
 
-use super::client::{self, other};
+use super::client::{Web, other};
 use super::{failure, probe};
-use crate::timing::ACME_STEP_TIMEOUT;
+use crate::certificates;
+use crate::clock::timestamp;
+use crate::control::{create, update};
+use crate::leader::LoopContext;
+use crate::timing::{ACME_STEP_TIMEOUT, ORDER_RETRY};
 
 /// ACME has no notifications, so the state of an order is polled.
 const POLLING: RetryPolicy = RetryPolicy::new().backoff(1.3).timeout(ACME_STEP_TIMEOUT);
@@ -45,15 +45,17 @@ pub(super) fn is_conflict(error: &ProposeError) -> bool {
 
 pub(super) struct Orders {
     context: LoopContext,
+    web: Arc<dyn Web>,
     /// Lets only one order register the account.
     registering: Mutex<()>,
 }
 
 impl Orders {
-    pub fn new(context: LoopContext) -> Self {
+    pub fn new(context: LoopContext, web: Arc<dyn Web>) -> Self {
         let registering = Mutex::new(());
         Self {
             context,
+            web,
             registering,
         }
     }
@@ -66,7 +68,7 @@ impl Orders {
     pub async fn attempt(&self, host: &str) -> Result<(), ProposeError> {
         // A new leader's replica may lack what the previous one has stored last.
         let Ok(state) = self.context.consensus.read().await else {
-            tokio::time::sleep(swarm_sys::retry::RETRY).await;
+            tokio::time::sleep(ORDER_RETRY).await;
             return Ok(());
         };
         let is_due = |due: &Duration| *due <= self.context.now();
@@ -91,7 +93,8 @@ impl Orders {
         let account = self.account(config).await?;
         let (mut order, stored) = self.order(&account, host).await?;
         if order.state().status == OrderStatus::Pending {
-            *closed = probe::closed_nodes(&self.state(), host, &stored.thumbprint).await;
+            *closed =
+                probe::closed_nodes(&*self.web, &self.state(), host, &stored.thumbprint).await;
             validate(&mut order).await?;
         }
         if order.state().status == OrderStatus::Ready {
@@ -114,7 +117,7 @@ impl Orders {
 
     /// Returns the cluster's account, and registers one if there is none for these settings.
     async fn account(&self, config: &AcmeConfig) -> Result<Account, Stop> {
-        let builder = client::accounts(&config.trusted_pem).await?;
+        let builder = Account::builder_with_http(self.web.acme(&config.trusted_pem).await?);
         let guard = self.registering.lock().await;
         let known = self
             .state()

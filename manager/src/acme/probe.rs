@@ -1,32 +1,25 @@
 //! Checks that the nodes answer challenges, because a CA counts each failed validation.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 
 use futures::future::join_all;
-use http::header::HOST;
-use rustls::RootCertStore;
-use swarm_proto::routes::{CHALLENGE_PATH, PORTS};
 use swarm_proto::v1::NodeState;
 use swarm_store::State;
 
-use super::client;
+use super::client::Web;
 use crate::timing::{CHALLENGE_PROBE_INTERVAL, CHALLENGE_PROBE_TIMEOUT};
 
 const TOKEN: &str = "swarm-probe";
 
 /// Waits briefly until every ready node answers a challenge for `host`. Returns the hostnames of those
 /// that do not; the CA may never ask them.
-pub(super) async fn closed_nodes(state: &State, host: &str, thumbprint: &str) -> Vec<String> {
-    let builder = client::builder(RootCertStore::empty()).ok();
-    let Some(client) = &builder.and_then(|builder| builder.no_proxy().build().ok()) else {
-        return Vec::new();
-    };
-    let expected = &format!("{TOKEN}.{thumbprint}");
-    let answers = |addr: SocketAddr| async move {
-        let request = client.get(format!("http://{addr}{CHALLENGE_PATH}{TOKEN}"));
-        let mut response = request.header(HOST, host).send().await.ok()?;
-        (response.chunk().await.ok()?? == expected.as_bytes()).then_some(())
-    };
+pub(super) async fn closed_nodes(
+    web: &dyn Web,
+    state: &State,
+    host: &str,
+    thumbprint: &str,
+) -> Vec<String> {
+    let expected = &Some(format!("{TOKEN}.{thumbprint}").into());
     let mut probes = Vec::new();
     for node in state.nodes() {
         let is_ready = (node.status.as_ref()).is_some_and(|it| it.state() == NodeState::Ready);
@@ -35,10 +28,10 @@ pub(super) async fn closed_nodes(state: &State, host: &str, thumbprint: &str) ->
             .as_ref()
             .map(|known| known.data_path_addr.parse::<IpAddr>());
         if let (true, Some(Ok(addr))) = (is_ready, addr) {
-            let (answers, name) = (&answers, node.hostname().to_owned());
+            let name = node.hostname().to_owned();
             probes.push(async move {
                 let waiting = async {
-                    while answers(SocketAddr::new(addr, PORTS[0])).await.is_none() {
+                    while web.challenge(addr, host, TOKEN).await != *expected {
                         tokio::time::sleep(CHALLENGE_PROBE_INTERVAL).await;
                     }
                 };

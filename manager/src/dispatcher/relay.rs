@@ -10,10 +10,12 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, Stream, StreamExt as _};
 use parking_lot::Mutex;
 use swarm_identity::tunnel::CHUNKS;
 use swarm_identity::{Caller, Tunnel};
+use swarm_node_client::{Io, Nodes};
 use swarm_proto::level::RELAY;
 use swarm_proto::v1::relay_client::RelayClient;
 use swarm_proto::v1::relay_server::{self, RelayServer};
@@ -38,6 +40,13 @@ const MESSAGE: usize = 80 << 10;
 /// Opens connections to nodes. Clones share their state.
 #[derive(Clone)]
 pub struct Relay(Arc<Inner>);
+
+impl Nodes for Relay {
+    fn connect(&self, node_id: &str) -> BoxFuture<'_, Result<Box<dyn Io>, Status>> {
+        let node_id = NodeId::from(node_id);
+        Box::pin(async move { Ok(Box::new(Self::connect(self, &node_id).await?) as Box<dyn Io>) })
+    }
+}
 
 struct Inner {
     consensus: Arc<dyn Consensus>,

@@ -3,17 +3,16 @@
 
 use std::sync::Arc;
 
-use swarm_docker_http::nodes::channel_with_window;
 use swarm_identity::Caller;
-use swarm_manager::Relay;
-use swarm_manager::images::sources::{self, Source};
+use swarm_node_client::channel_with_window;
 use swarm_proto::v1::blob_relay_server::{BlobRelay, BlobRelayServer};
 use swarm_proto::v1::image_transfer_client::ImageTransferClient;
 use swarm_proto::v1::{BlobChunk, GetBlobRequest, ReadBlobRequest};
 use swarm_store::Store;
 use tonic::{Request, Response, Status, Streaming};
 
-use crate::via_relay::ViaRelay;
+use super::sources::{self, Source};
+use crate::dispatcher::Relay;
 
 /// HTTP/2 flow control window of a blob, in bytes.
 const WINDOW: u32 = 1 << 20;
@@ -28,13 +27,13 @@ pub(crate) fn service(store: Arc<Store>, relay: Relay) -> BlobRelayServer<Servic
 }
 
 /// Starts to read a blob from a node.
-pub(crate) async fn read(
+pub async fn read(
     relay: &Relay,
     source: &Source,
     digest: &str,
     offset: u64,
 ) -> Result<Streaming<BlobChunk>, Status> {
-    let channel = channel_with_window(&ViaRelay(relay.clone()), &source.node_id, WINDOW).await?;
+    let channel = channel_with_window(relay, &source.node_id, WINDOW).await?;
     let request = ReadBlobRequest {
         blob: Some(GetBlobRequest {
             image: source.image.clone(),

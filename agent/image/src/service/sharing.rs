@@ -12,7 +12,7 @@ use swarm_image_format::CHUNK_MAX;
 use swarm_proto::v1::Platform;
 use tokio::fs::File;
 use tokio::io::{AsyncReadExt as _, AsyncSeekExt as _};
-use tokio::sync::{Notify, watch};
+use tokio::sync::{Notify, RwLockReadGuard, watch};
 use tokio::time::timeout;
 
 use super::ImageService;
@@ -57,7 +57,7 @@ impl Drop for Pulling<'_> {
     }
 }
 
-/// An image that [`ImageService::receive`] has stored.
+/// An image that [`SharedImages::receive`] has stored.
 #[derive(Clone, Debug)]
 pub struct Received {
     /// The platform in its configuration.
@@ -70,16 +70,58 @@ pub struct Received {
     pub size: u64,
 }
 
-impl ImageService {
+/// A node's images, as the cluster uses them.
+#[async_trait::async_trait]
+pub trait SharedImages: Send + Sync {
+    /// Prevents garbage collection until the guard is dropped.
+    async fn hold(&self) -> RwLockReadGuard<'_, ()>;
+
     /// Sets where pulls for tasks look for blobs before they ask a registry.
-    pub fn set_peers(&self, peers: Option<Arc<dyn BlobSource>>) {
-        *self.sharing.peers.lock() = peers;
-    }
+    fn set_peers(&self, peers: Option<Arc<dyn BlobSource>>);
 
     /// Stores `image`, a name with the digest of a manifest, from `source`. Asks only for the blobs
     /// that the node lacks. With `only_from`, content counts as present only if it belongs to an image
     /// with one of these references. The caller must keep a [`Self::hold`] guard.
-    pub async fn receive(
+    async fn receive(
+        &self,
+        image: &str,
+        source: Arc<dyn BlobSource>,
+        only_from: Option<&BTreeSet<String>>,
+    ) -> Result<Received, ImageError>;
+
+    /// Sets the full references of the images that this node keeps for the cluster. Nothing removes
+    /// these, also after a restart.
+    async fn set_reserved(&self, references: BTreeSet<String>) -> Result<(), ImageError>;
+
+    /// Makes sure that the node has all blobs of `image`, and gets missing ones from other nodes.
+    async fn replicate(&self, image: &str) -> Result<(), ImageError>;
+
+    /// Returns once [`Self::read_blob`] has discarded a damaged blob, which [`Self::replicate`] can
+    /// replace. For one caller.
+    async fn lost_blob(&self);
+
+    /// Streams a blob from `offset`, if it belongs to the image that is stored under `image`. With
+    /// `wait`, first waits for this node's own pull of that image.
+    async fn read_blob(
+        &self,
+        image: &str,
+        digest: &str,
+        offset: u64,
+        wait: bool,
+    ) -> Result<Option<BlobStream>, ImageError>;
+}
+
+#[async_trait::async_trait]
+impl SharedImages for ImageService {
+    async fn hold(&self) -> RwLockReadGuard<'_, ()> {
+        Self::hold(self).await
+    }
+
+    fn set_peers(&self, peers: Option<Arc<dyn BlobSource>>) {
+        *self.sharing.peers.lock() = peers;
+    }
+
+    async fn receive(
         &self,
         image: &str,
         source: Arc<dyn BlobSource>,
@@ -108,15 +150,12 @@ impl ImageService {
         .await
     }
 
-    /// Sets the full references of the images that this node keeps for the cluster. Nothing removes
-    /// these, also after a restart.
-    pub async fn set_reserved(&self, references: BTreeSet<String>) -> Result<(), ImageError> {
+    async fn set_reserved(&self, references: BTreeSet<String>) -> Result<(), ImageError> {
         let store = self.store.clone();
         blocking(move || store.set_reserved(&references)).await
     }
 
-    /// Makes sure that the node has all blobs of `image`, and gets missing ones from other nodes.
-    pub async fn replicate(&self, image: &str) -> Result<(), ImageError> {
+    async fn replicate(&self, image: &str) -> Result<(), ImageError> {
         let _hold = self.hold().await;
         let (store, whole) = (self.store.clone(), parse(image)?.whole());
         let is_whole = move || Ok(store.find(&whole).is_some_and(|it| store.has_content(&it)));
@@ -128,15 +167,11 @@ impl ImageService {
         Ok(())
     }
 
-    /// Returns once [`Self::read_blob`] has discarded a damaged blob, which [`Self::replicate`] can
-    /// replace. For one caller.
-    pub async fn lost_blob(&self) {
+    async fn lost_blob(&self) {
         self.sharing.damaged.notified().await;
     }
 
-    /// Streams a blob from `offset`, if it belongs to the image that is stored under `image`. With
-    /// `wait`, first waits for this node's own pull of that image.
-    pub async fn read_blob(
+    async fn read_blob(
         &self,
         image: &str,
         digest: &str,
@@ -172,7 +207,9 @@ impl ImageService {
             BlobReader::next,
         ))))
     }
+}
 
+impl ImageService {
     async fn blob_of(&self, image: &str, digest: &str) -> Result<Option<PathBuf>, ImageError> {
         let (store, whole, digest) = (self.store.clone(), parse(image)?.whole(), digest.to_owned());
         blocking(move || {

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use serde_json::json;
-use swarm_image::{BlobSource, BlobStream};
+use swarm_image::{BlobSource, BlobStream, SharedImages as _};
 use swarm_test_registry::{Fault, Layer, digest};
 
 use crate::{Node, archive, assert_fails, public, put};

@@ -22,7 +22,7 @@ pub(super) async fn prepare(
     let alone = async {
         tokio::time::sleep(delay).await;
         deps.link
-            .session
+            .state
             .clone()
             .wait_for(|session| !session.has_leader())
             .await
