@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use ipnet::Ipv4Net;
 use swarm_proto::NetworkId;
-use swarm_proto::v1::{BridgeNetwork, Denial, IpamPool, Network};
+use swarm_proto::v1::{BridgeNetwork, Denial, HostCertificates, IpamPool, Network};
 use swarm_sys::fuse::Fuse;
 use swarm_sys::owner::Owner;
 use tokio::sync::watch;
@@ -45,6 +45,8 @@ pub struct FakeDataplaneState {
     pub conflicts: Vec<String>,
     /// Connections that network policies have denied.
     pub denials: Vec<Denial>,
+    /// The certificates of routes.
+    pub certificates: HostCertificates,
 }
 
 /// A [`Dataplane`] that does not touch the kernel.
@@ -149,6 +151,14 @@ impl FakeDataplaneState {
 
 #[async_trait::async_trait]
 impl Dataplane for FakeDataplane {
+    fn serves_routes(&self) -> bool {
+        true
+    }
+
+    async fn set_certificates(&self, certificates: HostCertificates) {
+        self.change(|state| state.certificates = certificates);
+    }
+
     async fn denials(&self) -> Result<Vec<Denial>, NetworkError> {
         Ok(self.look(|state| state.denials.clone()))
     }

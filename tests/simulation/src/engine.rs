@@ -14,12 +14,9 @@ use tokio::runtime::Builder;
 
 use crate::rng::Rng;
 use crate::sim::{Host, STEP_COST_MAX, Sim};
-use crate::units::{HostId, MICRO, MILLI};
+use crate::units::{HostId, MICRO, MILLI, WALL_START};
 use crate::world::{self, Event, HostState};
 use crate::{libc_seam, nodes};
-
-/// Initial wall clock time, 2026-01-01, in nanoseconds since the Unix epoch.
-const WALL_START: i64 = 1_767_225_600_000_000_000;
 
 static PANICKED: AtomicBool = AtomicBool::new(false);
 

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use swarm_image::SharedImages;
 use swarm_proto::v1::{HealthConfig, RegistryAuth};
 use swarm_runtime::fake::FakeRuntime;
 use swarm_runtime::{
@@ -14,6 +15,7 @@ use swarm_runtime::{
 use swarm_sys::owner::Owner;
 
 use crate::failover::host::{record_healthy, record_restart, record_stop};
+use crate::images::store::SimImages;
 use crate::rng::Rng;
 use crate::units::{HostId, MILLI};
 use crate::volumes::ledger;
@@ -30,6 +32,7 @@ const SLOW: u64 = 1500 * MILLI;
 pub struct SimRuntime {
     host: HostId,
     inner: Arc<FakeRuntime>,
+    images: SimImages,
     rng: Mutex<Rng>,
     /// When each started container begins to pass its health check.
     healthy_at: Mutex<BTreeMap<Owner, u64>>,
@@ -37,11 +40,17 @@ pub struct SimRuntime {
 
 impl SimRuntime {
     /// Creates the runtime for `host`.
-    pub fn shared(seed: u64, host: HostId, inner: Arc<FakeRuntime>) -> Arc<dyn Runtime> {
+    pub fn shared(
+        seed: u64,
+        host: HostId,
+        inner: Arc<FakeRuntime>,
+        images: SimImages,
+    ) -> Arc<dyn Runtime> {
         let boot = world::with(|world| world.hosts[host].boot);
         Arc::new(Self {
             host,
             inner,
+            images,
             healthy_at: Mutex::default(),
             rng: Mutex::new(Rng::new(seed, &format!("runtime {host} {boot}"))),
         })
@@ -75,7 +84,14 @@ impl Runtime for SimRuntime {
         rules: PullRules,
     ) -> Result<String, RuntimeError> {
         self.takes(40).await;
+        if rules.in_cluster {
+            self.images.pull(image).await?;
+        }
         self.inner.pull_with(image, auth, rules).await
+    }
+
+    fn shared_images(&self) -> Option<&dyn SharedImages> {
+        Some(&self.images)
     }
 
     async fn resolve(

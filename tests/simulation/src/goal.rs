@@ -16,7 +16,7 @@ use swarm_store::State;
 
 use crate::machine::Machine;
 use crate::volumes::ledger;
-use crate::{nodes, scenario};
+use crate::{certificates, images, nodes, scenario};
 
 fn live<'a>(tasks: impl Iterator<Item = &'a Arc<Task>>) -> impl Iterator<Item = &'a Arc<Task>> {
     tasks.filter(|task| !is_terminal(task.state()))
@@ -51,6 +51,8 @@ pub fn missing(state: &State, machines: &[Arc<Machine>]) -> Option<String> {
         ));
     }
     ledger::unsettled(state)
+        .or_else(|| images::ledger::unsettled(state))
+        .or_else(|| certificates::ledger::unsettled(state))
 }
 
 fn service_missing(state: &State, service: &Service, nodes: usize) -> Option<String> {

@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use parking_lot::Mutex;
 use swarm_disk::Disk as _;
 use swarm_disk::memory::MemoryDisk;
 use swarm_network::fake::FakeDataplane;
@@ -12,6 +13,7 @@ use swarm_proto::defaults::API_PORT;
 use swarm_runtime::fake::FakeRuntime;
 use swarm_sys::fuse::Fuse;
 
+use crate::images::store::ImageDisk;
 use crate::net::ip_of;
 use crate::rng::Rng;
 use crate::seams::DiskFaults;
@@ -29,6 +31,8 @@ pub struct Machine {
     pub disk_faults: Arc<DiskFaults>,
     /// Its containers.
     pub runtime: Arc<FakeRuntime>,
+    /// Its images.
+    pub images: Arc<Mutex<ImageDisk>>,
     /// Its networks.
     pub dataplane: Arc<FakeDataplane>,
     /// Its volumes.
@@ -56,6 +60,7 @@ impl Machine {
             disk_faults,
             runtime,
             volumes,
+            images: Arc::default(),
             dataplane: FakeDataplane::new(fuse),
             seed,
         });
@@ -72,12 +77,14 @@ impl Machine {
         self.dataplane.change(|state| {
             state.sandboxes.clear();
             state.networks.clear();
+            state.certificates = Default::default();
         });
     }
 
     /// Erases all state, as if a new machine had taken the same address.
     pub fn wipe(&self) {
         self.disk.wipe();
+        self.images.lock().wipe(self.host);
         let volumes = std::mem::take(&mut *self.volumes.contents());
         for copy in volumes.copies.values().chain(volumes.staged.values()) {
             ledger::destroyed(self.host, &copy.volume);

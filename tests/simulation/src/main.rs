@@ -1,12 +1,14 @@
 //! `sim`: the deterministic simulation. See `docs/internals/simulation.md`.
 
 mod bug_injection;
+mod certificates;
 mod check;
 mod engine;
 mod fabric;
 mod failover;
 mod fakes;
 mod goal;
+mod images;
 mod libc_seam;
 mod log;
 mod machine;
@@ -210,11 +212,13 @@ fn simulate(args: &Args, seed: u64) -> bool {
         scenario::faults(),
     );
     eprintln!(
-        "  {network:?}\n  {:?}\n  {:?}\n  {:?}\n  {:?}",
+        "  {network:?}\n  {:?}\n  {:?}\n  {:?}\n  {:?}\n  {:?}, {} certificates",
         workload::counts(),
         check::with(|c| c.counts),
         volumes::ledger::counts(),
         failover::counts(),
+        images::ledger::counts(),
+        certificates::ledger::count(),
     );
     let failovers = failover::counts().without_quorum;
     let failure = sim.failure();

@@ -17,7 +17,7 @@ use crate::units::{HostId, MICRO, MILLI, SECOND};
 use crate::volumes::ledger;
 use crate::workload::{self, Client};
 use crate::world::{self, after};
-use crate::{check, failover, nodes};
+use crate::{certificates, check, failover, nodes};
 
 /// The size of a scenario.
 #[derive(Clone, Copy, Debug)]
@@ -131,7 +131,11 @@ fn form(sim: &mut Sim) {
         let two = Client::new(seed, &format!("c{number}b"));
         let admin = (number == 0).then(|| Client::new(seed, "admin"));
         let volumes = (number == 1).then(|| Client::new(seed, "volumes"));
+        let sites = (number == 1).then(|| Client::new(seed, "sites"));
         sim.boot(host, async move {
+            if let Some(sites) = sites {
+                tokio::spawn(sites.run_sites());
+            }
             tokio::spawn(watcher.watch());
             tokio::spawn(one.run());
             tokio::spawn(two.run());
@@ -144,6 +148,7 @@ fn form(sim: &mut Sim) {
         });
     }
     write_records(sim);
+    check_certificates(sim);
     failover::start(sim);
     after(6 * SECOND, inject_faults);
     let end = with(|scenario| scenario.fault_duration);
@@ -156,6 +161,15 @@ fn write_records(sim: &mut Sim) {
         sim.fail(reason);
     }
     after(WRITE_INTERVAL, write_records);
+}
+
+/// Checks the certificates that the nodes serve, now and at every interval.
+fn check_certificates(sim: &mut Sim) {
+    let mut running = (0..scenario::machines() as HostId).filter(|host| sim.is_up(*host));
+    if let Err(reason) = running.try_for_each(certificates::ledger::check_served) {
+        sim.fail(reason);
+    }
+    after(WRITE_INTERVAL, check_certificates);
 }
 
 /// Returns whether this host may lose its Raft log. No cluster survives losing a majority of logs,
@@ -392,6 +406,7 @@ fn inject_fault(sim: &mut Sim, victim: Option<HostId>) {
         Fault::Skew => {
             let ahead = sim.rng.between(0, 7200 * SECOND) as i64 - 3600 * SECOND as i64;
             sim.set_skew(host, ahead);
+            certificates::ledger::skewed(length);
             after(length, move |sim| sim.set_skew(host, 0));
         }
         Fault::Replace => replace(sim, host, length),

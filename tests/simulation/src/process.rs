@@ -5,19 +5,26 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
+use futures::StreamExt as _;
 use parking_lot::Mutex;
 use swarm_agent::description::{DescriptionConfig, DescriptionError, HostDescription};
+use swarm_agent::relay::Relay;
 use swarm_agent::volumes::MoveConfig;
 use swarm_daemon::address::LocalAddress;
-use swarm_daemon::{Environment, Host, ManagerSlot, Node, Tune};
+use swarm_daemon::{Environment, Host, ManagerSlot, Node, Tune, docker, local_services};
 use swarm_disk::Threads;
+use swarm_docker::{Api, Client};
 use swarm_network::Dataplane;
 use swarm_proto::level::LEVEL;
 use swarm_proto::v1::{InitRequest, JoinClusterRequest, NodeDescription, Platform, Resources};
 use swarm_raft::{RaftTiming, Repeats};
 use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
 
+use crate::certificates::web::SimWeb;
 use crate::fakes::SimRuntime;
+use crate::images::push;
+use crate::images::store::SimImages;
 use crate::machine::Machine;
 use crate::net::ip_of;
 use crate::rng::Rng;
@@ -105,7 +112,16 @@ impl Machine {
         std::future::pending::<()>().await;
     }
 
-    fn environment(&self) -> Environment {
+    /// Returns this process's random numbers for one purpose.
+    fn rng(&self, purpose: &str) -> Rng {
+        Rng::new(
+            self.seed,
+            &format!("{purpose} {} {}", self.host, boots(self.host)),
+        )
+    }
+
+    fn environment(&self, relay: Relay) -> Environment {
+        let images = SimImages::new(self.host, Arc::clone(&self.images));
         Environment {
             hostname: format!("h{}", self.host),
             data_dir: self.dir(),
@@ -115,18 +131,19 @@ impl Machine {
             net: SimNet::shared(),
             disk: Arc::new(self.disk.clone()),
             threads: Threads::CallerRuntime,
+            web: SimWeb::shared(self.rng("web")),
             tune: self.tune(),
             journal_max: 0,
             moves: MoveConfig {
                 transfer: SimTransfer::shared(self.seed, Arc::clone(&self.volumes)),
                 port: 0,
             },
-            runtime: SimRuntime::shared(self.seed, self.host, Arc::clone(&self.runtime)),
+            runtime: SimRuntime::shared(self.seed, self.host, Arc::clone(&self.runtime), images),
             attachments: Default::default(),
             containers: None,
             volumes: self.volumes.clone(),
             docker_tls: Default::default(),
-            relay: Default::default(),
+            relay,
             dataplane: Arc::clone(&self.dataplane) as Arc<dyn Dataplane>,
         }
     }
@@ -138,9 +155,7 @@ impl Machine {
         let snapshot_interval = rng.between(40, 400);
         let kept_entries = rng.between(0, 100);
         let repeated = [0, 0, 20, 5][rng.below(4) as usize];
-        let boot = world::with(|world| world.hosts[self.host].boot);
-        let rng = Rng::new(self.seed, &format!("repeats {} {boot}", self.host));
-        let rng = Mutex::new(rng);
+        let rng = Mutex::new(self.rng("repeats"));
         let repeats = Repeats::new(move || {
             let mut rng = rng.lock();
             let again = rng.once_in(repeated);
@@ -161,7 +176,15 @@ impl Machine {
     async fn serve(&self, begin: EntryMode) -> anyhow::Result<()> {
         self.volumes.reopen();
         let (fatal, mut reason) = mpsc::channel(1);
-        let node = Node::new(self.environment(), ManagerSlot::default(), fatal);
+        let ((relay, tunnels), slot) = (Relay::new(), ManagerSlot::default());
+        let node = Node::new(self.environment(relay), slot.clone(), fatal);
+        let (others, _) = docker::NodeConnector::new(&node, slot.clone());
+        let services = docker::services(local_services(&node, slot, others));
+        // Managers read blobs through the node's API.
+        let api = Arc::new(Api::new(services.clone(), None, Default::default()));
+        let managers = ReceiverStream::new(tunnels).map(|tunnel| Ok(Client::new(tunnel)));
+        tokio::spawn(swarm_docker::serve(managers, api));
+        tokio::spawn(push::run(services, self.rng("pushes")));
         nodes::register(self.host, Arc::clone(&node));
         let guard = node.lock().await;
         node.resume(guard).await.context("resuming")?;

@@ -9,3 +9,6 @@ pub const SECOND: u64 = 1_000_000_000;
 
 /// An index into the list of hosts.
 pub type HostId = usize;
+
+/// Initial wall clock time, 2026-01-01, in nanoseconds since the Unix epoch.
+pub const WALL_START: i64 = 1_767_225_600_000_000_000;

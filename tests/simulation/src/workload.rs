@@ -5,6 +5,7 @@
 //! starts after an acknowledged write must see that write, on any manager.
 
 mod secrets;
+mod sites;
 mod spec;
 mod stacks;
 mod volumes;
