@@ -20,7 +20,7 @@ use crate::tasks::{self, TaskList};
 /// The label that names an object's stack.
 pub(crate) const NAMESPACE: &str = "com.docker.stack.namespace";
 /// The label that records the image reference as written in the Compose file.
-pub(crate) const IMAGE: &str = "com.docker.stack.image";
+pub(crate) const IMAGE: &str = swarm_proto::defaults::STACK_IMAGE_LABEL;
 /// The label in which `swarm import` tells the scheduler on which node each slot has its data.
 pub(crate) const SLOT_NODES: &str = "swarm.slot-nodes";
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use serde_json::Value;
 use swarm_proto::names::task_short_name;
-use swarm_proto::replace::same_container;
+use swarm_proto::replace::is_up_to_date;
 use swarm_proto::task_state;
 use swarm_proto::v1::{
     ListNodesRequest, ListTasksRequest, Node, PortConfig, PublishMode, Service, Task, TaskState,
@@ -116,7 +116,7 @@ pub async fn show(
         tasks.retain(|task| {
             services
                 .get(&task.service_id)
-                .is_none_or(|service| up_to_date(task, service) == wanted)
+                .is_none_or(|service| is_up_to_date(task, service) == wanted)
         });
     }
     let mut hosts = BTreeMap::new();
@@ -195,18 +195,6 @@ pub fn is_wanted(task: &Task) -> bool {
     task.desired_state() <= TaskState::Running
         && !task_state::is_terminal(task.state())
         && !task.stranded
-}
-
-/// Returns whether the task matches the service's current spec.
-pub fn up_to_date(task: &Task, service: &Service) -> bool {
-    if task.spec_version == service.spec_version {
-        return true;
-    }
-    let wanted = service.spec.as_ref().and_then(|spec| spec.task.as_ref());
-    let (Some(have), Some(want)) = (task.spec.as_ref(), wanted) else {
-        return false;
-    };
-    same_container(have, want)
 }
 
 /// Strips the digest from an image reference, unless `no_trunc` is set.

@@ -94,6 +94,8 @@ pub const ROLE_CLIENT: &str = "swarm-client";
 pub const ROLE_DOCKER: &str = "swarm-docker";
 /// Label on objects that names the stack they belong to.
 pub const STACK_LABEL: &str = "com.docker.stack.namespace";
+/// The label in which a stack's service has its image as the stack file names it.
+pub const STACK_IMAGE_LABEL: &str = "com.docker.stack.image";
 /// The label with the command that runs in a container before one of its volumes is backed up.
 pub const BACKUP_BEFORE_LABEL: &str = "swarm.backup.before";
 /// The label with the command that runs afterwards.

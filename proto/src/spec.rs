@@ -2,6 +2,7 @@
 
 pub mod capability;
 pub mod cron;
+pub mod difference;
 pub mod docker_paths;
 pub mod extra_host;
 pub mod host;
@@ -13,6 +14,7 @@ pub mod ports;
 pub mod privileges;
 pub mod replace;
 pub mod routes;
+pub mod settings;
 pub mod signal;
 pub mod task_restart;
 pub mod template;

@@ -44,7 +44,7 @@ VIEWS = [
     ("/stacks/shop/deployments", "td", "service shop_api"),
     ("/services", "td", "8080:80/tcp"),
     ("/services/shop_api", "details", "Earlier tasks (3)"),
-    ("/services/shop_api/settings", "dd", "config shop_site"),
+    ("/services/shop_api/settings", "dd", "shop_site (target=/"),
     ("/services/shop_api/versions", "del", "old"),
     ("/services/shop_api/events", "td", "update"),
     ("/services/shop_web/logs", ".log span", MARKUP),

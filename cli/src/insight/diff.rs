@@ -1,7 +1,12 @@
 //! `swarm diff`
 
+use std::time::Duration;
+
 use serde_json::{Value, json};
+use swarm_proto::difference::{Difference, REPLACES_TASKS};
+use swarm_proto::settings::{self, NetworkNames};
 use swarm_proto::v1::{GetChangesRequest, Object, ObjectChange, ObjectKind, object};
+use tokio::time::timeout;
 
 use super::events::is_json;
 use super::period;
@@ -9,9 +14,10 @@ use super::show::as_json;
 use crate::container::changes;
 use crate::daemon::Daemon;
 use crate::failure::Result;
-use crate::output::difference::{Difference, differences};
+use crate::output::difference::{FieldChange, differences};
 use crate::output::human::now;
 use crate::output::{self, Text};
+use crate::tasks::capitalize;
 
 /// Inspect changes to a container's filesystem or, with --from, to the objects of the swarm
 #[derive(clap::Args, Debug)]
@@ -34,6 +40,8 @@ pub struct Diff {
     container: Option<String>,
 }
 
+/// How long to wait for the names of networks.
+const NETWORKS_TIMEOUT: Duration = Duration::from_secs(2);
 /// Bookkeeping fields, measurements and copies of the spec, which are not compared.
 const IGNORED_FIELDS: [&str; 11] = [
     "Version",
@@ -76,9 +84,16 @@ pub async fn run(flags: Diff, daemon: &Daemon) -> Result {
         kinds: kinds?.into_iter().map(Into::into).collect(),
     };
     let mut stream = daemon.insight().get_changes(request).await?.into_inner();
+    // The journal needs no leader, but the list does. Without it, networks are shown by ID.
+    let networks = timeout(NETWORKS_TIMEOUT, daemon.networks(Default::default())).await;
+    let networks = networks.ok().and_then(Result::ok).unwrap_or_default();
     let mut is_empty = true;
     while let Some(message) = stream.message().await? {
-        for change in message.changes.iter().filter_map(Change::of) {
+        for change in message
+            .changes
+            .iter()
+            .filter_map(|one| Change::of(one, &networks))
+        {
             is_empty = false;
             match is_json {
                 true => output::line(&change.as_json().to_string())?,
@@ -122,26 +137,44 @@ struct Change<'a> {
     object: &'a Object,
     /// "create", "remove" or "update".
     action: &'static str,
-    fields: Vec<Difference>,
+    /// The changed fields of the object's JSON, except those of a service's spec.
+    fields: Vec<FieldChange>,
+    /// The changes of a service's spec.
+    spec: Difference,
+    /// Those of them that the JSON has, for scripts.
+    spec_fields: Vec<FieldChange>,
 }
 
 impl<'a> Change<'a> {
     /// Returns `None` if only ignored fields have changed.
-    fn of(change: &'a ObjectChange) -> Option<Self> {
-        let (object, action, fields) = match (&change.before, &change.after) {
-            (None, None) => return None,
-            (None, Some(new)) => (new, "create", Vec::new()),
-            (Some(old), None) => (old, "remove", Vec::new()),
-            (Some(old), Some(new)) => (new, "update", differences(&compared(old), &compared(new))),
-        };
-        // A secret's data is never returned, so any update of it may have changed that.
-        let is_shown =
-            action != "update" || !fields.is_empty() || object.kind() == ObjectKind::Secret;
-        is_shown.then_some(Self {
+    fn of(change: &'a ObjectChange, names: &dyn NetworkNames) -> Option<Self> {
+        let bare = |object, action| Self {
             object,
             action,
-            fields,
-        })
+            fields: Vec::new(),
+            spec: Difference::default(),
+            spec_fields: Vec::new(),
+        };
+        let (old, new) = match (&change.before, &change.after) {
+            (None, new) => return Some(bare(new.as_ref()?, "create")),
+            (Some(old), None) => return Some(bare(old, "remove")),
+            (Some(old), Some(new)) => (old, new),
+        };
+        let mut update = bare(new, "update");
+        let [mut before, mut after] = [old, new].map(compared);
+        if let (Some(object::Object::Service(old)), Some(object::Object::Service(new))) =
+            (&old.object, &new.object)
+        {
+            update.spec = Difference::between(old.spec.as_ref()?, new.spec.as_ref()?, names);
+            update.spec_fields = differences(&before["Spec"].take(), &after["Spec"].take());
+        }
+        update.fields = differences(&before, &after);
+        // A secret's data is never returned, so any update of it may have changed that.
+        (!update.is_empty() || new.kind() == ObjectKind::Secret).then_some(update)
+    }
+
+    fn is_empty(&self) -> bool {
+        self.fields.is_empty() && self.spec == Difference::default()
     }
 
     /// Formats "+" for a created object, "-" for a removed one, or else the changed fields.
@@ -153,25 +186,34 @@ impl<'a> Change<'a> {
         let title = match self.action {
             "create" => format!("+ {title}"),
             "remove" => format!("- {title}"),
-            _ if self.fields.is_empty() => format!("  {title}: updated; its data is not shown"),
+            _ if self.is_empty() => format!("  {title}: updated; its data is not shown"),
+            _ if self.spec.replaces_tasks => format!("  {title}: {REPLACES_TASKS}"),
             _ => format!("  {title}"),
         };
-        let lines = self
-            .fields
-            .iter()
-            .map(|field| format!("    {}", field.line()));
+        let settings = self.spec.changes.iter();
+        let lines = settings
+            .map(|change| capitalize(&change.to_string()))
+            .chain(self.fields.iter().map(FieldChange::line))
+            .map(|line| format!("    {line}"));
         std::iter::once(title).chain(lines).collect()
     }
 
     fn as_json(&self) -> Value {
-        let fields = self.fields.iter();
+        let setting =
+            |one: &settings::Change| json!({"Field": one.label, "Old": one.old, "New": one.new});
+        let settings = Vec::from_iter(self.spec.changes.iter().map(setting));
+        // The JSON lacks some settings.
+        let missing = settings.iter().filter(|_| self.spec_fields.is_empty());
+        let fields = self.spec_fields.iter().chain(&self.fields);
         let fields = fields.map(|one| json!({"Field": one.field, "Old": one.old, "New": one.new}));
         json!({
             "Type": super::word(self.object.kind()),
             "ID": self.object.id(),
             "Name": name(self.object),
             "Action": self.action,
-            "Changes": fields.collect::<Value>(),
+            "Changes": missing.cloned().chain(fields).collect::<Value>(),
+            "Settings": settings,
+            "ReplacesTasks": self.spec.replaces_tasks,
         })
     }
 }
@@ -205,6 +247,42 @@ mod tests {
             job.begin_run(None, None);
             Some(Object::from(job.clone()))
         });
-        assert!(Change::of(&ObjectChange { before, after }).is_none());
+        assert!(Change::of(&ObjectChange { before, after }, &Vec::new()).is_none());
+    }
+
+    #[test]
+    fn a_diff_names_every_field() {
+        for case in swarm_store::testing::field_changes() {
+            let [before, after] = [&case.old, &case.new].map(|spec| {
+                Some(Object::from(Service {
+                    spec: Some(spec.clone()),
+                    ..Service::default()
+                }))
+            });
+            let objects = ObjectChange { before, after };
+            let change = Change::of(&objects, &Vec::new()).expect(&case.field);
+            let (text, json) = (format!("{:?}", change.text()), change.as_json());
+            case.assert_named(&text);
+            case.assert_named(&json["Settings"].to_string());
+            assert_eq!(
+                text.contains(REPLACES_TASKS),
+                case.difference().replaces_tasks
+            );
+            assert_ne!(json["Changes"], json!([]), "{}", case.field);
+            match case.field.as_str() {
+                "mode.replicated.replicas" => assert_eq!(
+                    json["Changes"],
+                    json!([{"Field": "Replicas", "Old": 1, "New": 2}])
+                ),
+                "task.container.pull_policy" => {
+                    assert_eq!(json["Changes"][0]["Field"], "PullPolicy")
+                }
+                "task.container.healthcheck.test" => assert_eq!(
+                    change.spec.changes[0].to_string(),
+                    r#"health check ["a"] → ["b"]"#
+                ),
+                _ => {}
+            }
+        }
     }
 }

@@ -1,4 +1,7 @@
-//! Describes, in readable form, how two objects in the Docker API's JSON format differ. No I/O.
+//! Compares the JSON that `inspect` prints for two objects, and names fields as that JSON does. No I/O.
+//!
+//! Users get the changes of a service's spec from [`swarm_proto::difference`], because its JSON lacks
+//! settings. Scripts rely on the names and forms here.
 
 use std::time::Duration;
 
@@ -25,8 +28,6 @@ const TIMES: [&str; 13] = [
     "Timeout",
     "Window",
 ];
-/// Lists that are command lines, whose words mean nothing on their own.
-const COMMAND_LINES: [&str; 3] = ["Args", "Command", "Test"];
 /// Objects whose fields are clear without the object's name.
 const WRAPPERS: [&str; 6] = [
     "ContainerSpec",
@@ -39,7 +40,7 @@ const WRAPPERS: [&str; 6] = [
 
 /// A field that differs between two objects.
 #[derive(Debug)]
-pub struct Difference {
+pub struct FieldChange {
     /// The field's name, with those of the objects around it: "RestartPolicy.Delay".
     pub field: String,
     pub old: Value,
@@ -48,32 +49,23 @@ pub struct Difference {
     change: String,
 }
 
-impl Difference {
-    /// Returns the field's name and its values. A command line is shown whole.
+impl FieldChange {
+    /// Returns the field's name and its change.
     pub fn line(&self) -> String {
-        let name = self.field.rsplit('.').next().unwrap_or_default();
-        match COMMAND_LINES.contains(&name) {
-            true => format!(
-                "{} {} → {}",
-                self.field,
-                text(name, &self.old),
-                text(name, &self.new)
-            ),
-            false => format!("{} {}", self.field, self.change),
-        }
+        format!("{} {}", self.field, self.change)
     }
 
     /// Returns the field's name and, unless it is long, its change. Scripts rely on this form.
     pub fn summary(&self) -> String {
         match self.change.chars().count() <= SUMMARY_MAX {
-            true => format!("{} {}", self.field, self.change),
+            true => self.line(),
             false => self.field.clone(),
         }
     }
 }
 
 /// Lists the fields that differ between two objects.
-pub fn differences(old: &Value, new: &Value) -> Vec<Difference> {
+pub fn differences(old: &Value, new: &Value) -> Vec<FieldChange> {
     let mut found = Vec::new();
     compare(old, new, &mut Vec::new(), &mut found);
     found
@@ -83,7 +75,7 @@ fn compare<'a>(
     old: &'a Value,
     new: &'a Value,
     path: &mut Vec<&'a str>,
-    found: &mut Vec<Difference>,
+    found: &mut Vec<FieldChange>,
 ) {
     if old == new {
         return;
@@ -108,7 +100,7 @@ fn compare<'a>(
         return;
     };
     let parents = parents.iter().filter(|parent| !WRAPPERS.contains(parent));
-    found.push(Difference {
+    found.push(FieldChange {
         field: Vec::from_iter(parents.chain([name]).copied()).join("."),
         old: old.clone(),
         new: new.clone(),
@@ -176,7 +168,10 @@ mod tests {
     use super::*;
 
     fn lines(old: &Value, new: &Value) -> Vec<String> {
-        let mut lines: Vec<String> = differences(old, new).iter().map(Difference::line).collect();
+        let mut lines: Vec<String> = differences(old, new)
+            .iter()
+            .map(FieldChange::line)
+            .collect();
         lines.sort();
         lines
     }
@@ -205,14 +200,5 @@ mod tests {
     fn a_new_order_is_a_change() {
         let (old, new) = (json!({"Args": ["a", "b"]}), json!({"Args": ["b", "a"]}));
         assert_eq!(lines(&old, &new), [r#"Args ["a","b"] → ["b","a"]"#]);
-    }
-
-    #[test]
-    fn a_command_line_is_shown_whole() {
-        let [old, new] = ["-U", "-h"].map(|flag| json!({"Healthcheck": {"Test": ["CMD", flag]}}));
-        assert_eq!(
-            lines(&old, &new),
-            [r#"Healthcheck.Test ["CMD","-U"] → ["CMD","-h"]"#]
-        );
     }
 }

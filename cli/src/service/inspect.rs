@@ -173,6 +173,7 @@ fn pretty(service: &Service, networks: &[String]) -> output::Text {
     }
     out.head("ContainerSpec");
     out.indented("Image", &container.image);
+    out.indented_some("Pull policy", container.pull_policy().word());
     out.indented_some("Command", &container.command.join(" "));
     out.indented_some("Args", &container.args.join(" "));
     out.indented_some("Env", &container.env.join(" "));

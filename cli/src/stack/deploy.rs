@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 
 use serde_json::{Value, json};
 use swarm_compose as compose;
+use swarm_proto::difference::REPLACES_TASKS;
 use swarm_proto::v1::stack_part::Part;
 use swarm_proto::v1::{
     GetNetworkRequest, ObjectKind, PullPolicy, ServiceSpec, StackAction, StackHead, StackPart,
@@ -191,9 +192,6 @@ pub async fn run(flags: Deploy, daemon: &Daemon) -> Result {
         for warning in compose::restrict(spec, old, &cluster.allowed, &stack.places) {
             output::warn(&warning.to_string());
         }
-        if let Some(old) = old {
-            equivalent::keep(old, spec, &networks);
-        }
         if let Some(pushed) = pushed.get(spec.name()) {
             build::apply(spec, pushed);
             let findings = image::Findings::look_up(daemon, &pushed.image, false).await;
@@ -207,6 +205,9 @@ pub async fn run(flags: Deploy, daemon: &Daemon) -> Result {
         } else {
             let pinned = pin(daemon, &flags, spec, old).await;
             pinned.map_err(|failure| errors::of_image(failure, spec.name(), &stack.places))?;
+        }
+        if let Some(old) = old {
+            equivalent::keep(old, spec, &networks);
         }
     }
     let head = StackHead {
@@ -341,12 +342,14 @@ fn as_json(plan: &StackPlan) -> Value {
             "Type": step.kind().word(),
             "Name": step.name,
             "Detail": step.detail,
+            "Changes": step.changes,
+            "ReplacesTasks": step.replaces_tasks,
         })
     });
     json!({"Steps": steps.collect::<Value>(), "Warnings": plan.warnings})
 }
 
-/// Prints one line per change, in Docker's wording.
+/// Prints one line per change, in Docker's wording. A dry run also prints the changed settings.
 fn show(plan: &StackPlan, dry_run: bool) -> Result {
     for step in &plan.steps {
         if step.action() == StackAction::Keep && step.detail.is_empty() && !dry_run {
@@ -354,6 +357,9 @@ fn show(plan: &StackPlan, dry_run: bool) -> Result {
         }
         let (done, planned) = verbs(step.action());
         output::line(&line(step, if dry_run { planned } else { done }))?;
+        for change in step.changes.iter().filter(|_| dry_run) {
+            output::line(&format!("    {change}"))?;
+        }
     }
     plan.warnings.iter().for_each(|text| output::warn(text));
     let changes = plan
@@ -379,7 +385,11 @@ fn line(step: &StackStep, verb: &str) -> String {
         "" => String::new(),
         detail => format!(" ({detail})"),
     };
-    format!("{verb} {} {}{detail}", step.kind().word(), step.name)
+    let line = format!("{verb} {} {}{detail}", step.kind().word(), step.name);
+    match step.replaces_tasks {
+        true => format!("{line}: {REPLACES_TASKS}"),
+        false => line,
+    }
 }
 
 /// Removes all objects of each stack.

@@ -1,23 +1,27 @@
-//! Keeps a service that `docker stack deploy` created from being replaced by the same file. Pure.
-//!
-//! The two programs order lists differently and fill in different defaults, and the managers
-//! replace a service's tasks for any such difference.
+//! Keeps what an import or `docker stack deploy` has stored for a stack and its file does not say,
+//! so that deploying the same file changes nothing. Pure.
 
 use ipnet::IpNet;
 use swarm_proto::defaults::{PUBLISHED_FIRST, PUBLISHED_LAST};
+use swarm_proto::difference::keep_spelling;
+use swarm_proto::settings::NetworkNames;
 use swarm_proto::v1::{
-    ContainerSpec, LogDriver, Mount, Network, NetworkAttachmentConfig, NetworkSpec, PortConfig,
-    PublishMode, ServiceSpec, TaskSpec,
+    LogDriver, Network, NetworkSpec, PortConfig, PublishMode, PullPolicy, ServiceSpec, TaskSpec,
 };
-use swarm_proto::volume_record::is_built_in;
 
 use super::SLOT_NODES;
 
-/// Gives `new` each field of the deployed spec `old` that has the same meaning, and what
-/// `swarm import` has added to it. `networks` are those of the cluster.
-pub fn keep(old: &ServiceSpec, new: &mut ServiceSpec, networks: &[Network]) {
+/// Gives `new`, whose image is already pinned, what `swarm import` has added to the deployed spec
+/// `old`, and each part of it that has the same meaning.
+pub fn keep(old: &ServiceSpec, new: &mut ServiceSpec, names: &dyn NetworkNames) {
+    let is_from_docker = !old.docker_extra.is_empty();
     if let (Some(old), Some(new)) = (&old.task, &mut new.task) {
-        keep_in_task(old, new, networks);
+        keep_if(&old.log_driver, &mut new.log_driver, |driver| {
+            driver.map(effective)
+        });
+        if is_from_docker {
+            keep_image_details(old, new);
+        }
     }
     // A slot that has not started yet has only this label to find its data.
     if let (Some(old), Some(new)) = (&old.annotations, &mut new.annotations)
@@ -27,6 +31,32 @@ pub fn keep(old: &ServiceSpec, new: &mut ServiceSpec, networks: &[Network]) {
     }
     if let (Some(old), Some(new)) = (&old.endpoint, &mut new.endpoint) {
         keep_port_numbers(&old.ports, &mut new.ports);
+    }
+    // Older managers do not keep the spelling themselves. A stack file has names for IDs.
+    let mut old = old.clone();
+    for container in old.task.iter_mut().flat_map(|task| &mut task.container) {
+        let files = container.secrets.iter_mut().chain(&mut container.configs);
+        files.for_each(|file| file.id = std::mem::take(&mut file.name));
+    }
+    keep_spelling(&old, new, names);
+}
+
+/// Keeps Docker's list of the platforms of an unchanged image, or the pull policy with which an
+/// import has marked it as copied.
+fn keep_image_details(old: &TaskSpec, new: &mut TaskSpec) {
+    let containers = old.container.as_ref().zip(new.container.as_mut());
+    let Some((before, after)) = containers.filter(|(old, new)| old.image == new.image) else {
+        return;
+    };
+    let is_copied = before.pull_policy() == PullPolicy::Missing && !before.image.contains('@');
+    if is_copied && after.pull_policy() == PullPolicy::Unspecified {
+        after.pull_policy = before.pull_policy;
+    }
+    if let Some(placement) = &old.placement {
+        new.placement
+            .get_or_insert_default()
+            .platforms
+            .clone_from(&placement.platforms);
     }
 }
 
@@ -56,54 +86,6 @@ fn keep_if<T: Clone, M: PartialEq>(old: &T, new: &mut T, meaning: impl Fn(T) -> 
     if meaning(old.clone()) == meaning(new.clone()) {
         new.clone_from(old);
     }
-}
-
-/// Sorts by `key`. Items with the same key keep their order, which decides their precedence.
-fn sorted<T>(mut items: Vec<T>, key: impl Fn(&T) -> &str) -> Vec<T> {
-    items.sort_by(|a, b| key(a).cmp(key(b)));
-    items
-}
-
-fn keep_in_task(old: &TaskSpec, new: &mut TaskSpec, networks: &[Network]) {
-    keep_if(&old.networks, &mut new.networks, |attachments| {
-        let named = (attachments.into_iter()).map(|one| attachment(one, networks));
-        sorted(named.collect(), |one| &one.target)
-    });
-    keep_if(&old.log_driver, &mut new.log_driver, |driver| {
-        driver.map(effective)
-    });
-    keep_if(&old.host, &mut new.host, |host| {
-        let mut host = host.unwrap_or_default();
-        host.ulimits = sorted(host.ulimits, |limit| &limit.name);
-        host
-    });
-    if let (Some(old), Some(new)) = (&old.container, &mut new.container) {
-        keep_in_container(old, new);
-    }
-}
-
-fn keep_in_container(old: &ContainerSpec, new: &mut ContainerSpec) {
-    let by_name = |separator: char| {
-        move |lines: Vec<String>| sorted(lines, |line| line.split(separator).next().unwrap_or(line))
-    };
-    keep_if(&old.env, &mut new.env, by_name('='));
-    keep_if(&old.hosts, &mut new.hosts, by_name(':'));
-    keep_if(&old.mounts, &mut new.mounts, |mut mounts: Vec<Mount>| {
-        for mount in (mounts.iter_mut()).filter(|mount| is_built_in(&mount.volume_driver)) {
-            mount.volume_driver.clear();
-        }
-        sorted(mounts, |mount| &mount.target)
-    });
-}
-
-/// Returns the attachment with its network's name instead of an ID, and with sorted aliases.
-fn attachment(mut one: NetworkAttachmentConfig, networks: &[Network]) -> NetworkAttachmentConfig {
-    if let Some(network) = networks.iter().find(|network| network.id == one.target) {
-        network.name().clone_into(&mut one.target);
-    }
-    one.aliases.sort();
-    one.aliases.dedup();
-    one
 }
 
 /// Returns the driver with its full name, and without the options that have no effect.
@@ -162,8 +144,33 @@ mod tests {
         let labels = &mut old.annotations.get_or_insert_default().labels;
         labels.insert(SLOT_NODES.to_owned(), "1=n2".to_owned());
         let mut new = spec(json!(["A=y", "A1=x"]), json!(["db", "sql"]), "", 0);
-        keep(&old, &mut new, &[]);
+        keep(&old, &mut new, &Vec::new());
         assert_eq!(new, old);
+    }
+
+    #[test]
+    fn a_copied_image_keeps_its_pull_policy_until_it_changes() {
+        let with = |image: &str, policy| {
+            let mut spec = ServiceSpec::default();
+            let container = spec
+                .task
+                .get_or_insert_default()
+                .container
+                .get_or_insert_default();
+            container.image = image.to_owned();
+            container.set_pull_policy(policy);
+            spec
+        };
+        let mut old = with("own:1", PullPolicy::Missing);
+        old.docker_extra = "{}".to_owned();
+        for (image, policy) in [
+            ("own:1", PullPolicy::Missing),
+            ("own:2", PullPolicy::Unspecified),
+        ] {
+            let mut new = with(image, PullPolicy::Unspecified);
+            keep(&old, &mut new, &Vec::new());
+            assert_eq!(new.task, with(image, policy).task);
+        }
     }
 
     #[test]
@@ -191,7 +198,7 @@ mod tests {
         let old = spec(json!(["A=1", "A=2"]), json!(["db"]), "local", 8080);
         let wanted = spec(json!(["A=2", "A=1"]), json!(["db", "sql"]), "nfs", 0);
         let mut new = wanted.clone();
-        keep(&old, &mut new, &[]);
+        keep(&old, &mut new, &Vec::new());
         assert_eq!(new, wanted);
     }
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use swarm_docker_api::swarm::task;
-use swarm_proto::replace::{same_container, same_host_ports};
+use swarm_proto::replace::is_up_to_date;
 use swarm_proto::v1::{
     Filters as Common, GetTaskRequest, ListNetworksRequest, ListServicesRequest, ListTasksRequest,
     Network, Service, Task, TaskState,
@@ -23,30 +23,6 @@ async fn networks_of(api: &Api, tasks: &[Task]) -> Result<BTreeMap<String, Netwo
         .into_iter()
         .map(|network| (network.id.clone(), network))
         .collect())
-}
-
-/// Returns whether a task matches its service's current spec.
-fn is_up_to_date(task: &Task, service: &Service) -> bool {
-    if task.spec_version == service.spec_version {
-        return true;
-    }
-    let spec = service.spec.as_ref();
-    let (Some(have), Some(want)) = (
-        task.spec.as_deref(),
-        spec.and_then(|spec| spec.task.as_deref()),
-    ) else {
-        return false;
-    };
-    let had = task
-        .endpoint
-        .as_ref()
-        .and_then(|endpoint| endpoint.spec.as_ref());
-    let wanted = spec.and_then(|spec| spec.endpoint.as_ref());
-    same_container(have, want)
-        && same_host_ports(
-            had.map_or(&[], |spec| &spec.ports),
-            wanted.map_or(&[], |spec| &spec.ports),
-        )
 }
 
 /// Returns the stored desired states that the values of the `desired-state` filter select.

@@ -6,8 +6,10 @@ use serde_json::{Value, json};
 use swarm_docker_http::Services;
 use swarm_manager::control::shown;
 use swarm_manager::orchestrator::view::{created_at, has_ended};
+use swarm_proto::settings::{NetworkNames as _, Settings};
 use swarm_proto::v1::{
-    ClusterVolume, FileSpec, GetStackHistoryRequest, Network, Node, Service, Task, object,
+    Annotations, ClusterVolume, FileSpec, GetStackHistoryRequest, Network, Node, Service,
+    ServiceSpec, Task, object,
 };
 use swarm_proto::{size, task_state};
 use swarm_store::{AnyObject, State};
@@ -15,7 +17,7 @@ use tonic::Status;
 
 use crate::actions::control;
 use crate::model::{image, seconds, since, task_name};
-use crate::settings::{self, Settings};
+use crate::settings;
 
 /// Maximum number of a service's ended tasks that are listed.
 const ATTEMPTS_MAX: usize = 200;
@@ -69,19 +71,19 @@ pub async fn stack(services: &Services, name: &str) -> Result<Value, Status> {
 
 /// Lists a service's revisions and ended tasks, both newest first.
 fn service(state: &State, service: &Service) -> Value {
-    let current = (
-        service.revision.max(1),
-        service.revised_at,
-        service.spec.as_ref(),
-    );
+    let unknown = ServiceSpec::default();
+    let current = service.spec.as_ref().unwrap_or(&unknown);
+    let mut all = vec![(service.revision.max(1), service.revised_at, current)];
     let earlier = service.history.iter().rev();
-    let earlier = earlier.map(|kept| (kept.number, kept.since, kept.spec.as_deref()));
-    let revisions = std::iter::once(current).chain(earlier).map(|(number, since, spec)| {
+    all.extend(earlier.filter_map(|kept| Some((kept.number, kept.since, kept.spec.as_deref()?))));
+    let revisions = all.iter().enumerate().map(|(at, &(number, since, spec))| {
         json!({
             "number": number,
             "since": seconds(since),
-            "image": image(spec),
-            "settings": spec.map(|spec| settings::of_service(state, spec)).unwrap_or_default().into_json(),
+            "image": image(Some(spec)),
+            "settings": settings::of_service(state, spec),
+            "update": all.get(at + 1).map(|(_, _, old)| settings::difference(state, old, spec)),
+            "rollback": settings::difference(state, current, spec),
         })
     });
     let mut ended: Vec<_> = state
@@ -113,129 +115,132 @@ fn attempt(state: &State, task: &Task) -> Value {
 fn task(state: &State, task: &Task) -> Value {
     let status = task.status.clone().unwrap_or_default();
     let mut all = Settings::default();
-    let mut group = all.group("Task");
-    group.text("ID", &task.id);
-    group.text(
+    all.group("Task");
+    all.value("ID", &task.id);
+    all.value(
         "Desired state",
         task_state::name(task.shown_desired_state()),
     );
-    group.number("Restarts in a row", task.restarts);
-    group.number("Run", task.run);
+    all.number("Restarts in a row", task.restarts);
+    all.number("Run", task.run);
     if let Some(container) = &status.container {
-        group.text("Container", &container.container_id);
-        group.number("Exit code", container.exit_code);
-        group.flag("Out of memory", container.oom_killed);
+        all.value("Container", &container.container_id);
+        all.number("Exit code", container.exit_code);
+        all.switch("Out of memory", container.oom_killed);
     }
-    let mut group = all.group("Addresses");
-    for attachment in &task.networks {
-        group.list(
-            settings::network_name(state, &attachment.network_id),
-            &attachment.addresses,
-        );
+    let attachments = task.networks.iter();
+    let addresses = attachments.map(|it| {
+        (
+            state.network_name(&it.network_id).to_owned(),
+            it.addresses.join(", "),
+        )
+    });
+    all.group("Addresses").map("", &addresses.collect());
+    all.task(task.spec.as_deref(), state);
+    json!({"task": attempt(state, task), "settings": settings::rows(&all)})
+}
+
+fn labels(all: &mut Settings, annotations: Option<&Annotations>) {
+    if let Some(annotations) = annotations {
+        all.group("Labels").map("", &annotations.labels);
     }
-    if let Some(spec) = &task.spec {
-        settings::add_task(&mut all, state, spec);
-    }
-    json!({"task": attempt(state, task), "settings": all.into_json()})
 }
 
 fn node(node: &Node) -> Value {
     let known = node.description.clone().unwrap_or_default();
     let mut all = Settings::default();
-    let mut group = all.group("Node");
-    group.text("ID", &node.id);
-    group.text(
+    all.group("Node");
+    all.value("ID", &node.id);
+    all.value(
         "Address",
         node.status.as_ref().map_or("", |status| &status.addr),
     );
-    group.text(
+    all.value(
         "Manager address",
         node.manager_status
             .as_ref()
             .map_or("", |status| &status.addr),
     );
-    group.text("Data path address", &known.data_path_addr);
-    group.text("Version", &known.engine_version);
+    all.value("Data path address", &known.data_path_addr);
+    all.value("Version", &known.engine_version);
     if let Some(platform) = &known.platform {
-        group.text(
+        all.value(
             "Platform",
             format!("{}/{}", platform.os, platform.architecture),
         );
     }
-    group.resources("Capacity", known.resources);
-    group.number("Maximum tasks", known.tasks_max);
-    all.labels(
+    let capacity = known.resources.unwrap_or_default();
+    all.cpus("CPUs", capacity.nano_cpus);
+    all.bytes("Memory", capacity.memory_bytes);
+    all.number("Maximum tasks", known.tasks_max);
+    labels(
+        &mut all,
         node.spec
             .as_ref()
             .and_then(|spec| spec.annotations.as_ref()),
     );
-    all.group("Engine labels").map(&known.engine_labels);
-    json!({"settings": all.into_json()})
+    all.group("Engine labels").map("", &known.engine_labels);
+    json!({"settings": settings::rows(&all)})
 }
 
 fn network(state: &State, network: &Network) -> Value {
     let spec = network.spec.clone().unwrap_or_default();
     let (used, size) = state.ipv4_usage(&network.id);
     let mut all = Settings::default();
-    let mut group = all.group("Network");
-    group.text("ID", &network.id);
-    group.text("Driver", &spec.driver);
-    group.text("Encrypted", if spec.is_encrypted() { "yes" } else { "no" });
-    group.number("MTU", network.mtu);
+    all.group("Network");
+    all.value("ID", &network.id);
+    all.value("Driver", &spec.driver);
+    all.value("Encrypted", if spec.is_encrypted() { "yes" } else { "no" });
+    all.number("MTU", network.mtu);
     if size > 0 {
-        group.text("IPv4 addresses", format!("{used} of {size} in use"));
+        all.value("IPv4 addresses", format!("{used} of {size} in use"));
     }
-    let mut group = all.group("Subnets");
-    for pool in network
-        .subnets
-        .iter()
-        .filter_map(|subnet| subnet.pool.as_ref())
-    {
-        group.text(&pool.subnet, format!("gateway {}", pool.gateway));
-    }
+    let pools = network.subnets.iter().filter_map(|it| it.pool.as_ref());
+    let subnets = pools.map(|pool| (pool.subnet.clone(), format!("gateway {}", pool.gateway)));
+    all.group("Subnets").map("", &subnets.collect());
     if let Some(policy) = &spec.policy {
-        let mut group = all.group("Policy");
-        group.text("Allow", policy.allow.join("\n"));
-        group.text("Deny", "all other connections");
+        all.group("Policy");
+        all.value("Allow", policy.allow.join("\n"));
+        all.value("Deny", "all other connections");
     }
-    all.group("Driver options").map(&spec.driver_opts);
-    all.labels(spec.annotations.as_ref());
-    json!({"settings": all.into_json()})
+    all.group("Driver options").map("", &spec.driver_opts);
+    labels(&mut all, spec.annotations.as_ref());
+    json!({"settings": settings::rows(&all)})
 }
 
 fn volume(volume: &ClusterVolume) -> Value {
     let details = volume.details.clone().unwrap_or_default();
     let mut all = Settings::default();
-    let mut group = all.group("Volume");
-    group.text("ID", &volume.id);
-    group.text("Driver", &details.driver);
-    group.flag("Anonymous", details.anonymous);
-    group.list(
+    all.group("Volume");
+    all.value("ID", &volume.id);
+    all.value("Driver", &details.driver);
+    all.switch("Anonymous", details.anonymous);
+    all.list(
         "Reserved for",
         volume.bindings.iter().map(|binding| binding.slot_name()),
     );
-    group.number("Completed moves", volume.generation);
-    group.list(
+    all.number("Completed moves", volume.generation);
+    all.list(
         "Superseded copies on",
         volume.superseded.iter().map(|copy| &copy.hostname),
     );
-    group.text("Restored from", &details.restored_from);
-    all.group("Driver options").map(&details.options);
-    all.group("Labels").map(&details.labels);
-    json!({"settings": all.into_json()})
+    all.value("Restored from", &details.restored_from);
+    all.group("Driver options").map("", &details.options);
+    all.group("Labels").map("", &details.labels);
+    json!({"settings": settings::rows(&all)})
 }
 
 /// Lists the settings of a secret or config, which reveal nothing about its data.
 fn file(id: &str, spec: Option<&FileSpec>) -> Value {
     let mut all = Settings::default();
-    let mut group = all.group("Details");
-    group.text("ID", id);
-    group.text(
+    all.group("Details");
+    all.value("ID", id);
+    all.value(
         "Template driver",
         spec.map_or("", |spec| &spec.template_driver),
     );
-    all.labels(spec.and_then(|spec| spec.annotations.as_ref()));
-    all.into_json()
+    labels(&mut all, spec.and_then(|spec| spec.annotations.as_ref()));
+    settings::rows(&all)
 }
 
 fn config(id: &str, spec: Option<&FileSpec>) -> Value {
@@ -246,4 +251,37 @@ fn config(id: &str, spec: Option<&FileSpec>) -> Value {
         "content": String::from_utf8_lossy(&data[..data.len().min(CONTENT_MAX)]),
         "truncated": data.len() > CONTENT_MAX,
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use swarm_proto::v1::ServiceRevision;
+    use swarm_store::testing::field_changes;
+
+    use super::*;
+
+    #[test]
+    fn the_versions_and_the_rollback_confirmation_name_every_field() {
+        for case in field_changes() {
+            let earlier = ServiceRevision {
+                spec: Some(case.old.clone().into()),
+                ..ServiceRevision::default()
+            };
+            let updated = Service {
+                spec: Some(case.new.clone()),
+                history: vec![earlier],
+                ..Service::default()
+            };
+            let revisions = &service(&State::default(), &updated)["revisions"];
+            // Scaling creates no version, so only the settings show it.
+            if case.field.starts_with("mode.") {
+                assert_ne!(revisions[0]["settings"], revisions[1]["settings"]);
+                continue;
+            }
+            for shown in [&revisions[0]["update"], &revisions[1]["rollback"]] {
+                case.assert_named(&shown["changes"].to_string());
+                assert_eq!(shown["replacesTasks"], case.difference().replaces_tasks);
+            }
+        }
+    }
 }

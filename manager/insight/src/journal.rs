@@ -12,9 +12,7 @@ pub(crate) mod filter;
 mod nodes;
 mod objects;
 pub mod past;
-mod service_spec;
 mod services;
-mod settings;
 mod volumes;
 
 use std::collections::BTreeMap;

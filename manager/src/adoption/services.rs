@@ -3,15 +3,16 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
+use swarm_proto::difference::Difference;
 use swarm_proto::names::{is_attachment, task_short_name};
 use swarm_proto::network::Driver;
 use swarm_proto::privileges::host_privilege;
 use swarm_proto::v1::object::Object as Kind;
 use swarm_proto::v1::{
     GlobalMode, LogDriver, NetworkSpec, ObjectKind, PublishMode, Service, ServiceSpec, Task,
-    TaskState, VirtualIp, service_mode,
+    TaskState, VirtualIp, VolumeClaim, service_mode,
 };
-use swarm_store::files_of;
+use swarm_store::{State, files_of};
 
 use super::vote::{Variant, dispute, tally};
 use super::{Adoption, Source, Tables, is_of_service};
@@ -149,7 +150,7 @@ impl Adoption {
             return tally(tasks.into_iter().map(|claim| (claim.0, claim)), |_, _| true);
         }
         let mut variants = tally(tasks.into_iter().map(|claim| (claim.0, claim)), |a, b| {
-            differences(a.1, b.1).is_empty()
+            claimed(a.1) == claimed(b.1)
         });
         variants.retain(|variant| {
             let spec = service_spec(variant.items[0].1, 1);
@@ -161,8 +162,8 @@ impl Adoption {
         }
         if let Some(first) = variants.first() {
             let chosen = first.items[0].1;
-            let parts: BTreeSet<&str> = (variants.iter())
-                .flat_map(|variant| differences(chosen, variant.items[0].1))
+            let parts: BTreeSet<String> = (variants.iter())
+                .flat_map(|variant| differences(&self.state, chosen, variant.items[0].1))
                 .collect();
             let subject = format!(
                 "service {} ({})",
@@ -330,26 +331,22 @@ fn service_spec(task: &Task, replicas: u64) -> ServiceSpec {
     spec
 }
 
-/// Lists the parts of the service spec in which two tasks differ.
-fn differences(a: &Task, b: &Task) -> Vec<&'static str> {
-    let ports = |task: &Task| {
-        task.endpoint
-            .as_ref()
-            .and_then(|endpoint| endpoint.spec.clone())
-    };
-    [
-        (
-            a.service_annotations != b.service_annotations,
-            "name or labels",
-        ),
-        (a.spec != b.spec, "task spec"),
-        (ports(a) != ports(b), "ports"),
-        ((a.slot == 0) != (b.slot == 0), "mode"),
-        (a.volume_claims != b.volume_claims, "volume owners"),
-    ]
-    .into_iter()
-    .filter_map(|(differs, part)| differs.then_some(part))
-    .collect()
+/// Returns what a task claims about its service. Nodes agree only if this is identical.
+fn claimed(task: &Task) -> (ServiceSpec, &[VolumeClaim]) {
+    let mut spec = service_spec(task, 1);
+    // A later restart policy may not have reached every node.
+    spec.task.clone_from(&task.spec);
+    (spec, &task.volume_claims)
+}
+
+/// Lists the topics on which the claims of two tasks differ.
+fn differences(state: &State, a: &Task, b: &Task) -> Vec<String> {
+    let [(a, a_owners), (b, b_owners)] = [a, b].map(claimed);
+    let changes = Difference::between(&a, &b, state).changes;
+    let spelling = (changes.is_empty() && a != b).then(|| "order or defaults".to_owned());
+    let owners = (a_owners != b_owners).then(|| "volume owners".to_owned());
+    let topics = changes.into_iter().map(|change| change.topic);
+    topics.chain(spelling).chain(owners).collect()
 }
 
 fn image_of(task: &Task) -> &str {

@@ -112,7 +112,7 @@ fn the_highest_revision_does_not_outvote_other_nodes() {
         lines(&made.disagreements),
         [
             "secret key: using the data from h1, h2, not the data from h3",
-            "service web (task spec): using the spec with image nginx from h1, h2, not the spec with image other from h3",
+            "service web (image, privileged): using the spec with image nginx from h1, h2, not the spec with image other from h3",
         ]
     );
     assert_eq!(

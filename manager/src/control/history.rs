@@ -76,12 +76,22 @@ impl Control {
             since: service.revised_at,
             unconverged: false,
         });
+        let login = |revision: &ServiceRevision| {
+            let task = revision.spec.as_ref()?.task.as_ref()?;
+            task.container.as_ref()?.pull_auth.clone()
+        };
+        let first_like = |revision| revisions.iter().find(|it| login(it) == login(revision));
+        let firsts = revisions.iter().filter_map(first_like);
+        let credentials_of = firsts.map(|first| first.number).collect();
         for revision in &mut revisions {
             if let Some(spec) = &mut revision.spec {
                 redact::service_spec(spec);
             }
         }
-        bounded(ServiceHistory { revisions })
+        bounded(ServiceHistory {
+            revisions,
+            credentials_of,
+        })
     }
 }
 

@@ -1,19 +1,19 @@
 //! Requests for services: create, update, list and remove.
 
-use std::collections::{BTreeSet, HashSet};
+use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use swarm_proto::defaults::FILE_MODE;
+use swarm_proto::difference::respell;
 use swarm_proto::id::random_id;
 use swarm_proto::image::ImageRef;
 use swarm_proto::metadata::{with_field, with_warnings};
-use swarm_proto::names::file_path;
+use swarm_proto::settings::NetworkNames;
 use swarm_proto::v1::{
-    CreateServiceRequest, CreateServiceResponse, FileReference, GetServiceRequest,
-    ListServicesRequest, ListServicesResponse, ObjectKind, RemoveServiceRequest,
-    RemoveServiceResponse, ResourceRequirements, Service, ServiceSpec, ServiceStatus, StoreAction,
-    TaskSpec, TaskState, TaskStatus, UpdateServiceRequest, UpdateState, object, service_mode,
+    CreateServiceRequest, CreateServiceResponse, GetServiceRequest, ListServicesRequest,
+    ListServicesResponse, ObjectKind, RemoveServiceRequest, RemoveServiceResponse, Service,
+    ServiceSpec, ServiceStatus, StoreAction, TaskState, TaskStatus, UpdateServiceRequest,
+    UpdateState, object, service_mode,
 };
 use swarm_proto::validate::host::added_security_options;
 use swarm_store::State;
@@ -152,7 +152,14 @@ impl Control {
         }
         pull_rules::assign(&state, &self.rights(), Some(&old), &mut spec);
         dual_stack::assign(&state, Some(&old), &mut spec);
-        let (new, network) = change(&state, old, spec, (self.clock)(), &mut Budget::default())?;
+        let (new, network) = change(
+            &state,
+            old,
+            spec,
+            keep_client_defaults,
+            (self.clock)(),
+            &mut Budget::default(),
+        )?;
         let action = update(object::Object::Service(new));
         self.check_volume_options(&state, std::slice::from_ref(&action))?;
         let state = self.write_published(network, action).await?;
@@ -218,11 +225,13 @@ pub(super) fn creation(
 }
 
 /// Builds the update of a service to `spec`, conditional on its version, and the action that
-/// creates the ingress network if its ports need one.
+/// creates the ingress network if its ports need one. `keep_spelling` gets the old spec and the
+/// resolved new one.
 pub(super) fn change(
     state: &State,
     old: Service,
     mut spec: ServiceSpec,
+    keep_spelling: fn(&ServiceSpec, &mut ServiceSpec, &dyn NetworkNames),
     now: Duration,
     budget: &mut Budget,
 ) -> Result<(Service, Option<StoreAction>), Status> {
@@ -238,7 +247,9 @@ pub(super) fn change(
     keep_credentials(old.spec.as_ref(), &mut spec);
     resolve_networks(state, &mut spec).map_err(error::in_field("task.networks"))?;
     references::resolve(state, &mut spec, budget)?;
-    keep_equivalent_fields(old.spec.as_ref(), &mut spec);
+    if let Some(old) = &old.spec {
+        keep_spelling(old, &mut spec, state);
+    }
     added_security_options(old.spec.as_ref(), &spec).map_err(error::invalid)?;
     privileges::check(state, old.spec.as_ref(), &spec)?;
     routes::resolve(state, old.spec.as_ref(), &mut spec).map_err(error::in_field("routes"))?;
@@ -269,42 +280,22 @@ pub(super) fn change(
     Ok((new, network))
 }
 
-/// Keeps the old representation of fields whose meaning is unchanged, so that no container is
-/// replaced. Representations differ because the `docker` CLI sends default values and `swarm` omits
-/// them.
-fn keep_equivalent_fields(old: Option<&ServiceSpec>, new: &mut ServiceSpec) {
-    let (Some(old), Some(new)) = (old.and_then(|old| old.task.as_ref()), &mut new.task) else {
+/// Keeps the old spelling of the fields for which the `docker` CLI sends default values and `swarm`
+/// omits them, so that no container is replaced. API clients get all other fields back as sent.
+fn keep_client_defaults(old: &ServiceSpec, new: &mut ServiceSpec, names: &dyn NetworkNames) {
+    let Some(old) = old.task.as_ref().filter(|_| old.task != new.task) else {
         return;
     };
-    let resources = |task: &TaskSpec| {
-        let given = task.resources.unwrap_or_default();
-        ResourceRequirements {
-            limits: Some(given.limits.unwrap_or_default()),
-            reservations: Some(given.reservations.unwrap_or_default()),
-            ..given
+    respell(new, names, |new| {
+        new.task.get_or_insert_default().resources = old.resources
+    });
+    respell(new, names, |new| {
+        let task = new.task.get_or_insert_default();
+        if let (Some(old), Some(new)) = (&old.container, &mut task.container) {
+            new.secrets.clone_from(&old.secrets);
+            new.configs.clone_from(&old.configs);
         }
-    };
-    if resources(old) == resources(new) {
-        new.resources = old.resources;
-    }
-    let (Some(old), Some(new)) = (&old.container, &mut new.container) else {
-        return;
-    };
-    for (kind, old, new) in [
-        (ObjectKind::Secret, &old.secrets, &mut new.secrets),
-        (ObjectKind::Config, &old.configs, &mut new.configs),
-    ] {
-        let meant = |files: &[FileReference]| -> BTreeSet<_> {
-            let each = files.iter().map(|file| {
-                let (path, mode) = (file_path(kind, file), file.mode.unwrap_or(FILE_MODE));
-                (path, file.id.clone(), file.uid, file.gid, mode)
-            });
-            each.collect()
-        };
-        if meant(old) == meant(new) {
-            new.clone_from(old);
-        }
-    }
+    });
 }
 
 pub(super) fn service_id(state: &State, reference: &str) -> Result<String, Status> {

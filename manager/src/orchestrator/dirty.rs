@@ -88,3 +88,52 @@ impl SpecCache {
             .or_insert_with(|| old.is(new) || same_container(old, new))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use swarm_proto::v1::{Endpoint, Version};
+    use swarm_store::testing::field_changes;
+
+    use super::*;
+
+    #[test]
+    fn a_difference_is_marked_exactly_if_it_makes_a_running_task_dirty() {
+        // A job gets a new run instead.
+        for case in field_changes().iter().filter(|case| !case.new.is_job()) {
+            let task = Task {
+                node_id: "n1".to_owned(),
+                spec: case.old.task.clone(),
+                endpoint: Some(Endpoint {
+                    spec: case.old.endpoint.clone(),
+                    ..Endpoint::default()
+                }),
+                ..Task::default()
+            };
+            let service = Service {
+                spec: Some(case.new.clone()),
+                spec_version: Some(Version { index: 2 }),
+                ..Service::default()
+            };
+            let (field, is_dirty) = (
+                &case.field,
+                is_dirty(&task, &service, &SpecCache::default()),
+            );
+            assert_eq!(case.difference().replaces_tasks, is_dirty, "{field}");
+            let in_place = [
+                ".restart.",
+                ".silence.",
+                ".pull_",
+                ".image_restricted",
+                ".constraints",
+                ".platforms.",
+            ];
+            let is_fixed =
+                field.starts_with("task.") && !in_place.iter().any(|part| field.contains(part));
+            assert_eq!(
+                is_dirty,
+                is_fixed || field == "endpoint.ports.publish_mode",
+                "{field}"
+            );
+        }
+    }
+}

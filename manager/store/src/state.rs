@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use imbl::{OrdMap, OrdSet};
 use swarm_proto::level::LEVEL;
+use swarm_proto::settings::NetworkNames;
 use swarm_proto::v1::{Node, NodeDescription, NodeRole, ObjectKind};
 use swarm_proto::{KINDS, NetworkId, NodeId, ServiceId, TaskId, VolumeId};
 
@@ -44,6 +45,12 @@ pub struct Applied {
     pub state: State,
     /// The changes, in the order in which they were applied.
     pub events: Vec<Event>,
+}
+
+impl NetworkNames for State {
+    fn network_name<'a>(&'a self, id: &'a str) -> &'a str {
+        self.network(id).map_or(id, |network| network.name())
+    }
 }
 
 impl State {

@@ -1,6 +1,8 @@
 //! Test helpers: an in-memory, single-member [`Consensus`], and builders for objects and
 //! transactions.
 
+mod fields;
+
 use std::sync::Arc;
 
 use parking_lot::Mutex;
@@ -17,6 +19,7 @@ use swarm_proto::v1::{
 };
 use tokio::sync::watch;
 
+pub use self::fields::{FieldChange, field_changes};
 use crate::{
     Consensus, Leadership, Member, MembershipError, ObjectKind, ProposeError, ReadError, State,
     Store,

@@ -175,7 +175,13 @@ fn a_stack_moves_in_from_docker_swarm_and_back() -> Result<()> {
     sh(cluster, "h2", &sql("swarm", "insert into t values (0)"))?;
     sh(cluster, "h1", "swarm import --yes shop")?;
 
-    // The original file replaces no task.
+    // The original file changes nothing and replaces no task.
+    let plan = sh(
+        cluster,
+        "h1",
+        "swarm stack deploy --dry-run -c stack.yml shop",
+    )?;
+    assert_eq!(plan.matches("keep service").count(), 3, "{plan}");
     let tasks = "swarm stack ps -q -f desired-state=running shop | sort";
     let before = sh(cluster, "h1", tasks)?;
     sh(

@@ -29,6 +29,7 @@ const EXTENSIONS: &[&str] = &[
     "service.Spec.TaskTemplate.ContainerSpec.Devices",
     "service.Spec.TaskTemplate.ContainerSpec.Init",
     "service.Spec.TaskTemplate.ContainerSpec.Privileged",
+    "service.Spec.TaskTemplate.ContainerSpec.PullPolicy",
     "service.Spec.TaskTemplate.ContainerSpec.SecurityOpt",
     "service.Spec.TaskTemplate.ContainerSpec.ShmSize",
     "service.Spec.TaskTemplate.OnSilence",
@@ -73,7 +74,7 @@ swarm service create -d --name all --replicas 0 --network name=open,alias=every 
     --health-cmd true --health-interval 5s --health-retries 2 --host elsewhere:192.0.2.7 \
     --dns-search example.test --cap-drop NET_RAW --ulimit nofile=1000:2000 --oom-score-adj 300 \
     --sysctl net.ipv4.ip_unprivileged_port_start=0 --shm-size 8m --security-opt no-new-privileges \
-    --privileged --device /dev/null:/dev/nothing --log-driver json-file --on-silence stop:5s \
+    --pull missing --privileged --device /dev/null:/dev/nothing --log-driver json-file --on-silence stop:5s \
     --limit-cpu 0.25 --limit-memory 48M --limit-pids 40 --reserve-memory 16M --generic-resource ssd=1 \
     --restart-max-attempts 2 --restart-window 1m --update-max-failure-ratio 0.1 --rollback-delay 1s \
     --placement-pref spread=node.labels.zone --replicas-max-per-node 2 \

@@ -76,7 +76,7 @@ fn stack_starts_in_order_and_is_updated_and_undone_as_a_whole() -> Result<()> {
     let (code, output) = stack("deploy -c shop.yaml --detach=false shop")?;
     let changes = [
         "Updating config shop_settings (data)",
-        "Updating service shop_web (env)",
+        "Updating service shop_web (env): replaces tasks",
     ];
     ensure!(
         code == Some(0) && changes.iter().all(|change| output.contains(change)),

@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use swarm_proto::replace::is_up_to_date;
 use swarm_proto::v1::service_mode::Mode;
 use swarm_proto::v1::{
     Object, RestartCondition, RunState, Service, ServiceSpec, Task, TaskState, UpdateState,
@@ -13,7 +14,7 @@ use swarm_proto::{defaults, task_state};
 
 use crate::output;
 use crate::service::{common, host, version};
-use crate::tasks::{is_wanted, task_error, up_to_date};
+use crate::tasks::{is_wanted, task_error};
 
 /// Maximum number of slots for which individual progress bars are shown.
 const BARS_MAX: u64 = 20;
@@ -97,7 +98,7 @@ impl Progress {
         };
         let is_current = |task: &&Task| match service.current_run() {
             Some(run) => task.run == run.number,
-            None => is_wanted(task) && up_to_date(task, service),
+            None => is_wanted(task) && is_up_to_date(task, service),
         };
         let mut tasks: Vec<&Task> = self.tasks.values().filter(is_current).collect();
         tasks.sort_by_key(|task| std::cmp::Reverse(created(task)));
@@ -230,7 +231,7 @@ impl Progress {
             .count() as u64;
         let running = slots
             .values()
-            .filter(|task| state(task) == TaskState::Running && up_to_date(task, service))
+            .filter(|task| state(task) == TaskState::Running && is_up_to_date(task, service))
             .count() as u64
             + finished;
         let mut lines = vec![(
@@ -330,7 +331,7 @@ impl Progress {
                 let ended = state(task);
                 let done = ended == TaskState::Complete
                     || (ended == TaskState::Failed && again == RestartCondition::None);
-                done && up_to_date(task, service)
+                done && is_up_to_date(task, service)
             })
     }
 
@@ -342,7 +343,7 @@ impl Progress {
             _ => self
                 .tasks
                 .values()
-                .filter(|old| slot_key(old) == at && !is_wanted(old) && up_to_date(old, service))
+                .filter(|old| slot_key(old) == at && !is_wanted(old) && is_up_to_date(old, service))
                 .max_by_key(|old| created(old))
                 .map(task_error)
                 .unwrap_or_default(),

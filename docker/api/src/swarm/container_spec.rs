@@ -74,6 +74,9 @@ pub struct ContainerSpec {
     /// Extension: the size of `/dev/shm`, in bytes.
     #[serde(skip_deserializing, skip_serializing_if = "is_default")]
     pub shm_size: i64,
+    /// Extension: `--pull`.
+    #[serde(skip_deserializing, skip_serializing_if = "is_default")]
+    pub pull_policy: String,
     /// Extension: `--privileged`.
     #[serde(skip_deserializing, skip_serializing_if = "is_default")]
     pub privileged: bool,
@@ -154,6 +157,7 @@ impl ContainerSpec {
         let mut extended = Self {
             init: Some(spec.init),
             shm_size: host.shm_size,
+            pull_policy: spec.pull_policy().word().to_owned(),
             privileged: host.privileged,
             security_opt: host.security_options.clone(),
             devices: devices.collect(),

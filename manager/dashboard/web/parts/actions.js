@@ -85,13 +85,13 @@ export const restart = (service) => confirm({
   done: `Starting new tasks of ${service.name}.`,
 });
 
-/** @param {Service} service @param {Revision} current @param {Revision} target */
-export const rollBack = (service, current, target) => confirm({
+/** @param {Service} service @param {Revision} target */
+export const rollBack = (service, target) => confirm({
   title: `Roll back ${service.name} to version ${target.number}?`,
   verb: "Roll back",
   effects: () => [
     `This restores version ${target.number}, with the image ${target.image}, and stops the tasks that do not match it (${service.running} running).`,
-    differences(current, target),
+    differences(target.rollback),
     LOST_FILES,
   ],
   path: () => url`services/${service.id}/rollback?to=${target.number}`,

@@ -128,11 +128,10 @@ function logs(service, tasks) {
 /** @param {Service} service @param {Revision[]} revisions */
 function versions(service, revisions) {
   return revisions.map((revision, at) => {
-    const previous = revisions[at + 1];
     const aside = html`<span class="soft grow" title=${date(revision.since)}>${revision.since > 0 && relative(revision.since)}</span>
-      ${at === 0 ? tags(["current"]) : actionButton("deploy", `Roll back to version ${revision.number}`, () => rollBack(service, revisions[0], revision))}`;
+      ${at === 0 ? tags(["current"]) : actionButton("deploy", `Roll back to version ${revision.number}`, () => rollBack(service, revision))}`;
     return html`<${Card} key=${revision.number} title="Version ${revision.number}" aside=${aside}><div class="body">
-      ${previous ? differences(previous, revision) : html`<p class="soft">The oldest version that is kept, with the image ${revision.image}.</p>`}
+      ${revision.update ? differences(revision.update) : html`<p class="soft">The oldest version that is kept, with the image ${revision.image}.</p>`}
     </div><//>`;
   });
 }
@@ -151,7 +150,7 @@ function ServiceDetails({ service }) {
     service.mode === "replicated" && actionButton("deploy", "Scale", () => scale(service)),
     actionButton("deploy", "Update image", () => update(service)),
     actionButton("deploy", job ? "Run now" : "Restart tasks", () => restart(service)),
-    previous && actionButton("deploy", "Roll back", () => rollBack(service, current, previous)),
+    previous && actionButton("deploy", "Roll back", () => rollBack(service, previous)),
     actionButton("deploy", "Remove", () => remove(service)),
   ];
   const tabs = {

@@ -1,8 +1,7 @@
 //! Describes updates of nodes for the journal. Pure.
 
+use swarm_proto::settings::Settings;
 use swarm_proto::v1::{Node, NodeAvailability, NodeDescription, NodeRole, NodeSpec};
-
-use super::settings::Settings;
 
 /// Returns the action and the details of a node's update. The action is the new state, if any.
 pub(super) fn update(old: &Node, new: &Node) -> (&'static str, Vec<String>) {

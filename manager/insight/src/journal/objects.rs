@@ -1,10 +1,9 @@
 //! Describes updates of the cluster, networks, secrets, configs and containers for the journal. Pure.
 
+use swarm_proto::settings::Settings;
 use swarm_proto::v1::{
     BackupSchedule, Cluster, ClusterContainer, ClusterSpec, FileSpec, Network, NetworkSpec,
 };
-
-use super::settings::Settings;
 
 pub(super) fn cluster(old: &Cluster, new: &Cluster) -> Vec<String> {
     let mut parts = Settings::changes(old, new, |settings, cluster| {

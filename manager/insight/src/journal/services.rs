@@ -1,12 +1,11 @@
 //! Describes updates of services for the journal. Pure.
 
+use swarm_proto::difference::Difference;
+use swarm_proto::settings::FORCED_UPDATES;
 use swarm_proto::v1::{
     FileReference, FileSpec, JobRun, RunState, Service, ServiceSpec, UpdateState, UpdateStatus,
 };
 use swarm_store::{Change, Event};
-
-use super::service_spec;
-use super::settings::Settings;
 
 /// Lists what differs between two versions of a service, which is part of `change`.
 pub(super) fn changes(old: &Service, new: &Service, change: &Change) -> Vec<String> {
@@ -14,10 +13,10 @@ pub(super) fn changes(old: &Service, new: &Service, change: &Change) -> Vec<Stri
     if let (Some(before), Some(after)) = (&old.spec, &new.spec) {
         let is_rollback = new.rolled_back && old.revision != new.revision;
         parts.extend(is_rollback.then(|| "rollback".to_owned()));
-        let list = |settings: &mut Settings, &(spec, other): &(_, _)| {
-            service_spec::list(settings, spec, other, &change.state);
-        };
-        parts.extend(Settings::changes(&(before, after), &(after, before), list));
+        let mut changes = Difference::between(before, after, &*change.state).changes;
+        // The counter's value means nothing. The entry says why it was raised instead.
+        changes.retain(|one| one.label != FORCED_UPDATES);
+        parts.extend(changes.iter().map(|one| one.redacted()));
         if !is_rollback && !after.is_job() && force_update(after) > force_update(before) {
             parts.push(restart_cause(after, change));
         }

@@ -3,12 +3,12 @@
 //! Measurements, such as a volume's size and a move's progress, get no entries. Neither do anonymous
 //! volumes, which come and go with containers.
 
+use swarm_proto::settings::Settings;
 use swarm_proto::v1::{
     ClusterVolume, MovePhase, VolumeAccess, VolumeBinding, VolumeDetails, VolumeMove, VolumeScope,
 };
 use swarm_store::State;
 
-use super::settings::Settings;
 use crate::display;
 
 /// Maximum number of slots or settings named in an entry.

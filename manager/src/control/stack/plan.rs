@@ -2,7 +2,6 @@
 //! the state.
 
 mod addresses;
-mod differences;
 mod files;
 pub(super) mod history;
 mod networks;
@@ -235,8 +234,8 @@ impl Planner<'_> {
             action: action.into(),
             kind: kind.into(),
             name: name.to_owned(),
-            id: String::new(),
             detail,
+            ..StackStep::default()
         });
     }
 

@@ -392,3 +392,46 @@ async fn a_conflict_that_arises_after_planning_names_its_object() {
     let refused = fixture.control.execute("shop", false, 0, plan).await;
     assert_eq!(values(refused.unwrap_err().metadata(), OBJECT), ["key"]);
 }
+
+#[tokio::test]
+async fn a_plan_ignores_spelling_and_marks_what_replaces_tasks() {
+    let fixture = Fixture::new();
+    let step = async |spec: &ServiceSpec| {
+        let parts = vec![head(false), Part::Service(spec.clone())];
+        deploy(&fixture, parts).await.unwrap().steps.remove(0)
+    };
+    fn container(spec: &mut ServiceSpec) -> &mut swarm_proto::v1::ContainerSpec {
+        spec.task.as_mut().unwrap().container.as_mut().unwrap()
+    }
+    let mut file = service_spec("shop_web");
+    container(&mut file).env = vec!["B=2".to_owned(), "A=1".to_owned()];
+    let mut imported = file.clone();
+    container(&mut imported).env.reverse();
+    imported.replicate(1, None);
+    imported.endpoint.get_or_insert_default();
+    imported
+        .task
+        .as_mut()
+        .unwrap()
+        .placement
+        .get_or_insert_default();
+    imported.docker_extra = r#"{"TaskTemplate":{"Runtime":"container"}}"#.to_owned();
+    step(&imported).await;
+    assert_eq!(step(&file).await.action(), StackAction::Keep);
+
+    file.replicate(2, None);
+    let scaled = step(&file).await;
+    assert_eq!(
+        (&*scaled.detail, scaled.replaces_tasks),
+        ("replicas", false)
+    );
+
+    container(&mut file).env.push("PASSWORD=hunter2".to_owned());
+    container(&mut file).user = "root".to_owned();
+    let changed = step(&file).await;
+    assert_eq!(
+        (&*changed.detail, changed.replaces_tasks),
+        ("env, user", true)
+    );
+    assert_eq!(changed.changes, ["env PASSWORD added", "user none → root"]);
+}

@@ -6,11 +6,9 @@ use prost::Message;
 use prost_types::Timestamp;
 use swarm_proto::bug_injection::Bug;
 use swarm_proto::defaults::{REVISIONS, REVISIONS_BYTES};
-use swarm_proto::replace::same_except_pull_rules;
+use swarm_proto::replace::{concerns_tasks, replaces_tasks};
 use swarm_proto::v1::rejection::Code;
-use swarm_proto::v1::{
-    Endpoint, ObjectKind, Rejection, Service, ServiceRevision, ServiceSpec, service_mode,
-};
+use swarm_proto::v1::{Endpoint, ObjectKind, Rejection, Service, ServiceRevision, ServiceSpec};
 use swarm_proto::{ServiceId, Shared};
 
 use crate::allocator::Waiter;
@@ -35,7 +33,9 @@ impl Kind for Service {
         self.revised_at = draft.at();
         self.status = None;
         self.runs.clear();
-        begin_run(&mut self, None, true, draft.at());
+        if (self.spec.iter()).any(|spec| spec.is_job() && spec.schedule.is_none()) {
+            self.begin_run(draft.at(), None);
+        }
         self.endpoint = Some(endpoint_of(&self));
         draft.publish(&mut self, None)?;
         draft.hold_slot_addresses(None, Some(&self))?;
@@ -59,14 +59,13 @@ impl Kind for Service {
             // If the task spec is unchanged, as when scaling, keep sharing one copy with the tasks.
             Shared::share(&mut new.task, old.task.as_ref());
         }
-        let mut changed = false;
+        let specs = old.spec.as_ref().zip(self.spec.as_ref());
+        let runs_again = specs.is_some_and(|(old, new)| new.is_job() && replaces_tasks(old, new));
         if self.spec != old.spec {
             self.previous_spec.clone_from(&old.spec);
             self.previous_spec_version = old.spec_version;
-            changed = makes_tasks_dirty(&old.spec, &self.spec);
-            if changed {
+            if specs.is_none_or(|(old, new)| concerns_tasks(old, new)) {
                 self.spec_version = draft.version();
-                changed = !differ_only_in_pull_rules(&old, &self);
             }
         }
         update_revision(&mut self, &old, draft.at());
@@ -74,7 +73,9 @@ impl Kind for Service {
         if self.runs.is_empty() {
             self.runs.clone_from(&old.runs);
         }
-        begin_run(&mut self, Some(&old), changed, draft.at());
+        if runs_again {
+            self.begin_run(draft.at(), None);
+        }
         let mut endpoint = endpoint_of(&self);
         if let Some(old) = &old.endpoint {
             endpoint.virtual_ips.clone_from(&old.virtual_ips);
@@ -214,21 +215,6 @@ fn check_spec(new: &Service, draft: &Draft) -> Result<(), Rejection> {
     Ok(())
 }
 
-/// Starts a job run when a job is created, changed or force-updated. For a scheduled job, only a
-/// forced update starts a run here; the orchestrator starts the others. `changed` means that tasks
-/// created from the old spec are outdated.
-fn begin_run(new: &mut Service, old: Option<&Service>, changed: bool, at: Option<Timestamp>) {
-    let forced = |service: &Service| {
-        let task = service.spec.as_ref().and_then(|spec| spec.task.as_ref());
-        task.map_or(0, |task| task.force_update)
-    };
-    let forced = old.is_some_and(|old| forced(old) != forced(new));
-    let spec = new.spec.as_ref();
-    if spec.is_some_and(|spec| spec.is_job() && changed && (forced || spec.schedule.is_none())) {
-        new.begin_run(at, None);
-    }
-}
-
 /// Updates the service's revision number and spec history. A proposer requests a new revision by
 /// raising the revision number; the previous spec is then appended to the history.
 fn update_revision(new: &mut Service, old: &Service, at: Option<Timestamp>) {
@@ -270,18 +256,6 @@ fn trim_history(service: &mut Service) {
     });
 }
 
-/// Whether the tasks of both services differ only in how their image is obtained. Such a change
-/// does not run a job again.
-fn differ_only_in_pull_rules(old: &Service, new: &Service) -> bool {
-    let (Some(old), Some(new)) = (&old.spec, &new.spec) else {
-        return false;
-    };
-    let mut tasks = old.task.iter().zip(&new.task);
-    old.task != new.task
-        && old.endpoint == new.endpoint
-        && tasks.any(|(old, new)| same_except_pull_rules(old, new))
-}
-
 /// Builds the endpoint from the service's spec, without virtual IPs.
 pub(super) fn endpoint_of(service: &Service) -> Endpoint {
     let spec = service.spec.as_ref().and_then(|spec| spec.endpoint.clone());
@@ -292,22 +266,5 @@ pub(super) fn endpoint_of(service: &Service) -> Endpoint {
             .cloned()
             .collect(),
         ..Endpoint::default()
-    }
-}
-
-/// Returns whether changing the service's spec from `old` to `new` makes its tasks outdated. The
-/// replica count, name and labels do not affect the tasks.
-fn makes_tasks_dirty(old: &Option<ServiceSpec>, new: &Option<ServiceSpec>) -> bool {
-    let kind = |spec: &ServiceSpec| match spec.mode.as_ref().and_then(|mode| mode.mode.as_ref()) {
-        Some(service_mode::Mode::Replicated(_)) | None => 0,
-        Some(service_mode::Mode::Global(_)) => 1,
-        Some(service_mode::Mode::ReplicatedJob(_)) => 2,
-        Some(service_mode::Mode::GlobalJob(_)) => 3,
-    };
-    match (old, new) {
-        (Some(old), Some(new)) => {
-            old.task != new.task || old.endpoint != new.endpoint || kind(old) != kind(new)
-        }
-        (old, new) => old != new,
     }
 }

@@ -6,7 +6,7 @@ use swarm_proto::v1::{
     NetworkPolicy, NodeAvailability, PortConfig, RegistryAuth, ReplicatedJob, RunState, Secret,
     ServiceMode, ServiceSpec, SilenceAction, SilencePolicy, TaskState,
 };
-use swarm_store::testing::{cluster, network, node, service, task};
+use swarm_store::testing::{cluster, field_changes, network, node, service, task};
 
 use super::*;
 use crate::journal::filter::EventFilter;
@@ -97,6 +97,30 @@ fn a_service_update_has_the_old_and_new_values() {
         privileged off → on, memory limit none → 512MiB, on-silence replace → stop:10s, \
         replicas 1 → 2, autoscaling off → 2..10, port 8080:80/tcp (ingress) added";
     assert_eq!(lines([event]), [expected]);
+}
+
+#[test]
+fn an_event_names_every_field_in_its_own_words() {
+    let mut seen = std::collections::BTreeMap::new();
+    for case in field_changes() {
+        let mut old = service("s", "web", &[]);
+        old.spec = Some(case.old.clone());
+        let line =
+            lines([updated!(Service, old, |new| new.spec = Some(case.new.clone()))]).concat();
+        match case.field.as_str() {
+            "task.force_update" => assert_eq!(line, "update: forced restart"),
+            _ => case.assert_named(&line),
+        }
+        if !case.field.contains("pull_auth") {
+            assert_eq!(
+                seen.insert(line, case.field.clone()),
+                None,
+                "{}",
+                case.field
+            );
+        }
+    }
+    assert!(seen.len() > 150, "{seen:#?}");
 }
 
 #[test]

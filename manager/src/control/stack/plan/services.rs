@@ -1,14 +1,22 @@
 //! Plans the services of a stack.
 
+use swarm_proto::difference::{Difference, keep_spelling, topics};
+use swarm_proto::settings::FORCED_UPDATES;
 use swarm_proto::v1::stack_change::Before;
-use swarm_proto::v1::{ObjectKind, Service, ServiceSpec, StackAction, VolumeClaim, object};
+use swarm_proto::v1::{
+    ObjectKind, Service, ServiceSpec, StackAction, StackStep, VolumeClaim, object,
+};
 use swarm_store::State;
 use tonic::Status;
 
-use super::differences::differences;
 use super::{Planner, about_service, addresses, of_service};
 use crate::clock::since_epoch;
 use crate::control::{create, dual_stack, pull_rules, service, update};
+use crate::orchestrator::view::is_wanted;
+use crate::scheduler::constraint::Constraint;
+
+/// Maximum number of changed settings that a step lists with their values.
+const CHANGES_MAX: usize = 50;
 
 impl Planner<'_> {
     /// Plans the creation or update of a service. For an undo, `claims` are the volume ownership
@@ -47,6 +55,10 @@ impl Planner<'_> {
         };
         let old_spec = old.spec.clone().unwrap_or_default();
         self.check_owner(kind, name, old_spec.annotations.as_ref())?;
+        // A stack file cannot state these fields, which an import or a Docker client has left.
+        if spec.docker_extra.is_empty() {
+            spec.docker_extra.clone_from(&old_spec.docker_extra);
+        }
         // Keep the replica count that the autoscaler chose.
         if let (Some(range), Some(now)) = (spec.autoscale(), old_spec.replicated()) {
             spec.replicate(now.replicas.unwrap_or(1), Some(range));
@@ -62,6 +74,7 @@ impl Planner<'_> {
             &self.state,
             Service::clone(&old),
             spec,
+            keep_spelling,
             since_epoch(&self.at),
             self.budget,
         )
@@ -76,19 +89,14 @@ impl Planner<'_> {
             }
         }
         let new_spec = new.spec.clone().unwrap_or_default();
-        if new_spec == old_spec {
+        let Some(step) = update_step(&self.state, &old.id, &old_spec, &new_spec) else {
             self.step(StackAction::Keep, kind, name, String::new());
             return Ok(());
-        }
+        };
         let actions = network.into_iter();
         let actions = actions.chain([update(object::Object::Service(new))]);
         self.act(actions.collect()).map_err(named)?;
-        self.step(
-            StackAction::Update,
-            kind,
-            name,
-            differences(&old_spec, &new_spec),
-        );
+        self.planned.steps.push(step);
         let before = with_names(&self.state, old_spec);
         self.record_undo(kind, name, Some(Before::Service(before)));
         self.record_claims(&old);
@@ -115,6 +123,43 @@ impl Planner<'_> {
         }
         Ok(())
     }
+}
+
+/// Describes the update of the service `id`. Returns `None` if it changes no setting.
+fn update_step(state: &State, id: &str, old: &ServiceSpec, new: &ServiceSpec) -> Option<StackStep> {
+    let Difference {
+        changes,
+        replaces_tasks,
+    } = Difference::between(old, new, state);
+    let topics = topics(&changes).into_iter().map(|topic| match topic {
+        // A deployment forces an update for no other reason.
+        FORCED_UPDATES => "new data of its files",
+        topic => topic,
+    });
+    let listed = changes.iter().take(CHANGES_MAX);
+    (!changes.is_empty()).then(|| StackStep {
+        action: StackAction::Update.into(),
+        kind: ObjectKind::Service.into(),
+        name: new.name().to_owned(),
+        id: String::new(),
+        detail: Vec::from_iter(topics).join(", "),
+        changes: listed.map(|change| change.redacted()).collect(),
+        replaces_tasks: replaces_tasks || displaces_tasks(state, id, old, new),
+    })
+}
+
+/// Whether new placement rules replace a task that is on an excluded node or has no node yet.
+fn displaces_tasks(state: &State, id: &str, old: &ServiceSpec, new: &ServiceSpec) -> bool {
+    let [before, after] = [old, new].map(|spec| spec.task.as_ref()?.placement.as_ref());
+    let constraints = after.iter().flat_map(|rules| &rules.constraints);
+    let constraints = Vec::from_iter(constraints.flat_map(|text| Constraint::parse(text)));
+    let mut tasks = state.tasks_of_service(id).filter(|task| is_wanted(task));
+    before != after
+        && !new.is_job()
+        && tasks.any(|task| {
+            let node = state.node(&task.node_id);
+            node.is_none_or(|node| constraints.iter().any(|one| !one.matches(node)))
+        })
 }
 
 /// Orders the services so that a route, or a port that routes need, is given up before another
@@ -150,4 +195,22 @@ pub(super) fn with_names(state: &State, mut spec: ServiceSpec) -> ServiceSpec {
         }
     }
     spec
+}
+
+#[cfg(test)]
+mod tests {
+    use swarm_store::testing::field_changes;
+
+    use super::*;
+
+    #[test]
+    fn a_plan_names_every_field() {
+        for case in field_changes() {
+            let step =
+                update_step(&State::default(), "s", &case.old, &case.new).expect(&case.field);
+            case.assert_named(&step.changes.join(", "));
+            assert_ne!(step.detail, "");
+            assert_eq!(step.replaces_tasks, case.difference().replaces_tasks);
+        }
+    }
 }

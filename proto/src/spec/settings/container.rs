@@ -1,15 +1,14 @@
 //! Lists the settings of a service's containers. Pure.
 
-use swarm_proto::defaults::FILE_MODE;
-use swarm_proto::v1::{
-    ContainerSpec, CpuMemoryOptions, FileReference, HealthConfig, HostOptions, Mount,
+use super::{Form, Settings};
+use crate::defaults::{FILE_MODE, STOP_GRACE};
+use crate::names::file_path;
+use crate::v1::{
+    ContainerSpec, CpuMemoryOptions, FileReference, HealthConfig, HostDevice, HostOptions, Mount,
+    ObjectKind, PathList, Ulimit,
 };
-
-use crate::display;
-use crate::journal::settings::Settings;
-
-/// Length of "sha256:" and the digits that identify an image for a reader.
-const DIGEST_SHOWN: usize = 19;
+use crate::volume_record::is_built_in;
+use crate::{capability, signal};
 
 pub(super) fn list(settings: &mut Settings, spec: ContainerSpec) {
     let ContainerSpec {
@@ -37,28 +36,38 @@ pub(super) fn list(settings: &mut Settings, spec: ContainerSpec) {
         dns_search,
         dns_options,
         pull_policy: _,
-        // Set by the managers.
-        image_restricted: _,
-        image_in_cluster: _,
+        image_restricted,
+        image_in_cluster,
         secrets,
         configs,
     } = &spec;
-    settings.value("image", display::image(image));
-    let digest = image.split_once('@').map_or("", |(_, digest)| digest);
-    settings.value("digest", digest.get(..DIGEST_SHOWN).unwrap_or(digest));
-    settings.value("pull policy", spec.pull_policy().word());
-    let login = pull_auth.as_ref();
-    let login = login.map(|auth| (&auth.username, &auth.password, &auth.identity_token));
-    settings.hidden("registry credentials", login);
-    settings.command("entrypoint", command);
+    let (image, digest) = image.split_once('@').unwrap_or((image, ""));
+    settings.group("image").value("image", image);
+    settings.value("digest", digest);
+    settings.switch("image chosen by a deployer", *image_restricted);
+    settings.switch("image pushed to the cluster", *image_in_cluster);
+    settings
+        .group("")
+        .value("pull policy", spec.pull_policy().word());
+    settings.hidden("registry credentials", pull_auth);
+    settings.group("command").command("entrypoint", command);
     settings.command("args", args);
-    settings.env(env);
-    settings.items("secret", secrets.iter().map(file));
-    settings.items("config", configs.iter().map(file));
+    settings.group("env").env(env);
     for one in mounts {
-        mount(settings, one);
+        mount(settings.group("mounts"), one);
     }
-    settings.map("container label", labels);
+    for one in secrets {
+        file(settings.group("secrets"), ObjectKind::Secret, one);
+    }
+    for one in configs {
+        file(settings.group("configs"), ObjectKind::Config, one);
+    }
+    let check = healthcheck.clone().unwrap_or_default();
+    health_check(settings.group("health check"), check);
+    settings
+        .group("container labels")
+        .map("container label", labels);
+    settings.group("");
     settings.value("hostname", hostname);
     settings.value("workdir", dir);
     settings.value("user", user);
@@ -66,41 +75,49 @@ pub(super) fn list(settings: &mut Settings, spec: ContainerSpec) {
     settings.switch("tty", *tty);
     settings.switch("read-only", *read_only);
     settings.switch("init", *init);
-    settings.value("stop signal", stop_signal);
-    settings.duration("stop grace period", *stop_grace_period);
-    settings.items("cap-add", capability_add);
-    settings.items("cap-drop", capability_drop);
-    settings.items("host", hosts);
-    settings.value("DNS servers", dns_nameservers.join(" "));
-    settings.value("DNS search domains", dns_search.join(" "));
-    settings.items("DNS option", dns_options);
-    health_check(settings, healthcheck.clone().unwrap_or_default());
+    match signal::parse(stop_signal) {
+        Some(number) => settings.shown_as("stop signal", number, stop_signal),
+        None => settings.value("stop signal", stop_signal),
+    }
+    let grace = stop_grace_period.or(STOP_GRACE.try_into().ok());
+    settings.duration("stop grace period", grace);
+    for (name, given) in [("cap-add", capability_add), ("cap-drop", capability_drop)] {
+        let given = given.iter();
+        settings.items(name, given.map(|one| capability::parse(one).unwrap_or(one)));
+    }
+    settings.keyed_items("host", hosts);
+    settings.list("DNS servers", dns_nameservers);
+    settings.list("DNS search domains", dns_search);
+    settings.keyed_items("DNS option", dns_options);
 }
 
-/// Formats a secret or config, with the options that are not the default: "key (uid=1000)".
-fn file(file: &FileReference) -> String {
+/// Adds a secret or config, with the options that are not the default: "key (uid=1000)".
+fn file(settings: &mut Settings, kind: ObjectKind, file: &FileReference) {
     let FileReference {
-        id: _,
+        id,
         name,
-        target,
+        target: _,
         uid,
         gid,
         mode,
     } = file;
-    let mode = mode.unwrap_or(FILE_MODE);
+    let (path, mode) = (file_path(kind, file), mode.unwrap_or(FILE_MODE));
+    let untargeted = FileReference {
+        target: String::new(),
+        ..file.clone()
+    };
+    let is_elsewhere = path != file_path(kind, &untargeted);
     let options = given([
-        (
-            !target.is_empty() && target != name,
-            format!("target={target}"),
-        ),
+        (is_elsewhere, format!("target={path}")),
         (*uid != 0, format!("uid={uid}")),
         (*gid != 0, format!("gid={gid}")),
         (mode != FILE_MODE, format!("mode={mode:04o}")),
     ]);
-    match options.is_empty() {
+    let text = match options.is_empty() {
         true => name.clone(),
         false => format!("{name} ({options})"),
-    }
+    };
+    settings.member(kind.word(), &text, id);
 }
 
 /// Adds a mount in the syntax of `--mount`.
@@ -123,7 +140,10 @@ fn mount(settings: &mut Settings, mount: &Mount) {
         consistency: _,
         tmpfs_options,
     } = mount;
-    let text = |name: &str, value: &str| (!value.is_empty(), format!("{name}={value}"));
+    let text = |name: &str, value: &str| match value.contains([',', '"']) {
+        true => (true, format!("{name}={value:?}")),
+        false => (!value.is_empty(), format!("{name}={value}")),
+    };
     let options = given([
         text("type", mount.r#type().word()),
         text("source", source),
@@ -131,9 +151,15 @@ fn mount(settings: &mut Settings, mount: &Mount) {
         (*read_only, "readonly".to_owned()),
         text("consistency", mount.consistency().word()),
         text("bind-propagation", bind_propagation),
-        text("bind-recursive", bind_recursive),
+        (
+            !matches!(bind_recursive.as_str(), "" | "enabled"),
+            format!("bind-recursive={bind_recursive}"),
+        ),
         (*create_source, "bind-create-src".to_owned()),
-        text("volume-driver", volume_driver),
+        (
+            !is_built_in(volume_driver),
+            format!("volume-driver={volume_driver}"),
+        ),
         text("volume-subpath", sub_path),
         (*no_copy, "volume-nocopy".to_owned()),
         (
@@ -145,9 +171,13 @@ fn mount(settings: &mut Settings, mount: &Mount) {
     ]);
     settings.items("mount", [options]);
     settings.map(&format!("mount {target} volume label"), volume_labels);
-    // Drivers accept passwords in many forms, such as "o=user=ann%secret".
     for (key, value) in volume_options {
-        settings.hidden(&format!("mount {target} volume option {key}"), value);
+        let name = format!("mount {target} volume option {key}");
+        match key.as_str() {
+            "type" | "device" => settings.push(&name, "", value, value, Form::Sensitive),
+            // Drivers accept passwords in many forms, such as "o=user=ann%secret".
+            _ => settings.hidden(&name, value),
+        }
     }
 }
 
@@ -167,11 +197,11 @@ fn health_check(settings: &mut Settings, check: HealthConfig) {
         start_interval,
     } = check;
     settings.command("health check", &test);
-    settings.duration("health interval", interval);
-    settings.duration("health timeout", timeout);
+    settings.period("health interval", interval);
+    settings.period("health timeout", timeout);
     settings.optional("health retries", (retries != 0).then_some(retries));
-    settings.duration("health start period", start_period);
-    settings.duration("health start interval", start_interval);
+    settings.period("health start period", start_period);
+    settings.period("health start interval", start_interval);
 }
 
 pub(super) fn list_host(settings: &mut Settings, options: HostOptions) {
@@ -200,8 +230,12 @@ pub(super) fn list_host(settings: &mut Settings, options: HostOptions) {
     } = options;
     settings.switch("privileged", privileged);
     let devices = devices.iter().map(|device| {
-        let (from, to) = (&device.path_on_host, &device.path_in_container);
-        format!("{from}:{to}:{}", device.access)
+        let HostDevice {
+            path_on_host,
+            path_in_container,
+            access,
+        } = device;
+        format!("{path_on_host}:{path_in_container}:{access}")
     });
     settings.items("device", devices);
     settings.items("device cgroup rule", device_cgroup_rules);
@@ -211,24 +245,22 @@ pub(super) fn list_host(settings: &mut Settings, options: HostOptions) {
     settings.value("UTS mode", uts_mode);
     settings.value("cgroup namespace", cgroupns_mode);
     settings.bytes("shm size", shm_size);
-    settings.items("security option", security_options);
+    settings.keyed_items("security option", &security_options);
     let ulimits = ulimits.into_iter();
-    let ulimits = ulimits.map(|limit| (limit.name, format!("{}:{}", limit.soft, limit.hard)));
+    let ulimits = ulimits.map(|Ulimit { name, soft, hard }| (name, format!("{soft}:{hard}")));
     settings.map("ulimit", &ulimits.collect());
     settings.map("sysctl", &sysctls);
-    settings.value("OOM score adjustment", oom_score_adj);
+    settings.number("OOM score adjustment", oom_score_adj);
     settings.switch("open stdin", open_stdin);
     settings.switch("stdin once", stdin_once);
     settings.value("domain name", domainname);
-    settings.value(
-        "terminal size",
-        format!("{terminal_columns}x{terminal_rows}"),
-    );
+    settings.number("terminal rows", terminal_rows);
+    settings.number("terminal columns", terminal_columns);
     for (name, list) in [
         ("masked paths", masked_paths),
         ("read-only paths", readonly_paths),
     ] {
-        settings.optional(name, list.map(|list| list.paths.join(" ")));
+        settings.optional(name, list.map(|PathList { paths }| format!("{paths:?}")));
     }
     cgroup_limits(settings, limits.unwrap_or_default());
 }
@@ -246,14 +278,14 @@ fn cgroup_limits(settings: &mut Settings, limits: CpuMemoryOptions) {
         oom_kill_disable,
         memory_swappiness,
     } = limits;
-    settings.value("CPU shares", cpu_shares);
-    settings.value("CPU period", cpu_period);
-    settings.value("CPU quota", cpu_quota);
+    settings.number("CPU shares", cpu_shares);
+    settings.number("CPU period", cpu_period);
+    settings.number("CPU quota", cpu_quota);
     settings.value("cpuset CPUs", cpuset_cpus);
     settings.value("cpuset memory nodes", cpuset_mems);
     settings.bytes("memory and swap limit", memory_swap);
     settings.bytes("soft memory limit", memory_reservation);
-    settings.value("block I/O weight", blkio_weight);
-    settings.switch("OOM killer", !oom_kill_disable);
+    settings.number("block I/O weight", blkio_weight);
+    settings.switch("OOM killer disabled", oom_kill_disable);
     settings.optional("swappiness", memory_swappiness);
 }
