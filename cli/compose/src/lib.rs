@@ -50,6 +50,7 @@ use fields::{Field, Fields};
 use objects::{File, Objects};
 pub use places::Places;
 pub use privileges::restrict;
+use swarm_proto::template::is_plain;
 use swarm_proto::v1::{FileSpec, NetworkSpec, ObjectKind, ServiceSpec};
 
 /// The files, variables and options from which a stack is loaded.
@@ -234,7 +235,7 @@ fn stack(model: &Field<'_>) -> Stack {
     let external_volumes = (objects.volumes.into_values())
         .filter(|volume| volume.labels.is_none())
         .map(|volume| volume.name)
-        .filter(|name| mounted.contains(name.as_str()) && !name.contains("{{"))
+        .filter(|name| mounted.contains(name.as_str()) && is_plain(name))
         .collect();
     let mut external = Vec::new();
     let used = objects.networks.into_iter();

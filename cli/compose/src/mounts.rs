@@ -5,6 +5,7 @@ use std::path::Path;
 
 use swarm_proto::keyword::Keyword as _;
 use swarm_proto::mount::{self, PROPAGATIONS, RECURSIVE_MODES};
+use swarm_proto::template::is_plain;
 use swarm_proto::v1::{Mount, MountConsistency, MountType};
 use swarm_proto::validate;
 
@@ -61,7 +62,7 @@ pub fn mounts(service: &Fields<'_>, volumes: &Volumes) -> Vec<Mount> {
 fn check(field: &Field<'_>, mount: &Mount) {
     if mount::target(&mount.target).is_none() {
         field.invalid("must have an absolute path in the container, e.g. data:/var/lib/data");
-    } else if !mount.source.contains("{{") && !mount.target.contains("{{") {
+    } else if is_plain(&mount.source) && is_plain(&mount.target) {
         field.check(validate::container::mount(mount));
     }
 }

@@ -5,6 +5,7 @@ use std::path::Path;
 
 use swarm_proto::defaults::STACK_LABEL;
 use swarm_proto::names::is_container_name;
+use swarm_proto::template;
 use swarm_proto::v1::{Annotations, FileSpec, NetworkSpec, ObjectKind};
 
 use super::context::{Context, Problem};
@@ -250,7 +251,7 @@ fn volume(short: &str, fields: &Fields<'_>) -> Volume {
     let field = &fields.field;
     let (name, is_external) = naming(short, fields);
     // A name that contains a Go template is expanded per task, so it cannot be validated here.
-    let plain = name.contains("{{") || is_container_name(&name);
+    let plain = !template::is_plain(&name) || is_container_name(&name);
     check_name(field, &name, plain, "letters, digits, -, _ and . only");
     if is_external {
         return Volume {

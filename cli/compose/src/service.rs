@@ -1,6 +1,7 @@
 //! Converts one Compose service into a `ServiceSpec`.
 
 use swarm_flag_values as flag_values;
+use swarm_proto::defaults::STACK_IMAGE_LABEL;
 use swarm_proto::image::ImageRef;
 use swarm_proto::v1::{
     Annotations, ContainerSpec, EndpointMode, EndpointSpec, HostOptions, PullPolicy, ServiceSpec,
@@ -15,9 +16,6 @@ use super::objects::{HOST, Objects, is_name, with_stack};
 use super::{
     attachments, build, command, environment, host, keys, mounts, ports, references, routes,
 };
-
-/// The label that records the image reference as written in the file, without a resolved digest.
-const IMAGE_LABEL: &str = "com.docker.stack.image";
 
 /// Converts a service. Also returns the names of its networks, as written in the Compose file.
 pub fn service<'a>(
@@ -36,7 +34,7 @@ pub fn service<'a>(
     let deploy = Deploy::of(fields);
     let image = image(fields, &full_name);
     let mut labels = with_stack(field.context, deploy.deploy.labels("labels"));
-    labels.insert(IMAGE_LABEL.to_owned(), image.clone());
+    labels.insert(STACK_IMAGE_LABEL.to_owned(), image.clone());
     let (short, mut networks): (Vec<_>, Vec<_>) =
         (attachments::attachments(name, &deploy, &objects.networks).into_iter()).unzip();
     let mut host = host::host(fields);

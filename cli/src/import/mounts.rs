@@ -2,7 +2,8 @@
 
 use serde_json::Value;
 use swarm_docker_api::common::{Mount, read};
-use swarm_proto::v1::{self, Annotations, MountType, NodeDescription, Task};
+use swarm_proto::template::{Input, Placeholders, SPEC_MAX};
+use swarm_proto::v1::{self, Annotations, MountType};
 
 use super::hosts::Host;
 use super::snapshot::Snapshot;
@@ -25,7 +26,7 @@ pub fn lasting(source: &Source) -> Vec<v1::Mount> {
 /// Returns a warning if the way back may start a slot on another node than its own volume.
 pub fn way_back_warning(source: &Source) -> Option<String> {
     let mut mounts = lasting(source).into_iter();
-    let own = mounts.find(|mount| mount.source.contains(".Task.Slot"))?;
+    let own = mounts.find(|mount| mount.depends_on(Input::Slot))?;
     Some(format!(
         "service {}: on the way back, Docker may start slot {} and later ones on other nodes, where their volumes {} are empty; check with `docker service ps`",
         source.name(),
@@ -41,46 +42,40 @@ pub fn is_anonymous(name: &str) -> bool {
 
 /// Whether each task gets a new volume for this mount.
 pub fn is_per_task(mount: &v1::Mount) -> bool {
-    let name = &mount.source;
-    name.is_empty()
-        || (name.contains("{{") && (name.contains(".Task.ID") || name.contains(".Task.Name")))
+    mount.source.is_empty() || mount.depends_on(Input::Task)
 }
 
 /// Returns the name that Docker gives the volume in this slot on this host.
 pub fn name_in_docker(source: &Source, mount: &v1::Mount, slot: u64, host: &Host) -> String {
-    let node = v1::Node {
-        id: host.docker.id.clone(),
-        description: Some(NodeDescription {
-            hostname: host.docker.hostname().to_owned(),
-            platform: (host.node.description.as_ref()).and_then(|it| it.platform.clone()),
-            ..NodeDescription::default()
-        }),
-        ..v1::Node::default()
-    };
-    expand(source, &source.id, mount, slot, &node)
+    let names = [source.id.as_str(), &host.docker.id, host.docker.hostname()];
+    expand(source, mount, slot, host, names)
 }
 
 /// Returns the name that the imported service gives the volume in this slot on this host.
 pub fn name_here(source: &Source, mount: &v1::Mount, slot: u64, host: &Host) -> String {
-    expand(source, "NEW-ID", mount, slot, &host.node)
+    let names = ["NEW-ID", &host.node.id, host.node.hostname()];
+    expand(source, mount, slot, host, names)
 }
 
-fn expand(source: &Source, id: &str, mount: &v1::Mount, slot: u64, node: &v1::Node) -> String {
-    if !mount.source.contains("{{") {
-        return mount.source.clone();
-    }
+/// Expands the mount's source, given the service ID, node ID and hostname in one of the clusters.
+fn expand(source: &Source, mount: &v1::Mount, slot: u64, host: &Host, names: [&str; 3]) -> String {
+    let [service_id, node_id, hostname] = names;
     let service = Annotations {
         name: source.name().to_owned(),
         labels: read(source.spec["Labels"].clone()).unwrap_or_default(),
     };
-    let task = Task {
-        service_id: id.to_owned(),
-        service_annotations: Some(service.into()),
-        node_id: node.id.clone(),
+    let platform = (host.node.description.as_ref()).and_then(|it| it.platform.as_ref());
+    let values = Placeholders {
+        service_id,
+        service: Some(&service),
+        task_id: "",
         slot,
-        ..Task::default()
+        node_id,
+        hostname,
+        architecture: platform.map_or("", |it| &it.architecture),
+        os: platform.map_or("", |it| &it.os),
     };
-    (task.volume_name_on(mount, node)).unwrap_or_else(|| mount.source.clone())
+    (values.expand(&mount.source, SPEC_MAX)).unwrap_or_else(|| mount.source.clone())
 }
 
 /// A volume that exists on a host, and that a service mounts or may mount there.

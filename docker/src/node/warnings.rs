@@ -9,14 +9,17 @@ use crate::response::ApiError;
 /// Validates and converts a container's log configuration. Returns `None` if it is empty.
 ///
 /// # Errors
-/// Fails with Docker's message if the driver or an option is unknown.
+/// Fails with Docker's message if the driver or an option is unknown, and if a value is invalid.
 pub fn log_driver(log: &LogConfig) -> Result<Option<LogDriver>, ApiError> {
     let driver = LogDriver {
         name: log.r#type.clone(),
         options: log.config.clone(),
     };
     match driver.destination() {
-        Ok(_) => Ok((driver != LogDriver::default()).then_some(driver)),
+        Ok(_) => {
+            driver.check_tag().map_err(ApiError::bad_request)?;
+            Ok((driver != LogDriver::default()).then_some(driver))
+        }
         Err(LogError::Driver(name)) => Err(ApiError::bad_request(format!(
             "logger: no log driver named '{name}' is registered"
         ))),
@@ -94,6 +97,16 @@ mod tests {
             log("fluentd", "tag").unwrap_err(),
             "logger: no log driver named 'fluentd' is registered"
         );
+    }
+
+    #[test]
+    fn an_invalid_log_tag_is_refused() {
+        let log = LogConfig {
+            r#type: "syslog".to_owned(),
+            config: BTreeMap::from([("tag".to_owned(), "{{.Nmae}}".to_owned())]),
+        };
+        let error = log_driver(&log).unwrap_err().message;
+        assert!(error.contains("unknown placeholder .Nmae"), "{error}");
     }
 
     #[test]

@@ -155,7 +155,11 @@ impl Adoption {
         variants.retain(|variant| {
             let spec = service_spec(variant.items[0].1, 1);
             let subject = format!("service {}", spec.name());
-            self.is_valid(&subject, &variant.holders(), validate::service_spec(&spec))
+            self.is_valid(
+                &subject,
+                &variant.holders(),
+                validate::service_update(Some(&spec), &spec),
+            )
         });
         for variant in &variants {
             self.note_privileges(variant.items[0].1, &variant.holders());
@@ -238,7 +242,7 @@ impl Adoption {
         if !self.is_valid(
             &format!("service {name}"),
             holders,
-            validate::service_spec(&spec),
+            validate::service_update(Some(&spec), &spec),
         ) {
             return false;
         }

@@ -7,8 +7,8 @@ use swarm_proto::task_state::is_terminal;
 use swarm_proto::template::{self, Placeholders};
 use swarm_proto::v1::tasks_server::Tasks;
 use swarm_proto::v1::{
-    ForgottenRequest, ForgottenResponse, GetTaskFileRequest, GetTaskFileResponse, NodeDescription,
-    ObjectKind, ReportUsageResponse, Task, TaskState, UsageReport,
+    ForgottenRequest, ForgottenResponse, GetTaskFileRequest, GetTaskFileResponse, ObjectKind,
+    ReportUsageResponse, Task, TaskState, UsageReport,
 };
 use swarm_store::{State, files_of};
 use tonic::{Request, Response, Status};
@@ -59,17 +59,12 @@ fn data(state: &State, task: &Task, kind: ObjectKind, id: &str) -> Result<bytes:
         return Ok(spec.data.clone());
     }
     let node = state.node(&task.node_id);
-    let node = node.and_then(|node| node.description.clone());
-    let node: NodeDescription = node.unwrap_or_default();
-    let place = Placeholders {
-        task,
-        node_id: &task.node_id,
-        node: &node,
-    };
+    let node = node.and_then(|node| node.description.as_ref());
+    let place = Placeholders::of(task, &task.node_id, node);
     // Expand the container's environment variables only if a templated file might read them.
     if has_templates(state, task) {
         // The error need not name the secret or config, because the agent adds the name.
-        template::expand(&mut container, place).map_err(Status::invalid_argument)?;
+        template::expand(&mut container, place).map_err(super::error::invalid)?;
     }
     let contents = Contents::new(&container, place, |kind, id| state.file(kind, id));
     if is_first {

@@ -6,7 +6,7 @@ use std::collections::HashMap;
 
 use prost::Message as _;
 use swarm_proto::names::file_path;
-use swarm_proto::template::{self, Sample};
+use swarm_proto::template::{self, Placeholders};
 use swarm_proto::v1::{FileSpec, ObjectKind, ServiceSpec};
 use swarm_store::{State, uses};
 use tonic::Status;
@@ -38,9 +38,13 @@ impl Budget {
         }
         let container = spec.task.as_ref().and_then(|task| task.container.clone());
         let mut container = container.unwrap_or_default();
-        let sample = Sample::of(&spec.annotations.clone().unwrap_or_default());
-        template::expand(&mut container, sample.placeholders())?;
-        let measured = Contents::new(&container, sample.placeholders(), lookup).check_sizes()?;
+        let sample = Placeholders::sample(spec.annotations.as_ref());
+        // Only a spec stored by an earlier release fails here, and its tasks get no files.
+        if template::expand(&mut container, sample).is_err() {
+            self.spent += template::SPEC_MAX;
+            return Ok(());
+        }
+        let measured = Contents::new(&container, sample, lookup).check_sizes()?;
         self.spent += spec.encoded_len() + container.encoded_len() + measured;
         Ok(())
     }

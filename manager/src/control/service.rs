@@ -133,7 +133,6 @@ impl Control {
             .spec
             .ok_or_else(|| Status::invalid_argument("the service's spec is missing"))?;
         let mut warnings = ignored::strip(&mut spec);
-        validate::service_spec(&spec).map_err(error::invalid)?;
         let known = |state: &State| {
             state.service(&request.service_id).is_some_and(|old| {
                 old.version() == request.version && same_references(old.spec.as_ref(), &spec)
@@ -142,6 +141,7 @@ impl Control {
         let state = self.state_with(known).await?;
         let id = service_id(&state, &request.service_id)?;
         let old = found(state.service(&id), "service", &id)?;
+        validate::service_update(old.spec.as_ref(), &spec).map_err(error::invalid)?;
         if old.version() != request.version {
             return Err(error::out_of_sequence());
         }

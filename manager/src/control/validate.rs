@@ -15,7 +15,7 @@ use std::time::Duration;
 pub use file::file;
 pub(super) use network::is_known_option;
 pub use network::{network_spec, pools, rule};
-pub use service::{attachment, service_spec};
+pub use service::{attachment, service_spec, service_update};
 use swarm_proto::defaults::{HEARTBEAT_MIN, NODE_CERT_LIFE_MIN};
 use swarm_proto::v1::{
     BackupSchedule, ClusterSpec, NodeAvailability, NodeRole, NodeSpec, PersonRole, Rights,

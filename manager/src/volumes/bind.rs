@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use swarm_proto::task_state::is_terminal;
+use swarm_proto::template::Input;
 use swarm_proto::v1::{
     BindVolumeRequest, ClusterVolume, Mount, Node, Reason, Rights, StoreAction, Task, TaskState,
     VolumeScope,
@@ -155,7 +156,7 @@ impl<'a> Mounting<'a> {
         // A job that got a stray copy must find the real volume on its next run.
         let intended = (self.task.run > 0).then(|| copies::intended(state, &volume));
         let intended = intended.flatten();
-        if intended.is_none() && !uses::is_per_task(self.task, self.mount) {
+        if intended.is_none() && !self.mount.depends_on(Input::Task) {
             bindings::add(state, &mut volume, slot);
         }
         let warning = self.warning(&volume, previous, intended);

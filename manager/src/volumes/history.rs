@@ -6,12 +6,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use swarm_proto::task_state::is_terminal;
+use swarm_proto::template::Input;
 use swarm_proto::v1::{
     ClusterVolume, Node, StoreAction, Task, TaskState, VolumeBinding, VolumeScope,
 };
 use swarm_store::State;
 
-use super::{bindings, record, uses};
+use super::{bindings, record};
 use crate::clock::since_epoch;
 use crate::scheduler::volume_affinity::copies;
 
@@ -105,7 +106,7 @@ impl<'a> History<'a> {
             if task.slot == 0 && node.id != self.node.id {
                 continue;
             }
-            let lasting = (task.named_volumes()).filter(|mount| !uses::is_per_task(task, mount));
+            let lasting = (task.named_volumes()).filter(|mount| !mount.depends_on(Input::Task));
             for name in lasting.filter_map(|mount| task.volume_name_on(mount, node)) {
                 let key = (name, task.service_name(), task.slot);
                 let known = latest.entry(key).or_insert((since, task));

@@ -1,7 +1,7 @@
 //! Compares a mount's driver and options with those of an existing volume, and masks passwords.
 
-use swarm_proto::template::{self, Placeholders};
-use swarm_proto::v1::{ClusterVolume, Mount, Node, NodeDescription, Task, VolumeDetails};
+use swarm_proto::template::{Placeholders, SPEC_MAX};
+use swarm_proto::v1::{ClusterVolume, Mount, Node, Task, VolumeDetails};
 use swarm_proto::volume_record::is_built_in;
 
 const MASK: &str = "********";
@@ -34,15 +34,10 @@ pub(super) fn difference(
     if !is_built_in(has) && volume.options.is_empty() {
         return None;
     }
-    let unknown = NodeDescription::default();
-    let placeholders = Placeholders {
-        task,
-        node_id: &node.id,
-        node: node.description.as_ref().unwrap_or(&unknown),
-    };
+    let placeholders = Placeholders::of(task, &node.id, node.description.as_ref());
     let differences = mount.volume_options.iter().filter_map(|(key, value)| {
         let has = volume.options.get(key);
-        let wanted = template::fill(value, placeholders, &|_, _| None).ok()?;
+        let wanted = placeholders.expand(value, SPEC_MAX)?;
         if has == Some(&wanted) || has == Some(value) {
             return None;
         }

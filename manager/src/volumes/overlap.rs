@@ -3,8 +3,9 @@
 use std::collections::BTreeSet;
 
 use swarm_proto::level;
+use swarm_proto::template::Input;
 use swarm_proto::v1::{
-    Mount, MountConsistency, MountType, Node, Service, ServiceSpec, Task, UpdateOrder, VolumeScope,
+    Mount, MountConsistency, MountType, Service, ServiceSpec, UpdateOrder, VolumeScope,
 };
 use swarm_store::State;
 
@@ -86,7 +87,7 @@ fn is_local_volume(state: &State, service: &Service, mount: &Mount) -> bool {
     let task = next_task(service, 1);
     let name = fixed_name(&task, mount).unwrap_or_default();
     let mut known = state.volumes_named(&name).peekable();
-    !uses::is_per_task(&task, mount)
+    !mount.depends_on(Input::Task)
         && match known.peek() {
             // An existing volume keeps its settings, whatever the mount says.
             Some(_) => known.any(|volume| is_local_for(&task, volume)),
@@ -138,15 +139,11 @@ fn shared_by_replicas(service: &Service) -> impl Iterator<Item = &Mount> {
     spec.flat_map(mounts)
         .filter(|mount| mount.is_undecided())
         .filter(|mount| {
-            let [first, second] = [1, 2].map(|slot| Task {
-                id: slot.to_string(),
-                ..next_task(service, slot)
-            });
-            let placement = first.spec.as_ref().and_then(|spec| spec.placement.as_ref());
+            let task = service.spec.as_ref().and_then(|spec| spec.task.as_ref());
+            let placement = task.and_then(|task| task.placement.as_ref());
             let is_apart = placement.is_some_and(|placement| placement.max_replicas == 1)
                 && mount.volume_scope() != Some(VolumeScope::Shared);
-            let node = Node::default();
-            !is_apart && first.volume_name_on(mount, &node) == second.volume_name_on(mount, &node)
+            !is_apart && !mount.depends_on(Input::Slot) && !mount.depends_on(Input::Task)
         })
 }
 

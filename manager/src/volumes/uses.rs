@@ -25,19 +25,6 @@ pub(super) fn mounts_of<'a>(
         .filter(move |mount| task.volume_name_on(mount, node).as_deref() == Some(name))
 }
 
-/// Whether the volume's name contains the task's ID, so that no later task can return to it.
-pub(super) fn is_per_task(task: &Task, mount: &Mount) -> bool {
-    if !mount.source.contains("{{") {
-        return false;
-    }
-    let successor = Task {
-        id: format!("{}0", task.id),
-        ..task.clone()
-    };
-    let node = Node::default();
-    task.volume_name_on(mount, &node) != successor.volume_name_on(mount, &node)
-}
-
 /// Returns a test of whether a node meets the task's constraints and platforms.
 pub(super) fn may_run_on(task: &Task) -> impl Fn(&Node) -> bool + use<> {
     let placement = task.spec.as_ref().and_then(|spec| spec.placement.clone());

@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use swarm_proto::level;
+use swarm_proto::template::Input;
 use swarm_proto::v1::{
     ClusterVolume, Meta, Mount, Node, NodeAvailability, Service, Task, TaskState, VolumeScope,
 };
@@ -34,13 +35,13 @@ struct Named<'a> {
 fn names<'a>(state: &State, service: &Service, sample: &'a Task) -> BTreeMap<String, Named<'a>> {
     let slots = uses::slot_count(service).map_or(0..=0, |count| 1..=count.max(1));
     let mounts: Vec<&Mount> = (sample.named_volumes())
-        .filter(|mount| !uses::is_per_task(sample, mount))
+        .filter(|mount| !mount.depends_on(Input::Task))
         .collect();
     let share = SAMPLES_MAX.div_ceil(mounts.len().max(1));
     let any_node = Node::default();
     let mut names: BTreeMap<String, Named<'a>> = BTreeMap::new();
     for mount in mounts {
-        let nodes: Vec<&Node> = match mount.source.contains(".Node.") {
+        let nodes: Vec<&Node> = match mount.depends_on(Input::Node) {
             true => state.nodes().map(|node| &**node).collect(),
             false => vec![&any_node],
         };
@@ -196,7 +197,7 @@ impl Copies<'_> {
             }
         };
         let count = uses::slot_count(self.service);
-        if !is_local || count == Some(0) || mount.source.contains(".Node.") {
+        if !is_local || count == Some(0) || mount.depends_on(Input::Node) {
             return None;
         }
         let present = known.iter().filter(|volume| !volume.missing);

@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 
 use sha2::{Digest as _, Sha256};
 
-use crate::template::{self, Placeholders};
+use crate::template::{Placeholders, SPEC_MAX};
 use crate::v1::{
-    ClusterVolume, Mount, MountType, MovePhase, Node, NodeDescription, Task, Volume, VolumeCopy,
-    VolumeDetails, VolumeMove, VolumeRole, VolumeScope,
+    ClusterVolume, Mount, MountType, MovePhase, Node, Task, Volume, VolumeCopy, VolumeDetails,
+    VolumeMove, VolumeRole, VolumeScope,
 };
 
 /// The volume label with which a user declares a volume's scope: "local" or "shared".
@@ -226,13 +226,8 @@ impl Task {
     /// name is an invalid template.
     #[must_use]
     pub fn volume_name_on(&self, mount: &Mount, node: &Node) -> Option<String> {
-        let unknown = NodeDescription::default();
-        let placeholders = Placeholders {
-            task: self,
-            node_id: &node.id,
-            node: node.description.as_ref().unwrap_or(&unknown),
-        };
-        template::fill(&mount.source, placeholders, &|_, _| None).ok()
+        let placeholders = Placeholders::of(self, &node.id, node.description.as_ref());
+        placeholders.expand(&mount.source, SPEC_MAX)
     }
 
     /// Returns the name of the task's service; empty for an attachment.

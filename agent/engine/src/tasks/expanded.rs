@@ -39,12 +39,8 @@ impl EnvTemplate {
     /// Returns all variables of the task's spec, expanded.
     pub fn expand(&self) -> Result<Vec<String>, String> {
         let mut env = container_spec(&self.task)?.env.clone();
-        let place = Placeholders {
-            task: &self.task,
-            node_id: self.node_id.as_str(),
-            node: &self.node,
-        };
-        template::expand_env(&mut env, place)?;
+        let place = Placeholders::of(&self.task, self.node_id.as_str(), Some(&self.node));
+        template::expand_env(&mut env, place).map_err(|error| error.to_string())?;
         Ok(env)
     }
 }
@@ -58,13 +54,10 @@ pub fn expand(
 ) -> Result<Expanded, String> {
     let assigned = container_spec(task)?;
     let mut container = assigned.clone();
-    let place = Placeholders {
-        task,
-        node_id: node_id.as_str(),
-        node,
-    };
-    let size = template::expand_except_env(&mut container, place)?;
-    let has_placeholders = assigned.env.iter().any(|variable| variable.contains("{{"));
+    let place = Placeholders::of(task, node_id.as_str(), Some(node));
+    let size =
+        template::expand_except_env(&mut container, place).map_err(|error| error.to_string())?;
+    let has_placeholders = assigned.env.iter().any(|one| !template::is_plain(one));
     let env = has_placeholders.then(|| {
         Arc::new(EnvTemplate {
             task: task.clone(),

@@ -8,16 +8,15 @@ use regex::Regex;
 use serde::{Deserialize, Serialize};
 use swarm_proto::id::docker_id;
 use swarm_proto::log_driver::Destination;
+use swarm_proto::template::Tagged;
 use swarm_proto::v1::LogDriver;
 
 use crate::{ContainerConfig, RuntimeError};
 
 /// Path of journald's socket.
 pub(super) const JOURNAL: &str = "/run/systemd/journal/socket";
-/// Length of a short container or image ID.
+/// Length of a short container ID.
 const SHORT: usize = 12;
-/// Maximum bytes of an expanded tag, which is sent with every line.
-const TAG_MAX: usize = 4096;
 /// The label that holds the name of a task's service.
 const SERVICE: &str = "com.docker.swarm.service.name";
 
@@ -72,11 +71,13 @@ impl LogMetadata {
             service: config.spec.labels.get(SERVICE).cloned(),
             ..Self::default()
         };
-        let image_id = image_id.trim_start_matches("sha256:");
-        metadata.tag = match driver.options.get("tag").map(String::as_str) {
-            None | Some("") => metadata.short_id().to_owned(),
-            Some(tag) => metadata.fill(tag, image_id).map_err(invalid)?,
+        let container = Tagged {
+            id: &metadata.id,
+            name: &metadata.name,
+            image_id: image_id.trim_start_matches("sha256:"),
+            image: &metadata.image,
         };
+        metadata.tag = driver.tag(container).map_err(invalid)?;
         let labels = config.spec.labels.iter();
         let env = env.iter().filter_map(|entry| entry.split_once('='));
         metadata.take("labels", labels.map(|(k, v)| (k.as_str(), v.as_str())))?;
@@ -118,42 +119,5 @@ impl LogMetadata {
         let taken: Vec<_> = taken.map(|(k, v)| (k.to_owned(), v.to_owned())).collect();
         self.fields.extend(taken);
         Ok(())
-    }
-
-    /// Expands Docker's tag placeholders, as in `{{.Name}}/{{.ID}}`.
-    fn fill(&self, tag: &str, image_id: &str) -> Result<String, String> {
-        let (mut filled, mut rest) = (String::new(), tag);
-        let mut push = |piece: &str| {
-            if filled.len() + piece.len() > TAG_MAX {
-                return Err(format!(
-                    "log option tag expands to more than {TAG_MAX} bytes: use a shorter tag"
-                ));
-            }
-            filled.push_str(piece);
-            Ok(())
-        };
-        while let Some((before, action)) = rest.split_once("{{") {
-            let (field, after) = action
-                .split_once("}}")
-                .ok_or("log option tag: a placeholder is missing its closing }}")?;
-            push(before)?;
-            push(match field.trim() {
-                ".ID" => self.short_id(),
-                ".FullID" => &self.id,
-                ".Name" => &self.name,
-                ".ImageID" => image_id.get(..SHORT).unwrap_or(image_id),
-                ".ImageFullID" => image_id,
-                ".ImageName" => &self.image,
-                ".DaemonName" => "docker",
-                other => {
-                    return Err(format!(
-                        "log option tag: unknown placeholder {other}: expected one of .ID, .FullID, .Name, .ImageID, .ImageFullID, .ImageName or .DaemonName"
-                    ));
-                }
-            })?;
-            rest = after;
-        }
-        push(rest)?;
-        Ok(filled)
     }
 }

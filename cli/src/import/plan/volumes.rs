@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use swarm_proto::level::PULL_POLICY;
+use swarm_proto::template::Input;
 use swarm_proto::v1::{ImportOutcome, Mount, NodeRole, VolumeScope};
 
 use crate::import::batch::{Batch, Volume};
@@ -177,7 +178,7 @@ impl<'a> Planner<'a> {
             for mount in mounts {
                 let name = name_in_docker(source, mount, slot, host);
                 let is_of_another_slot =
-                    source.has_slot_on(&host.docker.id) && !mount.source.contains(".Task.Slot");
+                    source.has_slot_on(&host.docker.id) && !mount.depends_on(Input::Slot);
                 if host.volume(&name).is_some_and(|it| it.is_plain()) && !is_of_another_slot {
                     copies.push((host, name));
                 }

@@ -73,7 +73,7 @@ impl<'a> Contents<'a> {
         let (mut templates, mut all) = (0, 0);
         let mut measured: HashMap<(ObjectKind, &str), usize> = HashMap::new();
         // A missing file is reported when its template is expanded.
-        let find = |function: &str, name: &str| Some(self.find(function, name).unwrap_or_default());
+        let find = |function: &str, name: &str| self.find(function, name);
         for (kind, file, spec) in &self.files {
             let named = |reason: String| format!("{} {}: {reason}", kind.word(), file.name);
             let mut size = spec.data.len();

@@ -2,10 +2,9 @@
 
 use swarm_proto::defaults::{BACKUP_AFTER_LABEL, BACKUP_BEFORE_LABEL, BACKUP_PAUSE_LABEL};
 use swarm_proto::network::Driver;
-use swarm_proto::template::{self, Placeholders};
+use swarm_proto::template::{Field, Input, Placeholders, SPEC_MAX, Template};
 use swarm_proto::v1::{
-    ContainerSpec, FailureAction, LogDriver, Mount, Network, NetworkSpec, NodeDescription,
-    ObjectKind, Platform, Service, ServiceSpec, Task, TaskSpec,
+    FailureAction, LogDriver, Network, NetworkSpec, ObjectKind, Service, ServiceSpec, TaskSpec,
 };
 use swarm_proto::{privileges, volumes};
 use swarm_store::{State, files_of};
@@ -149,12 +148,22 @@ pub(super) struct NamedVolume<'a> {
 
 impl<'a> NamedVolume<'a> {
     fn new(service_id: &str, spec: &ServiceSpec, source: &'a str) -> Self {
-        let name = source
-            .contains("{{")
-            .then(|| expand(service_id, spec, source));
+        let known = Placeholders {
+            service_id,
+            ..Placeholders::sample(spec.annotations.as_ref())
+        };
+        let value = |field: &Field| match field {
+            Field::ServiceId | Field::ServiceName | Field::Labels | Field::Label(_) => {
+                known.value(field)
+            }
+            Field::Slot => SLOT.into(),
+            _ => format!("<{}>", known.value(field)).into(),
+        };
+        let name = Template::parse(source).ok();
+        let name = name.and_then(|name| name.expand(SPEC_MAX, value));
         Self {
             source,
-            name: name.flatten().unwrap_or_else(|| source.to_owned()),
+            name: name.unwrap_or_else(|| source.to_owned()),
         }
     }
 
@@ -169,39 +178,6 @@ impl<'a> NamedVolume<'a> {
 
     /// Whether the volume's name depends on the service's labels.
     pub(super) fn follows_labels(&self) -> bool {
-        self.source.contains("{{") && self.source.contains(".Service.Labels")
+        Template::<Field>::parse(self.source).is_ok_and(|name| name.depends_on(Input::Labels))
     }
-}
-
-fn expand(service_id: &str, spec: &ServiceSpec, source: &str) -> Option<String> {
-    let task = Task {
-        id: "<task>".to_owned(),
-        service_id: service_id.to_owned(),
-        service_annotations: spec.annotations.clone().map(Into::into),
-        slot: u64::MAX,
-        ..Task::default()
-    };
-    let node = NodeDescription {
-        hostname: "<hostname>".to_owned(),
-        platform: Some(Platform {
-            architecture: "<architecture>".to_owned(),
-            os: "<os>".to_owned(),
-        }),
-        ..NodeDescription::default()
-    };
-    let mut container = ContainerSpec {
-        mounts: vec![Mount {
-            source: source.to_owned(),
-            ..Mount::default()
-        }],
-        ..ContainerSpec::default()
-    };
-    let place = Placeholders {
-        task: &task,
-        node_id: "<node>",
-        node: &node,
-    };
-    template::expand(&mut container, place).ok()?;
-    let name = container.mounts.pop()?.source;
-    Some(name.replace(&u64::MAX.to_string(), SLOT))
 }

@@ -435,3 +435,65 @@ async fn a_plan_ignores_spelling_and_marks_what_replaces_tasks() {
     );
     assert_eq!(changed.changes, ["env PASSWORD added", "user none → root"]);
 }
+
+#[tokio::test]
+async fn an_invalid_template_is_refused_unless_it_is_already_stored() {
+    use swarm_proto::v1::{LogDriver, RollbackServiceRequest, TaskSpec, UpdateServiceRequest};
+    const BAD: &str = "{{.Nmae}}";
+    let faults: [fn(&mut TaskSpec); 3] = [
+        |task| {
+            task.log_driver = Some(LogDriver {
+                name: "syslog".to_owned(),
+                options: [("tag".to_owned(), BAD.to_owned())].into(),
+            })
+        },
+        |task| task.container.as_mut().unwrap().hostname = BAD.to_owned(),
+        |task| task.container.as_mut().unwrap().env = vec![format!("A={BAD}")],
+    ];
+    for fault in faults {
+        let fixture = Fixture::new();
+        let stored = || {
+            let state = fixture.consensus.store().state();
+            Arc::unwrap_or_clone(state.service_by_name("shop_web").unwrap().clone())
+        };
+        let update = |spec: &ServiceSpec| {
+            fixture.control.update_service(UpdateServiceRequest {
+                service_id: stored().id,
+                version: stored().version(),
+                spec: Some(spec.clone()),
+            })
+        };
+        let file = |spec: &ServiceSpec| vec![head(true), Part::Service(spec.clone())];
+        deploy(&fixture, file(&service_spec("shop_web")))
+            .await
+            .unwrap();
+        let good = stored().spec.unwrap();
+        let mut bad = good.clone();
+        fault(bad.task.as_mut().unwrap());
+        for refused in [
+            fixture.create_service(bad.clone()).await.unwrap_err(),
+            update(&bad).await.unwrap_err(),
+            deploy(&fixture, file(&bad)).await.unwrap_err(),
+        ] {
+            assert!(refused.message().contains(".Nmae"), "{refused}");
+        }
+
+        // An earlier release has stored it.
+        let mut service = stored();
+        service.spec = Some(bad.clone());
+        fixture.write([swarm_store::testing::update(service)]);
+        bad.replicate(3, None);
+        update(&bad).await.unwrap();
+        deploy(&fixture, file(&good)).await.unwrap();
+        undo(&fixture).await.unwrap();
+        for expected in [&good, &bad] {
+            let request = RollbackServiceRequest {
+                r#ref: stored().id,
+                ..RollbackServiceRequest::default()
+            };
+            fixture.control.rollback_service(request).await.unwrap();
+            assert_eq!(stored().spec.unwrap().task, expected.task);
+        }
+        deploy(&fixture, vec![head(true)]).await.unwrap();
+    }
+}

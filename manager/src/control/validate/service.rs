@@ -1,6 +1,5 @@
 //! Validates service specs.
 
-use std::borrow::Cow;
 use std::collections::HashMap;
 use std::net::IpAddr;
 use std::time::Duration;
@@ -9,7 +8,7 @@ use swarm_proto::cron::CronSchedule;
 use swarm_proto::network::is_ipv6;
 use swarm_proto::ports::{IPV6_LABEL, overlap};
 use swarm_proto::routes::ROUTES_MAX;
-use swarm_proto::template;
+use swarm_proto::template::{self, Placeholders, is_plain};
 use swarm_proto::v1::{
     Annotations, ContainerSpec, Dependency, DependencyCondition, EndpointMode, EndpointSpec,
     FailureAction, JobSchedule, NetworkAttachmentConfig, Overlap, Placement, PortConfig,
@@ -43,6 +42,15 @@ const MEMORY_LIMIT_MIN: i64 = 6 << 20;
 /// # Errors
 /// Fails on the first invalid field.
 pub fn service_spec(spec: &ServiceSpec) -> Result<(), Invalid> {
+    service_update(None, spec)
+}
+
+/// Validates a spec that follows `stored`. Accepts the invalid templates that it leaves unchanged,
+/// because earlier releases stored some, and such a service must still accept updates.
+///
+/// # Errors
+/// Fails on the first invalid field.
+pub fn service_update(stored: Option<&ServiceSpec>, spec: &ServiceSpec) -> Result<(), Invalid> {
     bounded("service", spec)?;
     let annotations = spec
         .annotations
@@ -60,7 +68,7 @@ pub fn service_spec(spec: &ServiceSpec) -> Result<(), Invalid> {
         .task
         .as_ref()
         .ok_or_else(|| Invalid::argument("TaskSpec: missing"))?;
-    task_spec(task, annotations).in_field("task")?;
+    task_spec(task, annotations, stored).in_field("task")?;
     slot_addresses(spec, task).in_field("task.networks")?;
     if let Some(mode) = spec.replicated() {
         load::autoscale(&mode, REPLICAS_MAX).in_field("mode.replicated.autoscale")?;
@@ -135,12 +143,18 @@ fn dependencies(service: &str, dependencies: &[Dependency]) -> Result<(), Invali
     Ok(())
 }
 
-fn task_spec(task: &TaskSpec, service: &Annotations) -> Result<(), Invalid> {
+fn task_spec(
+    task: &TaskSpec,
+    service: &Annotations,
+    stored: Option<&ServiceSpec>,
+) -> Result<(), Invalid> {
     let container = task
         .container
         .as_ref()
         .ok_or_else(|| Invalid::argument("ContainerSpec: missing"))?;
-    let filled = filled_in(container, service).in_field("container")?;
+    let filled = filled_in(container, Some(service))
+        .or_else(|error| without_stored_templates(container, stored).ok_or(error))
+        .in_field("container")?;
     container_spec(&filled).in_field("container")?;
     if let Some(requirements) = &task.resources {
         resource_requirements(requirements).in_field("resources")?;
@@ -156,6 +170,9 @@ fn task_spec(task: &TaskSpec, service: &Annotations) -> Result<(), Invalid> {
     }
     if let Some(driver) = &task.log_driver {
         log_driver(driver).in_field("log_driver")?;
+        if stored.and_then(|spec| spec.task.as_ref()?.log_driver.as_ref()) != Some(driver) {
+            (driver.check_tag().map_err(Invalid::argument)).in_field("log_driver")?;
+        }
     }
     generic_resources(task).in_field("generic_resources")?;
     attachments(&task.networks).in_field("networks")
@@ -176,34 +193,34 @@ fn generic_resources(task: &TaskSpec) -> Result<(), Invalid> {
 }
 
 /// Expands the container's templates with sample values, as nodes will with real ones.
-fn filled_in<'a>(
-    container: &'a ContainerSpec,
-    service: &Annotations,
-) -> Result<Cow<'a, ContainerSpec>, Invalid> {
-    let has_placeholder = |text: &String| text.contains("{{");
-    let mounts = container.mounts.iter();
-    let mut texts = mounts.flat_map(|mount| {
-        let settings = (mount.volume_labels.values()).chain(mount.volume_options.values());
-        [&mount.source, &mount.target].into_iter().chain(settings)
-    });
-    if !container.env.iter().any(has_placeholder)
-        && !has_placeholder(&container.hostname)
-        && !texts.any(has_placeholder)
-    {
-        return Ok(Cow::Borrowed(container));
+fn filled_in(
+    spec: &ContainerSpec,
+    service: Option<&Annotations>,
+) -> Result<ContainerSpec, Invalid> {
+    let mut filled = spec.clone();
+    template::expand(&mut filled, Placeholders::sample(service))?;
+    Ok(filled)
+}
+
+/// Returns the container without its templates, if `stored` has the same ones and cannot expand
+/// them either.
+fn without_stored_templates(
+    spec: &ContainerSpec,
+    stored: Option<&ServiceSpec>,
+) -> Option<ContainerSpec> {
+    let old = stored?.task.as_ref()?.container.as_ref()?;
+    let is_same =
+        (&old.hostname, &old.env, &old.mounts) == (&spec.hostname, &spec.env, &spec.mounts);
+    if !is_same || filled_in(old, stored?.annotations.as_ref()).is_ok() {
+        return None;
     }
-    let sample = template::Sample::of(service);
-    let mut filled = container.clone();
-    template::expand(&mut filled, sample.placeholders()).map_err(|message| {
-        // The message starts with the kind of text that is invalid.
-        let field = match message.split(' ').next() {
-            Some("hostname") => "hostname",
-            Some("environment") => "env",
-            _ => "mounts",
-        };
-        Invalid::argument(message).in_field(field)
-    })?;
-    Ok(Cow::Owned(filled))
+    let mut rest = spec.clone();
+    if !is_plain(&rest.hostname) {
+        rest.hostname.clear();
+    }
+    rest.env.retain(|variable| is_plain(variable));
+    (rest.mounts).retain(|mount| is_plain(&mount.source) && is_plain(&mount.target));
+    Some(rest)
 }
 
 fn resource_requirements(requirements: &ResourceRequirements) -> Result<(), Invalid> {

@@ -1,6 +1,6 @@
 //! Computes the hostname under which other containers resolve a task.
 
-use swarm_proto::template::{self, Placeholders};
+use swarm_proto::template::Placeholders;
 use swarm_proto::v1::{Node, Task};
 
 /// Maximum length of a DNS name, in bytes.
@@ -11,17 +11,8 @@ const NAME_MAX: usize = 253;
 pub(super) fn of(task: &Task, node: &Node) -> Option<String> {
     let spec = task.spec.as_ref()?;
     let text = &spec.container.as_ref()?.hostname;
-    let from = Placeholders {
-        task,
-        node_id: &node.id,
-        node: node.description.as_ref()?,
-    };
-    // Measure first, because a template can expand to megabytes.
-    let length = template::measure(text, from, &|_, _| None).ok()?;
-    if !(1..=NAME_MAX).contains(&length) {
-        return None;
-    }
-    let hostname = template::fill(text, from, &|_, _| None).ok()?;
+    let from = Placeholders::of(task, &node.id, Some(node.description.as_ref()?));
+    let hostname = from.expand(text, NAME_MAX).filter(|it| !it.is_empty())?;
     let domain = spec.host.as_ref().map_or("", |host| &host.domainname);
     Some(match domain.is_empty() || hostname.contains('.') {
         true => hostname,

@@ -2,10 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use swarm_proto::v1::{
-    ClusterVolume, Mount, Node, NodeDescription, Platform, Task, TaskState, VolumeDetails,
-    VolumeScope,
-};
+use swarm_proto::template::{Field, Input, Placeholders, SPEC_MAX, Template};
+use swarm_proto::v1::{ClusterVolume, Mount, Task, TaskState, VolumeDetails, VolumeScope};
 use swarm_proto::volume_record::{SCOPE_LABEL, is_built_in};
 use swarm_store::State;
 
@@ -30,25 +28,12 @@ pub(crate) fn is_local_for(task: &Task, volume: &ClusterVolume) -> bool {
 
 /// Returns the name of the mount's volume, or `None` if the name depends on the node.
 pub(crate) fn fixed_name(task: &Task, mount: &Mount) -> Option<String> {
-    if !mount.source.contains("{{") {
-        return Some(mount.source.clone());
+    let name = Template::<Field>::parse(&mount.source).ok()?;
+    if name.depends_on(Input::Node) || (task.slot == 0 && name.depends_on(Input::Slot)) {
+        return None;
     }
-    let [name, other] = ["a", "b"].map(|text| {
-        let node = Node {
-            id: text.to_owned(),
-            description: Some(NodeDescription {
-                hostname: text.to_owned(),
-                platform: Some(Platform {
-                    os: text.to_owned(),
-                    architecture: text.to_owned(),
-                }),
-                ..NodeDescription::default()
-            }),
-            ..Node::default()
-        };
-        task.volume_name_on(mount, &node)
-    });
-    name.filter(|name| other.as_ref() == Some(name))
+    let values = Placeholders::of(task, &task.node_id, None);
+    name.expand(SPEC_MAX, |field| values.value(field))
 }
 
 /// Returns the names of the task's volumes that may be local and are the same on every node.

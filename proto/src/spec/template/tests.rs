@@ -3,7 +3,7 @@
 use proptest::prelude::*;
 
 use super::*;
-use crate::v1::{Mount, Platform};
+use crate::v1::{Annotations, LogDriver, NodeDescription, Platform, Task};
 
 fn fill(text: &str, slot: u64) -> Result<String, String> {
     let labels = [("tier".to_owned(), "front".to_owned())];
@@ -29,11 +29,7 @@ fn fill(text: &str, slot: u64) -> Result<String, String> {
         }),
         ..NodeDescription::default()
     };
-    let from = Placeholders {
-        task: &task,
-        node_id: "n1",
-        node: &node,
-    };
+    let from = Placeholders::of(&task, "n1", Some(&node));
     let mut spec = ContainerSpec {
         env: vec![text.to_owned()],
         hostname: text.to_owned(),
@@ -45,7 +41,7 @@ fn fill(text: &str, slot: u64) -> Result<String, String> {
         args: vec![text.to_owned()],
         ..ContainerSpec::default()
     };
-    expand(&mut spec, from)?;
+    expand(&mut spec, from).map_err(|error| error.to_string())?;
     let mount = &spec.mounts[0];
     assert_eq!([&spec.hostname, &mount.source], [&spec.env[0]; 2]);
     assert_eq!(
@@ -95,12 +91,8 @@ fn volume_labels_and_options_are_expanded() {
         ..ContainerSpec::default()
     };
     let from = Placeholders {
-        task: &Task {
-            slot: 2,
-            ..Task::default()
-        },
-        node_id: "n1",
-        node: &NodeDescription::default(),
+        slot: 2,
+        ..Placeholders::sample(None)
     };
     expand(&mut spec, from).unwrap();
     assert_eq!(spec.mounts, [mount(":/srv/2")]);
@@ -130,8 +122,8 @@ fn a_string_literal_may_contain_a_template() {
         assert!(fill(text, 2).is_err(), "{text}");
     }
     // The budget counts the value of a literal, not its source.
-    let sample = Sample::of(&Annotations::default());
-    let size = measure(r#"{{"{{\"\u00e9}}"}}"#, sample.placeholders(), &|_, _| None);
+    let sample = Placeholders::sample(None);
+    let size = measure(r#"{{"{{\"\u00e9}}"}}"#, sample, &|_, _| None);
     assert_eq!(size, Ok(7));
 }
 
@@ -162,9 +154,8 @@ fn an_unknown_placeholder_is_refused_with_the_valid_ones() {
 #[test]
 fn files_may_also_name_variables_and_other_files() {
     let place = Placeholders {
-        task: &Task::default(),
         node_id: "n1",
-        node: &NodeDescription::default(),
+        ..Placeholders::sample(None)
     };
     let values = ["<env A>", "<secret b>", "<config c>"].map(str::as_bytes);
     let find = |what: &str, name: &str| {
@@ -187,21 +178,22 @@ fn files_may_also_name_variables_and_other_files() {
 
 #[test]
 fn all_texts_of_a_spec_share_one_budget() {
-    let sample = Sample::of(&Annotations {
+    let service = Annotations {
         name: "web".to_owned(),
         labels: [("big".to_owned(), "x".repeat(SPEC_MAX / 32))].into(),
-    });
+    };
+    let sample = Placeholders::sample(Some(&service));
     let text = "{{.Service.Labels.big}}";
     let mut full = ContainerSpec {
         env: vec![text.to_owned(); 32],
         ..ContainerSpec::default()
     };
-    assert_eq!(expand(&mut full.clone(), sample.placeholders()), Ok(()));
+    assert_eq!(expand(&mut full.clone(), sample), Ok(()));
     full.mounts.push(Mount {
         source: "{{.Service.Labels}}".repeat(5000),
         ..Mount::default()
     });
-    let error = expand(&mut full, sample.placeholders()).unwrap_err();
+    let error = expand(&mut full, sample).unwrap_err().to_string();
     assert!(error.len() < 300, "it quotes only the beginning");
     assert!(error.starts_with("mount source"), "{error}");
     assert!(error.contains("more than 2 MiB"), "{error}");
@@ -209,17 +201,62 @@ fn all_texts_of_a_spec_share_one_budget() {
 
 #[test]
 fn a_file_is_measured_before_it_is_built() {
-    let (sample, big) = (Sample::of(&Annotations::default()), vec![b'x'; FILE_MAX]);
+    let (sample, big) = (Placeholders::sample(None), vec![b'x'; FILE_MAX]);
     let lookups = std::cell::Cell::new(0);
     let find = |_: &str, _: &str| {
         lookups.set(lookups.get() + 1);
         Some(&big[..])
     };
     let once = "{{config \"big\"}}";
-    assert_eq!(measure(once, sample.placeholders(), &find), Ok(FILE_MAX));
-    let error = super::fill(&once.repeat(60_000), sample.placeholders(), &find).unwrap_err();
+    assert_eq!(measure(once, sample, &find), Ok(FILE_MAX));
+    let error = super::fill(&once.repeat(60_000), sample, &find).unwrap_err();
     assert!(error.contains("more than 4 MiB"), "{error}");
     assert_eq!(lookups.get(), 3, "it stops at the budget");
+}
+
+#[test]
+fn a_template_depends_on_its_placeholders_and_not_on_its_text() {
+    use Input::{Labels, Node, Slot, Task};
+    for (source, expected) in [
+        ("a.Task.ID.Node.{{.Service.Name}}.Task.Slot", &[][..]),
+        (r#"{{"{{.Task.ID}}.Service.Labels"}}"#, &[]),
+        (r#"{{index .Service.Labels "a.Node.ID"}}"#, &[Labels]),
+        ("{{- .Task.Slot -}}{{ .Node.Platform.OS }}", &[Node, Slot]),
+        ("{{.Task.Name}}", &[Slot, Task]),
+        ("{{.Task.ID}}", &[Task]),
+        ("{{.Task.IDs}}", &[]),
+    ] {
+        let mount = Mount {
+            source: source.to_owned(),
+            ..Mount::default()
+        };
+        let mut inputs = vec![Labels, Node, Slot, Task];
+        inputs.retain(|input| mount.depends_on(*input));
+        assert_eq!(inputs, expected, "{source}");
+    }
+}
+
+#[test]
+fn a_log_tag_is_checked_if_the_driver_uses_it() {
+    let check = |name: &str, tag: &str| {
+        let driver = LogDriver {
+            name: name.to_owned(),
+            options: [("tag".to_owned(), tag.to_owned())].into(),
+        };
+        driver.check_tag()
+    };
+    assert_eq!(check("syslog", "{{.DaemonName}}/{{ .Name }}"), Ok(()));
+    for tag in [
+        "{{.Nmae}}",
+        "{{.Name",
+        "{{.Task.Slot}}",
+        &"{{.FullID}}".repeat(65),
+    ] {
+        for driver in ["syslog", "journald", "otlp"] {
+            assert!(check(driver, tag).is_err(), "{driver} {tag}");
+        }
+        assert_eq!(check("json-file", tag), Ok(()));
+    }
 }
 
 proptest! {
