@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use swarm_engine::tasks::spec::container_spec;
 use swarm_proto::TaskId;
+use swarm_proto::backoff::Backoff;
 use swarm_sys::retry::RETRY;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
@@ -86,7 +87,7 @@ async fn drop_forgotten_logs(deps: &Deps) -> Result<(), String> {
 pub(crate) async fn collect_volumes(deps: Arc<Deps>, cancel: CancellationToken) {
     let collect = async {
         // The history is usually trimmed just after a task ends, so the first checks are early.
-        let mut delay = RETRY;
+        let mut backoff = Backoff::new(RETRY, HISTORY_INTERVAL);
         loop {
             let mut ended = deps.volumes.retained();
             ended.retain(|id| deps.status_cache.status(&TaskId::from(id)).is_none());
@@ -95,10 +96,8 @@ pub(crate) async fn collect_volumes(deps: Arc<Deps>, cancel: CancellationToken) 
                 forget_volumes(&deps, ended).await;
             }
             tokio::select! {
-                () = deps.task_removed.notified() => delay = RETRY,
-                () = tokio::time::sleep(delay), if !is_idle => {
-                    delay = (delay * 2).min(HISTORY_INTERVAL);
-                }
+                () = deps.task_removed.notified() => backoff.reset(),
+                () = tokio::time::sleep(backoff.next_delay()), if !is_idle => {}
             }
         }
     };

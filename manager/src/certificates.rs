@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use swarm_identity::host_certificate::normalized;
+use swarm_proto::backoff::Backoff;
 use swarm_proto::v1::{
     AcmeConfig, Certificate, HostCertificate, HostCertificates, ObjectKind, OrderFailure, Secret,
     Service,
@@ -165,9 +166,9 @@ pub fn backed_off(
 ) -> OrderFailure {
     let before = before.filter(|before| before.config == failure.config);
     let earlier = before.map_or(0, |before| before.count);
-    let delay = RETRY_FIRST.saturating_mul(4_u32.saturating_pow(earlier));
+    let backoff = Backoff::new(RETRY_FIRST, RETRY_MAX).with_factor(4);
     failure.count = earlier.saturating_add(1);
-    failure.retry_at = Some(timestamp(now + delay.min(RETRY_MAX)));
+    failure.retry_at = Some(timestamp(now + backoff.delay_after(failure.count)));
     failure
 }
 

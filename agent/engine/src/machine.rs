@@ -14,6 +14,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use prost_types::Timestamp;
+use swarm_proto::backoff::Backoff;
 use swarm_proto::id::docker_id;
 use swarm_proto::v1::{
     Container, ContainerPhase, ContainerProgress, HealthResult, RestartRule, RestartWhen,
@@ -68,9 +69,9 @@ pub(crate) struct Machine {
     removing: Vec<RequestId>,
     /// Responses to a failed start. They wait for auto-removal, so that a retry finds the name free.
     deferred: Vec<Action>,
-    delay: Duration,
-    /// The delay after the latest failed attempt at the pending restart; zero if none has failed.
-    retry_delay: Duration,
+    restart_backoff: Backoff,
+    /// The failed attempts at the pending restart.
+    retry_backoff: Backoff,
     waits: u32,
     /// Whether the latest restart delay has elapsed.
     due: bool,
@@ -90,8 +91,8 @@ impl Machine {
             starting: Vec::new(),
             removing: Vec::new(),
             deferred: Vec::new(),
-            delay: Duration::ZERO,
-            retry_delay: Duration::ZERO,
+            restart_backoff: restart::BACKOFF,
+            retry_backoff: Backoff::new(restart::DELAY, restart::RETRY_DELAY_MAX),
             waits: 0,
             due: false,
             gone: false,
@@ -505,7 +506,7 @@ impl Machine {
     }
 
     fn start_manually(&mut self, actions: &mut Vec<Action>) {
-        self.delay = Duration::ZERO;
+        self.restart_backoff.reset();
         let progress = self.progress_mut();
         progress.restarts = 0;
         progress.stopped_by_hand = false;
@@ -558,7 +559,7 @@ impl Machine {
 
     fn started(&mut self, pid: i32, at: Timestamp, actions: &mut Vec<Action>) {
         self.busy = None;
-        self.retry_delay = Duration::ZERO;
+        self.retry_backoff.reset();
         let spec = self.container.spec.as_ref();
         let checked = health_check(spec.and_then(|spec| spec.healthcheck.as_ref()), None).is_some();
         let progress = self.progress_mut();
@@ -599,8 +600,8 @@ impl Machine {
         }
         if error.is_temporary && self.phase() == ContainerPhase::Restarting {
             // The program has not run, so this attempt does not count toward `on-failure:N`.
-            self.retry_delay = restart::next_retry_delay(self.retry_delay);
-            return self.wait_to_restart(self.retry_delay, actions);
+            let delay = self.retry_backoff.next_delay();
+            return self.wait_to_restart(delay, actions);
         }
         let progress = self.progress_mut();
         progress.pid = 0;
@@ -666,9 +667,12 @@ impl Machine {
             actions.push(Action::Emit(LifecycleEvent::Stop));
             self.start_manually(actions);
         } else if by_rule {
-            self.delay = restart::next_delay(self.delay, ran);
+            if ran >= restart::DELAY_RESET_AFTER {
+                self.restart_backoff.reset();
+            }
+            let delay = self.restart_backoff.next_delay();
             self.progress_mut().restarts += 1;
-            self.wait_to_restart(self.delay, actions);
+            self.wait_to_restart(delay, actions);
         } else {
             self.auto_remove_if_set(actions);
         }

@@ -1,7 +1,7 @@
 //! The registry client: reads and writes manifests and blobs.
 //!
 //! ```text
-//! Repository    the operations of the distribution API; repeats them after a pause (`backoff`)
+//! Repository    the operations of the distribution API; repeats them after a pause (`retries`)
 //!   request     follows redirects and answers challenges, for each origin separately (`auth`)
 //!     transport one HTTP exchange, with the origin's certificates (`tls`) and proxy
 //! ```
@@ -11,11 +11,11 @@
 //! digests. This module writes no files.
 
 pub(crate) mod auth;
-mod backoff;
 mod certificates;
 mod error;
 mod insecure;
 mod request;
+mod retries;
 mod tags;
 mod tls;
 mod tokens;
@@ -31,12 +31,12 @@ use reqwest::{Method, Response, StatusCode, Url};
 use swarm_proto::image::ImageRef;
 use swarm_proto::v1::RegistryAuth;
 
-pub(crate) use self::backoff::{Backoff, Patience};
 pub(crate) use self::error::RegistryError;
 #[cfg(any(test, feature = "fuzzing"))]
 pub(crate) use self::error::parse_errors;
 use self::error::{read, within};
 use self::request::location;
+pub(crate) use self::retries::{Patience, Retries};
 use self::tokens::Tokens;
 use self::transport::{Body, Request, Transport};
 use crate::digest::parse_digest;
@@ -208,8 +208,8 @@ impl Repository<'_> {
     }
 
     /// Returns the schedule for repeating one request.
-    pub fn backoff(&self) -> Backoff {
-        Backoff::new(self.registries.limits.retry_pause, self.patience)
+    pub fn retries(&self) -> Retries {
+        Retries::new(self.registries.limits.retry_pause, self.patience)
     }
 
     /// Looks up a manifest with HEAD, which registries do not count as a pull. Returns its digest,
@@ -351,13 +351,13 @@ impl Repository<'_> {
     where
         F: Future<Output = Result<T, RegistryError>>,
     {
-        let mut backoff = self.backoff();
+        let mut retries = self.retries();
         loop {
             let error = match within(timeout, attempt()).await {
                 Err(error @ RegistryError::Busy { .. }) => error,
                 done => return done,
             };
-            let Some(pause) = backoff.after(&error) else {
+            let Some(pause) = retries.after(&error) else {
                 return Err(error);
             };
             let image = self.image.whole();

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use swarm_proto::backoff::Backoff;
 use tokio_util::sync::CancellationToken;
 
 use crate::panics::caught;
@@ -9,8 +10,8 @@ use crate::panics::caught;
 /// Initial delay before retrying a failed step; doubles with each failure. A shorter delay adds
 /// load to a host that is already short of resources.
 pub const RETRY: Duration = Duration::from_millis(500);
-/// Maximum delay between attempts of a step that is retried forever, such as removing a container.
-pub const RETRY_MAX: Duration = Duration::from_secs(30);
+/// The delays between attempts of a step that is retried forever, such as removing a container.
+pub const BACKOFF: Backoff = Backoff::new(RETRY, Duration::from_secs(30));
 
 /// Sleeps with exponential backoff before a retry. `attempt` counts from 0, and attempt 0 does not
 /// sleep. Returns `false` if `stop` is cancelled during the sleep.
@@ -18,12 +19,9 @@ pub async fn pause(attempt: u32, stop: &CancellationToken) -> bool {
     if attempt == 0 {
         return true;
     }
-    let wait = RETRY
-        .saturating_mul(1 << (attempt - 1).min(10))
-        .min(RETRY_MAX);
     tokio::select! {
         () = stop.cancelled() => false,
-        () = tokio::time::sleep(wait) => true,
+        () = tokio::time::sleep(BACKOFF.delay_after(attempt)) => true,
     }
 }
 

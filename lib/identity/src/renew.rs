@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use swarm_proto::backoff::Backoff;
 use swarm_proto::v1::NodeRole;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -56,7 +57,7 @@ pub async fn keep_renewed(
     mut granted: watch::Receiver<Granted>,
     cancel: CancellationToken,
 ) {
-    let mut retry = RETRY_FIRST;
+    let mut backoff = Backoff::new(RETRY_FIRST, RETRY_MAX);
     loop {
         let wanted = granted.borrow_and_update().clone();
         let wait = if wanted.is_certified(&identity) {
@@ -82,7 +83,7 @@ pub async fn keep_renewed(
                      this machine's clock or the manager's is wrong"
                 ),
                 Ok(()) => {
-                    retry = RETRY_FIRST;
+                    backoff.reset();
                     continue;
                 }
                 Err(error) => tracing::warn!(
@@ -92,20 +93,16 @@ pub async fn keep_renewed(
                 ),
             }
         }
-        let pause = if wait.is_zero() { retry } else { wait };
+        let pause = match (wait, identity.validity().expired(SystemTime::now())) {
+            (Duration::ZERO, true) => backoff.next_delay().min(RETRY_EXPIRED_MAX),
+            (Duration::ZERO, false) => backoff.next_delay(),
+            _ => wait,
+        };
         tokio::select! {
             () = cancel.cancelled() => return,
             () = tokio::time::sleep(pause) => {}
             Ok(()) = granted.changed() => {}
             Ok(()) = managers.changed(), if wait.is_zero() => {}
-        }
-        if wait.is_zero() {
-            let expired = identity.validity().expired(SystemTime::now());
-            retry = (retry * 2).min(if expired {
-                RETRY_EXPIRED_MAX
-            } else {
-                RETRY_MAX
-            });
         }
     }
 }

@@ -23,6 +23,7 @@ use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::errors::ForwardToLeader;
 use openraft::{Raft, RaftMetrics};
 use parking_lot::Mutex;
+use swarm_proto::backoff::Backoff;
 use swarm_proto::{ClusterId, NodeId};
 use swarm_store::{Leadership, Store};
 use tokio::sync::{Semaphore, watch};
@@ -53,7 +54,7 @@ pub struct Progress {
 }
 
 /// Initial and maximum delay between retries.
-const BACKOFF: (Duration, Duration) = (Duration::from_millis(20), Duration::from_millis(400));
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_millis(400));
 
 pub(crate) type Core = Raft<TypeConfig, StateMachine>;
 
@@ -93,17 +94,17 @@ pub(crate) struct Group {
     pub(crate) fatal: FatalReporter,
 }
 
-/// Exponential backoff with a deadline.
-struct Backoff {
+/// The deadline of a request, and the delays between its attempts.
+struct Retries {
     deadline: Instant,
-    wait: Duration,
+    backoff: Backoff,
 }
 
-impl Backoff {
+impl Retries {
     fn new(timeout: Duration) -> Self {
         Self {
             deadline: Instant::now() + timeout,
-            wait: BACKOFF.0,
+            backoff: BACKOFF,
         }
     }
 
@@ -112,8 +113,7 @@ impl Backoff {
     }
 
     fn next_wait(&mut self) -> Duration {
-        let wait = self.wait;
-        self.wait = (wait * 2).min(BACKOFF.1);
+        let wait = self.backoff.next_delay();
         // Add jitter, so that requests waiting for the same leader do not retry simultaneously.
         wait.mul_f64(rand::random_range(0.5..1.5))
     }

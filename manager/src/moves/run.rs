@@ -4,6 +4,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use swarm_proto::backoff::Backoff;
 use swarm_proto::v1::{
     MovePhase, ObjectKind, ObjectRef, RemoveObject, StoreAction, VolumeMove, store_action,
 };
@@ -112,7 +113,8 @@ impl Timing {
 /// change no byte count, and take longer for a volume that took long to copy.
 fn stall_limit(copying: Duration, attempt: u64) -> Duration {
     let first = (copying.saturating_mul(3)).clamp(MOVE_STALL_MAX, SLOW_MOVE_STALL_MAX);
-    first * (1 << attempt.min(phases::ATTEMPTS_MAX - 1))
+    let earlier = attempt.min(phases::ATTEMPTS_MAX - 1) as u32;
+    Backoff::new(first, Duration::MAX).delay_after(earlier + 1)
 }
 
 impl Deadlines {

@@ -6,6 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use swarm_proto::backoff::Backoff;
 use swarm_proto::defaults::RESTART_DELAY;
 use swarm_proto::task_restart::{STABLE_AFTER, default_delay};
 use swarm_proto::v1::{RestartCondition, RestartPolicy, Service, ServiceSpec, Task, TaskState};
@@ -148,15 +149,9 @@ fn crashes(policy: &RestartPolicy, last: &Task, slot: &[&Arc<Task>]) -> u32 {
 /// A configured delay is used unchanged, unless it is below a small minimum. The default delay
 /// doubles with each crash.
 fn delay(policy: &RestartPolicy, in_a_row: u32, crashes: u32) -> Duration {
-    let doubled = |times: u32| 1_u32.checked_shl(times).unwrap_or(u32::MAX);
+    let least = Backoff::new(2 * RESTART_MIN, RESTART_MIN_CAP).delay_after(in_a_row);
     match policy.delay.as_ref() {
-        Some(chosen) => {
-            let least = match in_a_row {
-                0 => Duration::ZERO,
-                _ => RESTART_MIN.saturating_mul(doubled(in_a_row)),
-            };
-            span(Some(chosen), RESTART_DELAY).max(least.min(RESTART_MIN_CAP))
-        }
+        Some(chosen) => span(Some(chosen), RESTART_DELAY).max(least),
         None => default_delay(crashes),
     }
 }

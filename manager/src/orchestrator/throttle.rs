@@ -6,22 +6,23 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use swarm_proto::backoff::Backoff;
 use swarm_proto::v1::store_action::Action;
 use swarm_proto::v1::{Object, StoreAction, Task, object};
 
 use super::Decision;
 
-/// The pause after a slot's first restart. It doubles with each further one.
-const FIRST_PAUSE: Duration = Duration::from_secs(60);
+/// The pauses between a slot's restarts.
+const PAUSES: Backoff = Backoff::new(Duration::from_secs(60), Duration::MAX);
 /// Interval at which a held restart is reconsidered. Nothing reports that space has become free.
 const RECHECK: Duration = Duration::from_secs(2);
 
 /// A service ID and a slot number, with the node ID for a global service.
 type SlotId = (String, u64, String);
 
-/// The last restart of each slot since the disk became full, and the pause after it.
+/// The last restart of each slot since the disk became full, and the number of its restarts.
 #[derive(Debug, Default)]
-pub(super) struct Throttle(BTreeMap<SlotId, (Duration, Duration)>);
+pub(super) struct Throttle(BTreeMap<SlotId, (Duration, u32)>);
 
 impl Throttle {
     /// Removes the restarts that come too early from `decision`.
@@ -48,10 +49,10 @@ impl Throttle {
 
     fn admits(&mut self, task: &Task, now: Duration) -> bool {
         let slot = (task.service_id.clone(), task.slot, task.node_id.clone());
-        let (last, pause) = self.0.entry(slot).or_default();
-        let is_due = now.abs_diff(*last) >= *pause;
+        let (last, restarts) = self.0.entry(slot).or_default();
+        let is_due = now.abs_diff(*last) >= PAUSES.delay_after(*restarts);
         if is_due {
-            (*last, *pause) = (now, FIRST_PAUSE.max(*pause * 2));
+            (*last, *restarts) = (now, *restarts + 1);
         }
         is_due
     }

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use crate::backoff::Backoff;
 use crate::defaults::{RESTART_BACKOFF_MAX, RESTART_DELAY};
 use crate::v1::{RestartCondition, RestartPolicy, Task, TaskState, TaskStatus};
 
@@ -17,10 +18,7 @@ pub const STABLE_AFTER: Duration = Duration::from_secs(60);
 /// Returns the restart delay of a policy without one, after this many consecutive early exits.
 #[must_use]
 pub fn default_delay(crashes: u32) -> Duration {
-    RESTART_DELAY
-        * 2_u32
-            .saturating_pow(crashes.saturating_sub(1))
-            .min(RESTART_BACKOFF_MAX)
+    Backoff::new(RESTART_DELAY, RESTART_DELAY * RESTART_BACKOFF_MAX).delay_after(crashes.max(1))
 }
 
 impl RestartPolicy {

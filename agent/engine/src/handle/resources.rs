@@ -6,7 +6,7 @@ use swarm_network::bridges;
 use swarm_proto::id::docker_id;
 use swarm_proto::v1::{BridgeNetwork, ContainerEndpoint, ContainerPhase, Network};
 use swarm_proto::{ContainerId, TaskId};
-use swarm_sys::retry::{RETRY, RETRY_MAX};
+use swarm_sys::retry::{BACKOFF, RETRY};
 use tonic::Status;
 
 use super::{Containers, Result, uncancellable};
@@ -264,12 +264,11 @@ impl Containers {
     pub(super) async fn keep_attached(self) {
         loop {
             let lost = self.0.attachments.lost().await;
-            let mut pause = RETRY;
+            let mut backoff = BACKOFF;
             // First let all containers reclaim their old addresses. Only then allow new addresses,
             // so that no container is given the old address of another.
             while !(self.reattach(&lost, false).await && self.reattach(&lost, true).await) {
-                tokio::time::sleep(pause).await;
-                pause = (pause * 2).min(RETRY_MAX);
+                tokio::time::sleep(backoff.next_delay()).await;
             }
             // Pause before checking again: `lost` returns the same attachments until the node
             // receives new assignments.

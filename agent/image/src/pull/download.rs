@@ -54,7 +54,7 @@ impl Puller {
             part.flush().await.map_err(failed)?;
             return Err(remote.fail(truncated(reason)));
         }
-        let mut backoff = remote.repository.backoff();
+        let mut retries = remote.repository.retries();
         // The guard spans the attempts that follow each other without a pause, so that a registry
         // cannot keep the download alive with a few bytes per connection.
         let mut rate = None;
@@ -67,14 +67,14 @@ impl Puller {
             let gained = part.size.saturating_sub(furthest);
             furthest += gained;
             if gained > 0 && matches!(error, RegistryError::Busy { .. }) {
-                backoff.reset();
+                retries.reset();
                 continue;
             }
             // A download that stalls now and then may do so any number of times.
             if gained >= RateGuard::wanted(self.limits.registry_timeout) {
-                backoff.reset();
+                retries.reset();
             }
-            let Some(pause) = backoff.after(&error) else {
+            let Some(pause) = retries.after(&error) else {
                 part.flush().await.map_err(failed)?;
                 return Err(match error.is_outage() {
                     true => remote.fail(truncated(format!(

@@ -17,6 +17,7 @@ use std::{fs, io};
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use hickory_proto::op::{Message, MessageType, ResponseCode};
+use swarm_proto::backoff::Backoff;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpStream, UdpSocket};
 use tokio::time::{sleep, timeout};
@@ -244,7 +245,7 @@ async fn query_udp(question: &ClientQuery, server: &Server) -> io::Result<Answer
     let socket = UdpSocket::from_std(socket)?;
     let (with_random_id, id) = with_random_id(&question.packet);
     let mut buffer = vec![0; 4096];
-    let mut wait = DNS_RESEND;
+    let mut backoff = Backoff::new(DNS_RESEND, std::time::Duration::MAX);
     loop {
         socket.send(&with_random_id).await?;
         let received = async {
@@ -256,9 +257,8 @@ async fn query_udp(question: &ClientQuery, server: &Server) -> io::Result<Answer
                 }
             }
         };
-        match timeout(wait, received).await {
-            Ok(answer) => return answer,
-            Err(_) => wait *= 2,
+        if let Ok(answer) = timeout(backoff.next_delay(), received).await {
+            return answer;
         }
     }
 }

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use prost::Message as _;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, socket_with, sockopt};
+use swarm_proto::backoff::Backoff;
 use swarm_proto::v1::FailedEndpoints;
 use swarm_proto::{NodeId, TaskId};
 use tokio::net::UdpSocket;
@@ -49,15 +50,15 @@ pub fn bind() -> io::Result<std::net::UdpSocket> {
 pub async fn announce(socket: &UdpSocket, tables: &Tables, peers: impl Fn() -> Vec<Ipv4Addr>) {
     let mut failed = tables.failures_to_announce();
     let mut announced = Announced::default();
-    let mut pause = ANNOUNCE_RETRY;
+    let mut backoff = Backoff::new(ANNOUNCE_RETRY, ANNOUNCE_INTERVAL);
     loop {
         let ids = announced.update(&failed.borrow_and_update(), Instant::now());
         send(socket, &encode(&ids), &peers()).await;
-        pause = tokio::select! {
-            Ok(()) = failed.changed() => ANNOUNCE_RETRY,
-            () = sleep(pause), if !ids.is_empty() => ANNOUNCE_INTERVAL.min(2 * pause),
+        tokio::select! {
+            Ok(()) = failed.changed() => backoff.reset(),
+            () = sleep(backoff.next_delay()), if !ids.is_empty() => {}
             else => std::future::pending().await,
-        };
+        }
     }
 }
 

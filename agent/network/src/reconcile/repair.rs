@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use swarm_proto::backoff::Backoff;
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 
@@ -175,7 +176,7 @@ impl Repairer {
 /// pause limits the loop to a fifth of one CPU, and grows exponentially after failures.
 fn next_pause(last: Duration, took: Duration, failed: bool) -> Duration {
     match failed {
-        true => (last * 2).min(REPAIR_RETRY_MAX),
+        true => Backoff::new(last, REPAIR_RETRY_MAX).delay_after(2),
         false => (took * 4).clamp(CHANGES_DEBOUNCE, CHANGES_PAUSE_MAX),
     }
 }

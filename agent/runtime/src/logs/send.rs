@@ -18,7 +18,7 @@ use parking_lot::Mutex;
 use swarm_proto::log_driver::Destination;
 use swarm_sys::owner::Owner;
 use swarm_sys::panics::caught;
-use swarm_sys::retry::{RETRY, RETRY_MAX};
+use swarm_sys::retry::BACKOFF;
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
@@ -138,15 +138,14 @@ async fn keep_sending<F>(dir: &Path, metadata: &LogMetadata, attempt: impl Fn() 
 where
     F: Future<Output = Result<(), String>>,
 {
-    let mut wait = RETRY;
+    let mut backoff = BACKOFF;
     while let Ok(Err(reason)) | Err(reason) = caught(attempt()).await {
         let (container, driver) = (&metadata.name, &metadata.driver);
         tracing::warn!(container, driver, reason, "log forwarding failed");
         if !dir.exists() {
             return;
         }
-        tokio::time::sleep(wait).await;
-        wait = (wait * 2).min(RETRY_MAX);
+        tokio::time::sleep(backoff.next_delay()).await;
     }
 }
 
@@ -179,7 +178,7 @@ async fn send_all(
     receiver: &mut Receiver,
     lines: &[LogLine],
 ) -> Result<(), String> {
-    let (mut done, mut wait, mut removed) = (0, RETRY, None);
+    let (mut done, mut backoff, mut removed) = (0, BACKOFF, None);
     while done < lines.len() {
         let sending = receiver.send(metadata, lines, &mut done);
         let result = tokio::time::timeout(LOG_SEND_TIMEOUT, sending).await;
@@ -188,6 +187,7 @@ async fn send_all(
                 "timed out sending log lines".to_owned(),
             ))
         };
+        let wait = backoff.next_delay();
         let (reason, delay) = match result.unwrap_or_else(late) {
             Ok(()) => return Ok(()),
             Err(SendError::Refused(reason)) => {
@@ -202,7 +202,7 @@ async fn send_all(
             Err(SendError::Unavailable(reason)) => (reason, wait),
             Err(SendError::Throttled { reason, delay }) => (reason, delay.max(wait)),
         };
-        if wait == RETRY {
+        if backoff.failures() == 1 {
             let (container, driver) = (&metadata.name, &metadata.driver);
             tracing::warn!(
                 container,
@@ -218,7 +218,6 @@ async fn send_all(
             }
         }
         tokio::time::sleep(delay).await;
-        wait = (wait * 2).min(RETRY_MAX);
     }
     Ok(())
 }

@@ -4,6 +4,7 @@ use std::path::Path;
 use std::time::Duration;
 use std::{fs, io};
 
+use swarm_proto::backoff::Backoff;
 use swarm_sys::owner::Owner;
 use swarm_sys::process::Process;
 use tokio::io::unix::AsyncFd;
@@ -106,7 +107,8 @@ impl OciRuntime {
         signal: i32,
         timeout: Duration,
     ) {
-        let (mut wait, mut early) = (SIGNAL_READY_POLL, None);
+        let mut backoff = Backoff::new(SIGNAL_READY_POLL, SIGNAL_READY_POLL_MAX);
+        let mut early = None;
         // Poll, because the kernel does not report when a process installs a signal handler.
         while let Some(init) = self.init(owner) {
             match signal_effect(init.pid, signal) {
@@ -119,8 +121,7 @@ impl OciRuntime {
                     }
                 }
             }
-            tokio::time::sleep(wait).await;
-            wait = (wait * 2).min(SIGNAL_READY_POLL_MAX);
+            tokio::time::sleep(backoff.next_delay()).await;
         }
     }
 

@@ -18,7 +18,7 @@ use swarm_store::{Member, MembershipError};
 use tonic::Status;
 
 use super::responses::{LocalError, allocation, expelled, is_permanent, peer_of, refused};
-use super::{Backoff, Group};
+use super::{Group, Retries};
 use crate::timing::JOIN_MAX;
 use crate::transport::{EXPELLED, Lane, Pool, leader_hint};
 use crate::types::Command;
@@ -186,7 +186,7 @@ impl Group {
     /// still a member whenever it loses contact with the leader. Returns once a leader with a
     /// confirmed quorum reports that the member was permanently removed.
     pub(crate) async fn maintain_membership(self: Arc<Self>, remotes: Vec<String>) {
-        let mut backoff = Backoff::new(Duration::ZERO);
+        let mut retries = Retries::new(Duration::ZERO);
         let mut last_rejection = None;
         while !self.leaving.is_cancelled() {
             let wait = if self.is_current_voter() && !self.has_lost_leader_contact() {
@@ -195,7 +195,7 @@ impl Group {
                     *join_result = Some(Ok(()));
                     changed
                 });
-                backoff = Backoff::new(Duration::ZERO);
+                retries = Retries::new(Duration::ZERO);
                 self.timing.election_max
             } else {
                 match self.request_admission(&remotes).await {
@@ -214,7 +214,7 @@ impl Group {
                         last_rejection = Some(reason);
                     }
                 }
-                backoff.next_wait()
+                retries.next_wait()
             };
             if !self.pause(wait).await {
                 return;

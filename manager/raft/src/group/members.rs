@@ -12,7 +12,7 @@ use swarm_store::{Member, MembershipError};
 use tonic::Status;
 
 use super::leadership::{all_responded, members_of};
-use super::{Backoff, Group};
+use super::{Group, Retries};
 use crate::error::failed;
 use crate::timing::{CHANGE_MAX, LEADER_TRANSFER_MAX};
 use crate::transport::{Lane, leader_hint, was_not_executed};
@@ -140,7 +140,7 @@ impl Group {
         &self,
         change: ChangeMembers<u64, Peer>,
     ) -> Result<(), MembershipError> {
-        let mut backoff = Backoff::new(CHANGE_MAX);
+        let mut retries = Retries::new(CHANGE_MAX);
         loop {
             let changing = self.raft.change_membership(change.clone(), false);
             let changed = tokio::time::timeout(CHANGE_MAX, changing).await;
@@ -163,10 +163,10 @@ impl Group {
             );
             match error {
                 ClientWriteError::ForwardToLeader(_) => return Err(MembershipError::NotLeader),
-                error if !wait || backoff.is_expired() => return Err(failed(error)),
+                error if !wait || retries.is_expired() => return Err(failed(error)),
                 _ => {}
             }
-            if !self.pause(backoff.next_wait()).await {
+            if !self.pause(retries.next_wait()).await {
                 return Err(failed("the manager is stopping"));
             }
         }
@@ -260,7 +260,7 @@ impl Group {
 
     /// Asks the leader, which must be another member, to remove this node from the group.
     pub(crate) async fn request_removal(&self) -> Result<(), MembershipError> {
-        let mut backoff = Backoff::new(CHANGE_MAX);
+        let mut retries = Retries::new(CHANGE_MAX);
         loop {
             let mut reason = "none is known".to_owned();
             let mut leader = self.leader_addr();
@@ -286,10 +286,10 @@ impl Group {
                     Err(status) => return Err(failed(status.message())),
                 }
             }
-            if backoff.is_expired() {
+            if retries.is_expired() {
                 return Err(failed(format!("the cluster has no leader: {reason}")));
             }
-            if !self.pause(backoff.next_wait()).await {
+            if !self.pause(retries.next_wait()).await {
                 return Err(failed("the manager is stopping"));
             }
         }

@@ -14,7 +14,7 @@ use swarm_store::ProposeError;
 use tonic::{Code, Status};
 
 use super::responses::{LocalError, RemoteError};
-use super::{Backoff, Group};
+use super::{Group, Retries};
 use crate::proposals::{PendingProposal, ProposalResult};
 use crate::timing::{COMMIT_MAX, LEADERLESS_MAX, RESULT_WAIT_MAX};
 use crate::transport::{Lane, leader_hint, was_not_executed};
@@ -83,7 +83,7 @@ impl Group {
             });
         }
         let mut pending_proposal = self.proposals.expect(transaction.proposal);
-        let mut backoff = Backoff::new(LEADERLESS_MAX);
+        let mut retries = Retries::new(LEADERLESS_MAX);
         loop {
             if self.stop.is_cancelled() {
                 return Err(ProposeError::Stopping);
@@ -115,15 +115,15 @@ impl Group {
                     Err(RemoteError::Failed(error)) => return Err(error),
                     Err(RemoteError::Retry(why, hint)) => {
                         reason = why;
-                        leader = hint.filter(|hint| *hint != addr && !backoff.is_expired());
+                        leader = hint.filter(|hint| *hint != addr && !retries.is_expired());
                     }
                     Err(RemoteError::Denied(why)) => return Err(ProposeError::Denied(why)),
                 }
             }
-            if backoff.is_expired() {
+            if retries.is_expired() {
                 return Err(ProposeError::NoLeader(reason));
             }
-            if !self.pause(backoff.next_wait()).await {
+            if !self.pause(retries.next_wait()).await {
                 return Err(ProposeError::Stopping);
             }
         }

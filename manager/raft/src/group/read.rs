@@ -12,7 +12,7 @@ use tonic::Status;
 
 use super::propose::retry_error;
 use super::responses::{LocalError, RemoteError, member_from_proto, refused};
-use super::{Backoff, Group};
+use super::{Group, Retries};
 use crate::timing::{LEADERLESS_MAX, READ_MAX};
 use crate::transport::Lane;
 
@@ -70,11 +70,11 @@ impl Group {
         if Bug::OwnReplicaRead.enabled() {
             return Ok(self.store.state());
         }
-        let backoff = Backoff::new(LEADERLESS_MAX);
-        let deadline = backoff.deadline;
+        let retries = Retries::new(LEADERLESS_MAX);
+        let deadline = retries.deadline;
         let index = self
             .query_leader(
-                backoff,
+                retries,
                 || self.read_index_here(),
                 |addr| async move { self.read_index_at(&addr).await },
             )
@@ -145,7 +145,7 @@ impl Group {
     /// Returns the members with their reachability, as seen by the leader.
     pub(crate) async fn members_from_leader(&self) -> Result<Vec<Member>, ReadError> {
         self.query_leader(
-            Backoff::new(LEADERLESS_MAX),
+            Retries::new(LEADERLESS_MAX),
             || std::future::ready(self.members_here()),
             |addr| async move { self.members_at(&addr).await },
         )
@@ -156,7 +156,7 @@ impl Group {
     /// calls `at` with the leader's address. Retries until a leader responds or time runs out.
     pub(super) async fn query_leader<T, H, A>(
         &self,
-        mut backoff: Backoff,
+        mut retries: Retries,
         here: impl Fn() -> H,
         at: impl Fn(String) -> A,
     ) -> Result<T, ReadError>
@@ -195,14 +195,14 @@ impl Group {
                     Err(RemoteError::Denied(why)) => reason = why,
                     Err(RemoteError::Retry(why, hint)) => {
                         reason = why;
-                        leader = hint.filter(|hint| *hint != addr && !backoff.is_expired());
+                        leader = hint.filter(|hint| *hint != addr && !retries.is_expired());
                     }
                 }
             }
-            if backoff.is_expired() {
+            if retries.is_expired() {
                 return Err(ReadError::NoLeader(reason));
             }
-            if !self.pause(backoff.next_wait()).await {
+            if !self.pause(retries.next_wait()).await {
                 return Err(ReadError::Stopping);
             }
         }

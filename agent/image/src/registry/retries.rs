@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use swarm_proto::backoff::Backoff;
+
 use super::error::RegistryError;
 use crate::timing::{BRIEF_PAUSES_MAX, RETRY_PAUSE_MAX};
 
@@ -21,27 +23,26 @@ pub(crate) enum Patience {
 
 /// The pauses between the attempts of one request.
 #[derive(Debug)]
-pub(crate) struct Backoff {
-    first: Duration,
+pub(crate) struct Retries {
+    backoff: Backoff,
     patience: Patience,
-    failures: u32,
     waited: Duration,
 }
 
-impl Backoff {
+impl Retries {
     /// Creates a schedule whose pauses begin at `first` and double.
     pub fn new(first: Duration, patience: Patience) -> Self {
         Self {
-            first,
+            backoff: Backoff::new(first, Duration::MAX),
             patience,
-            failures: 0,
             waited: Duration::ZERO,
         }
     }
 
     /// Restarts the schedule, because an attempt has made progress.
     pub fn reset(&mut self) {
-        *self = Self::new(self.first, self.patience);
+        self.backoff.reset();
+        self.waited = Duration::ZERO;
     }
 
     /// Returns the pause before the next attempt, or `None` to give up. Never shortens the pause
@@ -52,18 +53,14 @@ impl Backoff {
             RegistryError::Unreachable(_) => Duration::ZERO,
             _ => return None,
         };
-        let pause = asked.max(self.first.saturating_mul(1 << self.failures));
+        let pause = asked.max(self.backoff.next_delay());
         self.waited = self.waited.saturating_add(pause);
         let is_acceptable = match self.patience {
             Patience::None => false,
             Patience::Brief => self.waited <= BRIEF_PAUSES_MAX,
             Patience::Full => pause <= RETRY_PAUSE_MAX,
         };
-        if !is_acceptable || self.failures == RETRIES {
-            return None;
-        }
-        self.failures += 1;
-        Some(pause)
+        (is_acceptable && self.backoff.failures() <= RETRIES).then_some(pause)
     }
 }
 
@@ -76,8 +73,8 @@ mod tests {
             reason: String::new(),
             retry_after: retry_after.map(Duration::from_secs),
         };
-        let mut backoff = Backoff::new(Duration::from_secs(2), patience);
-        std::iter::from_fn(|| Some(backoff.after(&error)?.as_secs())).collect()
+        let mut retries = Retries::new(Duration::from_secs(2), patience);
+        std::iter::from_fn(|| Some(retries.after(&error)?.as_secs())).collect()
     }
 
     #[test]
