@@ -6,6 +6,7 @@ use bytes::Bytes;
 use futures::StreamExt as _;
 use hyper::upgrade::Upgraded;
 use hyper_util::rt::TokioIo;
+use swarm_proto::paging::PAGE_SIZE;
 use swarm_proto::v1::cluster_images_client::ClusterImagesClient;
 use swarm_proto::v1::control_client::ControlClient;
 use swarm_proto::v1::docker_import_client::DockerImportClient;
@@ -18,9 +19,8 @@ use swarm_proto::v1::volume_backups_client::VolumeBackupsClient;
 use swarm_proto::v1::volume_control_client::VolumeControlClient;
 use swarm_proto::v1::volume_moves_client::VolumeMovesClient;
 use swarm_proto::v1::{
-    Cluster, Config, GetClusterRequest, InfoRequest, InfoResponse, ListFilesRequest,
-    ListNetworksRequest, ListNodesRequest, ListServicesRequest, ListTasksRequest, Network, Node,
-    NodeRole, ObjectKind, Secret, Service, Task, WatchMessage, WatchRequest,
+    Cluster, GetClusterRequest, InfoRequest, InfoResponse, NodeRole, ObjectKind, WatchMessage,
+    WatchRequest,
 };
 use tokio::net::UnixStream;
 use tokio_util::either::Either;
@@ -28,12 +28,8 @@ use tonic::Streaming;
 use tonic::transport::{Channel, Endpoint};
 
 use crate::engine::{Api, Engine, Target};
-use crate::failure::Result;
+use crate::failure::{Failure, Result};
 use crate::output;
-
-/// Maximum number of objects per page of a list. A page holds fewer if it would exceed the gRPC
-/// message size limit.
-pub const PAGE_SIZE: u32 = 5_000;
 
 /// HTTP/2 flow-control window in bytes; large enough that output rarely waits for a window update.
 const WINDOW: u32 = 2 << 20;
@@ -217,39 +213,14 @@ async fn open(target: &Target) -> Result<Either<UnixStream, TokioIo<Upgraded>>> 
     }
 }
 
-/// Defines methods that fetch all pages of a list.
-macro_rules! lists {
-    ($($(#[$doc:meta])* $name:ident: $call:ident($request:ty) -> $object:ty;)*) => {
-        impl Daemon {
-            $($(#[$doc])*
-            pub async fn $name(&self, mut request: $request) -> Result<Vec<$object>> {
-                let mut control = self.control();
-                let mut all = Vec::new();
-                request.page_size = PAGE_SIZE;
-                loop {
-                    let page = control.$call(request.clone()).await?.into_inner();
-                    all.extend(page.$name);
-                    if page.next_page_token.is_empty() {
-                        return Ok(all);
-                    }
-                    request.page_token = page.next_page_token;
-                }
-            })*
-        }
-    };
-}
-
-lists! {
-    /// Lists all nodes that match the request.
-    nodes: list_nodes(ListNodesRequest) -> Node;
-    /// Lists all services that match the request.
-    services: list_services(ListServicesRequest) -> Service;
-    /// Lists all tasks that match the request.
-    tasks: list_tasks(ListTasksRequest) -> Task;
-    /// Lists all secrets that match the request.
-    secrets: list_secrets(ListFilesRequest) -> Secret;
-    /// Lists all configs that match the request.
-    configs: list_configs(ListFilesRequest) -> Config;
-    /// Lists all networks that match the request.
-    networks: list_networks(ListNetworksRequest) -> Network;
+impl Daemon {
+    swarm_proto::list_methods! {
+        Failure;
+        nodes: list_nodes(ListNodesRequest) -> Node;
+        services: list_services(ListServicesRequest) -> Service;
+        tasks: list_tasks(ListTasksRequest) -> Task;
+        secrets: list_secrets(ListFilesRequest) -> Secret;
+        configs: list_configs(ListFilesRequest) -> Config;
+        networks: list_networks(ListNetworksRequest) -> Network;
+    }
 }

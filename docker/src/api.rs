@@ -190,4 +190,15 @@ impl Api {
     pub fn events(&self) -> &EventLog {
         &self.events
     }
+
+    swarm_proto::list_methods! {
+        tonic::Status;
+        nodes: list_nodes(ListNodesRequest) -> Node;
+        services: list_services(ListServicesRequest) -> Service;
+        tasks: list_tasks(ListTasksRequest) -> Task;
+        secrets: list_secrets(ListFilesRequest) -> Secret;
+        configs: list_configs(ListFilesRequest) -> Config;
+        networks: list_networks(ListNetworksRequest) -> Network;
+        cluster_containers: list_cluster_containers(ListClusterContainersRequest) -> ClusterContainer;
+    }
 }

@@ -19,7 +19,6 @@ mod json_error;
 pub mod listen;
 pub mod node;
 mod nodes;
-mod paging;
 pub mod request;
 pub mod response;
 pub mod router;

@@ -1,6 +1,7 @@
-//! Encoding of messages and of gRPC metadata.
+//! Encoding of messages and of gRPC metadata, and paging.
 
 pub mod assignments;
 pub mod codec;
 pub mod metadata;
+pub mod paging;
 pub mod shared;

@@ -43,21 +43,14 @@ impl Managers for AttachmentLink {
     }
 
     async fn networks(&self) -> Result<Vec<Network>, Status> {
-        self.link
-            .request(|channel| async {
-                let mut client = AttachmentsClient::new(channel);
-                let (mut networks, mut page_token) = (Vec::new(), String::new());
-                loop {
-                    let request = ListNetworksForNodeRequest { page_token };
-                    let page = client.list_networks(request).await?.into_inner();
-                    networks.extend(page.networks);
-                    page_token = page.next_page_token;
-                    if page_token.is_empty() {
-                        return Ok(Response::new(networks));
-                    }
-                }
-            })
-            .await
+        let list = |channel| async {
+            let request = ListNetworksForNodeRequest::default();
+            let client = AttachmentsClient::new(channel);
+            let pages = swarm_proto::all_pages!(client, list_networks, request).await;
+            pages.map(Response::new)
+        };
+        let pages = self.link.request(list).await?;
+        Ok(pages.into_iter().flat_map(|page| page.networks).collect())
     }
 
     async fn attach(&self, request: AttachRequest) -> Result<Attached, Status> {

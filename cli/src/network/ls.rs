@@ -2,9 +2,11 @@
 
 use std::collections::BTreeMap;
 
+use swarm_proto::all_pages;
+use swarm_proto::paging::PAGE_SIZE;
 use swarm_proto::v1::{GetNetworkRequest, ListNetworksRequest, LocalNetwork, Network};
 
-use crate::daemon::{Daemon, PAGE_SIZE};
+use crate::daemon::Daemon;
 use crate::failure::Result;
 use crate::filter::ParsedFilters;
 use crate::output::list::{self, Columns, Format, Row};
@@ -137,28 +139,18 @@ pub async fn run(flags: Ls, daemon: &Daemon) -> Result {
 }
 
 async fn swarm_networks(daemon: &Daemon) -> Result<Vec<Line>> {
-    let (mut lines, mut request) = (
-        Vec::new(),
-        ListNetworksRequest {
-            page_size: PAGE_SIZE,
-            ..ListNetworksRequest::default()
-        },
-    );
-    loop {
-        let page = daemon
-            .control()
-            .list_networks(request.clone())
-            .await?
-            .into_inner();
+    let request = ListNetworksRequest {
+        page_size: PAGE_SIZE,
+        ..ListNetworksRequest::default()
+    };
+    let mut lines = Vec::new();
+    for page in all_pages!(daemon.control(), list_networks, request).await? {
         lines.extend(page.networks.iter().map(|network| Line {
             used: page.used_percent.get(&network.id).copied(),
             ..network.into()
         }));
-        if page.next_page_token.is_empty() {
-            return Ok(lines);
-        }
-        request.page_token = page.next_page_token;
     }
+    Ok(lines)
 }
 
 fn matches(line: &Line, given: &ParsedFilters) -> bool {

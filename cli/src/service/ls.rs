@@ -3,13 +3,15 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use swarm_proto::all_pages;
+use swarm_proto::paging::PAGE_SIZE;
 use swarm_proto::v1::{
     Finding, GetReportRequest, ListServicesRequest, ObjectKind, PortConfig, PublishMode, Service,
     Severity,
 };
 
 use super::common;
-use crate::daemon::{Daemon, PAGE_SIZE};
+use crate::daemon::Daemon;
 use crate::failure::Result;
 use crate::filter::ParsedFilters;
 use crate::insight::findings;
@@ -90,26 +92,15 @@ pub async fn run(flags: Ls, daemon: &Daemon) -> Result {
 }
 
 /// Lists the services. Also returns why the list may be stale, or an empty string.
-async fn services(
-    daemon: &Daemon,
-    mut request: ListServicesRequest,
-) -> Result<(Vec<Service>, String)> {
+async fn services(daemon: &Daemon, request: ListServicesRequest) -> Result<(Vec<Service>, String)> {
     let (mut all, mut outdated) = (Vec::new(), String::new());
-    loop {
-        let page = daemon
-            .control()
-            .list_services(request.clone())
-            .await?
-            .into_inner();
+    for page in all_pages!(daemon.control(), list_services, request).await? {
         all.extend(page.services);
         if outdated.is_empty() {
             outdated = page.outdated;
         }
-        if page.next_page_token.is_empty() {
-            return Ok((all, outdated));
-        }
-        request.page_token = page.next_page_token;
     }
+    Ok((all, outdated))
 }
 
 /// Fetches the findings if `format` shows them. Returns none if the request fails, as it does for a

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use swarm_proto::all_pages;
 use swarm_proto::v1::{
     ClusterVolume, ListMovesRequest, ListNodesRequest, ListVolumesRequest, Node, VolumeBinding,
     VolumeMove,
@@ -61,20 +62,10 @@ impl Inventory {
 }
 
 /// Fetches all pages of the volumes that match `request`.
-pub async fn volumes(
-    daemon: &Daemon,
-    mut request: ListVolumesRequest,
-) -> Result<Vec<ClusterVolume>> {
-    let mut all = Vec::new();
-    loop {
-        let page = daemon.volume_control().list_volumes(request.clone()).await;
-        let page = page.map_err(explained)?.into_inner();
-        all.extend(page.volumes);
-        if page.next_page_token.is_empty() {
-            return Ok(all);
-        }
-        request.page_token = page.next_page_token;
-    }
+pub async fn volumes(daemon: &Daemon, request: ListVolumesRequest) -> Result<Vec<ClusterVolume>> {
+    let pages = all_pages!(daemon.volume_control(), list_volumes, request).await;
+    let pages = pages.map_err(explained)?;
+    Ok(pages.into_iter().flat_map(|page| page.volumes).collect())
 }
 
 /// Returns the request for the volumes with this name, or with this ID or prefix of an ID.

@@ -32,7 +32,7 @@ fn is_selected(filters: &Filters, id: &str, name: &str) -> bool {
 }
 
 macro_rules! nouns {
-    ($($(#[$doc:meta])* $noun:ident: $many:ident, $list:ident, $get:ident, $create:ident, $update:ident, $remove:ident;)*) => {$(
+    ($($(#[$doc:meta])* $noun:ident: $many:ident, $get:ident, $create:ident, $update:ident, $remove:ident;)*) => {$(
         $(#[$doc])*
         pub mod $noun {
             use super::*;
@@ -41,23 +41,16 @@ macro_rules! nouns {
             pub async fn list(req: ApiRequest) -> ApiResult {
                 let filters = req.filters()?;
                 filters.only(&["id", "label", "name", "names"])?;
-                let mut request = ListFilesRequest {
+                let request = ListFilesRequest {
                     filters: Some(Common {
                         labels: filters.owned("label"),
                         ..Common::default()
                     }),
                     ..ListFilesRequest::default()
                 };
-                let mut all = Vec::new();
-                loop {
-                    let page = req.api.control().$list(request.clone()).await?.into_inner();
-                    let selected = page.$many.iter().filter(|one| is_selected(&filters, &one.id, one.name()));
-                    all.extend(selected.map(File::from));
-                    if page.next_page_token.is_empty() {
-                        return ok(&all);
-                    }
-                    request.page_token = page.next_page_token;
-                }
+                let all = req.api.$many(request).await?;
+                let selected = all.iter().filter(|one| is_selected(&filters, &one.id, one.name()));
+                ok(&selected.map(File::from).collect::<Vec<_>>())
             }
 
             /// `inspect`
@@ -119,7 +112,7 @@ macro_rules! nouns {
 
 nouns! {
     /// `docker secret`
-    secrets: secrets, list_secrets, get_secret, create_secret, update_secret, remove_secret;
+    secrets: secrets, get_secret, create_secret, update_secret, remove_secret;
     /// `docker config`
-    configs: configs, list_configs, get_config, create_config, update_config, remove_config;
+    configs: configs, get_config, create_config, update_config, remove_config;
 }
