@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use swarm_proto::SessionId;
-use swarm_proto::errors::is_unknown_method;
+use swarm_proto::cause::is_unknown_method;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use tonic::transport::Channel;

@@ -132,6 +132,16 @@ fn allow_explicit_bool(arg: Arg) -> Arg {
     }
 }
 
+/// Returns the command that a parse error concerns, e.g. "swarm service update".
+pub fn command_path(error: &clap::Error) -> String {
+    let Some(usage) = error.get(ContextKind::Usage).map(ToString::to_string) else {
+        return "swarm".to_owned();
+    };
+    let words = usage.trim_start_matches("Usage:").split_whitespace();
+    let path = words.take_while(|word| word.starts_with(|first: char| first.is_ascii_lowercase()));
+    path.collect::<Vec<_>>().join(" ")
+}
+
 /// Formats a parse error as one sentence, followed by the usage or a pointer to `--help`.
 pub fn usage(error: &clap::Error) -> String {
     let text = error.render().to_string();
@@ -139,12 +149,8 @@ pub fn usage(error: &clap::Error) -> String {
     let what = parts.next().unwrap_or_default();
     let what = what.strip_prefix("error: ").unwrap_or(what);
     let usage = parts.find_map(|part| part.strip_prefix("Usage: "));
-    // The command path at the start of the usage line, e.g. "swarm service update".
-    let path: Vec<&str> = usage
-        .unwrap_or("swarm")
-        .split_whitespace()
-        .take_while(|word| word.starts_with(|first: char| first.is_ascii_lowercase()))
-        .collect();
+    let command = command_path(error);
+    let path: Vec<&str> = command.split(' ').collect();
     let what = match (error.kind(), error.get(ContextKind::InvalidArg)) {
         (ErrorKind::UnknownArgument, Some(ContextValue::String(flag))) if flag.starts_with('-') => {
             let similar = match error.get(ContextKind::SuggestedArg) {

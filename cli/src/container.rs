@@ -87,7 +87,7 @@ pub async fn each(containers: &[String], act: impl AsyncFn(&str) -> Result<Value
     for container in containers {
         match act(container).await {
             Ok(_) => output::line(container)?,
-            Err(failure) => errors.push(failure.text().unwrap_or_default()),
+            Err(failure) => errors.push(failure),
         }
     }
     list::finish(&errors)

@@ -6,6 +6,8 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
+use crate::failure::Failure;
+
 /// The name of the built-in context, which is this machine's swarmd.
 pub const DEFAULT: &str = "default";
 
@@ -81,11 +83,11 @@ impl Contexts {
     }
 
     /// Returns a context by its name; `None` is the built-in one.
-    pub fn get(&self, name: &str) -> Result<Option<&Context>, String> {
+    pub fn get(&self, name: &str) -> Result<Option<&Context>, Failure> {
         match self.contexts.get(name) {
-            None if name != DEFAULT => Err(format!(
+            None if name != DEFAULT => Err(Failure::Missing(format!(
                 "context {name:?} does not exist: see `swarm context ls`"
-            )),
+            ))),
             found => Ok(found),
         }
     }

@@ -75,7 +75,7 @@ pub fn command_line() -> Result<Vec<OsString>> {
     match rest.ends_with(&["system".into(), "dial-stdio".into()]) {
         true => Ok(["swarm", "system", "dial-stdio"].map(Into::into).into()),
         false => Err(Failure::WithCode(
-            "Docker is not installed; this `docker` is a link to swarm, which only serves `docker -H ssh://…`".to_owned(),
+            Box::new("Docker is not installed; this `docker` is a link to swarm, which only serves `docker -H ssh://…`".into()),
             127,
         )),
     }

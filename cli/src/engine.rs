@@ -21,6 +21,8 @@ use serde_json::Value;
 use swarm_docker_api::engine::container::ContainerInspect;
 use swarm_docker_api::engine::system::ErrorResponse;
 use swarm_docker_api::serialize::to_json;
+use swarm_proto::cause;
+use swarm_proto::v1::Cause;
 
 pub use self::body::{BodyReader, JsonLines, upload};
 pub use self::target::{Api, Target};
@@ -181,13 +183,18 @@ impl Engine {
             return Ok(response);
         }
         let status = response.status();
-        let text = whole(response).await.unwrap_or_default();
-        match message(status, &text) {
-            message if self.target.task.is_some() && message == "page not found" => Err(
+        let header = response.headers().get(cause::HEADER).cloned();
+        let message = message(status, &whole(response).await.unwrap_or_default());
+        match cause::of_response(header, &message) {
+            Cause::UnknownEndpoint if self.target.task.is_some() => Err(
                 "this manager is too old to reach the tasks of other nodes: upgrade its swarmd"
                     .into(),
             ),
-            message => Err(Failure::Engine { status, message }),
+            cause => Err(Failure::Engine {
+                status,
+                message,
+                cause,
+            }),
         }
     }
 

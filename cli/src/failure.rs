@@ -4,13 +4,13 @@ use std::io::ErrorKind;
 use std::path::Path;
 
 use http::StatusCode;
+use swarm_proto::v1::Cause;
 use tonic::{Code, Status};
 
-/// The message for a transport error after the initial connection succeeded.
 const CONNECTION_LOST: &str = "The connection to the swarm daemon was lost: swarmd has stopped or was restarted. The request may have taken effect; check before you retry.";
 
 /// The reason that a command failed.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub enum Failure {
     /// An error response from the gRPC API.
     Daemon(Box<Status>),
@@ -20,13 +20,21 @@ pub enum Failure {
         status: StatusCode,
         /// The daemon's message.
         message: String,
+        /// The typed cause.
+        cause: Cause,
     },
+    /// A transport error after the initial connection succeeded.
+    ConnectionLost,
+    /// The CLI has found that a named object does not exist.
+    Missing(String),
+    /// The errors of a command that continues after each, one per line.
+    Several(Vec<Failure>),
     /// An error detected by the CLI itself, printed without a prefix.
     Plain(String),
     /// An error of several lines: either several problems, or a problem and its remedy.
     Lines(Vec<String>),
     /// An error with an exit status other than 1.
-    WithCode(String, u8),
+    WithCode(Box<Failure>, u8),
     /// Only an exit status; any message has already been printed.
     Exit(u8),
 }
@@ -38,7 +46,7 @@ impl From<Status> for Failure {
     fn from(status: Status) -> Self {
         // Only transport errors have a source; a status sent by the daemon has none.
         match std::error::Error::source(&status) {
-            Some(_) => Self::Plain(CONNECTION_LOST.to_owned()),
+            Some(_) => Self::ConnectionLost,
             None => Self::Daemon(Box::new(status)),
         }
     }
@@ -64,8 +72,10 @@ impl Failure {
                 Some(format!("Error response from daemon: {}", status.message()))
             }
             Self::Engine { message, .. } => Some(format!("Error response from daemon: {message}")),
-            Self::Plain(text) | Self::WithCode(text, _) => Some(text.clone()),
-            Self::Lines(lines) => Some(lines.join("; ")),
+            Self::Plain(text) | Self::Missing(text) => Some(text.clone()),
+            Self::ConnectionLost => Some(CONNECTION_LOST.to_owned()),
+            Self::WithCode(failure, _) => failure.text(),
+            Self::Lines(_) | Self::Several(_) => Some(self.lines().join("; ")),
             Self::Exit(_) => None,
         }
     }
@@ -74,6 +84,7 @@ impl Failure {
     pub fn lines(&self) -> Vec<String> {
         match self {
             Self::Lines(lines) => lines.clone(),
+            Self::Several(all) => all.iter().filter_map(Self::text).collect(),
             other => other.text().into_iter().collect(),
         }
     }
@@ -81,8 +92,18 @@ impl Failure {
     /// Returns the exit status.
     pub fn code(&self) -> u8 {
         match self {
-            Self::Daemon(_) | Self::Engine { .. } | Self::Plain(_) | Self::Lines(_) => 1,
             Self::WithCode(_, code) | Self::Exit(code) => *code,
+            _ => 1,
+        }
+    }
+
+    /// Returns the typed cause.
+    pub fn cause(&self) -> Cause {
+        match self {
+            Self::Daemon(status) => swarm_proto::cause::of_status(status),
+            Self::Engine { cause, .. } => *cause,
+            Self::Missing(_) => Cause::ObjectNotFound,
+            _ => Cause::Other,
         }
     }
 
@@ -111,7 +132,7 @@ impl Failure {
                 status.code(),
                 Code::Unavailable | Code::OutOfRange | Code::Unknown | Code::Aborted
             ),
-            Self::Plain(text) => text == CONNECTION_LOST,
+            Self::ConnectionLost => true,
             _ => false,
         }
     }

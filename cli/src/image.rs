@@ -77,7 +77,7 @@ async fn remove(flags: &Rmi, engine: &Engine) -> Result {
                     output::lines(step.deleted.map(|id| format!("Deleted: {id}")))?;
                 }
             }
-            Err(failure) => errors.extend(failure.text()),
+            Err(failure) => errors.push(failure),
         }
     }
     list::finish(&errors)

@@ -177,7 +177,7 @@ pub fn main() -> ExitCode {
                     let usage = arguments::usage(&error);
                     output::eprint(&Text::document(&format!("{usage}\n")));
                     // Use 125 for `run`: 1 could be mistaken for the container's exit status.
-                    match usage.contains("swarm run ") {
+                    match arguments::command_path(&error) == "swarm run" {
                         true => ExitCode::from(container::EXIT_DAEMON_ERROR),
                         false => ExitCode::FAILURE,
                     }

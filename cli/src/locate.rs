@@ -188,7 +188,9 @@ async fn search(reference: &str, target: &Target, scope: Scope) -> Result<Matche
         Some(failure)
             if failure.has_status(StatusCode::FORBIDDEN) && matches!(unknown, Unknown::Absent) =>
         {
-            Err(format!("no such task or service: {reference} (permission denied for anything outside your role's limit)").into())
+            Err(Failure::Missing(format!(
+                "no such task or service: {reference} (permission denied for anything outside your role's limit)"
+            )))
         }
         Some(failure) => Err(failure),
         None => Ok(vec![(reference.to_owned(), Location::Unknown(unknown))]),

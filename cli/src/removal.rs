@@ -15,7 +15,7 @@ pub async fn each(
     for reference in references {
         match remove(reference.clone()).await {
             Ok(()) => output::line(reference)?,
-            Err(status) => errors.extend(Failure::from(status).text()),
+            Err(status) => errors.push(Failure::from(status)),
         }
     }
     list::finish(&errors)

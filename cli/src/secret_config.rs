@@ -316,7 +316,7 @@ async fn inspect(flags: Inspect, kind: ObjectKind, daemon: &Daemon) -> Result {
         match find(daemon, kind, name).await {
             Ok(one) => found.push(one),
             Err(status) if status.code() == Code::NotFound => {
-                missing.extend(Failure::from(status).text());
+                missing.push(Failure::from(status));
             }
             Err(status) => return Err(status.into()),
         }

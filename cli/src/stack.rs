@@ -13,7 +13,7 @@ pub use deploy::config;
 use swarm_proto::v1::{Filters, ListServicesRequest, ListTasksRequest, Service};
 
 use crate::daemon::Daemon;
-use crate::failure::Result;
+use crate::failure::{Failure, Result};
 use crate::filter::ParsedFilters;
 use crate::tasks::{self, TaskList};
 
@@ -87,7 +87,7 @@ async fn ps(flags: Ps, daemon: &Daemon) -> Result {
     let given = ParsedFilters::parse(&flags.list.filter, tasks::FILTERS)?;
     let services = services_of(daemon, &flags.stack).await?;
     if services.is_empty() {
-        return Err(nothing_in(&flags.stack).into());
+        return Err(Failure::Missing(nothing_in(&flags.stack)));
     }
     let request = ListTasksRequest {
         services: services.keys().cloned().collect(),

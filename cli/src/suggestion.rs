@@ -3,40 +3,33 @@
 
 use std::collections::BTreeSet;
 
+use swarm_proto::v1::Cause;
 use swarm_text::spelling;
+use tonic::Code;
 
 use crate::arguments::Invocation;
 use crate::engine::Target;
 use crate::failure::Failure;
 use crate::names::{self, Kind};
 
-/// The phrases, in lower case, with which swarmd and the CLI report a missing object.
-const MISSING: [&str; 8] = [
-    "not found",
-    "no such",
-    "nothing found",
-    "does not exist",
-    "no certificate",
-    "no service or task",
-    "there was no",
-    "has no deployment",
-];
 /// Maximum number of names in a suggestion.
 const SUGGESTIONS_MAX: usize = 3;
 
 /// Returns the lines of the failure's message, each with its suggestion if there is one.
 pub async fn annotated(failure: &Failure, invocation: &Invocation, target: &Target) -> Vec<String> {
     let mut lines = failure.lines();
+    let marked = lines.iter_mut().zip(missing_by_line(failure));
+    let mut missing: Vec<_> = marked.filter_map(|(line, is)| is.then_some(line)).collect();
     for (kinds, values) in named_objects(invocation) {
-        let is_concerned = |line: &String| {
+        let is_concerned = |line: &&mut String| {
             let mut given = values.iter().flat_map(|value| parts(value));
-            is_about_missing_object(line) && given.any(|name| mentions(line, name))
+            !has_suggestion(line) && given.any(|name| mentions(line, name))
         };
-        if !lines.iter().any(is_concerned) {
+        if !missing.iter().any(is_concerned) {
             continue;
         }
         let known = names::existing(kinds, target).await;
-        for line in &mut lines {
+        for line in &mut missing {
             let mut suggestions = values.iter().map(|value| suggest(line, value, &known));
             if let Some(suggestion) = suggestions.find_map(|found| found) {
                 line.push_str(&suggestion);
@@ -44,9 +37,9 @@ pub async fn annotated(failure: &Failure, invocation: &Invocation, target: &Targ
         }
         if kinds == [Kind::Container] {
             let known = names::existing(&[Kind::Task, Kind::Service], target).await;
-            for line in &mut lines {
+            for line in &mut missing {
                 let is_meant = |name: &&str| known.contains(*name) && mentions(line, name);
-                if is_about_missing_object(line) && values.iter().any(is_meant) {
+                if !has_suggestion(line) && values.iter().any(is_meant) {
                     let command = &invocation.command;
                     line.push_str(&format!(
                         " (`swarm {command}` takes a container of this node, not a task or service: see `swarm ps` on the task's node)"
@@ -78,9 +71,24 @@ fn named_objects(invocation: &Invocation) -> Vec<(&'static [Kind], Vec<&str>)> {
     named.collect()
 }
 
-fn is_about_missing_object(line: &str) -> bool {
-    let line = line.to_lowercase();
-    MISSING.iter().any(|phrase| line.contains(phrase)) && !line.contains("did you mean")
+/// Returns for each line of the failure whether it reports a missing object.
+fn missing_by_line(failure: &Failure) -> Vec<bool> {
+    let is_missing = |it: &Failure| {
+        it.is_missing() || it.has_code(Code::NotFound) || it.cause() == Cause::ObjectNotFound
+    };
+    match failure {
+        Failure::Several(all) => all
+            .iter()
+            .filter_map(|it| it.text().map(|_| is_missing(it)))
+            .collect(),
+        Failure::WithCode(failure, _) => vec![is_missing(failure)],
+        _ => vec![is_missing(failure)],
+    }
+}
+
+/// Whether the line has a suggestion already, as those of `why` do.
+fn has_suggestion(line: &str) -> bool {
+    line.ends_with('?')
 }
 
 /// Returns a value and the names that it may contain, as in "web=3", "web:/etc" or "source=key,uid=1".
@@ -100,7 +108,7 @@ fn mentions(line: &str, name: &str) -> bool {
 /// Returns the text to append to an error line, if it is about a misspelt name in `value`.
 fn suggest(line: &str, value: &str, known: &BTreeSet<String>) -> Option<String> {
     // If the object exists, the error is about something else, such as a path in a container.
-    if !is_about_missing_object(line) || parts(value).any(|name| known.contains(name)) {
+    if has_suggestion(line) || parts(value).any(|name| known.contains(name)) {
         return None;
     }
     let mut similar = (parts(value).filter(|name| mentions(line, name)))
@@ -136,13 +144,24 @@ mod tests {
             ),
             ("service redis not found", "redis", ""),
             ("service wbe2 not found", "wbe", ""),
-            ("service wbe is ambiguous", "wbe", ""),
             ("no such file: wbe", "web:wbe", ""),
             ("wbe not found; did you mean web?", "wbe", ""),
         ] {
             let found = suggest(line, value, &known).unwrap_or_default();
             assert_eq!(found, expected, "{line}");
         }
+    }
+
+    #[test]
+    fn the_type_of_an_error_says_whether_an_object_is_missing() {
+        let failure = Failure::Several(vec![
+            tonic::Status::invalid_argument("service wbe is ambiguous").into(),
+            Failure::Exit(1),
+            tonic::Status::not_found("wbe is unknown").into(),
+            "invalid label \"not found\" of wbe".into(),
+            Failure::Missing("wbe".to_owned()),
+        ]);
+        assert_eq!(missing_by_line(&failure), [false, true, false, true]);
     }
 
     #[test]

@@ -171,7 +171,7 @@ async fn inspect(flags: Inspect, target: &Target) -> Result {
     for name in &flags.volumes {
         match engine.call(ApiRequest::get(&["volumes", name])).await {
             Ok(volume) => found.push(volume),
-            Err(failure) => missing.extend(with_location(failure, name, target).await.text()),
+            Err(failure) => missing.push(with_location(failure, name, target).await),
         }
     }
     list::inspected(flags.format.as_deref(), &found, &missing)

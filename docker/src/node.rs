@@ -35,7 +35,7 @@ impl From<ContainerError> for ApiError {
             ErrorKind::Unavailable => StatusCode::SERVICE_UNAVAILABLE,
             ErrorKind::Failed => StatusCode::INTERNAL_SERVER_ERROR,
         };
-        Self::new(status, error.message)
+        Self::new(status, error.message).with_cause(error.cause)
     }
 }
 
@@ -55,7 +55,7 @@ impl From<RuntimeError> for ApiError {
             RuntimeError::NoSuchImage { image } => format!("No such image: {}", with_tag(image)),
             _ => error.to_string(),
         };
-        Self::new(status, message)
+        Self::new(status, message).with_cause(error.cause())
     }
 }
 

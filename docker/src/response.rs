@@ -1,12 +1,14 @@
 //! The results of handlers: responses, and errors with Docker's status codes and messages. Pure.
 
-use http::StatusCode;
+use http::{HeaderValue, StatusCode};
 use serde::Serialize;
 use swarm_docker_api::common::ConvertError;
 use swarm_docker_api::serialize::to_json;
 pub use swarm_docker_http::response::{
     ApiResponse, Body, empty, error, fallible_stream, full, http_status, raw_json, stream,
 };
+use swarm_proto::cause;
+use swarm_proto::v1::Cause;
 use tonic::{Code, Status};
 
 /// The return type of handlers.
@@ -19,6 +21,8 @@ pub struct ApiError {
     pub status: StatusCode,
     /// The message shown to the user.
     pub message: String,
+    /// The typed cause, which is sent in a header.
+    pub cause: Cause,
 }
 
 impl ApiError {
@@ -27,7 +31,14 @@ impl ApiError {
         Self {
             status,
             message: message.into(),
+            cause: Cause::Other,
         }
+    }
+
+    /// Sets the typed cause.
+    #[must_use]
+    pub fn with_cause(self, cause: Cause) -> Self {
+        Self { cause, ..self }
     }
 
     /// Creates a 400 error for an invalid request.
@@ -83,6 +94,7 @@ impl From<Status> for ApiError {
     fn from(status: Status) -> Self {
         let http = http_status(status.code());
         Self::new(http, with_docker_commands(status.message()))
+            .with_cause(cause::of_status(&status))
     }
 }
 
@@ -98,8 +110,13 @@ fn with_docker_commands(message: &str) -> String {
 }
 
 impl From<ApiError> for ApiResponse {
-    fn from(ApiError { status, message }: ApiError) -> Self {
-        error(status, &message)
+    fn from(failure: ApiError) -> Self {
+        let mut response = error(failure.status, &failure.message);
+        if failure.cause != Cause::Other {
+            let name = HeaderValue::from_static(failure.cause.as_str_name());
+            response.headers_mut().insert(cause::HEADER, name);
+        }
+        response
     }
 }
 

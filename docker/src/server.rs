@@ -17,6 +17,7 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use percent_encoding::percent_decode_str;
 use swarm_identity::Principal;
 use swarm_identity::principal::Permission;
+use swarm_proto::v1::Cause;
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
@@ -195,7 +196,7 @@ async fn dispatch(
         (version, path) = (requested, rest);
     }
     let Some((route, variables)) = router::find(routes, request.method(), path) else {
-        return Err(ApiError::not_found("page not found"));
+        return Err(ApiError::not_found("page not found").with_cause(Cause::UnknownEndpoint));
     };
     let api = match &principal {
         Some(principal) => Arc::new(authorize(&api, principal, route, request.method(), path)?),

@@ -108,7 +108,10 @@ pub const DISK_WARNING_PERCENT: u64 = 80;
 /// Interval between measurements of a node's resource usage.
 pub const USAGE_INTERVAL: Duration = Duration::from_secs(5);
 /// Status message of a node that has not connected since its cluster was recovered or restored.
+/// It serves as a code in stored data, and must not be reworded.
 pub const AWAITED: &str = "awaited after a recovery";
+/// Status message of a node that has left the cluster; a code like [`AWAITED`].
+pub const LEFT: &str = "left";
 
 /// Magic bytes at the start of a backup file.
 pub const BACKUP_MAGIC: &[u8] = b"swarm backup 1\n";

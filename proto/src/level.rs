@@ -36,7 +36,7 @@ use crate::v1::{
 ///   converge.
 /// - 12: routes and their certificates; images in the cluster, and layers from other nodes.
 /// - 13: one writer per slot; stranded tasks; restarts without a manager; announced restarts and
-///   shutdowns; copies of nodes.
+///   shutdowns; copies of nodes; typed causes.
 pub const LEVEL: u32 = 13;
 
 /// First feature level that supports routes and their certificates.
@@ -64,6 +64,9 @@ pub const DOCKER_SOCKET: u32 = 11;
 
 /// First feature level that supports `NodeDescription::machine`.
 pub const MACHINES: u32 = 13;
+
+/// First feature level that supports `Reason::diagnosis` and `UpdateStatus::failed_task_id`.
+const CAUSES: u32 = 13;
 
 /// First feature level at which managers record volumes, and agents report and move them.
 pub const VOLUMES: u32 = 9;
@@ -461,6 +464,35 @@ fn of_object(object: &Object) -> u32 {
 pub fn to_apply(transaction: &Transaction) -> u32 {
     let levels = transaction.actions.iter().map(of_action);
     levels.max().unwrap_or(1)
+}
+
+/// Removes typed causes if the oldest manager, which has `level`, would drop them from its replica.
+/// Readers then derive them from the messages; see [`crate::cause`].
+pub fn omit_unsupported_causes(transaction: &mut Transaction, level: impl FnOnce() -> u32) {
+    use store_action::Action;
+    // Finding the level visits every node, and most transactions have no cause.
+    let is_unsupported = std::cell::LazyCell::new(|| level() < CAUSES);
+    for action in transaction.actions.iter_mut().flat_map(|it| &mut it.action) {
+        let status = match action {
+            Action::TaskStatus(update) => update.status.as_mut(),
+            Action::CreateTasks(new) => new.template.as_mut().and_then(|it| it.status.as_mut()),
+            Action::Create(new) | Action::Update(new) => match &mut new.object {
+                Some(object::Object::Task(task)) => task.status.as_mut(),
+                Some(object::Object::Service(service)) => {
+                    if let Some(update) = service.update_status.as_mut().filter(|_| *is_unsupported)
+                    {
+                        update.failed_task_id.clear();
+                    }
+                    None
+                }
+                _ => None,
+            },
+            _ => None,
+        };
+        if let Some(reason) = status.and_then(|it| it.reason.as_mut()) {
+            reason.diagnosis.take_if(|_| *is_unsupported);
+        }
+    }
 }
 
 // No wildcard arm, so that each new action must be given a level here.

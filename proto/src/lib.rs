@@ -7,6 +7,7 @@ mod accessors;
 pub mod architecture;
 pub mod backoff;
 pub mod bug_injection;
+pub mod cause;
 pub mod credential_helper;
 pub mod defaults;
 pub mod errors;

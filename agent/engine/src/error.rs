@@ -1,5 +1,7 @@
 //! Errors from requests about this node's containers, volumes and networks, worded as in Docker.
 
+use swarm_proto::v1::Cause;
+
 /// The class of an error, which determines its HTTP status.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ErrorKind {
@@ -25,9 +27,17 @@ pub struct ContainerError {
     pub kind: ErrorKind,
     /// The message, worded as in Docker.
     pub message: String,
+    /// The typed cause, if a caller depends on it.
+    pub cause: Cause,
     /// Whether the cause may go away without a change to the container, such as a port that is in
     /// use. A restart policy retries a start that fails with such an error.
     pub is_temporary: bool,
+}
+
+impl From<String> for ContainerError {
+    fn from(message: String) -> Self {
+        Self::failed(message)
+    }
 }
 
 macro_rules! constructors {
@@ -43,8 +53,13 @@ impl ContainerError {
         Self {
             kind,
             message: message.into(),
+            cause: Cause::Other,
             is_temporary: kind == ErrorKind::Unavailable,
         }
+    }
+
+    pub(crate) fn with_cause(self, cause: Cause) -> Self {
+        Self { cause, ..self }
     }
 
     /// Marks the cause as temporary.

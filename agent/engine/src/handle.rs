@@ -17,7 +17,7 @@ use futures::future::BoxFuture;
 use swarm_disk::{Disk, SystemDisk, Threads};
 use swarm_network::Dataplane;
 use swarm_proto::ContainerId;
-use swarm_proto::v1::{Container, ContainerPhase, ContainerProgress};
+use swarm_proto::v1::{Cause, Container, ContainerPhase, ContainerProgress};
 use swarm_runtime::image_service::Images;
 use swarm_runtime::standalone::StandaloneRuntime;
 use swarm_runtime::supervise::watch_exit;
@@ -332,7 +332,7 @@ impl Containers {
                 .map(drop),
         };
         removed.map_err(|error| match error.kind {
-            ErrorKind::Conflict if !error.message.starts_with("removal of") => with_context(
+            ErrorKind::Conflict if error.cause != Cause::RemovalInProgress => with_context(
                 "cannot remove container",
                 &format!("{reference:?}"),
                 ": ",

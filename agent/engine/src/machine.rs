@@ -17,7 +17,7 @@ use prost_types::Timestamp;
 use swarm_proto::backoff::Backoff;
 use swarm_proto::id::docker_id;
 use swarm_proto::v1::{
-    Container, ContainerPhase, ContainerProgress, HealthResult, RestartRule, RestartWhen,
+    Cause, Container, ContainerPhase, ContainerProgress, HealthResult, RestartRule, RestartWhen,
 };
 use swarm_runtime::health::health_check;
 use swarm_runtime::{ContainerState, Exit};
@@ -359,10 +359,8 @@ impl Machine {
     fn ask(&mut self, request_id: RequestId, request: Request, actions: &mut Vec<Action>) {
         if self.busy == Some(Busy::Removing) && matches!(request, Request::Remove(_)) {
             let text = format!("removal of container {} is already in progress", self.id);
-            actions.push(Action::Respond(
-                request_id,
-                Err(ContainerError::conflict(text)),
-            ));
+            let error = ContainerError::conflict(text).with_cause(Cause::RemovalInProgress);
+            actions.push(Action::Respond(request_id, Err(error)));
             return;
         }
         self.queue.push_back((request_id, request));

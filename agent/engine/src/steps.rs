@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use swarm_network::{NetworkError, Sandbox};
 use swarm_proto::ContainerId;
+use swarm_proto::cause::of_start_error;
 use swarm_proto::id::docker_id;
 use swarm_proto::v1::{Container, ContainerNetworking, Mount, MountType};
 use swarm_runtime::RuntimeError;
@@ -30,8 +31,8 @@ const ATTEMPTS: u32 = 4;
 
 /// Converts a runtime error to the matching Docker API error.
 pub(crate) fn runtime_error(error: RuntimeError) -> ContainerError {
-    let text = error.to_string();
-    match error {
+    let (text, cause) = (error.to_string(), error.cause());
+    let error = match error {
         RuntimeError::NoSuchImage { image } => {
             ContainerError::not_found(format!("No such image: {image}"))
         }
@@ -39,8 +40,11 @@ pub(crate) fn runtime_error(error: RuntimeError) -> ContainerError {
         RuntimeError::ServiceDown(_) => ContainerError::invalid(text).temporary(),
         RuntimeError::NotFound(_) | RuntimeError::NoSuchPath(_) => ContainerError::not_found(text),
         RuntimeError::Conflict(_) => ContainerError::conflict(text),
-        RuntimeError::Pull { .. } | RuntimeError::Failed { .. } => ContainerError::failed(text),
-    }
+        RuntimeError::Pull { .. } | RuntimeError::Create(..) | RuntimeError::Failed { .. } => {
+            ContainerError::failed(text)
+        }
+    };
+    error.with_cause(cause)
 }
 
 /// Prepares and starts a container. Returns its networking state and PID.
@@ -231,23 +235,17 @@ async fn ready_mounts(
 /// Maps a start failure to the exit code and message that Docker clients expect.
 fn start_error(error: RuntimeError) -> (i32, ContainerError) {
     let error = runtime_error(error);
-    let lower = error.message.to_lowercase();
-    let has = |text: &str| lower.contains(text);
-    let code = if has("executable file not found") || has("no such file or directory") {
-        127
-    } else if has("permission denied") || has("is a directory") {
-        126
-    } else if has("not a directory") {
-        127
-    } else {
-        0
-    };
+    // Docker also has these codes for system errors of other steps, which Go prints in lower case.
+    let of_system = || of_start_error(&error.message.to_lowercase()).exit_code();
+    let code = error.cause.exit_code().or_else(of_system);
     let error = error.map_message(|cause| format!("failed to create task for container: {cause}"));
-    let error = match code {
-        0 => error,
-        _ => ContainerError::invalid(error.message),
-    };
-    (code, error)
+    match code {
+        None => (0, error),
+        Some(code) => (
+            code.into(),
+            ContainerError::invalid(error.message).with_cause(error.cause),
+        ),
+    }
 }
 
 /// Stops a container. Returns only on failure: when the container exits, the driver drops this

@@ -2,6 +2,7 @@
 
 use std::io;
 
+use swarm_proto::v1::Cause;
 use tonic::Code;
 
 /// An error from an image operation.
@@ -20,6 +21,8 @@ pub enum ImageError {
         image: String,
         /// The registry or network error.
         reason: String,
+        /// The type of that error.
+        cause: Cause,
     },
     /// The request is invalid: for example, a malformed reference or archive.
     #[error("{0}")]

@@ -3,6 +3,8 @@
 use std::io;
 
 use swarm_image::ImageError;
+use swarm_proto::metadata::with_cause;
+use swarm_proto::v1::Cause;
 use swarm_sys::owner::Owner;
 
 /// An error from a container or image operation.
@@ -21,6 +23,8 @@ pub enum RuntimeError {
         image: String,
         /// The registry or network error.
         reason: String,
+        /// The type of that error.
+        cause: Cause,
     },
     /// The container's configuration cannot work on this node.
     #[error("{0}")]
@@ -38,6 +42,9 @@ pub enum RuntimeError {
     /// The path does not exist in the container.
     #[error("{0}")]
     NoSuchPath(String),
+    /// The shim or the OCI runtime could not create the container.
+    #[error("create container: {1}")]
+    Create(Cause, String),
     /// Any other failure.
     #[error("{step}: {reason}")]
     Failed {
@@ -49,6 +56,16 @@ pub enum RuntimeError {
 }
 
 impl RuntimeError {
+    /// Returns the typed cause.
+    #[must_use]
+    pub fn cause(&self) -> Cause {
+        match self {
+            Self::NoSuchImage { .. } => Cause::ImageNotFound,
+            Self::Pull { cause, .. } | Self::Create(cause, _) => *cause,
+            _ => Cause::Other,
+        }
+    }
+
     /// Returns whether this node cannot run the task, so that the task must be rejected.
     #[must_use]
     pub fn is_fatal(&self) -> bool {
@@ -63,7 +80,15 @@ impl From<ImageError> for RuntimeError {
     fn from(error: ImageError) -> Self {
         match error {
             ImageError::NoSuchImage { image } => Self::NoSuchImage { image },
-            ImageError::Pull { image, reason } => Self::Pull { image, reason },
+            ImageError::Pull {
+                image,
+                reason,
+                cause,
+            } => Self::Pull {
+                image,
+                reason,
+                cause,
+            },
             ImageError::Invalid(reason) => Self::InvalidConfig(reason),
             ImageError::Conflict(reason) => Self::Conflict(reason),
             ImageError::NoSpace(reason) => Self::Failed {
@@ -86,8 +111,8 @@ impl From<RuntimeError> for tonic::Status {
             RuntimeError::InvalidConfig(_) | RuntimeError::ServiceDown(_) => {
                 Self::invalid_argument(text)
             }
-            RuntimeError::Pull { .. } => Self::unavailable(text),
-            RuntimeError::Failed { .. } => Self::internal(text),
+            RuntimeError::Pull { cause, .. } => with_cause(Self::unavailable(text), cause),
+            RuntimeError::Create(..) | RuntimeError::Failed { .. } => Self::internal(text),
         }
     }
 }
@@ -102,10 +127,7 @@ pub(crate) fn failed(step: &'static str) -> impl Fn(io::Error) -> RuntimeError {
 
 /// Reports a failure to create a container.
 pub(crate) fn failed_to_create(reason: String) -> RuntimeError {
-    RuntimeError::Failed {
-        step: "create container",
-        reason,
-    }
+    RuntimeError::Create(swarm_proto::cause::of_start_error(&reason), reason)
 }
 
 /// Runs `work` on the blocking thread pool, and reports its error as a failure of `step`.
@@ -132,6 +154,7 @@ mod tests {
                 ImageError::Pull {
                     image: text(),
                     reason: text(),
+                    cause: Cause::Other,
                 },
                 false,
             ),

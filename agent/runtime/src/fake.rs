@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use swarm_image::{PullRules, ResolvedImage};
-use swarm_proto::v1::{HealthConfig, RegistryAuth};
+use swarm_proto::v1::{Cause, HealthConfig, RegistryAuth};
 use swarm_sys::fuse::Fuse;
 use swarm_sys::owner::Owner;
 use tokio::sync::{mpsc, watch};
@@ -176,7 +176,11 @@ impl Runtime for FakeRuntime {
             return Err(RuntimeError::NoSuchImage { image });
         }
         if let Some(reason) = self.look(|state| state.pull_error.clone()) {
-            return Err(RuntimeError::Pull { image, reason });
+            return Err(RuntimeError::Pull {
+                image,
+                reason,
+                cause: Cause::Other,
+            });
         }
         self.change(|state| {
             state.images.insert(image.clone());

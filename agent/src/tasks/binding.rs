@@ -7,6 +7,7 @@
 //! Every wait may be cancelled by dropping the future, and holds up only tasks that also need a
 //! manager or the same volume.
 
+use swarm_engine::ContainerError;
 use swarm_engine::tasks::volumes::TaskVolumes;
 use swarm_proto::v1::{
     BindVolumeRequest, BindVolumeResponse, Mount, Reason, Task, Volume, VolumeRole,
@@ -31,8 +32,8 @@ impl Binding<'_> {
     /// Returns the volume that the task may mount, and the managers' warning about it.
     ///
     /// # Errors
-    /// Returns a message for the user if the task must be rejected.
-    pub async fn run(&self) -> Result<(Volume, Option<Reason>), String> {
+    /// Fails if the task must be rejected.
+    pub async fn run(&self) -> Result<(Volume, Option<Reason>), ContainerError> {
         let name = &self.mount.source;
         let never = CancellationToken::new();
         let mut may_create = false;
@@ -45,7 +46,7 @@ impl Binding<'_> {
                     return Err(format!(
                         "volume {name} has moved to node {}, and the copy on this node is outdated: run the task there",
                         old.moved_to
-                    ));
+                    ).into());
                 }
                 may_create = true;
                 // A move may have begun to deliver the volume meanwhile, so look again.

@@ -610,9 +610,9 @@ impl Driver {
         batch.record(&self.id, &record);
         let local = self.deps.local.clone();
         self.step("save", async move {
-            let result = local.commit(batch).await.map_err(|error| StepFailure {
-                code: "local-store",
-                text: format!("this node cannot save the task to its local store: {error}"),
+            let result = local.commit(batch).await.map_err(|error| {
+                let text = format!("this node cannot save the task to its local store: {error}");
+                StepFailure::new("local-store", text)
             });
             Done::Saved(result, after)
         });
@@ -634,26 +634,18 @@ fn log_owner(task: &Task, status: &TaskStatus) -> Task {
 }
 
 fn invalid(text: String) -> StepFailure {
-    StepFailure {
-        code: "invalid-config",
-        text,
-    }
+    StepFailure::new("invalid-config", text)
 }
 
 fn runtime_failure(code: &'static str, error: &RuntimeError) -> StepFailure {
-    match error {
+    let (code, text) = match error {
         // Use the same error message as Docker.
-        RuntimeError::NoSuchImage { image } => StepFailure {
-            code: "image-not-found",
-            text: format!("No such image: {image}"),
-        },
-        RuntimeError::Pull { .. } => StepFailure {
-            code: "image-pull-failed",
-            text: error.to_string(),
-        },
-        _ => StepFailure {
-            code,
-            text: error.to_string(),
-        },
-    }
+        RuntimeError::NoSuchImage { image } => {
+            ("image-not-found", format!("No such image: {image}"))
+        }
+        RuntimeError::Pull { .. } => ("image-pull-failed", error.to_string()),
+        _ => (code, error.to_string()),
+    };
+    let cause = error.cause();
+    StepFailure { code, text, cause }
 }

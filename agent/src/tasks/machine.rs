@@ -164,11 +164,10 @@ impl Machine {
             status,
         };
         match container {
-            None if machine.started && !ended => machine.fail(
-                TaskState::Failed,
-                CONTAINER_LOST,
-                "task: the container no longer exists on this node".to_owned(),
-            ),
+            None if machine.started && !ended => {
+                let text = "task: the container no longer exists on this node".to_owned();
+                machine.fail(TaskState::Failed, StepFailure::new(CONTAINER_LOST, text));
+            }
             None => {}
             Some(ContainerState::Created) => {
                 machine.image = Image::Present;
@@ -194,7 +193,7 @@ impl Machine {
         if self.container == ContainerStep::Exited && self.ending.take().is_some() {
             self.restart = Wait::Over;
             let text = "task: the host went down".to_owned();
-            self.fail(TaskState::Failed, HOST_RESTARTED, text);
+            self.fail(TaskState::Failed, StepFailure::new(HOST_RESTARTED, text));
         }
     }
 
@@ -333,7 +332,7 @@ impl Machine {
                 } else {
                     TaskState::Rejected
                 };
-                self.fail(state, failure.code, failure.text);
+                self.fail(state, failure);
             }
             Event::StartSaved => {
                 self.saving_start = false;
@@ -341,7 +340,7 @@ impl Machine {
             }
             Event::SaveFailed(failure) => {
                 self.saving_start = false;
-                self.fail(TaskState::Failed, failure.code, failure.text);
+                self.fail(TaskState::Failed, failure);
             }
             Event::Started(pid) => {
                 self.pid = pid;
@@ -349,7 +348,7 @@ impl Machine {
             }
             Event::StartFailed(failure) => {
                 self.container = ContainerStep::Broken;
-                self.fail(TaskState::Failed, failure.code, failure.text);
+                self.fail(TaskState::Failed, failure);
             }
             Event::Healthy => {
                 self.checking = false;
@@ -374,7 +373,7 @@ impl Machine {
                 let why = describe_last_check(&results);
                 let why = why.map_or_else(String::new, |why| format!(": {why}"));
                 let text = format!("task: unhealthy container{why}");
-                self.fail(TaskState::Failed, "unhealthy", text);
+                self.fail(TaskState::Failed, StepFailure::new("unhealthy", text));
                 if let Some(ending) = &mut self.ending {
                     ending.health_results = results;
                 }

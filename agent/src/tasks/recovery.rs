@@ -87,7 +87,7 @@ async fn fail(
         code: "internal-error".to_owned(),
         object: format!("task {id}"),
         message: status.err.clone(),
-        since: None,
+        ..Reason::default()
     });
     // Report now, to take the task out of load balancing before the cleanup, which may be slow.
     status.timestamp = Some(SystemTime::now().into());

@@ -79,7 +79,7 @@ pub(crate) fn options_differ(mount: &Mount, volume: &Volume) -> Option<Reason> {
         message: format!(
             "volume {name} already exists on this node with other options ({differing:.200}), so the mount's options are ignored: remove the volume or use another name"
         ),
-        since: None,
+        ..Reason::default()
     })
 }
 
@@ -93,7 +93,7 @@ mod tests {
             code: code.to_owned(),
             object: object.to_owned(),
             message: message.to_owned(),
-            since: None,
+            ..Reason::default()
         };
         let both = [
             reason(UNMOUNTED_VOLUME, "", "a"),

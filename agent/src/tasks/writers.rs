@@ -161,6 +161,7 @@ impl Writers {
 
 #[cfg(test)]
 mod tests {
+    use swarm_engine::ContainerError;
     use swarm_proto::v1::{Annotations, ContainerSpec, TaskSpec, Volume};
 
     use super::*;
@@ -236,10 +237,10 @@ mod tests {
             }
             Some("/srv/db".into())
         }
-        async fn ensure(&self, _: &Task, _: &Mount) -> Result<Volume, String> {
+        async fn ensure(&self, _: &Task, _: &Mount) -> Result<Volume, ContainerError> {
             unreachable!()
         }
-        async fn acquire(&self, _: &Task, _: &Volume) -> Result<PathBuf, String> {
+        async fn acquire(&self, _: &Task, _: &Volume) -> Result<PathBuf, ContainerError> {
             unreachable!()
         }
         async fn release(&self, _: &Task) {}

@@ -1,6 +1,7 @@
 //! `swarm inspect`: looks up an object of any type by name or ID.
 
 use serde_json::Value;
+use swarm_proto::v1::Cause;
 
 use crate::engine::{ApiRequest, Engine};
 use crate::failure::{Failure, Result};
@@ -17,9 +18,6 @@ const KINDS: [(&str, &str, &str); 8] = [
     ("task", "tasks", ""),
     ("plugin", "plugins", "/json"),
 ];
-
-/// The start of the Docker API's message for a lost quorum, which has no status code of its own.
-const NO_LEADER: &str = "The swarm does not have a leader";
 
 /// Return low-level information on containers, images and other objects
 #[derive(clap::Args, Clone, Debug)]
@@ -48,7 +46,7 @@ impl Inspect {
         for name in &self.names {
             match self.find(name, engine).await {
                 Ok(one) => found.push(one),
-                Err(failure) => missing.extend(failure.text()),
+                Err(failure) => missing.push(failure),
             }
         }
         list::inspected(self.format.as_deref(), &found, &missing)
@@ -79,9 +77,7 @@ impl Inspect {
                 .await
             {
                 Ok(found) => return Ok(found),
-                Err(Failure::Engine { status, message }) if message.contains(NO_LEADER) => {
-                    no_leader = Some(Failure::Engine { status, message });
-                }
+                Err(failure) if failure.cause() == Cause::NoLeader => no_leader = Some(failure),
                 // Try the next object type. A worker or a node outside a swarm returns 503 for
                 // swarm objects.
                 Err(Failure::Engine { status, .. })
@@ -93,6 +89,6 @@ impl Inspect {
             "" => "object",
             kind => kind,
         };
-        Err(no_leader.unwrap_or_else(|| format!("Error: No such {kind}: {name}").into()))
+        Err(no_leader.unwrap_or_else(|| Failure::Missing(format!("Error: No such {kind}: {name}"))))
     }
 }

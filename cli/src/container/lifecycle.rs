@@ -96,10 +96,10 @@ impl Containers {
                 Ok(WaitResponse {
                     error: Some(error), ..
                 }) => {
-                    errors.push(format!("cannot wait for {container}: {}", error.message));
+                    errors.push(format!("cannot wait for {container}: {}", error.message).into());
                 }
                 Ok(end) => output::line(&end.status_code.to_string())?,
-                Err(failure) => errors.extend(failure.text()),
+                Err(failure) => errors.push(failure),
             }
         }
         list::finish(&errors)

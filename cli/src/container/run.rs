@@ -5,6 +5,7 @@ use std::path::Path;
 use serde_json::Value;
 use swarm_docker_api::engine::container::WaitResponse;
 use swarm_docker_api::engine::create::{CreateRequest, CreateResponse};
+use swarm_proto::v1::Cause;
 
 use super::body;
 use super::flags::Create;
@@ -18,10 +19,6 @@ use crate::{output, terminal};
 
 /// Exit status when the CLI or the daemon fails, as with `docker run`.
 pub const EXIT_DAEMON_ERROR: u8 = 125;
-/// Exit status when the container's command exists but cannot be executed.
-const EXIT_CANNOT_EXECUTE: u8 = 126;
-/// Exit status when the container's command does not exist.
-const EXIT_NOT_FOUND: u8 = 127;
 
 /// Create and run a new container on this node
 #[derive(clap::Args, Clone, Debug)]
@@ -240,13 +237,7 @@ impl Attachment<'_> {
 
 /// Maps a start failure to the exit status that a shell would use.
 fn not_started(failure: Failure) -> Failure {
-    let text = failure.text().unwrap_or_default();
-    let has = |parts: &[&str]| parts.iter().any(|part| text.contains(part));
-    let code = match () {
-        () if has(&["executable file not found", "no such file or directory"]) => EXIT_NOT_FOUND,
-        () if has(&["permission denied", "is a directory"]) => EXIT_CANNOT_EXECUTE,
-        () => EXIT_DAEMON_ERROR,
-    };
+    let code = failure.cause().exit_code().unwrap_or(EXIT_DAEMON_ERROR);
     with_code(failure, code)
 }
 
@@ -254,7 +245,7 @@ fn not_started(failure: Failure) -> Failure {
 fn with_code(failure: Failure, code: u8) -> Failure {
     match failure {
         Failure::Exit(_) | Failure::WithCode(..) => failure,
-        _ => Failure::WithCode(failure.text().unwrap_or_default(), code),
+        _ => Failure::WithCode(Box::new(failure), code),
     }
 }
 
@@ -291,9 +282,7 @@ async fn create_container(flags: &Create, body: &CreateRequest, engine: &Engine)
         engine.submit(call.some("name", name), body).await
     };
     let created: CreateResponse = match create().await {
-        Err(failure)
-            if failure.is_missing() && is_missing_image(&failure) && flags.pull == "missing" =>
-        {
+        Err(failure) if failure.cause() == Cause::ImageNotFound && flags.pull == "missing" => {
             if !flags.quiet {
                 output::warn(&format!(
                     "Unable to find image '{}' locally",
@@ -316,19 +305,13 @@ async fn create_container(flags: &Create, body: &CreateRequest, engine: &Engine)
     Ok(id)
 }
 
-fn is_missing_image(failure: &Failure) -> bool {
-    failure
-        .text()
-        .is_some_and(|text| text.contains("No such image"))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
     fn start_failures_use_shell_exit_statuses() {
-        let code = |text: &str| not_started(Failure::from(text)).code();
+        let code = |text: &str| not_started(tonic::Status::unknown(text).into()).code();
         assert_eq!(
             code("exec: \"x\": executable file not found in $PATH: unknown"),
             127

@@ -88,7 +88,7 @@ pub fn save(image: &str, dir: &Path, platform: &str, quiet: bool) -> Result<Vec<
         .map_err(|error| not_started(&error))?;
     let message = String::from_utf8_lossy(&ended.stderr);
     match (ended.status.success(), message.trim()) {
-        (false, message) if !message.is_empty() && !message.contains("broken pipe") => {
+        (false, message) if !message.is_empty() && !message.ends_with("broken pipe") => {
             Err(format!("`docker save` failed for {image}: {message}"))
         }
         _ => bundles,

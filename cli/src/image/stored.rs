@@ -53,7 +53,7 @@ pub async fn run(command: Command, daemon: &Daemon) -> Result {
                     .await
                 {
                     Ok(response) => output::lines(response.into_inner().removed)?,
-                    Err(status) => errors.extend(Failure::from(status).text()),
+                    Err(status) => errors.push(Failure::from(status)),
                 }
             }
             list::finish(&errors)

@@ -58,7 +58,8 @@ async fn update(docker: Docker<'_>, source: &Source, spec: &Value) -> Result {
             .await
         {
             // Docker's managers also change a service's version, to record the progress of an update.
-            Err(failure) if reason(&failure).contains("out of sequence") => {
+            // Docker has no status code for this conflict.
+            Err(failure) if reason(&failure).ends_with("update out of sequence") => {
                 Ok(Err(reason(&failure)))
             }
             done => done.map(|_| Ok(())),

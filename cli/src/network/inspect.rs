@@ -10,7 +10,7 @@ use tonic::Code;
 
 use crate::daemon::Daemon;
 use crate::engine::ApiRequest;
-use crate::failure::Result;
+use crate::failure::{Failure, Result};
 use crate::output::list;
 
 /// How long to wait for the list of attached containers.
@@ -63,9 +63,9 @@ pub async fn run(flags: Inspect, daemon: &Daemon) -> Result {
                 ..
             }) => found.push(with_containers(Network::extended(network), daemon).await),
             Some(local) => found.push(local.into()),
-            None => missing.push(format!(
+            None => missing.push(Failure::Missing(format!(
                 "Error response from daemon: network {reference} not found"
-            )),
+            ))),
         }
     }
     list::inspected(flags.format.as_deref(), &found, &missing)

@@ -2,15 +2,14 @@
 
 use swarm_proto::names::task_short_name;
 use swarm_proto::task_state::{self, is_terminal};
-use swarm_proto::v1::{ClusterVolume, Node, NodeState, ObjectKind, Task, TaskState, VolumeScope};
+use swarm_proto::v1::{
+    Cause, ClusterVolume, Node, NodeState, ObjectKind, Task, TaskState, VolumeScope,
+};
 
 use crate::daemon::Daemon;
 use crate::failure::{Failure, Result};
 use crate::tasks::is_wanted;
 use crate::volume::inventory::{self, Inventory};
-
-/// The start of the scheduler's error for a task that its volumes tie to a node.
-const HELD: &str = "its volumes are on";
 
 /// A node that is being drained.
 pub struct Drained<'a> {
@@ -45,7 +44,7 @@ impl Departure<'_> {
         let is_held = |name: &String| {
             if !node.volumes_recorded {
                 // Without records, only the scheduler knows whether volumes are the obstacle.
-                return (self.obstacle()).is_some_and(|error| error.contains(HELD));
+                return (self.new).is_some_and(|new| new.diagnosis().cause().is_volume_affinity());
             }
             records.volumes.iter().any(|volume: &ClusterVolume| {
                 (volume.name(), volume.scope()) == (name.as_str(), VolumeScope::Local)
@@ -118,11 +117,15 @@ fn waits_for(old: &Task, is_gone: bool, new: Option<&Task>) -> Option<String> {
     let coming = new
         .and_then(|new| new.status.as_ref())
         .filter(|status| status.state() < TaskState::Running || !status.healthy);
+    let diagnosis = new.map(Task::diagnosis).unwrap_or_default();
+    let holder = match diagnosis.cause() {
+        Cause::VolumesSplit => format!("different nodes ({})", diagnosis.subject),
+        _ => diagnosis.subject.clone(),
+    };
     match coming {
-        // The rest of this error is advice for a node that is lost, such as to abandon the data.
-        Some(status) if status.err.starts_with(HELD) && is_wanted(old) => Some(format!(
-            "keeps running because its replacement cannot start: {}",
-            status.err.split(": ").next().unwrap_or_default()
+        // The task's error has advice for a node that is lost, such as to abandon the data.
+        Some(_) if diagnosis.cause().is_volume_affinity() && is_wanted(old) => Some(format!(
+            "keeps running because its replacement cannot start: its volumes are on {holder}"
         )),
         Some(status) if !status.err.is_empty() && is_wanted(old) => Some(format!(
             "keeps running because its replacement cannot start: {} (`node drain --force` stops it and keeps its volumes)",

@@ -34,7 +34,7 @@ pub async fn run(flags: Inspect, daemon: &Daemon) -> Result {
         match super::get(daemon, reference).await {
             Ok(node) => found.push(node),
             Err(Failure::Daemon(status)) if status.code() == Code::NotFound => {
-                missing.extend(Failure::Daemon(status).text());
+                missing.push(Failure::Daemon(status));
             }
             Err(failure) => return Err(failure),
         }

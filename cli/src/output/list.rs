@@ -200,7 +200,7 @@ pub fn table(mut rows: Vec<Vec<String>>) -> Text {
 
 /// Prints the result of `inspect`: a JSON array indented by four spaces, or the template's output
 /// for each object. Then reports the errors in `missing`.
-pub fn inspected(format: Option<&str>, found: &[impl Serialize], missing: &[String]) -> Result {
+pub fn inspected(format: Option<&str>, found: &[impl Serialize], missing: &[Failure]) -> Result {
     match format {
         None | Some("" | "json") => {
             let objects = json!(found);
@@ -221,10 +221,12 @@ pub fn inspected(format: Option<&str>, found: &[impl Serialize], missing: &[Stri
 }
 
 /// Fails with one line for each error, if there are any.
-pub fn finish(errors: &[String]) -> Result {
+pub fn finish(errors: &[impl Clone + Into<Failure>]) -> Result {
     match errors.is_empty() {
         true => Ok(()),
-        false => Err(Failure::Lines(errors.to_vec())),
+        false => Err(Failure::Several(
+            errors.iter().cloned().map(Into::into).collect(),
+        )),
     }
 }
 

@@ -6,7 +6,7 @@ use http::StatusCode;
 use swarm_proto::image::ImageRef;
 use swarm_proto::image_volumes;
 use swarm_proto::v1::{
-    ContainerSpec, ListImagesRequest, PullPolicy, RegistryAuth, ResolveImageRequest,
+    Cause, ContainerSpec, ListImagesRequest, PullPolicy, RegistryAuth, ResolveImageRequest,
     ResolveImageResponse, ServiceSpec,
 };
 use tokio::time::timeout;
@@ -139,7 +139,8 @@ async fn resolve_for_nodes(
         return Err(error);
     };
     let found = resolve(daemon, image, Some(own), REGISTRY_TIMEOUT).await?;
-    let is_private = error.code() == Code::NotFound || error.message().contains("refuses access");
+    let is_private = error.code() == Code::NotFound
+        || swarm_proto::cause::of_status(&error) == Cause::RegistryDenied;
     let warning = is_private.then(|| {
         format!("image {image} is private, and your credentials are not sent to the nodes: add --with-registry-auth, unless the service or the nodes already have credentials")
     });

@@ -43,7 +43,7 @@ pub async fn run(flags: Inspect, daemon: &Daemon) -> Result {
         match super::get(daemon, reference).await {
             Ok(service) => found.push(service),
             Err(Failure::Daemon(status)) if status.code() == Code::NotFound => {
-                missing.push(format!("no such service: {reference}"));
+                missing.push(Failure::Missing(format!("no such service: {reference}")));
             }
             Err(failure) => return Err(failure),
         }

@@ -32,7 +32,7 @@ pub async fn run(flags: Ps, daemon: &Daemon) -> Result {
                 services.insert(service.id.clone(), service);
             }
             Err(Failure::Daemon(status)) if status.code() == Code::NotFound => {
-                errors.push(format!("no such service: {reference}"));
+                errors.push(Failure::Missing(format!("no such service: {reference}")));
             }
             Err(failure) => return Err(failure),
         }

@@ -55,7 +55,7 @@ pub async fn run(flags: Scale, daemon: &Daemon) -> Result {
                 output::line(&format!("{name} scaled to {replicas}"))?;
                 waiting.push((service, name));
             }
-            Err(failure) => errors.extend(failure.text()),
+            Err(failure) => errors.push(failure),
         }
     }
     let scaled = waiting.iter().map(|(service, _)| service.id.clone());

@@ -404,7 +404,7 @@ pub async fn remove(flags: Rm, daemon: &Daemon) -> Result {
         };
         let plan = send(daemon, vec![Part::Head(head)]).await?;
         if plan.steps.is_empty() {
-            missing.push(nothing_in(&stack));
+            missing.push(Failure::Missing(nothing_in(&stack)));
             continue;
         }
         show(&plan, false)?;

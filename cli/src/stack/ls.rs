@@ -6,7 +6,7 @@ use swarm_proto::v1::{Filters, ListServicesRequest};
 
 use super::{NAMESPACE, nothing_in};
 use crate::daemon::Daemon;
-use crate::failure::Result;
+use crate::failure::{Failure, Result};
 use crate::output::list::{self, Columns, Format, Row};
 use crate::service;
 
@@ -54,7 +54,7 @@ pub struct Services {
 /// Prints the stack's services in the format of `service ls`.
 pub async fn services(mut flags: Services, daemon: &Daemon) -> Result {
     if super::services_of(daemon, &flags.stack).await?.is_empty() {
-        return Err(nothing_in(&flags.stack).into());
+        return Err(Failure::Missing(nothing_in(&flags.stack)));
     }
     let of_stack = format!("label={NAMESPACE}={}", flags.stack);
     flags.list.filter.push(of_stack);

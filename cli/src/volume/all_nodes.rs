@@ -110,7 +110,9 @@ fn copies_on<'a>(inventory: &'a Inventory, node: &str) -> Result<Vec<VolumeCopy<
     found.retain(|copy| copy.is_on(node));
     let mut members = inventory.nodes.values();
     match found.is_empty() && !members.any(|one| refers_to_node(node, &one.id, one.hostname())) {
-        true => Err(format!("Error response from daemon: node {node} not found").into()),
+        true => Err(Failure::Missing(format!(
+            "Error response from daemon: node {node} not found"
+        ))),
         false => Ok(found),
     }
 }
@@ -262,9 +264,9 @@ pub async fn inspect(
                 "" => "in the cluster".to_owned(),
                 node => format!("on node {node}"),
             };
-            missing.push(format!(
+            missing.push(Failure::Missing(format!(
                 "Error response from daemon: get {reference}: no such volume {place}"
-            ));
+            )));
         }
         let mut seen = BTreeSet::new();
         for copy in copies.iter().filter(|copy| seen.insert(&copy.volume.id)) {
@@ -293,8 +295,13 @@ pub async fn with_location(failure: Failure, name: &str, target: &Target) -> Fai
         .map(|volume| volume.hostname.as_str())
         .collect();
     match failure {
-        Failure::Engine { status, message } if !hosts.is_empty() => Failure::Engine {
+        Failure::Engine {
             status,
+            message,
+            cause,
+        } if !hosts.is_empty() => Failure::Engine {
+            status,
+            cause,
             message: format!(
                 "{message} (the cluster has it on {}: see `swarm volume inspect --all-nodes {name}`)",
                 Vec::from_iter(hosts).join(", ")

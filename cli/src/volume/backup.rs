@@ -173,10 +173,10 @@ impl Directory {
                 .volumes
                 .iter()
                 .map(async |(volume, problem)| match problem {
-                    Some(why) => Some(cannot_read(volume, why)),
-                    None => one(volume).await.err().and_then(|error| error.text()),
+                    Some(why) => Some(cannot_read(volume, why).into()),
+                    None => one(volume).await.err(),
                 });
-            let errors: Vec<String> = join_all(backups).await.into_iter().flatten().collect();
+            let errors: Vec<_> = join_all(backups).await.into_iter().flatten().collect();
             output::list::finish(&errors)
         })
         .await

@@ -171,7 +171,9 @@ async fn cancel(volume: &VolumeRef, daemon: &Daemon) -> Result {
     });
     let moving = match &moves[..] {
         [moving] => moving,
-        [] if volumes.is_empty() => return Err(format!("no such volume: {name}").into()),
+        [] if volumes.is_empty() => {
+            return Err(Failure::Missing(format!("no such volume: {name}")));
+        }
         [] => return Err(format!("volume {name} has no move in progress").into()),
         several => {
             let sources = several.iter().map(|one| hostname(&nodes, &one.source));

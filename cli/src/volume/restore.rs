@@ -101,12 +101,12 @@ impl Job<'_> {
             match choice {
                 Choice::Restore(target) => {
                     let restored = self.restore(name, &file.path, target).await;
-                    errors.extend(restored.err().and_then(|failure| failure.text()));
+                    errors.extend(restored.err());
                 }
                 Choice::Skip(why) => output::line(&format!("Skipped {name} of {host}: {why}."))?,
                 Choice::NoNode => errors.push(format!(
                     "cannot restore volume {name} of {host}: no available node is without a volume of that name; join another node, and run the command again"
-                )),
+                ).into()),
             }
         }
         output::list::finish(&errors)

@@ -2,7 +2,8 @@
 
 use std::net::IpAddr;
 
-use swarm_proto::v1::NodeAddresses;
+use swarm_proto::metadata::with_cause;
+use swarm_proto::v1::{Cause, NodeAddresses};
 use tonic::Status;
 
 use super::{Node, NodeGuard, failed};
@@ -27,8 +28,15 @@ impl Node {
         if let Ok(literal) = address::advertise(&flags.advertise_addr, &[]) {
             hints.extend(host.source_for(&literal.to_string()).await);
         }
-        address_flags::resolve(flags, &local, &hints)
-            .map_err(|error| Status::invalid_argument(error.to_string()))
+        address_flags::resolve(flags, &local, &hints).map_err(|error| {
+            let status = Status::invalid_argument(error.to_string());
+            match error {
+                address::AddressError::Several { .. } => {
+                    with_cause(status, Cause::AmbiguousAddress)
+                }
+                _ => status,
+            }
+        })
     }
 
     /// Like [`Self::settings_for`], for a node that enters a swarm. Unless a flag gives a port, it

@@ -9,6 +9,7 @@ use serde_json::Value;
 use swarm_docker_api::engine::image::{ImageDeleteItem, ImageSummary};
 use swarm_docker_api::engine::prune::{ImagePruneReport, PruneReport as _};
 use swarm_docker_api::lossless::Lossless;
+use swarm_proto::v1::Cause;
 use swarm_runtime::image_service::repository_of;
 
 use super::containers::pruned;
@@ -107,7 +108,7 @@ pub async fn inspect(req: ApiRequest) -> ApiResult {
 }
 
 fn missing(image: &str) -> ApiError {
-    ApiError::not_found(format!("No such image: {image}"))
+    ApiError::not_found(format!("No such image: {image}")).with_cause(Cause::ImageNotFound)
 }
 
 /// `docker save`, from a node that has all requested images.

@@ -13,6 +13,7 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 use swarm_docker_api::decode::decode;
 use swarm_docker_api::engine::system::ErrorResponse;
+use swarm_proto::cause;
 use swarm_proto::v1::{ListNodesRequest, Node, NodeAvailability, NodeRole, NodeState};
 
 use crate::api::Api;
@@ -254,11 +255,12 @@ where
     let response = response.map_err(|status| unreachable(member, status.into()))?;
     match response.status() {
         status if status.is_client_error() || status.is_server_error() => {
+            let header = response.headers().get(cause::HEADER).cloned();
             let reply = tokio::time::timeout(within, json::<ErrorResponse>(response)).await;
             let reply = reply.map_err(|_| timed_out(member))?.unwrap_or_default();
             let message = (reply.message.as_deref())
                 .unwrap_or("the node returned an error without a message");
-            Err(ApiError::new(status, message))
+            Err(ApiError::new(status, message).with_cause(cause::of_response(header, message)))
         }
         _ => Ok(response),
     }

@@ -90,21 +90,17 @@ async fn spec(req: &mut ApiRequest) -> Result<ServiceSpec, ApiError> {
     Ok(spec)
 }
 
-fn networks_of(spec: &ServiceSpec) -> Vec<String> {
-    let networks = spec.task.iter().flat_map(|task| &task.networks);
-    networks.map(|network| network.target.clone()).collect()
-}
-
 /// Converts the error of a failed service create or update. If the service names a node-local
 /// bridge, the managers report it as missing; Docker's error that services need swarm-scoped
 /// networks is returned instead. A missing secret or config makes the request invalid.
-async fn write_error(req: &ApiRequest, networks: &[String], status: Status) -> ApiError {
-    let is_missing = |network: &&String| {
-        status.code() == Code::NotFound && status.message().contains(network.as_str())
-    };
-    if let Some(missing) = networks.iter().find(is_missing)
+async fn write_error(req: &ApiRequest, status: Status) -> ApiError {
+    let [field, missing] = [metadata::FIELD, metadata::MISSING]
+        .map(|key| metadata::values(status.metadata(), key).concat());
+    let is_of_network = field == "task.networks";
+    if is_of_network
+        && !missing.is_empty()
         && let Some(handle) = req.api.containers()
-        && let Ok(bridge) = handle.network(missing).await
+        && let Ok(bridge) = handle.network(&missing).await
     {
         let text = format!(
             "The network {} cannot be used with services. Only networks scoped to the swarm can be used, \
@@ -114,11 +110,7 @@ async fn write_error(req: &ApiRequest, networks: &[String], status: Status) -> A
         return ApiError::new(StatusCode::FORBIDDEN, text);
     }
     // Clients take status 404 to mean that the service is missing.
-    let is_of_file = matches!(
-        status.message().split_once(' '),
-        Some(("secret" | "config", _))
-    );
-    if status.code() == Code::NotFound && is_of_file {
+    if status.code() == Code::NotFound && !field.is_empty() && !is_of_network {
         return ApiError::bad_request(status.message());
     }
     ApiError::from_write_status(status)
@@ -127,11 +119,10 @@ async fn write_error(req: &ApiRequest, networks: &[String], status: Status) -> A
 /// `service create`
 pub async fn create(mut req: ApiRequest) -> ApiResult {
     let spec = spec(&mut req).await?;
-    let networks = networks_of(&spec);
     let request = CreateServiceRequest { spec: Some(spec) };
     let made = match req.api.control().create_service(request).await {
         Ok(made) => made.into_inner(),
-        Err(status) => return Err(write_error(&req, &networks, status).await),
+        Err(status) => return Err(write_error(&req, status).await),
     };
     let service = made.service.unwrap_or_default();
     let warnings = warnings::collect(&req.api, &service, made.warnings).await;
@@ -189,7 +180,7 @@ pub async fn update(mut req: ApiRequest) -> ApiResult {
             let warnings = warnings::collect(&req.api, response.get_ref(), warnings).await;
             ok(&ServiceUpdated { warnings })
         }
-        Err(status) => Err(write_error(&req, &networks_of(&spec), status).await),
+        Err(status) => Err(write_error(&req, status).await),
     }
 }
 

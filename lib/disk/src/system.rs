@@ -313,9 +313,10 @@ fn open_sled(dir: &Path, cache_bytes: u64) -> Result<sled::Db, DatabaseError> {
     loop {
         remove_unfinished(dir)?;
         match catch_panic(|| config.open()) {
+            // sled reports a held lock only as text.
             Err(DatabaseError::Io(error))
                 if error.kind() == io::ErrorKind::WouldBlock
-                    || error.to_string().contains("lock") =>
+                    || error.to_string().starts_with("could not acquire lock") =>
             {
                 if Instant::now() >= deadline {
                     return Err(DatabaseError::Io(error));

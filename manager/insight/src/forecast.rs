@@ -9,9 +9,9 @@ use swarm_manager::orchestrator::view::{is_lost, is_wanted};
 use swarm_proto::level::LEVEL;
 use swarm_proto::v1::service_mode::Mode;
 use swarm_proto::v1::{
-    ForecastResponse, Node, NodeDescription, NodeObservation, NodeSpec, NodeState, NodeStatus,
-    Object, ReplicatedMode, Resources, Service, ServiceForecast, ServiceMode, StoreAction, Task,
-    TaskForecast, TaskState, store_action,
+    Cause, ForecastResponse, Node, NodeDescription, NodeObservation, NodeSpec, NodeState,
+    NodeStatus, Object, ReplicatedMode, Resources, Service, ServiceForecast, ServiceMode,
+    StoreAction, Task, TaskForecast, TaskState, store_action,
 };
 use swarm_store::State;
 
@@ -55,6 +55,7 @@ struct SlotState {
     node: String,
     runs: bool,
     waits: String,
+    cause: Cause,
 }
 
 /// The placement of each replica, keyed by service ID and then by slot number or, for a global
@@ -76,16 +77,20 @@ fn slots(state: &State) -> Slots {
         if slot.runs && !runs {
             continue;
         }
-        let status = task.status.as_ref();
+        let (waits, cause) = match &task.status {
+            _ if runs => Default::default(),
+            Some(status) if task.node_id.is_empty() && !status.err.is_empty() => {
+                (status.err.clone(), task.diagnosis().cause())
+            }
+            _ => (KEPT.to_owned(), Cause::NotReplaced),
+        };
         *slot = SlotState {
             task: task.id.clone(),
             name: display::task(state, task),
             node: task.node_id.clone(),
             runs,
-            waits: match (task.node_id.is_empty(), status) {
-                (true, Some(status)) => status.err.clone(),
-                _ => String::new(),
-            },
+            waits,
+            cause,
         };
     }
     slots
@@ -177,11 +182,8 @@ fn compare(state: &State, before: &Slots, after: &Slots) -> Vec<ServiceForecast>
                 } else {
                     String::new()
                 },
-                waits: match (now.runs, now.waits.as_str()) {
-                    (true, _) => String::new(),
-                    (false, "") => KEPT.to_owned(),
-                    (false, waits) => waits.to_owned(),
-                },
+                waits: now.waits.clone(),
+                cause: now.cause.into(),
             });
         }
         for (key, then) in old {
@@ -333,10 +335,14 @@ pub fn survives_any_node(state: &State, now: Duration) -> Result<(), Weakness> {
             let mut tasks = tasks
                 .filter(|task| !task.waits.is_empty() && !task.from.is_empty())
                 .peekable();
-            causes.extend(tasks.peek().map(|task| match is_pinned(task) {
-                true => format!("volume of {}", service.name),
-                false => format!("only place for {}", service.name),
-            }));
+            causes.extend(
+                tasks
+                    .peek()
+                    .map(|task| match task.cause().is_volume_affinity() {
+                        true => format!("volume of {}", service.name),
+                        false => format!("only place for {}", service.name),
+                    }),
+            );
             stuck.extend(tasks);
         }
         if let Some(reason) = single_point_of_failure(node.hostname(), &stuck) {
@@ -368,18 +374,15 @@ fn already_stranded(state: &State) -> Option<String> {
     (!names.is_empty()).then(|| format!("there is already no node for {listed}"))
 }
 
-/// Whether the task would wait because its volumes are on the lost node.
-fn is_pinned(task: &TaskForecast) -> bool {
-    task.waits.contains("its volumes are on")
-}
-
 /// Describes why the `stuck` tasks would not recover from the loss of `host`. Returns `None` if
 /// there are none.
 fn single_point_of_failure(host: &str, stuck: &[&TaskForecast]) -> Option<String> {
     // Use a separate message for tasks that cannot move because their volumes are on this node. The
     // scheduler's message suggests removing the node, which is wrong for a simulated failure.
-    let (pinned, others): (Vec<&TaskForecast>, Vec<&TaskForecast>) =
-        stuck.iter().copied().partition(|task| is_pinned(task));
+    let (pinned, others): (Vec<&TaskForecast>, Vec<&TaskForecast>) = stuck
+        .iter()
+        .copied()
+        .partition(|task| task.cause().is_volume_affinity());
     let names = |tasks: &[&TaskForecast]| {
         let names: Vec<String> = tasks.iter().map(|task| task.name.clone()).collect();
         display::short_list(&names, NAMES_SHOWN)
@@ -388,7 +391,9 @@ fn single_point_of_failure(host: &str, stuck: &[&TaskForecast]) -> Option<String
     if !pinned.is_empty() {
         causes.push(format!("it stores the volumes of {}", names(&pinned)));
     }
-    let (kept, others): (Vec<_>, Vec<_>) = others.into_iter().partition(|task| task.waits == KEPT);
+    let (kept, others): (Vec<_>, Vec<_>) = others
+        .into_iter()
+        .partition(|task| task.cause() == Cause::NotReplaced);
     if !kept.is_empty() {
         causes.push(format!("{} would not be replaced", names(&kept)));
     }
@@ -509,7 +514,8 @@ mod tests {
             waits: waits.to_owned(),
             ..TaskForecast::default()
         };
-        let db = task("db.1", "its volumes are on h4: `swarm node rm --force h4`");
+        let mut db = task("db.1", "its volumes are on h4: `swarm node rm --force h4`");
+        db.set_cause(Cause::VolumesOnNode);
         let web = task("web.2", "no suitable node");
         assert_eq!(single_point_of_failure("h4", &[]), None);
         assert_eq!(

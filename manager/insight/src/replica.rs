@@ -10,7 +10,7 @@ use swarm_manager::orchestrator::view::{
 };
 use swarm_proto::defaults::{RESTART_DELAYED, WAITS_FOR_SERVICE};
 use swarm_proto::task_restart::STABLE_AFTER;
-use swarm_proto::v1::{RestartCondition, RestartPolicy, Task, TaskState, TaskStatus};
+use swarm_proto::v1::{Diagnosis, RestartCondition, RestartPolicy, Task, TaskState, TaskStatus};
 use swarm_proto::volume_state::WAITS_FOR_VOLUME;
 use swarm_proto::writers::WAITS_FOR_WRITER;
 
@@ -23,7 +23,7 @@ const ENDED: &str = "ended";
 const TASK_FAILED: &str = "task-failed";
 
 /// The state of one replica.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq)]
 pub struct ReplicaState {
     /// Whether the replica is in its desired state.
     pub healthy: bool,
@@ -33,6 +33,8 @@ pub struct ReplicaState {
     pub failed: bool,
     /// The reason code; empty if healthy.
     pub code: String,
+    /// Refines `code`.
+    pub diagnosis: Diagnosis,
     /// A short description of the problem, such as "exit code 1"; empty if healthy. It omits
     /// durations, so that it does not change over time.
     pub brief: String,
@@ -67,6 +69,10 @@ impl ReplicaState {
             failed: true,
             ..Self::problem(code, brief, text)
         }
+    }
+
+    fn with(self, diagnosis: Diagnosis) -> Self {
+        Self { diagnosis, ..self }
     }
 
     fn problem(code: &str, brief: &str, text: String) -> Self {
@@ -114,6 +120,7 @@ pub(crate) fn restarts_in_a_row(task: &Task, tasks: &[&Arc<Task>]) -> u32 {
 /// The failure after which a task was created.
 struct Failure {
     code: String,
+    diagnosis: Diagnosis,
     /// A description, such as "exit code 1".
     how: String,
     /// Whether the program had started.
@@ -142,6 +149,7 @@ fn failure_before(task: &Task, tasks: &[&Arc<Task>]) -> Option<Failure> {
     let Some(last) = failures(tasks).first().copied() else {
         return Some(Failure {
             code: TASK_FAILED.to_owned(),
+            diagnosis: Diagnosis::default(),
             how: "the previous task has failed, and is no longer in the task history".to_owned(),
             began: true,
             restarts,
@@ -153,6 +161,7 @@ fn failure_before(task: &Task, tasks: &[&Arc<Task>]) -> Option<Failure> {
         || [ENDED, "unhealthy"].contains(&code.as_str());
     Some(Failure {
         code,
+        diagnosis: last.diagnosis(),
         how,
         began,
         restarts,
@@ -238,7 +247,7 @@ fn running(view: &View<'_>, task: &Task, host: &str, failure: Option<&Failure>) 
 /// Describes a recently restarted task as unhealthy, citing the failure of its predecessor `last`.
 fn restarted(last: &Failure, text: &str) -> ReplicaState {
     let text = format!("{text}, after {}: {}", in_a_row(last.restarts), last.how);
-    ReplicaState::failure(&last.code, &last.how, text)
+    ReplicaState::failure(&last.code, &last.how, text).with(last.diagnosis.clone())
 }
 
 /// Describes a task that has no node yet.
@@ -264,26 +273,13 @@ fn waiting(view: &View<'_>, task: &Task, failure: Option<&Failure>) -> ReplicaSt
         (WAITS_FOR_SERVICE, _) => ReplicaState::problem(&reason.code, message, message.clone()),
         _ => {
             let elapsed = for_duration(reason.since.as_ref(), view.now);
-            let message = without_remedies(message);
-            ReplicaState::problem(
-                &reason.code,
-                message,
-                format!("has been waiting{elapsed}: {message}"),
-            )
+            // Leave out the remedies, which the finding gives once.
+            let diagnosis = task.diagnosis();
+            let message = diagnosis.summarize(message);
+            let text = format!("has been waiting{elapsed}: {message}");
+            ReplicaState::problem(&reason.code, message, text).with(diagnosis)
         }
     }
-}
-
-/// Removes the remedies from the scheduler's message about a volume. The finding gives them once.
-fn without_remedies(message: &str) -> &str {
-    let starts = [
-        "; start ",
-        "; move volume ",
-        ": restore volume ",
-        ": start or join ",
-    ];
-    let end = starts.into_iter().filter_map(|start| message.find(start));
-    end.min().map_or(message, |end| &message[..end])
 }
 
 /// Describes a task that is assigned to a node but not running yet.
@@ -341,7 +337,7 @@ fn delayed(view: &View<'_>, task: &Task, last: &Failure) -> ReplicaState {
         "{verb}: {how}; retrying {when}, after {}",
         in_a_row(last.restarts)
     );
-    ReplicaState::failure(code, how, text)
+    ReplicaState::failure(code, how, text).with(last.diagnosis.clone())
 }
 
 /// Describes a slot that has no current task.
@@ -368,7 +364,7 @@ fn without_task(view: &View<'_>, tasks: &[&Arc<Task>]) -> ReplicaState {
         TaskState::Complete | TaskState::Failed | TaskState::Rejected => {
             let why = gave_up(&policy);
             let text = format!("ended: {how}; will not be restarted: {why}");
-            ReplicaState::failure(&code, &how, text)
+            ReplicaState::failure(&code, &how, text).with(last.diagnosis())
         }
         _ if policy.condition() == RestartCondition::None
             && last.desired_state() == TaskState::Shutdown =>

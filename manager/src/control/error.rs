@@ -1,6 +1,7 @@
 //! Maps internal errors to the gRPC status codes that control.proto specifies.
 
-use swarm_proto::metadata::with_field;
+use swarm_proto::metadata::{with_cause, with_field, with_missing};
+use swarm_proto::v1::Cause;
 use swarm_proto::v1::rejection::Code;
 use swarm_store::{ProposeError, ReadError, ResolveError};
 use tonic::Status;
@@ -52,13 +53,16 @@ pub(super) fn read(error: ReadError) -> Status {
 }
 
 fn no_leader(reason: &str) -> Status {
-    Status::unavailable(format!("{NO_LEADER} ({reason})"))
+    let status = Status::unavailable(format!("{NO_LEADER} ({reason})"));
+    with_cause(status, Cause::NoLeader)
 }
 
 /// Converts the error for a name or ID that matches no object, or several, to a gRPC status.
 pub(super) fn resolve(error: ResolveError) -> Status {
     match error {
-        ResolveError::NotFound { .. } => Status::not_found(error.to_string()),
+        ResolveError::NotFound { ref reference, .. } => {
+            with_missing(Status::not_found(error.to_string()), reference)
+        }
         ResolveError::Ambiguous { .. } => Status::invalid_argument(error.to_string()),
     }
 }

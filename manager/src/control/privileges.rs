@@ -18,17 +18,13 @@ pub(crate) fn check(
     new: &ServiceSpec,
 ) -> Result<(), Status> {
     let cluster = state.cluster().map(|cluster| &**cluster);
-    check_allowed(cluster, old, new).map_err(|message| {
-        let fields = [
-            ("--allow privileged", "task.host.privileged"),
-            ("--allow device", "task.host.devices"),
-            ("--allow gpus", "task.host.devices"),
-            ("--allow security-opt", "task.host.security_options"),
-        ];
-        let named = fields.into_iter().find(|(flag, _)| message.contains(flag));
-        with_field(
-            Status::failed_precondition(message),
-            named.map_or("task.host", |(_, field)| field),
-        )
+    check_allowed(cluster, old, new).map_err(|(privilege, message)| {
+        let field = match privilege {
+            "privileged" => "task.host.privileged",
+            "device" | "gpus" => "task.host.devices",
+            "security-opt" => "task.host.security_options",
+            _ => "task.host",
+        };
+        with_field(Status::failed_precondition(message), field)
     })
 }

@@ -228,6 +228,7 @@ fn explained(task: &Task, count: usize) -> Task {
         object: format!("task {}", task.id),
         message,
         since: status.timestamp,
+        diagnosis: None,
     });
     task
 }

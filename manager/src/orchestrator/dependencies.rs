@@ -48,6 +48,7 @@ pub(crate) fn missing(
         object: format!("service {}", other.id),
         message: format!("waits for service {} {until}", first.service),
         since: Some(timestamp(now)),
+        diagnosis: None,
     };
     let names = missing
         .iter()

@@ -9,8 +9,8 @@ use std::time::Duration;
 use swarm_proto::bug_injection::Bug;
 use swarm_proto::defaults::RESTART_DELAYED;
 use swarm_proto::v1::{
-    CreateTasks, NewTask, Reason, RestartPolicy, Service, StoreAction, Task, TaskState, TaskStatus,
-    UpdateOrder, object, store_action,
+    Cause, CreateTasks, Diagnosis, NewTask, Reason, RestartPolicy, Service, StoreAction, Task,
+    TaskState, TaskStatus, UpdateOrder, object, store_action,
 };
 use swarm_proto::{Shared, level};
 use swarm_store::State;
@@ -585,6 +585,7 @@ fn retry_reason(last: &Task, at: Duration, now: Duration) -> Reason {
         code: RESTART_DELAYED.to_owned(),
         object: format!("task {}", last.id),
         message: format!("{refusal} (tried again after {:?})", at.saturating_sub(now)),
+        diagnosis: Some(Diagnosis::new(Cause::RetryDelayed, "", refusal)),
         since: Some(timestamp(now)),
     }
 }

@@ -87,7 +87,7 @@ pub(crate) fn decide<'a>(pass: &mut Pass<'a>, slots: &[Slot<'a>]) {
             }
         }
         Some(state) if state == operation.begun => {
-            let status = status.cloned().unwrap_or_default();
+            let mut status = status.cloned().unwrap_or_default();
             let started = status
                 .started_at
                 .as_ref()
@@ -98,12 +98,13 @@ pub(crate) fn decide<'a>(pass: &mut Pass<'a>, slots: &[Slot<'a>]) {
             if let (Some(first), true) = (failed.first(), stop && too_many(&failed, slots, &config))
             {
                 let why = format!("due to failure or early termination of task {}", first.id);
+                status.failed_task_id.clone_from(&first.id);
                 if config.failure_action() == FailureAction::Rollback
                     && !service.rolled_back
                     && let Some(earlier) = service.rollback_revision()
                 {
-                    let Err(reason) = roll_back(pass, earlier, format!("update rolled back {why}"))
-                    else {
+                    let message = format!("update rolled back {why}");
+                    let Err(reason) = roll_back(pass, earlier, &first.id, message) else {
                         return;
                     };
                     let message =
@@ -158,7 +159,7 @@ pub(crate) fn decide<'a>(pass: &mut Pass<'a>, slots: &[Slot<'a>]) {
         }
         _ if done && !is_rolling_back(service) => {}
         _ => {
-            let fresh = UpdateStatus {
+            let mut fresh = UpdateStatus {
                 started_at: Some(timestamp(pass.now)),
                 spec_version: service.spec_version,
                 ..UpdateStatus::default()
@@ -166,6 +167,7 @@ pub(crate) fn decide<'a>(pass: &mut Pass<'a>, slots: &[Slot<'a>]) {
             // Keep the status message of an automatic rollback, because it states the cause.
             let known = service.update_status.as_ref();
             let known = known.filter(|_| is_rolling_back(service));
+            fresh.failed_task_id = known.map_or_else(String::new, |it| it.failed_task_id.clone());
             let message = match (known, service.rolled_back) {
                 (Some(known), _) => known.message.clone(),
                 (None, true) => "manually requested rollback".to_owned(),
@@ -189,6 +191,7 @@ fn is_rolling_back(service: &Service) -> bool {
 fn roll_back(
     pass: &mut Pass<'_>,
     earlier: &ServiceRevision,
+    failed_task_id: &str,
     message: String,
 ) -> Result<(), String> {
     let service = pass.service;
@@ -198,7 +201,7 @@ fn roll_back(
     });
     if let Some(spec) = &spec {
         let cluster = pass.state.cluster().map(|cluster| &**cluster);
-        check_allowed(cluster, service.spec.as_ref(), spec)?;
+        check_allowed(cluster, service.spec.as_ref(), spec).map_err(|(_, message)| message)?;
         check_files_exist(pass.state, spec)?;
     }
     let service = Service {
@@ -209,6 +212,7 @@ fn roll_back(
         history: history_mark(pass.state, service, pass.now),
         update_status: Some(UpdateStatus {
             state: UpdateState::RollbackStarted.into(),
+            failed_task_id: failed_task_id.to_owned(),
             message,
             ..UpdateStatus::default()
         }),

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use swarm_proto::size;
+use swarm_proto::v1::{Cause, Diagnosis};
 
 use super::filter::{Needs, NodeInfo, Obstacle};
 use super::load::capacity;
@@ -10,19 +11,50 @@ use super::load::capacity;
 /// The number of nodes that each obstacle excludes.
 pub(crate) type Tally = BTreeMap<Obstacle, usize>;
 
-/// Formats the task's error: `no suitable node (insufficient memory on 2 nodes; …)`.
-pub(crate) fn message(needs: &Needs, tally: &Tally) -> String {
-    if let Some(invalid) = &needs.invalid {
-        return format!("no suitable node ({invalid})");
+/// Why no node can run a task.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Unplaced {
+    /// The cause and the remedies, for the user.
+    pub message: String,
+    /// The typed cause.
+    pub diagnosis: Diagnosis,
+}
+
+impl Unplaced {
+    /// `remedies` continues the message, from its separator on. It is left out where a finding
+    /// gives the advice.
+    pub(crate) fn new(cause: Cause, subject: &str, problem: &str, remedies: &str) -> Self {
+        let summary = if remedies.is_empty() { "" } else { problem };
+        Self {
+            message: format!("{problem}{remedies}"),
+            diagnosis: Diagnosis::new(cause, subject, summary),
+        }
     }
-    if tally.is_empty() {
-        return "no suitable node (the cluster has no nodes)".to_owned();
-    }
-    let parts: Vec<String> = tally
-        .iter()
-        .map(|(obstacle, &count)| phrase(needs, *obstacle, count))
-        .collect();
-    format!("no suitable node ({})", parts.join("; "))
+}
+
+/// Explains the tally: `no suitable node (insufficient memory on 2 nodes; …)`.
+pub(crate) fn unplaced(needs: &Needs, tally: &Tally) -> Unplaced {
+    let causes = tally.keys().filter_map(|obstacle| cause(needs, *obstacle));
+    let main = causes.min_by_key(|(cause, _)| *cause).unwrap_or_default();
+    let parts = tally.iter().map(|(it, count)| phrase(needs, *it, *count));
+    let ((cause, subject), list) = match &needs.invalid {
+        Some(invalid) => ((Cause::Constraint, ""), invalid.clone()),
+        None if tally.is_empty() => (main, "the cluster has no nodes".to_owned()),
+        None => (main, parts.collect::<Vec<_>>().join("; ")),
+    };
+    Unplaced::new(cause, subject, &format!("no suitable node ({list})"), "")
+}
+
+/// Returns an obstacle's cause and subject, if there is advice for it.
+fn cause(needs: &Needs, obstacle: Obstacle) -> Option<(Cause, &str)> {
+    Some(match obstacle {
+        Obstacle::Port(_) => (Cause::PortInUse, ""),
+        Obstacle::Constraint(at) => (Cause::Constraint, needs.constraints.get(at)?.as_str()),
+        Obstacle::Cpu | Obstacle::Memory => (Cause::Resources, ""),
+        Obstacle::Paused | Obstacle::Drained => (Cause::NodesInactive, ""),
+        Obstacle::Down => (Cause::NodesDown, ""),
+        _ => return None,
+    })
 }
 
 /// Extends the error of a task that needs a node with these shared volumes.

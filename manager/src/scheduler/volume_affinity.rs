@@ -9,12 +9,15 @@ mod slot_nodes;
 
 use std::sync::Arc;
 
-use swarm_proto::v1::{ClusterVolume, Endpoint, Node, NodeDescription, Service, Task, VolumeMove};
+use swarm_proto::v1::{
+    Cause, ClusterVolume, Endpoint, Node, NodeDescription, Service, Task, VolumeMove,
+};
 use swarm_store::State;
 
 pub use self::copies::has_departed;
 pub(crate) use self::history::History;
 use super::HashMap;
+use super::explain::Unplaced;
 use super::filter::Needs;
 use crate::orchestrator::view::{is_draining_gradually, is_lost};
 
@@ -28,8 +31,8 @@ pub enum Affinity<'a> {
     /// The task runs only on nodes that have shared volumes of these names, because its mounts do
     /// not say how to create them.
     Shared(Vec<String>),
-    /// The task cannot run anywhere at present. The message gives the cause and the remedy.
-    Waits(String),
+    /// The task cannot run anywhere at present.
+    Waits(Unplaced),
 }
 
 /// The node that has a slot's local volumes.
@@ -173,7 +176,7 @@ impl<'a> Affinities<'a> {
         let shared = mounts::undefined_shared(task, &bound);
         bound.retain(|volume| mounts::is_local_for(task, volume));
         let affinity = match self.holder(task, bound) {
-            Err(message) => return Affinity::Waits(message),
+            Err(why) => return Affinity::Waits(why),
             Ok(Some(holder)) => Affinity::Node(holder),
             Ok(None) if shared.is_empty() || task.slot == 0 => Affinity::Free,
             Ok(None) => Affinity::Shared(shared),
@@ -185,7 +188,14 @@ impl<'a> Affinities<'a> {
             // becomes available again.
             _ => stopping_moves(state, task).next(),
         };
-        moving.map_or(affinity, |moving| Affinity::Waits(describe(state, moving)))
+        moving.map_or(affinity, |moving| {
+            Affinity::Waits(Unplaced::new(
+                Cause::Other,
+                "",
+                &describe(state, moving),
+                "",
+            ))
+        })
     }
 
     /// Returns the node with the slot's local `volumes`, or why no node can provide them.
@@ -193,33 +203,35 @@ impl<'a> Affinities<'a> {
         &self,
         task: &Task,
         volumes: Vec<&'a ClusterVolume>,
-    ) -> Result<Option<Holder<'a>>, String> {
+    ) -> Result<Option<Holder<'a>>, Unplaced> {
         let Some(first) = volumes.first() else {
             let node = self.history.node_of(task.slot);
             return Ok(node.map(|node| Holder { node, volumes }));
         };
         for volume in &volumes {
             let (name, host) = (volume.name(), &volume.hostname);
+            let advice = || format!(": {}", replace_advice(self.state, volume));
             if self.state.node(&volume.node_id).is_none() {
-                return Err(format!(
-                    "its volumes are on {host}, which is no longer in the cluster: {}; if that host still has the data, join it again instead",
-                    replace_advice(self.state, volume)
-                ));
+                let problem =
+                    format!("its volumes are on {host}, which is no longer in the cluster");
+                let advice = advice() + "; if that host still has the data, join it again instead";
+                return Err(Unplaced::new(Cause::VolumesOnNode, host, &problem, &advice));
             }
             if has_departed(volume) {
                 return Err(copies::explain_departure(self.state, volume));
             }
             if volume.missing {
-                let advice = replace_advice(self.state, volume);
-                return Err(format!("volume {name} is missing on {host}: {advice}"));
+                let problem = format!("volume {name} is missing on {host}");
+                return Err(Unplaced::new(Cause::Other, "", &problem, &advice()));
             }
         }
         if let Some(other) = volumes.iter().find(|one| one.node_id != first.node_id) {
             let (here, name, there) = (&first.hostname, other.name(), &other.hostname);
-            return Err(format!(
-                "its volumes are on different nodes ({} on {here}, {name} on {there}): run `swarm volume move {name} {here} --from {there}`, or abandon one with `swarm volume forget {name} --node {there}`",
-                first.name()
-            ));
+            let list = format!("{} on {here}, {name} on {there}", first.name());
+            let message = format!(
+                "its volumes are on different nodes ({list}): run `swarm volume move {name} {here} --from {there}`, or abandon one with `swarm volume forget {name} --node {there}`"
+            );
+            return Err(Unplaced::new(Cause::VolumesSplit, &list, &message, ""));
         }
         let node = self.state.node(&first.node_id);
         Ok(node.map(|node| Holder { node, volumes }))
@@ -234,24 +246,38 @@ impl Holder<'_> {
         is_replica && !self.volumes.is_empty() && is_draining_gradually(self.node)
     }
 
-    /// Returns the message for a task that cannot run on the holder because of `cause`.
+    /// Explains that a task cannot run on the holder because of `cause`.
     #[must_use]
-    pub fn explain(&self, state: &State, cause: &str) -> String {
+    pub fn explain(&self, state: &State, cause: &str) -> Unplaced {
         let host = self.node.hostname();
+        let problem = format!("its volumes are on {host}: {cause}");
+        // No finding repeats these notes, so they belong to the problem.
+        let noting = |note| {
+            Unplaced::new(
+                Cause::VolumesOnNode,
+                host,
+                &format!("{problem}; {note}"),
+                "",
+            )
+        };
         let advice = match self.volumes.first() {
-            None => format!("`swarm node rm --force {host}` abandons those volumes"),
+            None => {
+                return noting(format!(
+                    "`swarm node rm --force {host}` abandons those volumes"
+                ));
+            }
             Some(volume) if is_lost(self.node) => {
                 format!("start {host} again, {}", replace_advice(state, volume))
             }
             Some(volume) => match state.active_move_of(&volume.id) {
-                Some(moving) => describe(state, moving),
+                Some(moving) => return noting(describe(state, moving)),
                 None => format!(
                     "move volume {name} with `swarm volume move {name} NODE --from {host}`, or abandon it with `swarm volume forget {name} --node {host}`",
                     name = volume.name()
                 ),
             },
         };
-        format!("its volumes are on {host}: {cause}; {advice}")
+        Unplaced::new(Cause::VolumesOnNode, host, &problem, &format!("; {advice}"))
     }
 }
 

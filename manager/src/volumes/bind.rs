@@ -92,7 +92,7 @@ impl Bind {
                 mounting.bind(*volume)
             }
             Standing::Displaced(volume) => Err(Status::failed_precondition(
-                copies::explain_departure(state, &volume),
+                copies::explain_departure(state, &volume).message,
             )),
             Standing::Undecided(holder) => Err(awaits_report(&holder)),
             Standing::Duplicate => Ok(Verdict::Duplicate),
@@ -314,7 +314,7 @@ impl<'a> Mounting<'a> {
             code: code.to_owned(),
             object: format!("volume {}", volume.id),
             message,
-            since: None,
+            ..Reason::default()
         })
     }
 

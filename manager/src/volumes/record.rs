@@ -12,6 +12,7 @@ use swarm_store::State;
 const BATCH_BYTES: usize = 256 << 10;
 
 /// The message of a move that has failed because it was active in a recovered state.
+/// It serves as a code in stored data, and must not be reworded.
 pub(crate) const MOVE_CUT_OFF: &str = "the cluster was recovered or restored: start the move again";
 
 /// Returns the action that stores `new`, or `None` if the state already has it. An update is

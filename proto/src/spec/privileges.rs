@@ -59,12 +59,12 @@ pub fn is_allowed(cluster: Option<&Cluster>, name: &str) -> bool {
 /// Checks that the cluster allows every host privilege that an update adds to a service's spec.
 ///
 /// # Errors
-/// Fails with a message that names the first privilege that is not allowed.
+/// Fails with the first privilege that is not allowed, and a message that names it.
 pub fn check_allowed(
     cluster: Option<&Cluster>,
     old: Option<&ServiceSpec>,
     new: &ServiceSpec,
-) -> Result<(), String> {
+) -> Result<(), (&'static str, String)> {
     let of = |spec: &ServiceSpec| {
         let options = spec.task.as_ref().and_then(|task| task.host.as_ref());
         options.map_or_else(Vec::new, needed)
@@ -74,10 +74,10 @@ pub fn check_allowed(
         .into_iter()
         .find(|name| !before.contains(name) && !is_allowed(cluster, name));
     refused.map_or(Ok(()), |name| {
-        Err(format!(
+        Err((name, format!(
             "service {} asks for {name}, which this cluster does not allow: `swarm cluster update --allow {name}` allows it for all services",
             new.name()
-        ))
+        )))
     })
 }
 

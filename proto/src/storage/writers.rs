@@ -114,7 +114,7 @@ pub fn bound_volume(declared: &[String], mounts: &[Mount]) -> Option<Reason> {
         code: "bound-volume".to_owned(),
         object: format!("{BIND}{target}"),
         message: "a VOLUME of the image is a bind mount".to_owned(),
-        since: None,
+        ..Reason::default()
     })
 }
 

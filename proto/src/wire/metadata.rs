@@ -5,7 +5,7 @@ use percent_encoding::{AsciiSet, CONTROLS, percent_decode, utf8_percent_encode};
 use tonic::metadata::{MetadataMap, MetadataValue};
 use tonic::{Response, Status};
 
-use crate::v1::ObjectKind;
+use crate::v1::{Cause, ObjectKind};
 
 /// The kind of the object that an error concerns, such as "service".
 pub const OBJECT_KIND: &str = "swarm-object-kind";
@@ -13,6 +13,8 @@ pub const OBJECT_KIND: &str = "swarm-object-kind";
 pub const OBJECT: &str = "swarm-object";
 /// The dotted path of the field within the object's spec, such as "endpoint.ports".
 pub const FIELD: &str = "swarm-field";
+/// The name or ID, as given in the request, that matches no object.
+pub const MISSING: &str = "swarm-missing";
 /// One warning. The key may be repeated.
 const WARNING: &str = "swarm-warning";
 
@@ -62,6 +64,24 @@ pub fn with_field(mut status: Status, path: &str) -> Status {
     if !status.metadata().contains_key(FIELD) {
         append(status.metadata_mut(), FIELD, [path]);
     }
+    status
+}
+
+/// Records the cause of an error, for [`crate::cause::of_status`].
+#[must_use]
+pub fn with_cause(mut status: Status, cause: Cause) -> Status {
+    append(
+        status.metadata_mut(),
+        crate::cause::HEADER,
+        [cause.as_str_name()],
+    );
+    status
+}
+
+/// Records the reference that matches no object.
+#[must_use]
+pub fn with_missing(mut status: Status, reference: &str) -> Status {
+    append(status.metadata_mut(), MISSING, [reference]);
     status
 }
 

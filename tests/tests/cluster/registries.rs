@@ -47,6 +47,43 @@ fn a_loaded_image_runs_although_its_registry_answers_401() -> Result<()> {
 }
 
 #[test]
+fn advice_follows_the_cause_and_not_the_users_words() -> Result<()> {
+    let cluster = Cluster::up(1, 1)?;
+    let registry = public_registry(&cluster)?;
+    let (private, busybox) = (&registry.address, busybox());
+    let cases = [
+        (
+            "tag",
+            "127.0.0.1:5999/denied:20260403".to_owned(),
+            "can reach the registry",
+        ),
+        (
+            "private",
+            format!("{private}/app:1"),
+            "the registry denied access",
+        ),
+        (
+            "label",
+            format!("--constraint 'node.labels.a==x port y' {busybox}"),
+            "label a node",
+        ),
+        ("command", format!("{busybox} denied"), "check the command"),
+    ];
+    for (name, rest, _) in &cases {
+        let create = format!("swarm service create -d --no-resolve-image --name {name} {rest}");
+        cluster.script("h1", &create)?;
+    }
+    for (name, _, advice) in cases {
+        cluster.wait_script("h1", &format!("swarm why {name} | grep '{advice}'"))?;
+    }
+    let run = format!(
+        "swarm run --tmpfs '/{0}' {busybox} '/{0}' || test $? = 126",
+        "executable file not found"
+    );
+    cluster.script("h1", &run).map(drop)
+}
+
+#[test]
 fn swarm_and_docker_share_their_logins() -> Result<()> {
     let cluster = Cluster::up(1, 1)?;
     let registry = public_registry(&cluster)?;

@@ -64,26 +64,27 @@ impl TaskVolumes for Containers {
             .or_else(|| Some(self.shared().volumes.path(name)))
     }
 
-    async fn ensure(&self, task: &Task, mount: &Mount) -> Result<Volume, String> {
+    async fn ensure(&self, task: &Task, mount: &Mount) -> Result<Volume, ContainerError> {
         let shared = self.shared();
-        let volume = (find_or_create(shared, task, mount).await).map_err(|error| error.message)?;
+        let volume = find_or_create(shared, task, mount).await?;
         let name = &volume.name;
         if !mount.source.is_empty() {
             ownership::admit(shared, task, &volume).await?;
             if volume.anonymous {
-                (shared.volumes.make_named(name).await).map_err(|error| error.message)?;
+                shared.volumes.make_named(name).await?;
             }
         } else if !volume.anonymous {
             return Err(format!(
                 "cannot create an anonymous volume: a named volume {name} already exists"
-            ));
+            )
+            .into());
         }
-        shared.volumes.get(name).map_err(|error| error.message)
+        shared.volumes.get(name)
     }
 
-    async fn acquire(&self, task: &Task, volume: &Volume) -> Result<PathBuf, String> {
+    async fn acquire(&self, task: &Task, volume: &Volume) -> Result<PathBuf, ContainerError> {
         let (volumes, user) = (&self.shared().volumes, ContainerId::from(&task.id));
-        let path = (volumes.acquire(&volume.name, &user).await).map_err(|error| error.message)?;
+        let path = volumes.acquire(&volume.name, &user).await?;
         volumes.wait_until_responsive(volume).await;
         Ok(path)
     }

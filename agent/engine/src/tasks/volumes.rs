@@ -10,6 +10,7 @@ use swarm_sys::owner::Owner;
 
 use super::view::TaskView;
 use crate::copies::VolumeCopies;
+use crate::error::ContainerError;
 
 /// The volume store, as used by tasks.
 #[async_trait::async_trait]
@@ -28,15 +29,15 @@ pub trait TaskVolumes: Send + Sync + 'static {
     /// superseded copy of that name is kept under another name.
     ///
     /// # Errors
-    /// Returns a message for the user if access is denied or the volume cannot be created.
-    async fn ensure(&self, task: &Task, mount: &Mount) -> Result<Volume, String>;
+    /// Fails if access is denied or the volume cannot be created.
+    async fn ensure(&self, task: &Task, mount: &Mount) -> Result<Volume, ContainerError>;
 
     /// Mounts a volume from [`Self::ensure`], marks it as used by the task, and returns its path once
     /// its file system responds. That may take any time; the future may be dropped meanwhile.
     ///
     /// # Errors
-    /// Returns a message for the user if the volume cannot be mounted.
-    async fn acquire(&self, task: &Task, volume: &Volume) -> Result<PathBuf, String>;
+    /// Fails if the volume cannot be mounted.
+    async fn acquire(&self, task: &Task, volume: &Volume) -> Result<PathBuf, ContainerError>;
 
     /// Releases the volumes of a removed task container. Its anonymous volumes are retained.
     async fn release(&self, task: &Task);
@@ -80,12 +81,12 @@ const UNSUPPORTED: &str = "this node does not support volumes";
 
 #[async_trait::async_trait]
 impl TaskVolumes for NoVolumes {
-    async fn ensure(&self, _: &Task, _: &Mount) -> Result<Volume, String> {
-        Err(UNSUPPORTED.to_owned())
+    async fn ensure(&self, _: &Task, _: &Mount) -> Result<Volume, ContainerError> {
+        Err(ContainerError::failed(UNSUPPORTED))
     }
 
-    async fn acquire(&self, _: &Task, _: &Volume) -> Result<PathBuf, String> {
-        Err(UNSUPPORTED.to_owned())
+    async fn acquire(&self, _: &Task, _: &Volume) -> Result<PathBuf, ContainerError> {
+        Err(ContainerError::failed(UNSUPPORTED))
     }
 
     async fn release(&self, _: &Task) {}

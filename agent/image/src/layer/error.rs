@@ -14,6 +14,9 @@ pub enum LayerError {
         /// The rule that the entry violates.
         why: String,
     },
+    /// The entry at this path would replace a directory with a non-directory, or vice versa.
+    #[error("refused to unpack {0:?}: {1}")]
+    Overwrite(PathBuf, &'static str),
     /// The contents exceed the size limit.
     #[error("the unpacked size exceeds the limit of {limit} bytes")]
     TooLarge {

@@ -7,6 +7,7 @@
 use std::collections::BTreeSet;
 
 use swarm_proto::image::ImageRef;
+use swarm_proto::v1::Cause;
 
 use super::local::Reusable;
 use super::manifest::{Descriptor, FetchedImage, Manifest, parse_manifest};
@@ -189,30 +190,37 @@ impl<'a> Remote<'a> {
     }
 
     pub(super) fn fail(&self, reason: String) -> ImageError {
+        match self.pull.peers.are_only_source {
+            true => self.fail_with(Cause::PushedImageUnavailable, reason),
+            false => self.fail_with(Cause::Other, reason),
+        }
+    }
+
+    fn fail_with(&self, cause: Cause, reason: String) -> ImageError {
+        let image = self.pull.image.to_owned();
         ImageError::Pull {
-            image: self.pull.image.to_owned(),
+            image,
             reason,
+            cause,
         }
     }
 
     pub(super) fn error(&self, err: RegistryError) -> ImageError {
-        let reason = match err {
-            RegistryError::Missing => {
-                let image = self.pull.image.to_owned();
-                return ImageError::NoSuchImage { image };
+        match err {
+            RegistryError::Missing => ImageError::NoSuchImage {
+                image: self.pull.image.to_owned(),
+            },
+            RegistryError::Denied => {
+                let remedy = match self.pull.credentials.helper_error.as_str() {
+                    "" => "log in, or use --with-registry-auth",
+                    error => error,
+                };
+                let registry = self.pull.reference.registry();
+                let reason = format!("registry {registry} refuses access: {remedy}");
+                self.fail_with(Cause::RegistryDenied, truncated(reason))
             }
-            RegistryError::Denied if !self.pull.credentials.helper_error.is_empty() => format!(
-                "registry {} refuses access: {}",
-                self.pull.reference.registry(),
-                self.pull.credentials.helper_error
-            ),
-            RegistryError::Denied => format!(
-                "registry {} refuses access: log in, or use --with-registry-auth",
-                self.pull.reference.registry()
-            ),
-            other => other.to_string(),
-        };
-        self.fail(truncated(reason))
+            other => self.fail(truncated(other.to_string())),
+        }
     }
 }
 

@@ -1,6 +1,6 @@
 //! Describes an image as its registry has it, without downloading its layers.
 
-use swarm_proto::v1::{Platform, RegistryAuth};
+use swarm_proto::v1::{Cause, Platform, RegistryAuth};
 
 use super::Puller;
 use super::local::Reusable;
@@ -50,6 +50,7 @@ impl Puller {
             return Err(ImageError::Pull {
                 image: image.to_owned(),
                 reason: "it is an image ID, so each node needs its own copy".to_owned(),
+                cause: Cause::Other,
             });
         }
         let reference = parse(image)?;

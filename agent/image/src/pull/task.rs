@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use swarm_proto::image::ImageRef;
-use swarm_proto::v1::{ContainerSpec, PullPolicy, RegistryAuth};
+use swarm_proto::v1::{Cause, ContainerSpec, PullPolicy, RegistryAuth};
 
 use super::local::{LocalImages, Reusable};
 use super::peers::{BlobSource, Peers};
@@ -185,12 +185,13 @@ impl Puller {
 
 /// Adds to the error of a pull why the node's own image was not used.
 fn refusal(image: &str, error: ImageError) -> ImageError {
-    let reason = match error {
-        ImageError::Pull { reason, .. } => reason,
-        other => other.to_string(),
+    let (reason, cause) = match error {
+        ImageError::Pull { reason, cause, .. } => (reason, cause),
+        other => (other.to_string(), Cause::Other),
     };
     ImageError::Pull {
         image: image.to_owned(),
         reason: format!("{reason}; {NO_RIGHT}"),
+        cause,
     }
 }

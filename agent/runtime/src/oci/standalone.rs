@@ -402,9 +402,7 @@ impl StandaloneRuntime for OciRuntime {
             Ok(
                 layer::unpack_into(source, root.as_fd(), rules, max_bytes).map_err(
                     |err| match err {
-                        LayerError::Refused { why, .. } if why.starts_with("cannot overwrite") => {
-                            RuntimeError::InvalidConfig(why)
-                        }
+                        LayerError::Overwrite(_, why) => RuntimeError::InvalidConfig(why.into()),
                         err @ (LayerError::Refused { .. } | LayerError::Damaged { .. }) => {
                             RuntimeError::InvalidConfig(err.to_string())
                         }

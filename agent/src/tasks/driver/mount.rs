@@ -3,6 +3,7 @@
 //! It may wait without limit for a manager, a move, a plugin or a file system. It therefore holds no
 //! lock that other tasks need, and may be cancelled at any point.
 
+use swarm_engine::ContainerError;
 use swarm_engine::tasks::spec::{container_spec, image_volume_mount};
 use swarm_engine::tasks::volumes::make_source;
 use swarm_proto::image_volumes;
@@ -65,9 +66,10 @@ pub(super) async fn mount_all(
     };
     for mount in mounts {
         let added = mounted.add(deps, task, mount, waiting, start).await;
-        added.map_err(|text| StepFailure {
+        added.map_err(|error| StepFailure {
             code: "volume-unavailable",
-            text,
+            cause: error.cause,
+            text: error.message,
         })?;
     }
     Ok(mounted)
@@ -81,7 +83,7 @@ impl Mounted {
         mut mount: Mount,
         waiting: &Waiting,
         start: Start,
-    ) -> Result<(), String> {
+    ) -> Result<(), ContainerError> {
         if mount.r#type() == MountType::Volume {
             let (volume, warning) = volume_for(deps, task, &mount, waiting, start).await?;
             for warning in warning.into_iter().chain(options_differ(&mount, &volume)) {
@@ -102,7 +104,7 @@ impl Mounted {
             let what = format!("the mount source {} to be created", mount.source);
             waiting.on(what, make_source(&mount)).await?;
             if start == Start::Again && mount.is_written() && is_shared(&mount.source).await {
-                return Err(format!("{} is on a network file system", mount.source));
+                return Err(format!("{} is on a network file system", mount.source).into());
             }
         }
         self.mounts.push(mount);
@@ -135,7 +137,7 @@ async fn volume_for(
     mount: &Mount,
     waiting: &Waiting,
     start: Start,
-) -> Result<(Volume, Option<Reason>), String> {
+) -> Result<(Volume, Option<Reason>), ContainerError> {
     let volumes = &*deps.volumes;
     if start == Start::Again && !mount.source.is_empty() {
         let volume = volumes

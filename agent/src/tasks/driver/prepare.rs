@@ -95,10 +95,7 @@ pub(super) async fn sandbox(
         // A port conflict is retried too: the previous holder may be about to release the port.
         let hopeless = code == "invalid-config" || attempt + 1 >= ATTEMPTS;
         if hopeless && !retry_forever {
-            return Some(Err(StepFailure {
-                code,
-                text: error.to_string(),
-            }));
+            return Some(Err(StepFailure::new(code, error.to_string())));
         }
         tracing::warn!(%error, "cannot create the network sandbox; retrying");
     }
@@ -130,15 +127,9 @@ async fn files(deps: &Deps, task: &Task, start: Start) -> Result<Vec<ContainerFi
                     attempt += 1;
                     let may_pass = matches!(status.code(), Code::Unavailable | Code::Unknown);
                     if !may_pass || attempt == ATTEMPTS {
-                        return Err(StepFailure {
-                            code: "file-unavailable",
-                            text: format!(
-                                "cannot fetch {} {}: {}",
-                                kind.word(),
-                                file.name,
-                                status.message()
-                            ),
-                        });
+                        let (kind, why) = (kind.word(), status.message());
+                        let text = format!("cannot fetch {kind} {}: {why}", file.name);
+                        return Err(StepFailure::new("file-unavailable", text));
                     }
                     pause(attempt, &never).await;
                 }

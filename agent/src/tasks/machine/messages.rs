@@ -2,7 +2,7 @@
 
 use swarm_proto::TaskId;
 use swarm_proto::v1::{
-    HealthResult, PortConfig, Reason, RestartCondition, Task, TaskState, TaskStatus,
+    Cause, HealthResult, PortConfig, Reason, RestartCondition, Task, TaskState, TaskStatus,
 };
 use swarm_runtime::Exit;
 
@@ -13,6 +13,20 @@ pub struct StepFailure {
     pub code: &'static str,
     /// Message for the user.
     pub text: String,
+    /// Refines `code`.
+    pub cause: Cause,
+}
+
+impl StepFailure {
+    /// Creates a failure that `code` describes fully.
+    #[must_use]
+    pub fn new(code: &'static str, text: String) -> Self {
+        Self {
+            code,
+            text,
+            cause: Cause::Other,
+        }
+    }
 }
 
 /// The desired state of a task, as set by the managers.

@@ -6,7 +6,7 @@ use swarm_proto::v1::{ContainerStatus, HealthResult, Reason, TaskState, TaskStat
 use swarm_runtime::Exit;
 use swarm_runtime::health::NO_EXIT_CODE;
 
-use super::{Action, ContainerStep, Machine};
+use super::{Action, ContainerStep, Machine, StepFailure};
 use crate::tasks::warnings;
 
 impl Machine {
@@ -73,19 +73,22 @@ impl Machine {
             ("non-zero-exit", "")
         };
         let text = format!("task: non-zero exit ({}){why}", exit.code);
-        self.fail(TaskState::Failed, code, text);
+        self.fail(TaskState::Failed, StepFailure::new(code, text));
     }
 
     /// Sets the terminal status, unless one is already decided.
-    pub(super) fn fail(&mut self, state: TaskState, code: &str, text: String) {
+    pub(super) fn fail(&mut self, state: TaskState, failure: StepFailure) {
         if self.ending.is_some() || terminal(&self.status) {
             return;
         }
         self.ending = Some(TaskStatus {
             state: state as i32,
             message: self.status.message.clone(),
-            reason: Some(reason(code, &self.id, &text)),
-            err: text,
+            reason: Some(Reason {
+                diagnosis: Some(failure.cause.into()),
+                ..reason(failure.code, &self.id, &failure.text)
+            }),
+            err: failure.text,
             ..Default::default()
         });
     }
@@ -124,7 +127,7 @@ pub(super) fn reason(code: &str, task: &TaskId, text: &str) -> Reason {
         code: code.to_owned(),
         object: format!("task {task}"),
         message: text.to_owned(),
-        since: None,
+        ..Reason::default()
     }
 }
 

@@ -45,10 +45,7 @@ fn desired_state(desired: i32) -> DesiredState {
 }
 
 fn failure() -> StepFailure {
-    StepFailure {
-        code: "test",
-        text: "broken by the test".to_owned(),
-    }
+    StepFailure::new("test", "broken by the test".to_owned())
 }
 
 impl Node {

@@ -5,7 +5,8 @@ use std::path::Path;
 use std::process::Stdio;
 
 use swarm_proto::v1::{
-    GetJoinTokensRequest, InfoResponse, InitRequest, JoinClusterRequest, LocalState, NodeRole,
+    Cause, GetJoinTokensRequest, InfoResponse, InitRequest, JoinClusterRequest, LocalState,
+    NodeRole,
 };
 
 use super::facts::{self, Facts};
@@ -130,11 +131,7 @@ impl Machine {
             };
             Ok(daemon.local().join(request).await.map(drop)?)
         };
-        let is_ambiguous = |failure: &Failure| {
-            failure
-                .text()
-                .is_some_and(|it| it.contains("multiple addresses"))
-        };
+        let is_ambiguous = |failure: &Failure| failure.cause() == Cause::AmbiguousAddress;
         let mut entered = attempt(advertise.to_owned()).await;
         // Through a tunnel, SSH reaches the machine at an address that other nodes cannot use.
         let is_usable = self

@@ -7,7 +7,7 @@ use std::time::Duration;
 use swarm_proto::replace::is_up_to_date;
 use swarm_proto::v1::service_mode::Mode;
 use swarm_proto::v1::{
-    Object, RestartCondition, RunState, Service, ServiceSpec, Task, TaskState, UpdateState,
+    Cause, Object, RestartCondition, RunState, Service, ServiceSpec, Task, TaskState, UpdateState,
     UpdateStatus, WatchAction, WatchEvent, object,
 };
 use swarm_proto::{defaults, task_state};
@@ -162,11 +162,11 @@ impl Progress {
         }
     }
 
-    /// Returns the update's status message. If the message names a task, appends that task's error.
+    /// Returns the update's status message. If a task has failed, appends its error.
     fn with_cause(&self, update: &UpdateStatus) -> String {
         let mut tasks = self.tasks.values();
         let cause = tasks
-            .find(|task| update.message.contains(&task.id))
+            .find(|task| update.failed_task() == Some(&task.id))
             .map(task_error);
         match cause.filter(|cause| !cause.is_empty()) {
             Some(cause) => format!("{}: {cause}", update.message),
@@ -338,6 +338,10 @@ impl Progress {
     fn bar(&self, service: &Service, task: Option<&Task>, at: (u64, &str)) -> String {
         let error = match task {
             Some(task) if state(task) == TaskState::Running => String::new(),
+            // Leave out the retry delay, since it keeps changing. `service ps` shows it.
+            Some(task) if task.diagnosis().cause() == Cause::RetryDelayed => {
+                task.diagnosis().summary
+            }
             Some(task) if !task_error(task).is_empty() => task_error(task),
             // While a replacement waits to start, show the error of the task that failed before it.
             _ => self
@@ -349,9 +353,7 @@ impl Progress {
                 .unwrap_or_default(),
         };
         if !error.is_empty() {
-            // Strip the retry delay from the error, since it keeps changing. `service ps` shows it.
-            let what = error.split(" (tried again after").next();
-            return what.unwrap_or_default().to_owned();
+            return error;
         }
         let Some(task) = task else {
             return String::new();

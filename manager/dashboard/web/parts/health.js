@@ -43,11 +43,14 @@ export function marked(section, object, shown = tone(object.id)) {
 /** Shows the lines of a finding or explanation. Those that quote a log start with "|", and stay as they are. @param {string[]} lines */
 const detailLines = (lines) => lines.length > 0 && html`<pre>${lines.map((line) => [/^\s*\|/.test(line) ? line : prose(line), "\n"])}</pre>`;
 
+/** The codes of the findings whose next step is to read the service's log. */
+const EXPLAINED_BY_LOG = ["non-zero-exit", "unhealthy", "job-failed", "job-overdue"];
+
 /** @param {Finding} finding */
 function findingItem({ id, code, severity, subject, text, advice, details, affected }) {
   const links = affected.slice(0, AFFECTED_SHOWN).map(mention);
   const more = affected.length - links.length;
-  const logged = advice.includes("swarm service logs") && affected.map(({ id }) => cluster.services.get(id)).find(Boolean);
+  const logged = EXPLAINED_BY_LOG.includes(code) && affected.map(({ id }) => cluster.services.get(id)).find(Boolean);
   return html`<li key=${id} class=${severity} data-code=${code} data-severity=${severity}>
     <div class="row"><span class="badge ${severity}">${capitalized(severity)}</span><h3>${subject}</h3><code class="code">${code}</code></div>
     <p>${prose(text)}</p>

@@ -1,46 +1,45 @@
 //! The next step for a service whose tasks fail or cannot be placed.
 
+use swarm_proto::v1::{Cause, Diagnosis};
+
 use super::code::Code;
 
-/// Returns the advice for a finding about the replicas of `service`. `text` is the task's error or
-/// the scheduler's message.
-pub(super) fn for_replicas(code: Code, service: &str, text: &str) -> String {
-    let has = |word: &str| text.contains(word);
+/// Returns the advice for a finding about the replicas of `service`.
+pub(super) fn for_replicas(code: Code, service: &str, diagnosis: &Diagnosis) -> String {
+    let cause = diagnosis.cause();
     match code {
-        Code::NoSuitableNode if has("its volumes are on different nodes") => {
+        Code::NoSuitableNode if cause == Cause::VolumesSplit => {
             "move the volumes to one node with `swarm volume move`".to_owned()
         }
-        Code::NoSuitableNode if has("its volumes are on") => {
+        Code::NoSuitableNode if cause == Cause::VolumesOnNode => {
             "remove the obstacle on that node, or move the volumes to another one with `swarm volume move`".to_owned()
         }
-        // Match port conflicts before constraints: a constraint may deliberately pin the service to
-        // the node on which its port is in use, and then the port is what needs fixing.
-        Code::NoSuitableNode if has(" port ") => format!(
+        Code::NoSuitableNode if cause == Cause::PortInUse => format!(
             "stop the program that uses the port, or publish another one: `swarm service update --publish-add … --publish-rm … {service}`"
         ),
-        Code::NoSuitableNode if has("constraint") => for_constraint(service, text),
-        Code::NoSuitableNode if has("memory") || has("CPU") => format!(
+        Code::NoSuitableNode if cause == Cause::Constraint => for_constraint(service, &diagnosis.subject),
+        Code::NoSuitableNode if cause == Cause::Resources => format!(
             "add a node, stop other services, or lower the reservation: `swarm service update --reserve-memory … --reserve-cpu … {service}`"
         ),
-        Code::NoSuitableNode if has("drained") || has("paused") => {
+        Code::NoSuitableNode if cause == Cause::NodesInactive => {
             "run `swarm node update --availability active NODE` to let a node accept tasks again".to_owned()
         }
-        Code::NoSuitableNode if has("down") => {
+        Code::NoSuitableNode if cause == Cause::NodesDown => {
             "start the nodes that are down, or join new ones: `swarm join-token worker`".to_owned()
         }
         Code::WaitingForVolume => {
             "check that the node can reach the volume's file server or plugin; the task starts once the mount succeeds".to_owned()
         }
-        Code::VolumeUnavailable if has("error looking up volume plugin") => {
+        Code::VolumeUnavailable if cause == Cause::VolumePluginMissing => {
             "start the volume plugin on that node, or add a constraint that selects the nodes that run it".to_owned()
         }
         Code::ImageNotFound => format!(
             "check the image name and tag, then run `swarm service update --image IMAGE {service}`"
         ),
-        Code::ImagePullFailed if has("no reachable node has the image") => {
+        Code::ImagePullFailed if cause == Cause::PushedImageUnavailable => {
             "start a node that `swarm image ls` lists for the image, or push or build it again".to_owned()
         }
-        Code::ImagePullFailed if ["401", "403", "authori", "denied", "refuses access"].into_iter().any(has) => {
+        Code::ImagePullFailed if cause == Cause::RegistryDenied => {
             format!(
                 "the registry denied access: run `swarm login`, then `swarm service update --with-registry-auth {service}`"
             )
@@ -58,7 +57,9 @@ pub(super) fn for_replicas(code: Code, service: &str, text: &str) -> String {
         Code::Ended => format!(
             "a service's program must keep running: give it another command (`swarm service update --args … {service}`), or remove the service and create it again with `--mode replicated-job`"
         ),
-        Code::CreateFailed if has("exec:") => for_replicas(Code::StartFailed, service, text),
+        Code::CreateFailed if matches!(cause, Cause::CommandNotFound | Cause::CommandNotExecutable) => {
+            for_replicas(Code::StartFailed, service, diagnosis)
+        }
         Code::StartFailed => format!(
             "check the command, or use the image's default: `swarm service update --args '' {service}`"
         ),
@@ -72,14 +73,13 @@ pub(super) fn for_replicas(code: Code, service: &str, text: &str) -> String {
     }
 }
 
-/// Returns the advice for the first constraint that the scheduler's message names.
-fn for_constraint(service: &str, message: &str) -> String {
-    let named = message.split_once("constraint ").map(|(_, rest)| rest);
-    let Some((constraint, _)) = named.and_then(|rest| rest.split_once(" not met")) else {
+/// Returns the advice for an unmet constraint; `constraint` is empty for an invalid one.
+fn for_constraint(service: &str, constraint: &str) -> String {
+    if constraint.is_empty() {
         return format!(
             "correct the constraint: `swarm service update --constraint-rm … --constraint-add … {service}`"
         );
-    };
+    }
     let quoted = |word: &str| format!("'{}'", word.replace('\'', r"'\''"));
     let remove = format!(
         "remove the constraint: `swarm service update --constraint-rm {} {service}`",
@@ -102,7 +102,7 @@ mod tests {
         let advice = super::for_replicas(
             super::Code::ImagePullFailed,
             "web",
-            "registry r refuses access: log in",
+            &super::Cause::RegistryDenied.into(),
         );
         assert!(advice.contains("`swarm service update --with-registry-auth web`"));
     }

@@ -97,11 +97,12 @@ pub(super) fn check(
     let mut advice = format!(
         "read the output with `swarm service logs {name}`, fix the cause, and start a new run with `swarm service update --force {name}`"
     );
-    if let Some((reason, how)) = task.map(ending) {
+    if let Some(task) = task {
+        let (reason, how) = ending(task);
         text = format!("{text}: {how}");
         let code = Code::of_failure(&reason);
         if code != Code::NonZeroExit {
-            advice = advice::for_replicas(code, name, &how);
+            advice = advice::for_replicas(code, name, &task.diagnosis());
         }
     }
     let finding = found.add(Code::JobFailed, objects::service(service), text, advice);

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use swarm_manager::clock::since_epoch;
 use swarm_manager::orchestrator::view::{availability, is_lost, is_shutting_down};
 use swarm_manager::scheduler::volume_affinity::{Affinity, affinity};
+use swarm_proto::defaults::LEFT;
 use swarm_proto::names::is_attachment;
 use swarm_proto::v1::{HopState, Node, NodeAvailability, NodeRole, Severity, TaskState};
 use swarm_store::{State, is_older_than};
@@ -121,7 +122,7 @@ pub(super) fn down(state: &State, node: &Node, found: &mut Findings) -> Handle {
     };
     let live: Vec<_> = namesakes.iter().filter(|other| !is_lost(other)).collect();
     let has_rejoined = live.iter().any(|other| has_joined_since(other, node));
-    let has_left = node.status.iter().any(|status| status.message == "left");
+    let has_left = node.status.iter().any(|status| status.message == LEFT);
     let removal = removal_advice(state, node, reference);
     let (text, advice) = match has_left {
         _ if !live.is_empty() => (

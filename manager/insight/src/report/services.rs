@@ -108,7 +108,7 @@ fn check_service(
                 finding
             }
             Cause::Own(code) => {
-                let advice = advice::for_replicas(code, service.name(), &first.state.brief);
+                let advice = advice::for_replicas(code, service.name(), &first.state.diagnosis);
                 let finding = found.add(code, objects::service(service), text, advice);
                 found[finding].set_severity(group.severity);
                 let restarts = first
@@ -134,7 +134,7 @@ fn check_service(
     }
     if is_updating && causes.is_empty() {
         let text = format!("{}; an update is in progress", health.counts());
-        let advice = advice::for_replicas(Code::Updating, service.name(), "");
+        let advice = advice::for_replicas(Code::Updating, service.name(), &Default::default());
         found.add(Code::Updating, objects::service(service), text, advice);
     }
     if causes.is_empty() {

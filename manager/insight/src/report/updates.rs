@@ -80,10 +80,10 @@ pub(super) fn check(
 /// Returns why an update failed, as ": exit code 1". Returns an empty string if that is unknown.
 fn cause(view: &View<'_>, service: &Service, status: &UpdateStatus) -> String {
     let rolled_back = status.state() == UpdateState::RollbackCompleted;
-    // The status message names the failed task but not the cause, so find that task's error.
+    // The status names the failed task but not the cause, so find that task's error.
     let is_named =
-        |task: &Task| status.message.contains(&task.id) && task.state() > TaskState::Running;
-    // After a rollback, the status message names no task. Look instead for a task that was created
+        |task: &Task| status.failed_task() == Some(&task.id) && task.state() > TaskState::Running;
+    // After a rollback, the status may name no task. Look instead for a task that was created
     // after the rolled-back update began and has failed.
     let before = service.history.last().filter(|_| rolled_back);
     let began = before
@@ -98,7 +98,7 @@ fn cause(view: &View<'_>, service: &Service, status: &UpdateStatus) -> String {
     let failed = tasks.find(|task| is_named(task) || was_rolled_back(task));
     match failed {
         Some(task) => format!(": {}", ending(task).1),
-        None if ["", "rollback completed"].contains(&status.message.as_str()) => String::new(),
+        None if rolled_back || status.message.is_empty() => String::new(),
         None => format!(": {}", status.message),
     }
 }

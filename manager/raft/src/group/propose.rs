@@ -72,6 +72,7 @@ impl Group {
 
     pub(crate) async fn propose(&self, mut transaction: Transaction) -> Result<u64, ProposeError> {
         transaction.proposal = rand::random();
+        level::omit_unsupported_causes(&mut transaction, || self.store.state().feature_level());
         transaction.level = level::to_apply(&transaction);
         let allowed = self.store.state().allows(transaction.level);
         allowed.map_err(ProposeError::TooNew)?;

@@ -8,7 +8,7 @@ use super::time::*;
 use super::tracker::*;
 use super::*;
 use swarm_proto::defaults::{
-    HEARTBEAT, SESSION_BACKOFF_MAX, SESSION_PROBE_INTERVAL, SESSION_PROBE_TIMEOUT,
+    HEARTBEAT, LEFT, SESSION_BACKOFF_MAX, SESSION_PROBE_INTERVAL, SESSION_PROBE_TIMEOUT,
 };
 use swarm_store::State;
 

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::time::{Duration, Instant};
 
 use swarm_proto::NodeId;
-use swarm_proto::defaults::{AWAITED, SESSION_BACKOFF_MAX};
+use swarm_proto::defaults::{AWAITED, LEFT, SESSION_BACKOFF_MAX};
 use swarm_proto::v1::{Node, NodeObservation, NodeState, NodeStatus};
 use swarm_store::State;
 
@@ -22,9 +22,6 @@ pub(super) const DOWN_PER_SECOND: u32 = 10;
 pub(super) const DOWN_PART_PER_SECOND: u32 = 200;
 /// The status message of a node that missed its heartbeats.
 pub(super) const HEARTBEAT_FAILURE: &str = "heartbeat failure";
-
-/// The status message of a node that left.
-pub(super) const LEFT: &str = "left";
 
 /// The last heartbeat of each node. Decides which nodes are up and which are down.
 #[derive(Debug, Default)]

@@ -16,7 +16,7 @@ use super::{FAILURES_MAX, GroupKey, Holding, NO_SUITABLE_NODE, Scheduler, is_act
 use crate::clock::timestamp;
 use crate::leader::ActionGroup;
 use crate::scheduler::explain;
-use crate::scheduler::explain::Tally;
+use crate::scheduler::explain::{Tally, Unplaced};
 use crate::scheduler::filter::{Needs, NodeInfo, host_ports};
 use crate::scheduler::generic::allow_devices;
 use crate::scheduler::load::{Load, Measured};
@@ -294,9 +294,9 @@ fn turn(task: &Task) -> [bool; 3] {
 }
 
 /// Writes the reason why no node can run the task to its status, unless it is already there.
-fn explain_to(task: &Task, error: String, now: Duration, out: &mut Vec<ActionGroup>) {
+fn explain_to(task: &Task, error: Unplaced, now: Duration, out: &mut Vec<ActionGroup>) {
     let status = task.status.clone().unwrap_or_default();
-    if status.err == error {
+    if status.err == error.message {
         return;
     }
     let known = status
@@ -309,11 +309,12 @@ fn explain_to(task: &Task, error: String, now: Duration, out: &mut Vec<ActionGro
     let explained = Task {
         spec: None,
         status: Some(TaskStatus {
-            err: error.clone(),
+            err: error.message.clone(),
             reason: Some(Reason {
                 code: NO_SUITABLE_NODE.to_owned(),
                 object: String::new(),
-                message: error,
+                message: error.message,
+                diagnosis: Some(error.diagnosis),
                 since: Some(since),
             }),
             ..status

@@ -1,7 +1,9 @@
 //! Tells apart the volumes that have the same name on different nodes.
 
-use swarm_proto::v1::{ClusterVolume, VolumeBinding, VolumeScope};
+use swarm_proto::v1::{Cause, ClusterVolume, VolumeBinding, VolumeScope};
 use swarm_store::State;
+
+use crate::scheduler::explain::Unplaced;
 
 /// Whether the volume's data is on its node only, and outlives a task that mounts it by name. That
 /// includes an anonymous volume, which such a mount turns into a named one.
@@ -55,13 +57,14 @@ pub fn has_departed(volume: &ClusterVolume) -> bool {
 }
 
 /// Gives the cause and the remedies for a volume that [`has_departed`].
-pub(crate) fn explain_departure(state: &State, volume: &ClusterVolume) -> String {
+pub(crate) fn explain_departure(state: &State, volume: &ClusterVolume) -> Unplaced {
     let (name, host) = (volume.name(), &volume.hostname);
-    let message = format!(
-        "volume {name} may have moved from {host} to another node, which the restored state does \
-         not show: start or join the node with the newer copy, or run `swarm volume restore`"
+    let problem = format!(
+        "volume {name} may have moved from {host} to another node, which the restored state does not show"
     );
-    with_revive_advice(message, state, volume)
+    let advice = ": start or join the node with the newer copy, or run `swarm volume restore`";
+    let advice = with_revive_advice(advice.to_owned(), state, volume);
+    Unplaced::new(Cause::Other, "", &problem, &advice)
 }
 
 /// Says how to return to the volume's latest superseded copy, if it has one.

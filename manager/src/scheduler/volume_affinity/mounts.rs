@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use swarm_proto::template::{Field, Input, Placeholders, SPEC_MAX, Template};
-use swarm_proto::v1::{ClusterVolume, Mount, Task, TaskState, VolumeDetails, VolumeScope};
+use swarm_proto::v1::{Cause, ClusterVolume, Mount, Task, TaskState, VolumeDetails, VolumeScope};
 use swarm_proto::volume_record::{SCOPE_LABEL, is_built_in};
 use swarm_store::State;
 
@@ -78,11 +78,9 @@ pub(crate) fn is_plain(details: &VolumeDetails) -> bool {
     is_built_in(&details.driver) && details.options.is_empty()
 }
 
-/// Whether the task was rejected with Docker's error for a volume plugin that its node lacks.
+/// Whether the task was rejected because of a volume plugin that its node lacks.
 pub(crate) fn lacks_plugin(task: &Task) -> bool {
-    let mut status = task.status.iter();
-    task.state() == TaskState::Rejected
-        && status.any(|status| status.err.contains("error looking up volume plugin"))
+    task.state() == TaskState::Rejected && task.diagnosis().cause() == Cause::VolumePluginMissing
 }
 
 /// Returns the IDs of the nodes that have a shared volume of each name; `None` if there is no name.

@@ -236,6 +236,7 @@ fn a_copy_frozen_by_a_move_that_the_restored_state_lacks_waits_for_the_newer_one
     let Affinity::Waits(why) = affinity(&world.state, &next) else {
         panic!("the slot does not wait");
     };
+    let why = why.message;
     assert!(why.contains("may have moved from n1") && why.contains("volume revive data"));
     world.report("n2", [generation(1)]);
     let volume = world.volume("a");

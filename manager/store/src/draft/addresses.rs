@@ -304,6 +304,7 @@ impl Draft {
             object: format!("network {network}"),
             message: self.exhausted_message(network),
             since: since.or(self.at),
+            diagnosis: None,
         }
     }
 }

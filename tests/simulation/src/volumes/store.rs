@@ -9,6 +9,7 @@ use std::time::SystemTime;
 
 use parking_lot::{Mutex, MutexGuard};
 use swarm_disk::memory::FaultInjector as _;
+use swarm_engine::ContainerError;
 use swarm_engine::copies::{Assignment, Staged, VolumeCopies};
 use swarm_engine::tasks::volumes::TaskVolumes;
 use swarm_proto::v1::{Mount, Task, TransferReceipt, Volume, VolumeReport, VolumeRole};
@@ -216,7 +217,7 @@ impl TaskVolumes for SimVolumes {
         Some(self.contents().copies.get(name)?.volume.clone())
     }
 
-    async fn ensure(&self, task: &Task, mount: &Mount) -> Result<Volume, String> {
+    async fn ensure(&self, task: &Task, mount: &Mount) -> Result<Volume, ContainerError> {
         let name = &mount.source;
         self.change(|contents| {
             contents.set_aside(name);
@@ -245,9 +246,10 @@ impl TaskVolumes for SimVolumes {
             }
         })
         .await
+        .map_err(Into::into)
     }
 
-    async fn acquire(&self, task: &Task, volume: &Volume) -> Result<PathBuf, String> {
+    async fn acquire(&self, task: &Task, volume: &Volume) -> Result<PathBuf, ContainerError> {
         let name = &volume.name;
         self.change(|contents| {
             let volume = &mut contents.copy(name)?.volume;
@@ -261,6 +263,7 @@ impl TaskVolumes for SimVolumes {
             Ok(self.data_dir(name))
         })
         .await
+        .map_err(Into::into)
     }
 
     async fn release(&self, task: &Task) {

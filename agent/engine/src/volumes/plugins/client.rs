@@ -11,6 +11,7 @@ use hyper_util::rt::TokioIo;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
+use swarm_proto::v1::Cause;
 use tokio::net::UnixStream;
 
 use crate::error::{ContainerError, ErrorKind};
@@ -67,9 +68,13 @@ impl PluginError {
             Self::OtherKind(_) => ErrorKind::Invalid,
             _ => ErrorKind::Failed,
         };
-        let message = format!("{operation} {volume}: {self}");
-        // A plugin's own error is free text, and may mean that its storage server is not up yet.
-        ContainerError::new(kind, message).temporary_if(!matches!(self, Self::OtherKind(_)))
+        let error = ContainerError::new(kind, format!("{operation} {volume}: {self}"));
+        match self {
+            Self::OtherKind(_) => error,
+            Self::NotFound(_) => error.temporary().with_cause(Cause::VolumePluginMissing),
+            // A plugin's own error is free text, and may mean that its storage server is not up yet.
+            _ => error.temporary(),
+        }
     }
 }
 

@@ -60,7 +60,7 @@ impl Unpacker<'_> {
         if upload.is_some_and(|rules| rules.prefix.as_path() == path) {
             return match entry.kind {
                 Kind::Directory => Ok(()),
-                _ => Err(refused(path, FILE_OVER_DIRECTORY)),
+                _ => Err(LayerError::Overwrite(path.into(), FILE_OVER_DIRECTORY)),
             };
         }
         if path.as_os_str().is_empty() {
@@ -292,9 +292,11 @@ impl Node<'_> {
             return Ok(());
         };
         match (&self.entry.kind, tree::kind(&stat) == libc::S_IFDIR) {
-            (Kind::Directory, false) => Err(refused(self.path, DIRECTORY_OVER_FILE)),
+            (Kind::Directory, false) => {
+                Err(LayerError::Overwrite(self.path.into(), DIRECTORY_OVER_FILE))
+            }
             (Kind::Directory, true) | (_, false) => Ok(()),
-            (_, true) => Err(refused(self.path, FILE_OVER_DIRECTORY)),
+            (_, true) => Err(LayerError::Overwrite(self.path.into(), FILE_OVER_DIRECTORY)),
         }
     }
 

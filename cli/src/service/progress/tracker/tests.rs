@@ -198,6 +198,7 @@ fn a_paused_update_and_a_removed_service_end_the_wait() {
     paused.update_status = Some(UpdateStatus {
         state: UpdateState::Paused.into(),
         message: "task t failed".to_owned(),
+        failed_task_id: "t".to_owned(),
         ..UpdateStatus::default()
     });
     let mut failed = task("t", 1, 5, TaskState::Failed);

@@ -4,8 +4,9 @@ use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use swarm_proto::metadata::with_cause;
 use swarm_proto::v1::stack_change::Before;
-use swarm_proto::v1::{ObjectKind, StackRevision};
+use swarm_proto::v1::{Cause, ObjectKind, StackRevision};
 use swarm_store::State;
 use tonic::Status;
 
@@ -73,9 +74,10 @@ pub(in crate::control::stack) fn last_to_undo(state: &State, stack: &str) -> Res
     let mut candidates = kept.iter().rev().filter(|kept| kept.undoes == 0);
     let last = candidates.find(|kept| !undone.contains(&kept.number));
     last.map(|kept| kept.number).ok_or_else(|| {
-        Status::failed_precondition(format!(
+        let status = Status::failed_precondition(format!(
             "stack {stack} has no deployment that can be undone: `swarm stack history {stack}` shows them"
-        ))
+        ));
+        with_cause(status, Cause::ObjectNotFound)
     })
 }
 

@@ -12,7 +12,7 @@ use super::{PASS_MAX, Pass, explain_to};
 use crate::orchestrator::node_down::awaited_nodes;
 use crate::orchestrator::view::{is_live, is_wanted};
 use crate::scheduler::HashMap;
-use crate::scheduler::explain::{self, Tally};
+use crate::scheduler::explain::{self, Tally, Unplaced};
 use crate::scheduler::filter::{Needs, Obstacle};
 use crate::scheduler::placement::{GroupKey, Scheduler, is_free, waits};
 use crate::scheduler::volume_affinity::{Affinities, Affinity, Holder, mounts};
@@ -103,8 +103,8 @@ impl Group<'_> {
         let mut free: BTreeMap<SharedNames, Tasks> = BTreeMap::new();
         for task in tasks {
             let required = match affinities.get(&task) {
-                Affinity::Waits(message) => {
-                    self.leave_pending(task, message);
+                Affinity::Waits(why) => {
+                    self.leave_pending(task, why);
                     continue;
                 }
                 _ if !is_free(&task) => {
@@ -140,11 +140,11 @@ impl Group<'_> {
         };
         let error = match (room, holder) {
             (Ok(_), _) if self.needs.invalid.is_none() => return self.assign(&task, node),
-            (Ok(_), _) => explain::message(&self.needs, &Tally::new()),
+            (Ok(_), _) => explain::unplaced(&self.needs, &Tally::new()),
             (Err(obstacle), _) => {
-                let cause = explain::message(&self.needs, &Tally::from([(obstacle, 1)]));
+                let cause = explain::unplaced(&self.needs, &Tally::from([(obstacle, 1)]));
                 match holder {
-                    Some(holder) => holder.explain(self.state, &cause),
+                    Some(holder) => holder.explain(self.state, &cause.message),
                     None => cause,
                 }
             }
@@ -180,9 +180,9 @@ impl Group<'_> {
         // Build the error after placing the other tasks, so that it counts the nodes that just
         // filled up.
         let tally = self.scheduler.tally(&self.key.0, &self.needs);
-        let mut error = explain::message(&self.needs, &tally);
+        let mut error = explain::unplaced(&self.needs, &tally);
         if tally.contains_key(&Obstacle::NoVolume) {
-            error = explain::with_shared_volumes(&error, &shared.required);
+            error.message = explain::with_shared_volumes(&error.message, &shared.required);
         }
         for task in tasks {
             self.leave_pending(task, error.clone());
@@ -272,7 +272,7 @@ impl Group<'_> {
         (self.scheduler).assign(self.key, &self.needs, self.state, task, node, self.pass);
     }
 
-    fn leave_pending(&mut self, task: Arc<Task>, error: String) {
+    fn leave_pending(&mut self, task: Arc<Task>, error: Unplaced) {
         explain_to(&task, error, self.now, &mut self.pass.groups);
         self.unplaced.push(task);
     }
