@@ -166,8 +166,8 @@ impl KernelDataplane {
             data_path.clone(),
             meshes.clone(),
         ));
-        let proxy = Arc::new(Proxy::new(&config, open_host(&config)?.netns));
-        let https = Arc::new(Https::new(&config, open_host(&config)?.netns));
+        let proxy = Arc::new(Proxy::new(&config));
+        let https = Arc::new(Https::new(&config));
         let gateway = Arc::new(Gateway::new(
             &config,
             meshes.vxlan_port(),

@@ -1,10 +1,10 @@
 //! The agent's client of the DNS helper process.
 //!
 //! The desired DNS state is kept here, so that any server, old or new, can be brought up to date.
-//! One background loop ([`supervisor`]) owns the connection.
+//! One background loop ([`updater`]) owns the connection.
 
 mod desired;
-mod supervisor;
+mod updater;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,9 +20,10 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 use self::desired::{Desired, Job, Subject};
-use self::supervisor::Supervisor;
+use self::updater::Updater;
 use super::wire::{NetworkRecords, SandboxDns, ServiceRecord, Subnet, TaskRecord};
 use crate::config::DataplaneConfig;
+use crate::helper::Supervisor;
 use crate::naming::{STANDALONE_PREFIX, label};
 use crate::timing::TRIAL_TIMEOUT;
 use crate::{NetworkError, NetworkView, SandboxSpec};
@@ -36,17 +37,18 @@ pub struct DnsClient {
     desired: Arc<Mutex<Desired>>,
     queue: mpsc::Sender<Job>,
     cancel: CancellationToken,
-    supervisor: Mutex<Option<JoinHandle<()>>>,
+    updater: Mutex<Option<JoinHandle<()>>>,
 }
 
 impl DnsClient {
-    /// Starts the supervisor loop. The server itself starts with the first sandbox.
+    /// Starts the update loop. The server itself starts with the first sandbox.
     pub fn new(config: &DataplaneConfig) -> Self {
         let (queue, jobs) = mpsc::channel(QUEUE);
         let desired = Arc::new(Mutex::new(Desired::default()));
         let cancel = CancellationToken::new();
-        let supervisor = Supervisor {
+        let updater = Updater {
             config: config.clone(),
+            helper: Supervisor::new(config, "DNS server", "names.sock"),
             desired: Arc::clone(&desired),
             jobs,
             cancel: cancel.clone(),
@@ -56,7 +58,7 @@ impl DnsClient {
             desired,
             queue,
             cancel,
-            supervisor: Mutex::new(Some(tokio::spawn(supervisor.run()))),
+            updater: Mutex::new(Some(tokio::spawn(updater.run()))),
         }
     }
 
@@ -175,14 +177,14 @@ impl DnsClient {
         }
     }
 
-    /// Stops the supervisor loop; the server keeps running.
+    /// Stops the update loop; the server keeps running.
     pub async fn close(&self) {
         self.cancel.cancel();
-        let supervisor = self.supervisor.lock().take();
-        if let Some(supervisor) = supervisor
-            && let Err(error) = supervisor.await
+        let updater = self.updater.lock().take();
+        if let Some(updater) = updater
+            && let Err(error) = updater.await
         {
-            tracing::error!(%error, "the DNS supervisor loop failed");
+            tracing::error!(%error, "the DNS update loop failed");
         }
     }
 }

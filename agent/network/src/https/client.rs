@@ -1,15 +1,11 @@
-//! The HTTPS proxy's side in `swarmd`: binds its ports, configures it, and starts, restarts and
-//! upgrades its process.
+//! The HTTPS proxy's side in `swarmd`: binds its ports, and configures and upgrades its process.
 
 use std::collections::BTreeMap;
-use std::fs::{self, File};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::PathBuf;
-use std::process::{Command, Stdio};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use rustix::net::{self, AddressFamily, SocketFlags, SocketType, sockopt};
@@ -21,9 +17,9 @@ use tokio_util::sync::CancellationToken;
 
 use super::control::{self, Reply, Request, VERSION};
 use crate::config::DataplaneConfig;
-use crate::control_socket::{Connection, listen};
-use crate::helper;
-use crate::host::netns::run_in;
+use crate::control_socket::Connection;
+use crate::error::NetworkError;
+use crate::helper::{self, Supervisor};
 use crate::host::ports::{HTTPS_SOCKET, program_at};
 use crate::sync::blocking;
 use crate::timing::{HTTPS_END_TIMEOUT, HTTPS_RETRY};
@@ -31,17 +27,14 @@ use crate::timing::{HTTPS_END_TIMEOUT, HTTPS_RETRY};
 /// The process that serves this node's routes.
 #[derive(Debug)]
 pub struct Https {
-    /// The lock also serialises requests to the process, and changes of `process`.
+    /// The lock also serialises requests to the process, and calls of `helper`.
     state: Mutex<State>,
-    /// The most recently started process; `None` while there is no route.
-    process: watch::Sender<Option<Arc<Handle>>>,
+    /// Has a process while there is a route.
+    helper: Supervisor,
     /// Why routes are not served, or only on one port.
     problems: watch::Sender<Vec<String>>,
     addr: Option<IpAddr>,
-    exe: PathBuf,
-    socket: PathBuf,
     log_dir: PathBuf,
-    netns: Option<File>,
 }
 
 #[derive(Debug, Default)]
@@ -57,30 +50,20 @@ struct State {
 }
 
 impl Https {
-    /// Takes over a running proxy, if any. `netns` is the host's namespace.
-    pub fn new(config: &DataplaneConfig, netns: Option<File>) -> Self {
+    /// Takes over a running proxy, if any.
+    pub fn new(config: &DataplaneConfig) -> Self {
         let https = Self {
             state: Mutex::default(),
-            process: watch::Sender::new(None),
+            helper: Supervisor::new(config, "HTTPS proxy", HTTPS_SOCKET),
             problems: watch::Sender::default(),
             addr: config.https_addr,
-            exe: config.helper_exe.clone(),
-            socket: config.run_dir.join(HTTPS_SOCKET),
             log_dir: config.https_log_dir.clone(),
-            netns,
         };
-        if let Ok(connection) = Connection::connect(&https.socket)
-            && let Err(error) = https.adopt(connection)
-        {
-            tracing::warn!(%error, "cannot take over the HTTPS proxy; replacing it");
-            helper::kill(https.process.borrow().as_deref());
-        }
+        (https.helper).adopt_proxy(|connection| https.adopt(connection));
         https
     }
 
     fn adopt(&self, connection: Connection) -> io::Result<()> {
-        self.process
-            .send_replace(helper::peer(&connection).map(Arc::new));
         let mut state = self.state.lock();
         for port in PORTS {
             connection.send(&Request::GetListener(port), None)?;
@@ -149,18 +132,13 @@ impl Https {
 
     pub fn metrics(&self) -> Option<ProxyMetrics> {
         let _state = self.state.lock();
-        self.process.borrow().as_ref()?;
         control::read(self.call(Request::GetMetrics, None).ok()?).ok()
     }
 
     /// Tells the process of a change of `state`.
     fn update(&self, state: &mut State, request: Request, attached: io::Result<OwnedFd>) {
-        let is_running = self.process.borrow().is_some();
-        let is_current = is_running
-            && attached
-                .and_then(|it| self.call(request, Some(&it)))
-                .is_ok();
-        self.reconcile(state, is_current);
+        let sent = attached.and_then(|it| self.call(request, Some(&it)));
+        self.reconcile(state, sent.is_ok());
     }
 
     /// Brings the ports and the process in line with `state`. `is_current` tells whether there is a
@@ -175,7 +153,7 @@ impl Https {
             if state.listeners.contains_key(&port) {
                 continue;
             }
-            match run_in(self.netns.as_ref().map(AsFd::as_fd), || Ok(self.bind(port))) {
+            match self.helper.in_host(|| Ok(self.bind(port))) {
                 Ok(Ok(socket)) => {
                     is_current =
                         is_current && self.call(Request::Listen(port), Some(&socket)).is_ok();
@@ -189,7 +167,7 @@ impl Https {
         let is_replaced = state.is_outdated && state.certificates.is_some();
         if !state.listeners.is_empty() && (!is_current || is_replaced) {
             if !is_current || self.call(Request::Stop, None).is_err() {
-                helper::kill(self.process.borrow().as_deref());
+                self.helper.kill();
             }
             state.is_outdated = false;
             let started = self.start(state).err();
@@ -226,14 +204,10 @@ impl Https {
     }
 
     fn stop(&self, state: &mut State) {
-        if self.process.borrow().is_some() {
-            if self.call(Request::Stop, None).is_err() {
-                helper::kill(self.process.borrow().as_deref());
-            }
-            state.stopped = self.process.send_replace(None);
-            // A leftover file is harmless: connecting to it fails.
-            let _ = fs::remove_file(&self.socket);
+        if self.call(Request::Stop, None).is_err() {
+            self.helper.kill();
         }
+        state.stopped = self.helper.release().or(state.stopped.take());
         for socket in std::mem::take(&mut state.listeners).into_values() {
             // Frees the port now, although the process may not have closed its descriptor yet.
             let _ = net::shutdown(socket, net::Shutdown::Both);
@@ -242,82 +216,50 @@ impl Https {
     }
 
     fn call(&self, request: Request, attached: Option<&OwnedFd>) -> io::Result<Option<OwnedFd>> {
-        call(&Connection::connect(&self.socket)?, request, attached)
+        call(&self.helper.connect()?, request, attached)
     }
 
     /// Starts a process. Clients wait in the sockets' backlogs until it is configured.
     fn start(&self, state: &State) -> io::Result<()> {
-        let mut command = Command::new(&self.exe);
-        // The socket's path only identifies the process. The socket itself is its standard input.
-        command
-            .arg("https")
-            .args([&self.log_dir, &self.socket])
-            .env_clear()
-            .stdin(listen(&self.socket)?)
-            .stdout(Stdio::null())
-            .stderr(helper::create_log(&self.socket.with_extension("log"))?);
-        // Connect first, so that the process sees EOF and exits if this one dies now.
-        let connection = Connection::connect(&self.socket)?;
-        let process = helper::spawn(command, self.netns.as_ref().map(AsFd::as_fd), Vec::new())?;
-        let configure = || {
+        let mut command = self.helper.command("https");
+        command.arg(&self.log_dir).env_clear();
+        self.helper.start_proxy(command, |connection| {
             let certificates =
                 control::attachment(&state.certificates.clone().unwrap_or_default())?;
-            call(&connection, Request::SetCertificates, Some(&certificates))?;
+            call(connection, Request::SetCertificates, Some(&certificates))?;
             let routes = control::attachment(&state.routes.clone().unwrap_or_default())?;
-            call(&connection, Request::SetRoutes, Some(&routes))?;
+            call(connection, Request::SetRoutes, Some(&routes))?;
             let mut listeners = state.listeners.iter();
             listeners.try_for_each(|(port, it)| {
-                call(&connection, Request::Listen(*port), Some(it)).map(drop)
+                call(connection, Request::Listen(*port), Some(it)).map(drop)
             })
-        };
-        let configured = configure().inspect_err(|_| helper::kill(Some(&process)));
-        self.process.send_replace(Some(Arc::new(process)));
-        configured
+        })
     }
 
     /// Restarts the process whenever it exits, and retries ports that are in use, until cancelled.
     pub async fn run(self: Arc<Self>, cancel: CancellationToken) {
-        cancel.run_until_cancelled(self.supervise()).await;
-    }
-
-    async fn supervise(self: &Arc<Self>) {
-        let (mut current, mut problems) = (self.process.subscribe(), self.problems());
-        let mut delay = Duration::ZERO;
-        loop {
-            let (process, since) = (current.borrow_and_update().clone(), Instant::now());
-            let has_problems = !problems.borrow_and_update().is_empty();
-            let exited = tokio::select! {
-                _ = current.changed() => continue,
-                _ = problems.changed() => continue,
-                Some(process) = helper::exit_of(process) => Some(process),
-                // The kernel does not report that a port has become free.
-                () = tokio::time::sleep(HTTPS_RETRY), if has_problems => None,
-            };
-            if exited.is_some() {
-                delay = helper::restart_delay(delay, since.elapsed());
-                tokio::time::sleep(delay).await;
+        let recover = || blocking(&self, Self::recover);
+        let retry = async {
+            let mut problems = self.problems();
+            // The kernel does not report that a port has become free.
+            while problems.wait_for(|all| !all.is_empty()).await.is_ok() {
+                tokio::time::sleep(HTTPS_RETRY).await;
+                let _ = recover().await;
             }
-            let recover = move |https: &Self| {
-                https.recover(exited.as_ref());
-                Ok(())
-            };
-            let _ = blocking(self, recover).await;
-        }
+        };
+        let both = async { tokio::join!(self.helper.run(recover), retry) };
+        cancel.run_until_cancelled(both).await;
     }
 
-    fn recover(&self, exited: Option<&Arc<Handle>>) {
+    /// Reconciles after an exit or a problem. What still fails is reported in [`Self::problems`].
+    fn recover(&self) -> Result<(), NetworkError> {
         let mut state = self.state.lock();
-        let current = self.process.borrow().clone();
-        if current
-            .as_ref()
-            .zip(exited)
-            .is_some_and(|(current, exited)| Arc::ptr_eq(current, exited))
-        {
-            tracing::warn!("the HTTPS proxy exited");
-            self.process.send_replace(None);
+        let is_running = self.helper.is_running();
+        if !is_running {
+            self.helper.release();
         }
-        let is_running = self.process.borrow().is_some();
         self.reconcile(&mut state, is_running);
+        Ok(())
     }
 }
 

@@ -1,27 +1,20 @@
-//! The proxy's side in `swarmd`: binds its ports, and starts, restarts and upgrades its process.
+//! The proxy's side in `swarmd`: binds its ports, and passes them to its process.
 
 use std::collections::BTreeMap;
-use std::fs::{self, File};
 use std::io;
 use std::net::IpAddr;
 use std::os::fd::{AsFd, OwnedFd};
-use std::path::PathBuf;
-use std::process::{Command, Stdio};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use swarm_sys::process::Handle;
-use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use super::control::{self, Connection, Publisher, Reply, Request, VERSION};
+use super::control::{Connection, Publisher, Reply, Request, VERSION};
 use super::port::ProxyPort;
 use crate::config::DataplaneConfig;
-use crate::error::failed_to;
-use crate::helper;
+use crate::error::{NetworkError, failed_to};
+use crate::helper::Supervisor;
 use crate::host::Host;
-use crate::host::netns::run_in;
 use crate::host::ports::{PROXY_SOCKET, reserve};
 use crate::sync::blocking;
 
@@ -30,39 +23,26 @@ type Listeners = BTreeMap<ProxyPort, (Publisher, OwnedFd)>;
 /// The node's IPv6 listening sockets, and the helper process that serves them.
 #[derive(Debug)]
 pub struct Proxy {
-    /// The lock also serialises requests to the helper, and changes of `process`.
+    /// The lock also serialises requests to the helper, and calls of `helper`.
     listeners: Mutex<Listeners>,
-    /// The most recently started helper; `None` while there is no port.
-    process: watch::Sender<Option<Arc<Handle>>>,
-    exe: PathBuf,
-    socket: PathBuf,
-    netns: Option<File>,
+    /// Has a process while there is a port.
+    helper: Supervisor,
 }
 
 impl Proxy {
-    /// Takes over the ports of a running helper, if any. `netns` is the host's namespace.
-    pub fn new(config: &DataplaneConfig, netns: Option<File>) -> Self {
+    /// Takes over the ports of a running helper, if any.
+    pub fn new(config: &DataplaneConfig) -> Self {
         let proxy = Self {
             listeners: Mutex::default(),
-            process: watch::Sender::new(None),
-            exe: config.helper_exe.clone(),
-            socket: config.run_dir.join(PROXY_SOCKET),
-            netns,
+            helper: Supervisor::new(config, "IPv6 proxy", PROXY_SOCKET),
         };
-        if let Ok(connection) = Connection::connect(&proxy.socket) {
-            let mut listeners = proxy.listeners.lock();
-            if let Err(error) = proxy.adopt(connection, &mut listeners) {
-                // `run` restarts it with the ports that were received; publishers reopen the rest.
-                tracing::warn!(%error, "cannot take over the IPv6 proxy; replacing it");
-                helper::kill(proxy.process.borrow().as_deref());
-            }
-        }
+        // After a failure, `run` restarts it with the ports received; publishers reopen the rest.
+        let adopt = |connection| proxy.adopt(connection, &mut proxy.listeners.lock());
+        proxy.helper.adopt_proxy(adopt);
         proxy
     }
 
     fn adopt(&self, connection: Connection, listeners: &mut Listeners) -> io::Result<()> {
-        self.process
-            .send_replace(helper::peer(&connection).map(Arc::new));
         connection.send(&Request::List, None)?;
         let version = loop {
             match connection.receive()? {
@@ -112,7 +92,7 @@ impl Proxy {
         {
             return Ok(port.number);
         }
-        let (socket, number) = run_in(self.netns.as_ref().map(AsFd::as_fd), || port.bind())?;
+        let (socket, number) = self.helper.in_host(|| port.bind())?;
         let port = ProxyPort { number, ..port };
         let is_sent = self.send(&Request::Open(port, publisher), Some(&socket));
         listeners.insert(port, (publisher, socket));
@@ -139,91 +119,52 @@ impl Proxy {
             .all(|port| self.send(&Request::Close(*port), None))
         {
             // `run` restarts it with the remaining ports.
-            helper::kill(self.process.borrow().as_deref());
+            self.helper.kill();
         }
-        if listeners.is_empty() && self.process.send_replace(None).is_some() {
-            // A leftover file is harmless: connecting to it fails.
-            let _ = fs::remove_file(&self.socket);
+        if listeners.is_empty() {
+            self.helper.release();
         }
     }
 
     /// Restarts the helper whenever it exits while it has ports, until cancelled.
     pub async fn run(self: Arc<Self>, cancel: CancellationToken) {
-        cancel.run_until_cancelled(self.supervise()).await;
+        let supervise = self.helper.run(|| blocking(&self, Self::recover));
+        cancel.run_until_cancelled(supervise).await;
     }
 
-    async fn supervise(self: &Arc<Self>) {
-        let mut current = self.process.subscribe();
-        let mut delay = Duration::ZERO;
-        loop {
-            let (process, since) = (current.borrow_and_update().clone(), Instant::now());
-            let process = tokio::select! {
-                _ = current.changed() => continue,
-                Some(process) = helper::exit_of(process) => process,
-            };
-            delay = helper::restart_delay(delay, since.elapsed());
-            tokio::time::sleep(delay).await;
-            let restarted = blocking(self, move |proxy| {
-                proxy
-                    .recover(&process)
-                    .map_err(failed_to("restart the IPv6 proxy"))
-            });
-            if let Err(error) = restarted.await {
-                tracing::warn!(%error, "published ports are closed to IPv6 clients; will retry");
-            }
-        }
-    }
-
-    /// Starts a successor to the helper `exited`, unless it has one already.
-    fn recover(&self, exited: &Arc<Handle>) -> io::Result<()> {
+    /// Starts a successor to the helper, unless it has one already.
+    fn recover(&self) -> Result<(), NetworkError> {
         let listeners = self.listeners.lock();
-        let current = self.process.borrow().clone();
-        if !current.is_some_and(|current| Arc::ptr_eq(&current, exited)) {
+        if self.helper.is_running() {
             return Ok(());
         }
-        tracing::warn!("the IPv6 proxy exited");
-        self.start(&listeners)
+        (self.start(&listeners)).map_err(failed_to("open published ports to IPv6 clients"))
     }
 
     /// Sends one request, and returns whether a running helper has carried it out.
     fn send(&self, request: &Request, socket: Option<&OwnedFd>) -> bool {
         let call = |connection: Connection| connection.call(request, socket.map(AsFd::as_fd));
-        let is_started = self.process.borrow().is_some();
-        is_started && Connection::connect(&self.socket).and_then(call).is_ok()
+        self.helper.connect().and_then(call).is_ok()
     }
 
     /// Kills the helper, if any, and starts another.
     fn restart(&self, listeners: &Listeners) -> io::Result<()> {
-        helper::kill(self.process.borrow().as_deref());
+        self.helper.kill();
         self.start(listeners)
     }
 
     /// Starts a helper that serves `listeners`, unless there are none.
     fn start(&self, listeners: &Listeners) -> io::Result<()> {
         if listeners.is_empty() {
-            self.process.send_replace(None);
+            self.helper.release();
             return Ok(());
         }
-        let mut command = Command::new(&self.exe);
-        // The path only identifies the process. The socket itself is its standard input.
-        command
-            .arg("proxy")
-            .arg(&self.socket)
-            .stdin(control::listen(&self.socket)?)
-            .stdout(Stdio::null())
-            .stderr(helper::create_log(&self.socket.with_extension("log"))?);
-        // Connect first, so that the helper sees EOF and exits if this process dies now.
-        let connection = Connection::connect(&self.socket)?;
-        let process = helper::spawn(command, self.netns.as_ref().map(AsFd::as_fd), Vec::new())?;
-        let opened = listeners
-            .iter()
-            .try_for_each(|(port, (publisher, socket))| {
-                connection.call(&Request::Open(*port, *publisher), Some(socket.as_fd()))
-            });
-        if opened.is_err() {
-            helper::kill(Some(&process));
-        }
-        self.process.send_replace(Some(Arc::new(process)));
-        opened
+        let command = self.helper.command("proxy");
+        self.helper.start_proxy(command, |connection| {
+            for (port, (publisher, socket)) in listeners {
+                connection.call(&Request::Open(*port, *publisher), Some(socket.as_fd()))?;
+            }
+            Ok(())
+        })
     }
 }

@@ -9,7 +9,7 @@ use std::os::fd::BorrowedFd;
 use serde::{Deserialize, Serialize};
 
 use super::port::ProxyPort;
-pub use crate::control_socket::{Connection, listen};
+pub use crate::control_socket::Connection;
 
 /// The version of the proxy. Increment it to have running proxies replaced at an upgrade.
 pub const VERSION: u32 = 1;

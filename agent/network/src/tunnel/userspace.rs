@@ -29,12 +29,10 @@ mod udp;
 use std::fs;
 use std::io::{self, Read as _, Write as _};
 use std::net::Shutdown;
-use std::os::fd::{AsFd as _, OwnedFd};
+use std::os::fd::OwnedFd;
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::Path;
 use std::process::{Command, Stdio};
-
-use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 
 pub use self::event_loop::{VERSION, main};
 use super::device::{Change, LINK, State};
@@ -57,7 +55,7 @@ pub fn start(exe: &Path, socket: &Path, host: &Host, netns: &Netns) -> io::Resul
         .stdin(link)
         .stdout(listener)
         .stderr(Stdio::null());
-    helper::spawn(command, host.fd(), Vec::new()).map(drop)
+    run_in(host.fd(), || helper::spawn(command, Vec::new())).map(drop)
 }
 
 /// Removes the TUN interface, and waits until the helper has exited and so released its UDP port.
@@ -66,9 +64,7 @@ pub fn stop(socket: &Path, netns: &Netns) -> io::Result<()> {
     netns.route.remove_link(LINK)?;
     if let Some(process) = process {
         process.signal(libc::SIGKILL)?;
-        let timeout = PollTimeout::try_from(TUNNEL_HELPER_TIMEOUT).unwrap_or(PollTimeout::MAX);
-        let mut exit = [PollFd::new(process.as_fd(), PollFlags::POLLIN)];
-        while poll(&mut exit, timeout) == Err(nix::Error::EINTR) {}
+        helper::exits_within(&process, TUNNEL_HELPER_TIMEOUT);
     }
     Ok(())
 }

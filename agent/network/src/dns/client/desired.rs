@@ -1,4 +1,4 @@
-//! The desired DNS state, which the client writes and the supervisor sends to the server.
+//! The desired DNS state, which the client writes and the updater sends to the server.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -19,7 +19,7 @@ pub enum Subject {
     End,
 }
 
-/// A request to the supervisor loop, with a channel for the result.
+/// A request to the update loop, with a channel for the result.
 pub struct Job {
     pub subject: Subject,
     pub done: oneshot::Sender<Result<Duration, String>>,

@@ -1,10 +1,9 @@
-//! The loop that starts the DNS helper process, sends it updates, and restarts or upgrades it.
+//! The loop that sends updates to the DNS helper, and decides when it needs a new process.
 //!
 //! The helper's exit closes the connection, which wakes the loop at once.
 
 use std::io;
-use std::os::fd::{AsFd, AsRawFd, OwnedFd};
-use std::process::{Command, Stdio};
+use std::os::fd::{AsRawFd, OwnedFd};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -19,12 +18,13 @@ use super::desired::{Desired, Job, Subject};
 use crate::config::DataplaneConfig;
 use crate::dns::wire::{Reply, Request, VERSION};
 use crate::dns::{handover, wire};
-use crate::helper;
+use crate::helper::{self, Supervisor};
 use crate::timing::{DNS_ADOPT_TIMEOUT, DNS_PROCESS_TIMEOUT};
 
-/// The state of the supervisor loop.
-pub(super) struct Supervisor {
+/// The state of the loop.
+pub(super) struct Updater {
     pub(super) config: DataplaneConfig,
+    pub(super) helper: Supervisor,
     pub(super) desired: Arc<Mutex<Desired>>,
     pub(super) jobs: mpsc::Receiver<Job>,
     pub(super) cancel: CancellationToken,
@@ -33,7 +33,6 @@ pub(super) struct Supervisor {
 
 struct Connection {
     stream: UnixStream,
-    process: Option<Handle>,
     /// Whether the server speaks another protocol version. Such a server gets no updates, and is
     /// replaced as soon as the agent has the complete state to send to a new one.
     is_other_version: bool,
@@ -41,9 +40,9 @@ struct Connection {
 
 impl Connection {
     /// Duplicates the DNS server's listening sockets, to pass them to the replacement process.
-    fn sockets(&self) -> Vec<OwnedFd> {
+    fn sockets(&self, helper: &Supervisor) -> Vec<OwnedFd> {
         let pid = self.stream.peer_cred().ok().and_then(|peer| peer.pid());
-        let sockets = match (pid, &self.process) {
+        let sockets = match (pid, &helper.process()) {
             (Some(pid), Some(process)) => handover::sockets_of(pid, process),
             _ => Ok(Vec::new()),
         };
@@ -53,8 +52,8 @@ impl Connection {
         })
     }
 
-    async fn end(mut self) {
-        helper::kill(self.process.as_ref());
+    async fn end(mut self, helper: &Supervisor) {
+        helper.kill();
         // The connection closes when the process exits.
         let _ = timeout(
             DNS_PROCESS_TIMEOUT,
@@ -64,11 +63,11 @@ impl Connection {
     }
 }
 
-impl Supervisor {
+impl Updater {
     /// Sends queued updates to the DNS server and restarts the server when needed, until cancelled.
     pub(super) async fn run(mut self) {
         let mut pending: Option<Job> = None;
-        let mut backoff = Duration::ZERO;
+        let mut delay = Duration::ZERO;
         let mut wanted = false;
         loop {
             if pending.is_none() {
@@ -79,7 +78,7 @@ impl Supervisor {
                         Some(job) => pending = Some(job),
                         None => return,
                     },
-                    () = tokio::time::sleep(backoff), if wanted => {}
+                    () = tokio::time::sleep(delay), if wanted => {}
                 }
             }
             let connected = tokio::select! {
@@ -88,27 +87,24 @@ impl Supervisor {
             };
             wanted = !self.desired.lock().sandboxes.is_empty();
             match connected {
-                Ok(Some(connection)) => {
-                    let since = Instant::now();
-                    match self.serve_jobs(connection, &mut pending).await {
-                        Disconnect::Closed => return,
-                        Disconnect::Outdated => (wanted, backoff) = (true, Duration::ZERO),
-                        Disconnect::Lost => {
-                            wanted = !self.desired.lock().sandboxes.is_empty();
-                            backoff = helper::restart_delay(backoff, since.elapsed());
-                            if wanted {
-                                tracing::warn!("the DNS server exited");
-                            }
+                Ok(Some(connection)) => match self.serve_jobs(connection, &mut pending).await {
+                    Disconnect::Closed => return,
+                    Disconnect::Outdated => (wanted, delay) = (true, Duration::ZERO),
+                    Disconnect::Lost => {
+                        wanted = !self.desired.lock().sandboxes.is_empty();
+                        delay = self.helper.restart_delay();
+                        if wanted {
+                            tracing::warn!("the DNS server exited");
                         }
                     }
-                }
+                },
                 Ok(None) => {
                     if let Some(job) = pending.take() {
                         let _ = job.done.send(Ok(Duration::ZERO));
                     }
                 }
                 Err(error) => {
-                    backoff = helper::restart_delay(backoff, Duration::ZERO);
+                    delay = self.helper.restart_delay();
                     tracing::warn!(%error, "cannot connect to the DNS server");
                     if let Some(job) = pending.take() {
                         let _ = job.done.send(Err(error.to_string()));
@@ -144,7 +140,7 @@ impl Supervisor {
             };
             if connection.is_other_version {
                 if matches!(job.subject, Subject::End) {
-                    connection.end().await;
+                    connection.end(&self.helper).await;
                     let _ = job.done.send(Ok(Duration::ZERO));
                     return Disconnect::Lost;
                 }
@@ -168,7 +164,7 @@ impl Supervisor {
                             let _ = job.done.send(Ok(Duration::ZERO));
                         } else {
                             tracing::warn!(%error, "the DNS server does not respond");
-                            helper::kill(connection.process.as_ref());
+                            self.helper.kill();
                             *pending = Some(job);
                         }
                         return Disconnect::Lost;
@@ -238,8 +234,8 @@ impl Supervisor {
                     return Ok(Some(other));
                 }
                 tracing::info!("replacing the DNS server");
-                let sockets = other.sockets();
-                other.end().await;
+                let sockets = other.sockets(&self.helper);
+                other.end(&self.helper).await;
                 match is_idle {
                     true => return Ok(None),
                     false => self.start(&sockets).await?,
@@ -261,31 +257,26 @@ impl Supervisor {
 
     /// Connects to the running server, if any. Kills it if the handshake fails.
     async fn find(&self) -> Option<Connection> {
-        let mut stream = UnixStream::connect(self.config.run_dir.join("names.sock"))
-            .await
-            .ok()?;
-        let process = server_of(&stream);
+        let mut stream = UnixStream::connect(self.helper.socket()).await.ok()?;
+        self.helper.adopt(server_of(&stream));
         let reply = exchange(&mut stream, &Request::Hello(VERSION)).await;
         let connection = Connection {
             stream,
-            process,
             is_other_version: !matches!(reply, Ok(Reply::Hello(VERSION))),
         };
         if matches!(reply, Ok(Reply::Hello(_))) {
             return Some(connection);
         }
-        connection.end().await;
+        connection.end(&self.helper).await;
         None
     }
 
     /// Starts a DNS server process that inherits `sockets` from the process it replaces.
     async fn start(&self, sockets: &[OwnedFd]) -> io::Result<Connection> {
         let (ours, theirs) = std::os::unix::net::UnixStream::pair()?;
-        let log = helper::create_log(&self.config.run_dir.join("names.log"))?;
         let numbers: Vec<i32> = sockets.iter().map(AsRawFd::as_raw_fd).collect();
-        let mut command = Command::new(&self.config.helper_exe);
+        let mut command = self.helper.command("names");
         command
-            .arg("names")
             .arg("--run-dir")
             .arg(&self.config.run_dir)
             .arg("--resolv-conf")
@@ -295,31 +286,20 @@ impl Supervisor {
                     .iter()
                     .flat_map(|number| ["--socket".to_owned(), number.to_string()]),
             )
-            .stdin(Stdio::from(OwnedFd::from(theirs)))
-            .stdout(Stdio::null())
-            .stderr(log);
-        let netns = match &self.config.host_netns {
-            Some(path) => Some(std::fs::File::open(path)?),
-            None => None,
-        };
-        let process = Some(helper::spawn(
-            command,
-            netns.as_ref().map(AsFd::as_fd),
-            numbers,
-        )?);
+            .stdin(OwnedFd::from(theirs));
+        self.helper.start(command, numbers)?;
         ours.set_nonblocking(true)?;
         let mut stream = UnixStream::from_std(ours)?;
         match exchange(&mut stream, &Request::Hello(VERSION)).await {
             Ok(Reply::Hello(VERSION)) => Ok(Connection {
                 stream,
-                process,
                 is_other_version: false,
             }),
             Ok(other) => Err(io::Error::other(format!(
                 "unexpected handshake reply from the DNS server: {other:?}"
             ))),
             Err(error) => {
-                helper::kill(process.as_ref());
+                self.helper.kill();
                 Err(error)
             }
         }

@@ -1,4 +1,4 @@
-//! Tests of `supervisor.rs`.
+//! Tests of `updater.rs`.
 
 use futures::FutureExt as _;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
