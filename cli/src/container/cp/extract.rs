@@ -15,7 +15,7 @@ use std::time::{Duration, SystemTime};
 use nix::errno::Errno;
 use nix::fcntl::{AtFlags, OFlag, open, openat, renameat};
 use nix::sys::stat::{Mode, mkdirat};
-use nix::unistd::{UnlinkatFlags, linkat, mkfifoat, symlinkat, unlinkat};
+use nix::unistd::{UnlinkatFlags, linkat, symlinkat, unlinkat};
 use swarm_space::Guarded;
 use tar::{Entry, EntryType, Header};
 
@@ -23,10 +23,13 @@ use super::at;
 
 /// Maximum number of components in a path. The daemon archives no more than 1,000 levels.
 const DEPTH_MAX: usize = 2048;
-/// Flags that open a directory for path lookups only, which needs no read permission.
-const LOOKUP: OFlag = OFlag::O_PATH
-    .union(OFlag::O_DIRECTORY)
-    .union(OFlag::O_CLOEXEC);
+/// Opens a directory for path lookups only, which needs no read permission.
+#[cfg(target_os = "linux")]
+const SEARCH: OFlag = OFlag::O_PATH;
+#[cfg(not(target_os = "linux"))]
+const SEARCH: OFlag = OFlag::O_RDONLY;
+/// Flags that open a directory on the way to an entry.
+const LOOKUP: OFlag = SEARCH.union(OFlag::O_DIRECTORY).union(OFlag::O_CLOEXEC);
 
 /// Extracts an archive of one file or directory to `directory/name`. If `name` is `None`, the
 /// archived directory's contents go directly into `directory`.
@@ -154,9 +157,12 @@ impl Extractor<'_> {
                 // Omit AT_SYMLINK_FOLLOW: if the hard link's target is a symlink, do not follow it.
                 linkat(&target_parent, target_name, parent, name, AtFlags::empty())?;
             }
+            // macOS before 13 creates a FIFO only by its path, which would follow symbolic links.
+            // There it becomes an empty file.
+            #[cfg(target_os = "linux")]
             EntryType::Fifo => {
                 let mode = Mode::from_bits_truncate(entry.header().mode()?);
-                mkfifoat(parent, name, mode)?;
+                nix::unistd::mkfifoat(parent, name, mode)?;
             }
             // Devices become empty files, so a container cannot grant access to local devices.
             _ => {

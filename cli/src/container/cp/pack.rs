@@ -9,7 +9,7 @@ use std::mem::ManuallyDrop;
 use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 
-use nix::sys::stat::{major, minor};
+use nix::libc::{dev_t, major, minor};
 use tar::{Builder, Header};
 
 use super::at;
@@ -68,10 +68,11 @@ fn append<W: Write>(
             pending.push((child.path(), name.join(child.file_name())));
         }
     } else {
-        // This is a device or a named pipe. Device numbers fit in 32 bits, so the casts are safe.
+        // This is a device or a named pipe. The types of device numbers differ between systems.
+        let device = metadata.rdev() as dev_t;
         header.set_size(0);
-        header.set_device_major(major(metadata.rdev()) as u32)?;
-        header.set_device_minor(minor(metadata.rdev()) as u32)?;
+        header.set_device_major(major(device) as _)?;
+        header.set_device_minor(minor(device) as _)?;
     }
     archive.append_data(&mut header, name, io::empty())
 }

@@ -140,7 +140,10 @@ fn types_modes_times_and_hard_links_are_kept() {
         );
     }
     assert_eq!(found("out/d/a").ino(), found("out/d/b").ino());
-    assert!(found("out/d/pipe").file_type().is_fifo());
+    assert_eq!(
+        found("out/d/pipe").file_type().is_fifo(),
+        cfg!(target_os = "linux")
+    );
     let error = machine.copy(&[(Regular, "d", "")]).unwrap_err();
     assert!(error.to_string().contains("over the directory"), "{error}");
     assert_eq!(fs::read_dir(machine.path("out")).unwrap().count(), 1);
