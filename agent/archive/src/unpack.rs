@@ -7,24 +7,22 @@
 //! A path occurs twice if a running container recreated it during the backup. As with tar, the later
 //! entry replaces the earlier one, but a directory is never removed.
 
-use std::ffi::{OsStr, OsString};
+use std::ffi::{CString, OsStr, OsString};
 use std::fs::File;
 use std::io::{self, Read};
-use std::os::fd::{AsFd, AsRawFd as _, OwnedFd};
-use std::os::unix::ffi::OsStrExt as _;
+use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::fs::FileExt as _;
 use std::path::{Component, Path, PathBuf};
 
 use nix::errno::Errno;
 use nix::fcntl::{AtFlags, OFlag, openat};
-use nix::sys::stat::{
-    FchmodatFlags, Mode, SFlag, UtimensatFlags, fchmodat, fstatat, makedev, mkdirat, mknodat,
-    utimensat,
-};
-use nix::unistd::{Gid, Uid, UnlinkatFlags, fchownat, linkat, symlinkat, unlinkat};
+use nix::sys::stat::{Mode, SFlag, fstatat, mkdirat};
+use nix::unistd::{UnlinkatFlags, linkat, symlinkat, unlinkat};
 use percent_encoding::percent_decode;
 use swarm_image_format::archive::{Archive, Entry, Kind};
 use swarm_space::Guard;
+use swarm_sys::inode;
+use swarm_sys::metadata::{Handle, Metadata, Original, Writer, Xattrs};
 use swarm_sys::tree::{self, DEPTH_MAX};
 use xattr::FileExt as _;
 
@@ -48,6 +46,7 @@ struct Unpacker {
     /// The ancestors of the next entry, from the root.
     levels: Vec<Level>,
     space: Guard,
+    writer: Writer,
     buffer: Vec<u8>,
     /// Whether a path has occurred twice. The target of a later hard link may then be gone.
     has_duplicates: bool,
@@ -65,6 +64,7 @@ pub(crate) fn unpack(archive: &mut Archive<impl Read>, target: &Path) -> Result<
     let mut unpacker = Unpacker {
         levels: Vec::new(),
         space: Guard::default(),
+        writer: Writer::new(Original::Replaced),
         buffer: vec![0; 128 << 10],
         has_duplicates: false,
     };
@@ -100,7 +100,7 @@ impl Unpacker {
                     .map_err(|error| failed(error.into()))?,
             }
         }
-        let node = |kind, device| mknodat(parent, name, kind, Mode::empty(), device);
+        let node = |kind: inode::Kind| kind.create(parent, name).map_err(io::Error::from);
         let created = match &entry.kind {
             Kind::Directory => {
                 let made = mkdirat(parent, name, Mode::S_IRWXU);
@@ -118,7 +118,7 @@ impl Unpacker {
             }
             Kind::File { size } => {
                 let flags = OFlag::O_WRONLY | OFlag::O_CREAT | OFlag::O_EXCL | OFlag::O_CLOEXEC;
-                let file = openat(parent, name, flags, Mode::empty());
+                let file = openat(parent, name, flags, Mode::S_IWUSR);
                 let file = File::from(file.map_err(|error| failed(error.into()))?);
                 let damaged = RestoreError::Damaged;
                 while let Some(piece) = archive.read_piece(&mut self.buffer).map_err(damaged)? {
@@ -129,26 +129,21 @@ impl Unpacker {
                     file.write_all_at(data, piece.offset).map_err(failed)?;
                 }
                 file.set_len(*size).map_err(failed)?;
-                Ok(())
+                let inode = Handle::Open(file.as_fd());
+                return set_metadata(&mut self.writer, inode, &entry).map_err(failed);
             }
-            Kind::Symlink(target) => symlinkat(target, parent, name),
-            Kind::Fifo => node(SFlag::S_IFIFO, 0),
+            Kind::Symlink(target) => symlinkat(target, parent, name).map_err(io::Error::from),
+            Kind::Fifo => node(inode::Kind::Fifo),
             Kind::Device {
                 block,
                 major,
                 minor,
-            } => {
-                let kind = if *block {
-                    SFlag::S_IFBLK
-                } else {
-                    SFlag::S_IFCHR
-                };
-                node(kind, makedev((*major).into(), (*minor).into()))
-            }
+            } => node(inode::Kind::device(*block, *major, *minor)),
             Kind::Unknown(_) => return Err(refused(&entry.path, "its type is unknown")),
         };
-        created.map_err(|error| failed(error.into()))?;
-        set_metadata(parent, name, &entry).map_err(failed)
+        created.map_err(failed)?;
+        let inode = Handle::Named(parent.as_fd(), name);
+        set_metadata(&mut self.writer, inode, &entry).map_err(failed)
     }
 
     /// Makes `dir` the directory that receives the next entries.
@@ -178,7 +173,8 @@ impl Unpacker {
     /// Completes and closes directories until `depth` of them remain open.
     fn leave_to(&mut self, depth: usize) -> Result<(), RestoreError> {
         while let Some(level) = self.levels.get(depth..).and_then(<[Level]>::last) {
-            set_metadata(&level.dir, OsStr::new("."), &level.entry).map_err(|error| {
+            let inode = Handle::Open(level.dir.as_fd());
+            set_metadata(&mut self.writer, inode, &level.entry).map_err(|error| {
                 let path: PathBuf = self.levels.iter().map(|level| &level.name).collect();
                 cannot_write(&path, error)
             })?;
@@ -231,39 +227,23 @@ fn reopen_dir(parent: &OwnedFd, name: &OsStr) -> io::Result<OwnedFd> {
     Ok(dir.into())
 }
 
-/// Sets the owner, mode, extended attributes and time of the entry just created as `name`.
-fn set_metadata(parent: &OwnedFd, name: &OsStr, entry: &Entry) -> io::Result<()> {
-    let id = |id: u64| u32::try_from(id).map_err(|_| nix::Error::EINVAL);
-    let (uid, gid) = (Uid::from(id(entry.uid)?), Gid::from(id(entry.gid)?));
-    // Set the owner first, because that clears the setuid bit and file capabilities.
-    let no_follow = AtFlags::AT_SYMLINK_NOFOLLOW;
-    fchownat(parent, name, Some(uid), Some(gid), no_follow)?;
-    if !matches!(entry.kind, Kind::Symlink(_)) {
-        let mode = Mode::from_bits_truncate(entry.mode);
-        fchmodat(parent, name, mode, FchmodatFlags::FollowSymlink)?;
-    }
+/// Gives `inode` the metadata of `entry`.
+fn set_metadata(writer: &mut Writer, inode: Handle<'_>, entry: &Entry) -> io::Result<()> {
+    let id = |id: u64| u32::try_from(id).map_err(|_| Errno::EINVAL);
+    let mut xattrs = Xattrs::new();
     for (key, value) in &entry.attributes {
-        let path = Path::new(&format!("/proc/self/fd/{}", parent.as_raw_fd())).join(name);
         let key: Vec<u8> = percent_decode(key).collect();
-        let key = OsStr::from_bytes(&key);
-        if let Err(error) = xattr::set(path, key, value)
-            && (error.raw_os_error() != Some(Errno::EOPNOTSUPP as i32) || is_essential(key))
-        {
-            let text = format!("cannot set the extended attribute {key:?}: {error}");
-            return Err(io::Error::new(error.kind(), text));
-        }
+        xattrs.insert(CString::new(key)?, value.clone());
     }
-    let (time, no_follow) = (&entry.mtime, UtimensatFlags::NoFollowSymlink);
-    Ok(utimensat(parent, name, time, time, no_follow)?)
-}
-
-/// Whether an extended attribute holds data or permissions that a restore must not drop. Others,
-/// such as `btrfs.compression`, belong to one kind of file system.
-fn is_essential(key: &OsStr) -> bool {
-    let key = key.as_bytes();
-    key == b"security.capability"
-        || key.starts_with(b"user.")
-        || key.starts_with(b"system.posix_acl_")
+    let metadata = Metadata {
+        uid: id(entry.uid)?,
+        gid: id(entry.gid)?,
+        mode: entry.mode as u16,
+        atime: entry.mtime.into(),
+        mtime: entry.mtime.into(),
+        xattrs,
+    };
+    writer.write(inode, &metadata).map(drop)
 }
 
 fn refused(path: &Path, reason: &'static str) -> RestoreError {

@@ -15,11 +15,11 @@ use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
 
 use nix::fcntl::AtFlags;
-use nix::sys::stat::{FileStat, Mode, fchmod};
-use nix::unistd::{Gid, Uid, fchown, linkat};
+use nix::sys::stat::FileStat;
+use nix::unistd::linkat;
 use serde::{Deserialize, Serialize};
-use swarm_sys::tree;
 use swarm_sys::tree::{OPAQUE_XATTR, is_whiteout};
+use swarm_sys::{metadata, tree};
 use xattr::FileExt;
 
 /// The index of the layer that provides a path, and the path's metadata in that layer.
@@ -232,22 +232,9 @@ impl<'a> Stack<'a> {
             let Some(number) = self.owner_of(made)? else {
                 return Ok(());
             };
-            let Some((mode, uid, gid)) = self.mode_and_owner(number, made)? else {
-                return Ok(());
-            };
-            let from = File::from(tree::open_dir(&self.layers[number].files, made)?);
-            let to = File::from(tree::open_dir(&target, made)?);
-            fchown(&to, Some(Uid::from_raw(uid)), Some(Gid::from_raw(gid)))?;
-            fchmod(&to, Mode::from_bits_truncate(mode))?;
-            for name in from.list_xattr()? {
-                // Skip overlayfs attributes, which are valid only in their original layer.
-                if !name.as_bytes().starts_with(b"trusted.")
-                    && let Some(value) = from.get_xattr(&name)?
-                {
-                    to.set_xattr(&name, &value)?;
-                }
-            }
-            Ok(())
+            let from = tree::open_dir(&self.layers[number].files, made)?;
+            // Skip overlayfs attributes, which are valid only in their original layer.
+            metadata::copy(from, tree::open_dir(&target, made)?, b"trusted.")
         })
     }
 

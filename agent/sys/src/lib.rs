@@ -1,5 +1,5 @@
-//! Low-level pieces that the agent's crates share: processes, file trees, tar archives, HTTP
-//! clients, eBPF and retries.
+//! Low-level pieces that the agent's crates share: processes, file trees and their metadata, tar
+//! archives, HTTP clients, eBPF and retries.
 
 pub mod bpf;
 pub mod byte_stream;
@@ -8,6 +8,8 @@ pub mod deletion;
 pub mod fuse;
 #[cfg(feature = "http")]
 pub mod http;
+pub mod inode;
+pub mod metadata;
 pub mod mount_table;
 pub mod owner;
 pub mod pack;

@@ -26,6 +26,7 @@ use xattr::FileExt as _;
 use self::handle::{Handle, mount_id};
 use self::links::Links;
 use self::walk::{Order, walk};
+use crate::metadata::is_essential;
 use crate::tree;
 
 /// The tar end-of-archive marker.
@@ -322,7 +323,7 @@ impl<W: Write> Packer<W> {
                 // A label belongs to the host's policy, not to the data.
                 (_, Some("security.selinux")) => continue,
                 (Purpose::Backup, _) => escape_key(name.as_bytes()),
-                (_, Some(text)) if is_allowed_in_images(text) => text.to_owned(),
+                (_, Some(text)) if is_essential(text.as_bytes()) => text.to_owned(),
                 _ => continue,
             };
             let Some(value) = xattr::get_deref(handle.path(), &name)? else {
@@ -415,12 +416,6 @@ fn is_pseudo_fs(dir: &File) -> bool {
         SYSFS_MAGIC,
     ];
     fstatfs(dir).is_ok_and(|fs| kinds.contains(&fs.filesystem_type()))
-}
-
-fn is_allowed_in_images(attribute: &str) -> bool {
-    attribute == "security.capability"
-        || attribute.starts_with("user.")
-        || attribute.starts_with("system.posix_acl_")
 }
 
 /// Percent-encodes what a PAX keyword cannot contain. GNU tar encodes "%" and "=" in the same way.

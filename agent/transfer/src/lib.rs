@@ -33,14 +33,13 @@
 //! All file types, owners, modes, access and modification times, extended attributes (which include
 //! ACLs and capabilities), hard links and holes. SELinux labels, inode flags (`chattr`) and space
 //! that was reserved but never written are not. Both sides need root for files of other users.
+//! [`swarm_sys::metadata`] has the rule for attributes that the receiver cannot store.
 
 mod blocks;
 mod digest;
 mod error;
 mod frame;
 mod hash;
-mod inode;
-mod metadata;
 mod receive;
 mod send;
 mod stamp;

@@ -3,6 +3,7 @@
 mod contents;
 mod index;
 mod log;
+mod metadata;
 mod names;
 mod place;
 mod scratch;
@@ -103,8 +104,12 @@ fn finish(
 ) -> Result<()> {
     index.sync(root)?;
     if mode == Mode::Final {
+        let heap = index.heap.snapshot().in_scratch()?;
+        let skipped = |inode| index.skipped(inode, &heap).in_scratch();
         let source_inode = |inode| index.source_of(inode).in_scratch();
-        if digest::of_tree(root, &index.key, source_inode)? != reader.read_last::<u128>()? {
+        if digest::of_tree(root, &index.key, source_inode, skipped)?
+            != reader.read_last::<u128>()?
+        {
             let what = "has other entries or metadata on the target; a process may have changed it during the final pass";
             return Err(Error::mismatch(b"", what));
         }

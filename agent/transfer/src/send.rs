@@ -7,13 +7,13 @@ use std::path::Path;
 
 use rustix::fs::{FileType, OFlags};
 use rustix::io::Errno;
+use swarm_sys::inode::{Kind, Stat};
+use swarm_sys::metadata::{Handle, Metadata, Xattrs};
 
 use crate::blocks::{self, Block, CHUNK_SIZE, Checksum, Chunks};
 use crate::digest;
 use crate::error::{Context, Error, Result};
 use crate::hash::Key;
-use crate::inode::{Kind, Stat};
-use crate::metadata::{Handle, Metadata};
 use crate::stamp::Stamps;
 use crate::tree::{self, Entry, Step, if_present};
 use crate::usage::Usage;
@@ -77,9 +77,8 @@ pub(crate) fn run(
     writer.send(&Content::Done)?;
 
     if mode == Mode::Final {
-        writer.send(&digest::of_tree(root, &source.key, |inode| {
-            Ok(Some(inode))
-        })?)?;
+        let (same, none) = (|inode| Ok(Some(inode)), |_| Ok(Xattrs::new()));
+        writer.send(&digest::of_tree(root, &source.key, same, none)?)?;
     }
     reader.read_last()
 }
@@ -127,7 +126,7 @@ impl Source<'_> {
                 disk_bytes: stat.disk_bytes,
             }),
             Ok(kind) => {
-                let metadata = Metadata::read(Handle::Named(entry.parent, entry.name), stat)?;
+                let metadata = Metadata::read(Handle::at(entry.parent, entry.name), stat)?;
                 Some(Offer::Special {
                     name,
                     inode,
@@ -204,7 +203,7 @@ impl Source<'_> {
             return Ok(None);
         }
         let flags = OFlags::RDONLY | OFlags::NOATIME | OFlags::NONBLOCK | OFlags::CLOEXEC;
-        let path = tree::proc_path(handle.as_fd(), c"");
+        let path = Handle::Open(handle.as_fd()).path();
         match rustix::fs::open(path, flags, rustix::fs::Mode::empty()) {
             // The container holds a lease on the file. A later pass sends it.
             Err(Errno::WOULDBLOCK) => Ok(None),

@@ -16,10 +16,10 @@ use std::sync::LazyLock;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use serde::{Deserialize, Serialize};
+use swarm_sys::inode::{Stat, Time};
 
 use crate::error::{Context, Result};
 use crate::hash::Key;
-use crate::inode::{Stat, Time};
 
 /// The age at which a file gets a stamp. It exceeds the coarsest timestamps, of one second.
 const SETTLE_TIME: Duration = Duration::from_secs(2);

@@ -17,6 +17,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 
 use rustix::fs::OFlags;
+use swarm_sys::metadata::Handle;
 
 use self::pair::{Fault, Pair, noise, spawn};
 use crate::tree::{self, DEPTH_MAX};
@@ -184,7 +185,7 @@ fn deep_trees_are_copied_up_to_the_limit() {
     let pair = Pair::new();
     let root = OwnedFd::from(File::open(&pair.source).unwrap());
     let bottom = (0..DEPTH_MAX).fold(root, |dir, _| descend(dir));
-    fs::write(tree::proc_path(bottom.as_fd(), c"file"), "data").unwrap();
+    fs::write(Handle::at(bottom.as_fd(), c"file").path(), "data").unwrap();
     pair.pass(Mode::Final);
     let path = "directory/".repeat(DEPTH_MAX) + "file";
     let copy = tree::open(

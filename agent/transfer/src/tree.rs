@@ -3,17 +3,16 @@
 //! Nothing here follows a symlink, crosses a mount point, recurses, or holds a directory's names in
 //! memory. Paths are bytes, relative to the root, whose own path is empty.
 
-use std::ffi::{CStr, CString, OsStr};
+use std::ffi::{CStr, CString};
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
-use std::os::unix::ffi::OsStrExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use rustix::fs::{AtFlags, Dir, FileType, Mode, OFlags, ResolveFlags};
 use rustix::io::Errno;
+use swarm_sys::inode::Stat;
 
 use crate::error::{Context, Result};
-use crate::inode::Stat;
 
 /// Maximum depth of directories below the root. A walk keeps one descriptor open for each level.
 pub const DEPTH_MAX: usize = 1000;
@@ -80,16 +79,6 @@ pub fn open(dir: impl AsFd, mut path: &[u8], flags: OFlags) -> Result<OwnedFd, E
         path = &path[slash + 1..];
     }
     step(&above, path, flags)
-}
-
-/// Returns a path to `name` in `dir`, or to `dir` itself if `name` is empty, for system calls that
-/// take no descriptor.
-pub fn proc_path(dir: BorrowedFd<'_>, name: &CStr) -> PathBuf {
-    let mut path = PathBuf::from(format!("/proc/self/fd/{}", dir.as_raw_fd()));
-    if !name.is_empty() {
-        path.push(OsStr::from_bytes(name.to_bytes()));
-    }
-    path
 }
 
 /// Returns the path of `name` in the directory at `parent`.

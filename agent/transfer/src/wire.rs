@@ -7,12 +7,12 @@ use std::io::{self, BufReader, Read, Write};
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use swarm_sys::inode::{Kind, Time};
+use swarm_sys::metadata::Metadata;
 
 use crate::blocks::{Block, Checksum};
 use crate::error::{Error, Result};
 use crate::frame;
-use crate::inode::{Kind, Time};
-use crate::metadata::Metadata;
 use crate::stamp::Stamp;
 use crate::usage::Usage;
 

@@ -10,10 +10,11 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::{Component, Path, PathBuf};
 
 use nix::fcntl::{AtFlags, OFlag, openat};
-use nix::sys::stat::{Mode, SFlag, UtimensatFlags, fstatat, mkdirat, mknodat, utimensat};
+use nix::sys::stat::{Mode, SFlag, fstatat, mkdirat, mknodat};
 use nix::sys::time::TimeSpec;
 use nix::unistd::{UnlinkatFlags, linkat, unlinkat};
 use swarm_space::Guard;
+use swarm_sys::metadata::{Handle, Original, Writer};
 use swarm_sys::tree::{self, OPAQUE_XATTR, is_whiteout};
 
 use super::error::{LayerError, refused, write_error};
@@ -50,6 +51,7 @@ pub(super) struct Unpacker<'a> {
     /// because sparse files are larger than their archived data.
     left: u64,
     space: Guard,
+    writer: Writer,
     /// Directory mtimes, applied last because creating files inside a directory changes its mtime.
     times: BTreeMap<PathBuf, TimeSpec>,
     /// Directories created as parents of other entries, without an entry of their own.
@@ -69,6 +71,7 @@ impl<'a> Unpacker<'a> {
             max_bytes,
             left: max_bytes,
             space: Guard::default(),
+            writer: Writer::new(Original::Kept),
             times: BTreeMap::new(),
             implied: BTreeSet::new(),
             links: Vec::new(),
@@ -251,10 +254,10 @@ impl<'a> Unpacker<'a> {
                 .links
                 .insert(place.map_err(|err| write_error(&path, err))?, target);
         }
-        for (path, mtime) in self.times.iter().rev() {
+        for (path, &mtime) in self.times.iter().rev() {
             let (parent, name) = tree::split(path);
             if let Ok(parent) = tree::open_dir(self.root, parent) {
-                let _ = utimensat(&parent, name, mtime, mtime, UtimensatFlags::NoFollowSymlink);
+                let _ = Handle::Named(parent.as_fd(), name).set_times(mtime.into(), mtime.into());
             }
         }
         if self.rules.is_some() {

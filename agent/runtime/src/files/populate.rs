@@ -10,14 +10,12 @@
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
 use std::os::fd::OwnedFd;
-use std::os::unix::fs::{MetadataExt as _, fchown};
 use std::path::Path;
 
 use nix::fcntl::{OFlag, OpenHow, ResolveFlag, openat2};
 use rustix::fs::{RenameFlags, renameat_with, syncfs};
 use rustix::io::Errno;
-use swarm_sys::tree;
-use xattr::FileExt as _;
+use swarm_sys::{metadata, tree};
 
 use super::copy::{copy, is_empty};
 use super::subpath;
@@ -89,7 +87,7 @@ fn copy_through_scratch(root: &OwnedFd, from: &Path, fill: &Fill, to: &File) -> 
         tree::remove_tree(&scratch)?;
         let prepared = fs::create_dir_all(&files)
             .and_then(|()| copy(root, from, File::open(&files)?))
-            .and_then(|()| copy_metadata(&File::open(&files)?, to))
+            .and_then(|()| metadata::copy(File::open(&files)?, to, b"security."))
             .and_then(|()| mark_complete(&scratch, &fill.sub_path));
         if prepared.is_err() {
             // The next call tries again if this fails too.
@@ -117,22 +115,6 @@ fn mark_complete(scratch: &Path, sub_path: &str) -> io::Result<()> {
     fs::write(&complete, sub_path)?;
     File::open(complete)?.sync_all()?;
     File::open(scratch)?.sync_all()
-}
-
-/// Copies the owner, mode and extended attributes of a directory, except its security labels.
-fn copy_metadata(from: &File, to: &File) -> io::Result<()> {
-    let meta = from.metadata()?;
-    fchown(to, Some(meta.uid()), Some(meta.gid()))?;
-    to.set_permissions(meta.permissions())?;
-    // Listing fails on a file system without extended attributes.
-    for key in from.list_xattr().into_iter().flatten() {
-        if !key.as_encoded_bytes().starts_with(b"security.")
-            && let Some(value) = from.get_xattr(&key)?
-        {
-            to.set_xattr(&key, &value)?;
-        }
-    }
-    Ok(())
 }
 
 /// Durably renames the entries of `from` into `to`, except those whose name is taken.

@@ -13,12 +13,13 @@ use std::thread;
 use rustix::fs::{FallocateFlags, OFlags};
 use serde::{Deserialize, Serialize};
 use swarm_space::Guard;
+use swarm_sys::metadata::{self, Handle, Original};
 
 use super::index::{Index, Replica, Verified};
 use super::log::{Records, Snapshot, Span};
+use super::metadata::apply;
 use crate::blocks::{self, Block, CHUNK_SIZE, Checksum};
 use crate::error::{Context, Error, Result};
-use crate::metadata::Handle;
 use crate::tree;
 use crate::wire::{Content, Reader, Request, Writer};
 
@@ -59,6 +60,7 @@ pub fn receive(
     let mut files = Files {
         root,
         index,
+        writer: metadata::Writer::new(Original::Replaced),
         heap: &heap,
         buffer: vec![0; CHUNK_SIZE],
         totals: Totals::default(),
@@ -120,6 +122,7 @@ fn send_requests(
 struct Files<'a> {
     root: BorrowedFd<'a>,
     index: &'a mut Index,
+    writer: metadata::Writer,
     heap: &'a Snapshot,
     buffer: Vec<u8>,
     totals: Totals,
@@ -190,10 +193,13 @@ impl Files<'_> {
             (self.progress)(self.totals.compared_bytes);
             content = reader.read_content(&mut self.buffer)?;
         };
-        let (stat, changed) = metadata.apply(Handle::Open(patch.file.as_fd()), &job.path)?;
+        // End the list of blocks here, because `apply` can add to the heap too.
+        let blocks = self.index.heap.since(start);
+        let inode = Handle::Open(patch.file.as_fd());
+        let (stat, changed) = apply(&mut self.writer, self.index, inode, &job.path, &metadata)?;
         self.totals.changed_files += u64::from((changed || patch.has_changed) && !job.is_counted);
         replica.verified = Some(Verified {
-            blocks: self.index.heap.since(start),
+            blocks,
             stamp,
             fingerprint: self.index.fingerprint(&stat),
         });

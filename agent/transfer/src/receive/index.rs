@@ -10,12 +10,13 @@ use std::os::fd::BorrowedFd;
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
+use swarm_sys::inode::Stat;
+use swarm_sys::metadata::Xattrs;
 
-use super::log::{Log, Span};
+use super::log::{Log, Snapshot, Span};
 use super::table::Table;
 use crate::error::{Context, Result};
 use crate::hash::Key;
-use crate::inode::Stat;
 use crate::stamp::Stamp;
 
 /// The version of the scratch files. An index of another version is discarded.
@@ -24,6 +25,7 @@ const FORMAT: u32 = 1;
 const HEADER: &str = "header";
 const SOURCES: &str = "sources";
 const REPLICAS: &str = "replicas";
+const SKIPPED: &str = "skipped";
 const HEAP: &str = "heap";
 
 /// The record of a non-directory inode of the copy.
@@ -59,12 +61,14 @@ struct Header {
 pub struct Index {
     /// The key for all hashes. The sender gets it too.
     pub key: Key,
-    /// Paths and lists of blocks.
+    /// Paths, lists of blocks and skipped attributes.
     pub heap: Log,
     /// Maps the sender's inode numbers to those of the copy.
     sources: Table<u64, 24>,
     /// Maps the copy's inode numbers to their records.
     replicas: Table<Replica, 96>,
+    /// Maps the copy's inode numbers to the extended attributes that they lack, in the heap.
+    skipped: Table<Span, 32>,
     seed: u64,
     dir: PathBuf,
 }
@@ -82,7 +86,7 @@ impl Index {
         let (key, seed) = match header {
             Some(header) => (header.key, header.seed),
             None => {
-                for name in [SOURCES, REPLICAS, HEAP] {
+                for name in [SOURCES, REPLICAS, SKIPPED, HEAP] {
                     remove(&dir.join(name))?;
                 }
                 (Key::random(), rand::random())
@@ -93,6 +97,7 @@ impl Index {
             heap: Log::open(&dir.join(HEAP))?,
             sources: Table::open(&dir.join(SOURCES), seed, inodes)?,
             replicas: Table::open(&dir.join(REPLICAS), seed, inodes)?,
+            skipped: Table::open(&dir.join(SKIPPED), seed, 0)?,
             seed,
             dir: dir.to_owned(),
         })
@@ -158,6 +163,20 @@ impl Index {
 
     pub fn update(&mut self, inode: u64, replica: &Replica) -> io::Result<()> {
         self.replicas.insert(inode, replica).map(drop)
+    }
+
+    /// Returns the extended attributes that the file system could not store for `inode`.
+    pub fn skipped(&self, inode: u64, heap: &Snapshot) -> io::Result<Xattrs> {
+        let span = self.skipped.get(inode)?;
+        let stored = span.and_then(|span| heap.read(span).next());
+        Ok(stored.transpose()?.unwrap_or_default())
+    }
+
+    pub fn set_skipped(&mut self, inode: u64, xattrs: &Xattrs) -> io::Result<()> {
+        if !xattrs.is_empty() || self.skipped.get(inode)?.is_some() {
+            self.skipped.insert(inode, &self.heap.push(xattrs)?)?;
+        }
+        Ok(())
     }
 
     /// Returns a number that changes whenever a file of the copy does.

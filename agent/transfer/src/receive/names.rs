@@ -12,16 +12,17 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use rustix::fs::{AtFlags, Dir, FileType, OFlags};
 use serde::{Deserialize, Serialize};
 use swarm_space::Guard;
+use swarm_sys::inode::{Kind, Stat, Time};
+use swarm_sys::metadata::{Handle, Metadata, Original, Writer};
 
 use super::contents::Job;
 use super::index::{Index, Replica, Verified};
 use super::log::{Log, Snapshot, Span};
+use super::metadata::apply;
 use super::place::Place;
 use super::table::Table;
 use crate::blocks::{self, CHUNK_SIZE, Chunks};
 use crate::error::{Context, Error, Result};
-use crate::inode::{Kind, Stat, Time};
-use crate::metadata::{Handle, Metadata};
 use crate::stamp::Stamp;
 use crate::tree::{self, DEPTH_MAX, if_present};
 use crate::wire::{Offer, Reader};
@@ -54,6 +55,7 @@ pub fn receive(
         directories: Log::open(&temporary(directories)?).in_scratch()?,
         jobs: Log::open(&temporary(jobs)?).in_scratch()?,
         index,
+        writer: Writer::new(Original::Replaced),
         buffer: vec![0; CHUNK_SIZE],
         stale_bytes: 0,
         changed_entries: 0,
@@ -102,6 +104,7 @@ struct Placed {
 struct Names<'a> {
     root: BorrowedFd<'a>,
     index: &'a mut Index,
+    writer: Writer,
     /// The hashes of all [`Mark`]s.
     marks: Table<(), 20>,
     directories: Log,
@@ -205,7 +208,8 @@ impl Names<'_> {
             return Err(Error::protocol("expected a special file"));
         }
         if let Some(placed) = self.place(place, source, kind)? {
-            let (_, changed) = metadata.apply(place.handle(), place.path)?;
+            let inode = place.handle();
+            let (_, changed) = apply(&mut self.writer, self.index, inode, place.path, metadata)?;
             self.changed_entries += u64::from(changed && !placed.is_new_name);
         }
         Ok(())
@@ -408,7 +412,8 @@ impl Names<'_> {
             if !is_new {
                 self.remove_unoffered(dir.as_fd(), &path)?;
             }
-            let (_, changed) = metadata.apply(Handle::Open(dir.as_fd()), &path)?;
+            let inode = Handle::Open(dir.as_fd());
+            let (_, changed) = apply(&mut self.writer, self.index, inode, &path, &metadata)?;
             self.changed_entries += u64::from(changed || is_new);
         }
         Ok(())

@@ -3,9 +3,10 @@
 use std::ffi::CStr;
 use std::os::fd::BorrowedFd;
 
+use swarm_sys::inode::{Kind, Stat};
+use swarm_sys::metadata::Handle;
+
 use crate::error::{Context, Result};
-use crate::inode::{Kind, Stat};
-use crate::metadata::Handle;
 use crate::tree::{self, if_present};
 
 /// A name in an open directory of the copy.
@@ -18,7 +19,7 @@ pub struct Place<'a> {
 
 impl<'a> Place<'a> {
     pub fn handle(self) -> Handle<'a> {
-        Handle::Named(self.dir, self.name)
+        Handle::at(self.dir, self.name)
     }
 
     pub fn stat(self) -> Result<Option<Stat>> {

@@ -7,12 +7,12 @@ use std::os::unix::fs::{MetadataExt, symlink};
 
 use proptest::prelude::*;
 use serde::Serialize;
+use swarm_sys::inode::{Kind, Time};
+use swarm_sys::metadata::Metadata;
 
 use super::pair::Pair;
 use crate::blocks::Checksum;
 use crate::hash::Key;
-use crate::inode::{Kind, Time};
-use crate::metadata::Metadata;
 use crate::wire::{Content, Hello, Offer, Request, VERSION, Writer};
 use crate::{Error, Mode, Usage, receive, send};
 
@@ -92,6 +92,32 @@ fn stream(offers: &[Offer], contents: &[Content]) -> Vec<u8> {
 
 fn play(pair: &Pair, stream: &[u8]) -> Result<(), Error> {
     receive(&pair.target, &pair.scratch, stream, sink(), &|_, _| {}).map(drop)
+}
+
+#[test]
+fn the_types_of_other_crates_keep_their_encoding() {
+    let time = |seconds, nanos| Time { seconds, nanos };
+    let metadata = Metadata {
+        uid: 1,
+        gid: 2,
+        mode: 3,
+        atime: time(2, 5),
+        mtime: time(3, 7),
+        xattrs: [(c"k".into(), vec![8])].into(),
+    };
+    let encoded = postcard::to_stdvec(&metadata).unwrap();
+    assert_eq!(encoded, [1, 2, 3, 4, 5, 6, 7, 1, 1, b'k', 1, 8]);
+    let kinds = [
+        Kind::Directory,
+        Kind::File,
+        Kind::Symlink(c"t".into()),
+        Kind::Fifo,
+        Kind::Socket,
+        Kind::CharacterDevice(9),
+        Kind::BlockDevice(9),
+    ];
+    let encoded = postcard::to_stdvec(&kinds).unwrap();
+    assert_eq!(encoded, [0, 1, 2, 1, b't', 3, 4, 5, 9, 6, 9]);
 }
 
 #[test]

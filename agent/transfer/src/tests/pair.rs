@@ -12,9 +12,9 @@ use std::thread::{self, Scope, ScopedJoinHandle};
 
 use rand::{RngCore, SeedableRng};
 use rustix::fs::{SeekFrom, seek};
+use swarm_sys::inode::{Stat, Time};
 use tempfile::TempDir;
 
-use crate::inode::{Stat, Time};
 use crate::stamp::Stamps;
 use crate::wire::{Reader, Writer};
 use crate::{Error, Mode, Pass, receive, send, tree};

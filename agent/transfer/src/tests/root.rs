@@ -15,11 +15,15 @@ struct Mount(PathBuf);
 
 impl Mount {
     fn tmpfs(path: &Path, options: &str) -> Self {
+        Self::new("tmpfs", path, options)
+    }
+
+    fn new(kind: &str, path: &Path, options: &str) -> Self {
         fs::create_dir(path).unwrap();
         mount(
-            Some("tmpfs"),
+            Some(kind),
             path,
-            Some("tmpfs"),
+            Some(kind),
             MsFlags::empty(),
             Some(options),
         )
@@ -165,4 +169,26 @@ fn a_disk_that_fills_up_ends_the_pass() {
     );
     fs::remove_file(pair.target.join("filler")).unwrap();
     pair.finish();
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_target_without_extended_attributes_refuses_only_essential_ones() {
+    let pair = Pair::on_disk();
+    let _mount = Mount::new("ramfs", &pair.target, "");
+    fs::write(pair.source("file"), "data").unwrap();
+    fs::hard_link(pair.source("file"), pair.source("hard")).unwrap();
+    symlink("file", pair.source("link")).unwrap();
+    for name in ["", "file", "link"] {
+        xattr::set(pair.source(name), "trusted.hint", b"x").unwrap();
+    }
+    pair.pass(Mode::Live);
+    assert_eq!(pair.pass(Mode::Final).changed_entries, 0);
+    xattr::remove(pair.source("file"), "trusted.hint").unwrap();
+    pair.pass(Mode::Final);
+    assert_eq!(fs::read(pair.target.join("hard")).unwrap(), b"data");
+
+    xattr::set(pair.source("file"), "user.note", b"x").unwrap();
+    let err = pair.try_pass(Mode::Final, Fault::None).1.unwrap_err();
+    assert!(err.to_string().contains("user.note"), "{err}");
 }

@@ -1,24 +1,23 @@
 //! Creates the file, directory, link or device that one archive entry describes.
 
-use std::ffi::OsStr;
-use std::fs::{File, Permissions};
+use std::ffi::{CString, OsStr};
+use std::fs::File;
 use std::io::{self, Read};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::{FileExt, PermissionsExt as _, fchown};
+use std::os::unix::fs::FileExt;
 use std::path::Path;
 
 use nix::fcntl::{AtFlags, OFlag, openat};
-use nix::sys::stat::{Mode, SFlag, UtimensatFlags, fstatat, mkdirat, mknodat, utimensat};
+use nix::sys::stat::{Mode, fstatat, mkdirat};
 use nix::unistd::symlinkat;
-use swarm_sys::tree;
+use swarm_sys::metadata::{Handle, Metadata, Xattrs, is_essential};
+use swarm_sys::{inode, tree};
 
 use super::Unpacker;
 use crate::archive::{Archive, Entry, Kind};
 use crate::layer::error::{LayerError, refused, write_error};
-use crate::layer::inode::{
-    mark_opaque, remove_existing, replace_file, set_attributes, set_owner_and_mode,
-};
+use crate::layer::inode::{mark_opaque, remove_existing, replace_file};
 
 const WHITEOUT: &[u8] = b".wh.";
 const OPAQUE: &[u8] = b".wh..wh..opq";
@@ -27,7 +26,7 @@ const AUFS_METADATA: &[u8] = b".wh..wh.";
 const FILE_OVER_DIRECTORY: &str = "cannot overwrite directory with non-directory";
 const DIRECTORY_OVER_FILE: &str = "cannot overwrite non-directory with directory";
 
-/// An archive entry with its destination and owner.
+/// An archive entry with its destination.
 #[derive(Clone, Copy)]
 struct Node<'a> {
     entry: &'a Entry,
@@ -35,8 +34,8 @@ struct Node<'a> {
     path: &'a Path,
     parent: BorrowedFd<'a>,
     name: &'a OsStr,
-    uid: u32,
-    gid: u32,
+    /// The owner, mode and times to set.
+    metadata: &'a Metadata,
 }
 
 impl Unpacker<'_> {
@@ -47,13 +46,20 @@ impl Unpacker<'_> {
         path: &Path,
         entry: Entry,
     ) -> Result<(), LayerError> {
-        let sys = |source: nix::Error| write_error(path, source);
         let owner = |id: u64| {
             u32::try_from(id).map_err(|_| refused(path, format!("owner ID {id} is out of range")))
         };
         let (uid, gid) = match self.rules.as_ref().and_then(|rules| rules.owner) {
             Some(owner) => owner,
             None => (owner(entry.uid)?, owner(entry.gid)?),
+        };
+        let metadata = Metadata {
+            uid,
+            gid,
+            mode: entry.mode as u16,
+            atime: entry.mtime.into(),
+            mtime: entry.mtime.into(),
+            xattrs: Xattrs::new(),
         };
         let is_layer = self.rules.is_none();
         let upload = self.rules.as_ref().filter(|rules| rules.upload);
@@ -67,10 +73,11 @@ impl Unpacker<'_> {
             if !matches!(entry.kind, Kind::Directory) {
                 return Err(refused(path, "the archive's root entry is not a directory"));
             }
-            match set_owner_and_mode(self.root, OsStr::new("."), uid, gid, Some(entry.mode)) {
+            let root = Handle::Named(self.root, OsStr::new("."));
+            match self.writer.write(root, &metadata) {
                 // A file server may not let root change the top directory of a volume.
-                Err(nix::Error::EPERM) if !is_layer => {}
-                set => set.map_err(sys)?,
+                Err(err) if err.raw_os_error() == Some(libc::EPERM) && !is_layer => {}
+                set => _ = set.map_err(|err| write_error(path, err))?,
             }
             return self.set_time_later(path, entry.mtime);
         }
@@ -107,8 +114,7 @@ impl Unpacker<'_> {
             path,
             parent,
             name,
-            uid,
-            gid,
+            metadata: &metadata,
         };
         if self.rules.as_ref().is_some_and(|rules| rules.keep_kinds) {
             node.check_same_kind()?;
@@ -125,8 +131,8 @@ impl Unpacker<'_> {
             Kind::Directory => self.directory(node),
             Kind::File { size } => self.file(archive, node, size),
             Kind::Link(ref target) => self.hard_link(node, target),
-            Kind::Symlink(ref target) => node.symlink(target),
-            Kind::Fifo => node.special(SFlag::S_IFIFO, 0),
+            Kind::Symlink(ref target) => self.symlink(node, target),
+            Kind::Fifo => self.special(node, &inode::Kind::Fifo),
             // A 0:0 character device is overlayfs' native whiteout.
             Kind::Device {
                 block: false,
@@ -137,14 +143,7 @@ impl Unpacker<'_> {
                 block,
                 major,
                 minor,
-            } => {
-                let kind = if block {
-                    SFlag::S_IFBLK
-                } else {
-                    SFlag::S_IFCHR
-                };
-                node.special(kind, libc::makedev(major, minor))
-            }
+            } => self.special(node, &inode::Kind::device(block, major, minor)),
             Kind::Unknown(kind) => {
                 let kind = char::from(kind).escape_default();
                 Err(refused(
@@ -161,9 +160,8 @@ impl Unpacker<'_> {
             Ok(()) | Err(nix::Error::EEXIST) => {}
             Err(err) => return Err(node.failed(err)),
         }
-        node.set_owner_and_mode(true)?;
         let dir = node.open(OFlag::O_DIRECTORY)?;
-        node.set_attributes(dir.as_fd())?;
+        self.set_metadata(node, Some(dir.as_fd()))?;
         if was_whiteout && self.rules.is_none() {
             mark_opaque(dir.as_fd()).map_err(|err| node.failed(err))?;
         }
@@ -182,20 +180,14 @@ impl Unpacker<'_> {
             let node = Node { name, ..node };
             let file = File::from(node.open(OFlag::O_CREAT | OFlag::O_EXCL | OFlag::O_WRONLY)?);
             self.copy(archive, &file, node.path, size)?;
-            // Set the owner first: `chown` clears setuid bits and file capabilities.
-            fchown(&file, Some(node.uid), Some(node.gid))
-                .and_then(|()| file.set_permissions(Permissions::from_mode(node.entry.mode)))
-                .map_err(|err| node.failed(err))?;
-            node.set_attributes(file.as_fd())
+            self.set_metadata(node, Some(file.as_fd()))
         };
         if is_upload {
             // Keep the existing file until the uploaded data has arrived.
-            replace_file(node.parent, node.path, create)?;
-        } else {
-            node.remove_existing()?;
-            create(node.name)?;
+            return replace_file(node.parent, node.path, create);
         }
-        node.set_time()
+        node.remove_existing()?;
+        create(node.name)
     }
 
     /// Creates a hard link. If the target does not exist yet, defers the link until the end of the
@@ -213,16 +205,52 @@ impl Unpacker<'_> {
         // Apply this entry's metadata too: hard links share one inode, so the last entry wins.
         let meta = fstatat(node.parent, node.name, AtFlags::AT_SYMLINK_NOFOLLOW);
         let meta = meta.map_err(|err| node.failed(err))?;
-        let has_mode = tree::kind(&meta) != libc::S_IFLNK;
-        if (meta.st_uid, meta.st_gid) != (node.uid, node.gid)
-            || (has_mode && meta.st_mode & 0o7777 != node.entry.mode)
-        {
-            node.set_owner_and_mode(has_mode)?;
+        let is_file = tree::kind(&meta) == libc::S_IFREG;
+        if is_file && !node.entry.attributes.is_empty() {
+            return self.set_metadata(node, Some(node.open(OFlag::O_RDONLY)?.as_fd()));
         }
-        if tree::kind(&meta) == libc::S_IFREG && !node.entry.attributes.is_empty() {
-            node.set_attributes(node.open(OFlag::O_RDONLY)?.as_fd())?;
+        self.set_metadata(node, None)
+    }
+
+    fn symlink(&mut self, node: Node<'_>, target: &Path) -> Result<(), LayerError> {
+        if target.as_os_str().is_empty() {
+            return Err(refused(node.path, "the symbolic link has an empty target"));
         }
-        node.set_time()
+        node.remove_existing()?;
+        // Store the symlink's target unchecked, because it is only ever resolved inside the
+        // container.
+        symlinkat(target, node.parent, node.name).map_err(|err| node.failed(err))?;
+        self.set_metadata(node, None)
+    }
+
+    /// Creates a FIFO or a device node.
+    fn special(&mut self, node: Node<'_>, kind: &inode::Kind) -> Result<(), LayerError> {
+        node.remove_existing()?;
+        match kind.create(node.parent, node.name) {
+            Ok(()) => self.set_metadata(node, None),
+            // Skip a device if `mknod` is not permitted; containers get their own /dev anyway.
+            Err(err) if err.raw_os_error() == libc::EPERM && *kind != inode::Kind::Fifo => Ok(()),
+            Err(err) => Err(node.failed(err)),
+        }
+    }
+
+    /// Sets the entry's metadata. Only an `open` file or directory gets extended attributes, and
+    /// only essential ones: with `trusted.*`, an image could forge overlayfs metadata.
+    fn set_metadata(
+        &mut self,
+        node: Node<'_>,
+        open: Option<BorrowedFd<'_>>,
+    ) -> Result<(), LayerError> {
+        let mut metadata = node.metadata.clone();
+        for (key, value) in &node.entry.attributes {
+            if open.is_some() && is_essential(key) {
+                let key = CString::new(&**key).map_err(|err| node.failed(err))?;
+                metadata.xattrs.insert(key, value.clone());
+            }
+        }
+        let inode = open.map_or(Handle::Named(node.parent, node.name), Handle::Open);
+        let written = self.writer.write(inode, &metadata);
+        written.map(drop).map_err(|err| node.failed(err))
     }
 
     /// Writes a file's data. Distinguishes a corrupt archive from a write error such as a full
@@ -262,30 +290,6 @@ impl Unpacker<'_> {
 }
 
 impl Node<'_> {
-    fn symlink(&self, target: &Path) -> Result<(), LayerError> {
-        if target.as_os_str().is_empty() {
-            return Err(refused(self.path, "the symbolic link has an empty target"));
-        }
-        self.remove_existing()?;
-        // Store the symlink's target unchecked, because it is only ever resolved inside the
-        // container.
-        symlinkat(target, self.parent, self.name).map_err(|err| self.failed(err))?;
-        self.set_owner_and_mode(false)?;
-        self.set_time()
-    }
-
-    /// Creates a FIFO or a device node.
-    fn special(&self, kind: SFlag, device: libc::dev_t) -> Result<(), LayerError> {
-        self.remove_existing()?;
-        match mknodat(self.parent, self.name, kind, Mode::empty(), device) {
-            // Skip a device if `mknod` is not permitted; containers get their own /dev anyway.
-            Err(nix::Error::EPERM) if kind != SFlag::S_IFIFO => return Ok(()),
-            other => other.map_err(|err| self.failed(err))?,
-        }
-        self.set_owner_and_mode(true)?;
-        self.set_time()
-    }
-
     /// Fails if the entry would replace a directory with a non-directory, or vice versa.
     fn check_same_kind(&self) -> Result<(), LayerError> {
         let Ok(stat) = fstatat(self.parent, self.name, AtFlags::AT_SYMLINK_NOFOLLOW) else {
@@ -317,22 +321,6 @@ impl Node<'_> {
             Mode::from_bits_truncate(0o600),
         )
         .map_err(|err| self.failed(err))
-    }
-
-    /// Sets the owner, and the mode if `has_mode` is set. Symlinks have no mode.
-    fn set_owner_and_mode(&self, has_mode: bool) -> Result<(), LayerError> {
-        let mode = has_mode.then_some(self.entry.mode);
-        set_owner_and_mode(self.parent, self.name, self.uid, self.gid, mode)
-            .map_err(|err| self.failed(err))
-    }
-
-    fn set_attributes(&self, file: BorrowedFd<'_>) -> Result<(), LayerError> {
-        set_attributes(file, &self.entry.attributes).map_err(|err| self.failed(err))
-    }
-
-    fn set_time(&self) -> Result<(), LayerError> {
-        let (time, flags) = (&self.entry.mtime, UtimensatFlags::NoFollowSymlink);
-        utimensat(self.parent, self.name, time, time, flags).map_err(|err| self.failed(err))
     }
 
     fn failed(&self, source: impl Into<io::Error>) -> LayerError {

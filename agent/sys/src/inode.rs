@@ -1,16 +1,20 @@
-//! The type and status of an inode.
+//! The type and status of an inode. [`Time`] and [`Kind`] are part of the volume transfer protocol.
 
 use std::ffi::{CStr, CString};
 use std::os::fd::AsFd;
 
+use nix::sys::time::TimeSpec;
 use rustix::fs::{AtFlags, FileType, StatxAttributes, StatxFlags, StatxTimestamp, Timespec};
 use rustix::io::Result;
+use rustix::path::Arg;
 use serde::{Deserialize, Serialize};
 
 /// A point in time, since the Unix epoch.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Time {
+    /// Whole seconds, rounded down.
     pub seconds: i64,
+    /// Nanoseconds after them.
     pub nanos: u32,
 }
 
@@ -19,6 +23,15 @@ impl From<StatxTimestamp> for Time {
         Self {
             seconds: time.tv_sec,
             nanos: time.tv_nsec,
+        }
+    }
+}
+
+impl From<TimeSpec> for Time {
+    fn from(time: TimeSpec) -> Self {
+        Self {
+            seconds: time.tv_sec(),
+            nanos: time.tv_nsec() as u32,
         }
     }
 }
@@ -34,6 +47,7 @@ impl From<Time> for Timespec {
 
 /// The result of `statx`.
 #[derive(Clone, Copy)]
+#[expect(missing_docs, reason = "statx(2) describes the fields")]
 pub struct Stat {
     pub file_type: FileType,
     /// The permission bits, with setuid, setgid and sticky.
@@ -54,12 +68,13 @@ pub struct Stat {
 }
 
 impl Stat {
+    /// Returns the status of an open file.
     pub fn of(file: impl AsFd) -> Result<Self> {
         Self::at(file, c"")
     }
 
     /// Returns the status of `name` in `dir`, without following a symlink.
-    pub fn at(dir: impl AsFd, name: &CStr) -> Result<Self> {
+    pub fn at(dir: impl AsFd, name: impl Arg) -> Result<Self> {
         let flags = AtFlags::SYMLINK_NOFOLLOW | AtFlags::NO_AUTOMOUNT | AtFlags::EMPTY_PATH;
         let stat = rustix::fs::statx(dir, name, flags, StatxFlags::BASIC_STATS)?;
         Ok(Self {
@@ -83,6 +98,7 @@ impl Stat {
 
 /// The type of an inode, with the properties that are fixed when it is created.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "inode(7) describes the types")]
 pub enum Kind {
     Directory,
     File,
@@ -94,6 +110,14 @@ pub enum Kind {
 }
 
 impl Kind {
+    /// Returns the kind of a block or character device.
+    pub fn device(is_block: bool, major: u32, minor: u32) -> Self {
+        match is_block {
+            true => Self::BlockDevice(rustix::fs::makedev(major, minor)),
+            false => Self::CharacterDevice(rustix::fs::makedev(major, minor)),
+        }
+    }
+
     /// Returns the kind of `name` in `dir`, whose status is `stat`.
     pub fn at(dir: impl AsFd, name: &CStr, stat: &Stat) -> Result<Self> {
         Ok(match stat.file_type {
@@ -109,7 +133,7 @@ impl Kind {
     }
 
     /// Creates an empty inode of this kind, which only its owner can access.
-    pub fn create(&self, dir: impl AsFd, name: &CStr) -> Result<()> {
+    pub fn create(&self, dir: impl AsFd, name: impl Arg) -> Result<()> {
         use rustix::fs::Mode;
         let (file_type, device) = match *self {
             Self::Directory => return rustix::fs::mkdirat(dir, name, Mode::RWXU),
