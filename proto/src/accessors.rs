@@ -6,6 +6,7 @@ mod explanation;
 mod happening;
 mod hop;
 mod machine;
+mod nested;
 mod redaction;
 mod restart;
 mod revisions;

@@ -5,3 +5,4 @@ pub mod codec;
 pub mod metadata;
 pub mod paging;
 pub mod shared;
+pub mod time;

@@ -1,0 +1,97 @@
+//! Fields inside optional messages, each with the one meaning of its absence.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use crate::defaults::STOP_GRACE;
+use crate::v1::{
+    ContainerSpec, Node, NodeAvailability, NodeRole, NodeState, PortConfig, Service, ServiceSpec,
+    Task, TaskSpec, service_mode,
+};
+
+impl Node {
+    /// The node's state; `Unknown` if it has no status.
+    pub fn state(&self) -> NodeState {
+        (self.status.as_ref()).map_or(NodeState::Unknown, |status| status.state())
+    }
+
+    /// Whether the node's state is `Ready`.
+    pub fn is_ready(&self) -> bool {
+        self.state() == NodeState::Ready
+    }
+
+    /// The node's availability; `Active` by default.
+    pub fn availability(&self) -> NodeAvailability {
+        (self.spec.as_ref()).map_or(NodeAvailability::Active, |spec| spec.availability())
+    }
+
+    /// The role that the node should have; `Worker` by default.
+    pub fn desired_role(&self) -> NodeRole {
+        (self.spec.as_ref()).map_or(NodeRole::Worker, |spec| spec.desired_role())
+    }
+
+    /// The feature level that the node has reported; 0 if it has not.
+    pub fn feature_level(&self) -> u32 {
+        self.description.as_ref().map_or(0, |it| it.feature_level)
+    }
+}
+
+impl ServiceSpec {
+    /// The container of the service's tasks.
+    pub fn container(&self) -> Option<&ContainerSpec> {
+        self.task.as_ref()?.container.as_ref()
+    }
+
+    /// The published ports, as requested.
+    pub fn ports(&self) -> &[PortConfig] {
+        self.endpoint.as_ref().map_or(&[], |it| &it.ports)
+    }
+
+    /// The service's mode; replicated by default.
+    pub fn mode(&self) -> service_mode::Mode {
+        let given = self.mode.and_then(|mode| mode.mode);
+        given.unwrap_or(service_mode::Mode::Replicated(Default::default()))
+    }
+}
+
+impl Service {
+    /// The current spec of the service's tasks.
+    pub fn task_spec(&self) -> Option<&TaskSpec> {
+        self.spec.as_ref()?.task.as_deref()
+    }
+
+    /// The container in the current spec.
+    pub fn container(&self) -> Option<&ContainerSpec> {
+        self.spec.as_ref()?.container()
+    }
+}
+
+impl Task {
+    /// The task's container; `None` for a network attachment.
+    pub fn container(&self) -> Option<&ContainerSpec> {
+        self.spec.as_ref()?.container.as_ref()
+    }
+}
+
+impl ContainerSpec {
+    /// The time between the stop signal and SIGKILL.
+    pub fn stop_grace(&self) -> Duration {
+        let given = self.stop_grace_period.and_then(|it| it.try_into().ok());
+        given.unwrap_or(STOP_GRACE)
+    }
+}
+
+macro_rules! labelled {
+    ($($Kind:ident),*) => {$(
+        impl crate::v1::$Kind {
+            /// The labels in the object's spec.
+            pub fn labels(&self) -> &BTreeMap<String, String> {
+                static NONE: BTreeMap<String, String> = BTreeMap::new();
+                let annotations = self.spec.as_ref().and_then(|spec| spec.annotations.as_ref());
+                annotations.map_or(&NONE, |annotations| &annotations.labels)
+            }
+        }
+    )*};
+}
+
+labelled!(Config, Network, Node, Secret, Service);
