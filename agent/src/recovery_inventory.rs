@@ -56,7 +56,7 @@ pub(crate) fn collect(
 /// secret or config whose name starts with the service's stack name is labelled as part of that
 /// stack.
 fn add_files(holdings: &mut Holdings, task: &Task, pid: i32, found: &mut BTreeSet<String>) {
-    let Some(container) = task.spec.as_ref().and_then(|spec| spec.container.as_ref()) else {
+    let Some(container) = task.container() else {
         return;
     };
     let secrets = container

@@ -80,10 +80,9 @@ pub async fn change(
         let Some(spec) = new(&node.spec.clone().unwrap_or_default())? else {
             return Ok(false);
         };
-        let meta = node.meta.unwrap_or_default();
         let request = UpdateNodeRequest {
+            version: node.version(),
             node_id: node.id,
-            version: meta.version.map_or(0, |version| version.index),
             spec: Some(spec),
         };
         match daemon.control().update_node(request).await {

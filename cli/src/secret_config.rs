@@ -254,7 +254,7 @@ async fn change(flags: Update, kind: ObjectKind, daemon: &Daemon) -> Result {
 /// Returns whether the service's tasks are replaced when this secret or config gets new content.
 fn uses(service: &Service, kind: ObjectKind, id: &str) -> bool {
     let spec = service.spec.as_ref().filter(|spec| !spec.is_job());
-    let container = spec.and_then(|spec| spec.task.as_ref()?.container.as_ref());
+    let container = spec.and_then(|spec| spec.container());
     container.is_some_and(|container| {
         let files = match kind {
             ObjectKind::Secret => &container.secrets,

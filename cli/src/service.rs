@@ -86,7 +86,7 @@ async fn change(
         let service = get(daemon, reference).await?;
         let request = UpdateServiceRequest {
             service_id: service.id.clone(),
-            version: version(&service),
+            version: service.version(),
             spec: Some(new(&service)?),
         };
         match daemon.control().update_service(request).await {
@@ -95,20 +95,4 @@ async fn change(
             Err(status) => return Err(status.into()),
         }
     }
-}
-
-fn version(service: &Service) -> u64 {
-    let meta = service.meta.as_ref();
-    meta.and_then(|meta| meta.version)
-        .map_or(0, |version| version.index)
-}
-
-fn name(service: &Service) -> String {
-    let annotations = service
-        .spec
-        .as_ref()
-        .and_then(|spec| spec.annotations.as_ref());
-    annotations
-        .map(|annotations| annotations.name.clone())
-        .unwrap_or_default()
 }

@@ -156,11 +156,7 @@ pub async fn closed_ports(service: &Service, daemon: &Daemon) -> Result<Vec<Stri
             continue;
         };
         let has = |node: &Node| {
-            let named = node
-                .spec
-                .as_ref()
-                .and_then(|spec| spec.annotations.as_ref());
-            let value = named.and_then(|named| named.labels.get(label));
+            let value = node.labels().get(label);
             value.is_some_and(|value| value.parse::<IpAddr>().is_ok())
         };
         if !nodes.iter().any(has) {
@@ -290,7 +286,7 @@ fn row(
     now: Duration,
 ) -> Row {
     let status = task.status.clone().unwrap_or_default();
-    let container = task.spec.as_ref().and_then(|spec| spec.container.as_ref());
+    let container = task.container();
     let image = container.map_or("", |container| &container.image);
     let name = task_short_name(task);
     let mut error = task_error(task);
@@ -352,10 +348,7 @@ fn host_ports(task: &Task, reported: &[PortConfig]) -> String {
     } else {
         reported
     };
-    let live = task
-        .status
-        .as_ref()
-        .is_some_and(|status| status.state() == TaskState::Running);
+    let live = task.state() == TaskState::Running;
     let shown: Vec<_> = ports
         .iter()
         .filter(|port| live && port.publish_mode() == PublishMode::Host && port.published_port != 0)

@@ -118,7 +118,7 @@ pub(crate) async fn resolve_network(
     };
     let networks = shared.attachments.networks().await;
     let networks = networks.map_err(|status| ContainerError::unavailable(status.message()))?;
-    let named = |network: &&Network| name_of(network) == endpoint.network_id;
+    let named = |network: &&Network| network.name() == endpoint.network_id;
     let begins = |network: &&Network| network.id.starts_with(&endpoint.network_id);
     let mut begin = networks.iter().filter(begins);
     let found = match networks.iter().find(named) {
@@ -128,7 +128,7 @@ pub(crate) async fn resolve_network(
             _ => return Err(missing),
         },
     };
-    let name = name_of(found);
+    let name = found.name();
     if !found.spec.as_ref().is_some_and(|spec| spec.attachable) {
         return Err(not_attached(
             name,
@@ -138,14 +138,6 @@ pub(crate) async fn resolve_network(
     name.clone_into(&mut endpoint.network_name);
     endpoint.network_id.clone_from(&found.id);
     Ok(())
-}
-
-fn name_of(network: &Network) -> &str {
-    let annotations = network
-        .spec
-        .as_ref()
-        .and_then(|spec| spec.annotations.as_ref());
-    annotations.map_or("", |annotations| &annotations.name)
 }
 
 /// Returns Docker's error for a failed network attachment.

@@ -67,9 +67,7 @@ pub(crate) fn resources(container: &Container) -> ResourceRequirements {
 /// Returns the container's default time between the stop signal and SIGKILL.
 pub(crate) fn stop_grace(container: &Container) -> Duration {
     let spec = container.spec.as_ref();
-    spec.and_then(|spec| spec.stop_grace_period)
-        .and_then(|period| Duration::try_from(period).ok())
-        .unwrap_or(STOP_GRACE)
+    spec.map_or(STOP_GRACE, |spec| spec.stop_grace())
 }
 
 /// Returns the spec of the container's sandbox, with its current addresses and ports. Returns

@@ -4,7 +4,6 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use bytes::Bytes;
-use swarm_proto::defaults::STOP_GRACE;
 use swarm_proto::v1::{ContainerSpec, HostOptions, LogDriver, Mount, ResourceRequirements};
 use swarm_sys::owner::Owner;
 
@@ -65,16 +64,6 @@ impl Fill {
             volume,
             sub_path: mount.sub_path.clone(),
         }
-    }
-}
-
-impl ContainerConfig {
-    /// Returns the stop grace period of the spec, or the default.
-    pub(crate) fn stop_grace(&self) -> Duration {
-        let period = self.spec.stop_grace_period;
-        period
-            .and_then(|period| Duration::try_from(period).ok())
-            .unwrap_or(STOP_GRACE)
     }
 }
 

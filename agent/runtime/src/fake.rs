@@ -306,7 +306,7 @@ impl Runtime for FakeRuntime {
                 .map(|container| Container {
                     owner: container.config.owner.clone(),
                     state: container.state.clone(),
-                    stop_grace: container.config.stop_grace(),
+                    stop_grace: container.config.spec.stop_grace(),
                     interrupted: state.interrupted.contains(container.config.owner.as_str()),
                 })
                 .collect()

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use swarm_engine::tasks::view::TaskView;
 use swarm_proto::names::{task_name, task_short_name};
-use swarm_proto::v1::{Task, TaskState};
+use swarm_proto::v1::TaskState;
 
 use crate::error::AgentError;
 
@@ -21,15 +21,11 @@ pub(crate) fn find(tasks: Vec<TaskView>, reference: &str) -> Result<TaskView, Ag
     // All tasks of a slot share a short name. Prefer the running task, then the newest task that
     // has run, because a replacement that is waiting to start has no logs yet.
     let rank = |view: &&TaskView| {
-        let index = |task: &Task| {
-            let version = task.meta.as_ref().and_then(|meta| meta.version);
-            version.map_or(0, |version| version.index)
-        };
         let has_run = matches!(
             view.status.state(),
             TaskState::Running | TaskState::Complete | TaskState::Shutdown | TaskState::Failed
         );
-        (view.running, has_run, index(&view.task))
+        (view.running, has_run, view.task.version())
     };
     let named = tasks
         .iter()

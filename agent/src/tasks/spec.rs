@@ -156,11 +156,8 @@ fn own_addresses(task: &Task) -> Vec<String> {
 /// Returns the time between the stop signal and SIGKILL.
 #[must_use]
 pub fn stop_grace(task: &Task) -> Duration {
-    container_spec(task)
-        .ok()
-        .and_then(|spec| spec.stop_grace_period)
-        .and_then(|period| Duration::try_from(period).ok())
-        .unwrap_or(STOP_GRACE)
+    task.container()
+        .map_or(STOP_GRACE, |spec| spec.stop_grace())
 }
 
 #[cfg(test)]

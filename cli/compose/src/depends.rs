@@ -109,11 +109,7 @@ fn long<'a>(name: &str, field: Field<'a>) -> DependsOn<'a> {
 /// out of the stack because none of their profiles is enabled.
 pub fn resolve(services: &mut BTreeMap<String, PendingService<'_>>, inactive: &BTreeSet<String>) {
     let names: BTreeMap<String, String> = (services.iter())
-        .map(|(short, pending)| {
-            let annotations = pending.spec.annotations.as_ref();
-            let name = annotations.map(|annotations| annotations.name.clone());
-            (short.clone(), name.unwrap_or_default())
-        })
+        .map(|(short, pending)| (short.clone(), pending.spec.name().to_owned()))
         .collect();
     let mut jobs = BTreeMap::new();
     for pending in services.values_mut() {

@@ -204,8 +204,7 @@ fn stack(model: &Field<'_>) -> Stack {
         }
         networks.extend(on);
         places.add(ObjectKind::Service, pending.spec.name(), &field);
-        let task = pending.spec.task.as_ref();
-        let container = task.and_then(|task| task.container.as_ref());
+        let container = pending.spec.container();
         if let Some(build) = container.and_then(|it| build::build(&fields, &it.image)) {
             builds.insert(pending.spec.name().to_owned(), build);
         }
@@ -274,8 +273,7 @@ fn is_enabled(service: &Fields<'_>) -> bool {
 
 /// Returns the cluster-wide names of the secrets and configs that a service uses.
 fn files_of(service: &ServiceSpec) -> impl Iterator<Item = &str> {
-    let task = service.task.as_ref();
-    let containers = task.into_iter().flat_map(|task| &task.container);
+    let containers = service.container().into_iter();
     let files = containers.flat_map(|one| one.secrets.iter().chain(&one.configs));
     let certificates = service.routes().iter().map(|it| it.tls_secret.as_str());
     files.map(|file| file.id.as_str()).chain(certificates)
@@ -283,7 +281,7 @@ fn files_of(service: &ServiceSpec) -> impl Iterator<Item = &str> {
 
 /// Returns the volume names and host paths that a service mounts.
 fn mount_sources(service: &ServiceSpec) -> impl Iterator<Item = &str> {
-    let containers = service.task.iter().flat_map(|task| &task.container);
+    let containers = service.container().into_iter();
     let mounts = containers.flat_map(|container| &container.mounts);
     mounts.map(|mount| mount.source.as_str())
 }

@@ -77,7 +77,7 @@ impl Revert {
         let Some(shared) = mounts.iter().find(|it| !it.read_only && is_shared(it)) else {
             return;
         };
-        let is_down = |node: &&Node| node.status.iter().any(|it| it.state() == NodeState::Down);
+        let is_down = |node: &&Node| node.state() == NodeState::Down;
         for node in (snapshot.here.nodes.iter().filter(is_down)).filter(|_| snapshot.has(source)) {
             let (name, node, data) = (source.name(), node.hostname(), &shared.source);
             self.problems.insert(format!(

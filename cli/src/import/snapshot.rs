@@ -58,8 +58,7 @@ pub struct Here {
 impl Here {
     pub fn services_of(&self, stack: &str) -> impl Iterator<Item = &v1::Service> {
         self.services.iter().filter(move |service| {
-            let annotations = service.spec.as_ref().and_then(|it| it.annotations.as_ref());
-            let own = annotations.and_then(|it| it.labels.get(NAMESPACE));
+            let own = service.labels().get(NAMESPACE);
             own.is_some_and(|own| own == stack)
         })
     }

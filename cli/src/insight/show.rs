@@ -123,7 +123,7 @@ fn certificate(certificate: &Certificate) -> Value {
 
 fn task(task: &Task) -> Value {
     let status = task.status.clone().unwrap_or_default();
-    let container = task.spec.as_ref().and_then(|spec| spec.container.as_ref());
+    let container = task.container();
     json!({
         "ID": task.id,
         "Name": swarm_proto::names::task_short_name(task),

@@ -51,7 +51,7 @@ impl Candidate {
     /// Describes a task of the cluster, given its node.
     pub(super) fn of_task(task: &Task, node: Option<&Node>) -> Self {
         let is_node_down = node.is_some_and(is_down);
-        let container = task.spec.as_ref().and_then(|spec| spec.container.as_ref());
+        let container = task.container();
         let service = task.service_annotations.as_ref();
         let created = task.meta.as_ref().and_then(|meta| meta.created_at);
         // A task is "starting" until its health check passes, but its container already runs.
@@ -97,7 +97,7 @@ impl Candidate {
 }
 
 fn is_down(node: &Node) -> bool {
-    (node.status.iter()).any(|status| status.state() == NodeState::Down)
+    node.state() == NodeState::Down
 }
 
 /// Translates "agent.h2", as `why` and `events` call the task of a global service, into the task's

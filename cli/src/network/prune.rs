@@ -41,8 +41,7 @@ pub async fn run(flags: Prune, daemon: &Daemon) -> Result {
         };
         match daemon.control().remove_network(request).await {
             Ok(_) => {
-                let annotations = network.spec.unwrap_or_default().annotations;
-                removed.push(annotations.unwrap_or_default().name);
+                removed.push(network.name().to_owned());
             }
             // Skip a network that is in use or was already removed.
             Err(status) if matches!(status.code(), Code::FailedPrecondition | Code::NotFound) => {}

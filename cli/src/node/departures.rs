@@ -95,8 +95,7 @@ fn departures<'a>(
 ) -> Vec<Departure<'a>> {
     let is_down = |id: &str| {
         let node = nodes.iter().find(|node| node.id == id);
-        let status = node.and_then(|node| node.status.as_ref());
-        status.is_some_and(|status| status.state() == NodeState::Down)
+        node.is_some_and(|node| node.state() == NodeState::Down)
     };
     let departure = |old: &'a Task| {
         let same_slot = |new: &&Task| {

@@ -192,11 +192,10 @@ impl<'a> Rolling<'a> {
 
 /// Returns the desired number of replicas; `None` for a global service.
 pub fn replicas(spec: &ServiceSpec) -> Option<u64> {
-    match spec.mode.as_ref().and_then(|mode| mode.mode.as_ref()) {
-        Some(service_mode::Mode::Global(_) | service_mode::Mode::GlobalJob(_)) => None,
-        Some(service_mode::Mode::Replicated(mode)) => Some(mode.replicas.unwrap_or(1)),
-        Some(service_mode::Mode::ReplicatedJob(job)) => Some(job.total()),
-        None => Some(1),
+    match spec.mode() {
+        service_mode::Mode::Global(_) | service_mode::Mode::GlobalJob(_) => None,
+        service_mode::Mode::Replicated(mode) => Some(mode.replicas.unwrap_or(1)),
+        service_mode::Mode::ReplicatedJob(job) => Some(job.total()),
     }
 }
 
@@ -213,17 +212,16 @@ pub fn set_replicas(spec: &mut ServiceSpec, replicas: u64) -> Result<(), ()> {
 }
 
 fn is_replicated_job(spec: &ServiceSpec) -> bool {
-    let mode = spec.mode.and_then(|mode| mode.mode);
-    matches!(mode, Some(service_mode::Mode::ReplicatedJob(_)))
+    matches!(spec.mode(), service_mode::Mode::ReplicatedJob(_))
 }
 
 /// Returns the service's mode as `service ls` prints it.
 pub fn mode(spec: &ServiceSpec) -> &'static str {
-    match spec.mode.and_then(|mode| mode.mode) {
-        Some(service_mode::Mode::Global(_)) => "global",
-        Some(service_mode::Mode::ReplicatedJob(_)) => "replicated job",
-        Some(service_mode::Mode::GlobalJob(_)) => "global job",
-        Some(service_mode::Mode::Replicated(_)) | None => "replicated",
+    match spec.mode() {
+        service_mode::Mode::Global(_) => "global",
+        service_mode::Mode::ReplicatedJob(_) => "replicated job",
+        service_mode::Mode::GlobalJob(_) => "global job",
+        service_mode::Mode::Replicated(_) => "replicated",
     }
 }
 

@@ -87,7 +87,9 @@ fn rows(history: &ServiceHistory, names: &dyn NetworkNames) -> Vec<Row> {
         if difference.replaces_tasks {
             cell += &format!(" ({REPLACES_TASKS})");
         }
-        let image = super::image::container(&specs[at]).map_or("", |container| &container.image);
+        let image = specs[at]
+            .container()
+            .map_or("", |container| &container.image);
         let settings = difference.changes.iter().map(Change::to_string);
         Row::new([
             ("Version", revision.number.to_string()),

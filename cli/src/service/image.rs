@@ -69,16 +69,13 @@ impl Findings {
         if let Some(text) = &self.warning {
             output::warn(text);
         }
-        let mounts = container(spec).map_or(&[][..], |container| &container.mounts);
+        let mounts = spec
+            .container()
+            .map_or(&[][..], |container| &container.mounts);
         if let Some(text) = image_volumes::warning(&self.volumes, mounts) {
             output::warn_once(&format!("service {}: {text}", spec.name()));
         }
     }
-}
-
-/// Returns the container settings of a service.
-pub fn container(spec: &ServiceSpec) -> Option<&ContainerSpec> {
-    spec.task.as_ref()?.container.as_ref()
 }
 
 /// Looks up the `VOLUME` paths of an image on this node or, if `registry` is set and the node does

@@ -73,7 +73,7 @@ pub async fn run(flags: Ls, daemon: &Daemon) -> Result {
             "{outdated}: this is the last known state, and may be stale"
         ));
     }
-    services.sort_by_key(super::name);
+    services.sort_by(|a, b| a.name().cmp(b.name()));
     let problems = problems(&findings);
     let rows: Vec<_> = (services.iter())
         .map(|service| {

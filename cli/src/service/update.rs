@@ -55,7 +55,7 @@ pub async fn run(mut flags: Update, daemon: &Daemon) -> Result {
     let service = change(daemon, &flags.service, |service: &Service| {
         let old = service.spec.clone().unwrap_or_default();
         let mut new = spec::update(&old, &flags)?;
-        let image_of = |spec| image::container(spec).map(|container| &container.image);
+        let image_of = |spec| ServiceSpec::container(spec).map(|container| &container.image);
         // Credentials alone must not undo a concurrent change of the image.
         let applies = |prepared| flags.image.is_some() || image_of(prepared) == image_of(&old);
         match &prepared {

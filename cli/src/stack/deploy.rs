@@ -294,7 +294,7 @@ async fn pin(
         annotations.and_then(|known| known.labels.get(IMAGE).cloned())
     };
     let old = old.filter(|old| written(old).is_some() && written(old) == written(spec));
-    let keeps_digest = match image::container(spec).map(|container| container.pull_policy()) {
+    let keeps_digest = match spec.container().map(|container| container.pull_policy()) {
         Some(PullPolicy::Never) => false,
         Some(PullPolicy::Missing) => true,
         _ => flags.resolve_image != "always",
@@ -304,8 +304,7 @@ async fn pin(
         if flags.with_registry_auth {
             image::attach_credentials(spec);
         }
-        let container = spec.task.as_ref().and_then(|task| task.container.as_ref());
-        let pinned = container.map_or("", |container| &container.image);
+        let pinned = spec.container().map_or("", |container| &container.image);
         let findings = image::Findings::look_up(daemon, pinned, false).await;
         findings.warn(spec);
         return Ok(());

@@ -169,11 +169,7 @@ pub async fn remove(api: &Api, entry: &ClusterContainer) -> Result<(), Status> {
     let request = RemoveClusterContainerRequest {
         id: entry.id.clone(),
         // Makes the removal fail if the entry has changed since it was read.
-        version: entry
-            .meta
-            .as_ref()
-            .and_then(|meta| meta.version)
-            .map_or(0, |version| version.index),
+        version: entry.version(),
     };
     api.control().remove_cluster_container(request).await?;
     Ok(())

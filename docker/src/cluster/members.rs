@@ -14,7 +14,7 @@ use serde_json::Value;
 use swarm_docker_api::decode::decode;
 use swarm_docker_api::engine::system::ErrorResponse;
 use swarm_proto::cause;
-use swarm_proto::v1::{ListNodesRequest, Node, NodeAvailability, NodeRole, NodeState};
+use swarm_proto::v1::{ListNodesRequest, Node, NodeAvailability, NodeRole};
 
 use crate::api::Api;
 use crate::nodes::send_request;
@@ -49,9 +49,7 @@ impl Member {
     /// Returns why the node accepts no containers, or `None` if it accepts them.
     #[must_use]
     pub fn unavailable_reason(&self) -> Option<&'static str> {
-        let spec = self.node.spec.as_ref();
-        let availability = spec.map_or(NodeAvailability::Active, |spec| spec.availability());
-        match availability {
+        match self.node.availability() {
             _ if !self.is_ready() => Some("down"),
             NodeAvailability::Active => None,
             NodeAvailability::Pause => Some("paused"),
@@ -62,8 +60,7 @@ impl Member {
     /// Returns whether the node's state is ready.
     #[must_use]
     pub fn is_ready(&self) -> bool {
-        let status = self.node.status.as_ref();
-        status.is_some_and(|status| status.state() == NodeState::Ready)
+        self.node.is_ready()
     }
 
     /// Returns the node's role.
@@ -338,7 +335,7 @@ async fn json<T: DeserializeOwned>(response: http::Response<Incoming>) -> Result
 
 #[cfg(test)]
 pub(super) mod tests {
-    use swarm_proto::v1::{NodeDescription, NodeStatus};
+    use swarm_proto::v1::{NodeDescription, NodeState, NodeStatus};
 
     use super::*;
 

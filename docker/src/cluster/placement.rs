@@ -213,10 +213,8 @@ fn of_node(candidate: &Candidate<'_>, key: &str) -> Vec<String> {
     let node = &member.node;
     let described = node.description.clone().unwrap_or_default();
     let platform = described.platform.unwrap_or_default();
-    let given = node.spec.clone().unwrap_or_default();
-    let given = given.annotations.unwrap_or_default().labels;
     if let Some(key) = key.strip_prefix("node.labels.") {
-        return label(&given, key);
+        return label(node.labels(), key);
     }
     if let Some(key) = key.strip_prefix("engine.labels.") {
         return label(&described.engine_labels, key);
@@ -232,7 +230,7 @@ fn of_node(candidate: &Candidate<'_>, key: &str) -> Vec<String> {
             canonical_arch(&platform.architecture).to_owned(),
             platform.architecture,
         ],
-        _ => match label(given.iter().chain(&described.engine_labels), key) {
+        _ => match label(node.labels().iter().chain(&described.engine_labels), key) {
             none if none.is_empty() => {
                 let field = in_info(key).zip(candidate.info.as_ref());
                 Vec::from_iter(field.map(|(field, info)| field(info).to_owned()))

@@ -71,17 +71,12 @@ impl Context {
 }
 
 fn now() -> Timestamp {
-    let now = jiff::Timestamp::now();
-    Timestamp {
-        seconds: now.as_second(),
-        nanos: now.subsec_nanosecond(),
-    }
+    std::time::SystemTime::now().into()
 }
 
 fn spec(view: &ContainerView) -> ContainerSpec {
     let own = view.container.spec.clone();
-    let task = view.task.as_ref().and_then(|task| task.spec.as_ref());
-    own.or_else(|| task.and_then(|spec| spec.container.clone()))
+    own.or_else(|| view.task.as_ref()?.container().cloned())
         .unwrap_or_default()
 }
 

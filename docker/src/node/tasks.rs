@@ -141,7 +141,7 @@ fn host_config(task: Option<&Task>, container: &Container, spec: &ContainerSpec)
             });
     }
     // The container's own mounts also include the image's volumes.
-    let requested = task.and_then(|task| task.spec.as_ref()?.container.as_ref());
+    let requested = task.and_then(|task| task.container());
     let mounts = requested.iter().flat_map(|spec| &spec.mounts);
     HostConfig {
         log_config: LogConfig {

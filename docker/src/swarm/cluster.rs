@@ -13,8 +13,8 @@ use swarm_proto::defaults::API_PORT;
 use swarm_proto::v1::{
     ClusterSpec, GetClusterRequest, GetJoinTokensRequest, GetNodeRequest, GetUnlockKeyRequest,
     InfoRequest, InfoResponse, InitRequest, JoinClusterRequest, LeaveClusterRequest,
-    ListNodesRequest, LocalState, Node, NodeAddresses, NodeRole, NodeState, RecoverRequest,
-    RotateJoinTokenRequest, RotateRootRequest, UnlockRequest, UpdateClusterRequest,
+    ListNodesRequest, LocalState, NodeAddresses, NodeRole, RecoverRequest, RotateJoinTokenRequest,
+    RotateRootRequest, UnlockRequest, UpdateClusterRequest,
 };
 use tokio::time::{Instant, sleep};
 use tonic::{Code, Status};
@@ -138,17 +138,12 @@ async fn ready(api: &Api, node_id: &str) -> Result<(), ApiError> {
     loop {
         let r#ref = node_id.to_owned();
         match api.control().get_node(GetNodeRequest { r#ref }).await {
-            Ok(node) if is_ready(node.get_ref()) => return Ok(()),
+            Ok(node) if node.get_ref().is_ready() => return Ok(()),
             Ok(_) if Instant::now() > deadline => return Ok(()),
             Err(status) if Instant::now() > deadline => return Err(status.into()),
             _ => sleep(POLL_INTERVAL).await,
         }
     }
-}
-
-fn is_ready(node: &Node) -> bool {
-    let status = node.status.as_ref();
-    status.is_some_and(|status| status.state() == NodeState::Ready)
 }
 
 /// `swarm join`

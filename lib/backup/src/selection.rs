@@ -43,7 +43,7 @@ pub fn is_ready(node: &Node) -> bool {
 pub fn unavailable(volume: &ClusterVolume, node: Option<&Node>) -> Option<&'static str> {
     match node {
         None => Some("its node is no longer in the swarm"),
-        Some(node) if !is_ready(node) => Some("its node is not Ready"),
+        Some(node) if !node.is_ready() => Some("its node is not Ready"),
         Some(_) if volume.missing => Some("its node no longer has it"),
         Some(_) => None,
     }
@@ -78,7 +78,7 @@ pub fn select<'a>(
 ) -> Selection<'a> {
     let excludes = |labels: &Labels| is_false(labels, INCLUDE_LABEL);
     let excluded: BTreeSet<&str> = (services.into_iter())
-        .filter(|service| labels_of(service).is_some_and(excludes))
+        .filter(|service| excludes(service.labels()))
         .map(Service::name)
         .collect();
     let is_default = |volume: &ClusterVolume| {

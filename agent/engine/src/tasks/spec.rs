@@ -9,9 +9,7 @@ use swarm_proto::v1::{ContainerSpec, Mount, MountType, Task};
 /// # Errors
 /// Fails if the task has no container spec.
 pub fn container_spec(task: &Task) -> Result<&ContainerSpec, String> {
-    task.spec
-        .as_ref()
-        .and_then(|spec| spec.container.as_ref())
+    task.container()
         .ok_or_else(|| format!("task {} has no container spec", task.id))
 }
 

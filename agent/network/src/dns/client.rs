@@ -232,17 +232,11 @@ pub fn network_records(view: &NetworkView) -> NetworkRecords {
             ready: endpoint.ready && !endpoint.draining,
         })
     });
-    let name = view
-        .network
-        .spec
-        .as_ref()
-        .and_then(|spec| spec.annotations.as_ref())
-        .map(|annotations| annotations.name.clone());
     let is_private = |subnet: &IpNet| !view.network.is(|spec| spec.shares(*subnet));
     let subnets = view.network.cidrs().filter(is_private);
     NetworkRecords {
         id: view.network.id.clone(),
-        name: name.unwrap_or_default(),
+        name: view.network.name().to_owned(),
         subnets: subnets.map(Subnet::from).collect(),
         services: services.collect(),
         tasks: tasks.collect(),

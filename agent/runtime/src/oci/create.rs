@@ -137,7 +137,7 @@ impl OciRuntime {
                 config.resources.limits.as_ref(),
             )?,
             stop_signal: bundle.stop_signal,
-            stop_grace: Some(config.stop_grace()),
+            stop_grace: Some(config.spec.stop_grace()),
             binds,
             mounts: (config.spec.mounts.iter())
                 .map(|mount| mount.target.clone())

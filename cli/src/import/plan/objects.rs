@@ -97,14 +97,9 @@ fn referenced(batch: &Batch, of: fn(&ContainerSpec) -> &Vec<FileReference>) -> B
 /// Adds Docker's node labels to ours. A label that has a value here keeps it.
 fn add_labels(snapshot: &Snapshot, batch: &mut Batch) {
     for host in snapshot.hosts.iter().filter(|host| host.is_matched()) {
-        let annotations = host
-            .node
-            .spec
-            .as_ref()
-            .and_then(|it| it.annotations.as_ref());
         let mut added = BTreeMap::new();
         for (key, value) in &host.docker.spec.labels {
-            match annotations.and_then(|it| it.labels.get(key)) {
+            match host.node.labels().get(key) {
                 None => drop(added.insert(key.clone(), value.clone())),
                 Some(ours) if ours == value => {}
                 Some(ours) => batch.warn(format!(

@@ -125,14 +125,7 @@ fn difference(host: &Host, key: &str) -> Option<String> {
         (theirs?, ours, "in the settings of its swarmd")
     } else {
         let label = key.strip_prefix("node.labels.")?;
-        let ours = host
-            .node
-            .spec
-            .as_ref()?
-            .annotations
-            .as_ref()?
-            .labels
-            .get(label)?;
+        let ours = host.node.labels().get(label)?;
         (
             host.docker.spec.labels.get(label)?.as_str(),
             Some(ours),

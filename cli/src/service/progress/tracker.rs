@@ -13,7 +13,7 @@ use swarm_proto::v1::{
 use swarm_proto::{defaults, task_state};
 
 use crate::output;
-use crate::service::{common, host, version};
+use crate::service::{common, host};
 use crate::tasks::{is_wanted, task_error};
 
 /// Maximum number of slots for which individual progress bars are shown.
@@ -61,7 +61,7 @@ pub(super) struct View {
 impl Progress {
     pub(super) fn new(service: &Service) -> Self {
         Self {
-            version: version(service),
+            version: service.version(),
             id: service.id.clone(),
             service: None,
             tasks: BTreeMap::new(),
@@ -76,7 +76,7 @@ impl Progress {
         match event.object.and_then(|Object { object }| object) {
             Some(object::Object::Service(service)) if service.id == self.id => {
                 self.removed |= gone;
-                if version(&service) >= self.version {
+                if service.version() >= self.version {
                     self.service = Some(service);
                 }
             }
@@ -115,9 +115,7 @@ impl Progress {
             .as_ref()
             .and_then(|service| service.spec.as_ref()?.update);
         let monitor = update.and_then(|update| update.monitor);
-        monitor.map_or(defaults::UPDATE_MONITOR, |monitor| {
-            Duration::try_from(monitor).unwrap_or_default()
-        })
+        swarm_proto::time::span(monitor.as_ref(), defaults::UPDATE_MONITOR)
     }
 
     /// Returns whether the service is a scheduled job that has not run yet.
@@ -231,7 +229,7 @@ impl Progress {
             .count() as u64;
         let running = slots
             .values()
-            .filter(|task| state(task) == TaskState::Running && is_up_to_date(task, service))
+            .filter(|task| task.state() == TaskState::Running && is_up_to_date(task, service))
             .count() as u64
             + finished;
         let mut lines = vec![(
@@ -279,12 +277,12 @@ impl Progress {
             };
         };
         let of_run = || self.tasks.values().filter(|task| task.run == run.number);
-        let in_state = |wanted| of_run().filter(move |task| state(task) == wanted).count() as u64;
+        let in_state = |wanted| of_run().filter(move |task| task.state() == wanted).count() as u64;
         let slots: BTreeSet<_> = of_run().map(slot_key).collect();
         let total = common::replicas(&spec).unwrap_or(slots.len() as u64);
         let (done, running) = (in_state(TaskState::Complete), in_state(TaskState::Running));
-        let at_once = match spec.mode.and_then(|mode| mode.mode) {
-            Some(Mode::ReplicatedJob(job)) => job.at_once().min(total - done.min(total)),
+        let at_once = match spec.mode() {
+            Mode::ReplicatedJob(job) => job.at_once().min(total - done.min(total)),
             _ => total - done.min(total),
         };
         let mut lines = vec![
@@ -304,7 +302,7 @@ impl Progress {
             let tasks = of_run().filter(|task| slot_key(task) == *at);
             let last = tasks.max_by_key(|task| created(task));
             let text = match last {
-                Some(task) if state(task) == TaskState::Complete => "complete".to_owned(),
+                Some(task) if task.state() == TaskState::Complete => "complete".to_owned(),
                 task => self.bar(service, task.filter(|task| is_wanted(task)), *at),
             };
             let name = match at {
@@ -321,14 +319,13 @@ impl Progress {
 
     /// Returns whether the slot's last task has ended and the restart policy will not replace it.
     fn has_finished(&self, service: &Service, slot: u64) -> bool {
-        let spec = service.spec.as_ref().and_then(|spec| spec.task.as_ref());
-        let restart = spec.and_then(|task| task.restart.as_ref());
+        let restart = service.task_spec().and_then(|task| task.restart.as_ref());
         let again = restart.map_or(RestartCondition::Any, |restart| restart.condition());
         let here = self.tasks.values().filter(|task| task.slot == slot);
         let last = here.max_by_key(|task| created(task));
         again != RestartCondition::Any
             && last.is_some_and(|task| {
-                let ended = state(task);
+                let ended = task.state();
                 let done = ended == TaskState::Complete
                     || (ended == TaskState::Failed && again == RestartCondition::None);
                 done && is_up_to_date(task, service)
@@ -337,7 +334,7 @@ impl Progress {
 
     fn bar(&self, service: &Service, task: Option<&Task>, at: (u64, &str)) -> String {
         let error = match task {
-            Some(task) if state(task) == TaskState::Running => String::new(),
+            Some(task) if task.state() == TaskState::Running => String::new(),
             // Leave out the retry delay, since it keeps changing. `service ps` shows it.
             Some(task) if task.diagnosis().cause() == Cause::RetryDelayed => {
                 task.diagnosis().summary
@@ -358,7 +355,7 @@ impl Progress {
         let Some(task) = task else {
             return String::new();
         };
-        let state = state(task);
+        let state = task.state();
         let rank = STEPS
             .iter()
             .rposition(|step| *step == state)
@@ -377,12 +374,6 @@ impl Progress {
             " ".repeat(BAR - done)
         )
     }
-}
-
-fn state(task: &Task) -> TaskState {
-    task.status
-        .as_ref()
-        .map_or(TaskState::New, |status| status.state())
 }
 
 fn slot_key(task: &Task) -> (u64, &str) {

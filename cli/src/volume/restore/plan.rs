@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 
 use swarm_backup::directory::Stored;
-use swarm_backup::selection::is_ready;
 use swarm_proto::v1::{ClusterVolume, Node, NodeAvailability};
 
 use crate::failure::Result;
@@ -40,7 +39,8 @@ pub(super) fn one<'a>(
             return Err(format!("this node knows of no volume {name} on node {from}").into());
         }
     }
-    let is_up = |volume: &ClusterVolume| known.nodes.get(&volume.node_id).is_some_and(is_ready);
+    let is_up =
+        |volume: &ClusterVolume| known.nodes.get(&volume.node_id).is_some_and(Node::is_ready);
     let node_id = match (node, &all[..]) {
         (Some(node), _) => node,
         (None, [holder]) if is_up(holder) => &holder.node_id,
@@ -51,7 +51,7 @@ pub(super) fn one<'a>(
         }
         // A new host with the name of the lost one is the likeliest to meet the same constraints.
         (None, [lost]) => (known.nodes.values())
-            .find(|host| is_ready(host) && host.hostname() == lost.hostname)
+            .find(|host| host.is_ready() && host.hostname() == lost.hostname)
             .map_or(&known.own.node_id, |host| &host.id),
         (None, _) => &known.own.node_id,
     };
@@ -106,7 +106,7 @@ pub(super) fn all<'a>(
     // no other volume takes their place.
     let mut files: Vec<&Stored> = files.iter().collect();
     files.sort_by_cached_key(|&file| {
-        let is_back = |host: &Node| node.map_or(is_ready(host), |chosen| host.id == chosen);
+        let is_back = |host: &Node| node.map_or(host.is_ready(), |chosen| host.id == chosen);
         (
             record_of(file).or_else(|| successor(known, file)).is_none(),
             !(known.nodes.values()).any(|host| host.hostname() == file.hostname && is_back(host)),
@@ -194,7 +194,7 @@ fn candidates<'a>(known: &'a Locations, host: &str, chosen: Option<&str>) -> Vec
     if known.nodes.is_empty() {
         return vec![&known.own.node_id];
     }
-    let fits = |node: &&Node| chosen.map_or(is_ready(node), |chosen| node.id == chosen);
+    let fits = |node: &&Node| chosen.map_or(node.is_ready(), |chosen| node.id == chosen);
     let mut nodes: Vec<&Node> = known.nodes.values().filter(fits).collect();
     nodes.sort_by_key(|&node| {
         let is_active = (node.spec.iter()).all(|s| s.availability() == NodeAvailability::Active);

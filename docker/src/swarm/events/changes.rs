@@ -109,8 +109,7 @@ impl Changes {
     fn of_service(&mut self, old: &Service, new: &Service) {
         let (before, after) = (old.spec.as_ref(), new.spec.as_ref());
         let image = |spec: Option<&ServiceSpec>| {
-            let task = spec.and_then(|spec| spec.task.as_ref());
-            let container = task.and_then(|task| task.container.as_ref());
+            let container = spec.and_then(ServiceSpec::container);
             container.map_or_else(String::new, |container| container.image.clone())
         };
         let replicas = |spec: Option<&ServiceSpec>| match spec

@@ -17,8 +17,7 @@ pub(super) async fn collect(
     service: &Service,
     mut warnings: Vec<String>,
 ) -> Option<Vec<String>> {
-    let task = service.spec.as_ref().and_then(|spec| spec.task.as_ref());
-    if let Some(container) = task.and_then(|task| task.container.as_ref()) {
+    if let Some(container) = service.container() {
         let declared = declared(api, &container.image).await;
         let unmounted =
             (declared.as_ref()).and_then(|it| image_volumes::warning(&it.paths, &container.mounts));
