@@ -3,41 +3,16 @@
 use std::time::Duration;
 
 use prost_types::Timestamp;
+pub use swarm_docker_api::time::human_duration as duration;
 pub use swarm_flag_values::{parse_cpus, parse_duration, parse_size};
-
-/// Formats an approximate duration as Docker does: "12 seconds", "About a minute", "3 weeks".
-pub fn duration(span: Duration) -> String {
-    let seconds = span.as_secs();
-    let minutes = seconds / 60;
-    let hours = (span.as_secs_f64() / 3600.0).round() as u64;
-    match () {
-        () if seconds < 1 => "Less than a second".to_owned(),
-        () if seconds == 1 => "1 second".to_owned(),
-        () if seconds < 60 => format!("{seconds} seconds"),
-        () if minutes == 1 => "About a minute".to_owned(),
-        () if minutes < 60 => format!("{minutes} minutes"),
-        () if hours == 1 => "About an hour".to_owned(),
-        () if hours < 48 => format!("{hours} hours"),
-        () if hours < 24 * 7 * 2 => format!("{} days", hours / 24),
-        () if hours < 24 * 30 * 2 => format!("{} weeks", hours / 24 / 7),
-        () if hours < 24 * 365 * 2 => format!("{} months", hours / 24 / 30),
-        () => format!("{} years", hours / 24 / 365),
-    }
-}
+pub use swarm_proto::size::show as show_size;
+pub use swarm_proto::time::since_epoch;
+use swarm_proto::time::timestamp;
 
 /// Formats the time from `at` to `now`, e.g. "12 seconds ago". `now` counts from the Unix epoch.
 pub fn ago(at: Option<&Timestamp>, now: Duration) -> String {
     let at = at.map_or(Duration::ZERO, since_epoch);
     format!("{} ago", duration(now.saturating_sub(at)).to_lowercase())
-}
-
-/// Converts a timestamp into the time since the Unix epoch.
-pub fn since_epoch(at: &Timestamp) -> Duration {
-    let seconds = u64::try_from(at.seconds).unwrap_or(0);
-    Duration::new(
-        seconds,
-        u32::try_from(at.nanos).unwrap_or(0).min(999_999_999),
-    )
 }
 
 /// Returns the current time since the Unix epoch.
@@ -58,11 +33,7 @@ pub fn rfc3339(at: Option<&Timestamp>) -> String {
 /// Parses a point in time: RFC 3339, Unix seconds, a duration before `now`, or a time of day.
 pub fn parse_time(text: &str, now: Duration) -> Result<Timestamp, String> {
     if let Ok(span) = parse_duration(text) {
-        let at = now.saturating_sub(span);
-        return Ok(Timestamp {
-            seconds: i64::try_from(at.as_secs()).unwrap_or(i64::MAX),
-            nanos: i32::try_from(at.subsec_nanos()).unwrap_or(0),
-        });
+        return Ok(timestamp(now.saturating_sub(span)));
     }
     if let Ok(seconds) = text.parse::<i64>() {
         return Ok(Timestamp { seconds, nanos: 0 });
@@ -112,11 +83,6 @@ pub fn show_duration(span: Duration) -> String {
         (0, _) => format!("{minutes}m{seconds}s"),
         _ => format!("{hours}h{minutes}m{seconds}s"),
     }
-}
-
-/// Formats a size in binary units, e.g. "512MiB".
-pub fn show_size(bytes: i64) -> String {
-    swarm_proto::size::show(bytes)
 }
 
 /// Formats a size in decimal units with three significant digits, e.g. "1.23MB".
