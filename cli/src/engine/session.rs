@@ -7,6 +7,7 @@ use std::pin::pin;
 use bytes::{Buf as _, BytesMut};
 use hyper::upgrade::Upgraded;
 use hyper_util::rt::TokioIo;
+use swarm_docker_api::engine::exec::parse_detach_keys;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, ReadHalf, WriteHalf};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
@@ -208,20 +209,9 @@ struct DetachKeys {
 
 impl DetachKeys {
     fn of(text: &str) -> Self {
-        let text = if text.is_empty() {
-            "ctrl-p,ctrl-q"
-        } else {
-            text
-        };
-        let key = |key: &str| match (key.as_bytes(), key.strip_prefix("ctrl-")) {
-            ([letter], _) => Some(*letter),
-            (_, Some(letter)) => Some(letter.as_bytes().first()?.to_ascii_uppercase() & 0x1f),
-            _ => None,
-        };
         // An invalid sequence needs no error here, because the daemon rejects it.
-        let keys: Option<Vec<u8>> = text.split(',').map(key).collect();
         Self {
-            keys: keys.unwrap_or_default(),
+            keys: parse_detach_keys(text).unwrap_or_default(),
             seen: 0,
         }
     }

@@ -1,6 +1,7 @@
 //! Relays the streams of `attach` and `exec` between a client and a container process.
 
 use bytes::{Bytes, BytesMut};
+use swarm_docker_api::engine::exec::parse_detach_keys;
 use swarm_runtime::{ExecInput, ExecOutput, ExecSession};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::sync::mpsc;
@@ -44,21 +45,9 @@ impl Streams {
     }
 }
 
-/// Parses detach keys into terminal bytes. An empty string means "ctrl-p,ctrl-q".
+/// Parses the detach keys of a request into terminal bytes.
 pub(super) fn detach_keys(text: &str) -> Result<Vec<u8>, ApiError> {
-    let text = if text.is_empty() {
-        "ctrl-p,ctrl-q"
-    } else {
-        text
-    };
-    let key = |key: &str| match (key.as_bytes(), key.strip_prefix("ctrl-").map(str::as_bytes)) {
-        ([letter], _) => Some(*letter),
-        (_, Some([letter @ (b'a'..=b'z' | b'@' | b'[' | b'\\' | b']' | b'^' | b'_')])) => {
-            Some(letter.to_ascii_uppercase() & 0x1f)
-        }
-        _ => None,
-    };
-    let keys: Option<Vec<u8>> = text.split(',').map(key).collect();
+    let keys = parse_detach_keys(text);
     keys.ok_or_else(|| ApiError::bad_request(format!("Invalid detach keys ({text}) provided")))
 }
 

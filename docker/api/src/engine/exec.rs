@@ -70,3 +70,21 @@ pub struct ProcessConfig {
     pub privileged: bool,
     pub user: String,
 }
+
+/// Parses detach keys into terminal bytes. An empty string means "ctrl-p,ctrl-q".
+#[must_use]
+pub fn parse_detach_keys(text: &str) -> Option<Vec<u8>> {
+    let text = if text.is_empty() {
+        "ctrl-p,ctrl-q"
+    } else {
+        text
+    };
+    let key = |key: &str| match (key.as_bytes(), key.strip_prefix("ctrl-").map(str::as_bytes)) {
+        ([letter], _) => Some(*letter),
+        (_, Some([letter @ (b'a'..=b'z' | b'@' | b'[' | b'\\' | b']' | b'^' | b'_')])) => {
+            Some(letter.to_ascii_uppercase() & 0x1f)
+        }
+        _ => None,
+    };
+    text.split(',').map(key).collect()
+}
