@@ -3,14 +3,10 @@
 //! A joining node fetches the root certificate and checks it against the join token before it sends
 //! anything else.
 
-use std::fmt;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use rustls::ClientConfig;
-use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::crypto::{CryptoProvider, verify_tls12_signature, verify_tls13_signature};
-use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 use swarm_proto::v1::ca_client::CaClient;
 use swarm_proto::v1::{
     GetRootCaRequest, GetRootCaResponse, IssueCertificateRequest, IssueCertificateResponse,
@@ -28,7 +24,7 @@ use crate::identity::{
 };
 use crate::net::Net;
 use crate::token::JoinToken;
-use crate::verify::{self, provider};
+use crate::verify::{self, NotYetVerified};
 
 /// Timeout of one request, including the connection setup.
 const CALL_TIMEOUT: Duration = Duration::from_secs(20);
@@ -147,7 +143,7 @@ pub async fn is_manager(net: &Arc<dyn Net>, addr: &str) -> bool {
 }
 
 async fn unchecked_root(net: &Arc<dyn Net>, addr: &str) -> Result<GetRootCaResponse, JoinError> {
-    let config = client_builder(Arc::new(NotYetVerified(provider())))?.with_no_client_auth();
+    let config = client_builder(Arc::new(NotYetVerified))?.with_no_client_auth();
     let mut client = ca_client(net, addr, config)?;
     match call(addr, client.get_root_ca(GetRootCaRequest {})).await {
         Err(JoinError::Call { addr, status }) if status.code() == tonic::Code::Unimplemented => {
@@ -289,59 +285,4 @@ fn accept(
         });
     }
     Ok(material)
-}
-
-/// A verifier that accepts any certificate. Used only to fetch the root, which is then checked
-/// against its digest.
-struct NotYetVerified(Arc<CryptoProvider>);
-
-impl fmt::Debug for NotYetVerified {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("NotYetVerified")
-    }
-}
-
-impl ServerCertVerifier for NotYetVerified {
-    fn verify_server_cert(
-        &self,
-        _: &CertificateDer<'_>,
-        _: &[CertificateDer<'_>],
-        _: &ServerName<'_>,
-        _: &[u8],
-        _: UnixTime,
-    ) -> Result<ServerCertVerified, rustls::Error> {
-        Ok(ServerCertVerified::assertion())
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        cert: &CertificateDer<'_>,
-        dss: &rustls::DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        verify_tls12_signature(
-            message,
-            cert,
-            dss,
-            &self.0.signature_verification_algorithms,
-        )
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        cert: &CertificateDer<'_>,
-        dss: &rustls::DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        verify_tls13_signature(
-            message,
-            cert,
-            dss,
-            &self.0.signature_verification_algorithms,
-        )
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<rustls::SignatureScheme> {
-        self.0.signature_verification_algorithms.supported_schemes()
-    }
 }
