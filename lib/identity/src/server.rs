@@ -392,6 +392,16 @@ enum Either {
     Unix(UnixStream),
 }
 
+impl Either {
+    fn pinned(&mut self) -> Pin<&mut dyn crate::net::Stream> {
+        let stream: &mut dyn crate::net::Stream = match self {
+            Self::Tls(stream) => stream,
+            Self::Unix(stream) => stream,
+        };
+        Pin::new(stream)
+    }
+}
+
 impl Connection {
     /// Returns the client's identity and address.
     #[must_use]
@@ -475,10 +485,7 @@ impl AsyncRead for Connection {
             std::task::ready!(anonymous.budget.poll_ready(cx));
         }
         let before = buf.filled().len();
-        let read = match &mut self.stream {
-            Either::Tls(stream) => Pin::new(stream).poll_read(cx, buf),
-            Either::Unix(stream) => Pin::new(stream).poll_read(cx, buf),
-        };
+        let read = self.stream.pinned().poll_read(cx, buf);
         if let Some(anonymous) = &mut self.anonymous {
             anonymous.budget.spend(buf.filled().len() - before);
         }
@@ -493,26 +500,17 @@ impl AsyncWrite for Connection {
         buf: &[u8],
     ) -> Poll<io::Result<usize>> {
         self.check_bounds(cx)?;
-        match &mut self.stream {
-            Either::Tls(stream) => Pin::new(stream).poll_write(cx, buf),
-            Either::Unix(stream) => Pin::new(stream).poll_write(cx, buf),
-        }
+        self.stream.pinned().poll_write(cx, buf)
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         self.check_bounds(cx)?;
-        match &mut self.stream {
-            Either::Tls(stream) => Pin::new(stream).poll_flush(cx),
-            Either::Unix(stream) => Pin::new(stream).poll_flush(cx),
-        }
+        self.stream.pinned().poll_flush(cx)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         self.check_bounds(cx)?;
-        match &mut self.stream {
-            Either::Tls(stream) => Pin::new(stream).poll_shutdown(cx),
-            Either::Unix(stream) => Pin::new(stream).poll_shutdown(cx),
-        }
+        self.stream.pinned().poll_shutdown(cx)
     }
 
     fn poll_write_vectored(
@@ -521,10 +519,7 @@ impl AsyncWrite for Connection {
         bufs: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         self.check_bounds(cx)?;
-        match &mut self.stream {
-            Either::Tls(stream) => Pin::new(stream).poll_write_vectored(cx, bufs),
-            Either::Unix(stream) => Pin::new(stream).poll_write_vectored(cx, bufs),
-        }
+        self.stream.pinned().poll_write_vectored(cx, bufs)
     }
 
     fn is_write_vectored(&self) -> bool {
