@@ -471,7 +471,7 @@ pub fn authorize(path: &str, caller: &Caller) -> Result<(), AuthError> {
 pub type Check = Arc<dyn Fn(&PeerIdentity) -> Result<NodeRole, String> + Send + Sync>;
 
 /// A tower layer for tonic's server that rejects requests not allowed by [`TABLE`] or a [`Check`].
-#[derive(Clone)]
+#[derive(Clone, Default)]
 pub struct AuthorizeLayer {
     check: Option<Check>,
 }
@@ -487,18 +487,6 @@ impl AuthorizeLayer {
     #[must_use]
     pub fn with_check(check: Check) -> Self {
         Self { check: Some(check) }
-    }
-}
-
-impl Default for AuthorizeLayer {
-    fn default() -> Self {
-        Self::new()
-    }
-}
-
-impl fmt::Debug for AuthorizeLayer {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("AuthorizeLayer")
     }
 }
 
@@ -518,12 +506,6 @@ impl<S> Layer<S> for AuthorizeLayer {
 pub struct Authorize<S> {
     inner: S,
     check: Option<Check>,
-}
-
-impl<S> fmt::Debug for Authorize<S> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Authorize")
-    }
 }
 
 impl<S> Authorize<S> {
