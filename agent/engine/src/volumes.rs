@@ -37,10 +37,10 @@ use futures::executor::block_on;
 use parking_lot::Mutex;
 use swarm_proto::ContainerId;
 use swarm_proto::v1::{Volume, VolumeOwnership, VolumeRole};
+use swarm_sys::locks::Locks;
 use tokio::sync::{Notify, watch};
 
 use self::directory::VolumeDir;
-use self::locks::Locks;
 pub use self::mount::unmount_all;
 use self::plugins::Plugins;
 pub(crate) use self::plugins::{PluginVolume, Status};

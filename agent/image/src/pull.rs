@@ -20,13 +20,13 @@ mod select;
 mod space;
 mod task;
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::sync::{Arc, Weak};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
-use parking_lot::Mutex;
 use swarm_proto::image::ImageRef;
 use swarm_proto::v1::RegistryAuth;
 use swarm_space::Shortfalls;
+use swarm_sys::locks::Locks;
 use tokio::sync::Semaphore;
 
 use self::documents::RecentDocuments;
@@ -62,7 +62,7 @@ pub(crate) struct Puller {
     slots: Arc<Semaphore>,
     /// One mutex per layer or document. The pull that locks it fetches the content, and the pulls
     /// that wait for it then find it on the node.
-    locks: Mutex<HashMap<String, Weak<tokio::sync::Mutex<()>>>>,
+    locks: Locks,
     documents: RecentDocuments,
     /// The images that did not fit on the disk, by ID.
     shortfalls: Shortfalls,
@@ -85,7 +85,7 @@ impl Puller {
             helpers: settings.credential_helpers,
             limits: settings.limits,
             slots: Arc::new(Semaphore::new(PARALLEL_LAYERS)),
-            locks: Mutex::default(),
+            locks: Locks::default(),
             documents: RecentDocuments::default(),
             shortfalls: Shortfalls::default(),
             pulls: Flights::default(),
@@ -302,7 +302,7 @@ impl Puller {
         let auth = credentials.auth.clone().filter(|_| !is_anonymous);
         let (store, has_registry) = (self.store.clone(), !remote.pull.peers.are_only_source);
         // Concurrent pulls with different credentials must not lose each other's grants.
-        let guard = self.lock(&record.reference).await;
+        let guard = self.locks.lock(&record.reference).await;
         blocking(move || {
             let _guard = guard;
             let before = store.find(&record.reference);

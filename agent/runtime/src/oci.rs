@@ -23,14 +23,15 @@ mod standalone;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use swarm_image::{ImageLimits, ImageService, ImageSettings, Proxies, PullRules, ResolvedImage};
 use swarm_proto::defaults::STOP_GRACE;
 use swarm_proto::v1::{HealthConfig, RegistryAuth, Task};
+use swarm_sys::locks::Locks;
 use swarm_sys::owner::Owner;
 
 use self::directory::private_dir;
@@ -140,7 +141,7 @@ pub struct OciRuntime {
     shims: Shims,
     /// Mutexes that serialise the operations on each container, by container ID, and the filling
     /// of each volume, by path.
-    steps: Mutex<HashMap<String, Weak<tokio::sync::Mutex<()>>>>,
+    steps: Locks,
     /// Attach sessions waiting for the container's next start, by container ID.
     attachments: Mutex<HashMap<String, Vec<Attachment>>>,
     host: HostFacts,
@@ -205,7 +206,7 @@ impl OciRuntime {
             images,
             shims: shims.map_err(|err| failed(&config.shim_exe, &err))?,
             config,
-            steps: Mutex::default(),
+            steps: Locks::default(),
             attachments: Mutex::default(),
             host: HostFacts::read()?,
             warned_no_apparmor: AtomicBool::new(false),
@@ -244,21 +245,6 @@ impl OciRuntime {
 
     fn cgroup(&self, owner: &Owner) -> String {
         format!("/{}/{owner}", self.config.cgroup_parent.trim_matches('/'))
-    }
-
-    fn step_lock(&self, owner: &Owner) -> Arc<tokio::sync::Mutex<()>> {
-        self.lock_of(owner.as_str())
-    }
-
-    fn lock_of(&self, key: &str) -> Arc<tokio::sync::Mutex<()>> {
-        let mut steps = self.steps.lock();
-        steps.retain(|_, lock| lock.strong_count() > 0);
-        let found = steps.get(key).and_then(Weak::upgrade);
-        found.unwrap_or_else(|| {
-            let lock = Arc::new(tokio::sync::Mutex::new(()));
-            steps.insert(key.to_owned(), Arc::downgrade(&lock));
-            lock
-        })
     }
 
     /// Returns the container's directory if the container was created completely.
@@ -348,8 +334,7 @@ impl Runtime for OciRuntime {
                 "invalid container ID: {owner}"
             )));
         }
-        let lock = self.step_lock(owner);
-        let _step = lock.lock().await;
+        let _step = self.steps.lock(owner.as_str()).await;
         if self.existing(owner).is_ok() {
             return Ok(());
         }
@@ -371,7 +356,7 @@ impl Runtime for OciRuntime {
     }
 
     async fn recreate(&self, config: &ContainerConfig) -> Result<(), RuntimeError> {
-        let _step = self.step_lock(&config.owner).lock_owned().await;
+        let _step = self.steps.lock(config.owner.as_str()).await;
         self.respawn(&self.with_kept_files(config).await?).await
     }
 
@@ -391,8 +376,7 @@ impl Runtime for OciRuntime {
 
     async fn start(&self, owner: &Owner) -> Result<i32, RuntimeError> {
         let _admitted = self.admit(owner).await?;
-        let lock = self.step_lock(owner);
-        let _step = lock.lock().await;
+        let _step = self.steps.lock(owner.as_str()).await;
         let dir = self.existing(owner)?;
         self.keep_files(owner, &dir);
         let started = self.command(owner, "start").await;
@@ -461,8 +445,7 @@ impl Runtime for OciRuntime {
         if !swarm_proto::id::is_id(owner.as_str()) {
             return Ok(());
         }
-        let lock = self.step_lock(owner);
-        let _step = lock.lock().await;
+        let _step = self.steps.lock(owner.as_str()).await;
         self.attachments.lock().remove(owner.as_str());
         self.kept_files.lock().remove(owner.as_str());
         self.erase(owner).await
@@ -508,7 +491,7 @@ impl Runtime for OciRuntime {
             }
             // The container is incomplete, because the agent was killed or the disk was wiped.
             // Remove it, unless another call is creating it right now.
-            let lock = self.step_lock(&owner);
+            let lock = self.steps.get(owner.as_str());
             if let Ok(_step) = lock.try_lock()
                 && self.existing(&owner).is_err()
                 && let Err(err) = self.erase(&owner).await

@@ -1,5 +1,5 @@
 //! Low-level pieces that the agent's crates share: processes, file trees and their metadata, tar
-//! archives, HTTP clients, eBPF and retries.
+//! archives, HTTP clients, eBPF, locks and retries.
 
 pub mod bpf;
 pub mod byte_stream;
@@ -9,6 +9,7 @@ pub mod fuse;
 #[cfg(feature = "http")]
 pub mod http;
 pub mod inode;
+pub mod locks;
 pub mod metadata;
 pub mod mount_table;
 pub mod owner;

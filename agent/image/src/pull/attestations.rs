@@ -65,7 +65,7 @@ impl Puller {
 
     async fn fetch_blob(&self, remote: &Remote<'_>, blob: &Descriptor) -> Result<(), ImageError> {
         self.check(remote, blob)?;
-        let guard = self.lock(&blob.digest).await;
+        let guard = self.locks.lock(&blob.digest).await;
         if self.store.blob_file(&blob.digest).is_some() {
             return Ok(());
         }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{self, Read};
 use std::path::Path;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 
 use futures::TryFutureExt as _;
 use swarm_proto::errors::chain;
@@ -27,20 +27,6 @@ use crate::store::{ImageStore, MAX_LAYERS, at, dedup_layers};
 const MAX_BLOBS: usize = 2 * MAX_LAYERS;
 
 impl Puller {
-    pub(super) async fn lock(&self, key: &str) -> OwnedMutexGuard<()> {
-        let lock = {
-            let mut locks = self.locks.lock();
-            locks.retain(|_, lock| lock.strong_count() > 0);
-            let found = locks.get(key).and_then(Weak::upgrade);
-            found.unwrap_or_else(|| {
-                let lock = Arc::new(tokio::sync::Mutex::new(()));
-                locks.insert(key.to_owned(), Arc::downgrade(&lock));
-                lock
-            })
-        };
-        lock.lock_owned().await
-    }
-
     /// Downloads and unpacks the layers that are missing from the store, and returns the layers to
     /// mount.
     pub(super) async fn ensure_layers(
@@ -141,7 +127,7 @@ impl Puller {
         diff_id: &str,
     ) -> Result<(), ImageError> {
         let (progress, id) = (remote.pull.progress, short(&layer.digest));
-        let guard = self.lock(diff_id).await;
+        let guard = self.locks.lock(diff_id).await;
         let Pull {
             reusable, peers, ..
         } = remote.pull;
@@ -253,7 +239,7 @@ impl Puller {
         if parse_digest(diff_id).is_none() {
             return Err(format!("unsupported digest {diff_id:?}"));
         }
-        let guard = self.lock(diff_id).await;
+        let guard = self.locks.lock(diff_id).await;
         if digest == diff_id && self.store.has_layer(diff_id) {
             return Ok(());
         }
@@ -271,7 +257,7 @@ impl Puller {
     pub async fn stack(&self, layers: Vec<String>) -> Result<Vec<String>, String> {
         // Serialise the creation of the extra top layer. If two pulls created the same layer, the
         // second would replace it while a running container might be using it.
-        let guard = self.lock("supplement").await;
+        let guard = self.locks.lock("supplement").await;
         let stack = move |store: &ImageStore, _| store.stack(layers);
         let made = self.spawn_locked(Arc::new(guard), stack).await;
         made.map_err(|err| truncated(err.to_string()))

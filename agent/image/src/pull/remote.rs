@@ -113,7 +113,7 @@ impl<'a> Remote<'a> {
         let key = self.key(digest);
         // A pull that is in a hurry does not queue behind one that may pause for long.
         let queue = format!("{key} {:?}", self.repository.patience());
-        let _fetching = self.puller.lock(&queue).await;
+        let _fetching = self.puller.locks.lock(&queue).await;
         let Pull { image, peers, .. } = self.pull;
         if let Some(bytes) = (self.puller.documents.get(&key)).filter(|_| !peers.are_only_source) {
             return Ok(bytes);

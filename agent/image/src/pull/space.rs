@@ -26,7 +26,7 @@ impl Puller {
         if let Err(ImageError::NoSpace(_)) = fetched {
             for (diff_id, layer) in layers {
                 // The lock also waits until a partly unpacked layer has been deleted.
-                let _unused = self.lock(diff_id).await;
+                let _unused = self.locks.lock(diff_id).await;
                 let _ = tokio::fs::remove_file(self.store.download(&layer.digest, diff_id)).await;
             }
             self.shortfalls.record(id, room());

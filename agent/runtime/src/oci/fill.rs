@@ -28,8 +28,7 @@ impl OciRuntime {
     async fn fill(&self, dir: &Path, fill: Fill) -> io::Result<()> {
         let config = record::load(dir).map_err(io::Error::other)?;
         // A second container that shares a new volume must not start while it is half populated.
-        let filling = self.lock_of(&fill.volume.to_string_lossy());
-        let filling = filling.lock_owned().await;
+        let filling = self.steps.lock(&fill.volume.to_string_lossy()).await;
         // Mount the root without volumes, because they would hide the image's files.
         let view = View::Bare(Box::new(config), dir.to_owned());
         view.with_root(move |root| {

@@ -96,7 +96,7 @@ impl OciRuntime {
         if let Ok(pid) = self.running(owner) {
             return Ok((View::Running(pid), None));
         }
-        let guard = self.step_lock(owner).lock_owned().await;
+        let guard = self.steps.lock(owner.as_str()).await;
         let dir = self.existing(owner)?;
         // Check again, because the container may have started while this call waited for the lock.
         if let Some(init) = self.init(owner) {
@@ -123,7 +123,7 @@ impl StandaloneRuntime for OciRuntime {
                 "invalid container ID: {owner}"
             )));
         }
-        let _step = self.step_lock(owner).lock_owned().await;
+        let _step = self.steps.lock(owner.as_str()).await;
         if self.existing(owner).is_ok() {
             return Ok(());
         }
@@ -159,7 +159,7 @@ impl StandaloneRuntime for OciRuntime {
 
     async fn prepare_start(&self, config: &ContainerConfig) -> Result<(), RuntimeError> {
         let owner = &config.owner;
-        let _step = self.step_lock(owner).lock_owned().await;
+        let _step = self.steps.lock(owner.as_str()).await;
         self.respawn(config).await?;
         self.connect_attachments(owner).await;
         Ok(())
@@ -438,7 +438,7 @@ impl StandaloneRuntime for OciRuntime {
     }
 
     async fn fill_volume(&self, owner: &Owner, fill: &Fill) -> Result<(), RuntimeError> {
-        let _guard = self.step_lock(owner).lock_owned().await;
+        let _guard = self.steps.lock(owner.as_str()).await;
         let dir = self.existing(owner)?;
         self.fill_all(&dir, std::slice::from_ref(fill)).await
     }
