@@ -247,6 +247,27 @@ impl OciRuntime {
         format!("/{}/{owner}", self.config.cgroup_parent.trim_matches('/'))
     }
 
+    /// Runs `make` unless the container exists, and erases what a failure leaves behind.
+    async fn create_once(
+        &self,
+        owner: &Owner,
+        make: impl Future<Output = Result<(), RuntimeError>>,
+    ) -> Result<(), RuntimeError> {
+        let _step = self.steps.lock(owner.as_str()).await;
+        if self.existing(owner).is_ok() {
+            return Ok(());
+        }
+        // Clean up after an interrupted attempt.
+        self.erase(owner).await?;
+        let made = make.await;
+        if made.is_err()
+            && let Err(err) = self.erase(owner).await
+        {
+            tracing::warn!(%owner, %err, "cannot clean up after failing to create a container");
+        }
+        made
+    }
+
     /// Returns the container's directory if the container was created completely.
     fn existing(&self, owner: &Owner) -> Result<PathBuf, RuntimeError> {
         let dir = self.dir(owner);
@@ -334,25 +355,12 @@ impl Runtime for OciRuntime {
                 "invalid container ID: {owner}"
             )));
         }
-        let _step = self.steps.lock(owner.as_str()).await;
-        if self.existing(owner).is_ok() {
-            return Ok(());
-        }
-        // Clean up after an interrupted attempt.
-        self.erase(owner).await?;
-        let made = match self.prepare(config, None).await {
-            Ok((dir, _)) => match self.fill_all(&dir, &config.filled).await {
-                Ok(()) => self.spawn_shim(config, &dir).await,
-                Err(err) => Err(err),
-            },
-            Err(err) => Err(err),
+        let make = async {
+            let (dir, _) = self.prepare(config, None).await?;
+            self.fill_all(&dir, &config.filled).await?;
+            self.spawn_shim(config, &dir).await
         };
-        if made.is_err()
-            && let Err(err) = self.erase(owner).await
-        {
-            tracing::warn!(%owner, %err, "cannot clean up after failing to create a container");
-        }
-        made
+        self.create_once(owner, make).await
     }
 
     async fn recreate(&self, config: &ContainerConfig) -> Result<(), RuntimeError> {

@@ -123,38 +123,25 @@ impl StandaloneRuntime for OciRuntime {
                 "invalid container ID: {owner}"
             )));
         }
-        let _step = self.steps.lock(owner.as_str()).await;
-        if self.existing(owner).is_ok() {
-            return Ok(());
-        }
-        // Clean up after an interrupted attempt.
-        self.erase(owner).await?;
         let mut config = config.clone();
         if config.netns.as_os_str().is_empty() {
             // The network namespace is not known yet, so use a placeholder.
             config.netns = "/proc/self/ns/net".into();
         }
-        let made = match self.prepare(&config, None).await {
-            Ok((dir, run_dir)) => {
-                blocking("create container root file system", move || {
-                    remove_tree(&run_dir)?;
-                    // Sync before writing the marker, so that after a power failure the container
-                    // is either complete or absent.
-                    let handle = File::open(&dir)?;
-                    nix::unistd::syncfs(&handle)?;
-                    File::create(dir.join(names::ROOTFS_CREATED))?.sync_all()?;
-                    handle.sync_all()
-                })
-                .await
-            }
-            Err(err) => Err(err),
+        let make = async {
+            let (dir, run_dir) = self.prepare(&config, None).await?;
+            blocking("create container root file system", move || {
+                remove_tree(&run_dir)?;
+                // Sync before writing the marker, so that after a power failure the container
+                // is either complete or absent.
+                let handle = File::open(&dir)?;
+                nix::unistd::syncfs(&handle)?;
+                File::create(dir.join(names::ROOTFS_CREATED))?.sync_all()?;
+                handle.sync_all()
+            })
+            .await
         };
-        if made.is_err()
-            && let Err(err) = self.erase(owner).await
-        {
-            tracing::warn!(%owner, %err, "cannot clean up after failing to create a container");
-        }
-        made
+        self.create_once(owner, make).await
     }
 
     async fn prepare_start(&self, config: &ContainerConfig) -> Result<(), RuntimeError> {
