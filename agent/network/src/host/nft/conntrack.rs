@@ -111,6 +111,18 @@ impl Nft {
         })
     }
 
+    /// Returns what `select` makes of each conntrack entry in this namespace.
+    pub(super) fn flows<T>(
+        &self,
+        mut select: impl FnMut(Flow<'_>) -> Option<T>,
+    ) -> io::Result<Vec<T>> {
+        const GET: u16 = (1 << 8) | 1;
+        let mut request = Request::default();
+        request.message(GET, DUMP, &header(0, 0));
+        self.socket
+            .dump(&request, |payload| select(parse_connection(payload)?))
+    }
+
     /// Deletes the conntrack entries of UDP flows that reached these ports before they had a DNAT
     /// rule. Such flows would otherwise bypass the new rule.
     pub fn delete_udp_flows(&self, ports: &BTreeSet<u16>) -> io::Result<()> {
@@ -132,17 +144,13 @@ impl Nft {
 
     /// Deletes the conntrack entries for which `stale` is true.
     pub(crate) fn delete_flows(&self, stale: impl Fn(&Flow<'_>) -> bool) -> io::Result<()> {
-        const GET: u16 = (1 << 8) | 1;
         const DELETE: u16 = (1 << 8) | 2;
         // Skip the dump if there are no entries: it scans the conntrack table that all namespaces
         // share, which takes milliseconds.
         if self.count_flows()? == 0 {
             return Ok(());
         }
-        let mut request = Request::default();
-        request.message(GET, DUMP, &header(0, 0));
-        let found = self.socket.dump(&request, |payload| {
-            let flow = parse_connection(payload)?;
+        let found = self.flows(|flow| {
             stale(&flow).then(|| (Family::of(flow.destination), flow.tuple.to_vec()))
         })?;
         for (family, tuple) in found {

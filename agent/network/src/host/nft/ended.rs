@@ -8,9 +8,7 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 
 use super::client::Nft;
-use super::conntrack::{Flow, parse_connection, read_timeout};
-use super::protocol::header;
-use crate::host::netlink::{DUMP, Request};
+use super::conntrack::{Flow, read_timeout};
 use crate::host::route::Route;
 
 /// The names of the sysctls that hold the timeouts of ended flows.
@@ -35,7 +33,6 @@ pub struct EndedFlow {
 /// Lists the flows from the calling thread's namespace to others that ended less than `age_max`
 /// seconds ago.
 pub fn ended_flows(age_max: u32) -> io::Result<Vec<EndedFlow>> {
-    const GET: u16 = (1 << 8) | 1;
     let nft = Nft::open()?;
     if nft.count_flows()? == 0 {
         return Ok(Vec::new());
@@ -46,10 +43,7 @@ pub fn ended_flows(age_max: u32) -> io::Result<Vec<EndedFlow>> {
     for name in [SYN_SENT, LAST_ACK, TIME_WAIT, CLOSE, UDP, UDP_STREAM] {
         timeouts.insert(name, read_timeout(name)?);
     }
-    let mut request = Request::default();
-    request.message(GET, DUMP, &header(0, 0));
-    nft.socket.dump(&request, |payload| {
-        let flow = parse_connection(payload)?;
+    nft.flows(|flow| {
         let timeout = *timeouts.get(timeout_name(&flow)?)?;
         // The kernel rounds the remaining time down.
         let age = timeout.saturating_sub(flow.seconds_left?).saturating_sub(1);

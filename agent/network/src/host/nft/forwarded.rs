@@ -7,9 +7,7 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use super::client::Nft;
-use super::conntrack::{parse_connection, read_timeout};
-use super::protocol::header;
-use crate::host::netlink::{DUMP, Request};
+use super::conntrack::read_timeout;
 use crate::host::route::Route;
 
 /// Conntrack's TCP states from SYN_RECV to CLOSE_WAIT, in which a side can still send data.
@@ -19,7 +17,6 @@ const ESTABLISHED: u8 = 3;
 /// Counts the open TCP connections that are DNATed from an address of the calling thread's
 /// namespace to one outside it, except those that have been idle for longer than `idle_max`.
 pub fn count_forwarded(idle_max: Duration) -> io::Result<usize> {
-    const GET: u16 = (1 << 8) | 1;
     let nft = Nft::open()?;
     if nft.count_flows()? == 0 {
         return Ok(0);
@@ -29,10 +26,7 @@ pub fn count_forwarded(idle_max: Duration) -> io::Result<usize> {
     // Each packet restarts the entry's timeout, with a shorter one while data is unacknowledged.
     let idle = timeout("unacknowledged")? + Duration::from_secs(1)
         ..timeout("established")?.saturating_sub(idle_max);
-    let mut request = Request::default();
-    request.message(GET, DUMP, &header(0, 0));
-    let found = nft.socket.dump(&request, |payload| {
-        let flow = parse_connection(payload)?;
+    let found = nft.flows(|flow| {
         let (state, left) = (
             flow.tcp_state?,
             Duration::from_secs(flow.seconds_left?.into()),

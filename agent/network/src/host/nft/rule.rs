@@ -507,19 +507,22 @@ impl Rule<'_> {
 
     /// Drops the packet.
     pub fn drop(&mut self) -> &mut Self {
-        self.verdict(libc::NF_DROP)
+        self.verdict(libc::NF_DROP, None)
     }
 
     /// Accepts the packet in this chain.
     pub fn accept(&mut self) -> &mut Self {
-        self.verdict(libc::NF_ACCEPT)
+        self.verdict(libc::NF_ACCEPT, None)
     }
 
-    fn verdict(&mut self, code: i32) -> &mut Self {
+    fn verdict(&mut self, code: i32, chain: Option<&str>) -> &mut Self {
         self.expression("immediate", |e| {
             e.be32(1, 0).nest(2, |data| {
                 data.nest(2, |verdict| {
                     verdict.be32(1, code as u32);
+                    if let Some(chain) = chain {
+                        verdict.text(2, chain);
+                    }
                 });
             });
         })

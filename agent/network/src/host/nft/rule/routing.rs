@@ -117,22 +117,12 @@ impl Rule<'_> {
 
     /// Continues in `chain`, and then returns to the next rule.
     pub fn jump(&mut self, chain: &str) -> &mut Self {
-        self.enter(libc::NFT_JUMP, chain)
+        self.verdict(libc::NFT_JUMP, Some(chain))
     }
 
     /// Continues in `chain`, and skips the rest of the current chain.
     pub fn goto(&mut self, chain: &str) -> &mut Self {
-        self.enter(libc::NFT_GOTO, chain)
-    }
-
-    fn enter(&mut self, code: i32, chain: &str) -> &mut Self {
-        self.expression("immediate", |e| {
-            e.be32(1, 0).nest(2, |data| {
-                data.nest(2, |verdict| {
-                    verdict.be32(1, code as u32).text(2, chain);
-                });
-            });
-        })
+        self.verdict(libc::NFT_GOTO, Some(chain))
     }
 
     fn load(&mut self, register: u32, value: &[u8]) -> &mut Self {
