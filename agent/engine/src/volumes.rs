@@ -12,7 +12,6 @@ mod creation;
 mod directory;
 mod for_tasks;
 mod import;
-mod locks;
 mod mount;
 mod plugins;
 mod remote;
@@ -24,6 +23,7 @@ mod sizes;
 mod staging;
 #[cfg(test)]
 mod tests;
+mod threads;
 mod tombstones;
 pub(crate) mod usage;
 

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use nix::sys::statfs::statfs;
 use swarm_proto::v1::Volume;
 
-use super::locks::detached;
 use super::rules::ANONYMOUS;
+use super::threads::detached;
 use super::{Result, Volumes, is_plain};
 
 impl Volumes {

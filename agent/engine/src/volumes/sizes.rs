@@ -6,8 +6,8 @@ use std::time::Duration;
 use swarm_sys::tree;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use super::locks::detached;
 use super::rules::is_plain;
+use super::threads::detached;
 use super::{Result, Volumes, cannot};
 
 /// Shortest interval between two measurements of the volumes in use.

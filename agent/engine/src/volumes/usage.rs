@@ -14,10 +14,10 @@ use swarm_proto::v1::{Mount, Volume};
 use swarm_proto::volume_record::is_built_in;
 use tokio::task::JoinHandle;
 
-use super::locks::detached;
 use super::mount::{self, Options};
 use super::plugins::PluginError;
 use super::rules::{self, Access, is_plain};
+use super::threads::detached;
 use super::{Result, Users, Volumes, cannot};
 use crate::error::ContainerError;
 
